@@ -1,8 +1,11 @@
 //! Runs blocking work on tokio's pool.
 
 use std::any::Any;
+use std::sync::Arc;
 
 use tokio::task::JoinError;
+
+use crate::status::SnapshotError;
 
 /// Like `spawn_blocking`, which would be compiled anew for each closure, with all of tokio's task machinery.
 pub(crate) fn spawn<T: Send + 'static>(
@@ -11,4 +14,13 @@ pub(crate) fn spawn<T: Send + 'static>(
     let erased: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(work()));
     let task = tokio::task::spawn_blocking(erased);
     async { Ok(*task.await?.downcast().expect("the work has returned this type")) }
+}
+
+/// Runs blocking work on a shared value.
+pub(crate) async fn on<S: Send + Sync + 'static, T: Send + 'static>(
+    shared: &Arc<S>,
+    work: impl FnOnce(&S) -> Result<T, SnapshotError> + Send + 'static,
+) -> Result<T, SnapshotError> {
+    let shared = shared.clone();
+    spawn(move || work(&shared)).await.map_err(|error| SnapshotError::Task(error.to_string()))?
 }

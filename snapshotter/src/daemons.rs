@@ -1,64 +1,81 @@
 //! The nydusd processes and the images that they mount.
 //!
-//! By default one shared daemon runs from the start and mounts each image as soon as it is pulled (`premount`). In dedicated mode, an
+//! By default one shared daemon runs from the start and mounts each image as soon as it is pulled. In dedicated mode, an
 //! image's daemon starts when the first snapshot on the image is prepared. An image stays mounted until its bootstrap snapshot is removed,
-//! with or without containers. If a daemon dies, a successor takes over its mount (`successor`).
+//! with or without containers. If a daemon dies, a successor takes over its mount (`daemon`).
 //!
 //! Concurrent requests for an image share one mount attempt. Each waits at most 19 seconds; the attempt continues, so a retry finds it
 //! further along. A daemon mounts images concurrently, and only its start and stop are exclusive.
+//!
+//! The intent to mount an image is recorded first, then nydusd mounts, then the image is recorded as live. After a kill at any point, the
+//! database therefore lists every mount that nydusd may have. At startup, running daemons are adopted and dead ones restarted.
 
-use std::collections::HashMap;
-use std::path::PathBuf;
+use std::collections::{BTreeSet, HashMap};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
-use nydusd::api::address::Address;
+use futures::{FutureExt as _, StreamExt as _};
+use nydus_host::mounts::is_mounted;
+use nydus_registry::BackendKind;
 use nydusd::api::client::Client;
+use nydusd::api::types::{DaemonState, MountRequest};
 use nydusd::config::Template;
-use tokio::net::UnixStream;
-use tokio::sync::{RwLock, watch};
+use nydusd::failover::HolderClient;
+use serde_json::Value;
+use tokio::sync::{OwnedRwLockWriteGuard, RwLockReadGuard};
 use tokio_util::sync::CancellationToken;
 
 use crate::auth::keychain::Keychain;
-use crate::auth::search::Search;
 use crate::blocking;
+use crate::labels::IdMap;
 use crate::layout::Layout;
-use crate::meta::{Meta, Record};
+use crate::meta::{Instance, Meta, Record, Stage};
 use crate::repositories::Repositories;
 use crate::status::SnapshotError;
 
 pub mod bootstrap;
-mod cache;
+pub(crate) mod cache;
+mod credentials;
+mod daemon;
 mod equivalents;
 mod erofs;
 mod error;
 pub(crate) mod failures;
-mod instance;
+mod local_blobs;
+mod locations;
 mod lower;
-mod premount;
 mod process;
-mod recover;
-mod renewal;
 mod routes;
-mod sources;
-mod spawn;
-mod successor;
 pub mod template;
 pub mod tls_probe;
-mod upgrade;
+mod version;
 
+use cache::CacheReports;
+use credentials::Credentials;
+use daemon::{Daemon, Scope};
+use erofs::ErofsMounts;
 pub use error::ServeError;
+use locations::Locations;
 pub(crate) use lower::Lower;
+use lower::{Lowers, root_owner};
 pub use process::Process;
+use routes::Routes;
 use tls_probe::TlsProbe;
+use version::{Version, version};
+
+/// Limits remounts after a start, because each briefly costs as much as a process.
+const MAX_CONCURRENT_REMOUNTS: usize = 16;
+
+/// How often a daemon's process is checked. Including its start, a dead daemon is replaced well within five seconds.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The longest delay between attempts to restart a daemon.
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(5);
 
 /// How long a call waits for its image, including the start of nydusd. The whole call, with database and directories, has 20 s.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(19);
-
-/// The limit for one mount or unmount request to nydusd.
-const API_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Name of the daemon that serves all images.
 const SHARED: &str = "shared";
@@ -128,15 +145,13 @@ struct Inner {
     program: Mutex<PathBuf>,
     daemons: Mutex<HashMap<String, Arc<Daemon>>>,
     attempts: Mutex<HashMap<u64, MountAttempt>>,
-    /// The credentials that the registry rejected, by image.
-    rejected_credentials: Mutex<HashMap<u64, Search>>,
-    tried_credentials: sources::TriedCredentials,
-    outlines: sources::Outlines,
     repositories: Arc<Repositories>,
+    locations: Arc<Locations>,
+    credentials: Arc<Credentials>,
+    routes: Arc<Routes>,
+    caches: Arc<CacheReports>,
+    erofs: Arc<ErofsMounts>,
     tls_probe: TlsProbe,
-    erofs: erofs::ErofsMounts,
-    /// Signals that a daemon may have to be told something about its cache.
-    unreported: watch::Sender<()>,
     closing: CancellationToken,
 }
 
@@ -144,67 +159,6 @@ impl std::fmt::Debug for Inner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // The template may hold credentials.
         f.debug_struct("Daemons").field("settings", &self.settings).finish_non_exhaustive()
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Scope {
-    All,
-    One(u64),
-}
-
-/// One nydusd, running or not.
-#[derive(Debug)]
-struct Daemon {
-    name: String,
-    serves: Scope,
-    mountpoint: PathBuf,
-    socket: PathBuf,
-    /// Held exclusively to start or stop the daemon, and shared to mount or unmount an image.
-    op_lock: Arc<RwLock<()>>,
-    state: Mutex<State>,
-}
-
-/// The mutable state of a daemon. Its lock is held only briefly.
-#[derive(Debug, Default)]
-struct State {
-    process: Option<Process>,
-    mounted: HashMap<u64, Owner>,
-    reported: cache::Reported,
-    watched: bool,
-    /// A different program is installed, but could not take over.
-    outdated: bool,
-}
-
-impl Daemon {
-    fn alive(&self) -> bool {
-        self.lock().process.as_ref().is_some_and(Process::alive)
-    }
-
-    /// Returns the owner of an image's root, if a running process has the image mounted.
-    fn serving(&self, image: u64) -> Option<Owner> {
-        let state = self.lock();
-        let owner = state.mounted.get(&image)?;
-        state.process.as_ref()?.alive().then_some(*owner)
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().expect("not poisoned")
-    }
-
-    /// Returns an image's mountpoint in nydusd's API.
-    fn path_of(&self, image: u64) -> String {
-        if self.serves == Scope::All { format!("/{image}") } else { "/".to_owned() }
-    }
-
-    fn client(&self) -> Client {
-        Client::new(&self.socket).with_timeout(API_TIMEOUT)
-    }
-
-    /// Returns the process that listens on the socket.
-    async fn server(&self) -> Option<i32> {
-        let connection = UnixStream::connect(Address::of(&self.socket).ok()?.path()).await.ok()?;
-        connection.peer_cred().ok()?.pid()
     }
 }
 
@@ -223,31 +177,111 @@ pub struct Report {
     pub images: Vec<u64>,
 }
 
+/// An image that is ready to be mounted.
+struct Prepared {
+    instance: Instance,
+    bootstrap: PathBuf,
+    config: String,
+}
+
 impl Daemons {
     /// Starts nothing; [`Daemons::begin_recovery`] finds the daemons of the previous run.
     pub fn new(layout: Layout, settings: Settings, template: Template, meta: Arc<Meta>) -> Self {
-        let (mode, program) = (Mutex::new(settings.mode), Mutex::new(settings.nydusd.clone()));
-        let tls_probe = TlsProbe::new(&template, settings.skip_verify);
-        let repositories = Arc::new(Repositories::new(meta.clone(), settings.keychain.clone()));
+        let Settings { keychain, skip_verify, .. } = &settings;
+        let repositories = Arc::new(Repositories::new(meta.clone(), keychain.clone()));
+        let locations = Arc::new(Locations::new(
+            layout.clone(),
+            template.clone(),
+            *skip_verify,
+            meta.clone(),
+            repositories.clone(),
+        ));
+        let credentials = Arc::new(Credentials::new(layout.clone(), meta.clone(), keychain.clone(), locations.clone()));
+        let routes = Routes {
+            layout: layout.clone(),
+            settings: settings.clone(),
+            template: template.clone(),
+            meta: meta.clone(),
+            locations: locations.clone(),
+            credentials: credentials.clone(),
+        };
         let inner = Inner {
+            mode: Mutex::new(settings.mode),
+            program: Mutex::new(settings.nydusd.clone()),
+            daemons: Mutex::default(),
+            attempts: Mutex::default(),
+            routes: Arc::new(routes),
+            caches: Arc::new(CacheReports::new(meta.clone(), repositories.clone(), &template)),
+            erofs: Arc::new(ErofsMounts::new(layout.clone(), meta.clone(), &template)),
+            tls_probe: TlsProbe::new(&template, *skip_verify),
+            closing: CancellationToken::new(),
             layout,
             settings,
             template,
             meta,
-            mode,
-            program,
-            daemons: Mutex::default(),
-            attempts: Mutex::default(),
-            rejected_credentials: Mutex::default(),
-            tried_credentials: sources::TriedCredentials::default(),
-            outlines: sources::Outlines::default(),
             repositories,
-            tls_probe,
-            erofs: erofs::ErofsMounts::default(),
-            unreported: watch::Sender::default(),
-            closing: CancellationToken::new(),
+            locations,
+            credentials,
         };
         Self { inner: Arc::new(inner) }
+    }
+
+    pub(crate) fn repositories(&self) -> &Arc<Repositories> {
+        &self.inner.repositories
+    }
+
+    pub(crate) fn locations(&self) -> &Arc<Locations> {
+        &self.inner.locations
+    }
+
+    pub(crate) fn credentials(&self) -> &Arc<Credentials> {
+        &self.inner.credentials
+    }
+
+    pub(crate) fn routes(&self) -> &Arc<Routes> {
+        &self.inner.routes
+    }
+
+    pub(crate) fn caches(&self) -> &Arc<CacheReports> {
+        &self.inner.caches
+    }
+
+    /// Locks the daemons of the previous run. The returned future adopts or restarts them, and mounts every recorded image.
+    ///
+    /// Requests may be served as soon as this returns: each waits until its daemon is recovered, and then only for its own image.
+    pub async fn begin_recovery(&self) -> BoxFuture<'static, ()> {
+        let inner = &self.inner;
+        let instances = match inner.meta.instances() {
+            Ok(instances) => instances,
+            Err(error) => {
+                tracing::error!(
+                    error = error.full_text(),
+                    "recovery failed: cannot list the images of the previous run"
+                );
+                return std::future::ready(()).boxed();
+            }
+        };
+        inner.sweep(&instances);
+        tokio::spawn(inner.erofs.clone().keep_sweeping(inner.closing.clone()));
+        let mut names: BTreeSet<String> = instances.into_iter().map(|instance| instance.daemon).collect();
+        inner.select_mode(&names);
+        if inner.layout.api_socket(SHARED).exists() {
+            names.insert(SHARED.to_owned());
+        }
+        let mut daemons = Vec::new();
+        for name in names {
+            let daemon = inner.daemon(&name);
+            let op_lock = daemon.op_lock.clone().write_owned().await;
+            daemons.push(inner.clone().recover_one(daemon, op_lock));
+        }
+        let daemons = futures::future::join_all(daemons);
+        let all = self.clone();
+        async move {
+            daemons.await;
+            all.start_ahead();
+            all.release_orphans().await;
+        }
+        .boxed()
     }
 
     /// Mounts the image of the bootstrap snapshot `record` if necessary, and returns the owner of its root.
@@ -265,7 +299,7 @@ impl Daemons {
         };
         let (refused, served) = tokio::join!(refused, served);
         if let Some(reason) = refused
-            && self.inner.alternatives(record.clone()).await?.is_empty()
+            && self.inner.locations.alternatives(record.clone()).await?.is_empty()
         {
             return Err(SnapshotError::Image(format!("image of snapshot {image}: {reason}")));
         }
@@ -280,6 +314,58 @@ impl Daemons {
         }
     }
 
+    /// Returns the lower directory for a mounted image. `covered` means that local layers are stacked on the image.
+    pub(crate) async fn lower(&self, image: u64, map: Option<&IdMap>, covered: bool) -> Result<Lower, SnapshotError> {
+        self.inner.lowers().of(image, map, covered).await
+    }
+
+    /// Returns the EROFS mount of the image `record`, and the owner of its root; `None` if a container is to use FUSE.
+    pub(crate) async fn erofs_lower(
+        &self,
+        record: &Record,
+        map: Option<&IdMap>,
+    ) -> Result<Option<(Owner, Lower)>, SnapshotError> {
+        self.inner.erofs.lower(self, record, map).await
+    }
+
+    /// Checks that a mounted image is available with the ID mapping of a user namespace.
+    ///
+    /// # Errors
+    /// If nydusd cannot provide the mapping.
+    pub async fn show(&self, image: u64, map: &IdMap) -> Result<(), SnapshotError> {
+        self.inner.lowers().show(image, map).await
+    }
+
+    /// Returns the backend section of the image that the daemon `name` has at `mountpoint`, with a credential that was not rejected if
+    /// there is one; `None` if there is no such image.
+    pub async fn backend(&self, name: String, mountpoint: String) -> Result<Option<Value>, SnapshotError> {
+        self.inner.credentials.renew(name, mountpoint).await
+    }
+
+    /// Starts the shared nydusd in the background, unless it is running.
+    pub fn start_ahead(&self) {
+        if self.inner.premounts() && !self.inner.daemon(SHARED).alive() {
+            let inner = self.inner.clone();
+            tokio::spawn(async move {
+                if let Err(error) = inner.start_if_dead(&inner.daemon(SHARED)).await {
+                    tracing::warn!(%error, "cannot start nydusd; lazy images will not run");
+                }
+            });
+        }
+    }
+
+    /// Mounts the image of a bootstrap snapshot in the background. A failure is retried, and returned, when a container needs the image.
+    pub fn mount_ahead(&self, record: &Record) {
+        if self.inner.premounts() {
+            let (image, attempt) = (record.id, self.inner.attempt(record));
+            tokio::spawn(async move {
+                if let Err(error) = attempt.await {
+                    tracing::info!(image, %error, "cannot mount the pulled image; retrying when a container needs it");
+                }
+            });
+        }
+    }
+
     /// Starts the TLS probe for an image that is being pulled, so that no container waits for it.
     pub fn expect(&self, image: &str) {
         self.inner.tls_probe.ask(image);
@@ -287,8 +373,8 @@ impl Daemons {
 
     /// Unmounts the image of a removed bootstrap snapshot. [`Daemons::release_orphans`] retries after a failure.
     pub async fn release(&self, image: u64) {
-        self.inner.outlines.forget(image);
-        self.inner.sweep_erofs().await;
+        self.inner.locations.forget(image);
+        self.inner.erofs.sweep().await;
         if let Err(error) = self.inner.unmount(image).await {
             tracing::warn!(image, %error, "cannot unmount unused image");
         }
@@ -340,11 +426,38 @@ impl Daemons {
         reports
     }
 
+    /// Replaces every running nydusd with `program`, and uses it for new daemons.
+    ///
+    /// # Errors
+    /// Stops at the first daemon whose upgrade fails.
+    pub async fn upgrade(&self, program: &Path) -> Result<(), String> {
+        let program = program.canonicalize().map_err(|error| format!("{}: {error}", program.display()))?;
+        version(&program).await?;
+        // Set first, so that a daemon that starts meanwhile runs it.
+        let previous = self.inner.set_program(program.clone());
+        let all: Vec<_> = self.inner.daemons.lock().expect("not poisoned").values().cloned().collect();
+        for daemon in all {
+            // A dead daemon has a holder, too; one that is being started has none yet.
+            if daemon.query_holder(HolderClient::status).await.is_none() {
+                let _guard = daemon.op_lock.read().await;
+                if !daemon.alive() && !daemon.adopt_successor().await {
+                    continue;
+                }
+            }
+            if let Err(error) = daemon.replace(&program, &self.inner.layout).await {
+                self.inner.set_program(previous);
+                return Err(format!("daemon {}: {error}", daemon.name));
+            }
+            tracing::info!(daemon = daemon.name, to = %program.display(), "nydusd upgraded under running containers");
+        }
+        Ok(())
+    }
+
     /// Stops monitoring. Daemons keep running, unless they have no image or `end_on_close` is set.
     pub async fn close(&self) {
         self.inner.closing.cancel();
         if self.inner.settings.end_on_close
-            && let Err(error) = self.inner.blocking(|inner| inner.unmount_erofs(|_| Ok(None))).await
+            && let Err(error) = blocking::on(&self.inner.erofs, |erofs| erofs.unmount_unused(|_| Ok(None))).await
         {
             tracing::warn!(error = error.full_text(), "cannot unmount EROFS mounts");
         }
@@ -357,7 +470,7 @@ impl Daemons {
             if ends() {
                 let _guard = daemon.op_lock.write().await;
                 if ends() {
-                    spawn::stop(&daemon).await;
+                    daemon.stop().await;
                 }
             }
         }
@@ -417,24 +530,467 @@ impl Inner {
     /// Returns the daemon with this name, and registers it if it is new.
     fn daemon(&self, name: &str) -> Arc<Daemon> {
         let mut daemons = self.daemons.lock().expect("not poisoned");
-        let known = daemons.entry(name.to_owned()).or_insert_with(|| {
-            let serves = match name.strip_prefix("image-").and_then(|number| number.parse().ok()) {
-                Some(image) => Scope::One(image),
-                None => Scope::All,
-            };
-            let mountpoint = match serves {
-                Scope::All => self.layout.mounts(),
-                Scope::One(image) => self.layout.rafs(image),
-            };
-            Arc::new(Daemon {
-                name: name.to_owned(),
-                serves,
-                mountpoint,
-                socket: self.layout.api_socket(name),
-                op_lock: Arc::default(),
-                state: Mutex::default(),
-            })
-        });
-        known.clone()
+        let new = || Arc::new(Daemon::new(name, &self.layout, self.caches.unreported.clone()));
+        daemons.entry(name.to_owned()).or_insert_with(new).clone()
     }
+
+    fn lowers(&self) -> Lowers<'_> {
+        let has_small_inode_numbers = self.template.extensions().small_inode_numbers;
+        Lowers { layout: &self.layout, mode: self.mode(), has_small_inode_numbers }
+    }
+
+    /// Only shared mode starts and mounts ahead, because a process for every image that may never run costs too much.
+    fn premounts(self: &Arc<Self>) -> bool {
+        self.mode() == Mode::Shared && !self.closing.is_cancelled()
+    }
+
+    /// Mounts one image, and starts its daemon if necessary.
+    async fn mount(self: &Arc<Self>, record: &Record) -> Result<Owner, ServeError> {
+        let image = record.id;
+        let daemon = self.daemon(&self.name_for(image));
+        let mut op_lock = daemon.op_lock.read().await;
+        if let Some(owner) = daemon.serving(image) {
+            return Ok(owner);
+        }
+        let prepared = self.prepare(&daemon, record, Stage::Intended).await?;
+        if !daemon.alive() {
+            drop(op_lock);
+            op_lock = self.start_if_dead(&daemon).await?;
+        }
+        let owner = self.finish(&daemon, prepared).await;
+        drop(op_lock);
+        owner
+    }
+
+    /// Starts a daemon with all its recorded images, unless it is running. Returns a shared guard of its `op_lock`.
+    async fn start_if_dead<'d>(
+        self: &Arc<Self>,
+        daemon: &'d Arc<Daemon>,
+    ) -> Result<RwLockReadGuard<'d, ()>, ServeError> {
+        let exclusive = daemon.op_lock.write().await;
+        if !daemon.alive() {
+            self.start(daemon).await?;
+            if daemon.serves == Scope::All {
+                tokio::spawn(self.clone().mount_recorded(daemon.clone()));
+            }
+        }
+        Ok(exclusive.downgrade())
+    }
+
+    /// Starts a daemon whose process is gone, unless it has a successor. The caller holds its `op_lock`.
+    async fn start(self: &Arc<Self>, daemon: &Arc<Daemon>) -> Result<(), ServeError> {
+        if !daemon.adopt_successor().await {
+            self.log_lost_containers(daemon);
+            daemon.spawn(&self.program(), &self.layout, &self.settings).await?;
+        }
+        self.watch(daemon);
+        Ok(())
+    }
+
+    /// Logs the containers whose mount has lost its server.
+    fn log_lost_containers(&self, daemon: &Daemon) {
+        if !is_mounted(&daemon.mountpoint).unwrap_or(false) {
+            return;
+        }
+        let found = self.users_of(daemon).unwrap_or_else(|error| vec![format!("unknown ({})", error.full_text())]);
+        if !found.is_empty() {
+            tracing::error!(
+                daemon = daemon.name,
+                containers = found.join(" "),
+                "nydusd and its holder died: these containers lost their files and must be restarted"
+            );
+        }
+    }
+
+    /// Returns the snapshot keys of the containers on a daemon's images.
+    fn users_of(&self, daemon: &Daemon) -> Result<Vec<String>, SnapshotError> {
+        let instances = self.meta.instances()?.into_iter().filter(|instance| instance.daemon == daemon.name);
+        let images: Vec<u64> = instances.map(|instance| instance.id).collect();
+        Ok(self.meta.containers(&images)?.concat())
+    }
+
+    /// Writes the configuration of an image and records the intent to mount it.
+    async fn prepare(&self, daemon: &Daemon, record: &Record, stage: Stage) -> Result<Prepared, ServeError> {
+        let image = record.id;
+        let (layout, labels) = (self.layout.clone(), record.labels.clone());
+        let (template, settings) = (self.template.clone(), self.settings.clone());
+        let no_reference = local_blobs::lacks_reference(&template, &labels);
+        if no_reference {
+            self.repositories.refresh_for_loaded().await;
+        }
+        let file = self.layout.image_config(&daemon.name, image);
+        let meta = self.meta.clone();
+        let record = record.clone();
+        let daemon = daemon.name.clone();
+        let work = blocking::spawn(move || -> Result<Prepared, ServeError> {
+            let found = bootstrap::find(&layout.upper(image))?;
+            let (mut template, labels) = if no_reference {
+                local_blobs::resolve_source(template, &meta, &layout, image, found.blobs.as_deref())?
+            } else if let Some(blobs) = &found.blobs {
+                (local_blobs::prefer_downloaded(template, &meta, &layout, &record, blobs)?, labels)
+            } else {
+                (template, labels)
+            };
+            if template.backend_type().is_some_and(BackendKind::is_remote)
+                && local_blobs::is_any_stored(&meta, &layout, image, found.blobs.as_deref().unwrap_or_default())?
+            {
+                template.set_local_first();
+            }
+            let filled = template::fill(
+                template,
+                image,
+                &labels,
+                &settings.work_dir,
+                settings.skip_verify,
+                &settings.keychain,
+                Some(&file),
+            )?;
+            template::write(&file, &filled.text)?;
+            let instance = Instance { id: image, daemon, image: filled.image, blobs: found.blobs, stage };
+            meta.set_instance(&instance)?;
+            Ok(Prepared { instance, bootstrap: found.path, config: filled.text })
+        });
+        work.await.map_err(|error| ServeError::Records(error.to_string()))?
+    }
+
+    /// Mounts a prepared image in a running daemon, and records it as live.
+    async fn finish(&self, daemon: &Daemon, prepared: Prepared) -> Result<Owner, ServeError> {
+        let Prepared { mut instance, bootstrap, config } = prepared;
+        let image = instance.id;
+        if daemon.serves == Scope::All {
+            let request = Arc::new(MountRequest::rafs(bootstrap.to_string_lossy(), config));
+            let mount = |client: Client| {
+                let request = request.clone();
+                async move { client.mount(&format!("/{image}"), &request).await }
+            };
+            match daemon.call(mount).await {
+                Ok(()) => {}
+                // Mounted by an earlier request, possibly of the previous run.
+                Err(error) if error.already_mounted() => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        let owner = root_owner(self.layout.rafs(image)).await?;
+        instance.stage = Stage::Live;
+        let meta = self.meta.clone();
+        let (reference, blobs) = (instance.image.clone(), instance.blobs.as_ref().map_or(0, Vec::len));
+        let recorded = blocking::spawn(move || meta.set_instance(&instance)).await;
+        if let Err(error) = recorded.map_err(|error| ServeError::Records(error.to_string())).and_then(|done| Ok(done?))
+        {
+            // The snapshot was removed meanwhile, so nothing else would unmount the image.
+            if daemon.serves == Scope::All
+                && let Err(error) = daemon.client().umount(&format!("/{image}")).await
+            {
+                tracing::warn!(image, %error, "cannot unmount unrecorded image");
+            }
+            return Err(error);
+        }
+        daemon.set_mounted(image, owner);
+        tracing::info!(image, reference, blobs, daemon = daemon.name, "image mounted");
+        Ok(owner)
+    }
+
+    /// Mounts the recorded images that a running daemon lacks.
+    async fn mount_recorded(self: Arc<Self>, daemon: Arc<Daemon>) {
+        let present = match daemon.client().info().await {
+            Ok(info) if info.state == DaemonState::Running => info.backend_collection.unwrap_or_default(),
+            _ => Default::default(),
+        };
+        let instances = match self.meta.instances() {
+            Ok(instances) => instances,
+            Err(error) => {
+                tracing::error!(error = error.full_text(), "cannot remount images");
+                return;
+            }
+        };
+        let images = instances.into_iter().filter(|found| found.daemon == daemon.name).map(|found| found.id);
+        let (inner, daemon, present) = (&self, &daemon, &present);
+        futures::stream::iter(images)
+            .for_each_concurrent(MAX_CONCURRENT_REMOUNTS, async |image| {
+                match inner.remount(daemon, image, present.contains_key(&format!("/{image}"))).await {
+                    Ok(true) => {}
+                    Ok(false) => tracing::debug!(image, "bootstrap missing; image not remounted"),
+                    // The next request for the image retries and returns the error.
+                    Err(error) => tracing::warn!(image, %error, "cannot remount image"),
+                }
+            })
+            .await;
+    }
+
+    async fn remount(self: &Arc<Self>, daemon: &Daemon, image: u64, present: bool) -> Result<bool, Arc<ServeError>> {
+        let record = self.meta.by_id(image).map_err(|error| Arc::new(error.into()))?;
+        let Some(record) = record else { return Ok(false) };
+        if present && let Ok(owner) = root_owner(self.layout.rafs(image)).await {
+            daemon.set_mounted(image, owner);
+            return Ok(true);
+        }
+        self.attempt(&record).await?;
+        Ok(true)
+    }
+
+    async fn unmount(&self, image: u64) -> Result<(), ServeError> {
+        let Some(instance) = self.meta.instance(image)? else { return Ok(()) };
+        let daemon = self.daemon(&instance.daemon);
+        match daemon.serves {
+            Scope::All => {
+                let _guard = daemon.op_lock.read().await;
+                let unmount = |client: Client| async move { client.umount(&format!("/{image}")).await };
+                match daemon.call(unmount).await {
+                    Ok(()) => {}
+                    Err(error) if error.not_mounted() || error.is_unreachable() => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            Scope::One(_) => {
+                let _guard = daemon.op_lock.write().await;
+                daemon.stop().await;
+            }
+        }
+        daemon.lock().mounted.remove(&image);
+        self.credentials.forget(image);
+        let meta = self.meta.clone();
+        let forgotten = blocking::spawn(move || meta.forget_instance(image)).await;
+        forgotten.map_err(|error| ServeError::Records(error.to_string()))??;
+        let config = self.layout.image_config(&daemon.name, image);
+        if let Some(directory) = config.parent() {
+            log_removal_error(std::fs::remove_dir_all(directory), directory);
+        }
+        if daemon.serves == Scope::One(image) {
+            self.daemons.lock().expect("not poisoned").remove(&daemon.name);
+            let directory = self.layout.daemon_config(&daemon.name);
+            log_removal_error(std::fs::remove_dir_all(&directory), &directory);
+            log_removal_error(std::fs::remove_dir(&daemon.mountpoint), &daemon.mountpoint);
+        }
+        tracing::info!(image, daemon = daemon.name, "image unmounted");
+        self.stop_if_outdated(&daemon).await;
+        Ok(())
+    }
+
+    /// Removes the configurations of unrecorded images, which a kill just before or after the record's lifetime leaves.
+    fn sweep(&self, instances: &[Instance]) {
+        // The snapshotter creates only numeric names.
+        let unused = |image: &str, daemon: &str| {
+            let recorded = |id| instances.iter().any(|instance| instance.daemon == daemon && instance.id == id);
+            image.parse().is_ok_and(|id: u64| !recorded(id))
+        };
+        for daemon in directories_in(&self.layout.configurations()) {
+            let directory = self.layout.daemon_config(&daemon);
+            for image in directories_in(&directory).into_iter().filter(|image| unused(image, &daemon)) {
+                let path = directory.join(image);
+                if let Err(error) = std::fs::remove_dir_all(&path) {
+                    tracing::warn!(path = %path.display(), %error, "cannot delete unused nydusd configuration");
+                }
+                if daemon != SHARED {
+                    // A dedicated daemon's directory is now empty. If it is not, it stays.
+                    let _ = std::fs::remove_dir(&directory);
+                }
+            }
+        }
+    }
+
+    /// The mountpoints of the two modes overlap, so the mode changes only when no image of the old one is left.
+    fn select_mode(&self, names: &BTreeSet<String>) {
+        let used = match names.iter().next().map(String::as_str) {
+            None => return,
+            Some(SHARED) => Mode::Shared,
+            Some(_) => Mode::Dedicated,
+        };
+        if used != self.settings.mode {
+            tracing::warn!(wanted = ?self.settings.mode, ?used, "daemon_mode change postponed until all images of the old mode are removed");
+            *self.mode.lock().expect("not poisoned") = used;
+        }
+    }
+
+    async fn recover_one(self: Arc<Self>, daemon: Arc<Daemon>, op_lock: OwnedRwLockWriteGuard<()>) {
+        match daemon.adopt().await {
+            Some(process) => {
+                tracing::info!(daemon = daemon.name, pid = process.pid(), "adopted running nydusd");
+                daemon.lock().process = Some(process);
+                if daemon.serves == Scope::All && self.mode() == Mode::Dedicated {
+                    // It has no image, and its mount covers the mountpoints of dedicated daemons.
+                    daemon.stop().await;
+                    return;
+                }
+                if self.settings.recovery == Recovery::None {
+                    // It may have been started under another policy.
+                    daemon.query_holder(HolderClient::close).await;
+                }
+                drop(op_lock);
+                self.watch(&daemon);
+                self.clone().mount_recorded(daemon.clone()).await;
+                self.upgrade_if_outdated(&daemon).await;
+                self.stop_if_outdated(&daemon).await;
+            }
+            None => {
+                // Its holder may be restarting a broken program, which the installed one may fix.
+                if daemon.query_holder(HolderClient::status).await.is_some() {
+                    self.upgrade_if_outdated(&daemon).await;
+                }
+                if let Err(error) = self.restart(&daemon, op_lock).await {
+                    // Plain images must still work. A request for one of this daemon's images retries the start and returns the error.
+                    tracing::error!(daemon = daemon.name, %error, "cannot restart nydusd");
+                    self.watch(&daemon);
+                }
+            }
+        }
+    }
+
+    /// Restarts a dead daemon with all its images. `op_lock` holds the daemon's `op_lock`.
+    async fn restart(
+        self: &Arc<Self>,
+        daemon: &Arc<Daemon>,
+        op_lock: OwnedRwLockWriteGuard<()>,
+    ) -> Result<(), ServeError> {
+        if let Scope::One(image) = daemon.serves {
+            let Some(record) = self.meta.by_id(image)? else {
+                daemon.stop().await;
+                return Ok(());
+            };
+            let prepared = self.prepare(daemon, &record, Stage::Live).await?;
+            self.start(daemon).await?;
+            self.finish(daemon, prepared).await?;
+            return Ok(());
+        }
+        let wanted = self.meta.instances()?.iter().any(|instance| instance.daemon == daemon.name);
+        if !wanted {
+            daemon.stop().await;
+            return Ok(());
+        }
+        self.start(daemon).await?;
+        drop(op_lock);
+        self.clone().mount_recorded(daemon.clone()).await;
+        Ok(())
+    }
+
+    /// Starts to monitor a daemon, unless it is monitored already, and reports to its new process.
+    fn watch(self: &Arc<Self>, daemon: &Arc<Daemon>) {
+        daemon.report_all();
+        {
+            let mut state = daemon.lock();
+            if state.watched {
+                return;
+            }
+            state.watched = true;
+        }
+        let (inner, daemon) = (self.clone(), daemon.clone());
+        tokio::spawn(async move {
+            let closing = inner.closing.clone();
+            tokio::select! {
+                () = closing.cancelled() => {}
+                () = inner.supervise(&daemon) => {}
+                () = inner.caches.keep_reporting(&daemon) => {}
+            }
+            daemon.lock().watched = false;
+        });
+    }
+
+    async fn supervise(self: &Arc<Self>, daemon: &Arc<Daemon>) {
+        let mut delay = POLL_INTERVAL;
+        loop {
+            tokio::time::sleep(delay).await;
+            if daemon.alive() {
+                delay = POLL_INTERVAL;
+                continue;
+            }
+            let op_lock = daemon.op_lock.clone().write_owned().await;
+            // A dedicated daemon is stopped after its snapshot is removed, but before its image is forgotten.
+            let removed = matches!(daemon.serves, Scope::One(image) if matches!(self.meta.by_id(image), Ok(None)));
+            let wanted = !removed && self.is_used(daemon);
+            if daemon.alive() {
+                continue;
+            }
+            if !wanted {
+                // It has no image; the next image starts it.
+                return;
+            }
+            if self.settings.recovery == Recovery::None {
+                tracing::error!(
+                    daemon = daemon.name,
+                    "nydusd died; recover_policy is none, so it restarts only on demand"
+                );
+                return;
+            }
+            if daemon.adopt_successor().await {
+                delay = POLL_INTERVAL;
+                continue;
+            }
+            if delay == POLL_INTERVAL {
+                tracing::warn!(daemon = daemon.name, "nydusd died; restarting it");
+            }
+            match self.restart(daemon, op_lock).await {
+                Ok(()) => delay = POLL_INTERVAL,
+                Err(error) => {
+                    delay = (delay * 2).min(MAX_RESTART_DELAY);
+                    tracing::error!(daemon = daemon.name, %error, again_in = ?delay, "cannot restart nydusd");
+                }
+            }
+        }
+    }
+
+    /// Returns the program for new daemons.
+    fn program(&self) -> PathBuf {
+        self.program.lock().expect("not poisoned").clone()
+    }
+
+    fn set_program(&self, program: PathBuf) -> PathBuf {
+        std::mem::replace(&mut self.program.lock().expect("not poisoned"), program)
+    }
+
+    /// Replaces an adopted daemon if the installed program differs or the daemon does not respond.
+    async fn upgrade_if_outdated(&self, daemon: &Daemon) {
+        let program = self.program();
+        let installed = match version(&program).await {
+            Ok(installed) => installed,
+            Err(error) => {
+                return tracing::warn!(%error, "upgrade skipped: cannot get the version of the installed nydusd");
+            }
+        };
+        let running = daemon.client().info().await.map(|info| Version::of(&info.version));
+        if running.as_ref().is_ok_and(|running| *running == installed) && !daemon.is_another_build(&program).await {
+            return;
+        }
+        let from = running.map_or_else(|error| format!("unknown ({error})"), |running| running.to_string());
+        let to = installed.to_string();
+        if daemon.query_holder(HolderClient::status).await.is_none() {
+            tracing::info!(
+                daemon = daemon.name,
+                from,
+                to,
+                "upgrade postponed: nydusd has no holder, and runs until its last image is removed"
+            );
+            daemon.lock().outdated = true;
+            return;
+        }
+        match daemon.replace(&program, &self.layout).await {
+            Ok(()) => tracing::info!(daemon = daemon.name, from, to, "nydusd upgraded under running containers"),
+            Err(error) => tracing::warn!(daemon = daemon.name, from, to, error, "nydusd upgrade failed"),
+        }
+    }
+
+    /// Stops an outdated daemon once it has no image. The next image starts the installed program.
+    async fn stop_if_outdated(&self, daemon: &Daemon) {
+        if !daemon.lock().outdated {
+            return;
+        }
+        let _guard = daemon.op_lock.write().await;
+        if !self.is_used(daemon) && std::mem::take(&mut daemon.lock().outdated) {
+            tracing::info!(daemon = daemon.name, "stopping outdated nydusd: its last image was removed");
+            daemon.stop().await;
+        }
+    }
+}
+
+fn log_removal_error(result: std::io::Result<()>, path: &Path) {
+    if let Err(error) = result
+        && error.kind() != std::io::ErrorKind::NotFound
+    {
+        tracing::debug!(path = %path.display(), %error, "cannot delete unused file");
+    }
+}
+
+/// Returns the names of the subdirectories; none if the directory cannot be read.
+fn directories_in(directory: &Path) -> Vec<String> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let directories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    directories.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }

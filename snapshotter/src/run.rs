@@ -122,8 +122,8 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     };
     let hosts = Watcher::start(hosts, layout.hosts(), mirror.clone(), daemons.repositories().caller());
     tokio::spawn(trim_heap_periodically());
-    tokio::spawn(daemons.clone().report_failures(mirror.clone()));
-    let (repositories, mirror) = (daemons.repositories(), Mirror::at(&mirror));
+    tokio::spawn(daemons::failures::keep_reporting(daemons.clone(), mirror.clone()));
+    let (repositories, mirror) = (daemons.repositories().clone(), Mirror::at(&mirror));
     let is_indexing = plain.cluster_index;
     let plain =
         PlainImages::start(plain, indexer.clone(), mirror.clone(), layout.clone(), meta.clone(), daemons.clone());

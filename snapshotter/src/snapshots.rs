@@ -217,7 +217,7 @@ impl Snapshots {
             if let Some(probe) = probe {
                 inner.probes.keep(&key, probe);
             }
-            inner.daemons.containers_changed();
+            inner.daemons.caches().containers_changed();
             inner.mounts(&record, &layer, &chain, lower.as_ref())
         })
         .await
@@ -277,11 +277,12 @@ impl Snapshots {
                 let record = inner.meta.commit(&name, &key, &labels)?;
                 // An image that is about to be downloaded is mounted from its files.
                 let mounts_ahead = labels::content(&record.labels) == Content::Bootstrap
-                    && !labels::reference(&record.labels).is_some_and(|image| inner.daemons.may_lose_access(&image));
+                    && !labels::reference(&record.labels)
+                        .is_some_and(|image| inner.daemons.routes().may_lose_access(&image));
                 Ok((record, mounts_ahead))
             })
             .await?;
-        self.inner.daemons.containers_changed();
+        self.inner.daemons.caches().containers_changed();
         if mounts_ahead {
             self.inner.daemons.mount_ahead(&record);
         }
@@ -310,7 +311,7 @@ impl Snapshots {
     pub async fn remove(&self, key: String) -> Result<()> {
         drop(self.inner.probes.take(&key));
         let record = self.blocking(move |inner| inner.meta.remove(&key)).await?;
-        self.inner.daemons.containers_changed();
+        self.inner.daemons.caches().containers_changed();
         let content = labels::content(&record.labels);
         if content.is_image() {
             let daemons = self.inner.daemons.clone();

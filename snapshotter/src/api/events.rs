@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use nydus_host::text;
 
 use crate::daemons::Daemons;
-use crate::daemons::failures::FailedReads;
+use crate::daemons::failures::{FailedReads, failed_reads};
 use crate::kubernetes;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -18,7 +18,7 @@ pub(crate) async fn report(daemons: Daemons, kubeconfig: PathBuf, node: String) 
     let (mut sent, mut warned) = (HashMap::<_, (u64, Instant)>::new(), false);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let failures = daemons.failed_reads().await;
+        let failures = failed_reads(&daemons).await;
         let key = |failed: &FailedReads| (failed.image.clone(), failed.cause.clone());
         sent.retain(|known, (_, at)| at.elapsed() < REPEAT_INTERVAL || failures.iter().any(|it| key(it) == *known));
         for failed in failures {

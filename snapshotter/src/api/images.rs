@@ -81,5 +81,5 @@ pub(super) fn list(sources: &Sources, mut names: HashMap<u64, BTreeSet<Name>>) -
         images.push(Image { id, names, digests, blobs, containers });
     }
     let (root, cache) = (layout.root().to_owned(), sources.cache.directory().to_owned());
-    Ok(Inventory { root, cache, limits: sources.daemons.cache_limits(), images })
+    Ok(Inventory { root, cache, limits: sources.daemons.caches().limits(), images })
 }

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::api::images;
 use crate::api::metrics::{CONTENT_TYPE, Metrics, Usage};
 use crate::blocking;
-use crate::daemons::Daemons;
+use crate::daemons::{Daemons, cache, failures};
 use crate::layout::Layout;
 use crate::meta::Meta;
 use crate::snapshots::cache::Cache;
@@ -102,7 +102,7 @@ async fn show_alternatives(
     Path(id): Path<String>,
     Query(query): Query<AlternativesQuery>,
 ) -> Response {
-    image_response(daemons.alternatives(id, query.mountpoint).await)
+    image_response(daemons.locations().alternatives_at(id, query.mountpoint).await)
 }
 
 #[derive(Deserialize)]
@@ -117,7 +117,7 @@ async fn show_credential(
     Path(id): Path<String>,
     Query(query): Query<CredentialQuery>,
 ) -> Response {
-    image_response(daemons.credential(id, query.mountpoint, query.repository, query.refused).await)
+    image_response(daemons.credentials().credential(id, query.mountpoint, query.repository, query.refused).await)
 }
 
 #[derive(Deserialize)]
@@ -131,7 +131,7 @@ async fn show_candidates(
     Path(id): Path<String>,
     Query(query): Query<CandidatesQuery>,
 ) -> Response {
-    image_response(daemons.candidates(id, query.mountpoint, query.repository).await)
+    image_response(daemons.credentials().candidates_at(id, query.mountpoint, query.repository).await)
 }
 
 fn image_response(result: Result<Option<Value>, SnapshotError>) -> Response {
@@ -166,9 +166,10 @@ async fn upgrade(State(sources): State<Sources>, body: Bytes) -> Response {
 }
 
 async fn show_metrics(State(sources): State<Sources>) -> Response {
-    let (counters, failures) = tokio::join!(sources.daemons.cache_counters(), sources.daemons.failed_reads());
+    let (counters, failures) =
+        tokio::join!(cache::all_counters(sources.daemons.report()), failures::failed_reads(&sources.daemons));
     let text = blocking::spawn(move || {
-        let complete = sources.daemons.completeness(&counters).unwrap_or_else(|error| {
+        let complete = sources.daemons.caches().completeness(&counters).unwrap_or_else(|error| {
             tracing::warn!(error = error.full_text(), "cannot name the complete images");
             Default::default()
         });

@@ -11,11 +11,15 @@ use axum::http::Method;
 use nydus_host::space::Limits;
 use nydusd::api::cache::{CacheChange, FullCacheReport};
 use nydusd::api::client::{Client, ClientError};
+use nydusd::config::Template;
+use tokio::sync::watch;
 
-use super::{Daemon, Daemons, Inner, Owner};
-use crate::auth::providers::Unrenewable;
-use crate::labels;
+use super::Report;
+use super::daemon::{Daemon, State, image_at};
+use crate::meta::Meta;
+use crate::repositories::Repositories;
 use crate::status::SnapshotError;
+use crate::{blocking, labels};
 
 /// An image takes at most 70 bytes, and nydusd accepts 51,200.
 const IMAGES_PER_REQUEST: usize = 700;
@@ -29,7 +33,7 @@ const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Reported {
     limits: bool,
     /// With each image's `complete_after`.
-    containers: HashMap<u64, (u32, Option<u32>)>,
+    pub(super) containers: HashMap<u64, (u32, Option<u32>)>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -40,35 +44,49 @@ enum ReportError {
     Call(#[from] ClientError),
 }
 
-impl Daemons {
-    /// Returns after how long a use an image is fetched whole. Blocks.
-    pub(crate) fn complete_after(&self, image: u64) -> Result<Option<Duration>, SnapshotError> {
-        Ok(self.inner.complete_after(image)?.map(|seconds| Duration::from_secs(seconds.into())))
-    }
+pub(crate) struct CacheReports {
+    meta: Arc<Meta>,
+    repositories: Arc<Repositories>,
+    /// These two are the template's.
+    limits: Limits,
+    complete_after: Option<u32>,
+    /// Signals that a daemon may have to be told something.
+    pub(super) unreported: watch::Sender<()>,
+}
 
-    /// Blocks.
-    pub(crate) fn unrenewable(&self) -> Unrenewable {
-        self.inner.settings.keychain.unrenewable()
+impl CacheReports {
+    pub(super) fn new(meta: Arc<Meta>, repositories: Arc<Repositories>, template: &Template) -> Self {
+        let extensions = template.extensions();
+        Self {
+            meta,
+            repositories,
+            limits: extensions.cache_limits.unwrap_or_default(),
+            complete_after: extensions.complete_after,
+            unreported: watch::Sender::default(),
+        }
     }
 
     /// Reports the new numbers of containers in the background.
     pub(crate) fn containers_changed(&self) {
-        self.inner.unreported.send_replace(());
+        self.unreported.send_replace(());
     }
 
     /// Returns the limits of the template.
-    pub(crate) fn cache_limits(&self) -> Limits {
-        self.inner.cache_limits()
+    pub(crate) fn limits(&self) -> Limits {
+        self.limits
     }
 
-    /// Returns the cache counters of the daemons that respond, by name.
-    pub(crate) async fn cache_counters(&self) -> Vec<(String, FullCacheReport)> {
-        let calls = self.report().into_iter().filter(|daemon| daemon.pid.is_some()).map(|daemon| async move {
-            let report = counters(&Client::new(daemon.socket).with_timeout(SCRAPE_TIMEOUT)).await;
-            let report = report.inspect_err(|error| tracing::debug!(daemon = daemon.name, %error, "no cache metrics"));
-            Some((daemon.name, report.ok()?))
-        });
-        futures::future::join_all(calls).await.into_iter().flatten().collect()
+    /// Returns after how many seconds of use an image is fetched whole. Follows the current template, which a mounted image may not have.
+    /// Blocks.
+    pub(crate) fn complete_after(&self, image: u64) -> Result<Option<u32>, SnapshotError> {
+        let labelled = self.meta.by_id(image)?.and_then(|record| labels::complete_after(&record.labels)?.ok());
+        let default = labelled.unwrap_or(self.complete_after);
+        let times = self.meta.sharers(image)?.complete_after;
+        let time = |label: &Option<String>| {
+            label.as_deref().and_then(|text| labels::parse_complete_after(text).ok()).unwrap_or(default)
+        };
+        // The earliest counts, so that no image keeps another lazy, or its layer indexes unchecked.
+        Ok(if times.is_empty() { default } else { times.iter().filter_map(time).min() })
     }
 
     /// Returns whether each image of `reports` is complete, by name. Two snapshots have one name after a tag has moved. Blocks.
@@ -79,44 +97,12 @@ impl Daemons {
         let mut all = BTreeMap::new();
         for (daemon, report) in reports {
             for (mountpoint, is_complete) in report.directories.iter().flat_map(|directory| &directory.complete) {
-                let Some((instance, _)) = self.inner.image_at(daemon, mountpoint)? else { continue };
+                let Some((instance, _)) = image_at(&self.meta, daemon, mountpoint)? else { continue };
                 *all.entry(instance.image.unwrap_or_else(|| format!("snapshot {}", instance.id))).or_insert(true) &=
                     is_complete;
             }
         }
         Ok(all)
-    }
-}
-
-impl Inner {
-    fn cache_limits(&self) -> Limits {
-        self.template.extensions().cache_limits.unwrap_or_default()
-    }
-
-    /// Follows the current template, which a mounted image may not have. Blocks.
-    fn complete_after(&self, image: u64) -> Result<Option<u32>, SnapshotError> {
-        let labelled = self.meta.by_id(image)?.and_then(|record| labels::complete_after(&record.labels)?.ok());
-        let default = labelled.unwrap_or(self.template.extensions().complete_after);
-        let times = self.meta.sharers(image)?.complete_after;
-        let time = |label: &Option<String>| {
-            label.as_deref().and_then(|text| labels::parse_complete_after(text).ok()).unwrap_or(default)
-        };
-        // The earliest counts, so that no image keeps another lazy, or its layer indexes unchecked.
-        Ok(if times.is_empty() { default } else { times.iter().filter_map(time).min() })
-    }
-
-    /// Notes that a daemon serves an image, and reports its containers.
-    pub(super) fn set_mounted(&self, daemon: &Daemon, image: u64, owner: Owner) {
-        let mut state = daemon.lock();
-        state.mounted.insert(image, owner);
-        state.reported.containers.remove(&image);
-        self.unreported.send_replace(());
-    }
-
-    /// Reports everything again, to a new process.
-    pub(super) fn report_all(&self, daemon: &Daemon) {
-        daemon.lock().reported = Reported::default();
-        self.unreported.send_replace(());
     }
 
     /// Keeps a daemon up to date. Never returns.
@@ -151,25 +137,25 @@ impl Inner {
 
     async fn report_changes(self: &Arc<Self>, daemon: &Daemon) -> Result<(), ReportError> {
         let images: Vec<u64> = daemon.lock().mounted.keys().copied().collect();
-        let count = move |inner: &Self| -> Result<Vec<_>, SnapshotError> {
-            let counts = inner.meta.containers(&images)?.into_iter().map(|keys| keys.len() as u32);
+        let count = move |this: &Self| -> Result<Vec<_>, SnapshotError> {
+            let counts = this.meta.containers(&images)?.into_iter().map(|keys| keys.len() as u32);
             images
                 .into_iter()
                 .zip(counts)
-                .map(|(image, count)| Ok((image, (count, inner.complete_after(image)?))))
+                .map(|(image, count)| Ok((image, (count, this.complete_after(image)?))))
                 .collect()
         };
-        let mut changed = self.blocking(count).await?;
+        let mut changed = blocking::on(self, count).await?;
         // Noted before they are sent, so that a mount or a new process in the meantime has them sent again.
         let limits = {
-            let super::State { mounted, reported, .. } = &mut *daemon.lock();
+            let State { mounted, reported, .. } = &mut *daemon.lock();
             changed.retain(|(image, state)| reported.containers.insert(*image, *state) != Some(*state));
             reported.containers.retain(|image, _| mounted.contains_key(image));
             !std::mem::replace(&mut reported.limits, true)
         };
         let changed: Vec<_> =
             changed.into_iter().map(|(image, (count, after))| (daemon.path_of(image), count, after)).collect();
-        for request in requests(limits.then(|| self.cache_limits()), &changed) {
+        for request in requests(limits.then(|| self.limits), &changed) {
             match daemon.client().change_cache(&request).await {
                 // Upstream's nydusd and earlier releases do not evict.
                 Err(ClientError::Refused { status, .. }) if status == 404 => break,
@@ -178,6 +164,16 @@ impl Inner {
         }
         Ok(())
     }
+}
+
+/// Returns the cache counters of the daemons that respond, by name.
+pub(crate) async fn all_counters(daemons: Vec<Report>) -> Vec<(String, FullCacheReport)> {
+    let calls = daemons.into_iter().filter(|daemon| daemon.pid.is_some()).map(|daemon| async move {
+        let report = counters(&Client::new(daemon.socket).with_timeout(SCRAPE_TIMEOUT)).await;
+        let report = report.inspect_err(|error| tracing::debug!(daemon = daemon.name, %error, "no cache metrics"));
+        Some((daemon.name, report.ok()?))
+    });
+    futures::future::join_all(calls).await.into_iter().flatten().collect()
 }
 
 /// Asks for a report without the files: in dedicated mode, every daemon would list the same directory.

@@ -7,9 +7,9 @@ use nydus_registry::route::Equivalent;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::Inner;
 use crate::labels::{self, Content};
-use crate::meta::{LayerBlob, Record};
+use crate::layout::Layout;
+use crate::meta::{LayerBlob, Meta, Record};
 use crate::names::name_of;
 use crate::status::SnapshotError;
 
@@ -25,65 +25,62 @@ struct SkippedLayer {
     chunks: Option<String>,
 }
 
-impl Inner {
-    /// Blocks.
-    pub(super) fn equivalents(&self, record: &Record) -> Result<Equivalents, SnapshotError> {
-        if labels::content(&record.labels) != Content::Indexed {
-            return Ok(Equivalents::new());
-        }
-        let below = self.meta.ancestors(&record.parent)?;
-        let snapshots = Vec::from_iter(below.iter().rev().map(|(_, below)| below).chain([record]));
-        let mut listed = BTreeSet::new();
-        let mut digests = vec![BTreeSet::new(); snapshots.len()];
-        let mut is_converted = false;
-        for (top, snapshot) in snapshots.into_iter().enumerate() {
-            digests[top].extend(labels::indexed_blob(&snapshot.labels));
-            listed.extend(self.meta.sharers(snapshot.id)?.blobs);
-            let Some(image) = labels::reference(&snapshot.labels).filter(|_| labels::is_skipped(&snapshot.labels))
-            else {
-                continue;
-            };
-            let layers = self.skipped_layers(snapshot.id)?;
-            is_converted = layers.len() == top + 1 && layers[top].claim.is_none();
-            let repositories = self.meta.repositories(snapshot.id)?;
-            for (position, SkippedLayer { digest, size, chunks, claim }) in (0..=top).zip(layers) {
-                // A copy of the image in another repository may lack what is attached to it.
-                for copy in repositories.iter().filter(|_| chunks.is_some() || claim.is_none()) {
-                    listed.insert(LayerBlob {
-                        position,
-                        digest: digest.clone(),
-                        size,
-                        repository: Some(copy.name.clone()),
-                    });
-                }
-                // The signature ties the chunks to this layer, so the image may read it in the content store.
-                if chunks.is_some() {
-                    listed.insert(LayerBlob { position, digest: digest.clone(), size, repository: None });
-                }
-                digests[position].extend(chunks);
-                listed.insert(LayerBlob { position, digest, size, repository: Some(name_of(&image)) });
-            }
-        }
-        listed.retain(|blob| blob.position < digests.len());
-        for blob in &listed {
-            digests[blob.position].insert(blob.digest.clone());
-        }
-        // An attached Nydus image does not say from which layer each of its blobs was made.
-        let converted = self.meta.instance(record.id)?.filter(|_| is_converted).and_then(|instance| instance.blobs);
-        let mut found = Equivalents::new();
-        for LayerBlob { position, digest, size, repository } in listed {
-            let others = digests[position].iter().chain(converted.iter().flatten());
-            let replaces = Vec::from_iter(others.filter(|other| **other != digest).cloned());
-            if !replaces.is_empty() {
-                found.entry(repository).or_default().push(Equivalent { blob: digest, size, replaces });
-            }
-        }
-        Ok(found)
+/// Blocks.
+pub(super) fn of(meta: &Meta, layout: &Layout, record: &Record) -> Result<Equivalents, SnapshotError> {
+    if labels::content(&record.labels) != Content::Indexed {
+        return Ok(Equivalents::new());
     }
+    let below = meta.ancestors(&record.parent)?;
+    let snapshots = Vec::from_iter(below.iter().rev().map(|(_, below)| below).chain([record]));
+    let mut listed = BTreeSet::new();
+    let mut digests = vec![BTreeSet::new(); snapshots.len()];
+    let mut is_converted = false;
+    for (top, snapshot) in snapshots.into_iter().enumerate() {
+        digests[top].extend(labels::indexed_blob(&snapshot.labels));
+        listed.extend(meta.sharers(snapshot.id)?.blobs);
+        let Some(image) = labels::reference(&snapshot.labels).filter(|_| labels::is_skipped(&snapshot.labels)) else {
+            continue;
+        };
+        let layers = skipped_layers(layout, snapshot.id)?;
+        is_converted = layers.len() == top + 1 && layers[top].claim.is_none();
+        let repositories = meta.repositories(snapshot.id)?;
+        for (position, SkippedLayer { digest, size, chunks, claim }) in (0..=top).zip(layers) {
+            // A copy of the image in another repository may lack what is attached to it.
+            for copy in repositories.iter().filter(|_| chunks.is_some() || claim.is_none()) {
+                listed.insert(LayerBlob {
+                    position,
+                    digest: digest.clone(),
+                    size,
+                    repository: Some(copy.name.clone()),
+                });
+            }
+            // The signature ties the chunks to this layer, so the image may read it in the content store.
+            if chunks.is_some() {
+                listed.insert(LayerBlob { position, digest: digest.clone(), size, repository: None });
+            }
+            digests[position].extend(chunks);
+            listed.insert(LayerBlob { position, digest, size, repository: Some(name_of(&image)) });
+        }
+    }
+    listed.retain(|blob| blob.position < digests.len());
+    for blob in &listed {
+        digests[blob.position].insert(blob.digest.clone());
+    }
+    // An attached Nydus image does not say from which layer each of its blobs was made.
+    let converted = meta.instance(record.id)?.filter(|_| is_converted).and_then(|instance| instance.blobs);
+    let mut found = Equivalents::new();
+    for LayerBlob { position, digest, size, repository } in listed {
+        let others = digests[position].iter().chain(converted.iter().flatten());
+        let replaces = Vec::from_iter(others.filter(|other| **other != digest).cloned());
+        if !replaces.is_empty() {
+            found.entry(repository).or_default().push(Equivalent { blob: digest, size, replaces });
+        }
+    }
+    Ok(found)
+}
 
-    fn skipped_layers(&self, id: u64) -> Result<Vec<SkippedLayer>, SnapshotError> {
-        let path = self.layout.skipped_layers(id);
-        let layers = input::read(&path, input::MAX_STATE).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-        layers.map_err(SnapshotError::io("reading", &path))
-    }
+fn skipped_layers(layout: &Layout, id: u64) -> Result<Vec<SkippedLayer>, SnapshotError> {
+    let path = layout.skipped_layers(id);
+    let layers = input::read(&path, input::MAX_STATE).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+    layers.map_err(SnapshotError::io("reading", &path))
 }

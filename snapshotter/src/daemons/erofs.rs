@@ -15,11 +15,15 @@ use nydus_host::mounts::{self, is_mounted};
 use nydus_host::private;
 use nydusd::api::client::ClientError;
 use nydusd::api::erofs::{ErofsRequest, ErofsState};
+use nydusd::config::Template;
 use nydusd::fuse::owners::Owners;
+use tokio_util::sync::CancellationToken;
 
-use super::{Daemons, Inner, Lower, Owner};
+use super::{Daemons, Lower, Owner};
+use crate::blocking;
 use crate::labels::{self, IdMap};
-use crate::meta::Record;
+use crate::layout::Layout;
+use crate::meta::{Meta, Record};
 use crate::status::SnapshotError;
 
 /// A mount stays this long after its last container, with its page cache. Its cache files cannot be evicted meanwhile.
@@ -28,14 +32,30 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// nydusd may have to load an idle image.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-#[derive(Debug, Default)]
 pub(super) struct ErofsMounts {
+    layout: Layout,
+    meta: Arc<Meta>,
+    /// These two are the template's.
+    is_enabled: bool,
+    has_small_inode_numbers: bool,
     /// When each directory was last needed. Locked while one is unmounted.
     needed: Mutex<HashMap<PathBuf, Instant>>,
     logged: Mutex<HashSet<String>>,
 }
 
 impl ErofsMounts {
+    pub(super) fn new(layout: Layout, meta: Arc<Meta>, template: &Template) -> Self {
+        let extensions = template.extensions();
+        Self {
+            layout,
+            meta,
+            is_enabled: extensions.erofs,
+            has_small_inode_numbers: extensions.small_inode_numbers,
+            needed: Mutex::default(),
+            logged: Mutex::default(),
+        }
+    }
+
     fn needed(&self) -> MutexGuard<'_, HashMap<PathBuf, Instant>> {
         self.needed.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -45,44 +65,49 @@ impl ErofsMounts {
             tracing::warn!(image, reason, "no EROFS mount; such images stay on FUSE");
         }
     }
-}
 
-impl Daemons {
     /// Returns the EROFS mount of the image `record`, and the owner of its root; `None` if a container is to use FUSE.
-    pub(crate) async fn erofs_lower(
-        &self,
+    pub(super) async fn lower(
+        self: &Arc<Self>,
+        daemons: &Daemons,
         record: &Record,
         map: Option<&IdMap>,
     ) -> Result<Option<(Owner, Lower)>, SnapshotError> {
-        let (inner, image, extensions) = (&self.inner, record.id, self.inner.template.extensions());
-        if !extensions.erofs {
+        let image = record.id;
+        if !self.is_enabled {
             return Ok(None);
         }
-        let target = inner.layout.erofs().join(image.to_string());
+        let target = self.layout.erofs().join(image.to_string());
         let found = {
             let target = target.clone();
-            inner.blocking(move |inner| Ok(inner.reserve(&target))).await?
+            blocking::on(self, move |this| Ok(this.reserve(&target))).await?
         };
         let lower = match found {
-            Ok(was_mounted) if self.has_erofs(record, &target, was_mounted).await? => {
+            Ok(was_mounted) if self.has_erofs(daemons, record, &target, was_mounted).await? => {
                 let map = map.cloned();
-                inner.blocking(move |inner| Ok(inner.mapped(image, target, map.as_ref()))).await?
+                blocking::on(self, move |this| Ok(this.mapped(image, target, map.as_ref()))).await?
             }
             Ok(_) => return Ok(None),
             Err(error) => Err(error),
         };
-        let lower = lower.map_err(|error| inner.erofs.log_refusal(image, error.to_string())).ok();
+        let lower = lower.map_err(|error| self.log_refusal(image, error.to_string())).ok();
         Ok(lower
-            .map(|(owner, directory)| (owner, Lower { directory, xino: !extensions.small_inode_numbers, empty: None })))
+            .map(|(owner, directory)| (owner, Lower { directory, xino: !self.has_small_inode_numbers, empty: None })))
     }
 
     /// Asks nydusd, which knows whether the files are still good. An existing mount needs no answer.
-    async fn has_erofs(&self, record: &Record, target: &Path, was_mounted: bool) -> Result<bool, SnapshotError> {
-        let (inner, image) = (&self.inner, record.id);
+    async fn has_erofs(
+        &self,
+        daemons: &Daemons,
+        record: &Record,
+        target: &Path,
+        was_mounted: bool,
+    ) -> Result<bool, SnapshotError> {
+        let image = record.id;
         if !was_mounted {
-            self.serve(record).await?;
+            daemons.serve(record).await?;
         }
-        let Some(daemon) = inner.daemon_of(image).filter(|daemon| daemon.serving(image).is_some()) else {
+        let Some(daemon) = daemons.inner.daemon_of(image).filter(|daemon| daemon.serving(image).is_some()) else {
             return Ok(was_mounted);
         };
         let request = ErofsRequest { mountpoint: daemon.path_of(image), target: target.to_owned() };
@@ -96,15 +121,13 @@ impl Daemons {
                 return Ok(was_mounted);
             }
         };
-        inner.erofs.log_refusal(image, reason);
+        self.log_refusal(image, reason);
         Ok(false)
     }
-}
 
-impl Inner {
     /// Keeps a mountpoint from the sweep for a while, and returns whether it is mounted. Blocks.
     fn reserve(&self, directory: &Path) -> io::Result<bool> {
-        self.erofs.needed().insert(directory.to_owned(), Instant::now());
+        self.needed().insert(directory.to_owned(), Instant::now());
         private::create_dir(directory).and_then(|()| is_mounted(directory))
     }
 
@@ -127,14 +150,18 @@ impl Inner {
     }
 
     /// Unmounts unused images until the snapshotter stops.
-    pub(super) async fn keep_sweeping_erofs(self: Arc<Self>) {
-        while self.closing.run_until_cancelled(tokio::time::sleep(SWEEP_INTERVAL)).await.is_some() {
-            self.sweep_erofs().await;
+    pub(super) async fn keep_sweeping(self: Arc<Self>, closing: CancellationToken) {
+        if !self.is_enabled && !self.layout.erofs().exists() {
+            return;
+        }
+        while closing.run_until_cancelled(tokio::time::sleep(SWEEP_INTERVAL)).await.is_some() {
+            self.sweep().await;
         }
     }
 
-    pub(super) async fn sweep_erofs(self: &Arc<Self>) {
-        if let Err(error) = self.blocking(|inner| inner.unmount_erofs(|image| inner.directories_in_use(image))).await {
+    pub(super) async fn sweep(self: &Arc<Self>) {
+        if let Err(error) = blocking::on(self, |this| this.unmount_unused(|image| this.directories_in_use(image))).await
+        {
             tracing::warn!(error = error.full_text(), "cannot unmount unused EROFS mounts");
         }
     }
@@ -155,7 +182,7 @@ impl Inner {
     }
 
     /// Unmounts what `in_use` has not listed for a while, and at once the images for which it has no list. Blocks.
-    pub(super) fn unmount_erofs(
+    pub(super) fn unmount_unused(
         &self,
         in_use: impl Fn(u64) -> Result<Option<HashSet<PathBuf>>, SnapshotError>,
     ) -> Result<(), SnapshotError> {
@@ -170,7 +197,7 @@ impl Inner {
             if let std::collections::hash_map::Entry::Vacant(unknown) = images.entry(image) {
                 unknown.insert(in_use(image)?);
             }
-            let mut needed = self.erofs.needed();
+            let mut needed = self.needed();
             let last = needed.entry(directory.clone()).or_insert_with(Instant::now);
             match &images[&image] {
                 Some(used) if used.contains(&directory) && !stacked.contains(&directory) => *last = Instant::now(),

@@ -9,7 +9,10 @@ use nydus_control::socket::status::{RECENT_FAILURE, UnreadableImage};
 use nydusd::api::client::Client;
 use nydusd::api::failures::Failure;
 
-use super::{Daemons, Inner};
+use super::Daemons;
+use super::daemon::image_at;
+use crate::blocking;
+use crate::meta::Meta;
 use crate::status::SnapshotError;
 
 /// How long a daemon has to respond. Prometheus waits 10 s by default.
@@ -28,57 +31,53 @@ pub(crate) struct FailedReads {
     pub(crate) age: u64,
 }
 
-impl Daemons {
-    /// Tells the mirror in `data_dir` of recent failures, for its status page. Never returns.
-    pub(crate) async fn report_failures(self, data_dir: PathBuf) {
-        let mirror = nydus_control::client::Client::mirror(&data_dir).with_timeout(TIMEOUT);
-        loop {
-            tokio::time::sleep(REPORT_INTERVAL).await;
-            let recent = self.failed_reads().await.into_iter().filter(|failed| failed.age < RECENT_FAILURE);
-            let recent: Vec<_> =
-                recent.map(|FailedReads { image, cause, age, .. }| UnreadableImage { image, cause, age }).collect();
-            if recent.is_empty() {
-                continue;
-            }
-            let body = serde_json::json!(recent).to_string();
-            if let Err(error) = mirror.call(Method::POST, "/status/failures", body.into()).await {
-                // A node need not have a mirror, and one of an earlier release has no such route.
-                tracing::debug!(%error, "cannot report failed reads to the mirror");
-            }
+/// Tells the mirror in `data_dir` of recent failures, for its status page. Never returns.
+pub(crate) async fn keep_reporting(daemons: Daemons, data_dir: PathBuf) {
+    let mirror = nydus_control::client::Client::mirror(&data_dir).with_timeout(TIMEOUT);
+    loop {
+        tokio::time::sleep(REPORT_INTERVAL).await;
+        let recent = failed_reads(&daemons).await.into_iter().filter(|failed| failed.age < RECENT_FAILURE);
+        let recent: Vec<_> =
+            recent.map(|FailedReads { image, cause, age, .. }| UnreadableImage { image, cause, age }).collect();
+        if recent.is_empty() {
+            continue;
         }
-    }
-
-    /// Omits daemons that do not respond, or are of an earlier release.
-    pub(crate) async fn failed_reads(&self) -> Vec<FailedReads> {
-        let calls = self.report().into_iter().filter(|daemon| daemon.pid.is_some()).map(|daemon| async move {
-            let failures = Client::new(daemon.socket).with_timeout(TIMEOUT).failures().await;
-            let failures =
-                failures.inspect_err(|error| tracing::debug!(daemon = daemon.name, %error, "no failure metrics"));
-            failures.unwrap_or_default().into_iter().map(move |failure| (daemon.name.clone(), failure))
-        });
-        let failures: Vec<_> = futures::future::join_all(calls).await.into_iter().flatten().collect();
-        if failures.is_empty() {
-            return Vec::new();
+        let body = serde_json::json!(recent).to_string();
+        if let Err(error) = mirror.call(Method::POST, "/status/failures", body.into()).await {
+            // A node need not have a mirror, and one of an earlier release has no such route.
+            tracing::debug!(%error, "cannot report failed reads to the mirror");
         }
-        self.inner.blocking(|inner| inner.by_image(failures)).await.unwrap_or_else(|error| {
-            tracing::warn!(error = error.full_text(), "cannot name the images whose reads have failed");
-            Vec::new()
-        })
     }
 }
 
-impl Inner {
-    /// Two snapshots have one name after a tag has moved.
-    fn by_image(&self, failures: Vec<(String, Failure)>) -> Result<Vec<FailedReads>, SnapshotError> {
-        let mut all = BTreeMap::new();
-        for (daemon, Failure { mountpoint, cause, count, error, age }) in failures {
-            let Some((instance, _)) = self.image_at(&daemon, &mountpoint)? else { continue };
-            let image = instance.image.unwrap_or_else(|| format!("snapshot {}", instance.id));
-            let new = FailedReads { image: image.clone(), cause: cause.clone(), count: 0, error, age };
-            let known = all.entry((image, cause)).or_insert(new);
-            known.count += count;
-            known.age = known.age.min(age);
-        }
-        Ok(all.into_values().collect())
+/// Omits daemons that do not respond, or are of an earlier release.
+pub(crate) async fn failed_reads(daemons: &Daemons) -> Vec<FailedReads> {
+    let calls = daemons.report().into_iter().filter(|daemon| daemon.pid.is_some()).map(|daemon| async move {
+        let failures = Client::new(daemon.socket).with_timeout(TIMEOUT).failures().await;
+        let failures =
+            failures.inspect_err(|error| tracing::debug!(daemon = daemon.name, %error, "no failure metrics"));
+        failures.unwrap_or_default().into_iter().map(move |failure| (daemon.name.clone(), failure))
+    });
+    let failures: Vec<_> = futures::future::join_all(calls).await.into_iter().flatten().collect();
+    if failures.is_empty() {
+        return Vec::new();
     }
+    blocking::on(&daemons.inner.meta, |meta| by_image(meta, failures)).await.unwrap_or_else(|error| {
+        tracing::warn!(error = error.full_text(), "cannot name the images whose reads have failed");
+        Vec::new()
+    })
+}
+
+/// Two snapshots have one name after a tag has moved.
+fn by_image(meta: &Meta, failures: Vec<(String, Failure)>) -> Result<Vec<FailedReads>, SnapshotError> {
+    let mut all = BTreeMap::new();
+    for (daemon, Failure { mountpoint, cause, count, error, age }) in failures {
+        let Some((instance, _)) = image_at(meta, &daemon, &mountpoint)? else { continue };
+        let image = instance.image.unwrap_or_else(|| format!("snapshot {}", instance.id));
+        let new = FailedReads { image: image.clone(), cause: cause.clone(), count: 0, error, age };
+        let known = all.entry((image, cause)).or_insert(new);
+        known.count += count;
+        known.age = known.age.min(age);
+    }
+    Ok(all.into_values().collect())
 }

@@ -2,12 +2,18 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use nydusd::fuse::identity::{EMPTY_DIRECTORY, fits_xino};
 
-use super::{Daemons, Mode, ServeError, instance};
+use super::{Mode, Owner, ServeError};
+use crate::blocking;
 use crate::labels::IdMap;
+use crate::layout::Layout;
 use crate::status::SnapshotError;
+
+/// The limit for a `stat` of a mount's root.
+const STAT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The lower directory of a mounted image.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,13 +25,20 @@ pub(crate) struct Lower {
     pub(crate) empty: Option<PathBuf>,
 }
 
-impl Daemons {
+/// The directories in which nydusd shows its images.
+pub(super) struct Lowers<'l> {
+    pub(super) layout: &'l Layout,
+    pub(super) mode: Mode,
+    pub(super) has_small_inode_numbers: bool,
+}
+
+impl Lowers<'_> {
     /// Returns the lower directory for a mounted image. `covered` means that local layers are stacked on the image.
-    pub(crate) async fn lower(&self, image: u64, map: Option<&IdMap>, covered: bool) -> Result<Lower, SnapshotError> {
+    pub(super) async fn of(&self, image: u64, map: Option<&IdMap>, covered: bool) -> Result<Lower, SnapshotError> {
         let mut lower = self.directory(image, map).await?;
-        if covered && lower.xino && self.inner.mode() != Mode::Dedicated {
-            let empty = self.inner.layout.mounts().join(EMPTY_DIRECTORY);
-            match instance::stat(empty.clone()).await {
+        if covered && lower.xino && self.mode != Mode::Dedicated {
+            let empty = self.layout.mounts().join(EMPTY_DIRECTORY);
+            match stat(empty.clone()).await {
                 Ok(_) => lower.empty = Some(empty),
                 Err(error) => {
                     tracing::debug!(image, %error, "nydusd is outdated; copied-up files may change their numbers");
@@ -37,9 +50,9 @@ impl Daemons {
 
     /// Returns the directory of a mounted image, ID-mapped if there is a user namespace.
     async fn directory(&self, image: u64, map: Option<&IdMap>) -> Result<Lower, SnapshotError> {
-        let layout = &self.inner.layout;
+        let layout = self.layout;
         let inspect = async |directory: PathBuf| {
-            let root = instance::stat(directory.clone()).await.map_err(|error| error.status(image))?;
+            let root = stat(directory.clone()).await.map_err(|error| error.status(image))?;
             Ok::<_, SnapshotError>(Lower { directory, xino: fits_xino(root.ino()), empty: None })
         };
         if let Some(map) = map {
@@ -47,7 +60,7 @@ impl Daemons {
             return inspect(layout.mapped(image, map).unwrap_or_else(|| layout.rafs(image))).await;
         }
         let plain = inspect(layout.rafs(image)).await?;
-        if plain.xino || self.inner.mode() == Mode::Dedicated || self.inner.template.extensions().small_inode_numbers {
+        if plain.xino || self.mode == Mode::Dedicated || self.has_small_inode_numbers {
             return Ok(plain);
         }
         // An earlier release mounted the image, and running containers rely on its inode numbers. An identity mapping exposes it again with
@@ -64,21 +77,18 @@ impl Daemons {
     }
 
     /// Checks that a mounted image is available with the ID mapping of a user namespace.
-    ///
-    /// # Errors
-    /// If nydusd cannot provide the mapping.
-    pub async fn show(&self, image: u64, map: &IdMap) -> Result<(), SnapshotError> {
+    pub(super) async fn show(&self, image: u64, map: &IdMap) -> Result<(), SnapshotError> {
         let other =
             "remove \"remap-ids\" from the capabilities of containerd's proxy plugin, so that containerd maps the IDs";
-        if self.inner.mode() == Mode::Dedicated {
+        if self.mode == Mode::Dedicated {
             return Err(SnapshotError::Unimplemented(format!(
                 "a dedicated nydusd cannot map IDs into a user namespace: set daemon_mode to \"shared\", or {other}"
             )));
         }
-        let Some(place) = self.inner.layout.mapped(image, map) else {
+        let Some(place) = self.layout.mapped(image, map) else {
             return Err(SnapshotError::Unimplemented(format!("the user namespace has too many ID ranges: {other}")));
         };
-        instance::root_owner(place).await.map(drop).map_err(|error| match error {
+        root_owner(place).await.map(drop).map_err(|error| match error {
             ServeError::Dead { path, why } => SnapshotError::Unavailable(format!(
                 "ID mapping failed at {} ({why}): if nydusd is outdated, stop its containers and restart the \
                  snapshotter, or {other}",
@@ -86,5 +96,23 @@ impl Daemons {
             )),
             error => error.status(image),
         })
+    }
+}
+
+/// Returns the owner of a mount's root directory.
+pub(super) async fn root_owner(path: PathBuf) -> Result<Owner, ServeError> {
+    stat(path).await.map(|found| (found.uid(), found.gid()))
+}
+
+/// Stats the root of a mount, with a timeout.
+async fn stat(path: PathBuf) -> Result<std::fs::Metadata, ServeError> {
+    let owned = path.clone();
+    let task = blocking::spawn(move || std::fs::metadata(&owned));
+    let dead = |why: String| ServeError::Dead { path: path.clone(), why };
+    match tokio::time::timeout(STAT_TIMEOUT, task).await {
+        Ok(Ok(Ok(found))) => Ok(found),
+        Ok(Ok(Err(error))) => Err(dead(error.to_string())),
+        Ok(Err(error)) => Err(dead(error.to_string())),
+        Err(_) => Err(dead(format!("timed out after {} s", STAT_TIMEOUT.as_secs()))),
     }
 }

@@ -12,40 +12,57 @@ use nydusd::backend_source;
 use nydusd::config::Template;
 use serde_json::{Value, json};
 
-use super::sources::RemoteSource;
-use super::{Daemons, Inner, template};
+use super::credentials::Credentials;
+use super::locations::{Locations, RemoteSource};
+use super::{Settings, template};
+use crate::auth::providers::Unrenewable;
 use crate::blocking;
 use crate::labels::{self, Labels};
-use crate::meta::Record;
+use crate::layout::Layout;
+use crate::meta::{Meta, Record};
 
 /// For the test whether the node's own identity may read an image.
 const IDENTITY_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a missing blob waits for fresh credentials. It asks only once, so that a pull is refused in time.
 const CANDIDATES_TIMEOUT: Duration = Duration::from_secs(20);
 
-impl Daemons {
+pub(crate) struct Routes {
+    pub(super) layout: Layout,
+    pub(super) settings: Settings,
+    pub(super) template: Template,
+    pub(super) meta: Arc<Meta>,
+    pub(super) locations: Arc<Locations>,
+    pub(super) credentials: Arc<Credentials>,
+}
+
+impl Routes {
+    /// Returns the images whose passwords only kubelet can renew. Blocks.
+    pub(crate) fn unrenewable(&self) -> Unrenewable {
+        self.settings.keychain.unrenewable()
+    }
+
     /// Whether images are read from the registries that they were pulled from.
     pub(crate) fn reads_registries(&self) -> bool {
-        self.inner.template.backend_type() == Some(BackendKind::Registry)
+        self.template.backend_type() == Some(BackendKind::Registry)
     }
 
     /// Opens the route of an image that is being pulled with these labels.
-    pub(crate) async fn route_for_pull(&self, labels: &Labels, options: RouteOptions) -> Result<Route> {
-        let inner = self.inner.clone();
+    pub(crate) async fn route_for_pull(self: &Arc<Self>, labels: &Labels, options: RouteOptions) -> Result<Route> {
+        let routes = self.clone();
         let labels = labels.clone();
-        blocking::spawn(move || inner.route(&labels, None, options)).await?
+        blocking::spawn(move || routes.open(&labels, None, options)).await?
     }
 
     /// Whether kubelet has sent a password for `image` that may be a service account's. Blocks.
     pub(crate) fn may_lose_access(&self, image: &Reference) -> bool {
-        let keychain = &self.inner.settings.keychain;
+        let keychain = &self.settings.keychain;
         self.reads_registries() && keychain.find(image).is_some() && keychain.unrenewable().contains(image)
     }
 
     /// Whether `blob` may be out of reach once the password of the pull with these labels has ended.
-    pub(crate) async fn loses_access(&self, labels: &Labels, blob: &str) -> bool {
+    pub(crate) async fn loses_access(self: &Arc<Self>, labels: &Labels, blob: &str) -> bool {
         let Some(image) = labels::reference(labels).filter(|_| self.reads_registries()) else { return false };
-        if self.inner.settings.keychain.find(&image).is_none() {
+        if self.settings.keychain.find(&image).is_none() {
             return false;
         }
         !self.is_renewable(image, blob).await.unwrap_or_else(|error| {
@@ -55,13 +72,13 @@ impl Daemons {
     }
 
     /// Without a service account's token, a provider may fall back on the node's own identity.
-    async fn is_renewable(&self, image: Reference, blob: &str) -> Result<bool> {
-        let mut template = self.inner.template_for(&image);
-        let ask = move |inner: &Inner| {
-            let keychain = &inner.settings.keychain;
+    async fn is_renewable(self: &Arc<Self>, image: Reference, blob: &str) -> Result<bool> {
+        let mut template = self.locations.template_for(&image);
+        let ask = move |routes: &Self| {
+            let keychain = &routes.settings.keychain;
             Ok(keychain.unrenewable().contains(&image).then(|| keychain.provided_for_mount(&image)))
         };
-        let Some(provided) = self.inner.blocking(ask).await? else { return Ok(true) };
+        let Some(provided) = blocking::on(self, ask).await? else { return Ok(true) };
         let Some(credential) = provided else { return Ok(false) };
         template::set_credential(&mut template, &credential);
         let options = RouteOptions { deadline: IDENTITY_TIMEOUT, ..RouteOptions::default() };
@@ -70,33 +87,34 @@ impl Daemons {
     }
 
     /// Opens the route to all sources of a snapshot.
-    pub(crate) async fn route(&self, record: &Record, options: RouteOptions) -> Result<Route> {
-        let inner = self.inner.clone();
+    pub(crate) async fn route(self: &Arc<Self>, record: &Record, options: RouteOptions) -> Result<Route> {
+        let routes = self.clone();
         let record = record.clone();
-        blocking::spawn(move || inner.route(&record.labels, Some(&record), options)).await?
+        blocking::spawn(move || routes.open(&record.labels, Some(&record), options)).await?
     }
-}
 
-impl Inner {
     /// Blocks.
-    fn route(self: Arc<Self>, labels: &Labels, snapshot: Option<&Record>, options: RouteOptions) -> Result<Route> {
+    fn open(self: Arc<Self>, labels: &Labels, snapshot: Option<&Record>, options: RouteOptions) -> Result<Route> {
         let instance = snapshot.map(|record| self.meta.instance(record.id)).transpose()?.flatten();
         let earlier = instance.map(|instance| self.layout.image_config(&instance.daemon, instance.id));
-        let super::Settings { work_dir, skip_verify, keychain, .. } = &self.settings;
+        let Settings { work_dir, skip_verify, keychain, .. } = &self.settings;
         let filled =
             template::fill(self.template.clone(), 0, labels, work_dir, *skip_verify, keychain, earlier.as_deref())?;
         let filled = Template::parse(&filled.text)?;
         let reference = labels::reference(labels);
         let own = move |_: &Self| Ok(RemoteSource::of(reference.clone().context("its labels name no image")?));
         let in_use = backend_source::credential(&json!({"config": filled.backend_table()})).ok();
-        let mut renewal = self.clone().credentials(in_use, own);
+        let mut renewal = self.clone().credential_source(in_use, own);
         if let Some(record) = snapshot.cloned() {
             renewal = renewal.with_alternatives(move || {
-                let inner = self.clone();
+                let routes = self.clone();
                 let record = record.clone();
                 async move {
-                    let list = inner.alternatives(record.clone()).await.map_err(|error| error.full_text())?;
-                    backend_source::alternatives(list.into(), |name| inner.clone().credentials_of(record.clone(), name))
+                    let list =
+                        routes.locations.alternatives(record.clone()).await.map_err(|error| error.full_text())?;
+                    backend_source::alternatives(list.into(), |name| {
+                        routes.clone().credentials_of(record.clone(), name)
+                    })
                 }
             });
         }
@@ -104,20 +122,22 @@ impl Inner {
     }
 
     fn credentials_of(self: Arc<Self>, record: Record, repository: String) -> CredentialSource {
-        self.credentials(None, move |inner| inner.remote(&record, &repository)?.context("the image was removed"))
+        self.credential_source(None, move |routes| {
+            routes.locations.remote(&record, &repository)?.context("the image was removed")
+        })
     }
 
     /// Offers one credential after the other for the repository that `find` returns.
-    fn credentials(
+    fn credential_source(
         self: Arc<Self>,
         in_use: Option<Credential>,
         find: impl Fn(&Self) -> Result<RemoteSource> + Clone + Send + Sync + 'static,
     ) -> CredentialSource {
         let list = {
-            let inner = self.clone();
+            let routes = self.clone();
             let find = find.clone();
             move || -> Result<Candidates> {
-                let list = inner.candidates(find(&inner)?, CANDIDATES_TIMEOUT)?;
+                let list = routes.credentials.candidates(find(&routes)?, CANDIDATES_TIMEOUT)?;
                 let found = backend_source::candidates(&list).map_err(anyhow::Error::msg)?;
                 Ok(Candidates { patience: Duration::ZERO, ..found })
             }
@@ -125,7 +145,7 @@ impl Inner {
         let reader = Reader::new(self);
         let next = Arc::new(move || {
             let next =
-                || backend_source::credential(&reader.next_section(find(&reader.inner)?)?).map_err(anyhow::Error::msg);
+                || backend_source::credential(&reader.next_section(find(&reader.routes)?)?).map_err(anyhow::Error::msg);
             match next()? {
                 found if found != Credential::Anonymous && in_use.as_ref() == Some(&found) => next(),
                 found => Ok(found),
@@ -145,24 +165,28 @@ async fn look_up<T: Send + 'static>(lookup: impl FnOnce() -> Result<T> + Send + 
 
 /// Tries credentials apart from nydusd and other routes, under a number that no image has.
 struct Reader {
-    inner: Arc<Inner>,
+    routes: Arc<Routes>,
     number: u64,
     has_asked: AtomicBool,
 }
 
 impl Reader {
-    fn new(inner: Arc<Inner>) -> Self {
+    fn new(routes: Arc<Routes>) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(u64::MAX);
-        Self { inner, number: NEXT.fetch_sub(1, Ordering::Relaxed), has_asked: false.into() }
+        Self { routes, number: NEXT.fetch_sub(1, Ordering::Relaxed), has_asked: false.into() }
     }
 
     fn next_section(&self, remote: RemoteSource) -> Result<Value> {
-        Ok(self.inner.next_credential(self.number, remote, self.has_asked.swap(true, Ordering::Relaxed))?)
+        Ok(self.routes.credentials.next_credential(
+            self.number,
+            remote,
+            self.has_asked.swap(true, Ordering::Relaxed),
+        )?)
     }
 }
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        self.inner.tried_credentials.forget(self.number);
+        self.routes.credentials.forget(self.number);
     }
 }

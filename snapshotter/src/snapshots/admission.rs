@@ -220,7 +220,7 @@ impl Inner {
                             Some(Basis::Tar)
                         }
                         (Content::Bootstrap, Holds::OnlyBootstrap) => {
-                            let outline = self.daemons.outline(record.id);
+                            let outline = self.daemons.locations().outline(record.id);
                             let is_evident = has_any_layer(&chain_ids[at + 1..], &outline.layers);
                             let is_declared = declared_mark(&self.layout, record.id).exists();
                             Some(Basis::Bootstrap { is_evident, is_unverified: outline.is_unverified, is_declared })

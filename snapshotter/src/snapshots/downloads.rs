@@ -71,7 +71,7 @@ impl Snapshots {
     /// Precedes a pull by kubelet. Returns whether [`Self::download_unless_renewable`] must follow it.
     pub(crate) async fn begin_pull(&self, image: &Reference) -> Result<bool> {
         let owned = image.clone();
-        let is_at_risk = self.blocking(move |inner| Ok(inner.daemons.may_lose_access(&owned))).await?;
+        let is_at_risk = self.blocking(move |inner| Ok(inner.daemons.routes().may_lose_access(&owned))).await?;
         if is_at_risk {
             self.mark_unfinished(image).await?;
         }
@@ -96,7 +96,7 @@ impl Snapshots {
         let Some(sample) = layers.iter().find_map(|layer| layer.blob.clone()) else { return Ok(()) };
         let tops = self.blocking(move |inner| inner.lazy_tops(&layers)).await?;
         let labels = Labels::from([(labels::IMAGE_REF.to_owned(), image.to_string())]);
-        if !tops.is_empty() && self.inner.daemons.loses_access(&labels, &sample).await {
+        if !tops.is_empty() && self.inner.daemons.routes().loses_access(&labels, &sample).await {
             tracing::info!(%image, "{REASON}");
             for new in tops.iter().filter(|top| top.created_at() >= began) {
                 self.hold_containers(new.id).await?;
@@ -110,7 +110,7 @@ impl Snapshots {
     }
 
     async fn download_tops(&self, labels: &Labels, tops: &[Record]) -> anyhow::Result<()> {
-        let route = self.inner.daemons.route_for_pull(labels, RouteOptions::default()).await?;
+        let route = self.inner.daemons.routes().route_for_pull(labels, RouteOptions::default()).await?;
         for top in tops {
             if let Some(plain) = self.inner.plain.get().filter(|_| labels::is_skipped(&top.labels)) {
                 plain.complete(top, None).await?;
@@ -143,7 +143,7 @@ impl Snapshots {
         match fetch(route, &id, &path).await {
             // The snapshot was made for an image that has the same files in other blobs.
             Err(error) if is_indexed && error.downcast_ref().is_some_and(SourceError::is_missing) => {
-                let others = self.inner.daemons.route(top, RouteOptions::default()).await?;
+                let others = self.inner.daemons.routes().route(top, RouteOptions::default()).await?;
                 let fix = "it shares lazy layers with an image that cannot be read, so remove both from the node";
                 fetch(&others, &id, &path).await.context(fix)?;
             }
@@ -187,7 +187,7 @@ impl Inner {
             || (labels::is_skipped(&top.labels) && plain::detected(&self.layout, top)?.is_some());
         if is_converted {
             // Its chunk tables may be blobs of their own.
-            blobs.extend(self.daemons.outline(top.id).layers.iter().cloned());
+            blobs.extend(self.daemons.locations().outline(top.id).layers.iter().cloned());
         }
         let mut owners = HashMap::new();
         for (_, layer) in self.meta.ancestors(&top.parent)? {

@@ -234,7 +234,7 @@ impl PlainImages {
             return Err(NotLazy::Unreachable);
         }
         let daemons = self.daemons.clone();
-        if blocking(move || Ok(daemons.unrenewable())).await?.contains(image) {
+        if blocking(move || Ok(daemons.routes().unrenewable())).await?.contains(image) {
             return Err(NotLazy::Unrenewable);
         }
         let began = Instant::now();
@@ -274,7 +274,7 @@ impl PlainImages {
 
     /// Opens the route that nydusd will have for an image with these labels.
     async fn route(&self, labels: &Labels, deadline: Duration) -> Result<Route> {
-        self.daemons.route_for_pull(labels, within(deadline)).await
+        self.daemons.routes().route_for_pull(labels, within(deadline)).await
     }
 }
 

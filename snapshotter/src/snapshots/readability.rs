@@ -183,7 +183,8 @@ impl Snapshots {
     /// Extends the probe of a pull by the layer with these `labels`. Returns it if that is the bootstrap.
     pub(super) fn probe(&self, labels: &Labels, ancestors: &[Record]) -> Option<Probe> {
         let content = labels::content(labels);
-        let is_wanted = matches!(content, Content::Data | Content::Bootstrap) && self.inner.daemons.reads_registries();
+        let is_wanted =
+            matches!(content, Content::Data | Content::Bootstrap) && self.inner.daemons.routes().reads_registries();
         let image = labels::reference(labels).filter(|_| is_wanted)?;
         let key = |layer: &Labels| Some((image.to_string(), layer.get(labels::TARGET)?.clone()));
         let own_key = key(labels)?;
@@ -240,7 +241,8 @@ impl Snapshots {
                 findings.send_modify(|findings| findings.remote -= 1);
                 return Ok(());
             }
-            let route = route.get_or_try_init(|| self.inner.daemons.route_for_pull(&labels, options.clone())).await?;
+            let route =
+                route.get_or_try_init(|| self.inner.daemons.routes().route_for_pull(&labels, options.clone())).await?;
             let found = route.probe(&blob, &|| findings.send_modify(|findings| findings.is_suspect = true)).await;
             findings.send_modify(|findings| findings.add(blob, found));
             Ok(())

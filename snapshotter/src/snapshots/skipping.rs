@@ -54,7 +54,7 @@ impl Snapshots {
                 if self.veto(labels).await.is_some() {
                     return None;
                 }
-                if self.inner.daemons.loses_access(labels, &table.layer).await {
+                if self.inner.daemons.routes().loses_access(labels, &table.layer).await {
                     tracing::info!(layer = table.layer, "an eStargz layer is unpacked: its password cannot be renewed");
                     return None;
                 }

@@ -101,8 +101,10 @@ impl Snapshots {
     /// An archive brings its data into containerd's content store, and a lazy pull does not.
     async fn may_be_loaded(&self, image: u64) -> Result<bool> {
         let Some(store) = self.inner.daemons.repositories().blob_directory().await? else { return Ok(true) };
-        self.blocking(move |inner| Ok(inner.daemons.outline(image).layers.iter().any(|blob| store.join(blob).exists())))
-            .await
+        self.blocking(move |inner| {
+            Ok(inner.daemons.locations().outline(image).layers.iter().any(|blob| store.join(blob).exists()))
+        })
+        .await
     }
 }
 

@@ -88,12 +88,12 @@ impl Snapshots {
         let daemons = &self.inner.daemons;
         // An image that names another blob for the layer must not get it with the credential of the snapshot's image.
         let route = if labels::indexed_blob(&record.labels) == layer.blob {
-            daemons.route(record, RouteOptions::default()).await?
+            daemons.routes().route(record, RouteOptions::default()).await?
         } else {
             // An image's ID in CRI would parse as a repository of Docker Hub.
             ensure!(!image.name.starts_with("sha256:"), "it has no name that says where its layers are");
             let labels = Labels::from([(labels::IMAGE_REF.to_owned(), image.name.clone())]);
-            daemons.route_for_pull(&labels, RouteOptions::default()).await?
+            daemons.routes().route_for_pull(&labels, RouteOptions::default()).await?
         };
         let scratch = TempBootstrap::new(&self.inner.layout.index())?;
         let path = scratch.path().join(blob);

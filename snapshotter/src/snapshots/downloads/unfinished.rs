@@ -83,9 +83,11 @@ impl Snapshots {
                 return Ok(());
             }
             match inner.meta.by_id(top)?.and_then(|record| labels::reference(&record.labels)) {
-                Some(image) if inner.daemons.unrenewable().contains(&image) => Err(SnapshotError::Image(format!(
-                    "the download of {image} has not ended: wait for its pull, or pull it again if that has failed"
-                ))),
+                Some(image) if inner.daemons.routes().unrenewable().contains(&image) => {
+                    Err(SnapshotError::Image(format!(
+                        "the download of {image} has not ended: wait for its pull, or pull it again if that has failed"
+                    )))
+                }
                 _ => Ok(()),
             }
         })

@@ -67,7 +67,7 @@ impl PlainImages {
         let chain_id = hex(record.labels.get(labels::TARGET).context("it has no chain ID")?)?;
         let image = record.labels.get(labels::IMAGE_REF).cloned();
         tracing::info!(chain_id, image, why, "checking a skipped layer against its diff ID");
-        let route = self.daemons.route(&record, within(READ_TIMEOUT)).await?;
+        let route = self.daemons.routes().route(&record, within(READ_TIMEOUT)).await?;
         let own = self.clone();
         let blobs = blocking(move || blobs_of(&own.meta, &own.layout, record)).await?;
         let difference = self.compare_any_copies(&route, &blobs, id, &chain_id).await?;

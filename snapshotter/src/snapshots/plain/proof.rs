@@ -132,7 +132,10 @@ impl PlainImages {
         let found = blocking(move || Ok((meta.by_id(id)?, meta.containers(&[id])?.concat()))).await?;
         let (Some(record), containers) = found else { return Ok(None) };
         let daemons = self.daemons.clone();
-        let Some(after) = blocking(move || Ok(daemons.complete_after(id)?)).await? else { return Ok(Some(None)) };
+        let Some(after) = blocking(move || Ok(daemons.caches().complete_after(id)?)).await? else {
+            return Ok(Some(None));
+        };
+        let after = Duration::from_secs(after.into());
         // The nodes of a rollout must not start together.
         let delay = || after + after / 2 / 1024 * (RandomState::new().hash_one(()) % 1024) as u32;
         match (!containers.is_empty()).then(|| due.unwrap_or_else(|| Instant::now() + delay())) {
@@ -147,7 +150,7 @@ impl PlainImages {
             return Ok(());
         }
         let (layers, mut seen) = (blocking(move || layers_of(&layout, &own)).await?, BTreeSet::new());
-        let route = self.daemons.route(&record, within(READ_TIMEOUT)).await?;
+        let route = self.daemons.routes().route(&record, within(READ_TIMEOUT)).await?;
         for (layer, claim) in foreign(&layers).filter(|(layer, _)| seen.insert(&layer.digest)).collect::<Vec<_>>() {
             // Without the mirror the layer is read from the registry.
             let known = self.mirror.find(vec![layer.digest.clone()], true).await.unwrap_or_default();

@@ -230,7 +230,7 @@ impl PlainImages {
                 size = layer.size,
                 "reading a skipped layer, on which another image stands"
             );
-            let route = self.daemons.route(&record, within(READ_TIMEOUT)).await?;
+            let route = self.daemons.routes().route(&record, within(READ_TIMEOUT)).await?;
             let mut pulled = None;
             if let Some(labels) = &pull {
                 match self.copy_in_pull(labels, position).await {

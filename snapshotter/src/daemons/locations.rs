@@ -1,0 +1,215 @@
+//! The locations of an image besides the repository in its labels: the other repositories that it was pulled from, and containerd's content
+//! store. If the template names an object store, that repository is one of them.
+//!
+//! nydusd requests them when a read fails or stalls, and before the first read if the content store has one of the blobs.
+//! They are in no configuration file, so a running container also gains locations that
+//! appear later. Each repository gets the backend section that it would have as the primary source. Its credential is requested separately,
+//! and only if the repository is used.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+
+use nydus_host::sync::lock;
+use nydus_registry::BackendKind;
+use nydus_registry::registry::Reference;
+use nydus_registry::route::Equivalent;
+use nydusd::config::Template;
+use serde_json::{Value, json};
+
+use super::bootstrap::{self, Outline};
+use super::daemon::image_at;
+use super::local_blobs::LocalBlobs;
+use super::{equivalents, template};
+use crate::blocking;
+use crate::labels::{self, Content, PullSecret};
+use crate::layout::Layout;
+use crate::meta::{Meta, Record, Repository};
+use crate::names::name_of;
+use crate::repositories::Repositories;
+use crate::status::SnapshotError;
+
+type Result<T> = std::result::Result<T, SnapshotError>;
+
+pub(crate) struct Locations {
+    layout: Layout,
+    template: Template,
+    skip_verify: bool,
+    meta: Arc<Meta>,
+    repositories: Arc<Repositories>,
+    /// The outline of each image that was used. A bootstrap does not change, and is too large to read at every start.
+    outlines: Mutex<HashMap<u64, Arc<Outline>>>,
+}
+
+/// A repository of an image.
+pub(super) struct RemoteSource {
+    pub(super) reference: Reference,
+    pub(super) secret: Option<PullSecret>,
+    /// The eStargz layers that it shares; `None` if it has the whole image.
+    blobs: Option<Vec<String>>,
+}
+
+impl RemoteSource {
+    pub(super) fn of(reference: Reference) -> Self {
+        Self { reference, secret: None, blobs: None }
+    }
+}
+
+impl Locations {
+    pub(super) fn new(
+        layout: Layout,
+        template: Template,
+        skip_verify: bool,
+        meta: Arc<Meta>,
+        repositories: Arc<Repositories>,
+    ) -> Self {
+        Self { layout, template, skip_verify, meta, repositories, outlines: Mutex::default() }
+    }
+
+    /// Returns the outline of the bootstrap in a snapshot. Blocks.
+    pub(crate) fn outline(&self, image: u64) -> Arc<Outline> {
+        if let Some(known) = lock(&self.outlines).get(&image) {
+            return known.clone();
+        }
+        match Outline::read(&self.layout.upper(image)) {
+            Ok(outline) => lock(&self.outlines).entry(image).or_insert(Arc::new(outline)).clone(),
+            Err(error) => {
+                // Its mount fails, and names the fix.
+                tracing::debug!(image, error = format!("{error:#}"), "cannot read a bootstrap");
+                Arc::default()
+            }
+        }
+    }
+
+    /// Forgets an image whose snapshot was removed.
+    pub(super) fn forget(&self, image: u64) {
+        lock(&self.outlines).remove(&image);
+    }
+
+    /// Returns the other sources of the image that the daemon `name` has at `mountpoint`; `None` if there is no such image.
+    pub(crate) async fn alternatives_at(self: &Arc<Self>, name: String, mountpoint: String) -> Result<Option<Value>> {
+        let found = blocking::on(self, move |this| image_at(&this.meta, &name, &mountpoint)).await?;
+        let Some((_, record)) = found else { return Ok(None) };
+        Ok(Some(self.alternatives(record).await?.into()))
+    }
+
+    /// Returns the backend sections of an image's other sources, the local ones first.
+    pub(super) async fn alternatives(self: &Arc<Self>, record: Record) -> Result<Vec<Value>> {
+        if !self.template.backend_type().is_some_and(BackendKind::is_remote) {
+            return Ok(Vec::new());
+        }
+        self.repositories.refresh().await;
+        blocking::on(self, move |this| {
+            let mut sections = Vec::new();
+            if let Some(LocalBlobs { table, blobs }) = LocalBlobs::downloaded(&this.meta, &this.layout, &record)? {
+                sections.push(json!({"type": "localfs", "config": table, "blobs": blobs}));
+            }
+            let mut equivalents = equivalents::of(&this.meta, &this.layout, &record)?;
+            sections.extend(this.local_section(&record, equivalents.remove(&None).unwrap_or_default())?);
+            let mounted = this
+                .meta
+                .instance(record.id)?
+                .map_or_else(|| labels::reference(&record.labels), |instance| instance.image?.parse().ok());
+            let mounted = mounted.as_ref().map(name_of).filter(|_| !this.template.has_store());
+            for RemoteSource { reference, mut blobs, .. } in this.trusted_remotes(&record)? {
+                let repository = Some(name_of(&reference));
+                let equivalents = equivalents.remove(&repository).unwrap_or_default();
+                if repository == mounted {
+                    if equivalents.is_empty() {
+                        continue;
+                    }
+                    blobs = Some(Vec::new());
+                } else if let Some(blobs) = &mut blobs {
+                    blobs.extend(equivalents.iter().map(|layer| layer.blob.clone()));
+                }
+                let mut template = this.template_for(&reference);
+                template::remove_credential(&mut template);
+                sections.push(json!({
+                    "type": "registry",
+                    "config": template.backend_table(),
+                    "blobs": blobs,
+                    "repository": repository,
+                    "equivalents": equivalents,
+                }));
+            }
+            Ok(sections)
+        })
+        .await
+    }
+
+    /// Returns the section of containerd's content store, if that has blobs of the image, or some of these `equivalents`.
+    fn local_section(&self, record: &Record, mut equivalents: Vec<Equivalent>) -> Result<Option<Value>> {
+        let mut blobs = self.meta.instance(record.id)?.and_then(|instance| instance.blobs).unwrap_or_default();
+        if labels::content(&record.labels) == Content::Bootstrap {
+            // Chunk tables may be blobs of their own.
+            let outline = self.outline(record.id);
+            let tables = outline.layers.iter().filter(|table| !outline.is_unverified && !blobs.contains(table));
+            blobs.extend(Vec::from_iter(tables.cloned()));
+        }
+        let wanted = Vec::from_iter(blobs.iter().chain(equivalents.iter().map(|layer| &layer.blob)).cloned());
+        let local = LocalBlobs::link(&self.meta, &self.layout, record.id, &wanted)?;
+        let Some(local) = local.filter(|local| !local.blobs.is_empty()) else { return Ok(None) };
+        blobs.retain(|blob| local.blobs.contains(blob));
+        equivalents.retain(|layer| local.blobs.contains(&layer.blob));
+        // The store has the blobs of all repositories, so a pulled image needs more than a blob's ID.
+        if !blobs.is_empty() && labels::reference(&record.labels).is_some() {
+            blobs = bootstrap::with_chunk_digests(&self.layout.upper(record.id), blobs)
+                .map_err(|error| SnapshotError::Image(format!("{error:#}")))?;
+        }
+        Ok(Some(json!({"type": "localfs", "config": local.table, "blobs": blobs, "equivalents": equivalents})))
+    }
+
+    pub(super) fn remote(&self, record: &Record, repository: &str) -> Result<Option<RemoteSource>> {
+        Ok(self.remotes(record)?.into_iter().find(|remote| name_of(&remote.reference) == repository))
+    }
+
+    /// As [`Self::remotes`]. Data that nothing verifies comes only from the registry of the first pull, because any other can hold a
+    /// copy of the manifest and send other bytes.
+    fn trusted_remotes(&self, record: &Record) -> Result<Vec<RemoteSource>> {
+        let mut remotes = self.remotes(record)?;
+        let first = self.meta.first_repository(record)?;
+        let is_trusted =
+            |remote: &RemoteSource| first.as_ref().is_some_and(|first| first.registry() == remote.reference.registry());
+        if !remotes.iter().all(is_trusted) && self.outline(record.id).is_unverified {
+            remotes.retain(is_trusted);
+        }
+        Ok(remotes)
+    }
+
+    /// Returns the repositories of an image.
+    fn remotes(&self, record: &Record) -> Result<Vec<RemoteSource>> {
+        let mut layers = vec![record.clone()];
+        let indexed = labels::content(&record.labels) == Content::Indexed;
+        if indexed {
+            layers.extend(self.meta.ancestors(&record.parent)?.into_iter().map(|(_, layer)| layer));
+        }
+        let mut remotes: Vec<RemoteSource> = Vec::new();
+        for layer in layers {
+            let mut repositories = self.meta.repositories(layer.id)?;
+            let labelled = labels::reference(&layer.labels);
+            repositories.extend(labelled.map(|image| Repository { name: name_of(&image), secret: None }));
+            // The image of a skipped layer also has the blobs of unpacked layers below.
+            let is_whole = !indexed || (layer.id == record.id && labels::is_skipped(&layer.labels));
+            let blobs = (!is_whole).then(|| Vec::from_iter(labels::indexed_blob(&layer.labels)));
+            for Repository { name, secret } in repositories {
+                if let Some(known) = remotes.iter_mut().find(|known| name_of(&known.reference) == name) {
+                    known.secret = known.secret.take().or(secret);
+                    known.blobs.iter_mut().for_each(|known| known.extend(blobs.iter().flatten().cloned()));
+                } else {
+                    let invalid = |error| SnapshotError::Image(format!("invalid recorded repository: {error}"));
+                    remotes.push(RemoteSource {
+                        reference: name.parse().map_err(invalid)?,
+                        secret,
+                        blobs: blobs.clone(),
+                    });
+                }
+            }
+        }
+        Ok(remotes)
+    }
+
+    pub(super) fn template_for(&self, repository: &Reference) -> Template {
+        let mut template = self.template.clone().without_store();
+        template::set_repository(&mut template, repository, self.skip_verify);
+        template
+    }
+}
