@@ -61,7 +61,7 @@ use locations::Locations;
 pub(crate) use lower::Lower;
 use lower::{Lowers, root_owner};
 pub use process::Process;
-use routes::Routes;
+pub(crate) use routes::Routes;
 use tls_probe::TlsProbe;
 use version::{Version, version};
 

@@ -35,6 +35,7 @@ mod repositories;
 pub mod run;
 pub mod snapshots;
 pub mod status;
+mod turns;
 pub mod usage;
 
 pub use compat::*;

@@ -34,7 +34,7 @@ use crate::snapshots::estargz::Indexer;
 use crate::snapshots::plain::PlainImages;
 use crate::snapshots::plain::mirror::Mirror;
 use crate::snapshots::plain::sharing::Sharing;
-use crate::snapshots::{Snapshots, overlay};
+use crate::snapshots::{self, Snapshots, overlay};
 use crate::status::full_text;
 
 const TRIM_INTERVAL: Duration = Duration::from_secs(10);
@@ -145,20 +145,22 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
 
     let cache = Arc::new(Cache::new(work_dir, exclusive));
     let metrics = Arc::new(Metrics::default());
-    let snapshots = Snapshots::new(
+    let snapshots = Snapshots::with_options(
         meta.clone(),
         layout.clone(),
         overlay::probe(),
         config.volatile,
         daemons.clone(),
         cache.clone(),
-        config.estargz.then_some(indexer),
+        snapshots::Options {
+            indexer: config.estargz.then_some(indexer),
+            plain: Some(plain),
+            watcher: Some(hosts),
+            helper,
+        },
     );
-    snapshots.set_plain(plain);
-    snapshots.set_watcher(hosts);
-    helper.inspect(|program| snapshots.set_helper(program));
     snapshots.wait_for_removals(sync_remove);
-    tokio::spawn(snapshots.clone().keep_backfilling(repositories.changes()));
+    tokio::spawn(snapshots.backfill().run(repositories.changes()));
 
     let sources = Sources { daemons: daemons.clone(), meta, layout, metrics: metrics.clone(), cache };
     let sizes = Arc::new(ImageSizes::new(sources.clone(), snapshots.clone()));

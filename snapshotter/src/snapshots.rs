@@ -4,6 +4,7 @@
 //! most a directory without a record, which [`Snapshots::cleanup`] removes. Blocking work runs on tokio's blocking threads.
 
 mod admission;
+mod backfill;
 pub mod cache;
 mod directories;
 mod downloads;
@@ -18,14 +19,16 @@ pub mod overlay;
 pub mod plain;
 pub mod plan;
 mod readability;
+mod runtime_settings;
 mod skipping;
 mod volumes;
 mod walks;
+mod whole_blob;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Once, OnceLock};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
@@ -33,20 +36,27 @@ use tokio_util::sync::CancellationToken;
 
 use crate::blocking;
 use crate::daemons::{Daemons, Lower};
-use crate::hosts::{Runtime, Watcher};
+use crate::hosts::Watcher;
 use crate::labels::{self, Content, IdMap, Labels, Layer};
 use crate::layout::Layout;
 use crate::meta::{Ancestor, Kind, Meta, Record};
 use crate::status::SnapshotError;
 use crate::usage::{self, Usage};
+use admission::Admission;
+use backfill::Backfill;
 use cache::Cache;
+use directories::Directories;
+use downloads::Downloads;
 pub(crate) use downloads::downloaded_usage;
 use estargz::Indexer;
 use filter::{Filters, Subject as FilterSubject};
-use lower::Use;
+use lower::{LazyImages, Use};
 use mounts::{Chain, Mount, Overlay, Subject};
 use plain::PlainImages;
 use plan::{Skip, Steps};
+use readability::Probes;
+use runtime_settings::RuntimeSettings;
+use skipping::Skipper;
 use walks::Walks;
 
 /// How long a call waits for unmounts, which then continue in the background.
@@ -68,19 +78,32 @@ struct Inner {
     always_volatile: bool,
     daemons: Daemons,
     cache: Arc<Cache>,
-    /// If `None`, eStargz layers are unpacked.
-    indexer: Option<Indexer>,
-    plain: OnceLock<Arc<PlainImages>>,
-    watcher: OnceLock<Arc<Watcher>>,
+    plain: Option<Arc<PlainImages>>,
+    runtime: RuntimeSettings,
     /// The type of mounts on lazy images, if it is not `overlay`.
-    helper: OnceLock<&'static str>,
+    helper: Option<&'static str>,
+    directories: Directories,
+    images: LazyImages,
+    skipper: Arc<Skipper>,
+    probes: Arc<Probes>,
+    admission: Arc<Admission>,
+    downloads: Arc<Downloads>,
     walks: Walks,
-    probes: readability::Probes,
-    downloads: downloads::Downloads,
     /// Serializes the removal of directory trees in request order. [`Snapshots::cleanup`] queues behind pending removals.
     removal_lock: Mutex<()>,
     /// Whether [`Snapshots::remove`] waits for the removal.
     sync_remove: AtomicBool,
+}
+
+/// The optional parts of [`Snapshots`].
+#[derive(Default)]
+pub(crate) struct Options {
+    /// If `None`, eStargz layers are unpacked.
+    pub(crate) indexer: Option<Indexer>,
+    pub(crate) plain: Option<Arc<PlainImages>>,
+    pub(crate) watcher: Option<Arc<Watcher>>,
+    /// The program that mounts the overlays on lazy images.
+    pub(crate) helper: Option<String>,
 }
 
 /// UID and GID of a directory.
@@ -97,45 +120,71 @@ impl Snapshots {
         cache: Arc<Cache>,
         indexer: Option<Indexer>,
     ) -> Self {
-        let inner = Inner {
+        Self::with_options(
             meta,
             layout,
             overlay,
             always_volatile,
             daemons,
             cache,
+            Options { indexer, ..Options::default() },
+        )
+    }
+
+    pub(crate) fn with_options(
+        meta: Arc<Meta>,
+        layout: Layout,
+        overlay: Overlay,
+        always_volatile: bool,
+        daemons: Daemons,
+        cache: Arc<Cache>,
+        Options { indexer, plain, watcher, helper }: Options,
+    ) -> Self {
+        let runtime = RuntimeSettings(watcher);
+        let directories = Directories { layout: layout.clone(), meta: meta.clone() };
+        let images = LazyImages { daemons: daemons.clone(), plain: plain.clone() };
+        let skipper = Skipper {
+            layout: layout.clone(),
+            meta: meta.clone(),
+            directories: directories.clone(),
+            daemons: daemons.clone(),
             indexer,
-            plain: OnceLock::new(),
-            watcher: OnceLock::new(),
-            helper: OnceLock::new(),
+            plain: plain.clone(),
+            runtime: runtime.clone(),
+        };
+        let admission =
+            Admission { layout: layout.clone(), meta: meta.clone(), daemons: daemons.clone(), plain: plain.clone() };
+        let inner = Inner {
+            skipper: Arc::new(skipper),
+            probes: Arc::new(Probes::new(layout.clone(), meta.clone(), cache.clone(), daemons.routes().clone())),
+            admission: Arc::new(admission),
+            downloads: Arc::new(Downloads::new(layout.clone(), meta.clone(), daemons.clone(), plain.clone())),
+            // Leaked once, because the released `Mount` has a static type.
+            helper: helper.map(|program| &*format!("fuse.{program}").leak()),
             walks: Walks::default(),
-            probes: readability::Probes::default(),
-            downloads: downloads::Downloads::default(),
             removal_lock: Mutex::default(),
             sync_remove: AtomicBool::new(false),
+            meta,
+            layout,
+            overlay,
+            always_volatile,
+            daemons,
+            cache,
+            plain,
+            runtime,
+            directories,
+            images,
         };
         Self { inner: Arc::new(inner) }
     }
 
-    pub(crate) fn set_plain(&self, plain: Arc<PlainImages>) {
-        self.inner.plain.get_or_init(|| plain);
+    pub(crate) fn downloads(&self) -> &Arc<Downloads> {
+        &self.inner.downloads
     }
 
-    pub(crate) fn set_watcher(&self, watcher: Arc<Watcher>) {
-        self.inner.watcher.get_or_init(|| watcher);
-    }
-
-    /// Catches up with containerd, which may have got a new host, or have restarted with other settings, a moment ago.
-    async fn refresh_settings(&self) {
-        if let Some(watcher) = self.inner.watcher.get() {
-            watcher.refresh().await;
-        }
-    }
-
-    /// Has `program` mount the overlays on lazy images.
-    pub(crate) fn set_helper(&self, program: &str) {
-        // Leaked once, because the released `Mount` has a static type.
-        self.inner.helper.get_or_init(|| format!("fuse.{program}").leak());
+    pub(crate) fn backfill(&self) -> Backfill {
+        let Inner { layout, meta, daemons, runtime, .. } = &*self.inner;
+        Backfill { layout: layout.clone(), meta: meta.clone(), daemons: daemons.clone(), runtime: runtime.clone() }
     }
 
     /// Sets whether [`Snapshots::remove`] waits until the disk space is free.
@@ -156,7 +205,7 @@ impl Snapshots {
         gone: CancellationToken,
     ) -> Result<Vec<Mount>> {
         check_not_empty("key", &key)?;
-        self.refresh_settings().await;
+        self.inner.runtime.refresh().await;
         // Only the snapshotter may set this label.
         let mut labels = labels;
         labels.remove(labels::STARGZ_LAYER);
@@ -165,7 +214,9 @@ impl Snapshots {
         match (&layer.target, &layer.image) {
             (Some(_), Some(image)) => self.inner.daemons.expect(image),
             (Some(_), None) => warn_missing_labels(),
-            (None, _) if parent.is_empty() => self.refuse_bare_blob(&key).await?,
+            (None, _) if parent.is_empty() => {
+                imports::refuse_bare_blob(self.inner.daemons.repositories(), &key).await?;
+            }
             (None, _) => {}
         }
         if let Some(map) = layer.id_map.clone() {
@@ -175,33 +226,33 @@ impl Snapshots {
             }
         }
         let (Steps { skips, chain, needs_admission }, ancestors) = self.plan(kind, &key, &parent, &layer).await?;
-        let probe = self.probe(&labels, &ancestors);
+        let probe = self.inner.probes.probe(&labels, &ancestors);
         for skip in skips {
-            if let Some((target, skipped)) = self.skip(skip, &labels, ancestors.first()).await {
-                return Err(self.supply(target, key, parent, labels, skipped).await);
+            if let Some((target, skipped)) = self.inner.skipper.skip(skip, &labels, ancestors.first()).await {
+                return Err(self.inner.skipper.supply(target, key, parent, labels, skipped).await);
             }
         }
         if let Some(probe) = &probe {
             probe.wait_at_prepare().await;
         }
         if let Some(image) = chain.image.filter(|_| layer.target.is_none()) {
-            self.check_downloaded(image).await?;
+            self.inner.downloads.unfinished().check_downloaded(image).await?;
         }
         if needs_admission {
-            self.admit(&key, &parent, &ancestors).await?;
+            self.inner.admission.admit(&key, &parent, &ancestors).await?;
         }
         let served = match chain.image {
-            Some(image) => Some(self.serve(image, &ancestors, &layer, Use::New(&labels)).await?),
+            Some(image) => Some(self.inner.images.serve(image, &ancestors, &layer, Use::New(&labels)).await?),
             None => None,
         };
         let (served, lower) = served.unzip();
         self.blocking(move |inner| {
-            let owner = inner.root_owner(&layer, &chain, served)?;
+            let owner = inner.directories.root_owner(&layer, &chain, served)?;
             let record = inner.meta.create(&key, &parent, kind, &labels, |id| {
-                let made = inner.make_directories(id, kind == Kind::Active, owner);
-                let made = made.and_then(|()| inner.mark_lower(id, lower.as_ref()));
-                let made = made.and_then(|()| inner.mark_unconfirmed(id, &layer));
-                let made = made.and_then(|()| inner.mount_idmapped(id, &layer, &chain)).and_then(|()| {
+                let made = inner.directories.make_directories(id, kind == Kind::Active, owner);
+                let made = made.and_then(|()| inner.directories.mark_lower(id, lower.as_ref()));
+                let made = made.and_then(|()| inner.admission.mark_unconfirmed(id, &layer));
+                let made = made.and_then(|()| inner.directories.mount_idmapped(id, &layer, &chain)).and_then(|()| {
                     if gone.is_cancelled() {
                         let text = format!("request for snapshot {key:?} was cancelled by the caller");
                         return Err(SnapshotError::Unavailable(text));
@@ -209,8 +260,8 @@ impl Snapshots {
                     Ok(())
                 });
                 if made.is_err() {
-                    inner.unmount_idmapped_or_warn(id);
-                    inner.discard_or_warn(id);
+                    inner.directories.unmount_idmapped_or_warn(id);
+                    inner.directories.discard_or_warn(id);
                 }
                 made
             })?;
@@ -228,25 +279,27 @@ impl Snapshots {
     /// # Errors
     /// `NotFound`, `FailedPrecondition` for a committed snapshot, or the error of [`Daemons::serve`].
     pub async fn mounts(&self, key: String) -> Result<Vec<Mount>> {
-        self.refresh_settings().await;
+        self.inner.runtime.refresh().await;
         let owned_key = key.clone();
         let (record, requested, chain, ancestors) = self.blocking(move |inner| inner.existing(&owned_key)).await?;
         let mut layer = requested.clone();
-        if layer.id_map.is_some() && self.may_fill_volumes(&key).await? {
+        let Inner { daemons, runtime, .. } = &*self.inner;
+        if layer.id_map.is_some() && volumes::may_fill_volumes(daemons.repositories(), &runtime.current(), &key).await?
+        {
             layer.id_map = None;
         }
         let served = match chain.image {
             None => None,
             Some(image) => {
                 let was_on_erofs = self.blocking(move |inner| Ok(inner.layout.erofs_mark(record.id).exists())).await?;
-                Some(self.serve(image, &ancestors, &layer, Use::Again { was_on_erofs }).await?)
+                Some(self.inner.images.serve(image, &ancestors, &layer, Use::Again { was_on_erofs }).await?)
             }
         };
         let (served, lower) = served.unzip();
         self.blocking(move |inner| {
-            inner.restore_directories(&record, &requested, &chain, served)?;
-            inner.mark_lower(record.id, lower.as_ref())?;
-            inner.mount_idmapped(record.id, &layer, &chain)?;
+            inner.directories.restore_directories(&record, &requested, &chain, served)?;
+            inner.directories.mark_lower(record.id, lower.as_ref())?;
+            inner.directories.mount_idmapped(record.id, &layer, &chain)?;
             overlay::forget_volatile(&inner.layout.upper(record.id), &inner.layout.work(record.id))
                 .map_err(SnapshotError::io("clearing", inner.layout.work(record.id)))?;
             inner.mounts(&record, &layer, &chain, lower.as_ref())
@@ -273,7 +326,7 @@ impl Snapshots {
         let refusals = self.inner.probes.conclude(&key).await;
         let (record, mounts_ahead) = self
             .blocking(move |inner| {
-                inner.refuse_unreadable(&key, &refusals)?;
+                inner.probes.refuse_unreadable(&key, &refusals)?;
                 let record = inner.meta.commit(&name, &key, &labels)?;
                 // An image that is about to be downloaded is mounted from its files.
                 let mounts_ahead = labels::content(&record.labels) == Content::Bootstrap
@@ -286,7 +339,7 @@ impl Snapshots {
         if mounts_ahead {
             self.inner.daemons.mount_ahead(&record);
         }
-        if let Some(plain) = self.inner.plain.get() {
+        if let Some(plain) = &self.inner.plain {
             plain.save_reason(&record).await;
             plain.index_unpacked(&record).await;
         }
@@ -320,8 +373,8 @@ impl Snapshots {
         // The record is gone, so the call has succeeded, and an error would abort containerd's garbage collection. The next cleanup removes
         // any leftovers.
         self.blocking(move |inner| {
-            inner.unmount_idmapped_or_warn(record.id);
-            inner.move_to_trash_or_warn(record.id);
+            inner.directories.unmount_idmapped_or_warn(record.id);
+            inner.directories.move_to_trash_or_warn(record.id);
             Ok(())
         })
         .await?;
@@ -331,7 +384,7 @@ impl Snapshots {
             let guard = removal_lock.lock().await;
             let mut freed = snapshots
                 .blocking(move |inner| {
-                    inner.discard_or_warn(record.id);
+                    inner.directories.discard_or_warn(record.id);
                     Ok(())
                 })
                 .await;
@@ -343,7 +396,7 @@ impl Snapshots {
                 tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs");
             }
         });
-        if self.inner.sync_remove.load(Ordering::Relaxed) || self.inner.runtime().overlayfs.sync_remove {
+        if self.inner.sync_remove.load(Ordering::Relaxed) || self.inner.runtime.current().overlayfs.sync_remove {
             freed.await.map_err(|error| SnapshotError::Task(error.to_string()))?;
         }
         Ok(())
@@ -424,7 +477,7 @@ impl Snapshots {
         let daemons = self.inner.daemons.clone();
         wait_for_release(async move { daemons.release_orphans().await }).await;
         let guard = self.inner.removal_lock.lock().await;
-        self.blocking(Inner::sweep).await?;
+        self.blocking(|inner| inner.directories.sweep()).await?;
         drop(guard);
         self.inner.cache.reclaim_and_retry(&self.inner.meta).await
     }
@@ -441,20 +494,14 @@ impl Snapshots {
     }
 
     async fn blocking<T: Send + 'static>(&self, work: impl FnOnce(&Inner) -> Result<T> + Send + 'static) -> Result<T> {
-        let inner = self.inner.clone();
-        let task = blocking::spawn(move || work(&inner));
-        task.await.map_err(|error| SnapshotError::Task(error.to_string()))?
+        blocking::on(&self.inner, work).await
     }
 }
 
 impl Inner {
-    fn runtime(&self) -> Runtime {
-        self.watcher.get().map(|watcher| watcher.runtime()).unwrap_or_default()
-    }
-
     /// Follows overlayfs's `upperdir_label`. A lazy layer gets no label, because no directory has its files.
     fn labelled(&self, mut record: Record) -> Record {
-        if self.runtime().overlayfs.upperdir_label && labels::content(&record.labels) == Content::Files {
+        if self.runtime.current().overlayfs.upperdir_label && labels::content(&record.labels) == Content::Files {
             let upper = self.layout.upper(record.id).to_string_lossy().into_owned();
             record.labels.insert(labels::UPPER_DIRECTORY.to_owned(), upper);
         }
@@ -511,9 +558,11 @@ impl Inner {
             id_map: layer.id_map.as_ref(),
         };
         let mut mounts = mounts::on(subject, &chain.local, image, &self.layout, self.overlay);
-        mounts::add_options(&mut mounts, self.runtime().overlayfs.mount_options, image.is_some());
-        if let Some((kind, id)) = self.helper.get().zip(chain.image.filter(|_| image.is_some())) {
-            mounts.iter_mut().try_for_each(|mount| self.through_helper(mount, kind, record.id, id))?;
+        mounts::add_options(&mut mounts, self.runtime.current().overlayfs.mount_options, image.is_some());
+        if let Some((kind, id)) = self.helper.zip(chain.image.filter(|_| image.is_some())) {
+            mounts
+                .iter_mut()
+                .try_for_each(|mount| helper::through_helper(&self.meta, &self.layout, mount, kind, record.id, id))?;
         }
         Ok(mounts)
     }

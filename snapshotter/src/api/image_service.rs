@@ -190,7 +190,9 @@ async fn forward(
     }
     let response = sending.await?;
     match inspected {
-        Some(image) if snapshots.is_unfinished(&image).await.map_err(failure)? => Ok(absent_image()),
+        Some(image) if snapshots.downloads().unfinished().is_marked(&image).await.map_err(failure)? => {
+            Ok(absent_image())
+        }
         _ => Ok(response),
     }
 }
@@ -200,16 +202,16 @@ async fn pull(
     image: &Reference,
     by_containerd: impl Future<Output = Result<Response<BoxBody>, Status>>,
 ) -> Result<Response<BoxBody>, Status> {
-    let is_at_risk = snapshots.begin_pull(image).await.map_err(failure)?;
+    let is_at_risk = snapshots.downloads().begin_pull(image).await.map_err(failure)?;
     let began = SystemTime::now();
     let response = by_containerd.await?;
     if is_error(&response) {
         return Ok(response);
     }
     if is_at_risk {
-        snapshots.download_unless_renewable(image, began).await.map_err(failure)?;
+        snapshots.downloads().download_unless_renewable(image, began).await.map_err(failure)?;
     }
-    snapshots.mark_finished(image).await.map_err(failure)?;
+    snapshots.downloads().unfinished().unmark(image).await.map_err(failure)?;
     Ok(response)
 }
 

@@ -35,6 +35,13 @@ pub(crate) struct Routes {
     pub(super) credentials: Arc<Credentials>,
 }
 
+impl std::fmt::Debug for Routes {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        // The template may hold credentials.
+        f.debug_struct("Routes").finish_non_exhaustive()
+    }
+}
+
 impl Routes {
     /// Returns the images whose passwords only kubelet can renew. Blocks.
     pub(crate) fn unrenewable(&self) -> Unrenewable {

@@ -94,6 +94,14 @@ impl Repositories {
         }
     }
 
+    /// As [`Self::current_images`], for a caller that cannot go on without them.
+    pub(crate) async fn require_images(self: &Arc<Self>) -> Result<Arc<[ScannedImage]>, SnapshotError> {
+        // The listing has logged the cause.
+        self.current_images().await.map_err(|_| {
+            SnapshotError::Unavailable("containerd does not list its images: check containerd.address".to_owned())
+        })
+    }
+
     /// Returns the images of the last listing, which may include removed ones. Waits, briefly, only if a change is not listed yet.
     pub(crate) async fn known_images(self: &Arc<Self>) -> Arc<[ScannedImage]> {
         let outdated = self.listings.known().outdated;

@@ -14,22 +14,24 @@
 //!
 //! The others need no look at any image: indexes have computed their diff IDs.
 
-mod repository;
-
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::{fs, io};
 
 use nydus_host::{private, text};
 use nydus_registry::registry::Reference;
 
-use super::plain::{self, Detected, Verdict};
-use super::{Inner, Result, Snapshots};
+use super::Result;
+use super::plain::{self, Detected, PlainImages, Verdict};
+use crate::blocking;
+use crate::daemons::Daemons;
 use crate::daemons::bootstrap::{self, Holds};
-use crate::labels::{self, Content};
+use crate::labels::{self, Content, Layer};
 use crate::layout::Layout;
-use crate::meta::Record;
+use crate::meta::{Meta, Record};
 use crate::names::{chain, name_of};
-use crate::repositories::{Description, Listed, ScannedImage, Unlisted, chain_id};
+use crate::repositories::{Description, Listed, Repositories, ScannedImage, Unlisted, chain_id};
 use crate::status::SnapshotError;
 
 /// Images in one part of a message.
@@ -82,20 +84,28 @@ enum Doubt {
     Unconfirmed,
 }
 
-impl Snapshots {
+#[derive(Debug)]
+pub(super) struct Admission {
+    pub(super) layout: Layout,
+    pub(super) meta: Arc<Meta>,
+    pub(super) daemons: Daemons,
+    pub(super) plain: Option<Arc<PlainImages>>,
+}
+
+impl Admission {
     /// Fails unless the new container or view `key` may stand on `parent`. `ancestors` begin with that.
-    pub(super) async fn admit(&self, key: &str, parent: &str, ancestors: &[Record]) -> Result<()> {
-        let Some(plain) = self.inner.plain.get() else { return Ok(()) };
+    pub(super) async fn admit(self: &Arc<Self>, key: &str, parent: &str, ancestors: &[Record]) -> Result<()> {
+        let Some(plain) = &self.plain else { return Ok(()) };
         let parent = parent.to_owned();
         let ancestors = ancestors.to_vec();
-        let layers = self.blocking(move |inner| inner.unproved(&parent, &ancestors)).await?;
+        let layers = blocking::on(self, move |this| this.unproved(&parent, &ancestors)).await?;
         let namespace = namespace_of(key);
         let images = match &layers[..] {
             [] => return Ok(()),
             [(layer @ Unproved { basis: Basis::Bootstrap { is_evident: true, is_unverified: false, .. }, .. }, _)] => {
                 self.images_for_bootstrap(layer, namespace).await
             }
-            _ => self.inner.daemons.repositories().current_images().await,
+            _ => self.daemons.repositories().current_images().await,
         };
         let mut outcome = Ok(());
         for (layer, verdict) in layers {
@@ -139,7 +149,7 @@ impl Snapshots {
                         Doubt::Unconfirmed => "containerd does not list its images".to_owned(),
                     };
                     // The check may need the repository of a pull that has just ended.
-                    self.inner.daemons.repositories().refresh().await;
+                    self.daemons.repositories().refresh().await;
                     plain.check(&layer.record, why).await.map_err(|error| {
                         let error = text::report(&*error);
                         let fault = format!("could not be checked against its diff ID yet ({error}): {TRY_AGAIN}");
@@ -162,7 +172,7 @@ impl Snapshots {
     /// The start of an ordinary Nydus image must not depend on containerd's API. So that is asked only if a known image would refuse the
     /// layer, because the image may have been removed since.
     async fn images_for_bootstrap(&self, layer: &Unproved, namespace: Option<&str>) -> Listed {
-        let repositories = self.inner.daemons.repositories();
+        let repositories = self.daemons.repositories();
         let known = repositories.known_images().await;
         let is_contradicted = matches!(layer.parties(&known).doubt(namespace), Some(Doubt::Contradicted(_)));
         if is_contradicted || layer.refuse_annotated_repository(&known).is_err() {
@@ -172,33 +182,6 @@ impl Snapshots {
         }
     }
 
-    /// Returns the refusal for a skipped base layer whose bootstrap could not be made.
-    pub(super) async fn unreadable_base(&self, record: &Record, error: anyhow::Error) -> SnapshotError {
-        let images = self.inner.daemons.repositories().current_images().await.unwrap_or_default();
-        let chain_id = record.labels.get(labels::TARGET);
-        let holders = images.iter().filter(|image| image.layers.iter().any(|layer| Some(&layer.chain_id) == chain_id));
-        SnapshotError::Unavailable(format!(
-            "cannot get the files of a base layer that was skipped for {} ({}): {TRY_AGAIN} {}",
-            pulled_for(record),
-            text::report(&*error),
-            removal(&[&holders.map(name).collect()])
-        ))
-    }
-}
-
-impl Parties<'_> {
-    /// Judges the layer for a container in `namespace`, which cannot be of another namespace's image.
-    fn doubt(&self, namespace: Option<&str>) -> Option<Doubt> {
-        let counts = |image: &(&str, &str)| namespace.is_none_or(|namespace| namespace == image.0);
-        match list(&self.differing.iter().copied().filter(counts).collect()) {
-            Some(others) => Some(Doubt::Contradicted(others)),
-            None if self.agreeing.iter().any(counts) => None,
-            None => Some(Doubt::Unconfirmed),
-        }
-    }
-}
-
-impl Inner {
     /// Returns the unproved layers that a container would see, the topmost first, each with the verdict of a check that it has failed.
     fn unproved(&self, parent: &str, ancestors: &[Record]) -> Result<Vec<(Unproved, Option<Verdict>)>> {
         let keys = std::iter::once(parent).chain(ancestors.iter().map(|record| record.parent.as_str()));
@@ -241,6 +224,105 @@ impl Inner {
             }
         }
         Ok(layers)
+    }
+
+    fn unconfirmed_mark(&self, id: u64) -> PathBuf {
+        self.layout.snapshot(id).join("unconfirmed")
+    }
+
+    pub(super) fn mark_unconfirmed(&self, id: u64, layer: &Layer) -> Result<()> {
+        if layer.content != Content::Bootstrap || layer.image.is_none() {
+            return Ok(());
+        }
+        let mark = self.unconfirmed_mark(id);
+        private::write(&mark, "").map_err(SnapshotError::io("creating", &mark))
+    }
+
+    /// Fails if the images with this bootstrap have not come from the repository in its labels. `known` may be outdated.
+    async fn confirm_repository(self: &Arc<Self>, layer: &Unproved, known: &[ScannedImage]) -> Result<()> {
+        let Some(labelled) = labels::reference(&layer.record.labels) else { return Ok(()) };
+        let id = layer.record.id;
+        let recorded = blocking::on(self, move |this| {
+            this.unconfirmed_mark(id).exists().then(|| this.meta.repositories(id)).transpose()
+        });
+        let Some(recorded) = recorded.await? else { return Ok(()) };
+        let repository = name_of(&labelled);
+        if !recorded.iter().any(|pulled| pulled.name == repository) && !layer.has_image_in(&repository, known) {
+            let repositories = self.daemons.repositories();
+            // The mark stays, and the next start asks again.
+            let Ok(images) = repositories.current_images().await else { return Ok(()) };
+            let holders = layer.holders(&images);
+            // Without any image, the caller keeps records of its own, as BuildKit does.
+            let mut is_confirmed = holders.is_empty() || layer.has_image_in(&repository, &images);
+            for (image, _) in holders {
+                is_confirmed = is_confirmed || repositories.was_pulled(image, &labelled).await?;
+            }
+            if !is_confirmed {
+                return Err(layer.forgery(&repository, &images));
+            }
+        }
+        let mark = self.unconfirmed_mark(id);
+        blocking::on(self, move |_| match fs::remove_file(&mark) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(SnapshotError::io("removing", &mark)(error)),
+            _ => Ok(()),
+        })
+        .await
+    }
+
+    /// Fails if an image of `namespace` would get unverified data from a registry other than its own.
+    async fn require_one_registry(
+        self: &Arc<Self>,
+        layer: &Unproved,
+        images: &[ScannedImage],
+        namespace: Option<&str>,
+    ) -> Result<()> {
+        let repositories = self.daemons.repositories();
+        // An image without labels has its repository from the scan.
+        repositories.refresh().await;
+        let record = layer.record.clone();
+        let Some(first) = blocking::on(self, move |this| this.meta.first_repository(&record)).await? else {
+            return Ok(());
+        };
+        for (image, _) in layer.holders(images) {
+            let Ok(reference) = image.name.parse::<Reference>() else { continue };
+            let counts = namespace.is_none_or(|namespace| namespace == image.target.namespace);
+            // CRI also names each image by its ID, which would parse as a repository of Docker Hub.
+            if !counts || image.name.starts_with("sha256:") || reference.registry() == first.registry() {
+                continue;
+            }
+            // Any other name is only a tag of the first image.
+            if repositories.was_pulled(image, &reference).await? || self.may_be_loaded(layer.record.id).await? {
+                let fault = format!(
+                    "has no chunk digests, so nothing shows that {} sends the bytes of {}; convert the image with nydusify, \
+                     or use it from one registry:",
+                    first.registry(),
+                    image.name
+                );
+                return Err(SnapshotError::Image(layer.refusal(&layer.parties(images), &fault)));
+            }
+        }
+        Ok(())
+    }
+
+    /// An archive brings its data into containerd's content store, and a lazy pull does not.
+    async fn may_be_loaded(self: &Arc<Self>, image: u64) -> Result<bool> {
+        let Some(store) = self.daemons.repositories().blob_directory().await? else { return Ok(true) };
+        blocking::on(self, move |this| {
+            Ok(this.daemons.locations().outline(image).layers.iter().any(|blob| store.join(blob).exists()))
+        })
+        .await
+    }
+}
+
+impl Parties<'_> {
+    /// Judges the layer for a container in `namespace`, which cannot be of another namespace's image.
+    fn doubt(&self, namespace: Option<&str>) -> Option<Doubt> {
+        let counts = |image: &(&str, &str)| namespace.is_none_or(|namespace| namespace == image.0);
+        match list(&self.differing.iter().copied().filter(counts).collect()) {
+            Some(others) => Some(Doubt::Contradicted(others)),
+            None if self.agreeing.iter().any(counts) => None,
+            None => Some(Doubt::Unconfirmed),
+        }
     }
 }
 
@@ -300,6 +382,24 @@ impl Unproved {
             self.chain_id,
             removal(&[&parties.agreeing, &parties.differing])
         )
+    }
+
+    /// Fails if an image's annotation has chosen the repository. This also covers eStargz layers, and bootstraps without a mark.
+    fn refuse_annotated_repository(&self, images: &[ScannedImage]) -> Result<()> {
+        let Some(own) = labels::reference(&self.record.labels).as_ref().map(name_of) else { return Ok(()) };
+        let is_annotated = self.holders(images).iter().any(|(_, layer)| layer.named_repository.as_ref() == Some(&own));
+        if is_annotated && !self.has_image_in(&own, images) { Err(self.forgery(&own, images)) } else { Ok(()) }
+    }
+
+    fn has_image_in(&self, repository: &str, images: &[ScannedImage]) -> bool {
+        self.holders(images)
+            .iter()
+            .any(|(image, _)| image.name.parse().is_ok_and(|image| name_of(&image) == repository))
+    }
+
+    fn forgery(&self, repository: &str, images: &[ScannedImage]) -> SnapshotError {
+        let fault = format!("names {repository} as its repository, and was not pulled from there:");
+        SnapshotError::Image(self.refusal(&self.parties(images), &fault))
     }
 }
 
@@ -361,4 +461,21 @@ fn list(names: &Names<'_>) -> Option<String> {
         1..=MAX_NAMED => Some(first),
         count => Some(format!("{first} and {} more with that layer", count - MAX_NAMED)),
     }
+}
+
+/// Returns the refusal for a skipped base layer whose bootstrap could not be made.
+pub(super) async fn unreadable_base(
+    repositories: &Arc<Repositories>,
+    record: &Record,
+    error: anyhow::Error,
+) -> SnapshotError {
+    let images = repositories.current_images().await.unwrap_or_default();
+    let chain_id = record.labels.get(labels::TARGET);
+    let holders = images.iter().filter(|image| image.layers.iter().any(|layer| Some(&layer.chain_id) == chain_id));
+    SnapshotError::Unavailable(format!(
+        "cannot get the files of a base layer that was skipped for {} ({}): {TRY_AGAIN} {}",
+        pulled_for(record),
+        text::report(&*error),
+        removal(&[&holders.map(name).collect()])
+    ))
 }

@@ -1,8 +1,9 @@
 //! The directories of snapshots, which are created before a record is committed and removed after it is deleted.
 
 use std::collections::HashSet;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::{fs, io};
 
 use nix::errno::Errno;
@@ -10,17 +11,25 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nydus_host::private::{self, is_full};
 use nydusd::fuse::owners::Owners;
 
-use super::{Inner, Owner, Result};
+use super::{Owner, Result};
+use crate::daemons::Lower;
 use crate::labels::Layer;
-use crate::meta::{Kind, Record};
+use crate::layout::Layout;
+use crate::meta::{Kind, Meta, Record};
 use crate::snapshots::mounts::Chain;
 use crate::status::SnapshotError;
 
-impl Inner {
+#[derive(Debug, Clone)]
+pub(super) struct Directories {
+    pub(super) layout: Layout,
+    pub(super) meta: Arc<Meta>,
+}
+
+impl Directories {
     /// Creates the directories of a snapshot whose record is about to be committed.
     ///
     /// They are not synced, because on ext4 that would wait for all recently unpacked files. After a power cut
-    /// [`Inner::restore_directories`] recreates them.
+    /// [`Self::restore_directories`] recreates them.
     pub(super) fn make_directories(&self, id: u64, writable: bool, owner: Option<Owner>) -> Result<()> {
         let top = self.layout.snapshot(id);
         // An uncommitted transaction may have left a directory with this ID.
@@ -58,6 +67,33 @@ impl Inner {
         }
         tracing::warn!(id = record.id, "snapshot directories missing, possibly after a power cut; recreating them");
         self.make_directories(record.id, writable, self.root_owner(layer, chain, served)?)
+    }
+
+    /// Records whether a snapshot is on EROFS.
+    pub(super) fn mark_lower(&self, id: u64, lower: Option<&Lower>) -> Result<()> {
+        let mark = self.layout.erofs_mark(id);
+        match lower.map(|lower| (lower.directory.starts_with(self.layout.erofs()), mark.exists())) {
+            Some((true, false)) => private::write(&mark, "").map_err(SnapshotError::io("creating", &mark)),
+            Some((false, true)) => fs::remove_file(&mark).map_err(SnapshotError::io("removing", &mark)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the owner for a snapshot's root. The mount's root is the upper directory, so, as in containerd, it inherits the owner of the
+    /// topmost local layer, or else of the image.
+    pub(super) fn root_owner(&self, layer: &Layer, chain: &Chain, served: Option<Owner>) -> Result<Option<Owner>> {
+        if let Some(map) = &layer.id_map {
+            return Ok(Some((map.root_user, map.root_group)));
+        }
+        let Some(below) = chain.local.first().map(|id| self.layout.upper(*id)) else { return Ok(served) };
+        match fs::metadata(&below) {
+            Ok(found) => Ok(Some((found.uid(), found.gid()))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(SnapshotError::Image(format!(
+                "lower layer {} is missing, possibly after a power cut: remove the image and pull it again",
+                below.display()
+            ))),
+            Err(error) => Err(SnapshotError::io("inspecting", &below)(error)),
+        }
     }
 
     /// Mounts the layers below a snapshot with the ID mapping of its user namespace, if it has one.

@@ -11,33 +11,40 @@ use nydus_host::input;
 use nydusd::config::Template;
 use serde_json::json;
 
+use super::Result;
 use super::mounts::Mount;
-use super::{Inner, Result};
 use crate::daemons::template::ConfigureError;
 use crate::daemons::{ServeError, bootstrap};
+use crate::layout::Layout;
+use crate::meta::Meta;
 use crate::status::SnapshotError;
 
-impl Inner {
-    /// Turns the overlay of snapshot `id` on `image` into a mount of the type `kind`.
-    pub(super) fn through_helper(&self, mount: &mut Mount, kind: &'static str, id: u64, image: u64) -> Result<()> {
-        let failed = |error: ServeError| error.status(image);
-        let unmounted = || SnapshotError::Unavailable(format!("image {image} was unmounted meanwhile: try again"));
-        let instance = self.meta.instance(image)?.ok_or_else(unmounted)?;
-        let config = Template::load(&self.layout.image_config(&instance.daemon, image)).and_then(|it| it.resolve_any());
-        // Without secrets: containerd shows the options of a mount in its API and in its errors.
-        let config = config.map_err(|error| failed(ConfigureError::from(error).into()))?.config.echo();
-        let source = bootstrap::find(&self.layout.upper(image)).map_err(|error| failed(error.into()))?.path;
-        let mut magic = [0; 4];
-        let read = input::open(&source).and_then(|(mut file, _)| file.read_exact(&mut magic));
-        read.map_err(SnapshotError::io("reading", &source))?;
-        let description = json!({
-            "source": source.to_string_lossy(),
-            "config": config.to_string(),
-            "snapshotdir": self.layout.snapshot(id).to_string_lossy(),
-            "fs_version": if magic == bootstrap::V5_MAGIC { "v5" } else { "v6" },
-        });
-        mount.kind = kind;
-        mount.options.push(format!("extraoption={}", STANDARD.encode(description.to_string())));
-        Ok(())
-    }
+/// Turns the overlay of snapshot `id` on `image` into a mount of the type `kind`.
+pub(super) fn through_helper(
+    meta: &Meta,
+    layout: &Layout,
+    mount: &mut Mount,
+    kind: &'static str,
+    id: u64,
+    image: u64,
+) -> Result<()> {
+    let failed = |error: ServeError| error.status(image);
+    let unmounted = || SnapshotError::Unavailable(format!("image {image} was unmounted meanwhile: try again"));
+    let instance = meta.instance(image)?.ok_or_else(unmounted)?;
+    let config = Template::load(&layout.image_config(&instance.daemon, image)).and_then(|it| it.resolve_any());
+    // Without secrets: containerd shows the options of a mount in its API and in its errors.
+    let config = config.map_err(|error| failed(ConfigureError::from(error).into()))?.config.echo();
+    let source = bootstrap::find(&layout.upper(image)).map_err(|error| failed(error.into()))?.path;
+    let mut magic = [0; 4];
+    let read = input::open(&source).and_then(|(mut file, _)| file.read_exact(&mut magic));
+    read.map_err(SnapshotError::io("reading", &source))?;
+    let description = json!({
+        "source": source.to_string_lossy(),
+        "config": config.to_string(),
+        "snapshotdir": layout.snapshot(id).to_string_lossy(),
+        "fs_version": if magic == bootstrap::V5_MAGIC { "v5" } else { "v6" },
+    });
+    mount.kind = kind;
+    mount.options.push(format!("extraoption={}", STANDARD.encode(description.to_string())));
+    Ok(())
 }

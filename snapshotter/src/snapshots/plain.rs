@@ -51,6 +51,7 @@ use crate::daemons::Daemons;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
+use crate::turns::Turns;
 pub(super) use check::Verdict;
 use manifest::Pulled;
 use mirror::Mirror;
@@ -86,7 +87,8 @@ pub(crate) struct PlainImages {
     pulls: Mutex<HashMap<PullKey, (Instant, SharedPull)>>,
     /// When a read of each registry has last timed out, and how many have.
     unreachable: Mutex<HashMap<String, (Instant, u32)>>,
-    merges: stack::Merges,
+    /// The snapshots whose bootstrap is being made or checked.
+    merges: Turns<u64>,
     queue: indexing::Queue,
     unproved: proof::Unproved,
 }
@@ -128,7 +130,7 @@ impl PlainImages {
             daemons,
             pulls: Mutex::default(),
             unreachable: Mutex::default(),
-            merges: stack::Merges::default(),
+            merges: Turns::default(),
             queue,
             unproved: proof::Unproved::default(),
         });

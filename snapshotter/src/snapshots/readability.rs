@@ -22,10 +22,13 @@ use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout_at;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Inner, Result, Snapshots};
-use crate::daemons::bootstrap;
+use super::Result;
+use super::cache::Cache;
+use crate::blocking;
+use crate::daemons::{Routes, bootstrap};
 use crate::labels::{self, Content, Labels};
-use crate::meta::Record;
+use crate::layout::Layout;
+use crate::meta::{Meta, Record};
 use crate::status::SnapshotError;
 use history::{History, Wait};
 
@@ -45,8 +48,12 @@ const COMMIT_WAIT: Duration = Duration::from_secs(4);
 const ABANDONED: Duration = Duration::from_secs(5);
 const CONCURRENT: usize = 4;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Probes {
+    layout: Layout,
+    meta: Arc<Meta>,
+    cache: Arc<Cache>,
+    routes: Arc<Routes>,
     /// Those that await the next layer, by image and by the chain ID of the last, each with the time of that.
     growing: Mutex<HashMap<(String, String), (Instant, Probe)>>,
     /// By the key of the bootstrap's active snapshot.
@@ -152,6 +159,11 @@ impl Probe {
 }
 
 impl Probes {
+    pub(super) fn new(layout: Layout, meta: Arc<Meta>, cache: Arc<Cache>, routes: Arc<Routes>) -> Self {
+        let (growing, running, history, pools) = Default::default();
+        Self { layout, meta, cache, routes, growing, running, history, pools }
+    }
+
     pub(super) fn keep(&self, key: &str, probe: Probe) {
         lock(&self.running).insert(key.to_owned(), probe);
     }
@@ -177,18 +189,15 @@ impl Probes {
         }
         refusals
     }
-}
 
-impl Snapshots {
     /// Extends the probe of a pull by the layer with these `labels`. Returns it if that is the bootstrap.
-    pub(super) fn probe(&self, labels: &Labels, ancestors: &[Record]) -> Option<Probe> {
+    pub(super) fn probe(self: &Arc<Self>, labels: &Labels, ancestors: &[Record]) -> Option<Probe> {
         let content = labels::content(labels);
-        let is_wanted =
-            matches!(content, Content::Data | Content::Bootstrap) && self.inner.daemons.routes().reads_registries();
+        let is_wanted = matches!(content, Content::Data | Content::Bootstrap) && self.routes.reads_registries();
         let image = labels::reference(labels).filter(|_| is_wanted)?;
         let key = |layer: &Labels| Some((image.to_string(), layer.get(labels::TARGET)?.clone()));
         let own_key = key(labels)?;
-        let mut growing = lock(&self.inner.probes.growing);
+        let mut growing = lock(&self.growing);
         growing.retain(|_, (extended, _)| extended.elapsed() < ABANDONED);
         let earlier = ancestors.first().and_then(|parent| growing.remove(&key(&parent.labels)?));
         let probe = earlier.map_or_else(|| self.start_probe(image, labels, ancestors), |(_, probe)| probe);
@@ -201,7 +210,7 @@ impl Snapshots {
         None
     }
 
-    fn start_probe(&self, image: Reference, labels: &Labels, ancestors: &[Record]) -> Probe {
+    fn start_probe(self: &Arc<Self>, image: Reference, labels: &Labels, ancestors: &[Record]) -> Probe {
         let (queue, blobs) = mpsc::unbounded();
         let findings = watch::Sender::<Findings>::default();
         let probing = self.clone().probe_blobs(labels.clone(), blobs, findings.clone());
@@ -220,38 +229,34 @@ impl Snapshots {
             }
             ended.send_modify(|findings| findings.has_ended = true);
         });
-        let wait = lock(&self.inner.probes.history).wait_for(&image);
+        let wait = lock(&self.history).wait_for(&image);
         let probe = Probe { image, began: Instant::now(), wait, findings, queue, _task: AbortOnDropHandle::new(task) };
         ancestors.iter().for_each(|layer| probe.add(&layer.labels));
         probe
     }
 
     async fn probe_blobs(
-        self,
+        self: Arc<Self>,
         labels: Labels,
         blobs: mpsc::UnboundedReceiver<String>,
         findings: watch::Sender<Findings>,
     ) -> anyhow::Result<()> {
-        let options =
-            RouteOptions { deadline: PROBE_TIMEOUT, pools: self.inner.probes.pools.clone(), ..RouteOptions::default() };
+        let options = RouteOptions { deadline: PROBE_TIMEOUT, pools: self.pools.clone(), ..RouteOptions::default() };
         let route = OnceCell::new();
         let probe = |digest: String| async {
             let blob: BlobId = digest.parse()?;
-            if self.blocking(move |inner| inner.remote_blobs([digest].into())).await?.is_empty() {
+            if blocking::on(&self, move |this| this.remote_blobs([digest].into())).await?.is_empty() {
                 findings.send_modify(|findings| findings.remote -= 1);
                 return Ok(());
             }
-            let route =
-                route.get_or_try_init(|| self.inner.daemons.routes().route_for_pull(&labels, options.clone())).await?;
+            let route = route.get_or_try_init(|| self.routes.route_for_pull(&labels, options.clone())).await?;
             let found = route.probe(&blob, &|| findings.send_modify(|findings| findings.is_suspect = true)).await;
             findings.send_modify(|findings| findings.add(blob, found));
             Ok(())
         };
         blobs.map(Ok).try_for_each_concurrent(CONCURRENT, probe).await
     }
-}
 
-impl Inner {
     /// Returns those of `blobs` that neither nydusd's cache nor containerd's content store has. Blocks.
     fn remote_blobs(&self, mut blobs: BTreeSet<String>) -> Result<BTreeSet<String>> {
         let store = self.meta.containerd()?.and_then(|location| location.blobs);

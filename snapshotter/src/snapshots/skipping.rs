@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 
-use super::directories::make_directory;
-use super::estargz::TempBootstrap;
-use super::plain::{NotLazy, Staged};
+use super::directories::{Directories, make_directory};
+use super::estargz::{Indexer, TempBootstrap};
+use super::plain::{NotLazy, PlainImages, Staged};
 use super::plan::Skip;
-use super::{Inner, Result, Snapshots};
-use crate::daemons::bootstrap;
+use super::{Result, RuntimeSettings};
+use crate::blocking;
+use crate::daemons::{Daemons, bootstrap};
 use crate::labels::{self, Labels};
-use crate::meta::Record;
+use crate::layout::Layout;
+use crate::meta::{Meta, Record};
 use crate::status::{SnapshotError, full_text};
 
 /// What takes the place of a layer's files.
@@ -21,17 +23,29 @@ pub(super) enum Skipped {
     Plain(Arc<Staged>, usize),
 }
 
-impl Snapshots {
+#[derive(Debug)]
+pub(super) struct Skipper {
+    pub(super) layout: Layout,
+    pub(super) meta: Arc<Meta>,
+    pub(super) directories: Directories,
+    pub(super) daemons: Daemons,
+    /// If `None`, eStargz layers are unpacked.
+    pub(super) indexer: Option<Indexer>,
+    pub(super) plain: Option<Arc<PlainImages>>,
+    pub(super) runtime: RuntimeSettings,
+}
+
+impl Skipper {
     /// Returns why no ordinary layer with these labels is skipped, whatever index it has.
-    async fn veto(&self, labels: &Labels) -> Option<NotLazy> {
-        if let Some(handler) = self.inner.runtime().foreign_handler {
+    async fn veto(self: &Arc<Self>, labels: &Labels) -> Option<NotLazy> {
+        if let Some(handler) = self.runtime.current().foreign_handler {
             return Some(NotLazy::ForeignHandler(handler));
         }
         // containerd fetches all layers above one that is unpacked, so one stored layer is no reason.
         let remaining = labels.get(labels::REMAINING_LAYERS)?.split(',');
         let remaining: Vec<String> = remaining.map(labels::hex_of).collect::<Option<_>>()?;
-        let stored = self.blocking(move |inner| {
-            let store = inner.meta.containerd()?.and_then(|location| location.blobs);
+        let stored = blocking::on(self, move |this| {
+            let store = this.meta.containerd()?.and_then(|location| location.blobs);
             Ok(store.is_some_and(|store| remaining.iter().all(|blob| store.join(blob).is_file())))
         });
         match stored.await {
@@ -41,20 +55,25 @@ impl Snapshots {
     }
 
     /// Tries one way to skip a layer; returns its chain ID and its replacement.
-    pub(super) async fn skip(&self, skip: Skip, labels: &Labels, parent: Option<&Record>) -> Option<(String, Skipped)> {
+    pub(super) async fn skip(
+        self: &Arc<Self>,
+        skip: Skip,
+        labels: &Labels,
+        parent: Option<&Record>,
+    ) -> Option<(String, Skipped)> {
         match skip {
             Skip::Data { target } => {
-                self.inner.daemons.start_ahead();
+                self.daemons.start_ahead();
                 Some((target, Skipped::Data))
             }
             Skip::Estargz { target, table, below } => {
-                let below = below.map(|below| self.inner.layout.upper(below).join(bootstrap::PATH));
-                let indexer = self.inner.indexer.as_ref()?;
+                let below = below.map(|below| self.layout.upper(below).join(bootstrap::PATH));
+                let indexer = self.indexer.as_ref()?;
                 // The next way to skip the layer reports the reason.
                 if self.veto(labels).await.is_some() {
                     return None;
                 }
-                if self.inner.daemons.routes().loses_access(labels, &table.layer).await {
+                if self.daemons.routes().loses_access(labels, &table.layer).await {
                     tracing::info!(layer = table.layer, "an eStargz layer is unpacked: its password cannot be renewed");
                     return None;
                 }
@@ -72,7 +91,7 @@ impl Snapshots {
                 }
             }
             Skip::Plain { target } => {
-                let (staged, position) = self.inner.plain.get()?.stage(labels, parent, self.veto(labels).await).await?;
+                let (staged, position) = self.plain.as_ref()?.stage(labels, parent, self.veto(labels).await).await?;
                 Some((target, Skipped::Plain(staged, position)))
             }
         }
@@ -80,7 +99,7 @@ impl Snapshots {
 
     /// Commits a layer that needs no download, and returns the `AlreadyExists` that containerd expects.
     pub(super) async fn supply(
-        &self,
+        self: &Arc<Self>,
         target: String,
         key: String,
         parent: String,
@@ -94,25 +113,23 @@ impl Snapshots {
         };
         labels.extend(mark.map(|mark| (labels::STARGZ_LAYER.to_owned(), mark.to_owned())));
         let name = target.clone();
-        let supplied = self.blocking(move |inner| {
+        let supplied = blocking::on(self, move |this| {
             let mut made = None;
             let leftover =
-                inner.meta.supply(&name, &key, &parent, &labels, |id| inner.place(*made.insert(id), &skipped))?;
-            leftover.into_iter().for_each(|id| inner.discard_or_warn(id));
-            Ok(made.filter(|_| is_top).map(|id| inner.meta.by_id(id)).transpose()?.flatten())
+                this.meta.supply(&name, &key, &parent, &labels, |id| this.place(*made.insert(id), &skipped))?;
+            leftover.into_iter().for_each(|id| this.directories.discard_or_warn(id));
+            Ok(made.filter(|_| is_top).map(|id| this.meta.by_id(id)).transpose()?.flatten())
         });
         match supplied.await {
-            Ok(top) => top.iter().for_each(|record| self.inner.daemons.mount_ahead(record)),
+            Ok(top) => top.iter().for_each(|record| self.daemons.mount_ahead(record)),
             Err(error) => return error,
         }
         tracing::debug!(target, "layer download skipped");
         SnapshotError::AlreadyExists(target)
     }
-}
 
-impl Inner {
     fn place(&self, id: u64, skipped: &Skipped) -> Result<()> {
-        self.make_directories(id, false, None)?;
+        self.directories.make_directories(id, false, None)?;
         match skipped {
             Skipped::Data => Ok(()),
             Skipped::Estargz(temp) => {

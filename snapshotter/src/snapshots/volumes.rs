@@ -5,15 +5,15 @@
 //! of the lower directories, which fails for nydusd's mount and does not reach adopted layers. But CRI makes the copy before it records
 //! the container, and asks for the mounts again to start it. So the layers are mapped only once that record exists.
 
-use super::{Result, Snapshots};
+use super::Result;
 use crate::containerd::CRI_NAMESPACE;
+use crate::hosts::Runtime;
+use crate::repositories::Repositories;
 
-impl Snapshots {
-    /// Whether CRI may be asking for the mounts of the snapshot `key` to fill volumes that will be mapped.
-    pub(super) async fn may_fill_volumes(&self, key: &str) -> Result<bool> {
-        let Some(id) = cri_container(key).filter(|_| self.inner.runtime().maps_volumes) else { return Ok(false) };
-        Ok(self.inner.daemons.repositories().has_container(CRI_NAMESPACE, id).await? == Some(false))
-    }
+/// Whether CRI may be asking for the mounts of the snapshot `key` to fill volumes that will be mapped.
+pub(super) async fn may_fill_volumes(repositories: &Repositories, runtime: &Runtime, key: &str) -> Result<bool> {
+    let Some(id) = cri_container(key).filter(|_| runtime.maps_volumes) else { return Ok(false) };
+    Ok(repositories.has_container(CRI_NAMESPACE, id).await? == Some(false))
 }
 
 /// Returns the ID in the key of a container of CRI, `k8s.io/NUMBER/ID`. The key of an image that a pod mounts ends in a path.

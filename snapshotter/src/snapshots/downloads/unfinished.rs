@@ -8,6 +8,7 @@ use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use nydus_host::private;
@@ -15,26 +16,42 @@ use nydus_rafs::Algorithm;
 use nydus_registry::registry::Reference;
 
 use super::cri_name;
-use crate::labels;
+use crate::daemons::Daemons;
+use crate::layout::Layout;
+use crate::meta::Meta;
 use crate::names::full_name;
-use crate::snapshots::{Result, Snapshots};
+use crate::snapshots::Result;
 use crate::status::SnapshotError;
+use crate::{blocking, labels};
 
 /// A mark this old without an image is that of a failed pull.
 const ABANDONED: Duration = Duration::from_secs(24 * 3600);
 
-impl Snapshots {
+#[derive(Debug)]
+pub(crate) struct Unfinished {
+    layout: Layout,
+    meta: Arc<Meta>,
+    daemons: Daemons,
+    /// Held while a name's mark changes.
+    marking: tokio::sync::Mutex<()>,
+}
+
+impl Unfinished {
+    pub(super) fn new(layout: Layout, meta: Arc<Meta>, daemons: Daemons) -> Self {
+        Self { layout, meta, daemons, marking: tokio::sync::Mutex::default() }
+    }
+
     /// Marks `image`, unless containerd has it.
-    pub(super) async fn mark_unfinished(&self, image: &Reference) -> Result<()> {
-        let _turn = self.inner.downloads.marking.lock().await;
-        let images = self.listed_images().await?;
+    pub(super) async fn mark(self: &Arc<Self>, image: &Reference) -> Result<()> {
+        let _turn = self.marking.lock().await;
+        let images = self.daemons.repositories().require_images().await?;
         let present: HashSet<_> = images.iter().filter_map(cri_name).map(|name| self.mark_of(&name)).collect();
         let mark = self.mark_of(image);
         if present.contains(&mark) {
             return Ok(());
         }
-        self.blocking(move |inner| {
-            let directory = inner.layout.unfinished();
+        blocking::on(self, move |this| {
+            let directory = this.layout.unfinished();
             let write = || {
                 private::create_dir(&directory)?;
                 remove_abandoned(&directory, &present)?;
@@ -47,28 +64,28 @@ impl Snapshots {
     }
 
     /// Notes that a pull of `image` has succeeded.
-    pub(crate) async fn mark_finished(&self, image: &Reference) -> Result<()> {
-        let _turn = self.inner.downloads.marking.lock().await;
-        if !self.is_unfinished(image).await? {
+    pub(crate) async fn unmark(&self, image: &Reference) -> Result<()> {
+        let _turn = self.marking.lock().await;
+        if !self.is_marked(image).await? {
             return Ok(());
         }
         let mark = self.mark_of(image);
         tokio::fs::remove_file(&mark).await.map_err(SnapshotError::io("removing", &mark))
     }
 
-    pub(crate) async fn is_unfinished(&self, image: &Reference) -> Result<bool> {
+    pub(crate) async fn is_marked(&self, image: &Reference) -> Result<bool> {
         let mark = self.mark_of(image);
         tokio::fs::try_exists(&mark).await.map_err(SnapshotError::io("inspecting", &mark))
     }
 
     /// Marks the snapshot of a bootstrap.
-    pub(super) async fn hold_containers(&self, top: u64) -> Result<()> {
-        let mark = self.inner.layout.download_mark(top);
-        self.blocking(move |_| private::write(&mark, "").map_err(SnapshotError::io("creating", &mark))).await
+    pub(super) async fn hold_containers(self: &Arc<Self>, top: u64) -> Result<()> {
+        let mark = self.layout.download_mark(top);
+        blocking::on(self, move |_| private::write(&mark, "").map_err(SnapshotError::io("creating", &mark))).await
     }
 
     pub(super) async fn release_containers(&self, top: u64) -> Result<()> {
-        let mark = self.inner.layout.download_mark(top);
+        let mark = self.layout.download_mark(top);
         match tokio::fs::remove_file(&mark).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed.map_err(SnapshotError::io("removing", &mark)),
@@ -76,14 +93,14 @@ impl Snapshots {
     }
 
     /// Refuses a container on a marked snapshot, unless its password has become renewable.
-    pub(in crate::snapshots) async fn check_downloaded(&self, top: u64) -> Result<()> {
-        self.blocking(move |inner| {
-            let mark = inner.layout.download_mark(top);
+    pub(in crate::snapshots) async fn check_downloaded(self: &Arc<Self>, top: u64) -> Result<()> {
+        blocking::on(self, move |this| {
+            let mark = this.layout.download_mark(top);
             if !mark.try_exists().map_err(SnapshotError::io("inspecting", &mark))? {
                 return Ok(());
             }
-            match inner.meta.by_id(top)?.and_then(|record| labels::reference(&record.labels)) {
-                Some(image) if inner.daemons.routes().unrenewable().contains(&image) => {
+            match this.meta.by_id(top)?.and_then(|record| labels::reference(&record.labels)) {
+                Some(image) if this.daemons.routes().unrenewable().contains(&image) => {
                     Err(SnapshotError::Image(format!(
                         "the download of {image} has not ended: wait for its pull, or pull it again if that has failed"
                     )))
@@ -95,7 +112,7 @@ impl Snapshots {
     }
 
     fn mark_of(&self, image: &Reference) -> PathBuf {
-        self.inner.layout.unfinished().join(Algorithm::Sha256.digest(full_name(image).as_bytes()).to_string())
+        self.layout.unfinished().join(Algorithm::Sha256.digest(full_name(image).as_bytes()).to_string())
     }
 }
 

@@ -59,7 +59,7 @@ impl PlainImages {
 
     async fn check_in_turn(self: Arc<Self>, record: Record, why: String) -> Result<Verdict> {
         let id = record.id;
-        let _turn = self.turn(id).lock_owned().await;
+        let _turn = self.merges.take(id).await;
         let layout = self.layout.clone();
         if let Some(verdict) = blocking(move || Ok(Verdict::read(&layout, id)?)).await? {
             return Ok(verdict);

@@ -22,7 +22,7 @@ use super::stack::{Layer, Staged, blobs_of, index_in, layers_of, startup_files_i
 use super::{MIN_REMAINING, NotLazy, PlainImages, READ_TIMEOUT, blocking, check_readable};
 use crate::labels::{self, Labels};
 use crate::meta::Record;
-use crate::snapshots::downloads::fetch_sized;
+use crate::snapshots::whole_blob::fetch_sized;
 
 /// For each read once the image is known to have indexes. On a slow link its layers would take far longer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15);

@@ -8,16 +8,15 @@
 //! verdict        `proved` or `refuted`, once the indexes of other nodes were checked
 //! ```
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::{Context as _, Result};
 use futures::future::try_join_all;
 use nydus_control::socket::plain::Claim;
-use nydus_host::sync::lock;
 use nydus_host::{input, private};
 use nydus_registry::Urgency;
 use serde::{Deserialize, Serialize};
@@ -59,9 +58,6 @@ pub(super) fn blobs_of(layers: &[Layer]) -> Vec<String> {
         .cloned()
         .collect()
 }
-
-/// The snapshots whose bootstrap is being made or checked.
-pub(super) type Merges = Mutex<HashMap<u64, Weak<tokio::sync::Mutex<()>>>>;
 
 pub(super) fn index_in(directory: &Path, layer: &str) -> PathBuf {
     directory.join(INDEXES).join(layer)
@@ -184,15 +180,6 @@ impl Staged {
 }
 
 impl PlainImages {
-    /// Returns the lock for work on the bootstrap of a snapshot.
-    pub(super) fn turn(&self, id: u64) -> Arc<tokio::sync::Mutex<()>> {
-        let mut merges = lock(&self.merges);
-        merges.retain(|_, turn| turn.strong_count() > 0);
-        let turn = merges.get(&id).and_then(Weak::upgrade).unwrap_or_default();
-        merges.insert(id, Arc::downgrade(&turn));
-        turn
-    }
-
     /// Makes the bootstrap of a skipped layer, unless it has one. The work goes on if the caller leaves, and its next call joins it.
     /// `above` are the labels of a new snapshot on it.
     pub(crate) async fn complete(self: &Arc<Self>, record: &Record, above: Option<&Labels>) -> Result<()> {
@@ -200,11 +187,10 @@ impl PlainImages {
         if tokio::fs::try_exists(&path).await.unwrap_or(false) {
             return Ok(());
         }
-        let turn = self.turn(record.id);
         let (own, record) = (self.clone(), record.clone());
         let pull = above.filter(|labels| labels.contains_key(labels::MANIFEST_DIGEST)).cloned();
         let task = tokio::spawn(async move {
-            let _turn = turn.lock().await;
+            let _turn = own.merges.take(record.id).await;
             if tokio::fs::try_exists(&path).await? { Ok(()) } else { own.make_bootstrap(record, pull).await }
         });
         task.await?

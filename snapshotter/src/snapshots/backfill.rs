@@ -3,6 +3,7 @@
 //! No pull would bring them, because containerd fetches no layer whose snapshot exists.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -10,20 +11,30 @@ use nydus_host::text;
 use nydus_registry::RouteOptions;
 use tokio::sync::watch;
 
-use super::fetch;
+use super::RuntimeSettings;
+use super::estargz::TempBootstrap;
+use super::whole_blob::fetch;
+use crate::blocking;
 use crate::containerd::{CRI_NAMESPACE, Containerd};
+use crate::daemons::Daemons;
 use crate::labels::{self, Content, Labels};
-use crate::meta::Record;
+use crate::layout::Layout;
+use crate::meta::{Meta, Record};
 use crate::repositories::{Description, ScannedImage, chain_id};
-use crate::snapshots::Snapshots;
-use crate::snapshots::estargz::TempBootstrap;
 
 /// The first and the longest delay after a failure.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
 
-impl Snapshots {
+pub(crate) struct Backfill {
+    pub(super) layout: Layout,
+    pub(super) meta: Arc<Meta>,
+    pub(super) daemons: Daemons,
+    pub(super) runtime: RuntimeSettings,
+}
+
+impl Backfill {
     /// Runs until the snapshotter stops. `changes` has containerd after each of its starts, and each change of its images.
-    pub(crate) async fn keep_backfilling(self, mut changes: watch::Receiver<Option<Containerd>>) {
+    pub(crate) async fn run(self, mut changes: watch::Receiver<Option<Containerd>>) {
         let mut delay = RETRY_DELAYS.0;
         loop {
             let containerd = changes.borrow_and_update().clone();
@@ -48,18 +59,18 @@ impl Snapshots {
 
     /// Tries all layers, and returns the first failure.
     async fn backfill(&self, containerd: &Containerd) -> Result<()> {
-        self.refresh_settings().await;
-        if self.inner.runtime().foreign_handler.is_none() {
+        self.runtime.refresh().await;
+        if self.runtime.current().foreign_handler.is_none() {
             return Ok(());
         }
-        let mut records = self.blocking(|inner| inner.meta.list()).await?;
+        let mut records = blocking::on(&self.meta, Meta::list).await?;
         records.retain(|(_, record)| labels::content(&record.labels) == Content::Indexed);
         if records.is_empty() {
             return Ok(());
         }
         let skipped: HashMap<_, _> = records.iter().map(|(key, record)| (chain_id(key, record), record)).collect();
         let mut outcome = Ok(());
-        let images = self.listed_images().await?;
+        let images = self.daemons.repositories().require_images().await?;
         for image in images.iter().filter(|image| image.target.namespace == CRI_NAMESPACE) {
             for layer in image.layers.iter() {
                 let Some(record) = skipped.get(&*layer.chain_id) else { continue };
@@ -85,7 +96,7 @@ impl Snapshots {
         {
             return Ok(());
         }
-        let daemons = &self.inner.daemons;
+        let daemons = &self.daemons;
         // An image that names another blob for the layer must not get it with the credential of the snapshot's image.
         let route = if labels::indexed_blob(&record.labels) == layer.blob {
             daemons.routes().route(record, RouteOptions::default()).await?
@@ -95,7 +106,7 @@ impl Snapshots {
             let labels = Labels::from([(labels::IMAGE_REF.to_owned(), image.name.clone())]);
             daemons.routes().route_for_pull(&labels, RouteOptions::default()).await?
         };
-        let scratch = TempBootstrap::new(&self.inner.layout.index())?;
+        let scratch = TempBootstrap::new(&self.layout.index())?;
         let path = scratch.path().join(blob);
         fetch(&route, &blob.parse()?, &path).await?;
         containerd.write_blob(CRI_NAMESPACE, &digest, tokio::fs::File::open(&path).await?).await?;
