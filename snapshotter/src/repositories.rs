@@ -18,8 +18,9 @@ use std::time::{Duration, Instant};
 use nydus_registry::registry::Reference;
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, Notify, watch};
+use tokio::task::JoinHandle;
 
-use crate::auth::keychain::Keychain;
+use crate::auth::keychain::{Keychain, retained};
 use crate::blocking;
 use crate::containerd::{Containerd, Image, Target, sockets};
 use crate::labels;
@@ -213,15 +214,19 @@ impl Repositories {
     }
 
     async fn refresh_within(self: &Arc<Self>, limit: Duration) {
+        if tokio::time::timeout(limit, self.rescan()).await.is_err() {
+            tracing::debug!("containerd is slow; using the recorded sources of images");
+        }
+    }
+
+    /// Updates the records in the background.
+    pub(crate) fn rescan(self: &Arc<Self>) -> JoinHandle<()> {
         let this = self.clone();
-        let scan = tokio::spawn(async move {
+        tokio::spawn(async move {
             if let Err(error) = this.scan().await {
                 this.warn_once(&error);
             }
-        });
-        if tokio::time::timeout(limit, scan).await.is_err() {
-            tracing::debug!("containerd is slow; using the recorded sources of images");
-        }
+        })
     }
 
     fn warn_once(&self, error: &ScanError) {
@@ -372,13 +377,15 @@ impl Repositories {
         for LazySnapshot { id, chain, repositories: before, .. } in snapshots {
             let mut repositories = before.clone();
             for (image, reference) in names.get(chain).into_iter().flatten() {
-                let (name, secret) = (name_of(reference), self.keychain.find(reference));
+                let name = name_of(reference);
+                let stored = self.keychain.stored(reference);
                 if let Some(known) = repositories.iter_mut().find(|known| known.name == name) {
-                    known.secret = secret.or(known.secret.take());
+                    let recorded = known.clone().into_secrets();
+                    *known = Repository::new(name, retained(stored.iter().chain(&recorded)));
                 } else {
                     let labels = containerd.labels(&image.target.namespace, &image.target.digest).await?;
                     if was_pulled(&image.name, reference, &labels) {
-                        repositories.push(Repository { name, secret });
+                        repositories.push(Repository::new(name, stored));
                     }
                 }
             }

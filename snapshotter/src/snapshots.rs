@@ -40,6 +40,7 @@ use crate::hosts::Watcher;
 use crate::labels::{self, Content, IdMap, Labels, Layer};
 use crate::layout::Layout;
 use crate::meta::{Ancestor, Kind, Meta, Record};
+use crate::repositories::Repositories;
 use crate::status::SnapshotError;
 use crate::usage::{self, Usage};
 use admission::Admission;
@@ -180,6 +181,10 @@ impl Snapshots {
 
     pub(crate) fn downloads(&self) -> &Arc<Downloads> {
         &self.inner.downloads
+    }
+
+    pub(crate) fn repositories(&self) -> &Arc<Repositories> {
+        self.inner.daemons.repositories()
     }
 
     pub(crate) fn backfill(&self) -> Backfill {

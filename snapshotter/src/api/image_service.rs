@@ -21,7 +21,7 @@ use tonic::transport::{Body, Channel, Endpoint, Uri};
 use tonic::{Code, Status};
 
 use super::image_sizes::{self, ImageSizes};
-use crate::auth::keychain::Keychain;
+use crate::auth::keychain::{Keychain, Offer};
 use crate::labels::PullSecret;
 use crate::snapshots::Snapshots;
 use crate::status::SnapshotError;
@@ -168,7 +168,7 @@ fn body_of(bytes: Vec<u8>, trailers: HeaderMap) -> BoxBody {
 }
 
 async fn forward(
-    mut channel: Channel,
+    channel: Channel,
     keychain: &Keychain,
     snapshots: Option<Snapshots>,
     request: Request<Body>,
@@ -181,16 +181,16 @@ async fn forward(
             return Err(Status::new(Code::ResourceExhausted, format!("request exceeds {MAX_REQUEST} bytes")));
         }
     }
-    let pulled = if parts.uri.path().ends_with("/PullImage") { capture_secret(keychain, &bytes) } else { None };
+    let pulled = if parts.uri.path().ends_with("/PullImage") { pull_request(&bytes) } else { None };
     let inspected = if parts.uri.path().ends_with("/ImageStatus") { inspected_image(&bytes) } else { None };
-    let sending = send(&mut channel, parts, bytes);
-    let Some(snapshots) = snapshots else { return sending.await };
-    if let Some(image) = pulled {
-        return pull(&snapshots, &image, sending).await;
+    let call = Call { channel, parts, message: bytes };
+    if let Some((image, secret)) = pulled {
+        let offer = secret.map(|secret| keychain.offer(&image, secret));
+        return pull(snapshots.as_ref(), &image, offer, &call).await;
     }
-    let response = sending.await?;
-    match inspected {
-        Some(image) if snapshots.downloads().unfinished().is_marked(&image).await.map_err(failure)? => {
+    let response = call.send().await?;
+    match snapshots.zip(inspected) {
+        Some((snapshots, image)) if snapshots.downloads().unfinished().is_marked(&image).await.map_err(failure)? => {
             Ok(absent_image())
         }
         _ => Ok(response),
@@ -198,20 +198,33 @@ async fn forward(
 }
 
 async fn pull(
-    snapshots: &Snapshots,
+    snapshots: Option<&Snapshots>,
     image: &Reference,
-    by_containerd: impl Future<Output = Result<Response<BoxBody>, Status>>,
+    offer: Option<Offer>,
+    call: &Call,
 ) -> Result<Response<BoxBody>, Status> {
-    let is_at_risk = snapshots.downloads().begin_pull(image).await.map_err(failure)?;
+    let Some(snapshots) = snapshots else {
+        let response = call.send().await?;
+        if let Some(offer) = offer.filter(|_| !is_error(&response)) {
+            offer.confirm();
+        }
+        return Ok(response);
+    };
+    let downloads = snapshots.downloads();
+    let is_at_risk = downloads.begin_pull(image).await.map_err(failure)?;
     let began = SystemTime::now();
-    let response = by_containerd.await?;
+    let response = call.send().await?;
     if is_error(&response) {
         return Ok(response);
     }
-    if is_at_risk {
-        snapshots.downloads().download_unless_renewable(image, began).await.map_err(failure)?;
+    if offer.as_ref().is_some_and(Offer::confirm) {
+        // The scan that containerd's event has started may have missed the secret.
+        snapshots.repositories().rescan();
     }
-    snapshots.downloads().unfinished().unmark(image).await.map_err(failure)?;
+    if is_at_risk {
+        downloads.download_unless_renewable(image, began).await.map_err(failure)?;
+    }
+    downloads.unfinished().unmark(image).await.map_err(failure)?;
     Ok(response)
 }
 
@@ -221,15 +234,29 @@ fn failure(error: SnapshotError) -> Status {
     Status::unknown(error)
 }
 
-async fn send(channel: &mut Channel, parts: Parts, message: Vec<u8>) -> Result<Response<BoxBody>, Status> {
-    let request = Request::from_parts(parts, boxed(Body::from(message)));
-    let failed = |error: tonic::transport::Error| {
-        let cause = std::error::Error::source(&error).map_or_else(String::new, |cause| format!(": {cause}"));
-        let key = "remote.auth.image_service_address";
-        Status::new(Code::Unavailable, format!("containerd's image service ({key}) is unreachable: {error}{cause}"))
-    };
-    futures::future::poll_fn(|context| channel.poll_ready(context)).await.map_err(failed)?;
-    Ok(channel.call(request).await.map_err(failed)?.map(boxed))
+/// A request to containerd.
+struct Call {
+    channel: Channel,
+    parts: Parts,
+    message: Vec<u8>,
+}
+
+impl Call {
+    async fn send(&self) -> Result<Response<BoxBody>, Status> {
+        let mut request = Request::new(boxed(Body::from(self.message.clone())));
+        *request.method_mut() = self.parts.method.clone();
+        *request.uri_mut() = self.parts.uri.clone();
+        *request.version_mut() = self.parts.version;
+        *request.headers_mut() = self.parts.headers.clone();
+        let mut channel = self.channel.clone();
+        let failed = |error: tonic::transport::Error| {
+            let cause = std::error::Error::source(&error).map_or_else(String::new, |cause| format!(": {cause}"));
+            let key = "remote.auth.image_service_address";
+            Status::new(Code::Unavailable, format!("containerd's image service ({key}) is unreachable: {error}{cause}"))
+        };
+        futures::future::poll_fn(|context| channel.poll_ready(context)).await.map_err(failed)?;
+        Ok(channel.call(request).await.map_err(failed)?.map(boxed))
+    }
 }
 
 fn boxed(body: Body) -> BoxBody {
@@ -245,15 +272,15 @@ fn inspected_image(frame: &[u8]) -> Option<Reference> {
     decode::<ImageStatus>(frame)?.image?.image.parse().ok()
 }
 
-/// Stores the credential of a pull in the keychain, and returns its image.
-fn capture_secret(keychain: &Keychain, frame: &[u8]) -> Option<Reference> {
+/// Returns the image and the credential of a pull.
+fn pull_request(frame: &[u8]) -> Option<(Reference, Option<PullSecret>)> {
     let PullImage { image, auth } = decode(frame)?;
     let reference = image?.image.parse().ok()?;
-    if let Some(secret) = auth.and_then(secret) {
+    let secret = auth.and_then(secret);
+    if secret.is_some() {
         tracing::debug!(image = %reference, "pull secret received from kubelet");
-        keychain.keep(&reference, secret);
     }
-    Some(reference)
+    Some((reference, secret))
 }
 
 fn secret(auth: Auth) -> Option<PullSecret> {
@@ -276,14 +303,12 @@ mod tests {
     use super::*;
 
     fn found(auth: Auth) -> Option<PullSecret> {
-        let keychain = Keychain::default();
         let image = ImageSpec { image: "r.example/a:1".to_owned() };
         let message = PullImage { image: Some(image), auth: Some(auth) }.encode_to_vec();
         let mut frame = vec![0];
         frame.extend(u32::try_from(message.len()).expect("short").to_be_bytes());
         frame.extend(message);
-        capture_secret(&keychain, &frame);
-        keychain.find(&"r.example/a:2".parse().expect("a reference"))
+        pull_request(&frame).expect("a pull").1
     }
 
     #[test]
@@ -302,7 +327,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn arbitrary_request_never_panics(frame in proptest::collection::vec(proptest::num::u8::ANY, 0..80)) {
-            capture_secret(&Keychain::default(), &frame);
+            pull_request(&frame);
         }
     }
 }

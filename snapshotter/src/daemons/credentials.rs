@@ -23,7 +23,7 @@ use crate::auth::search::{self, Backoff, Search};
 use crate::blocking;
 use crate::labels::{self, PullSecret};
 use crate::layout::Layout;
-use crate::meta::{Instance, Meta};
+use crate::meta::{Instance, Meta, Repository};
 use crate::names::name_of;
 use crate::status::{SnapshotError, full_text};
 
@@ -228,7 +228,7 @@ impl Credentials {
         for (_, record) in self.meta.list()? {
             if labels::content(&record.labels).is_image() {
                 let recorded = self.meta.repositories(record.id)?.into_iter().filter(|recorded| recorded.name == name);
-                pulls.extend(recorded.filter_map(|recorded| Some((record.created, recorded.secret?))));
+                pulls.extend(recorded.flat_map(Repository::into_secrets).map(|secret| (record.created, secret)));
             }
             let Ok(layer) = labels::parse(&record.labels) else { continue };
             let (Some(image), Some(secret)) = (layer.image, layer.secret) else { continue };

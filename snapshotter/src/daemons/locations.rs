@@ -186,11 +186,11 @@ impl Locations {
         for layer in layers {
             let mut repositories = self.meta.repositories(layer.id)?;
             let labelled = labels::reference(&layer.labels);
-            repositories.extend(labelled.map(|image| Repository { name: name_of(&image), secret: None }));
+            repositories.extend(labelled.map(|image| Repository::new(name_of(&image), Vec::new())));
             // The image of a skipped layer also has the blobs of unpacked layers below.
             let is_whole = !indexed || (layer.id == record.id && labels::is_skipped(&layer.labels));
             let blobs = (!is_whole).then(|| Vec::from_iter(labels::indexed_blob(&layer.labels)));
-            for Repository { name, secret } in repositories {
+            for Repository { name, secret, .. } in repositories {
                 if let Some(known) = remotes.iter_mut().find(|known| name_of(&known.reference) == name) {
                     known.secret = known.secret.take().or(secret);
                     known.blobs.iter_mut().for_each(|known| known.extend(blobs.iter().flatten().cloned()));

@@ -63,13 +63,13 @@ impl Routes {
     /// Whether kubelet has sent a password for `image` that may be a service account's. Blocks.
     pub(crate) fn may_lose_access(&self, image: &Reference) -> bool {
         let keychain = &self.settings.keychain;
-        self.reads_registries() && keychain.find(image).is_some() && keychain.unrenewable().contains(image)
+        self.reads_registries() && keychain.find_for_pull(image).is_some() && keychain.unrenewable().contains(image)
     }
 
     /// Whether `blob` may be out of reach once the password of the pull with these labels has ended.
     pub(crate) async fn loses_access(self: &Arc<Self>, labels: &Labels, blob: &str) -> bool {
         let Some(image) = labels::reference(labels).filter(|_| self.reads_registries()) else { return false };
-        if self.settings.keychain.find(&image).is_none() {
+        if self.settings.keychain.find_for_pull(&image).is_none() {
             return false;
         }
         !self.is_renewable(image, blob).await.unwrap_or_else(|error| {

@@ -97,8 +97,10 @@ pub fn fill(
         let bad = |why: String| ConfigureError::BadReference { text: text.clone(), why };
         let reference: Reference = text.parse().map_err(|error| bad(format!("{error}")))?;
         let foreign = set_repository(&mut template, &reference, skip_verify);
-        let secret = layer.secret.clone().or_else(|| keychain.find(&reference));
         let earlier = earlier.and_then(|path| Template::load(path).ok());
+        // An image that was mounted before does not belong to the pull that is running.
+        let pulled = if earlier.is_some() { keychain.find(&reference) } else { keychain.find_for_pull(&reference) };
+        let secret = layer.secret.clone().or(pulled);
         let earlier = earlier.filter(|before| foreign.as_ref() != Some(&credential_fields(before)));
         authenticate(&mut template, secret.as_ref(), &reference, keychain, earlier.as_ref());
     }

@@ -24,9 +24,22 @@ pub(crate) struct Repository {
     /// The secret of kubelet's last pull from it.
     #[serde(with = "secret")]
     pub(crate) secret: Option<PullSecret>,
+    /// Those of earlier pulls, the latest first. They may be other tenants', and outlast the last one.
+    #[serde(default, with = "secrets", skip_serializing_if = "Vec::is_empty")]
+    earlier: Vec<PullSecret>,
 }
 
 impl Repository {
+    /// `secrets` begin with the latest.
+    pub(crate) fn new(name: String, secrets: Vec<PullSecret>) -> Self {
+        let mut secrets = secrets.into_iter();
+        Self { name, secret: secrets.next(), earlier: secrets.collect() }
+    }
+
+    pub(crate) fn into_secrets(self) -> Vec<PullSecret> {
+        self.secret.into_iter().chain(self.earlier).collect()
+    }
+
     /// Returns the labels of a pull from it.
     pub(crate) fn into_labels(self) -> Labels {
         let mut labels = Labels::from([(labels::IMAGE_REF.to_owned(), self.name)]);
@@ -49,6 +62,22 @@ mod secret {
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<PullSecret>, D::Error> {
         Ok(Option::<(String, String)>::deserialize(from)?.map(|(user, secret)| PullSecret { user, secret }))
+    }
+}
+
+/// The same for a list.
+mod secrets {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    use crate::labels::PullSecret;
+
+    pub(super) fn serialize<S: Serializer>(secrets: &[PullSecret], to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(secrets.iter().map(|PullSecret { user, secret }| (user, secret)))
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<PullSecret>, D::Error> {
+        let pairs = Vec::<(String, String)>::deserialize(from)?;
+        Ok(pairs.into_iter().map(|(user, secret)| PullSecret { user, secret }).collect())
     }
 }
 

@@ -18,7 +18,7 @@ use nydus_registry::registry::Reference;
 use super::cri_name;
 use crate::daemons::Daemons;
 use crate::layout::Layout;
-use crate::meta::Meta;
+use crate::meta::{Meta, Repository};
 use crate::names::full_name;
 use crate::snapshots::Result;
 use crate::status::SnapshotError;
@@ -99,12 +99,16 @@ impl Unfinished {
             if !mark.try_exists().map_err(SnapshotError::io("inspecting", &mark))? {
                 return Ok(());
             }
+            let unrenewable = this.daemons.routes().unrenewable();
+            let is_renewable = |other: &Repository| other.name.parse().is_ok_and(|other| !unrenewable.contains(&other));
+            // Another tenant has pulled the same image from a repository that stays readable.
+            if this.meta.repositories(top)?.iter().any(is_renewable) {
+                return Ok(());
+            }
             match this.meta.by_id(top)?.and_then(|record| labels::reference(&record.labels)) {
-                Some(image) if this.daemons.routes().unrenewable().contains(&image) => {
-                    Err(SnapshotError::Image(format!(
-                        "the download of {image} has not ended: wait for its pull, or pull it again if that has failed"
-                    )))
-                }
+                Some(image) if unrenewable.contains(&image) => Err(SnapshotError::Image(format!(
+                    "the download of {image} has not ended: wait for its pull, or pull it again if that has failed"
+                ))),
                 _ => Ok(()),
             }
         })
