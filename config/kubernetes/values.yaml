@@ -37,6 +37,8 @@ trustPeerSums: false
 indexKeys: []
 # true: an unconverted image starts lazily from the second node on, on the word of the node that has indexed it, and is checked afterwards.
 lazyPlainImages: false
+# true: eStargz images start lazily, and one that claims another image's layer keeps that image from starting. null: off on new nodes, and unchanged on others.
+lazyEstargz: null
 
 # Images, models and files to fetch before pods need them. See docs/guides/preheat.md.
 preheat:

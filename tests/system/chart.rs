@@ -76,6 +76,24 @@ fn nodes_are_taken_over_only_on_request() -> Result<()> {
 }
 
 #[test]
+fn estargz_is_off_unless_a_value_or_the_node_has_it() -> Result<()> {
+    if has_helm() {
+        for (values, is_on, node_decides) in [
+            ("", false, true),
+            ("lazyEstargz=true", true, false),
+            ("lazyEstargz=false", false, false),
+            ("snapshotter.config.experimental.enable_stargz=true", true, false),
+            ("snapshotter.config.experimental.enable_stargz=false", false, false),
+        ] {
+            let snapshotter = &file(&helm("template", values)?, "node.json")?["snapshotter"];
+            ensure!(snapshotter["files"]["config.toml"]["experimental"]["enable_stargz"] == is_on, "{values}");
+            ensure!(snapshotter["keepsEstargz"] == node_decides, "{values}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn default_values_grant_no_cluster_rights() -> Result<()> {
     if !has_helm() {
         return Ok(());

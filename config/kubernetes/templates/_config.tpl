@@ -91,9 +91,11 @@ mirror:
 {{- if .Values.indexKeys }}
 image: {index_keys: [index-keys.pem]}
 {{- end }}
-{{- if .Values.lazyPlainImages }}
-experimental: {enable_cluster_index: true}
-{{- end }}
+experimental:
+  enable_stargz: {{ .Values.lazyEstargz | default false }}
+  {{- if .Values.lazyPlainImages }}
+  enable_cluster_index: true
+  {{- end }}
 {{- if include "shoal.metrics" . }}
 metrics: {address: ":9110"}
 {{- end }}
@@ -158,6 +160,7 @@ mirrorsAllPulls: {{ and .Values.anyRegistry $pulls | empty | not }}
 {{- if .Values.snapshotter.enabled }}
 snapshotter:
   kubelet: {{ .Values.snapshotter.kubeletEndpoint }}
+  keepsEstargz: {{ and (kindIs "invalid" .Values.lazyEstargz) (eq "unset" (dig "experimental" "enable_stargz" "unset" .Values.snapshotter.config | toString)) }}
   apiAccess: {{ or (include "shoal.watchSecrets" .) (include "shoal.events" .) | empty | not }}
   {{- with .Values.cache.directory }}
   cacheDirectory: {{ printf "%s/shoal-nydusd" . | clean }}

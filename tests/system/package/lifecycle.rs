@@ -53,6 +53,13 @@ async fn lifecycle(format: Format) -> Result<()> {
     // The warning about `cgroup.*` keys names this unit.
     node.sh("grep nydus-snapshotter.service /proc/$(pgrep -x nydusd)/cgroup")?;
 
+    if matches!(format, Format::Deb) {
+        // dpkg replaces the file of a release without the key, which has read eStargz lazily.
+        node.sh("cp /etc/nydus/config.toml new.toml; sed -i /^enable_stargz/d /etc/nydus/config.toml")?;
+        node.sh("dpkg --force-confask --force-confnew -i shoal_*.deb; rm -f /etc/nydus/*.dpkg-old")?;
+        node.sh("grep -x 'enable_stargz = false' new.toml; grep -x 'enable_stargz = true' /etc/nydus/config.toml")?;
+    }
+
     // A configuration error stops the upgrade before it restarts anything.
     deliver(format, Release::Next, &testbed.nodes)?;
     let invocations = || node.sh(&format!("systemctl show --value -p InvocationID {UNITS}"));

@@ -29,7 +29,7 @@ fn snapshotter_loads_sample() -> Result<()> {
     let cli = nydus_snapshotter::cli::Cli { config: Some(top().join("config/config.toml")), ..Default::default() };
     let (config, warnings) = nydus_snapshotter::config::Config::load(&cli).context("config/config.toml")?;
     ensure!(warnings.is_empty(), "{warnings:?}");
-    ensure!(config.template == Path::new("/etc/nydus/config.json"), "{config:?}");
+    ensure!(config.template == Path::new("/etc/nydus/config.json") && !config.estargz, "{config:?}");
     Ok(())
 }
 

@@ -33,6 +33,7 @@ pub(crate) const HEADER: &str = "# Written by Shoal's Helm chart. Change its val
 
 /// The snapshotter's root below containerd's.
 const ROOT: &str = "/io.containerd.snapshotter.v1.nydus";
+const ESTARGZ: &[&str] = &["experimental", "enable_stargz"];
 const CACHES: Directories = Directories("nydusd-directories");
 
 /// Refuses a node as `install` would, but before the package is on it.
@@ -76,6 +77,10 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
         if let Some(socket) = socket.filter(|_| file.get(IMAGE_SERVICE).is_none()) {
             file.set(IMAGE_SERVICE, (&*socket.to_string_lossy()).into())?;
         }
+        let installed = journal::read(&Path::new(CONFIGURATION).join("config.toml"))?;
+        if snapshotter.keeps_estargz && has_lazy_estargz(installed.as_deref())? {
+            file.set(ESTARGZ, true.into())?;
+        }
         *text = file.text();
     }
     check(&configuration, &host::state("draft")).context("the values are wrong, and the node is left as it is")?;
@@ -94,6 +99,12 @@ fn own_root(containerd: &Containerd) -> Result<Option<String>> {
     // `install` reports a containerd that cannot be inspected.
     let Some((found, dump)) = containerd.inspect() else { return Ok(None) };
     Ok(found.custom_root(&dump).map(|root| format!("{root}{ROOT}")))
+}
+
+/// Whether a node with this `config.toml`, if any, reads eStargz lazily. A file without the key does.
+fn has_lazy_estargz(installed: Option<&str>) -> Result<bool> {
+    let Some(text) = installed else { return Ok(false) };
+    Ok(!Document::parse(text)?.holds(ESTARGZ, &false.into()))
 }
 
 fn install_arguments(snapshotter: &Snapshotter, containerd: &Containerd) -> Vec<OsString> {
@@ -203,6 +214,13 @@ mod tests {
         let expected =
             format!("{HEADER}root = \"/data\"\nversion = 1\n\n[kubernetes]\nevents = true\nnode_name = \"n1\"\n");
         assert_eq!([&rendered["config.toml"], &rendered["ca.crt"]], [&expected, "PEM\n"]);
+    }
+
+    #[test]
+    fn only_an_installed_node_keeps_estargz() {
+        let (on, off) = ("[experimental]\nenable_stargz = true", "[experimental]\nenable_stargz = false");
+        let found = [None, Some("version = 1"), Some(on), Some(off)].map(|text| has_lazy_estargz(text).unwrap());
+        assert_eq!(found, [false, true, true, false]);
     }
 
     #[test]

@@ -55,6 +55,9 @@ pub(super) struct Containerd {
 pub(super) struct Snapshotter {
     pub(super) kubelet: bool,
     pub(super) api_access: bool,
+    /// The values say nothing about eStargz, so a node that reads it lazily goes on doing so.
+    #[serde(default)]
+    pub(super) keeps_estargz: bool,
     /// nydusd's cache, if it is outside the snapshotter's root.
     pub(super) cache_directory: Option<PathBuf>,
     /// The content of `/etc/nydus` by name. TOML comes as JSON, because Helm writes every number into TOML as a float.
