@@ -1,11 +1,16 @@
-//! What the snapshotter reads from containerd: image records, their documents, and events about them.
+//! The snapshotter's calls to containerd: image records, their documents, events about them, and the unpacking of a layer.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use nydus_containerd::messages::{self, Blobs, Filters, Images, Named, Names, Plugins, WriteBlob, named};
+use containerd_snapshots::api::types::Mount;
+use nydus_containerd::messages::{
+    self, Blob, Blobs, Delete, DeleteResource, Filters, Images, Lease, Named, Names, Plugins, Resource, WriteBlob,
+    named,
+};
 use nydus_containerd::{Code, Connection, Status, service};
+use prost::Message;
 use tokio::fs::File;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc;
@@ -16,8 +21,12 @@ pub(crate) mod sockets;
 pub(crate) const CRI_NAMESPACE: &str = "k8s.io";
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The limit for an index, manifest or configuration, in bytes. Registries accept no larger manifests.
-const MAX_DOCUMENT: i64 = 4 << 20;
+/// The limit for an index, manifest or configuration, in bytes. containerd has none.
+const MAX_DOCUMENT: i64 = 64 << 20;
+/// containerd deletes a lease after this long, should the snapshotter be killed while it holds one.
+const LEASE_LIFETIME: Duration = Duration::from_secs(6 * 3600);
+/// With this type, containerd tells gzip, zstd and plain tars by their first bytes.
+const ANY_LAYER: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 /// The bytes in each message that writes a blob.
 const WRITE_SIZE: u64 = 1 << 20;
 /// The values of containerd's `WriteAction`.
@@ -44,6 +53,25 @@ impl Target {
     pub(crate) fn content(&self) -> (&str, &str) {
         (&self.namespace, &self.digest)
     }
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Descriptor {
+    #[prost(string, tag = "1")]
+    media_type: String,
+    #[prost(string, tag = "2")]
+    digest: String,
+    #[prost(uint64, tag = "3")]
+    size: u64,
+}
+
+/// The request, and also the response, which has only the descriptor.
+#[derive(Clone, PartialEq, Message)]
+struct Apply {
+    #[prost(message, optional, tag = "1")]
+    layer: Option<Descriptor>,
+    #[prost(message, repeated, tag = "2")]
+    mounts: Vec<Mount>,
 }
 
 /// A client of one containerd. Cheap to clone.
@@ -80,6 +108,20 @@ impl Containerd {
             }));
         }
         Ok(images)
+    }
+
+    /// Returns the digest of the index or manifest that has this name.
+    pub(crate) async fn target(&self, namespace: &str, name: &str) -> Result<Option<String>, Status> {
+        let found: Option<Images> =
+            unless_absent(self.0.call(&service("images.v1.Images/Get"), Some(namespace), named(name))).await?;
+        Ok(found.and_then(|found| Some(found.all.into_iter().next()?.target?.digest)))
+    }
+
+    /// Returns the manifests in the content store, also those of pulls and imports that have not ended.
+    pub(crate) async fn manifests(&self, namespace: &str) -> Result<Vec<Blob>, Status> {
+        let filters = vec![r#"labels."containerd.io/gc.ref.content.config""#.to_owned()];
+        let method = service("content.v1.Content/List");
+        Ok(self.0.call::<Blobs>(&method, Some(namespace), Filters { filters }).await?.all)
     }
 
     /// Returns the labels of a blob; none if it is absent.
@@ -129,6 +171,43 @@ impl Containerd {
         }
     }
 
+    /// Keeps a blob in the content store while `work` runs.
+    pub(crate) async fn holding<T>(
+        &self,
+        namespace: &str,
+        digest: &str,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Status> {
+        let now = SystemTime::now();
+        let id = format!("shoal-{digest}-{}", humantime::format_rfc3339_nanos(now));
+        let expiry = humantime::format_rfc3339_seconds(now + LEASE_LIFETIME).to_string();
+        let lease = Lease { id: id.clone(), labels: [("containerd.io/gc.expire".to_owned(), expiry)].into() };
+        self.0.call::<()>(&service("leases.v1.Leases/Create"), Some(namespace), lease).await?;
+        let resource = Resource { id: digest.to_owned(), kind: "content".to_owned() };
+        // The request that adds a resource has the same fields.
+        let request = DeleteResource { lease: id.clone(), resource: Some(resource) };
+        self.0.call::<()>(&service("leases.v1.Leases/AddResource"), Some(namespace), request).await?;
+        let outcome = work.await;
+        let request = Delete { name: id, sync: false };
+        self.0.call::<()>(&service("leases.v1.Leases/Delete"), Some(namespace), request).await?;
+        Ok(outcome)
+    }
+
+    /// Unpacks a layer of the content store into `mount`, as a pull does, and returns its diff ID. There is no time limit.
+    pub(crate) async fn unpack(
+        &self,
+        namespace: &str,
+        digest: &str,
+        size: u64,
+        mount: Mount,
+    ) -> Result<String, Status> {
+        let layer = Descriptor { media_type: ANY_LAYER.to_owned(), digest: digest.to_owned(), size };
+        let request = Apply { layer: Some(layer), mounts: vec![mount] };
+        let mut response = self.0.open::<Apply>(&service("diff.v1.Diff/Apply"), Some(namespace), request).await?;
+        let applied = response.message().await?.and_then(|response| response.layer);
+        applied.map(|tar| tar.digest).ok_or_else(|| Status::internal("containerd has not named the layer's diff ID"))
+    }
+
     /// Returns an index, manifest or configuration, truncated to [`MAX_DOCUMENT`]; `None` if it is absent.
     pub(crate) async fn document(&self, namespace: &str, digest: &str) -> Result<Option<Vec<u8>>, Status> {
         unless_absent(self.0.read(namespace, digest, MAX_DOCUMENT)).await
@@ -151,4 +230,11 @@ async fn unless_absent<T>(call: impl Future<Output = Result<T, Status>>) -> Resu
         Err(status) if matches!(status.code(), Code::NotFound | Code::InvalidArgument) => Ok(None),
         result => result.map(Some),
     }
+}
+
+/// Returns the namespace of a snapshot's key; none if containerd is not the caller. Its keys are `NAMESPACE/NUMBER/NAME`.
+pub(crate) fn namespace_of(key: &str) -> Option<&str> {
+    let (namespace, rest) = key.split_once('/')?;
+    let (number, _) = rest.split_once('/')?;
+    number.parse::<u64>().is_ok().then_some(namespace)
 }

@@ -50,16 +50,28 @@ pub const PULL_USER: &str = "containerd.io/snapshot/pullusername";
 /// Password or token for the registry.
 pub const PULL_SECRET: &str = "containerd.io/snapshot/pullsecret";
 
-/// What the files of an eStargz or skipped plain layer were built from.
-pub(crate) const PROVENANCE: [&str; 8] =
-    [STARGZ_LAYER, TARGET, IMAGE_REF, STARGZ_REF, MANIFEST_DIGEST, LAYER_DIGEST, STARGZ_DIGEST, TOC_DIGEST];
+/// What a layer is, and what its files were made from.
+pub(crate) const PROVENANCE: [&str; 10] = [
+    STARGZ_LAYER,
+    NYDUS_BLOB,
+    NYDUS_BOOTSTRAP,
+    TARGET,
+    IMAGE_REF,
+    STARGZ_REF,
+    MANIFEST_DIGEST,
+    LAYER_DIGEST,
+    STARGZ_DIGEST,
+    TOC_DIGEST,
+];
+/// From which repository a layer is read, and with which credential.
+pub(crate) const ORIGIN: [&str; 5] = [IMAGE_REF, STARGZ_REF, MANIFEST_DIGEST, PULL_USER, PULL_SECRET];
 
 /// The kind of layer in a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Content {
     /// An ordinary layer, or a container's writable layer.
     Files,
-    /// A RAFS data blob, which is neither unpacked nor mounted by itself.
+    /// A layer that was announced as a RAFS data blob, and skipped. It is a placeholder, until something needs its files.
     Data,
     /// A RAFS bootstrap, from which the image is mounted.
     Bootstrap,
@@ -181,6 +193,16 @@ pub fn content(labels: &Labels) -> Content {
     }
 }
 
+/// Labels an unpacked layer as a bootstrap, or else as ordinary files.
+pub(crate) fn set_unpacked(labels: &mut Labels, content: Content) {
+    labels.remove(NYDUS_BLOB);
+    if content == Content::Bootstrap {
+        labels.entry(NYDUS_BOOTSTRAP.to_owned()).or_insert_with(|| "true".to_owned());
+    } else {
+        labels.remove(NYDUS_BOOTSTRAP);
+    }
+}
+
 /// Returns the blob ID of a layer that is not unpacked, if the client sent its digest.
 pub fn data_blob(labels: &Labels) -> Option<String> {
     let digest = labels.get(LAYER_DIGEST)?;
@@ -202,7 +224,8 @@ pub(crate) fn reference(labels: &Labels) -> Option<Reference> {
     image(labels)?.parse().ok()
 }
 
-fn image(labels: &Labels) -> Option<&String> {
+/// Returns that reference as the client has sent it.
+pub(crate) fn image(labels: &Labels) -> Option<&String> {
     [IMAGE_REF, STARGZ_REF].iter().filter_map(|key| labels.get(*key)).find(|value| !value.is_empty())
 }
 
@@ -216,7 +239,8 @@ pub(crate) fn toc_digest(labels: &Labels) -> Option<Digest> {
 
 /// Parses the label that overrides `complete_after`; the error is its text.
 pub(crate) fn complete_after(labels: &Labels) -> Option<Result<Option<u32>, &str>> {
-    labels.get(COMPLETE_AFTER).map(|value| parse_complete_after(value))
+    // An eStargz or plain layer is shared by images that have no say in its annotations.
+    labels.get(COMPLETE_AFTER).filter(|_| content(labels) != Content::Indexed).map(|value| parse_complete_after(value))
 }
 
 pub(crate) fn parse_complete_after(value: &str) -> Result<Option<u32>, &str> {

@@ -9,7 +9,10 @@
 //!       unfinished/                            a mark for each image name whose download has not ended
 //!       snapshots/<id>/{layers.json,indexes/,verdict}   a skipped plain layer; see `snapshots/plain/stack.rs`
 //!       snapshots/<id>/checked.json            whether a skipped layer matches its diff ID, once that was disputed
-//!       snapshots/<id>/declared                a client has labelled this unpacked layer as a bootstrap
+//!       snapshots/<id>/signed-by               the keys on which a skipped layer rests
+//!       snapshots/<id>/confirmed               containerd has confirmed the repository in its labels
+//!       snapshots/<id>/on-placeholders         this layer is being unpacked without the files of those below
+//!       snapshots/<id>/replaced                the raw tars below this bootstrap were unpacked, and serve in its place
 //!       mnt/ or mnt/<id>                       RAFS mounts; in mnt/.userns/ the same images, ID-mapped; mnt/.empty/
 //!       snapshots/<id>/erofs                   marks a container that is on EROFS
 //!       erofs/<id>, erofs/<id>~<mapping>       EROFS mounts of complete images
@@ -113,6 +116,11 @@ impl Layout {
     /// Exists until the download of an image that is new on the node has ended.
     pub(crate) fn download_mark(&self, id: u64) -> PathBuf {
         self.snapshot(id).join("unfinished")
+    }
+
+    /// Exists if a layer is unpacked without the files of the layers below it, because it was announced as a bootstrap.
+    pub(crate) fn placeholders_mark(&self, id: u64) -> PathBuf {
+        self.snapshot(id).join("on-placeholders")
     }
 
     /// The overlayfs work directory of a snapshot.

@@ -41,6 +41,9 @@ const INSTANCES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("instanc
 const GARBAGE: TableDefinition<'_, &str, ()> = TableDefinition::new("garbage");
 const COUNTERS: TableDefinition<'_, &str, u64> = TableDefinition::new("counters");
 
+/// Begins the name of a layer that containerd does not know, and must not see. No namespace of containerd begins with a dot.
+pub(crate) const HIDDEN: &str = ".hidden/";
+
 type Result<T> = std::result::Result<T, SnapshotError>;
 
 /// The snapshot database of one root.
@@ -208,16 +211,20 @@ impl Meta {
     }
 
     /// Updates labels: all of them for no field or the field `labels`, and one for `labels.KEY`. As in containerd, an empty value removes a
-    /// label. [`labels::STARGZ_LAYER`] is preserved, because containerd does not know it. A snapshot with it also keeps
-    /// the labels that it was built from: in another namespace containerd has those of another image for it.
+    /// label. [`labels::STARGZ_LAYER`] is preserved, because containerd does not know it. A layer of a pull also keeps
+    /// the labels that say what it is and where it came from: containerd has those that an image has claimed, which may be false.
     ///
     /// # Errors
     /// `NotFound`, or `InvalidArgument` for an immutable field.
     pub fn update(&self, key: &str, wanted: &Labels, fields: &[String]) -> Result<Record> {
         self.write(|txn| {
             let mut record = get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))?;
-            let is_marked = record.labels.contains_key(labels::STARGZ_LAYER);
-            let fixed: &[&str] = if is_marked { &labels::PROVENANCE } else { &[labels::STARGZ_LAYER] };
+            let is_pulled = record.kind == Kind::Committed && record.labels.contains_key(labels::TARGET);
+            let fixed: &[&str] = if is_pulled || record.labels.contains_key(labels::STARGZ_LAYER) {
+                &labels::PROVENANCE
+            } else {
+                &[labels::STARGZ_LAYER]
+            };
             let kept: Labels = fixed.iter().filter_map(|label| record.labels.remove_entry(*label)).collect();
             if fields.is_empty() {
                 record.labels = wanted.clone();
@@ -240,6 +247,42 @@ impl Meta {
             record.updated = now().max(record.updated + 1);
             put(txn, key, &record)?;
             Ok(record)
+        })
+    }
+
+    /// Replaces the labels of a layer whose kind has changed. Its usage is measured again.
+    pub(crate) fn relabel(&self, key: &str, labels: Labels) -> Result<Record> {
+        self.write(|txn| {
+            let mut record = get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))?;
+            if let Some(blob) = labels::data_blob(&record.labels) {
+                txn.open_table(GARBAGE)?.insert(blob.as_str(), ())?;
+            }
+            record.labels = labels;
+            record.usage = None;
+            put(txn, key, &record)?;
+            Ok(record)
+        })
+    }
+
+    /// Gives a layer without a parent new layers below it, with these labels, the lowest first. Their names begin with [`HIDDEN`].
+    /// `make` receives the ID of each. Does nothing if the layer has a parent.
+    pub(crate) fn insert_below(&self, key: &str, layers: Vec<Labels>, make: impl Fn(u64) -> Result<()>) -> Result<()> {
+        self.write(|txn| {
+            let mut top = get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))?;
+            if !top.parent.is_empty() {
+                return Ok(());
+            }
+            let mut parent_id = None;
+            for labels in layers {
+                let id = next_id(txn)?;
+                let name = format!("{HIDDEN}{id:020}");
+                put(txn, &name, &Record { id, labels, ..top.clone() })?;
+                link(txn, parent_id.replace(id), id)?;
+                make(id)?;
+                top.parent = name;
+            }
+            link(txn, parent_id, top.id)?;
+            put(txn, key, &top)
         })
     }
 
@@ -270,11 +313,19 @@ impl Meta {
 
     /// Returns all snapshots, sorted by key.
     pub fn list(&self) -> Result<Vec<(String, Record)>> {
+        self.starting_with("")
+    }
+
+    /// Returns the snapshots whose keys begin with `prefix`, sorted by key.
+    pub(crate) fn starting_with(&self, prefix: &str) -> Result<Vec<(String, Record)>> {
         self.db.read(|txn| {
             let table = txn.open_table(SNAPSHOTS)?;
             let mut all = Vec::new();
-            for row in table.iter()? {
+            for row in table.range(prefix..)? {
                 let (key, value) = row?;
+                if !key.value().starts_with(prefix) {
+                    break;
+                }
                 all.push((key.value().to_owned(), decode(key.value(), value.value())?));
             }
             Ok(all)

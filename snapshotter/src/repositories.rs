@@ -5,8 +5,9 @@
 //! those of its image, in any namespace, which is how containerd itself shares snapshots. A name that was only tagged or
 //! loaded does not count: its registry has never served the image.
 
-mod descriptions;
+pub(crate) mod descriptions;
 mod listing;
+pub(crate) mod origins;
 mod sharers;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -110,8 +111,9 @@ struct LazySnapshot {
     chain: String,
     /// The digest of the manifest that it was pulled with.
     manifest: Option<String>,
-    /// None for a Nydus image.
-    sharers: Option<Sharers>,
+    /// Whether it is an eStargz or skipped layer, for which other images may name other blobs.
+    is_indexed: bool,
+    sharers: Sharers,
     repositories: Vec<Repository>,
 }
 
@@ -147,9 +149,7 @@ impl Repositories {
     pub(crate) fn record_caller(&self, stream: &UnixStream) {
         match stream.peer_cred().map(|peer| peer.pid()) {
             Ok(Some(pid)) if sockets::is_containerd(pid) => {
-                if self.caller.send_if_modified(|caller| caller.replace(pid) != Some(pid)) {
-                    self.listings.outdate();
-                }
+                self.caller.send_if_modified(|caller| caller.replace(pid) != Some(pid));
             }
             Ok(_) => {}
             Err(error) => tracing::debug!(%error, "cannot identify the caller"),
@@ -182,10 +182,7 @@ impl Repositories {
     async fn follow_events(&self) -> Result<std::convert::Infallible, Arc<ScanError>> {
         let containerd = self.scan().await?;
         let changed = Notify::new();
-        let note_change = || {
-            self.listings.outdate();
-            changed.notify_one();
-        };
+        let note_change = || changed.notify_one();
         // Covers the changes before the subscription began.
         note_change();
         let scans = async {
@@ -260,11 +257,14 @@ impl Repositories {
         Ok(location.and_then(|location| location.blobs))
     }
 
+    /// Returns containerd's client; `None` if no containerd is found.
+    pub(crate) async fn client(&self) -> Option<Containerd> {
+        self.containerd().await.inspect_err(|error| self.warn_once(error)).ok()
+    }
+
     /// Whether containerd has a record of the container; `None` if no containerd is found.
     pub(crate) async fn has_container(&self, namespace: &str, id: &str) -> Result<Option<bool>, SnapshotError> {
-        let Ok(containerd) = self.containerd().await.inspect_err(|error| self.warn_once(error)) else {
-            return Ok(None);
-        };
+        let Some(containerd) = self.client().await else { return Ok(None) };
         containerd.has_container(namespace, id).await.map(Some).map_err(|status| {
             SnapshotError::Unavailable(format!("cannot ask containerd about container {id}: {}", status.message()))
         })
@@ -433,7 +433,8 @@ fn lazy_snapshots(meta: &Meta) -> Result<Vec<LazySnapshot>, SnapshotError> {
             id: record.id,
             chain: chain_id(&name, &record).to_owned(),
             manifest: record.labels.get(labels::MANIFEST_DIGEST).cloned(),
-            sharers: (content == labels::Content::Indexed).then(|| meta.sharers(record.id)).transpose()?,
+            is_indexed: content == labels::Content::Indexed,
+            sharers: meta.sharers(record.id)?,
             repositories: meta.repositories(record.id)?,
         });
     }

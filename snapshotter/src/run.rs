@@ -160,6 +160,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         },
     );
     snapshots.wait_for_removals(sync_remove);
+    tokio::spawn(snapshots.placeholders().clone().keep_filling());
     tokio::spawn(snapshots.backfill().run(repositories.changes()));
 
     let sources = Sources { daemons: daemons.clone(), meta, layout, metrics: metrics.clone(), cache };

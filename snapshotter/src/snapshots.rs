@@ -12,12 +12,15 @@ pub mod estargz;
 pub mod filter;
 mod helper;
 mod imports;
+mod lineage;
 mod lower;
 pub mod mounts;
 pub mod overlay;
+mod placeholders;
 #[doc(hidden)]
 pub mod plain;
 pub mod plan;
+mod pulls;
 mod readability;
 mod runtime_settings;
 mod skipping;
@@ -31,16 +34,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use nydus_host::private;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking;
+use crate::containerd::namespace_of;
 use crate::daemons::{Daemons, Lower};
 use crate::hosts::Watcher;
 use crate::labels::{self, Content, IdMap, Labels, Layer};
 use crate::layout::Layout;
-use crate::meta::{Ancestor, Kind, Meta, Record};
-use crate::repositories::Repositories;
+use crate::meta::{HIDDEN, Kind, Meta, Record};
+use crate::repositories::{Repositories, chain_id};
 use crate::status::SnapshotError;
 use crate::usage::{self, Usage};
 use admission::Admission;
@@ -51,10 +56,13 @@ use downloads::Downloads;
 pub(crate) use downloads::downloaded_usage;
 use estargz::Indexer;
 use filter::{Filters, Subject as FilterSubject};
+use lineage::Lineage;
 use lower::{LazyImages, Use};
 use mounts::{Chain, Mount, Overlay, Subject};
+use placeholders::Placeholders;
 use plain::PlainImages;
-use plan::{Skip, Steps};
+use plan::Skip;
+use pulls::Pulls;
 use readability::Probes;
 use runtime_settings::RuntimeSettings;
 use skipping::Skipper;
@@ -87,7 +95,9 @@ struct Inner {
     images: LazyImages,
     skipper: Arc<Skipper>,
     probes: Arc<Probes>,
-    admission: Arc<Admission>,
+    pulls: Pulls,
+    placeholders: Arc<Placeholders>,
+    admission: Option<Arc<Admission>>,
     downloads: Arc<Downloads>,
     walks: Walks,
     /// Serializes the removal of directory trees in request order. [`Snapshots::cleanup`] queues behind pending removals.
@@ -153,12 +163,20 @@ impl Snapshots {
             plain: plain.clone(),
             runtime: runtime.clone(),
         };
-        let admission =
-            Admission { layout: layout.clone(), meta: meta.clone(), daemons: daemons.clone(), plain: plain.clone() };
+        let placeholders = Arc::new(Placeholders::new(directories.clone(), images.clone()));
+        let admission = plain.clone().map(|plain| Admission {
+            layout: layout.clone(),
+            meta: meta.clone(),
+            daemons: daemons.clone(),
+            plain,
+            placeholders: placeholders.clone(),
+        });
         let inner = Inner {
             skipper: Arc::new(skipper),
             probes: Arc::new(Probes::new(layout.clone(), meta.clone(), cache.clone(), daemons.routes().clone())),
-            admission: Arc::new(admission),
+            pulls: Pulls::new(daemons.repositories().clone()),
+            placeholders,
+            admission: admission.map(Arc::new),
             downloads: Arc::new(Downloads::new(layout.clone(), meta.clone(), daemons.clone(), plain.clone())),
             // Leaked once, because the released `Mount` has a static type.
             helper: helper.map(|program| &*format!("fuse.{program}").leak()),
@@ -181,6 +199,10 @@ impl Snapshots {
 
     pub(crate) fn downloads(&self) -> &Arc<Downloads> {
         &self.inner.downloads
+    }
+
+    pub(crate) fn placeholders(&self) -> &Arc<Placeholders> {
+        &self.inner.placeholders
     }
 
     pub(crate) fn repositories(&self) -> &Arc<Repositories> {
@@ -214,49 +236,61 @@ impl Snapshots {
         // Only the snapshotter may set this label.
         let mut labels = labels;
         labels.remove(labels::STARGZ_LAYER);
-        let mut layer = labels::parse(&labels).map_err(|error| SnapshotError::InvalidArgument(error.to_string()))?;
-
+        let origin = match unpacked_chain_id(&key, &labels) {
+            Some(chain_id) => self.inner.pulls.confirm(&key, &chain_id, &mut labels).await,
+            None => None,
+        };
+        let is_confirmed = origin.is_some();
+        let layer = self.layer_of(&parent, &labels).await?;
         match (&layer.target, &layer.image) {
             (Some(_), Some(image)) => self.inner.daemons.expect(image),
             (Some(_), None) => warn_missing_labels(),
-            (None, _) if parent.is_empty() => {
-                imports::refuse_bare_blob(self.inner.daemons.repositories(), &key).await?;
-            }
+            (None, _) if parent.is_empty() => imports::refuse_bare_blob(self.repositories(), &key).await?,
             (None, _) => {}
         }
-        if let Some(map) = layer.id_map.clone() {
-            let parent = parent.clone();
-            if self.blocking(move |inner| inner.is_mapped(&parent, &map)).await? {
-                layer.id_map = None;
-            }
+
+        let mut lineage = self.lineage(&parent).await?;
+        let top = lineage.0.first().map(|link| &link.record);
+        let is_on_plain = top.is_some_and(|top| labels::is_skipped(&top.labels));
+        let skips = plan::skips(kind, &layer, &lineage.ancestors(), is_on_plain);
+        if !matches!(skips[..], [Skip::Data { .. }]) {
+            self.refuse_taken(&key).await?;
         }
-        let (Steps { skips, chain, needs_admission }, ancestors) = self.plan(kind, &key, &parent, &layer).await?;
-        let probe = self.inner.probes.probe(&labels, &ancestors);
+        let probe = self.inner.probes.probe(&labels, &lineage.records());
         for skip in skips {
-            if let Some((target, skipped)) = self.inner.skipper.skip(skip, &labels, ancestors.first()).await {
-                return Err(self.inner.skipper.supply(target, key, parent, labels, skipped).await);
+            if let Some((target, skipped)) = self.inner.skipper.skip(skip, &labels, top).await {
+                return Err(self.inner.skipper.supply(target, key, parent, labels, skipped, is_confirmed).await);
             }
         }
         if let Some(probe) = &probe {
             probe.wait_at_prepare().await;
         }
-        if let Some(image) = chain.image.filter(|_| layer.target.is_none()) {
-            self.inner.downloads.unfinished().check_downloaded(image).await?;
+
+        // A bootstrap hides the layers below it. Its commit shows whether it is one.
+        let is_announced = kind == Kind::Active && layer.content == Content::Bootstrap;
+        if lineage.has_placeholders() && !is_announced {
+            self.inner.placeholders.fill_for(namespace_of(&key), &lineage.0[0], &labels, origin).await?;
+            lineage = self.lineage(&parent).await?;
         }
-        if needs_admission {
-            self.inner.admission.admit(&key, &parent, &ancestors).await?;
+        // A layer that is unpacked on a false one stays its child, so it is enough to judge containers and views.
+        if kind == Kind::View || layer.target.is_none() {
+            lineage = self.admit(&key, &parent, lineage).await?;
         }
+        let chain = plan::lower_layers(kind, &lineage.ancestors()).map_err(refused)?;
         let served = match chain.image {
-            Some(image) => Some(self.inner.images.serve(image, &ancestors, &layer, Use::New(&labels)).await?),
+            Some(image) => {
+                let map = layer.id_map.as_ref();
+                Some(self.inner.images.serve(image, &lineage.records(), map, Use::New(&labels)).await?)
+            }
             None => None,
         };
         let (served, lower) = served.unzip();
         self.blocking(move |inner| {
-            let owner = inner.directories.root_owner(&layer, &chain, served)?;
+            let owner = inner.directories.root_owner(layer.id_map.as_ref(), &chain, served)?;
             let record = inner.meta.create(&key, &parent, kind, &labels, |id| {
                 let made = inner.directories.make_directories(id, kind == Kind::Active, owner);
                 let made = made.and_then(|()| inner.directories.mark_lower(id, lower.as_ref()));
-                let made = made.and_then(|()| inner.admission.mark_unconfirmed(id, &layer));
+                let made = made.and_then(|()| inner.mark_layer(id, is_confirmed, lineage.has_placeholders()));
                 let made = made.and_then(|()| inner.directories.mount_idmapped(id, &layer, &chain)).and_then(|()| {
                     if gone.is_cancelled() {
                         let text = format!("request for snapshot {key:?} was cancelled by the caller");
@@ -286,7 +320,13 @@ impl Snapshots {
     pub async fn mounts(&self, key: String) -> Result<Vec<Mount>> {
         self.inner.runtime.refresh().await;
         let owned_key = key.clone();
-        let (record, requested, chain, ancestors) = self.blocking(move |inner| inner.existing(&owned_key)).await?;
+        let record = self.blocking(move |inner| inner.meta.stat(&owned_key)).await?;
+        if record.kind == Kind::Committed {
+            return Err(SnapshotError::FailedPrecondition(format!("snapshot {key:?} is neither active nor a view")));
+        }
+        let requested = self.layer_of(&record.parent, &record.labels).await?;
+        let lineage = self.lineage(&record.parent).await?;
+        let chain = plan::lower_layers(record.kind, &lineage.ancestors()).map_err(refused)?;
         let mut layer = requested.clone();
         let Inner { daemons, runtime, .. } = &*self.inner;
         if layer.id_map.is_some() && volumes::may_fill_volumes(daemons.repositories(), &runtime.current(), &key).await?
@@ -297,7 +337,12 @@ impl Snapshots {
             None => None,
             Some(image) => {
                 let was_on_erofs = self.blocking(move |inner| Ok(inner.layout.erofs_mark(record.id).exists())).await?;
-                Some(self.inner.images.serve(image, &ancestors, &layer, Use::Again { was_on_erofs }).await?)
+                Some(
+                    self.inner
+                        .images
+                        .serve(image, &lineage.records(), layer.id_map.as_ref(), Use::Again { was_on_erofs })
+                        .await?,
+                )
             }
         };
         let (served, lower) = served.unzip();
@@ -312,18 +357,50 @@ impl Snapshots {
         .await
     }
 
-    async fn plan(&self, kind: Kind, key: &str, parent: &str, layer: &Layer) -> Result<(Steps, Vec<Record>)> {
-        let key = key.to_owned();
+    /// Parses the labels of a snapshot on `parent`, and drops an ID mapping that does not apply.
+    async fn layer_of(&self, parent: &str, labels: &Labels) -> Result<Layer> {
+        let mut layer = labels::parse(labels).map_err(|error| SnapshotError::InvalidArgument(error.to_string()))?;
+        // An annotation could otherwise choose the owner of the root for all images with this layer.
+        if let Some(map) = layer.id_map.take().filter(|_| layer.target.is_none()) {
+            let parent = parent.to_owned();
+            layer.id_map = self.blocking(move |inner| Ok((!inner.is_mapped(&parent, &map)?).then_some(map))).await?;
+        }
+        Ok(layer)
+    }
+
+    async fn lineage(&self, parent: &str) -> Result<Lineage> {
         let parent = parent.to_owned();
-        let layer = layer.clone();
-        self.blocking(move |inner| inner.plan(kind, &key, &parent, &layer)).await
+        self.blocking(move |inner| Lineage::read(&inner.meta, &inner.layout, &parent)).await
+    }
+
+    /// The transaction checks this again. Here it avoids a needless mount.
+    async fn refuse_taken(&self, key: &str) -> Result<()> {
+        match self.stat(key.to_owned()).await {
+            Ok(_) => Err(SnapshotError::AlreadyExists(key.to_owned())),
+            Err(SnapshotError::NotFound(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the layers on which the new container or view `key` may stand.
+    async fn admit(&self, key: &str, parent: &str, mut lineage: Lineage) -> Result<Lineage> {
+        // Unpacked raw tars may uncover another image.
+        while let Some(image) = plan::chain(&lineage.ancestors()).image {
+            self.inner.downloads.unfinished().check_downloaded(image).await?;
+            let Some(admission) = &self.inner.admission else { break };
+            if !admission.admit(namespace_of(key), &lineage).await? {
+                break;
+            }
+            lineage = self.lineage(parent).await?;
+        }
+        Ok(lineage)
     }
 
     /// Commits an active snapshot. Its disk usage is measured in the background, because containerd holds its database lock during the
     /// call.
     ///
     /// # Errors
-    /// If it has the bootstrap of an image that nydusd cannot read. See also [`Meta::commit`].
+    /// If it has the bootstrap of an image that nydusd cannot read, or lacks the one that was announced. See also [`Meta::commit`].
     pub async fn commit(&self, name: String, key: String, labels: Labels) -> Result<()> {
         check_not_empty("name", &name)?;
         let mut labels = labels;
@@ -332,6 +409,7 @@ impl Snapshots {
         let (record, mounts_ahead) = self
             .blocking(move |inner| {
                 inner.probes.refuse_unreadable(&key, &refusals)?;
+                let labels = inner.committed_labels(&name, &key, labels)?;
                 let record = inner.meta.commit(&name, &key, &labels)?;
                 // An image that is about to be downloaded is mounted from its files.
                 let mounts_ahead = labels::content(&record.labels) == Content::Bootstrap
@@ -370,6 +448,7 @@ impl Snapshots {
         drop(self.inner.probes.take(&key));
         let record = self.blocking(move |inner| inner.meta.remove(&key)).await?;
         self.inner.daemons.caches().containers_changed();
+        self.inner.placeholders.note_removal();
         let content = labels::content(&record.labels);
         if content.is_image() {
             let daemons = self.inner.daemons.clone();
@@ -412,7 +491,7 @@ impl Snapshots {
     /// # Errors
     /// `NotFound`.
     pub async fn stat(&self, key: String) -> Result<Record> {
-        self.blocking(move |inner| inner.meta.stat(&key).map(|record| inner.labelled(record))).await
+        self.blocking(move |inner| inner.meta.stat(&key).map(|record| inner.shown(record))).await
     }
 
     /// Changes labels.
@@ -420,12 +499,7 @@ impl Snapshots {
     /// # Errors
     /// See [`Meta::update`].
     pub async fn update(&self, key: String, labels: Labels, fields: Vec<String>) -> Result<Record> {
-        self.blocking(move |inner| {
-            let before = inner.meta.stat(&key)?;
-            let after = inner.meta.update(&key, &labels, &fields)?;
-            admission::note_update(&inner.layout, &before, &after).map(|()| inner.labelled(after))
-        })
-        .await
+        self.blocking(move |inner| inner.meta.update(&key, &labels, &fields).map(|record| inner.shown(record))).await
     }
 
     /// Returns the snapshots that match one of the filters, sorted by key.
@@ -435,14 +509,15 @@ impl Snapshots {
     pub async fn list(&self, filters: Vec<String>) -> Result<Vec<(String, Record)>> {
         let filters = Filters::parse(&filters).map_err(|error| SnapshotError::InvalidArgument(error.to_string()))?;
         let all = self.blocking(|inner| inner.meta.list()).await?;
-        let mut all = Vec::from_iter(all.into_iter().map(|(name, record)| (name, self.inner.labelled(record))));
+        let mut all = Vec::from_iter(all.into_iter().map(|(name, record)| (name, self.inner.shown(record))));
         all.retain(|(name, record)| {
-            filters.admit(FilterSubject {
-                kind: record.kind.name(),
-                name,
-                parent: &record.parent,
-                labels: &record.labels,
-            })
+            !name.starts_with(HIDDEN)
+                && filters.admit(FilterSubject {
+                    kind: record.kind.name(),
+                    name,
+                    parent: &record.parent,
+                    labels: &record.labels,
+                })
         });
         Ok(all)
     }
@@ -463,9 +538,7 @@ impl Snapshots {
         if let Some(blob) = labels::data_blob(&record.labels) {
             usage += self.blocking(move |inner| Ok(inner.cache.usage(&blob))).await?;
         }
-        if labels::content(&record.labels) != Content::Files {
-            usage += self.blocking(move |inner| downloaded_usage(&inner.layout, &record)).await?;
-        }
+        usage += self.blocking(move |inner| downloaded_usage(&inner.layout, &record)).await?;
         Ok(usage)
     }
 
@@ -479,6 +552,13 @@ impl Snapshots {
     /// # Errors
     /// If the database or the directory of snapshots cannot be read.
     pub async fn cleanup(&self) -> Result<()> {
+        // containerd cannot remove the layers that it does not know. The topmost of them comes first.
+        for (key, _) in self.blocking(|inner| inner.meta.starting_with(HIDDEN)).await?.into_iter().rev() {
+            match self.remove(key).await {
+                Ok(()) | Err(SnapshotError::FailedPrecondition(_) | SnapshotError::NotFound(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
         let daemons = self.inner.daemons.clone();
         wait_for_release(async move { daemons.release_orphans().await }).await;
         let guard = self.inner.removal_lock.lock().await;
@@ -504,8 +584,12 @@ impl Snapshots {
 }
 
 impl Inner {
-    /// Follows overlayfs's `upperdir_label`. A lazy layer gets no label, because no directory has its files.
-    fn labelled(&self, mut record: Record) -> Record {
+    /// Returns a record as containerd is to see it.
+    fn shown(&self, mut record: Record) -> Record {
+        if record.parent.starts_with(HIDDEN) {
+            record.parent.clear();
+        }
+        // This follows overlayfs's `upperdir_label`. A lazy layer gets no label, because no directory has its files.
         if self.runtime.current().overlayfs.upperdir_label && labels::content(&record.labels) == Content::Files {
             let upper = self.layout.upper(record.id).to_string_lossy().into_owned();
             record.labels.insert(labels::UPPER_DIRECTORY.to_owned(), upper);
@@ -513,33 +597,45 @@ impl Inner {
         record
     }
 
-    fn plan(&self, kind: Kind, key: &str, parent: &str, layer: &Layer) -> Result<(Steps, Vec<Record>)> {
-        let (ancestors, records): (Vec<Ancestor>, Vec<Record>) = self.meta.ancestors(parent)?.into_iter().unzip();
-        let is_on_plain = records.first().is_some_and(|parent| labels::is_skipped(&parent.labels));
-        let steps = plan::steps(kind, layer, &ancestors, is_on_plain).map_err(refused)?;
-        // Checked again in the transaction; this check avoids a needless mount.
-        if !matches!(steps.skips[..], [Skip::Data { .. }]) && self.meta.stat(key).is_ok() {
-            return Err(SnapshotError::AlreadyExists(key.to_owned()));
+    /// Notes what the commit of a new snapshot must know.
+    fn mark_layer(&self, id: u64, is_confirmed: bool, is_on_placeholders: bool) -> Result<()> {
+        if is_confirmed {
+            pulls::mark_confirmed(&self.layout, id)?;
         }
-        Ok((steps, records))
+        if is_on_placeholders {
+            let mark = self.layout.placeholders_mark(id);
+            private::write(&mark, "").map_err(SnapshotError::io("creating", &mark))?;
+        }
+        Ok(())
     }
 
-    fn existing(&self, key: &str) -> Result<(Record, Layer, Chain, Vec<Record>)> {
-        let record = self.meta.stat(key)?;
-        if record.kind == Kind::Committed {
-            return Err(SnapshotError::FailedPrecondition(format!("snapshot {key:?} is neither active nor a view")));
+    /// Returns the labels with which the active snapshot `key` is committed as `name`. A layer of an image gets those that its files and
+    /// its Prepare have confirmed, because containerd repeats the image's annotations.
+    fn committed_labels(&self, name: &str, key: &str, labels: Labels) -> Result<Labels> {
+        let active = match self.meta.stat(key) {
+            Ok(active) if active.kind == Kind::Active => active,
+            // The commit fails, with the code that containerd expects.
+            Ok(_) | Err(SnapshotError::NotFound(_)) => return Ok(labels),
+            Err(error) => return Err(error),
+        };
+        let is_pulled = unpacked_chain_id(key, &active.labels).is_some();
+        let mut layer = Record { labels, ..active.clone() };
+        if is_pulled {
+            layer
+                .labels
+                .retain(|label, _| !labels::ORIGIN.contains(&label.as_str()) || active.labels.contains_key(label));
         }
-        let mut layer =
-            labels::parse(&record.labels).map_err(|error| SnapshotError::InvalidArgument(error.to_string()))?;
-        if let Some(map) = &layer.id_map
-            && self.is_mapped(&record.parent, map)?
-        {
-            layer.id_map = None;
+        if is_pulled || lineage::is_chain_id(chain_id(name, &layer)) {
+            let below = Lineage::read(&self.meta, &self.layout, &active.parent)?;
+            labels::set_unpacked(&mut layer.labels, lineage::content_of(&self.layout.upper(active.id), &below.0)?);
         }
-        let (ancestors, records): (Vec<Ancestor>, Vec<Record>) =
-            self.meta.ancestors(&record.parent)?.into_iter().unzip();
-        let chain = plan::lower_layers(record.kind, &ancestors).map_err(refused)?;
-        Ok((record, layer, chain, records))
+        if labels::content(&layer.labels) != Content::Bootstrap && self.layout.placeholders_mark(active.id).exists() {
+            return Err(SnapshotError::Image(
+                "a layer is announced as a Nydus bootstrap, and holds none that is valid: convert the image again"
+                    .to_owned(),
+            ));
+        }
+        Ok(layer.labels)
     }
 
     /// Whether containerd has already mapped the IDs, as it does if the proxy plugin lacks the capability `remap-ids`. The labels are the
@@ -594,6 +690,12 @@ async fn wait_for_release(release: impl Future<Output = ()> + Send + 'static) {
     if tokio::time::timeout(RELEASE_TIMEOUT, tokio::spawn(release)).await.is_err() {
         tracing::warn!("unmounting unused images is slow; continuing in the background");
     }
+}
+
+/// Returns the chain ID of the layer that containerd unpacks into the snapshot `key`; none for a container.
+fn unpacked_chain_id(key: &str, labels: &Labels) -> Option<String> {
+    let target = labels.get(labels::TARGET).filter(|target| !target.is_empty()).cloned();
+    target.or_else(|| imports::extracted(key).map(|digest| format!("sha256:{digest}")))
 }
 
 /// Warns once that containerd pulls layers without the image reference.

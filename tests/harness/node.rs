@@ -70,6 +70,8 @@ pub struct Setup {
     pub shares_content: bool,
     /// The snapshotter's keys in `[experimental]` that are true.
     pub experimental: Vec<&'static str>,
+    /// Whether eStargz is lazy, as without the key. A new installation turns it off.
+    pub estargz: bool,
     /// The snapshotter's `image.index_keys`.
     pub index_keys: Vec<PathBuf>,
     /// The snapshotter's `metrics.address`.
@@ -116,6 +118,7 @@ impl Setup {
             only_hosts: false,
             shares_content: false,
             experimental: Vec::new(),
+            estargz: true,
             index_keys: Vec::new(),
             metrics: None,
             log_level: "debug",
@@ -241,7 +244,8 @@ impl Node {
         }
         sections.extend(setup.metrics.as_ref().map(|address| format!("[metrics]\naddress = {address:?}\n")));
         sections.extend(setup.index_keys.first().map(|_| format!("[image]\nindex_keys = {:?}\n", setup.index_keys)));
-        sections.extend(setup.experimental.first().map(|_| "[experimental]\n"));
+        sections.extend((!setup.estargz || !setup.experimental.is_empty()).then_some("[experimental]\n"));
+        sections.extend((!setup.estargz).then_some("enable_stargz = false\n"));
         sections.extend(setup.experimental.iter().map(|key| format!("{key} = true\n")));
         std::fs::write(
             &snapshotter_config,

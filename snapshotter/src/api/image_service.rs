@@ -90,7 +90,7 @@ impl<const ALPHA: bool> ImageService<ALPHA> {
         Self { containerd, keychain, sizes: None, snapshots: None }
     }
 
-    /// Ends a pull only when `snapshots` has downloaded what nydusd could not read later.
+    /// Ends a pull only when `snapshots` has filled its placeholders, and downloaded what nydusd could not read later.
     pub(crate) fn with_downloads(self, snapshots: &Snapshots) -> Self {
         Self { snapshots: Some(snapshots.clone()), ..self }
     }
@@ -213,14 +213,19 @@ async fn pull(
     let downloads = snapshots.downloads();
     let is_at_risk = downloads.begin_pull(image).await.map_err(failure)?;
     let began = SystemTime::now();
-    let response = call.send().await?;
-    if is_error(&response) {
-        return Ok(response);
+    let mut awaited = snapshots.placeholders().await_pull(image);
+    let mut response = call.send().await?;
+    while is_error(&response) {
+        if !awaited.wait_for_fill().await.map_err(failure)? {
+            return Ok(response);
+        }
+        response = call.send().await?;
     }
     if offer.as_ref().is_some_and(Offer::confirm) {
         // The scan that containerd's event has started may have missed the secret.
         snapshots.repositories().rescan();
     }
+    snapshots.placeholders().fill_pulled(image).await.map_err(failure)?;
     if is_at_risk {
         downloads.download_unless_renewable(image, began).await.map_err(failure)?;
     }

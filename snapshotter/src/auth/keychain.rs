@@ -17,7 +17,7 @@ use crate::auth::lookups::{Lookup, Lookups, Outlook};
 use crate::auth::providers::{Providers, Unrenewable};
 use crate::auth::secrets::Secrets;
 use crate::labels::PullSecret;
-use crate::names::{full_name, name_of};
+use crate::names::{name_of, record_name};
 
 /// The secrets that are kept for one repository. After a rejection, a read may have to try them all.
 const MAX_SECRETS: usize = 8;
@@ -161,7 +161,8 @@ impl Keychain {
     /// Returns the secret of a running pull of `image`, or else the latest stored one. The oldest pull counts, because a pull with a
     /// wrong secret ends soon.
     pub(crate) fn find_for_pull(&self, image: &Reference) -> Option<PullSecret> {
-        let offered = lock(&self.pulled).offered.iter().find(|pull| full_name(&pull.0) == full_name(image)).cloned();
+        let offered =
+            lock(&self.pulled).offered.iter().find(|pull| record_name(&pull.0) == record_name(image)).cloned();
         offered.map(|pull| pull.1.clone()).or_else(|| self.find(image))
     }
 

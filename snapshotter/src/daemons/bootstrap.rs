@@ -83,29 +83,41 @@ fn locate(upper: &Path) -> Result<PathBuf, BootstrapError> {
     Err(BootstrapError::Missing { in_dir: upper.to_path_buf() })
 }
 
-/// What an unpacked layer holds, whatever its annotations say.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Holds {
-    OnlyBootstrap,
-    /// Its root has entries that a bootstrap layer does not have.
-    OtherFiles,
-    Neither,
+/// Whether an unpacked layer has a file that begins as a bootstrap, at one of the paths of a bootstrap.
+pub(crate) fn is_present(upper: &Path) -> Result<bool, BootstrapError> {
+    // Each layer is asked at every start, and almost none has such a path.
+    if PATHS.iter().all(|path| upper.join(path).symlink_metadata().is_err_and(|error| is_the_layers_fault(&error))) {
+        return Ok(false);
+    }
+    match find(upper) {
+        Ok(_) => Ok(true),
+        Err(BootstrapError::Io { path, source }) if !is_the_layers_fault(&source) => {
+            Err(BootstrapError::Io { path, source })
+        }
+        Err(_) => Ok(false),
+    }
 }
 
-pub(crate) fn inspect(upper: &Path) -> io::Result<Holds> {
+/// Whether an error says what a layer holds, and not that the node has failed.
+fn is_the_layers_fault(error: &io::Error) -> bool {
+    use nix::libc::{ELOOP, ENAMETOOLONG, ENODEV, ENOENT, ENOTDIR, ENXIO};
+    error.raw_os_error().is_none_or(|code| [ENOENT, ENOTDIR, ELOOP, ENAMETOOLONG, ENXIO, ENODEV].contains(&code))
+}
+
+/// Whether the root of an unpacked layer has entries that a bootstrap layer does not have.
+pub(crate) fn has_other_files(upper: &Path) -> io::Result<bool> {
     let entries = match upper.read_dir() {
         // The mount reports that, with the fix.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Holds::Neither),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         entries => entries?,
     };
     for entry in entries {
-        let entry = entry?;
-        if entry.file_type()?.is_symlink() || !PATHS.iter().any(|path| Path::new(path).starts_with(entry.file_name())) {
-            return Ok(Holds::OtherFiles);
+        let name = entry?.file_name();
+        if !PATHS.iter().any(|path| Path::new(path).starts_with(&name)) {
+            return Ok(true);
         }
     }
-    let has_bootstrap = PATHS.iter().any(|path| upper.join(path).symlink_metadata().is_ok());
-    Ok(if has_bootstrap { Holds::OnlyBootstrap } else { Holds::Neither })
+    Ok(false)
 }
 
 /// What a bootstrap itself says about its blobs. Unlike annotations, that is covered by its layer's diff ID.

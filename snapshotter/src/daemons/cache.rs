@@ -79,14 +79,16 @@ impl CacheReports {
     /// Returns after how many seconds of use an image is fetched whole. Follows the current template, which a mounted image may not have.
     /// Blocks.
     pub(crate) fn complete_after(&self, image: u64) -> Result<Option<u32>, SnapshotError> {
-        let labelled = self.meta.by_id(image)?.and_then(|record| labels::complete_after(&record.labels)?.ok());
-        let default = labelled.unwrap_or(self.complete_after);
-        let times = self.meta.sharers(image)?.complete_after;
-        let time = |label: &Option<String>| {
-            label.as_deref().and_then(|text| labels::parse_complete_after(text).ok()).unwrap_or(default)
+        let wishes = self.meta.sharers(image)?.complete_after;
+        if wishes.is_empty() {
+            let labelled = self.meta.by_id(image)?.and_then(|record| labels::complete_after(&record.labels)?.ok());
+            return Ok(labelled.unwrap_or(self.complete_after));
+        }
+        let time = |wish: &Option<String>| {
+            wish.as_deref().and_then(|text| labels::parse_complete_after(text).ok()).unwrap_or(self.complete_after)
         };
         // The earliest counts, so that no image keeps another lazy, or its layer indexes unchecked.
-        Ok(if times.is_empty() { default } else { times.iter().filter_map(time).min() })
+        Ok(wishes.iter().filter_map(time).min())
     }
 
     /// Returns whether each image of `reports` is complete, by name. Two snapshots have one name after a tag has moved. Blocks.

@@ -56,8 +56,16 @@ impl Routes {
     /// Opens the route of an image that is being pulled with these labels.
     pub(crate) async fn route_for_pull(self: &Arc<Self>, labels: &Labels, options: RouteOptions) -> Result<Route> {
         let routes = self.clone();
+        let template = self.template.clone();
         let labels = labels.clone();
-        blocking::spawn(move || routes.open(&labels, None, options)).await?
+        blocking::spawn(move || routes.open(template, &labels, None, options)).await?
+    }
+
+    /// Opens the route to the repository in these labels, also if nydusd reads its blobs elsewhere.
+    pub(crate) async fn route_to_repository(self: &Arc<Self>, labels: Labels) -> Result<Route> {
+        let template = template::with_registry_backend(&self.template)?;
+        let routes = self.clone();
+        blocking::spawn(move || routes.open(template, &labels, None, RouteOptions::default())).await?
     }
 
     /// Whether kubelet has sent a password for `image` that may be a service account's. Blocks.
@@ -96,17 +104,23 @@ impl Routes {
     /// Opens the route to all sources of a snapshot.
     pub(crate) async fn route(self: &Arc<Self>, record: &Record, options: RouteOptions) -> Result<Route> {
         let routes = self.clone();
+        let template = self.template.clone();
         let record = record.clone();
-        blocking::spawn(move || routes.open(&record.labels, Some(&record), options)).await?
+        blocking::spawn(move || routes.open(template, &record.labels, Some(&record), options)).await?
     }
 
     /// Blocks.
-    fn open(self: Arc<Self>, labels: &Labels, snapshot: Option<&Record>, options: RouteOptions) -> Result<Route> {
+    fn open(
+        self: Arc<Self>,
+        template: Template,
+        labels: &Labels,
+        snapshot: Option<&Record>,
+        options: RouteOptions,
+    ) -> Result<Route> {
         let instance = snapshot.map(|record| self.meta.instance(record.id)).transpose()?.flatten();
         let earlier = instance.map(|instance| self.layout.image_config(&instance.daemon, instance.id));
         let Settings { work_dir, skip_verify, keychain, .. } = &self.settings;
-        let filled =
-            template::fill(self.template.clone(), 0, labels, work_dir, *skip_verify, keychain, earlier.as_deref())?;
+        let filled = template::fill(template, 0, labels, work_dir, *skip_verify, keychain, earlier.as_deref())?;
         let filled = Template::parse(&filled.text)?;
         let reference = labels::reference(labels);
         let own = move |_: &Self| Ok(RemoteSource::of(reference.clone().context("its labels name no image")?));

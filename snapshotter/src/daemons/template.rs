@@ -140,6 +140,19 @@ pub(crate) fn with_local_backend(template: &Template, table: Value) -> Result<Te
     Ok(Template::parse(&document.to_string())?)
 }
 
+/// Returns the template with a `registry` backend, whichever it has.
+pub(crate) fn with_registry_backend(template: &Template) -> Result<Template, ConfigureError> {
+    if template.backend_type().is_some_and(BackendKind::is_remote) {
+        return Ok(template.clone().without_store());
+    }
+    let mut document = template.document().clone();
+    match template.resolve_any()?.config.dialect {
+        Dialect::V1 => document["device"]["backend"] = json!({"type": "registry", "config": {}}),
+        Dialect::V2 => document["backend"] = json!({"type": "registry", "registry": {}}),
+    }
+    Ok(Template::parse(&document.to_string())?)
+}
+
 /// Removes the credential of the backend section.
 pub(crate) fn remove_credential(template: &mut Template) {
     CREDENTIAL_KEYS.iter().for_each(|key| template.remove_backend(key));
@@ -224,7 +237,6 @@ pub fn write(path: &Path, text: &str) -> Result<(), ConfigureError> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;

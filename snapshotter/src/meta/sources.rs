@@ -81,7 +81,7 @@ mod secrets {
     }
 }
 
-/// What the images that share an eStargz or skipped layer say about it.
+/// What the images that share a lazy layer say about it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Sharers {
     /// For that layer and those below, from other manifests than the one that it was pulled with.

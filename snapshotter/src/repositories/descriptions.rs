@@ -1,15 +1,16 @@
 //! What the manifests of an image say about each of its layers.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
+use nydus_containerd::Status;
 use nydus_rafs::Digest;
 use nydus_registry::image::{Configuration, Manifest};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::ScanError;
-use crate::containerd::{Containerd, Target};
+use crate::containerd::Containerd;
 use crate::labels::{self, Content};
 use crate::names::{chain, name_of};
 
@@ -21,6 +22,14 @@ const MAX_LAYERS: usize = 16_384;
 pub(super) const COMPLETE_AFTER: &str = "shoal.complete-after";
 /// The characters of its value that are kept. No valid one has more.
 const MAX_LABEL: usize = 64;
+const NYDUS_BLOB: &str = "application/vnd.oci.image.layer.nydus.blob.v1";
+/// The media types of the configurations that containerd takes for an image's.
+const IMAGE_CONFIGS: [&str; 4] = [
+    "application/vnd.oci.image.config.v1+json",
+    "application/vnd.docker.container.image.v1+json",
+    "application/octet-stream",
+    "",
+];
 
 /// Parsed apart from the layers, which a malformed label must not hide.
 #[derive(Default, Deserialize)]
@@ -37,57 +46,87 @@ pub(crate) struct Description {
     pub(crate) chain_id: String,
     /// The chain ID of the layer below.
     pub(crate) parent: Option<String>,
+    pub(crate) diff_id: String,
+    /// What its annotations announce.
     pub(crate) content: Content,
+    /// Whether it has the media type of Nydus data, which containerd does not unpack.
+    pub(crate) is_nydus_blob: bool,
     /// In hex.
     pub(crate) blob: Option<String>,
     pub(crate) size: Option<u64>,
-    /// The label of its image.
+    /// The annotation of a bootstrap, or else the label of its image.
     pub(crate) complete_after: Option<Arc<str>>,
     pub(crate) toc: Option<Digest>,
     /// The repository that its annotations name. They become the snapshot's labels if the client sets none.
     pub(crate) named_repository: Option<String>,
 }
 
-/// Returns all layers of the platforms that containerd has.
-pub(super) async fn read(containerd: &Containerd, target: &Target) -> Result<Vec<Description>, ScanError> {
+/// The layers of an index or manifest.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Described {
+    /// Those of all platforms that containerd has. Each manifest begins with a layer that has no parent.
+    pub(crate) layers: Arc<[Description]>,
+    /// Whether a document is malformed or exceeds a limit, so that the image may have further layers.
+    pub(crate) is_unreadable: bool,
+}
+
+/// Splits the layers of an image by manifest.
+pub(crate) fn by_manifest(layers: &[Description]) -> impl Iterator<Item = &[Description]> {
+    layers.chunk_by(|_, next| next.parent.is_some())
+}
+
+/// Reads the index or manifest `digest`, and the documents that it names.
+pub(crate) async fn read(containerd: &Containerd, namespace: &str, digest: &str) -> Result<Described, Status> {
     let mut found = Vec::new();
-    let mut waiting = vec![target.digest.clone()];
+    let mut is_unreadable = false;
+    let mut waiting = VecDeque::from([digest.to_owned()]);
     for _ in 0..MAX_DOCUMENTS {
-        let Some(digest) = waiting.pop() else { break };
-        let bytes = containerd.document(&target.namespace, &digest).await?;
-        let Manifest { manifests, config, layers } = parse(&digest, bytes.as_deref());
+        let Some(digest) = waiting.pop_front() else { break };
+        // The manifests of other platforms are usually absent.
+        let Some(bytes) = containerd.document(namespace, &digest).await? else { continue };
+        let Some(Manifest { manifests, config, layers }) = parse(&digest, &bytes) else {
+            is_unreadable = true;
+            continue;
+        };
         waiting.extend(manifests.into_iter().map(|child| child.digest).filter(|digest| !digest.is_empty()));
         let Some(config) = config.filter(|config| !config.digest.is_empty()) else { continue };
-        let bytes = containerd.document(&target.namespace, &config.digest).await?;
-        let Configuration { rootfs } = parse(&config.digest, bytes.as_deref());
-        let Labelled { config } = parse(&config.digest, bytes.as_deref());
-        let complete_after =
-            config["Labels"][COMPLETE_AFTER].as_str().map(|text| Arc::from(format!("{text:.MAX_LABEL$}")));
+        let Some(bytes) = containerd.document(namespace, &config.digest).await? else { continue };
+        let diff_ids = parse::<Configuration>(&config.digest, &bytes).unwrap_or_default().rootfs.diff_ids;
+        let is_image = IMAGE_CONFIGS.contains(&config.media_type.as_str());
+        let room = MAX_LAYERS - found.len();
+        is_unreadable |= is_image && (diff_ids.len() != layers.len() || layers.len() > room);
+        let Labelled { config } = parse(&config.digest, &bytes).unwrap_or_default();
+        let shortened = |text: &str| Arc::from(format!("{text:.MAX_LABEL$}"));
+        let label = config["Labels"][COMPLETE_AFTER].as_str().map(shortened);
+        let chain_ids = chain(diff_ids.clone());
         let mut parent = None;
-        for (layer, chain_id) in layers.into_iter().zip(chain(rootfs.diff_ids)).take(MAX_LAYERS - found.len()) {
+        for ((layer, chain_id), diff_id) in layers.into_iter().zip(chain_ids).zip(diff_ids).take(room) {
             let mut annotations = layer.annotations;
             annotations.remove(labels::STARGZ_LAYER);
+            let content = labels::content(&annotations);
+            let complete_after = match content {
+                Content::Bootstrap => annotations.get(labels::COMPLETE_AFTER).map(|text| shortened(text)),
+                _ => label.clone(),
+            };
             found.push(Description {
                 manifest: digest.clone(),
                 parent: parent.replace(chain_id.clone()),
                 chain_id,
-                content: labels::content(&annotations),
+                diff_id,
+                content,
+                is_nydus_blob: layer.media_type == NYDUS_BLOB,
                 blob: labels::hex_of(&layer.digest),
                 size: layer.size,
-                complete_after: complete_after.clone(),
+                complete_after,
                 toc: labels::toc_digest(&annotations),
                 named_repository: labels::reference(&annotations).as_ref().map(name_of),
             });
         }
     }
-    Ok(found)
+    Ok(Described { layers: found.into(), is_unreadable: is_unreadable || !waiting.is_empty() })
 }
 
-/// Returns an empty document for content that is absent, or of another kind.
-fn parse<T: DeserializeOwned + Default>(digest: &str, bytes: Option<&[u8]>) -> T {
-    let Some(bytes) = bytes else { return T::default() };
-    serde_json::from_slice(bytes).unwrap_or_else(|error| {
-        tracing::debug!(digest, %error, "skipping content that does not describe an image");
-        T::default()
-    })
+fn parse<T: DeserializeOwned>(digest: &str, bytes: &[u8]) -> Option<T> {
+    let log = |error: &serde_json::Error| tracing::debug!(digest, %error, "some content does not describe an image");
+    serde_json::from_slice(bytes).inspect_err(log).ok()
 }

@@ -1,4 +1,4 @@
-//! Lists containerd's images with their layers: the only part of a scan that a new container waits for.
+//! Lists containerd's images with their layers: the only part of a scan that a new container may wait for.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -8,7 +8,8 @@ use nydus_registry::registry::Reference;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
-use super::{Description, Outcome, Repositories, SCAN_TIMEOUT, ScanError, descriptions};
+use super::descriptions::Described;
+use super::{Description, Outcome, Repositories, ScanError, descriptions};
 use crate::containerd::{Image, Target};
 use crate::names::name_of;
 use crate::status::{SnapshotError, full_text};
@@ -21,6 +22,8 @@ pub(crate) struct ScannedImage {
     pub(crate) name: String,
     pub(crate) target: Target,
     pub(crate) layers: Arc<[Description]>,
+    /// See [`Described::is_unreadable`].
+    pub(crate) is_unreadable: bool,
 }
 
 /// Why there is no listing.
@@ -46,41 +49,14 @@ pub(super) struct Listings {
     lister: Mutex<Lister>,
     /// Signals each answer of containerd.
     progress: watch::Sender<()>,
-    known: std::sync::Mutex<Known>,
 }
 
 #[derive(Default)]
 struct Lister {
     /// The start time and result of the last listing.
     last: Option<(Instant, Outcome<Arc<Listing>>)>,
-    described: Described,
-}
-
-/// The layers of each listed image.
-type Described = HashMap<Target, Arc<[Description]>>;
-
-struct Known {
-    /// Those of the last listing that succeeded.
-    images: Arc<[ScannedImage]>,
-    /// When they last changed, unless a listing was tried since.
-    outdated: Option<Instant>,
-}
-
-impl Default for Known {
-    fn default() -> Self {
-        Self { images: Arc::default(), outdated: Some(Instant::now()) }
-    }
-}
-
-impl Listings {
-    /// Notes that containerd may have new images.
-    pub(super) fn outdate(&self) {
-        self.known().outdated = Some(Instant::now());
-    }
-
-    fn known(&self) -> std::sync::MutexGuard<'_, Known> {
-        self.known.lock().expect("not poisoned")
-    }
+    /// The layers of each listed image.
+    described: HashMap<Target, Described>,
 }
 
 impl Repositories {
@@ -100,17 +76,6 @@ impl Repositories {
         self.current_images().await.map_err(|_| {
             SnapshotError::Unavailable("containerd does not list its images: check containerd.address".to_owned())
         })
-    }
-
-    /// Returns the images of the last listing, which may include removed ones. Waits, briefly, only if a change is not listed yet.
-    pub(crate) async fn known_images(self: &Arc<Self>) -> Arc<[ScannedImage]> {
-        let outdated = self.listings.known().outdated;
-        if let Some(since) = outdated
-            && tokio::time::timeout(SCAN_TIMEOUT, self.spawn_listing(since)).await.is_err()
-        {
-            tracing::debug!("containerd is slow; using the images of the last listing");
-        }
-        self.listings.known().images.clone()
     }
 
     /// Whether an image has been pulled from the repository of `reference`, by whichever name it has now.
@@ -143,17 +108,15 @@ impl Repositories {
         }
         let began = Instant::now();
         let outcome = self.describe(&mut lister.described).await.map(Arc::new).map_err(Arc::new);
-        match &outcome {
-            Ok(listing) => self.listings.known().images = listing.images.clone(),
-            Err(_) => *self.connection.lock().expect("not poisoned") = None,
+        if outcome.is_err() {
+            *self.connection.lock().expect("not poisoned") = None;
         }
-        self.listings.known().outdated.take_if(|changed| *changed <= began);
         lister.last = Some((began, outcome.clone()));
         outcome
     }
 
     /// Lists the records, and reads the manifests that `described` lacks.
-    async fn describe(&self, described: &mut Described) -> Result<Listing, ScanError> {
+    async fn describe(&self, described: &mut HashMap<Target, Described>) -> Result<Listing, ScanError> {
         let containerd = self.containerd().await?;
         let records = containerd.images().await?;
         self.listings.progress.send_replace(());
@@ -166,14 +129,15 @@ impl Repositories {
         described.retain(|target, _| current.contains(target));
         let mut images = Vec::new();
         for Image { name, target } in listed {
-            let mut layers = described.get(target).cloned().unwrap_or_default();
+            let mut found = described.get(target).cloned().unwrap_or_default();
             // An empty result is read again: the pull may still have been fetching the documents.
-            if layers.is_empty() {
-                layers = descriptions::read(&containerd, target).await?.into();
-                described.insert(target.clone(), layers.clone());
+            if found.layers.is_empty() && !found.is_unreadable {
+                found = descriptions::read(&containerd, &target.namespace, &target.digest).await?;
+                described.insert(target.clone(), found.clone());
                 self.listings.progress.send_replace(());
             }
-            images.push(ScannedImage { name: name.clone(), target: target.clone(), layers });
+            let Described { layers, is_unreadable } = found;
+            images.push(ScannedImage { name: name.clone(), target: target.clone(), layers, is_unreadable });
         }
         Ok(Listing { records, images: images.into() })
     }
@@ -181,8 +145,6 @@ impl Repositories {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt as _;
-
     use super::*;
     use crate::auth::keychain::Keychain;
     use crate::meta::Meta;
@@ -211,15 +173,5 @@ mod tests {
         };
         let (images, ()) = tokio::join!(repositories.current_images(), slow_listing);
         assert!(images.is_ok());
-    }
-
-    #[tokio::test]
-    async fn known_images_wait_only_after_change() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let repositories = repositories(&dir);
-        assert_eq!(repositories.current_images().await.err(), Some(Unlisted::Absent));
-        assert!(repositories.known_images().now_or_never().is_some());
-        repositories.listings.outdate();
-        assert!(repositories.known_images().now_or_never().is_none());
     }
 }

@@ -1,8 +1,8 @@
-//! Records what each image says about the eStargz and skipped layers that it shares: its own blobs for them, and its labels.
+//! Records what each image says about the lazy layers that it shares: its own blobs for them, and its labels.
 
 use std::collections::{BTreeSet, HashMap};
 
-use super::descriptions::COMPLETE_AFTER;
+use super::descriptions::{COMPLETE_AFTER, by_manifest};
 use super::{Description, LazySnapshot, PULLED_FROM, Repositories, ScanError, ScannedImage, was_pulled};
 use crate::containerd::Containerd;
 use crate::labels::parse_complete_after;
@@ -17,22 +17,21 @@ impl Repositories {
         images: &[ScannedImage],
     ) -> Result<(), ScanError> {
         let mut by_chain: HashMap<&str, Vec<&LazySnapshot>> = HashMap::new();
-        for snapshot in snapshots.iter().filter(|snapshot| snapshot.sharers.is_some()) {
+        for snapshot in snapshots {
             by_chain.entry(&snapshot.chain).or_default().push(snapshot);
         }
         let mut found: HashMap<u64, Sharers> = HashMap::new();
         for image in images {
             let mut unrecorded = Vec::new();
             let repository = image.name.parse().ok().as_ref().map(name_of);
-            for layers in image.layers.chunk_by(|_, next| next.parent.is_some()) {
+            for layers in by_manifest(&image.layers) {
                 let top = layers.iter().rposition(|layer| by_chain.contains_key(&*layer.chain_id));
                 for (position, layer) in layers.iter().enumerate() {
                     for snapshot in by_chain.get(&*layer.chain_id).into_iter().flatten() {
                         if top == Some(position) {
                             let label = layer.complete_after.as_deref().map(str::to_owned);
-                            let is_known = snapshot
-                                .sharers
-                                .iter()
+                            let is_known = [&snapshot.sharers]
+                                .into_iter()
                                 .chain(found.get(&snapshot.id))
                                 .any(|known| known.complete_after.contains(&label));
                             if !is_known {
@@ -41,9 +40,8 @@ impl Repositories {
                             found.entry(snapshot.id).or_default().complete_after.insert(label);
                         }
                         let shared = &layers[..=position];
-                        let is_recorded = |known: &Sharers| blobs(shared, repository.as_ref()).is_subset(&known.blobs);
-                        if snapshot.manifest.as_ref() != Some(&layer.manifest)
-                            && !snapshot.sharers.iter().any(is_recorded)
+                        let is_recorded = || blobs(shared, repository.as_ref()).is_subset(&snapshot.sharers.blobs);
+                        if snapshot.is_indexed && snapshot.manifest.as_ref() != Some(&layer.manifest) && !is_recorded()
                         {
                             unrecorded.push((snapshot.id, shared));
                         }
@@ -64,7 +62,8 @@ impl Repositories {
 
         let mut changed = Vec::new();
         for snapshot in snapshots {
-            let Some((before, mut now)) = snapshot.sharers.as_ref().zip(found.remove(&snapshot.id)) else { continue };
+            let Some(mut now) = found.remove(&snapshot.id) else { continue };
+            let before = &snapshot.sharers;
             // Containers outlive the records of their images.
             now.blobs.extend(before.blobs.iter().cloned());
             if now.complete_after.is_empty() {

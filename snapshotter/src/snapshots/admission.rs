@@ -1,74 +1,69 @@
-//! Keeps new containers off a layer that was taken on one image's word while another image describes it otherwise.
+//! Keeps new containers off a lazy layer whose files its chain ID does not prove, until they are proved or nobody disputes them.
 //!
-//! containerd reuses a snapshot for every image with its chain ID, without a call, and does not say which image a container is of. So each
-//! new container and view is judged by all images of its namespace that have its layers. Where those are not known, a layer counts as
-//! disputed. Images of other snapshotters count too: containerd may put them on the snapshot before it labels them.
+//! Most layers need none of this: containerd has verified unpacked layers and bootstraps, a bootstrap has the digests of its chunks, and a
+//! layer index has computed its diff ID. The start of such an image asks containerd nothing. For the others, this module gathers the facts
+//! for [`decision`]:
 //!
-//! | layer | rests on | if it is disputed |
+//! | layer | rests on | if that is in doubt |
 //! | --- | --- | --- |
 //! | eStargz | its blob and table of contents | it is checked against its diff ID |
 //! | the top of a detected image | the repository or index in which the Nydus image was found | the same |
-//! | Nydus data without a bootstrap above, or an unpacked layer whose files belie its kind | annotations | it is refused: no diff ID covers annotations |
-//! | a Nydus bootstrap, which hides all below it | its annotation | the same, unless a client has labelled the unpacked layer |
-//! | a bootstrap without chunk digests | the registry of the first pull | it is refused |
+//! | skipped with signed indexes | the keys that have signed them | the same |
+//! | a bootstrap without chunk digests | the registry of the first pull | its tars are unpacked |
 //!
-//! The others need no look at any image: indexes have computed their diff IDs.
+//! containerd does not say which image a container is of. So a layer is judged by all images of the container's namespace that have it.
+//! Images of other snapshotters count too: containerd may put them on the snapshot before it labels them.
 
-use std::collections::BTreeSet;
-use std::path::PathBuf;
+mod advice;
+mod decision;
+
 use std::sync::Arc;
-use std::{fs, io};
 
-use nydus_host::{private, text};
+use nydus_host::text;
 use nydus_registry::registry::Reference;
 
-use super::Result;
+use super::lineage::{self, Lineage, Link};
+use super::placeholders::Placeholders;
 use super::plain::{self, Detected, PlainImages, Verdict};
+use super::{Result, pulls};
 use crate::blocking;
 use crate::daemons::Daemons;
-use crate::daemons::bootstrap::{self, Holds};
-use crate::labels::{self, Content, Layer};
+use crate::labels::{self, Content};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
-use crate::names::{chain, name_of};
-use crate::repositories::{Description, Listed, Repositories, ScannedImage, Unlisted, chain_id};
+use crate::names::name_of;
+use crate::repositories::{Description, Listed, Repositories, ScannedImage, Unlisted};
 use crate::status::SnapshotError;
+use advice::{Names, TRY_AGAIN, holders, list, name, pulled_for, removal};
+use decision::{Basis, Decision, Testimony, decide};
 
-/// Images in one part of a message.
-const MAX_NAMED: usize = 3;
-/// Precedes the advice to remove images where an outage may be the only fault.
-const TRY_AGAIN: &str = "try again first; only if that lasts while the registry works,";
+#[derive(Debug)]
+pub(super) struct Admission {
+    pub(super) layout: Layout,
+    pub(super) meta: Arc<Meta>,
+    pub(super) daemons: Daemons,
+    pub(super) plain: Arc<PlainImages>,
+    pub(super) placeholders: Arc<Placeholders>,
+}
 
 /// A snapshot whose files its chain ID does not prove.
 struct Unproved {
-    record: Record,
-    chain_id: String,
-    basis: Basis,
+    link: Link,
+    parent: Option<Link>,
+    claim: Claim,
+    /// That of a check which it has failed.
+    verdict: Option<Verdict>,
 }
 
-enum Basis {
-    /// They hide the files of the layer's tar.
-    Annotations,
-    /// A container would see the tar's own files, or fail to mount. So only an image that is known to differ refuses it.
-    Tar,
-    /// The top of a Nydus image.
-    Bootstrap {
-        /// Whether it names a layer below as its blob. Then the chain ID shows that the author made a Nydus image, so
-        /// only an image that is already known can dispute it.
-        is_evident: bool,
-        /// Whether only its registry vouches for the data.
-        is_unverified: bool,
-        /// See [`note_update`].
-        is_declared: bool,
-    },
-    Estargz {
-        parent: Option<String>,
-    },
+enum Claim {
+    Estargz,
     Detected(Detected),
+    /// With the IDs of the keys.
+    SignedByRemoved(Vec<String>),
+    RawTars {
+        are_layers: bool,
+    },
 }
-
-/// Images by namespace and name.
-type Names<'i> = BTreeSet<(&'i str, &'i str)>;
 
 /// The images that have a layer.
 #[derive(Default)]
@@ -77,84 +72,39 @@ struct Parties<'i> {
     differing: Names<'i>,
 }
 
-/// Why a layer is not taken on trust.
-enum Doubt {
-    /// By these images.
-    Contradicted(String),
-    Unconfirmed,
-}
-
-#[derive(Debug)]
-pub(super) struct Admission {
-    pub(super) layout: Layout,
-    pub(super) meta: Arc<Meta>,
-    pub(super) daemons: Daemons,
-    pub(super) plain: Option<Arc<PlainImages>>,
-}
-
 impl Admission {
-    /// Fails unless the new container or view `key` may stand on `parent`. `ancestors` begin with that.
-    pub(super) async fn admit(self: &Arc<Self>, key: &str, parent: &str, ancestors: &[Record]) -> Result<()> {
-        let Some(plain) = &self.plain else { return Ok(()) };
-        let parent = parent.to_owned();
-        let ancestors = ancestors.to_vec();
-        let layers = blocking::on(self, move |this| this.unproved(&parent, &ancestors)).await?;
-        let namespace = namespace_of(key);
-        let images = match &layers[..] {
-            [] => return Ok(()),
-            [(layer @ Unproved { basis: Basis::Bootstrap { is_evident: true, is_unverified: false, .. }, .. }, _)] => {
-                self.images_for_bootstrap(layer, namespace).await
+    /// Fails unless a new container or view in `namespace` may stand on these layers. Returns whether they have changed for that.
+    pub(super) async fn admit(self: &Arc<Self>, namespace: Option<&str>, lineage: &Lineage) -> Result<bool> {
+        let owned = lineage.clone();
+        let (unconfirmed, layers) =
+            blocking::on(self, move |this| Ok((this.unconfirmed(&owned)?, this.unproved(&owned)?))).await?;
+        let needs_images =
+            !unconfirmed.is_empty() || layers.iter().any(|layer| layer.claim.basis() != Basis::RemovedKey);
+        let images = if needs_images { self.daemons.repositories().current_images().await } else { Ok(Arc::default()) };
+        if let Ok(images) = &images {
+            for link in unconfirmed {
+                self.confirm_repository(link, images).await?;
             }
-            _ => self.daemons.repositories().current_images().await,
-        };
-        let mut outcome = Ok(());
-        for (layer, verdict) in layers {
-            let listed = images.as_deref().unwrap_or_default();
-            let parties = layer.parties(listed);
-            layer.refuse_annotated_repository(listed)?;
-            if labels::content(&layer.record.labels) == Content::Bootstrap {
-                self.confirm_repository(&layer, listed).await?;
-            }
-            if let Basis::Bootstrap { is_evident, is_unverified, .. } = layer.basis {
-                if (is_unverified || !is_evident) && matches!(images, Err(Unlisted::Failing)) {
+        }
+        let mut outcome = Ok(false);
+        for layer in layers {
+            let parties = self.parties(&layer, images.as_deref().unwrap_or_default(), namespace).await?;
+            let testimony = parties.testimony(&images, namespace);
+            let verdict = match (decide(layer.claim.basis(), layer.verdict.as_ref(), testimony), &layer.verdict) {
+                (Decision::Admit, _) => continue,
+                (Decision::Check, _) => self.check(&layer, &parties, testimony).await?,
+                (Decision::Refuse, Some(verdict)) => verdict.clone(),
+                (Decision::Refuse, None) => {
+                    let fault = "has no chunk digests, and may be used from two registries; convert the image with nydusify, or use it from one:";
+                    return Err(SnapshotError::Image(refusal(&layer.link, &parties, fault)));
+                }
+                (Decision::Unpack, _) => return self.unpack(namespace, layer).await.map(|()| true),
+                (Decision::TryAgain, _) => {
                     return Err(SnapshotError::Unavailable(format!(
                         "containerd does not list the images that share the layer {} of {}: try again",
-                        layer.chain_id,
-                        pulled_for(&layer.record)
+                        layer.link.chain_id,
+                        pulled_for(&layer.link.record)
                     )));
-                }
-                if is_unverified {
-                    self.require_one_registry(&layer, listed, namespace).await?;
-                }
-            }
-            let verdict = match (verdict, parties.doubt(namespace), &layer.basis) {
-                (Some(verdict), ..) => verdict,
-                (None, None, _) | (None, Some(Doubt::Unconfirmed), Basis::Tar | Basis::Bootstrap { .. }) => continue,
-                (None, Some(Doubt::Unconfirmed), Basis::Annotations) => {
-                    let fault =
-                        "has Nydus annotations that no image confirms: check containerd.address; if that is right,";
-                    return Err(SnapshotError::Image(layer.refusal(&parties, fault)));
-                }
-                (
-                    None,
-                    Some(Doubt::Contradicted(others)),
-                    Basis::Annotations | Basis::Tar | Basis::Bootstrap { .. },
-                ) => {
-                    return Err(SnapshotError::Image(layer.contradiction(&parties, &others)));
-                }
-                (None, Some(doubt), Basis::Estargz { .. } | Basis::Detected(_)) => {
-                    let why = match doubt {
-                        Doubt::Contradicted(others) => format!("it is described otherwise by {others}"),
-                        Doubt::Unconfirmed if images.is_ok() => "no image of the namespace has it".to_owned(),
-                        Doubt::Unconfirmed => "containerd does not list its images".to_owned(),
-                    };
-                    // The check may need the repository of a pull that has just ended.
-                    self.daemons.repositories().refresh().await;
-                    plain.check(&layer.record, why).await.map_err(|error| {
-                        let error = text::report(&*error);
-                        let fault = format!("could not be checked against its diff ID yet ({error}): {TRY_AGAIN}");
-                        SnapshotError::Unavailable(layer.refusal(&parties, &fault))
-                    })?
                 }
             };
             match verdict {
@@ -162,305 +112,242 @@ impl Admission {
                 // A check covers the layers below, so the lowest layer that fails is the false one.
                 Verdict::Differs(why) => {
                     let fault = format!("does not match its diff ID ({why}):");
-                    outcome = Err(SnapshotError::Image(layer.refusal(&parties, &fault)));
+                    outcome = Err(SnapshotError::Image(refusal(&layer.link, &parties, &fault)));
                 }
             }
         }
         outcome
     }
 
-    /// The start of an ordinary Nydus image must not depend on containerd's API. So that is asked only if a known image would refuse the
-    /// layer, because the image may have been removed since.
-    async fn images_for_bootstrap(&self, layer: &Unproved, namespace: Option<&str>) -> Listed {
-        let repositories = self.daemons.repositories();
-        let known = repositories.known_images().await;
-        let is_contradicted = matches!(layer.parties(&known).doubt(namespace), Some(Doubt::Contradicted(_)));
-        if is_contradicted || layer.refuse_annotated_repository(&known).is_err() {
-            repositories.current_images().await.or(Ok(known))
-        } else {
-            Ok(known)
-        }
-    }
-
-    /// Returns the unproved layers that a container would see, the topmost first, each with the verdict of a check that it has failed.
-    fn unproved(&self, parent: &str, ancestors: &[Record]) -> Result<Vec<(Unproved, Option<Verdict>)>> {
-        let keys = std::iter::once(parent).chain(ancestors.iter().map(|record| record.parent.as_str()));
-        let chain_ids: Vec<String> =
-            keys.zip(ancestors).map(|(key, record)| chain_id(key, record).to_owned()).collect();
+    /// Returns the unproved layers that a container would see, the topmost first. Blocks.
+    fn unproved(&self, lineage: &Lineage) -> Result<Vec<Unproved>> {
         let mut layers = Vec::new();
-        for (at, record) in ancestors.iter().enumerate() {
-            let content = labels::content(&record.labels);
-            let is_plain = labels::is_skipped(&record.labels);
-            let verdict = if content == Content::Indexed { Verdict::read(&self.layout, record.id)? } else { None };
-            let basis = match content {
-                Content::Data => Some(Basis::Annotations),
-                Content::Files | Content::Bootstrap => {
-                    let upper = self.layout.upper(record.id);
-                    let holds = bootstrap::inspect(&upper).map_err(SnapshotError::io("listing", &upper))?;
-                    match (content, holds) {
-                        (Content::Bootstrap, Holds::OtherFiles) => Some(Basis::Annotations),
-                        (Content::Bootstrap, Holds::Neither) | (Content::Files, Holds::OnlyBootstrap) => {
-                            Some(Basis::Tar)
-                        }
-                        (Content::Bootstrap, Holds::OnlyBootstrap) => {
-                            let outline = self.daemons.locations().outline(record.id);
-                            let is_evident = has_any_layer(&chain_ids[at + 1..], &outline.layers);
-                            let is_declared = declared_mark(&self.layout, record.id).exists();
-                            Some(Basis::Bootstrap { is_evident, is_unverified: outline.is_unverified, is_declared })
-                        }
-                        _ => None,
-                    }
-                }
-                Content::Indexed if verdict == Some(Verdict::Matches) => break,
-                Content::Indexed if is_plain => plain::detected(&self.layout, record)?.map(Basis::Detected),
-                Content::Indexed => Some(Basis::Estargz { parent: chain_ids.get(at + 1).cloned() }),
-            };
-            if let Some(basis) = basis {
-                layers.push((Unproved { record: record.clone(), chain_id: chain_ids[at].clone(), basis }, verdict));
-            }
-            // Only the bootstrap of an eStargz layer is built from the snapshot below.
-            if content == Content::Bootstrap || is_plain {
+        for (at, link) in lazy_layers(lineage) {
+            let record = &link.record;
+            let below = &lineage.0[at + 1..];
+            let verdict = Verdict::read(&self.layout, record.id)?;
+            let claim = if verdict == Some(Verdict::Matches) {
                 break;
-            }
+            } else if link.content() == Content::Bootstrap {
+                let outline = self.daemons.locations().outline(record.id);
+                let are_layers = || outline.layers.iter().all(|blob| lineage::has_layer(below, blob));
+                outline.is_unverified.then(|| Claim::RawTars { are_layers: are_layers() })
+            } else if !labels::is_skipped(&record.labels) {
+                Some(Claim::Estargz)
+            } else if let Some(detected) = plain::detected(&self.layout, record)? {
+                Some(Claim::Detected(detected))
+            } else {
+                let removed = self.plain.removed_keys(record.id)?;
+                (!removed.is_empty()).then_some(Claim::SignedByRemoved(removed))
+            };
+            layers.extend(claim.map(|claim| Unproved {
+                link: link.clone(),
+                parent: below.first().cloned(),
+                claim,
+                verdict,
+            }));
         }
         Ok(layers)
     }
 
-    fn unconfirmed_mark(&self, id: u64) -> PathBuf {
-        self.layout.snapshot(id).join("unconfirmed")
-    }
-
-    pub(super) fn mark_unconfirmed(&self, id: u64, layer: &Layer) -> Result<()> {
-        if layer.content != Content::Bootstrap || layer.image.is_none() {
-            return Ok(());
-        }
-        let mark = self.unconfirmed_mark(id);
-        private::write(&mark, "").map_err(SnapshotError::io("creating", &mark))
-    }
-
-    /// Fails if the images with this bootstrap have not come from the repository in its labels. `known` may be outdated.
-    async fn confirm_repository(self: &Arc<Self>, layer: &Unproved, known: &[ScannedImage]) -> Result<()> {
-        let Some(labelled) = labels::reference(&layer.record.labels) else { return Ok(()) };
-        let id = layer.record.id;
-        let recorded = blocking::on(self, move |this| {
-            this.unconfirmed_mark(id).exists().then(|| this.meta.repositories(id)).transpose()
-        });
-        let Some(recorded) = recorded.await? else { return Ok(()) };
-        let repository = name_of(&labelled);
-        if !recorded.iter().any(|pulled| pulled.name == repository) && !layer.has_image_in(&repository, known) {
-            let repositories = self.daemons.repositories();
-            // The mark stays, and the next start asks again.
-            let Ok(images) = repositories.current_images().await else { return Ok(()) };
-            let holders = layer.holders(&images);
-            // Without any image, the caller keeps records of its own, as BuildKit does.
-            let mut is_confirmed = holders.is_empty() || layer.has_image_in(&repository, &images);
-            for (image, _) in holders {
-                is_confirmed = is_confirmed || repositories.was_pulled(image, &labelled).await?;
-            }
-            if !is_confirmed {
-                return Err(layer.forgery(&repository, &images));
-            }
-        }
-        let mark = self.unconfirmed_mark(id);
-        blocking::on(self, move |_| match fs::remove_file(&mark) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(SnapshotError::io("removing", &mark)(error)),
-            _ => Ok(()),
-        })
-        .await
-    }
-
-    /// Fails if an image of `namespace` would get unverified data from a registry other than its own.
-    async fn require_one_registry(
+    async fn parties<'i>(
         self: &Arc<Self>,
         layer: &Unproved,
-        images: &[ScannedImage],
+        images: &'i [ScannedImage],
         namespace: Option<&str>,
-    ) -> Result<()> {
-        let repositories = self.daemons.repositories();
-        // An image without labels has its repository from the scan.
-        repositories.refresh().await;
-        let record = layer.record.clone();
-        let Some(first) = blocking::on(self, move |this| this.meta.first_repository(&record)).await? else {
-            return Ok(());
+    ) -> Result<Parties<'i>> {
+        let record = &layer.link.record;
+        let first = match layer.claim {
+            Claim::RawTars { .. } => self.first_repository(record).await?,
+            _ => None,
         };
-        for (image, _) in layer.holders(images) {
-            let Ok(reference) = image.name.parse::<Reference>() else { continue };
-            let counts = namespace.is_none_or(|namespace| namespace == image.target.namespace);
-            // CRI also names each image by its ID, which would parse as a repository of Docker Hub.
-            if !counts || image.name.starts_with("sha256:") || reference.registry() == first.registry() {
-                continue;
-            }
-            // Any other name is only a tag of the first image.
-            if repositories.was_pulled(image, &reference).await? || self.may_be_loaded(layer.record.id).await? {
-                let fault = format!(
-                    "has no chunk digests, so nothing shows that {} sends the bytes of {}; convert the image with nydusify, \
-                     or use it from one registry:",
-                    first.registry(),
-                    image.name
-                );
-                return Err(SnapshotError::Image(layer.refusal(&layer.parties(images), &fault)));
-            }
+        let mut parties = Parties::default();
+        for (image, described) in holders(images, &layer.link.chain_id) {
+            let agrees = match (&layer.claim, &first) {
+                (Claim::Estargz, _) => layer.is_same_estargz(described),
+                (Claim::Detected(detected), _) => layer.is_same_detected(detected, image, described),
+                (Claim::RawTars { .. }, Some(first)) if is_in(namespace, name(image)) => {
+                    !self.is_of_other_registry(image, first, record.id).await?
+                }
+                (Claim::RawTars { .. } | Claim::SignedByRemoved(_), _) => true,
+            };
+            let side = if agrees { &mut parties.agreeing } else { &mut parties.differing };
+            side.insert(name(image));
         }
-        Ok(())
+        Ok(parties)
     }
 
-    /// An archive brings its data into containerd's content store, and a lazy pull does not.
-    async fn may_be_loaded(self: &Arc<Self>, image: u64) -> Result<bool> {
-        let Some(store) = self.daemons.repositories().blob_directory().await? else { return Ok(true) };
-        blocking::on(self, move |this| {
-            Ok(this.daemons.locations().outline(image).layers.iter().any(|blob| store.join(blob).exists()))
+    async fn first_repository(&self, record: &Record) -> Result<Option<Reference>> {
+        if labels::reference(&record.labels).is_none() {
+            // An image without labels has its repository from the scan.
+            self.daemons.repositories().refresh().await;
+        }
+        let record = record.clone();
+        blocking::on(&self.meta, move |meta| meta.first_repository(&record)).await
+    }
+
+    /// Whether `image` would get the unverified data of the bootstrap `id` from a registry other than its own.
+    async fn is_of_other_registry(self: &Arc<Self>, image: &ScannedImage, first: &Reference, id: u64) -> Result<bool> {
+        let Ok(reference) = image.name.parse::<Reference>() else { return Ok(false) };
+        // CRI also names each image by its ID, which would parse as a repository of Docker Hub.
+        if image.name.starts_with("sha256:") || reference.registry() == first.registry() {
+            return Ok(false);
+        }
+        let repositories = self.daemons.repositories();
+        if repositories.was_pulled(image, &reference).await? {
+            return Ok(true);
+        }
+        // Any other name is only a tag of the first image, or that of an archive, which brings its data into the content store.
+        let Some(store) = repositories.blob_directory().await? else { return Ok(true) };
+        let is_stored = move |this: &Self| {
+            Ok(this.daemons.locations().outline(id).layers.iter().any(|blob| store.join(blob).exists()))
+        };
+        blocking::on(self, is_stored).await
+    }
+
+    async fn check(&self, layer: &Unproved, parties: &Parties<'_>, testimony: Testimony) -> Result<Verdict> {
+        let record = &layer.link.record;
+        let why = match (&layer.claim, testimony) {
+            (Claim::SignedByRemoved(keys), _) => {
+                if self.plain.is_signed_again(record).await {
+                    return Ok(Verdict::Matches);
+                }
+                format!("the key {} has signed it, and is no longer in image.index_keys", keys.join(", "))
+            }
+            (_, Testimony::Contradicted) => {
+                format!("it is described otherwise by {}", list(&parties.differing).unwrap_or_default())
+            }
+            (_, Testimony::Unreadable) => "the documents of an image in the namespace cannot be read".to_owned(),
+            (_, Testimony::Failing | Testimony::Absent) => "containerd does not list its images".to_owned(),
+            (_, Testimony::Agreed | Testimony::Silent) => "no image of the namespace has it".to_owned(),
+        };
+        // The check may need the repository of a pull that has just ended.
+        self.daemons.repositories().refresh().await;
+        self.plain.check(record, why.clone()).await.map_err(|error| {
+            let error = text::report(&*error);
+            let fault = format!(
+                "could not be checked against its diff ID yet ({error}), which it must be because {why}: {TRY_AGAIN}"
+            );
+            SnapshotError::Unavailable(refusal(&layer.link, parties, &fault))
         })
-        .await
+    }
+
+    async fn unpack(self: &Arc<Self>, namespace: Option<&str>, layer: Unproved) -> Result<()> {
+        let image = pulled_for(&layer.link.record);
+        tracing::info!(image, "an image without chunk digests is used from two registries, so its tars are unpacked");
+        if let Some(top) = &layer.parent {
+            self.placeholders.fill_raw_tars(namespace, top).await?;
+        }
+        blocking::on(self, move |this| lineage::replace_bootstrap(&this.layout, layer.link.record.id)).await
+    }
+
+    /// Returns the lazy layers whose labels name a repository that containerd has not confirmed. An earlier release has pulled them, or
+    /// containerd was not found then. Blocks.
+    fn unconfirmed(&self, lineage: &Lineage) -> Result<Vec<Link>> {
+        let mut found = Vec::new();
+        for (_, link) in lazy_layers(lineage).filter(|(_, link)| !pulls::is_confirmed(&self.layout, link.record.id)) {
+            let Some(own) = labels::reference(&link.record.labels).as_ref().map(name_of) else { continue };
+            if !self.meta.repositories(link.record.id)?.iter().any(|recorded| recorded.name == own) {
+                found.push(link.clone());
+            }
+        }
+        Ok(found)
+    }
+
+    /// Fails if an annotation may have chosen the repository of such a layer, and none of its images was pulled from there.
+    async fn confirm_repository(self: &Arc<Self>, link: Link, images: &[ScannedImage]) -> Result<()> {
+        let Some(labelled) = labels::reference(&link.record.labels) else { return Ok(()) };
+        let own = name_of(&labelled);
+        let id = link.record.id;
+        // The last release has marked each bootstrap until it was confirmed. For older ones, the confirming image may be gone.
+        let is_marked =
+            blocking::on(self, move |this| Ok(this.layout.snapshot(id).join("unconfirmed").exists())).await?;
+        let holders = holders(images, &link.chain_id);
+        let mut is_suspect = false;
+        for (image, layer) in &holders {
+            let has_name = image.name.parse().is_ok_and(|name| name_of(&name) == own);
+            if has_name || self.daemons.repositories().was_pulled(image, &labelled).await? {
+                is_suspect = false;
+                break;
+            }
+            is_suspect |= is_marked || layer.named_repository.as_ref() == Some(&own);
+        }
+        if is_suspect {
+            let parties =
+                Parties { agreeing: holders.iter().map(|(image, _)| name(image)).collect(), ..Parties::default() };
+            let fault = format!("names {own} as its repository, and was not pulled from there:");
+            return Err(SnapshotError::Image(refusal(&link, &parties, &fault)));
+        }
+        blocking::on(self, move |this| pulls::mark_confirmed(&this.layout, id)).await
     }
 }
 
-impl Parties<'_> {
-    /// Judges the layer for a container in `namespace`, which cannot be of another namespace's image.
-    fn doubt(&self, namespace: Option<&str>) -> Option<Doubt> {
-        let counts = |image: &(&str, &str)| namespace.is_none_or(|namespace| namespace == image.0);
-        match list(&self.differing.iter().copied().filter(counts).collect()) {
-            Some(others) => Some(Doubt::Contradicted(others)),
-            None if self.agreeing.iter().any(counts) => None,
-            None => Some(Doubt::Unconfirmed),
+impl Claim {
+    fn basis(&self) -> Basis {
+        match self {
+            Self::Estargz | Self::Detected(_) => Basis::Image,
+            Self::SignedByRemoved(_) => Basis::RemovedKey,
+            Self::RawTars { are_layers } => Basis::Registry { has_layers: *are_layers },
         }
     }
 }
 
 impl Unproved {
-    fn holders<'i>(&self, images: &'i [ScannedImage]) -> Vec<(&'i ScannedImage, &'i Description)> {
-        let layers = images.iter().flat_map(|image| image.layers.iter().map(move |layer| (image, layer)));
-        layers.filter(|(_, layer)| layer.chain_id == self.chain_id).collect()
+    /// Whether a pull of `other` would have built the same bootstrap. Annotations may have set the snapshot's labels, but it was built
+    /// from those.
+    fn is_same_estargz(&self, other: &Description) -> bool {
+        let own = &self.link.record.labels;
+        other.content == Content::Files
+            && other.parent.as_ref() == self.parent.as_ref().map(|parent| &parent.chain_id)
+            && other.blob == labels::indexed_blob(own)
+            && other.toc == labels::toc_digest(own)
     }
 
-    fn parties<'i>(&self, images: &'i [ScannedImage]) -> Parties<'i> {
-        let mut parties = Parties::default();
-        for (image, layer) in self.holders(images) {
-            let side = if self.agrees(image, layer) { &mut parties.agreeing } else { &mut parties.differing };
-            side.insert(name(image));
-        }
-        parties
+    /// Any repository can hold a copy of the manifest, with another Nydus image beside it.
+    fn is_same_detected(&self, detected: &Detected, image: &ScannedImage, other: &Description) -> bool {
+        let own = &self.link.record.labels;
+        let repositories = image.name.parse::<Reference>().ok().zip(labels::reference(own));
+        let is_same_repository = repositories.is_some_and(|(one, other)| name_of(&one) == name_of(&other));
+        let is_same_index = detected.index.as_ref() == Some(&image.target.digest);
+        own.get(labels::MANIFEST_DIGEST) == Some(&other.manifest) && (is_same_repository || is_same_index)
     }
+}
 
-    /// Whether a pull of `image` would have given the snapshot the same files. Annotations may have set the snapshot's labels, but it
-    /// was built from those.
-    fn agrees(&self, image: &ScannedImage, layer: &Description) -> bool {
-        let own = &self.record.labels;
-        match &self.basis {
-            Basis::Bootstrap { is_declared: true, .. } if layer.content == Content::Files => true,
-            Basis::Annotations | Basis::Tar | Basis::Bootstrap { .. } => layer.content == labels::content(own),
-            Basis::Estargz { parent } => {
-                layer.content == Content::Files
-                    && layer.parent == *parent
-                    && layer.blob == labels::indexed_blob(own)
-                    && layer.toc == labels::toc_digest(own)
-            }
-            // Any repository can hold a copy of the manifest, with another Nydus image beside it.
-            Basis::Detected(Detected { index }) => {
-                let repositories = image.name.parse::<Reference>().ok().zip(labels::reference(own));
-                let is_same_repository = repositories.is_some_and(|(one, other)| name_of(&one) == name_of(&other));
-                let is_same_index = index.as_ref() == Some(&image.target.digest);
-                own.get(labels::MANIFEST_DIGEST) == Some(&layer.manifest) && (is_same_repository || is_same_index)
-            }
+impl Parties<'_> {
+    fn testimony(&self, images: &Listed, namespace: Option<&str>) -> Testimony {
+        let has_any = |names: &Names<'_>| names.iter().any(|name| is_in(namespace, *name));
+        let is_unreadable = |image: &ScannedImage| image.is_unreadable && is_in(namespace, name(image));
+        match images {
+            Err(Unlisted::Absent) => Testimony::Absent,
+            Err(Unlisted::Failing) => Testimony::Failing,
+            Ok(_) if has_any(&self.differing) => Testimony::Contradicted,
+            Ok(images) if images.iter().any(is_unreadable) => Testimony::Unreadable,
+            Ok(_) if has_any(&self.agreeing) => Testimony::Agreed,
+            Ok(_) => Testimony::Silent,
         }
     }
-
-    fn owner(&self, parties: &Parties<'_>) -> String {
-        // containerd's records come first, because an annotation can put any name into the label.
-        list(&parties.agreeing).unwrap_or_else(|| pulled_for(&self.record))
-    }
-
-    fn refusal(&self, parties: &Parties<'_>, fault: &str) -> String {
-        let advice = removal(&[&parties.agreeing, &parties.differing]);
-        format!("the layer {} of {} {fault} {advice}", self.chain_id, self.owner(parties))
-    }
-
-    fn contradiction(&self, parties: &Parties<'_>, others: &str) -> String {
-        format!(
-            "{} and {others} share the layer {}, and one has Nydus annotations that another image contradicts; either may be \
-             false, so keep the one that you trust: {}",
-            self.owner(parties),
-            self.chain_id,
-            removal(&[&parties.agreeing, &parties.differing])
-        )
-    }
-
-    /// Fails if an image's annotation has chosen the repository. This also covers eStargz layers, and bootstraps without a mark.
-    fn refuse_annotated_repository(&self, images: &[ScannedImage]) -> Result<()> {
-        let Some(own) = labels::reference(&self.record.labels).as_ref().map(name_of) else { return Ok(()) };
-        let is_annotated = self.holders(images).iter().any(|(_, layer)| layer.named_repository.as_ref() == Some(&own));
-        if is_annotated && !self.has_image_in(&own, images) { Err(self.forgery(&own, images)) } else { Ok(()) }
-    }
-
-    fn has_image_in(&self, repository: &str, images: &[ScannedImage]) -> bool {
-        self.holders(images)
-            .iter()
-            .any(|(image, _)| image.name.parse().is_ok_and(|image| name_of(&image) == repository))
-    }
-
-    fn forgery(&self, repository: &str, images: &[ScannedImage]) -> SnapshotError {
-        let fault = format!("names {repository} as its repository, and was not pulled from there:");
-        SnapshotError::Image(self.refusal(&self.parties(images), &fault))
-    }
 }
 
-/// Marks a layer that an update has made a bootstrap. Annotations reach only new snapshots, so that is a client's word and no image's.
-pub(super) fn note_update(layout: &Layout, before: &Record, after: &Record) -> Result<()> {
-    if labels::content(&before.labels) != Content::Files || labels::content(&after.labels) != Content::Bootstrap {
-        return Ok(());
-    }
-    let mark = declared_mark(layout, after.id);
-    private::write(&mark, "").map_err(SnapshotError::io("creating", &mark))
+/// Whether a container in `namespace` can be of this image.
+fn is_in(namespace: Option<&str>, (of_image, _): (&str, &str)) -> bool {
+    namespace.is_none_or(|namespace| namespace == of_image)
 }
 
-fn declared_mark(layout: &Layout, id: u64) -> PathBuf {
-    layout.snapshot(id).join("declared")
-}
-
-/// Whether one of `digests` is the diff ID of a layer with one of `chain_ids`, which begin with the topmost. A data layer is not
-/// compressed as a whole, so its digest is its diff ID.
-fn has_any_layer(chain_ids: &[String], digests: &[String]) -> bool {
-    (0..chain_ids.len()).rev().any(|at| {
-        digests.iter().any(|digest| {
-            let ids = chain_ids.get(at + 1).cloned().into_iter().chain([format!("sha256:{digest}")]);
-            chain(ids.collect()).last() == Some(&chain_ids[at])
-        })
+/// Returns the lazy layers that a container reads, with their places: the nearest image, and below an eStargz layer those from which its
+/// bootstrap was built.
+fn lazy_layers(lineage: &Lineage) -> impl Iterator<Item = (usize, &Link)> {
+    let lazy = lineage.0.iter().enumerate().skip_while(|(_, link)| !link.content().is_image());
+    let mut has_ended = false;
+    lazy.take_while(move |(_, link)| {
+        let is_estargz = link.content() == Content::Indexed && !labels::is_skipped(&link.record.labels);
+        !std::mem::replace(&mut has_ended, !is_estargz) && link.content().is_image()
     })
 }
 
-/// containerd's keys are `NAMESPACE/NUMBER/NAME`.
-fn namespace_of(key: &str) -> Option<&str> {
-    let (namespace, rest) = key.split_once('/')?;
-    let (number, _) = rest.split_once('/')?;
-    number.parse::<u64>().is_ok().then_some(namespace)
-}
-
-fn name(image: &ScannedImage) -> (&str, &str) {
-    (&image.target.namespace, &image.name)
-}
-
-fn pulled_for(record: &Record) -> String {
-    labels::reference(&record.labels).map_or_else(|| "an unknown image".to_owned(), |image| image.to_string())
-}
-
-/// Returns the advice that frees a snapshot, which any one image or container keeps.
-fn removal(holders: &[&Names<'_>]) -> String {
-    let named = Vec::from_iter(holders.iter().copied().filter_map(list));
-    let images = if named.is_empty() {
-        "all images with that layer, in every namespace".to_owned()
-    } else {
-        named.join(" and ")
-    };
-    format!("remove {images}, with their containers; then pull again only what you trust")
-}
-
-fn list(names: &Names<'_>) -> Option<String> {
-    let first = names.iter().take(MAX_NAMED).map(|(namespace, name)| format!("{name} (namespace {namespace})"));
-    let first = Vec::from_iter(first).join(", ");
-    match names.len() {
-        0 => None,
-        1..=MAX_NAMED => Some(first),
-        count => Some(format!("{first} and {} more with that layer", count - MAX_NAMED)),
-    }
+fn refusal(link: &Link, parties: &Parties<'_>, fault: &str) -> String {
+    // containerd's records come first, because an annotation can put any name into the label.
+    let owner = list(&parties.agreeing).unwrap_or_else(|| pulled_for(&link.record));
+    format!("the layer {} of {owner} {fault} {}", link.chain_id, removal(&[&parties.agreeing, &parties.differing]))
 }
 
 /// Returns the refusal for a skipped base layer whose bootstrap could not be made.
@@ -470,12 +357,11 @@ pub(super) async fn unreadable_base(
     error: anyhow::Error,
 ) -> SnapshotError {
     let images = repositories.current_images().await.unwrap_or_default();
-    let chain_id = record.labels.get(labels::TARGET);
-    let holders = images.iter().filter(|image| image.layers.iter().any(|layer| Some(&layer.chain_id) == chain_id));
+    let holders = record.labels.get(labels::TARGET).map(|chain_id| holders(&images, chain_id)).unwrap_or_default();
     SnapshotError::Unavailable(format!(
         "cannot get the files of a base layer that was skipped for {} ({}): {TRY_AGAIN} {}",
         pulled_for(record),
         text::report(&*error),
-        removal(&[&holders.map(name).collect()])
+        removal(&[&holders.into_iter().map(|(image, _)| name(image)).collect()])
     ))
 }

@@ -13,7 +13,7 @@ use nydusd::fuse::owners::Owners;
 
 use super::{Owner, Result};
 use crate::daemons::Lower;
-use crate::labels::Layer;
+use crate::labels::{IdMap, Layer};
 use crate::layout::Layout;
 use crate::meta::{Kind, Meta, Record};
 use crate::snapshots::mounts::Chain;
@@ -66,7 +66,7 @@ impl Directories {
             return Ok(());
         }
         tracing::warn!(id = record.id, "snapshot directories missing, possibly after a power cut; recreating them");
-        self.make_directories(record.id, writable, self.root_owner(layer, chain, served)?)
+        self.make_directories(record.id, writable, self.root_owner(layer.id_map.as_ref(), chain, served)?)
     }
 
     /// Records whether a snapshot is on EROFS.
@@ -81,8 +81,13 @@ impl Directories {
 
     /// Returns the owner for a snapshot's root. The mount's root is the upper directory, so, as in containerd, it inherits the owner of the
     /// topmost local layer, or else of the image.
-    pub(super) fn root_owner(&self, layer: &Layer, chain: &Chain, served: Option<Owner>) -> Result<Option<Owner>> {
-        if let Some(map) = &layer.id_map {
+    pub(super) fn root_owner(
+        &self,
+        map: Option<&IdMap>,
+        chain: &Chain,
+        served: Option<Owner>,
+    ) -> Result<Option<Owner>> {
+        if let Some(map) = map {
             return Ok(Some((map.root_user, map.root_group)));
         }
         let Some(below) = chain.local.first().map(|id| self.layout.upper(*id)) else { return Ok(served) };

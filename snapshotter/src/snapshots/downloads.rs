@@ -29,7 +29,8 @@ use crate::daemons::{Daemons, bootstrap};
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
 use crate::meta::{Kind, Meta, Record};
-use crate::names::full_name;
+use crate::names::record_name;
+use crate::repositories::descriptions::by_manifest;
 use crate::repositories::{Description, ScannedImage, chain_id};
 use crate::status::SnapshotError;
 use crate::turns::Turns;
@@ -94,7 +95,7 @@ impl Downloads {
     async fn download_image(self: &Arc<Self>, image: &Reference, began: SystemTime) -> anyhow::Result<()> {
         let images = self.daemons.repositories().require_images().await?;
         let is_pulled =
-            |other: &&ScannedImage| cri_name(other).is_some_and(|name| full_name(&name) == full_name(image));
+            |other: &&ScannedImage| cri_name(other).is_some_and(|name| record_name(&name) == record_name(image));
         let layers = images.iter().find(is_pulled).context("containerd does not list it")?.layers.clone();
         let Some(sample) = layers.iter().find_map(|layer| layer.blob.clone()) else { return Ok(()) };
         let tops = blocking::on(self, move |this| this.lazy_tops(&layers)).await?;
@@ -168,7 +169,7 @@ impl Downloads {
                 lazy.entry(chain_id(&key, &record).to_owned()).or_default().push(record);
             }
         }
-        let manifests = layers.chunk_by(|_, next| next.parent.is_some());
+        let manifests = by_manifest(layers);
         let tops = manifests.filter_map(|layers| layers.iter().rev().find_map(|layer| lazy.get(&layer.chain_id)));
         Ok(tops.flatten().cloned().collect())
     }

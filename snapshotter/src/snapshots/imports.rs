@@ -32,7 +32,7 @@ pub(super) async fn refuse_bare_blob(repositories: &Arc<Repositories>, key: &str
 }
 
 /// Returns the chain ID in the key under which containerd unpacks a layer: `NAMESPACE/NUMBER/extract-RANDOM CHAIN_ID`.
-fn extracted(key: &str) -> Option<Digest> {
+pub(super) fn extracted(key: &str) -> Option<Digest> {
     let (_, chain) = key.split_once("/extract-")?.1.split_once(" sha256:")?;
     chain.parse().ok()
 }

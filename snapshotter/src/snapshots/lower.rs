@@ -9,7 +9,7 @@ use super::admission::unreadable_base;
 use super::plain::PlainImages;
 use super::{Owner, Result};
 use crate::daemons::{Daemons, Lower};
-use crate::labels::{self, Labels, Layer};
+use crate::labels::{self, IdMap, Labels};
 use crate::meta::Record;
 
 /// The snapshot that needs an image.
@@ -34,10 +34,10 @@ impl LazyImages {
         &self,
         image: u64,
         ancestors: &[Record],
-        layer: &Layer,
+        map: Option<&IdMap>,
         purpose: Use<'_>,
     ) -> Result<(Owner, Lower)> {
-        let (daemons, map) = (&self.daemons, layer.id_map.as_ref());
+        let daemons = &self.daemons;
         let record = ancestors.iter().find(|record| record.id == image).expect("the image is one of the ancestors");
         let mut may_use_erofs = purpose != Use::Again { was_on_erofs: false };
         if let Some(plain) = self.plain.as_ref().filter(|_| labels::is_skipped(&record.labels)) {

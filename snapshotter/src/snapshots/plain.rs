@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `manifest` | reads the image that is being pulled from containerd's content store |
 //! | `signed` | stages it from the indexes that its publisher has signed |
+//! | `signers` | remembers the keys that have signed a skipped layer |
 //! | `cluster` | stages it from the indexes that other nodes have built |
 //! | `detect` | stages it from a Nydus image in its index or among its referrers |
 //! | `stack` | the files of a skipped layer, and its bootstrap if another image ends or goes on there |
@@ -30,6 +31,7 @@ mod proof;
 mod reason;
 pub(crate) mod sharing;
 mod signed;
+mod signers;
 mod stack;
 
 use std::collections::HashMap;
@@ -51,6 +53,7 @@ use crate::daemons::Daemons;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
+use crate::status::SnapshotError;
 use crate::turns::Turns;
 pub(super) use check::Verdict;
 use manifest::Pulled;
@@ -136,6 +139,16 @@ impl PlainImages {
         });
         tokio::spawn(own.clone().keep_indexing(layers));
         tokio::spawn(own.clone().keep_proving());
+        let adopter = own.clone();
+        tokio::spawn(async move {
+            if let Err(error) = blocking(move || signers::adopt(&adopter.meta, &adopter.layout, &adopter.options)).await
+            {
+                tracing::warn!(
+                    error = text::report(&*error),
+                    "cannot record the keys of layers that an earlier release has skipped"
+                );
+            }
+        });
         own
     }
 
@@ -213,6 +226,28 @@ impl PlainImages {
         if let Err(error) = blocking(move || reason.save(&layout, id, &key.0)).await {
             tracing::warn!(error = text::report(&*error), "cannot save why an image is unpacked");
         }
+    }
+
+    /// Returns the IDs of the keys on which a skipped layer rests, and which the node no longer has. Blocks.
+    pub(super) fn removed_keys(&self, id: u64) -> Result<Vec<String>, SnapshotError> {
+        signers::removed(&self.layout, id, &self.options.index_keys)
+    }
+
+    /// Whether the node's keys have signed the indexes of such a layer too, as after the change of a key. It rests on those from then on.
+    pub(super) async fn is_signed_again(&self, record: &Record) -> bool {
+        let renew = async {
+            let route = self.daemons.routes().route(record, within(READ_TIMEOUT)).await?;
+            signers::renew(&self.layout, record, &self.options.index_keys, &route).await
+        };
+        let image = record.labels.get(labels::IMAGE_REF);
+        let log = |error: &anyhow::Error| {
+            tracing::info!(
+                image,
+                reason = text::report(&**error),
+                "no current key has signed a layer of a removed key"
+            );
+        };
+        Box::pin(renew).await.inspect_err(log).is_ok()
     }
 
     async fn pulled(&self, labels: &Labels) -> Result<Pulled> {

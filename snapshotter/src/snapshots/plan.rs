@@ -6,22 +6,10 @@ use crate::labels::{Content, Layer, Toc};
 use crate::meta::{Ancestor, Kind};
 use crate::snapshots::mounts::Chain;
 
-/// All that a new snapshot needs. [`Plan`], which cannot grow, is its first step.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Steps {
-    /// The ways to commit the layer without a download. The first that succeeds ends the call.
-    pub(super) skips: Vec<Skip>,
-    /// Otherwise the snapshot is made on these layers.
-    pub(super) chain: Chain,
-    /// Whether those must be admitted first. A layer that is unpacked on a false one stays its child, so it is enough to refuse containers
-    /// and views.
-    pub(super) needs_admission: bool,
-}
-
 /// A way to skip the download of the layer with the chain ID `target`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Skip {
-    /// A Nydus data layer has no files. This cannot fail.
+    /// A Nydus data layer becomes a placeholder. This cannot fail.
     Data { target: String },
     /// Build a bootstrap from the table of contents and the bootstrap in the snapshot `below`.
     Estargz { target: String, table: Toc, below: Option<u64> },
@@ -72,8 +60,8 @@ pub enum Refusal {
 
 /// Returns the layers below a snapshot, given its ancestors with the topmost first.
 ///
-/// The nearest bootstrap is the image, which includes everything below it. Layers above it keep their files. Data layers have no files and
-/// are omitted.
+/// The nearest bootstrap is the image, which includes everything below it. Layers above it keep their files. Data layers are placeholders,
+/// and are omitted.
 pub fn chain(ancestors: &[Ancestor]) -> Chain {
     let mut chain = Chain::default();
     for ancestor in ancestors {
@@ -94,8 +82,8 @@ pub fn chain(ancestors: &[Ancestor]) -> Chain {
 /// # Errors
 /// For a view of a data layer.
 pub fn create(kind: Kind, layer: &Layer, ancestors: &[Ancestor]) -> Result<Plan, Refusal> {
-    let Steps { skips, chain, .. } = steps(kind, layer, ancestors, false)?;
-    Ok(match skips.into_iter().next() {
+    let chain = lower_layers(kind, ancestors)?;
+    Ok(match skips(kind, layer, ancestors, false).into_iter().next() {
         Some(Skip::Data { target }) => Plan::Supply { target },
         Some(Skip::Estargz { target, table, below }) => Plan::Index { target, table, below },
         Some(Skip::Plain { .. }) | None => mounting(chain),
@@ -114,10 +102,10 @@ fn mounting(chain: Chain) -> Plan {
     }
 }
 
-/// Plans a new snapshot of `kind`. `is_on_plain` if its parent is a plain layer that was skipped.
-pub(super) fn steps(kind: Kind, layer: &Layer, ancestors: &[Ancestor], is_on_plain: bool) -> Result<Steps, Refusal> {
+/// Returns the ways to commit a new snapshot of `kind` without a download, of which the first that succeeds ends the call. `is_on_plain` if
+/// its parent is a plain layer that was skipped.
+pub(super) fn skips(kind: Kind, layer: &Layer, ancestors: &[Ancestor], is_on_plain: bool) -> Vec<Skip> {
     let target = layer.target.clone().filter(|_| kind == Kind::Active);
-    let needs_admission = target.is_none();
     let mut skips = Vec::new();
     match (target, layer.content) {
         (Some(target), Content::Data) => skips.push(Skip::Data { target }),
@@ -132,7 +120,7 @@ pub(super) fn steps(kind: Kind, layer: &Layer, ancestors: &[Ancestor], is_on_pla
         }
         (None, _) | (_, Content::Bootstrap | Content::Indexed) => {}
     }
-    Ok(Steps { skips, chain: lower_layers(kind, ancestors)?, needs_admission })
+    skips
 }
 
 /// Returns the [`chain`] of a new or existing snapshot, unless it cannot be mounted.
@@ -219,16 +207,15 @@ mod tests {
         let target = || TARGET.1.to_owned();
         let plain = || Skip::Plain { target: target() };
         let estargz = Skip::Estargz { target: target(), table: indexed().table.expect("it has one"), below: Some(1) };
-        for (name, kind, layer, is_on_plain, skips, needs_admission) in [
-            ("plain layer", Kind::Active, layer(&[TARGET]), true, vec![plain()], false),
-            ("eStargz on eStargz", Kind::Active, indexed(), false, vec![estargz, plain()], false),
-            ("eStargz on a plain layer", Kind::Active, indexed(), true, vec![plain()], false),
-            ("bootstrap", Kind::Active, layer(&[TARGET, BOOT]), false, vec![], false),
-            ("container", Kind::Active, layer(&[]), true, vec![], true),
-            ("view with a layer's labels", Kind::View, indexed(), false, vec![], true),
+        for (name, kind, layer, is_on_plain, expected) in [
+            ("plain layer", Kind::Active, layer(&[TARGET]), true, vec![plain()]),
+            ("eStargz on eStargz", Kind::Active, indexed(), false, vec![estargz, plain()]),
+            ("eStargz on a plain layer", Kind::Active, indexed(), true, vec![plain()]),
+            ("bootstrap", Kind::Active, layer(&[TARGET, BOOT]), false, vec![]),
+            ("container", Kind::Active, layer(&[]), true, vec![]),
+            ("view with a layer's labels", Kind::View, indexed(), false, vec![]),
         ] {
-            let expected = Steps { skips, chain: Chain { local: vec![], image: Some(1) }, needs_admission };
-            assert_eq!(steps(kind, &layer, &ancestors(&[I]), is_on_plain), Ok(expected), "{name}");
+            assert_eq!(skips(kind, &layer, &ancestors(&[I]), is_on_plain), expected, "{name}");
         }
     }
 

@@ -6,7 +6,7 @@ use super::directories::{Directories, make_directory};
 use super::estargz::{Indexer, TempBootstrap};
 use super::plain::{NotLazy, PlainImages, Staged};
 use super::plan::Skip;
-use super::{Result, RuntimeSettings};
+use super::{Result, RuntimeSettings, pulls};
 use crate::blocking;
 use crate::daemons::{Daemons, bootstrap};
 use crate::labels::{self, Labels};
@@ -16,7 +16,7 @@ use crate::status::{SnapshotError, full_text};
 
 /// What takes the place of a layer's files.
 pub(super) enum Skipped {
-    /// Nothing, for a data layer.
+    /// Nothing, for a placeholder.
     Data,
     Estargz(TempBootstrap),
     /// The files of its image, and its position in that.
@@ -105,6 +105,7 @@ impl Skipper {
         parent: String,
         mut labels: Labels,
         skipped: Skipped,
+        is_confirmed: bool,
     ) -> SnapshotError {
         let (mark, is_top) = match &skipped {
             Skipped::Data => (None, false),
@@ -115,8 +116,9 @@ impl Skipper {
         let name = target.clone();
         let supplied = blocking::on(self, move |this| {
             let mut made = None;
-            let leftover =
-                this.meta.supply(&name, &key, &parent, &labels, |id| this.place(*made.insert(id), &skipped))?;
+            let leftover = this
+                .meta
+                .supply(&name, &key, &parent, &labels, |id| this.place(*made.insert(id), &skipped, is_confirmed))?;
             leftover.into_iter().for_each(|id| this.directories.discard_or_warn(id));
             Ok(made.filter(|_| is_top).map(|id| this.meta.by_id(id)).transpose()?.flatten())
         });
@@ -128,8 +130,11 @@ impl Skipper {
         SnapshotError::AlreadyExists(target)
     }
 
-    fn place(&self, id: u64, skipped: &Skipped) -> Result<()> {
+    fn place(&self, id: u64, skipped: &Skipped, is_confirmed: bool) -> Result<()> {
         self.directories.make_directories(id, false, None)?;
+        if is_confirmed && !matches!(skipped, Skipped::Data) {
+            pulls::mark_confirmed(&self.layout, id)?;
+        }
         match skipped {
             Skipped::Data => Ok(()),
             Skipped::Estargz(temp) => {

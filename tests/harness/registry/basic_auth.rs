@@ -52,6 +52,8 @@ struct Inner {
 #[derive(Debug, Default)]
 struct Shared {
     fault: Option<Fault>,
+    /// The headers of further passwords that it accepts.
+    granted: BTreeSet<String>,
     foreign: BTreeSet<String>,
     blobs: u64,
 }
@@ -74,6 +76,17 @@ impl BasicAuthProxy {
     /// Returns its credential in the format of a Docker configuration.
     pub fn auth(&self) -> Option<&str> {
         self.inner.auth.as_deref()
+    }
+
+    /// Accepts a further password of the user, or withdraws it.
+    pub fn set_valid(&self, password: &str, is_valid: bool) {
+        let header = format!("Basic {}", STANDARD.encode(format!("{USER}:{password}")));
+        let granted = &mut self.inner.state().granted;
+        if is_valid {
+            granted.insert(header);
+        } else {
+            granted.remove(&header);
+        }
     }
 
     /// Sets or clears the fault.
@@ -107,7 +120,8 @@ impl Inner {
 async fn serve(State(inner): State<Arc<Inner>>, mut request: Request) -> Response {
     let authorization = request.headers_mut().remove(AUTHORIZATION);
     let authorization = authorization.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-    if authorization != inner.auth.as_ref().map(|auth| format!("Basic {auth}")) {
+    let is_granted = authorization.as_ref().is_some_and(|header| inner.state().granted.contains(header));
+    if !is_granted && authorization != inner.auth.as_ref().map(|auth| format!("Basic {auth}")) {
         inner.state().foreign.extend(authorization);
         return (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, "Basic realm=\"guard\"")]).into_response();
     }

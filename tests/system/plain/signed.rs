@@ -1,6 +1,7 @@
 //! A publisher signs the indexes of plain layers.
 
 mod forgeries;
+mod keys;
 mod large;
 mod profile;
 mod publishing;

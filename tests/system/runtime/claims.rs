@@ -1,20 +1,23 @@
 //! An image that names another's diff ID or blob neither changes nor reads that image's files.
 
-use std::collections::BTreeMap;
+mod bootstraps;
+mod placeholders;
+mod tenants;
+
 use std::fs;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use containerd_snapshots::api::snapshots::v1::{ListSnapshotsRequest, PrepareSnapshotRequest};
-use nix::sys::signal::{Signal, kill};
-use nydus_backend::registry::Client;
+use containerd_snapshots::api::snapshots::v1::PrepareSnapshotRequest;
+use nydus_backend::registry::{BlobRequest, Client};
 use nydus_rafs::Algorithm;
-use nydus_test_support::process::suspend;
 use nydus_test_support::stores::bucket::Bucket;
 use nydus_tests::image::rawtar::{file, tar};
 use nydus_tests::image::{self, Layer, estargz};
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::containerd::custom_binaries;
+use nydus_tests::node::cri::Cri;
 use nydus_tests::node::{Node, Setup, stack};
 use nydus_tests::process::{bin, free_port, nydusify, run};
 use nydus_tests::registry::Registry;
@@ -39,18 +42,22 @@ struct Fixture {
 impl Fixture {
     /// None if the machine lacks a requirement.
     fn new(purpose: &str, experimental: &[&'static str]) -> Result<Option<Self>> {
+        Self::with(purpose, |setup| Setup { experimental: experimental.to_vec(), ..setup })
+    }
+
+    /// With the settings of a new installation on Kubernetes.
+    fn as_installed(purpose: &str) -> Result<Option<Self>> {
+        Self::with(purpose, |setup| Setup { estargz: false, image_service: true, ..setup })
+    }
+
+    fn with(purpose: &str, change: impl FnOnce(Setup) -> Setup) -> Result<Option<Self>> {
         if !met(CONTAINERD) {
             return Ok(None);
         }
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
-        let setup = Setup {
-            direct: true,
-            experimental: experimental.to_vec(),
-            containerd: custom_binaries().pop(),
-            ..Setup::new(&registry.host, "")
-        };
-        let node = Node::start(&scratch.dir("n")?, &setup)?;
+        let setup = Setup { direct: true, containerd: custom_binaries().pop(), ..Setup::new(&registry.host, "") };
+        let node = Node::start(&scratch.dir("n")?, &change(setup))?;
         Ok(Some(Self { node, client: image::client(&registry.host)?, registry, scratch }))
     }
 
@@ -62,8 +69,45 @@ impl Fixture {
         image::push(&self.client, repository, "1", layers, json!({"Cmd": [repository]})).await.map(drop)
     }
 
+    /// Returns kubelet's image service: the snapshotter's, if it has one.
+    async fn images(&self) -> Result<Cri> {
+        if fs::read_to_string(self.node.dir.join("snapshotter.toml"))?.contains("enable_cri_keychain") {
+            return Cri::connect(&self.node.dir.join("snap.sock"), &self.node.dir.join("pods")).await;
+        }
+        self.node.cri().await
+    }
+
     async fn pull(&self, repository: &str) -> Result<()> {
-        self.node.cri().await?.pull(&self.name(repository)).await
+        self.images().await?.pull(&self.name(repository)).await
+    }
+
+    /// Converts `layers` into the image of `repository`, and returns the layers of that.
+    async fn convert(&self, repository: &str, layers: &[Layer]) -> Result<Vec<Layer>> {
+        let source = format!("{repository}-source");
+        self.push(&source, layers).await?;
+        self.nydusify("convert", &source, repository, "--oci")?;
+        let blob = async |descriptor: &Value| {
+            let (digest, size) =
+                descriptor["digest"].as_str().zip(descriptor["size"].as_u64()).context("a descriptor")?;
+            anyhow::Ok(self.client.blob(repository, digest, &BlobRequest::default()).await?.read(size).await?.to_vec())
+        };
+        let manifest: Value = serde_json::from_slice(&self.client.manifest(repository, "1").await?.bytes)?;
+        let config: Value = serde_json::from_slice(&blob(&manifest["config"]).await?)?;
+        let diff_ids: Vec<String> = serde_json::from_value(config["rootfs"]["diff_ids"].clone())?;
+        let mut converted = Vec::new();
+        for (layer, diff_id) in manifest["layers"].as_array().context("layers")?.iter().zip(diff_ids) {
+            converted.push(Layer {
+                diff_id: diff_id.trim_start_matches("sha256:").parse()?,
+                gzip: blob(layer).await?,
+                annotations: serde_json::from_value(layer["annotations"].clone())?,
+            });
+        }
+        Ok(converted)
+    }
+
+    fn delete_blob(&self, repository: &str, layer: &Layer) -> Result<()> {
+        let url = format!("http://{}/v2/{repository}/blobs/{}", self.registry.host, digest(&layer.gzip));
+        run(Command::new("curl").args(["-fsS", "-X", "DELETE", &url])).map(drop)
     }
 
     async fn deploy(&self, repository: &str, layers: &[Layer]) -> Result<()> {
@@ -105,15 +149,32 @@ impl Fixture {
 
     /// Returns the file `data` as a new container on `layers` sees it.
     fn read(&self, layers: &[Layer]) -> Result<String> {
+        Ok(self.inspect(layers, |root| fs::read_to_string(root.join("data")))??)
+    }
+
+    /// Looks into a new container on `layers`.
+    fn inspect<T>(&self, layers: &[Layer], look: impl FnOnce(&Path) -> T) -> Result<T> {
+        let root = self.start(layers)?;
+        let seen = look(&root);
+        self.stop(&root).map(|()| seen)
+    }
+
+    /// Mounts the root of a new container on `layers`.
+    fn start(&self, layers: &[Layer]) -> Result<PathBuf> {
         let key = format!("c{}", free_port()?);
         let root = self.scratch.dir(&key)?;
-        let snapshots = |words: &[&str]| self.ctr(CRI, &[&["snapshots", "--snapshotter", "nydus"], words].concat());
-        let mount = snapshots(&["prepare", "--target", &root.to_string_lossy(), &key, &chain_id(layers)])?;
+        let mount = self.snapshots(&["prepare", "--target", &root.to_string_lossy(), &key, &chain_id(layers)])?;
         run(Command::new("sh").args(["-c", &mount]))?;
-        let text = fs::read_to_string(root.join("data"));
-        run(Command::new("umount").arg("--lazy").arg(&root))?;
-        snapshots(&["rm", &key])?;
-        Ok(text?)
+        Ok(root)
+    }
+
+    fn stop(&self, root: &Path) -> Result<()> {
+        run(Command::new("umount").arg("--lazy").arg(root))?;
+        self.snapshots(&["rm", &root.file_name().context("a name")?.to_string_lossy()]).map(drop)
+    }
+
+    fn snapshots(&self, words: &[&str]) -> Result<String> {
+        self.ctr(CRI, &[&["snapshots", "--snapshotter", "nydus"], words].concat())
     }
 
     /// Fails unless containers and views on `layers` are refused with `fault`, and with the name of `culprit` before it.
@@ -191,6 +252,19 @@ fn annotated(layer: &Layer, key: &str, value: &str) -> Layer {
     layer
 }
 
+fn as_data(layer: &Layer) -> Layer {
+    annotated(layer, DATA, "true")
+}
+
+fn stripped(layer: &Layer) -> Layer {
+    Layer { annotations: [].into(), ..layer.clone() }
+}
+
+/// Returns a data layer that has the chain ID of all `layers` as its diff ID.
+fn alias_of(layers: &[Layer]) -> Result<Layer> {
+    Ok(Layer { diff_id: chain_id(layers).trim_start_matches("sha256:").parse()?, ..as_data(&plain("data", "wrong")?) })
+}
+
 /// Returns the same tar in an ordinary gzip stream.
 fn recompressed(layer: &Layer) -> Result<Layer> {
     let mut tar = Vec::new();
@@ -246,8 +320,7 @@ async fn honest_layers_are_checked_once_and_only_if_disputed() -> Result<()> {
     ensure!(fixture.checks() == 0);
 
     fixture.deploy("recompressed", &layers.iter().map(recompressed).collect::<Result<Vec<_>>>()?).await?;
-    let url = format!("http://{}/v2/first/blobs/{}", fixture.registry.host, digest(&layers[0].gzip));
-    run(Command::new("curl").args(["-fsS", "-X", "DELETE", &url]))?;
+    fixture.delete_blob("first", &layers[0])?;
     ensure!(fixture.read(&layers)? == "right" && fixture.checks() == 1);
     ensure!(fixture.read(&derived)? == "derived" && fixture.checks() == 2);
 
@@ -274,8 +347,7 @@ async fn layers_are_checked_if_containerd_cannot_be_asked() -> Result<()> {
     let false_layer = [posing_as(&layers[0])?];
     fixture.deploy("liar", &false_layer).await?;
     fixture.deploy("app", &layers).await?;
-    let url = format!("http://{}/v2/liar/blobs/{}", fixture.registry.host, digest(&false_layer[0].gzip));
-    run(Command::new("curl").args(["-fsS", "-X", "DELETE", &url]))?;
+    fixture.delete_blob("liar", &false_layer[0])?;
     fixture.ensure_refused(CRI, &false_layer, "liar", "try again first")?;
     fixture.push("liar", &false_layer).await?;
     fixture.ensure_refused(CRI, &layers, "liar", "does not match its diff ID")?;
@@ -283,7 +355,7 @@ async fn layers_are_checked_if_containerd_cannot_be_asked() -> Result<()> {
     let layers = [plain("data", "hidden")?];
     fixture.deploy("emptied", &[annotated(&layers[0], DATA, "true")]).await?;
     let refusal = format!("{:#}", fixture.read(&layers).err().context("a data layer has files")?);
-    ensure!(refusal.contains("no image confirms"), "{refusal}");
+    ensure!(refusal.contains("check containerd.address"), "{refusal}");
     Ok(())
 }
 
@@ -331,6 +403,31 @@ async fn image_of_other_namespace_disputes_nothing() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn image_that_cannot_be_read_is_no_agreement() -> Result<()> {
+    let Some(fixture) = Fixture::new("claim-unreadable", &[])? else { return Ok(()) };
+    for (case, padding) in [("long", 5 << 20), ("too-long", 65 << 20)] {
+        let layers = [plain("data", case)?];
+        let liar = format!("liar-{case}");
+        fixture.deploy(&liar, &[posing_as(&layers[0])?]).await?;
+        image::push(&fixture.client, case, "1", &layers, json!({"Padding": "x".repeat(padding)})).await?;
+        fixture.pull(case).await?;
+        fixture.ensure_refused(CRI, &layers, &liar, "does not match its diff ID")?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn estargz_is_an_ordinary_image_in_a_new_installation() -> Result<()> {
+    let Some(fixture) = Fixture::as_installed("claim-off")? else { return Ok(()) };
+    let layers = [lazy("data", "right")?];
+    let error = fixture.deploy("liar", &[posing_as(&layers[0])?]).await.err().context("a false layer is pulled")?;
+    ensure!(format!("{error:#}").contains("wrong diff id"), "{error:#}");
+    fixture.deploy("app", &layers).await?;
+    ensure!(fixture.read(&layers)? == "right" && fixture.checks() == 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn corrupt_repository_breaks_no_other_image() -> Result<()> {
     let Some(fixture) = Fixture::new("claim-source", &[])? else { return Ok(()) };
     let layers = [lazy("data", "right")?];
@@ -344,55 +441,6 @@ async fn corrupt_repository_breaks_no_other_image() -> Result<()> {
     // The check too moves on to the other repository.
     fixture.deploy("recompressed", &[recompressed(&layers[0])?]).await?;
     ensure!(fixture.read(&layers)? == "right");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn bootstrap_hides_no_layer_of_plain_image() -> Result<()> {
-    let Some(mut fixture) = Fixture::new("claim-bootstrap", &[])? else { return Ok(()) };
-    let blob = tar(&[file("data", "wrong")]);
-    let layers = [plain("data", "right")?, fixture.bootstrap_of(&blob)?];
-    let data = Layer { gzip: blob, ..annotated(&layers[0], DATA, "true") };
-    fixture.deploy("nydus", &[data, annotated(&layers[1], BOOTSTRAP, "true")]).await?;
-    ensure!(fixture.read(&layers)? == "wrong");
-    fixture.deploy("plain", &layers).await?;
-    for party in ["nydus", "plain"] {
-        fixture.ensure_refused(CRI, &layers, party, "either may be false")?;
-    }
-    fixture.remove("plain").await?;
-    ensure!(fixture.read(&layers)? == "wrong", "a removed image disputes nothing");
-
-    fixture.pull("plain").await?;
-    fixture.remove("nydus").await?;
-    fixture.restart()?;
-    fixture.ensure_refused(CRI, &layers, "plain", "either may be false")?;
-    fixture.remove("plain").await?;
-    fixture.pull("plain").await?;
-    ensure!(fixture.read(&layers)? == "right");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn nydus_annotations_change_no_other_image() -> Result<()> {
-    let Some(fixture) = Fixture::new("claim-kind", &[])? else { return Ok(()) };
-    let patch = plain("data", "patched")?;
-    let empty = Layer::of(&[])?;
-    let bootstrap = fixture.bootstrap_of(&tar(&[file("data", "")]))?;
-    for (case, claimed, honest) in [
-        ("no-bootstrap", bootstrap.clone(), annotated(&bootstrap, BOOTSTRAP, "true")),
-        ("data", annotated(&patch, DATA, "true"), patch.clone()),
-        ("bootstrap", annotated(&patch, BOOTSTRAP, "true"), patch.clone()),
-        ("empty-bootstrap", annotated(&empty, BOOTSTRAP, "true"), empty.clone()),
-    ] {
-        let liar = format!("liar-{case}");
-        let base = plain("data", case)?;
-        fixture.deploy(&liar, &[base.clone(), claimed]).await?;
-        let mut layers = vec![base, honest];
-        // No view stands directly on a data layer.
-        layers.extend((case == "data").then_some(plain("top", "")?));
-        fixture.deploy(case, &layers).await?;
-        fixture.ensure_refused(CRI, &layers, &liar, "another image contradicts")?;
-    }
     Ok(())
 }
 
@@ -453,117 +501,35 @@ async fn blob_id_opens_nothing_to_image_without_digests() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn annotation_chooses_no_repository() -> Result<()> {
-    let Some(fixture) = Fixture::new("claim-repository", &[])? else { return Ok(()) };
-    let private = fixture.raw_image("secret")?;
-    fixture.push("private", &private).await?;
-    for (liar, key) in [("cri", "cri.image-ref"), ("stargz", "remote/stargz.reference")] {
-        let key = format!("containerd.io/snapshot/{key}");
-        let layers = [plain("base", liar)?, annotated(&private[1], &key, &fixture.name("private"))];
-        fixture.push(liar, &layers).await?;
-        fixture.pull(liar).await?;
-
-        // A client without labels of its own passes the annotations on.
-        let top = chain_id(&layers);
-        let forged = format!("containerd.io/snapshot/cri.image-ref={}", fixture.name("private"));
-        fixture.ctr(CRI, &["snapshots", "--snapshotter", "nydus", "label", &top, &forged])?;
-        fixture.ensure_refused(CRI, &layers, liar, "was not pulled from there")?;
-
-        // The snapshot keeps those labels for an image without the annotation.
-        let heir = format!("{liar}-heir");
-        fixture.deploy(&heir, &[layers[0].clone(), private[1].clone()]).await?;
-        fixture.remove(liar).await?;
-        fixture.ensure_refused(CRI, &layers, &heir, "was not pulled from there")?;
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn operator_can_label_an_unpacked_bootstrap() -> Result<()> {
-    let Some(fixture) = Fixture::new("claim-labelled", &[])? else { return Ok(()) };
-    let label = |layers: &[Layer]| {
-        fixture.ctr(
-            CRI,
-            &["snapshots", "--snapshotter", "nydus", "label", &chain_id(layers), &format!("{BOOTSTRAP}=true")],
-        )
-    };
-    let layers = fixture.raw_image("right")?;
-    fixture.push("app", &layers).await?;
-    let bare = [Layer { annotations: BTreeMap::new(), ..layers[1].clone() }];
-    fixture.deploy("app", &bare).await?;
-    label(&bare)?;
-    ensure!(fixture.read(&bare)? == "right");
-
-    // An update that only repeats an image's annotation settles no dispute.
-    fixture.deploy("annotated", &layers).await?;
-    fixture.deploy("stripped", &[layers[0].clone(), bare[0].clone()]).await?;
-    label(&layers)?;
-    fixture.ensure_refused(CRI, &layers, "annotated", "another image contradicts")
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn bootstrap_that_names_its_base_is_disputed_too() -> Result<()> {
-    let Some(fixture) = Fixture::new("claim-stripped", &[])? else { return Ok(()) };
-    let layers = fixture.raw_image("right")?;
-    fixture.deploy("app", &layers).await?;
-    fixture.deploy("stripped", &layers.clone().map(|layer| Layer { annotations: [].into(), ..layer })).await?;
-    fixture.ensure_refused(CRI, &layers, "stripped", "either may be false")
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn bootstrap_on_foreign_layers_waits_for_containerd() -> Result<()> {
-    let Some(fixture) = Fixture::new("claim-frozen", &[])? else { return Ok(()) };
-    let [_, bootstrap] = fixture.raw_image("wrong")?;
-    fixture.deploy("liar", &[plain("data", "right")?, bootstrap]).await?;
-    fixture.push("source", &[plain("data", "ordinary")?]).await?;
-    fixture.nydusify("convert", "source", "ordinary", "--oci")?;
-    fixture.pull("ordinary").await?;
-
-    let mut snapshotter = stack::snapshots(&fixture.node.dir.join("snap.sock"));
-    let listed = snapshotter.list(ListSnapshotsRequest::default()).await?.into_inner().message().await?;
-    let mut codes = BTreeMap::new();
-    suspend(fixture.node.containerd.process.pid())?;
-    for info in listed.context("no snapshots")?.info.into_iter().filter(|info| info.labels.contains_key(BOOTSTRAP)) {
-        let image = info.labels["containerd.io/snapshot/cri.image-ref"].clone();
-        let request = PrepareSnapshotRequest { key: image.clone(), parent: info.name, ..Default::default() };
-        codes.insert(image, snapshotter.prepare(request).await.err().map(|status| status.code()));
-    }
-    kill(fixture.node.containerd.process.pid(), Signal::SIGCONT)?;
-    let expected = [(fixture.name("liar"), Some(tonic::Code::Unavailable)), (fixture.name("ordinary"), None)];
-    ensure!(codes == expected.into(), "{codes:?}");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn raw_tar_serves_no_image_of_other_registry() -> Result<()> {
-    let Some(fixture) = Fixture::new("claim-raw-first", &[])? else { return Ok(()) };
-    let layers = fixture.raw_image("right")?;
-    fixture.deploy("first", &layers).await?;
-    fixture.replace_blob("registry", &layers[0].gzip, &tar(&[file("data", "wrong")]))?;
-    fixture.deploy("promoted", &layers).await?;
-    fixture.ctr(CRI, &["images", "tag", &fixture.name("first"), "tagged.invalid/app:1"])?;
-    ensure!(fixture.read(&layers)? == "wrong", "an image trusts its own registry");
-    let other = fixture.fetch_from_other_registry(CRI, &layers).await?;
-    fixture.ensure_refused(CRI, &layers, "first", "has no chunk digests")?;
-
-    // The data is in the content store now, so the tag may as well have come from an archive.
-    fixture.ctr(CRI, &["images", "rm", &format!("{}/copy:1", other.host)])?;
-    fixture.ensure_refused(CRI, &layers, "first", "sends the bytes of tagged.invalid")
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn raw_tar_is_read_from_no_other_registry() -> Result<()> {
     let Some(fixture) = Fixture::new("claim-raw-later", &[])? else { return Ok(()) };
     let layers = fixture.raw_image("right")?;
     fixture.deploy("app", &layers).await?;
     let _other = fixture.fetch_from_other_registry("other", &layers).await?;
     fixture.replace_blob("other", &layers[0].gzip, &tar(&[file("data", "wrong")]))?;
-    let url = format!("http://{}/v2/app/blobs/{}", fixture.registry.host, digest(&layers[0].gzip));
-    run(Command::new("curl").args(["-fsS", "-X", "DELETE", &url]))?;
+    fixture.delete_blob("app", &layers[0])?;
     ensure!(fixture.read(&layers).is_err_and(|error| error.is::<std::io::Error>()));
     fixture.deploy("promoted", &layers).await?;
     ensure!(fixture.read(&layers)? == "right");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn raw_tar_of_two_registries_is_unpacked() -> Result<()> {
+    let Some(fixture) = Fixture::new("claim-raw-first", &[])? else { return Ok(()) };
+    let layers = fixture.raw_image("right")?;
+    fixture.deploy("first", &layers).await?;
+    fixture.replace_blob("registry", &layers[0].gzip, &tar(&[file("data", "wrong")]))?;
+    fixture.deploy("promoted", &layers).await?;
+    fixture.ctr(CRI, &["images", "tag", &fixture.name("first"), "tagged.invalid/app:1"])?;
+    let running = fixture.start(&layers)?;
+    ensure!(fs::read_to_string(running.join("data"))? == "wrong", "an image trusts its own registry");
+
+    let other = Registry::start(&fixture.scratch.dir("other")?)?;
+    image::push(&image::client(&other.host)?, "copy", "1", &layers, json!({})).await?;
+    fixture.images().await?.pull(&format!("{}/copy:1", other.host)).await?;
+    ensure!(fixture.read(&layers)? == "right");
+    fixture.stop(&running)
 }
 
 #[tokio::test(flavor = "multi_thread")]

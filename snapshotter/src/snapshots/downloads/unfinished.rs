@@ -19,7 +19,7 @@ use super::cri_name;
 use crate::daemons::Daemons;
 use crate::layout::Layout;
 use crate::meta::{Meta, Repository};
-use crate::names::full_name;
+use crate::names::name_of;
 use crate::snapshots::Result;
 use crate::status::SnapshotError;
 use crate::{blocking, labels};
@@ -116,7 +116,8 @@ impl Unfinished {
     }
 
     fn mark_of(&self, image: &Reference) -> PathBuf {
-        self.layout.unfinished().join(Algorithm::Sha256.digest(full_name(image).as_bytes()).to_string())
+        let name = format!("{} {}", name_of(image), image.target());
+        self.layout.unfinished().join(Algorithm::Sha256.digest(name.as_bytes()).to_string())
     }
 }
 

@@ -1,4 +1,4 @@
-//! Checks the bootstrap of an eStargz layer or of a detected image against its chain ID, by reading all layers up to it.
+//! Checks the bootstrap of an eStargz layer, of a detected image or of a removed key against its chain ID, by reading all layers up to it.
 
 use std::io;
 use std::path::PathBuf;
@@ -25,7 +25,7 @@ const CHECKED: &str = "checked.json";
 /// How long a container waits. kubelet gives up after two minutes, and would not show the reason.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Verdict {
     Matches,
@@ -59,6 +59,10 @@ impl PlainImages {
 
     async fn check_in_turn(self: Arc<Self>, record: Record, why: String) -> Result<Verdict> {
         let id = record.id;
+        // A skipped layer in the middle of its image has no bootstrap yet.
+        if labels::is_skipped(&record.labels) {
+            self.complete(&record, None).await?;
+        }
         let _turn = self.merges.take(id).await;
         let layout = self.layout.clone();
         if let Some(verdict) = blocking(move || Ok(Verdict::read(&layout, id)?)).await? {

@@ -1,6 +1,6 @@
 //! Stages an image from the layer indexes that its publisher has attached to it, if a key of `image.index_keys` has signed them.
 //!
-//! They count as this node's own, and so need no proof. No index is parsed before it has matched the digest that the signature covers.
+//! They count as this node's own while it has that key, and so need no proof. No index is parsed before it has matched the digest that the signature covers.
 
 use std::path::PathBuf;
 use std::pin::pin;
@@ -18,6 +18,7 @@ use nydus_registry::{Route, SourceError, Urgency};
 
 use super::cluster::claims_of;
 use super::manifest::Pulled;
+use super::signers::Signers;
 use super::stack::{Layer, Staged, blobs_of, index_in, layers_of, startup_files_in};
 use super::{MIN_REMAINING, NotLazy, PlainImages, READ_TIMEOUT, blocking, check_readable};
 use crate::labels::{self, Labels};
@@ -34,8 +35,9 @@ const MAX_TAGS: usize = 4;
 const CHECKING_BLOBS: &str = "checking its blobs; `nydusify index` restores those of its artifact";
 
 /// What an artifact says about an image, with valid signatures.
-struct Signed {
-    layers: Vec<Layer>,
+pub(super) struct Signed {
+    pub(super) layers: Vec<Layer>,
+    pub(super) signers: Signers,
     startup_files: Option<Blob>,
     profile: Option<Blob>,
 }
@@ -51,8 +53,8 @@ pub(super) async fn stage(
     let remaining = pulled.remaining(pulled.layers.len());
     ensure!(parent.is_none() || remaining >= MIN_REMAINING, NotLazy::Small);
     let route = images.route(labels, TRANSFER_TIMEOUT).await?;
-    let Signed { layers, startup_files, profile } = find(keys, &route, pulled).await?;
-    let staged = Staged::new(&images.tools.scratch, &layers).await?;
+    let Signed { layers, signers, startup_files, profile } = find(keys, &route, pulled).await?;
+    let staged = Staged::signed(&images.tools.scratch, &layers, &signers).await?;
     let mut missing = claims_of(&layers);
     for (held, path) in held_indexes(images, parent).await? {
         if missing.get(&held.layer).is_some_and(|wanted| wanted.sha256 == held.sha256) {
@@ -146,7 +148,7 @@ async fn held_indexes(images: &PlainImages, parent: Option<&Record>) -> Result<V
 /// Returns all layers of an image with their signed indexes. An image without any costs two requests, or three without the referrers API.
 ///
 /// The tag of the first key is the quicker way, and works also where a registry refuses or loses the list of referrers.
-async fn find(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> Result<Signed> {
+pub(super) async fn find(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> Result<Signed> {
     let tags = Vec::from_iter(keys.iter().take(MAX_TAGS).map(|key| tag(&pulled.digest, &key.id())));
     let (first, others) = tags.split_at(tags.len().min(1));
     let tagged = pin!(first_signed(first, NotLazy::Unsigned, keys, route, pulled));
@@ -186,10 +188,11 @@ async fn first_signed(
         let Some(artifact) = artifact else { continue };
         // A malformed one has no valid signature.
         let artifact = serde_json::from_slice(&artifact.bytes).unwrap_or_default();
-        let layers: Result<_, _> = pulled.layers.iter().map(|layer| signed(layer, &artifact, keys)).collect();
+        let layers: Result<(Vec<_>, Signers), _> =
+            pulled.layers.iter().map(|layer| signed(layer, &artifact, keys)).collect();
         let startup_files = StartupFiles::verified(&artifact, &pulled.digest, keys).map(|files| files.list);
         let profile = StartupProfile::verified(&artifact, &pulled.digest, keys).map(|profile| profile.blob);
-        outcome = layers.map(|layers| Signed { layers, startup_files, profile });
+        outcome = layers.map(|(layers, signers)| Signed { layers, signers, startup_files, profile });
         if outcome.is_ok() {
             break;
         }
@@ -197,10 +200,13 @@ async fn first_signed(
     Ok(outcome?)
 }
 
-fn signed(layer: &Layer, artifact: &Manifest, keys: &[PublicKey]) -> Result<Layer, NotLazy> {
-    let statement = layer.digest.parse().ok().and_then(|digest| Statement::verified(artifact, digest, keys));
-    let Statement { diff_id, index, chunks, .. } =
-        statement.ok_or_else(|| NotLazy::BadSignature(layer.digest.clone()))?;
+/// Returns a layer with its signed index, and the ID of the key.
+fn signed(layer: &Layer, artifact: &Manifest, keys: &[PublicKey]) -> Result<(Layer, String), NotLazy> {
+    let by_key = |key: &PublicKey| {
+        Some((Statement::verified(artifact, layer.digest.parse().ok()?, std::slice::from_ref(key))?, key.id()))
+    };
+    let (Statement { diff_id, index, chunks, .. }, signer) =
+        keys.iter().find_map(by_key).ok_or_else(|| NotLazy::BadSignature(layer.digest.clone()))?;
     let diff_id = diff_id.to_string();
     // A forecast knows none.
     if !layer.diff_id.is_empty() && layer.diff_id != diff_id {
@@ -211,5 +217,5 @@ fn signed(layer: &Layer, artifact: &Manifest, keys: &[PublicKey]) -> Result<Laye
     }
     let sha256 = index.digest.to_string();
     let claim = Claim { layer: layer.digest.clone(), diff_id, sha256, size: index.size, signer: None, is_held: false };
-    Ok(Layer { claim: Some(claim), chunks: chunks.map(|chunks| chunks.digest.to_string()), ..layer.clone() })
+    Ok((Layer { claim: Some(claim), chunks: chunks.map(|chunks| chunks.digest.to_string()), ..layer.clone() }, signer))
 }

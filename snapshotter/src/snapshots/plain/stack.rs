@@ -5,6 +5,7 @@
 //! indexes/       hard links to the indexes of those, by the layer's digest
 //! fs/image/      bootstrap and chunk tables. Only the topmost layer has them at first
 //! found-in       beside the bootstrap of a detected image: the digest of the image index that lists it, if one does
+//! signed-by      the keys on which it rests
 //! verdict        `proved` or `refuted`, once the indexes of other nodes were checked
 //! ```
 
@@ -22,6 +23,7 @@ use nydus_registry::Urgency;
 use serde::{Deserialize, Serialize};
 
 use super::copies::{IndexJob, LayerCopy};
+use super::signers::{self, SIGNED_BY, Signers};
 use super::{PlainImages, blocking, within};
 use crate::daemons::bootstrap;
 use crate::labels::{self, Labels};
@@ -119,12 +121,18 @@ pub(crate) struct Staged {
 
 impl Staged {
     pub(super) async fn new(scratch: &Path, layers: &[Layer]) -> Result<Self> {
+        Self::signed(scratch, layers, &Signers::new()).await
+    }
+
+    pub(super) async fn signed(scratch: &Path, layers: &[Layer], signers: &Signers) -> Result<Self> {
+        let signers = signers::text(signers);
         let (scratch, text) = (scratch.to_owned(), serde_json::to_vec(layers)?);
         let digests = layers.iter().map(|layer| layer.digest.clone()).collect();
         let directory = blocking(move || {
             let directory = TempBootstrap::new(&scratch)?;
             [INDEXES, IMAGE].iter().try_for_each(|name| private::create_dir(&directory.path().join(name)))?;
             private::write(&directory.path().join(LAYERS), text)?;
+            private::write(&directory.path().join(SIGNED_BY), signers)?;
             Ok(directory)
         });
         Ok(Self { directory: directory.await?, digests, count: layers.len(), found_in: None })
@@ -144,7 +152,7 @@ impl Staged {
 
     /// A power cut must not leave a snapshot with partial files. They are synced together, which the file system does in one commit.
     pub(super) async fn sync(self) -> Result<Self> {
-        let mut files = vec![self.path().join(LAYERS)];
+        let mut files = vec![self.path().join(LAYERS), self.path().join(SIGNED_BY)];
         for name in [INDEXES, IMAGE] {
             let mut entries = tokio::fs::read_dir(self.path().join(name)).await?;
             while let Some(entry) = entries.next_entry().await? {
@@ -159,6 +167,7 @@ impl Staged {
     pub(crate) fn link(&self, position: usize, layout: &Layout, id: u64) -> io::Result<()> {
         let snapshot = layout.snapshot(id);
         fs::hard_link(self.path().join(LAYERS), layout.skipped_layers(id))?;
+        fs::hard_link(self.path().join(SIGNED_BY), snapshot.join(SIGNED_BY))?;
         private::create_dir(&snapshot.join(INDEXES))?;
         for layer in &self.digests[..=position] {
             if self.index(layer).exists() && !index_in(&snapshot, layer).exists() {

@@ -1,0 +1,250 @@
+//! Gives placeholders the files of their layers, from one manifest.
+//!
+//! containerd unpacks the layer, so the files are those of any other pull. They are put in place only if the diff ID is right. No lock is
+//! held while a blob arrives from another source, because one tenant's slow registry must not hold up the next tenant.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use containerd_snapshots::api::types::Mount;
+use tokio::sync::watch;
+
+use super::step::{self, Step};
+use crate::blocking;
+use crate::containerd::Containerd;
+use crate::labels::{self, Content, Labels};
+use crate::layout::Layout;
+use crate::meta::Meta;
+use crate::names::name_of;
+use crate::repositories::Description;
+use crate::repositories::origins::Origin;
+use crate::snapshots::directories::{Directories, make_directory};
+use crate::snapshots::estargz::TempBootstrap;
+use crate::snapshots::lineage::{self, Lineage, Link};
+use crate::snapshots::lower::{LazyImages, Use};
+use crate::snapshots::{plan, pulls, whole_blob};
+use crate::status::SnapshotError;
+use crate::turns::Turns;
+
+#[derive(Debug)]
+pub(super) struct Filler {
+    layout: Layout,
+    meta: Arc<Meta>,
+    directories: Directories,
+    images: LazyImages,
+    /// By placeholder, repository and blob, so that each source is read once at a time.
+    sources: Turns<(u64, Option<String>, String)>,
+    /// The blobs that containerd is storing and unpacking.
+    blobs: Turns<String>,
+    /// The placeholders whose files are being put in place.
+    placing: Turns<u64>,
+    /// Signals that a placeholder was filled or removed.
+    pub(super) changes: watch::Sender<()>,
+}
+
+/// A manifest, and the containerd that has it.
+#[derive(Debug, Clone)]
+pub(super) struct Source {
+    pub(super) containerd: Containerd,
+    pub(super) namespace: String,
+    pub(super) origin: Origin,
+    /// The labels of its pull, which may have a credential. They are empty if that has ended.
+    pub(super) pull: Labels,
+}
+
+impl Source {
+    /// Returns the labels that say where one of its layers comes from, and with which credential.
+    fn labels_of(&self, layer: &Description) -> Labels {
+        let mut labels = self.pull.clone();
+        labels.retain(|label, _| labels::ORIGIN.contains(&label.as_str()));
+        labels.extend(self.origin.labels_of(layer));
+        labels.insert(labels::TARGET.to_owned(), layer.chain_id.clone());
+        labels
+    }
+}
+
+impl Filler {
+    pub(super) fn new(directories: Directories, images: LazyImages) -> Self {
+        let Directories { layout, meta } = directories.clone();
+        let (sources, blobs, placing, changes) = Default::default();
+        Self { layout, meta, directories, images, sources, blobs, placing, changes }
+    }
+
+    /// Fills the placeholders among the visible layers of the snapshot `top`. With `reads_data`, also from blobs of the type of Nydus data.
+    ///
+    /// It also succeeds if `top` is removed meanwhile: a pull that is repeated then unpacks its layers itself.
+    pub(super) async fn fill(self: Arc<Self>, top: String, source: Source, reads_data: bool) -> Result<()> {
+        loop {
+            let lineage = match self.lineage(&top).await {
+                Err(SnapshotError::NotFound(_)) => return Ok(()),
+                lineage => lineage?,
+            };
+            match step::next(lineage.visible(), &source.origin.layers) {
+                Step::Done => return Ok(()),
+                Step::Lacking { layer } => bail!("its manifest lacks the layer {}", lineage.0[layer].chain_id),
+                Step::Extend { layer, position } => self.extend(&lineage.0[layer], &source, position).await?,
+                Step::Unpack { layer, position } => {
+                    let described = &source.origin.layers[position];
+                    ensure!(
+                        reads_data || !described.is_nydus_blob,
+                        "a data layer of a Nydus image has no files of its own: use the image's topmost layer, its bootstrap"
+                    );
+                    let link = &lineage.0[layer];
+                    if let Err(error) = self.fill_one(link, described, &source).await
+                        && self.is_placeholder(link.record.id).await?
+                    {
+                        return Err(error);
+                    }
+                }
+            }
+        }
+    }
+
+    async fn lineage(self: &Arc<Self>, top: &str) -> Result<Lineage, SnapshotError> {
+        let top = top.to_owned();
+        blocking::on(self, move |this| Lineage::read(&this.meta, &this.layout, &top)).await
+    }
+
+    /// Puts placeholders for the lowest `count` layers of the manifest below `link`.
+    async fn extend(self: &Arc<Self>, link: &Link, source: &Source, count: usize) -> Result<()> {
+        let placeholder = |layer: &Description| {
+            let mut labels = source.labels_of(layer);
+            labels.insert(labels::NYDUS_BLOB.to_owned(), "true".to_owned());
+            labels
+        };
+        let layers = source.origin.layers[..count].iter().map(placeholder).collect();
+        let key = link.key.clone();
+        let insert = move |this: &Self| {
+            this.meta.insert_below(&key, layers, |id| this.directories.make_directories(id, false, None))
+        };
+        Ok(blocking::on(self, insert).await?)
+    }
+
+    /// Also succeeds if another source has filled the placeholder meanwhile, or it was removed.
+    async fn fill_one(self: &Arc<Self>, link: &Link, layer: &Description, source: &Source) -> Result<()> {
+        let Source { containerd, namespace, origin, .. } = source;
+        let id = link.record.id;
+        let (blob, size) = layer.blob.clone().zip(layer.size).context("its manifest lacks a layer's digest or size")?;
+        let digest = format!("sha256:{blob}");
+        let scratch = TempBootstrap::new(&self.layout.index())?;
+        let file = scratch.path().join(&blob);
+        let download = async {
+            let turn = self.sources.take((id, origin.image.as_ref().map(name_of), blob.clone())).await;
+            if self.is_placeholder(id).await? && !containerd.has_blob(namespace, &digest).await? {
+                let image = origin.image.as_ref().with_context(|| format!("containerd lacks its layer {digest}"))?;
+                tracing::info!(%image, layer = blob, size, "fetching a layer that another image has announced as Nydus data");
+                let routes = self.images.daemons.routes();
+                let route = routes.route_to_repository(source.labels_of(layer)).await?;
+                whole_blob::fetch_sized(&route, &blob.parse()?, size, &file).await?;
+            }
+            anyhow::Ok(turn)
+        };
+        let _source = tokio::select! {
+            biased;
+            filled = self.until_filled(id) => return filled,
+            downloaded = download => downloaded?,
+        };
+        let _blob = self.blobs.take(blob).await;
+        if !self.is_placeholder(id).await? {
+            return Ok(());
+        }
+
+        let below = self.lineage(&link.record.parent).await?;
+        let files = scratch.path().join("fs");
+        let mount = self.mount(&files, &below).await?;
+        let unpack = async {
+            if tokio::fs::try_exists(&file).await? {
+                containerd.write_blob(namespace, &digest, tokio::fs::File::open(&file).await?).await?;
+                tokio::fs::remove_file(&file).await?;
+            }
+            anyhow::Ok(containerd.unpack(namespace, &digest, size, mount).await?)
+        };
+        let diff_id = containerd.holding(namespace, &digest, unpack).await??;
+        ensure!(diff_id == layer.diff_id, "its layer {digest} does not match its diff ID");
+
+        let _placing = self.placing.take(id).await;
+        if self.is_placeholder(id).await? {
+            let link = link.clone();
+            let labels = source.labels_of(layer);
+            blocking::on(self, move |this| this.place(&files, &link, &below, labels)).await?;
+            self.changes.send_replace(());
+            self.images.daemons.repositories().rescan();
+        }
+        Ok(())
+    }
+
+    async fn is_placeholder(&self, id: u64) -> Result<bool> {
+        let record = blocking::on(&self.meta, move |meta| meta.by_id(id)).await?;
+        Ok(record.is_some_and(|record| labels::content(&record.labels) == Content::Data))
+    }
+
+    async fn until_filled(&self, id: u64) -> Result<()> {
+        let mut changes = self.changes.subscribe();
+        while self.is_placeholder(id).await? {
+            changes.changed().await?;
+        }
+        Ok(())
+    }
+
+    /// Creates the directory `files`, and returns the mount that a Prepare on the layers `below` would give it.
+    async fn mount(self: &Arc<Self>, files: &Path, below: &Lineage) -> Result<Mount> {
+        let chain = plan::chain(&below.ancestors());
+        let mut lowers = Vec::from_iter(chain.local.iter().map(|id| self.layout.upper(*id)));
+        let mut served = None;
+        if let Some(image) = chain.image {
+            let (owner, lower) = self.images.serve(image, &below.records(), None, Use::New(&Labels::new())).await?;
+            served = Some(owner);
+            lowers.push(lower.directory);
+        }
+        let upper = files.to_owned();
+        let work = files.with_file_name("work");
+        let directories = [upper.clone(), work.clone()];
+        blocking::on(self, move |this| {
+            directories.iter().try_for_each(|directory| make_directory(directory, 0o755))?;
+            let (user, group) = this.directories.root_owner(None, &chain, served)?.unzip();
+            std::os::unix::fs::lchown(&upper, user, group).map_err(SnapshotError::io("changing the owner of", &upper))
+        })
+        .await?;
+
+        let text = |path: &PathBuf| path.to_string_lossy().into_owned();
+        let files = text(&files.to_owned());
+        if lowers.is_empty() {
+            let options = vec!["rw".to_owned(), "rbind".to_owned()];
+            return Ok(Mount { r#type: "bind".to_owned(), source: files, options, ..Mount::default() });
+        }
+        let lowers = Vec::from_iter(lowers.iter().map(text)).join(":");
+        let options =
+            vec![format!("workdir={}", text(&work)), format!("upperdir={files}"), format!("lowerdir={lowers}")];
+        Ok(Mount { r#type: "overlay".to_owned(), source: "overlay".to_owned(), options, ..Mount::default() })
+    }
+
+    /// Moves the unpacked `files` into the placeholder, and gives it the `labels` of their source. Blocks.
+    fn place(&self, files: &Path, link: &Link, below: &Lineage, mut labels: Labels) -> Result<(), SnapshotError> {
+        let content = lineage::content_of(files, &below.0)?;
+        if content != Content::Bootstrap && below.has_placeholders() {
+            return Err(SnapshotError::Image(format!(
+                "its layer {} is announced as a Nydus bootstrap, and is none",
+                link.chain_id
+            )));
+        }
+        let upper = self.layout.upper(link.record.id);
+        // The record must not get to the disk before the files.
+        let sync = |path: &Path| Ok::<_, io::Error>(nix::unistd::syncfs(File::open(path)?)?);
+        sync(files).map_err(SnapshotError::io("writing", files))?;
+        match fs::rename(files, &upper) {
+            // A kill has left the same files there, just before their record.
+            Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
+            renamed => renamed.map_err(SnapshotError::io("filling", &upper))?,
+        }
+        pulls::mark_confirmed(&self.layout, link.record.id)?;
+        let snapshot = self.layout.snapshot(link.record.id);
+        File::open(&snapshot)
+            .and_then(|directory| directory.sync_all())
+            .map_err(SnapshotError::io("writing", &snapshot))?;
+        labels::set_unpacked(&mut labels, content);
+        self.meta.relabel(&link.key, labels).map(drop)
+    }
+}

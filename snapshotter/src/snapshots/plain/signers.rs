@@ -1,0 +1,92 @@
+//! Remembers on which keys each skipped layer rests, so that the removal of a key ends the trust in what it has signed.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use nydus_host::{input, private};
+use nydus_registry::Route;
+use nydus_registry::signed_index::PublicKey;
+
+use super::manifest::Pulled;
+use super::stack::{Layer, layers_of};
+use super::{Options, blocking, signed};
+use crate::labels;
+use crate::layout::Layout;
+use crate::meta::{Meta, Record};
+use crate::status::SnapshotError;
+
+/// Has one key's ID on each line, and none if the layer is not skipped by a signature.
+pub(super) const SIGNED_BY: &str = "signed-by";
+/// Stands for a key that was removed before any release recorded it.
+const UNKNOWN: &str = "of an earlier configuration";
+
+/// The IDs of keys.
+pub(super) type Signers = BTreeSet<String>;
+
+fn path(layout: &Layout, id: u64) -> PathBuf {
+    layout.snapshot(id).join(SIGNED_BY)
+}
+
+pub(super) fn text(signers: &Signers) -> String {
+    Vec::from_iter(signers.iter().cloned()).join("\n")
+}
+
+/// Blocks.
+fn write(path: &Path, signers: &Signers) -> Result<()> {
+    // A kill must not leave an empty file, which would say that the layer rests on no key.
+    let draft = path.with_extension("new");
+    let write = || {
+        private::write(&draft, text(signers))?;
+        std::fs::File::open(&draft)?.sync_data()?;
+        std::fs::rename(&draft, path)
+    };
+    write().with_context(|| format!("writing {}", path.display()))
+}
+
+/// Returns the keys on which a snapshot rests and which are not among `keys`. Blocks.
+pub(super) fn removed(layout: &Layout, id: u64, keys: &[PublicKey]) -> Result<Vec<String>, SnapshotError> {
+    let path = path(layout, id);
+    let text = match input::read_text(&path, input::MAX_STATE) {
+        // `adopt` has not come to it yet.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        read => read.map_err(SnapshotError::io("reading", &path))?,
+    };
+    Ok(text.lines().filter(|signer| keys.iter().all(|key| key.id() != *signer)).map(str::to_owned).collect())
+}
+
+/// Lets the layers of an earlier release, which has recorded no key, rest on all keys that the node has now. Blocks.
+pub(super) fn adopt(meta: &Meta, layout: &Layout, options: &Options) -> Result<()> {
+    let mut keys: Signers = options.index_keys.iter().map(PublicKey::id).collect();
+    // An index without a signer can also be one that this node has built for the cluster.
+    if keys.is_empty() && !options.cluster_index {
+        keys.insert(UNKNOWN.to_owned());
+    }
+    let may_be_signed =
+        |layer: &Layer| layer.claim.as_ref().is_some_and(|claim| claim.signer.is_none() && !claim.is_held);
+    let mut outcome = Ok(());
+    for (_, record) in meta.list()? {
+        let path = path(layout, record.id);
+        if labels::is_skipped(&record.labels) && !path.exists() {
+            let is_signed = layers_of(layout, &record).map(|layers| layers.iter().all(may_be_signed));
+            let none = Signers::new();
+            outcome = outcome.and(is_signed.and_then(|is_signed| write(&path, if is_signed { &keys } else { &none })));
+        }
+    }
+    outcome
+}
+
+/// Lets a snapshot rest on `keys`, if they have signed the same indexes for its image.
+pub(super) async fn renew(layout: &Layout, record: &Record, keys: &[PublicKey], route: &Route) -> Result<()> {
+    ensure!(!keys.is_empty(), "the node has no key");
+    let digest = record.labels.get(labels::MANIFEST_DIGEST).context("its manifest is not known")?.clone();
+    let path = path(layout, record.id);
+    let (layout, record) = (layout.clone(), record.clone());
+    let layers = blocking(move || layers_of(&layout, &record)).await?;
+    let pulled = Pulled { digest, plain: layers.len(), layers, position: 0, is_shoal: false };
+    let signed = signed::find(keys, route, &pulled).await?;
+    let index = |layer: &Layer| (layer.claim.as_ref().map(|claim| claim.sha256.clone()), layer.chunks.clone());
+    ensure!(signed.layers.iter().map(index).eq(pulled.layers.iter().map(index)), "other indexes are signed for it");
+    blocking(move || write(&path, &signed.signers)).await
+}
