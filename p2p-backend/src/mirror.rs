@@ -222,6 +222,7 @@ impl Mirror {
                 logins: features.logins.clone(),
                 rules,
                 password,
+                relays_challenges: settings.relay_challenges,
             }),
             shows_private_names: settings.show_private_names,
             warnings: warnings(&settings),

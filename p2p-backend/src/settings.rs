@@ -59,6 +59,8 @@ pub(crate) struct Settings {
     pub(crate) swarm: Option<cluster::Config>,
     /// An image that is named by a tag is made from a peer's sums, before this node has read its files.
     pub(crate) trust_peer_sums: bool,
+    /// Pulls through `hosts.toml` get their registry's challenge, although the mirror has a hub.
+    pub(crate) relay_challenges: bool,
     /// The address for callers that may use only the sources.
     pub(crate) pod_listen: Option<SocketAddr>,
     /// On the status page.
@@ -102,6 +104,7 @@ impl Default for Settings {
             keep_free: None,
             min_free: None,
             trust_peer_sums: false,
+            relay_challenges: false,
             pod_listen: None,
             show_private_names: false,
             allowed_hosts: Vec::new(),

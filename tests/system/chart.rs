@@ -46,6 +46,7 @@ fn chart_lints_and_configures_the_mirror() -> Result<()> {
         let file = tempfile::NamedTempFile::new()?;
         std::fs::write(&file, &text)?;
         nydus_backend::mirror::ExtraConfig::load(file.path())?;
+        ensure!(text.contains("relay_challenges = true") == (values == EVERYTHING), "{text}");
         ensure!(text.contains("pod_listen") == (values == EVERYTHING), "{text}");
         ensure!(config.registries.iter().any(|registry| registry.name == "images.example"), "{text}");
         ensure!(config.registries.iter().any(|registry| registry.name == "*") == (values == EVERYTHING), "{text}");

@@ -50,6 +50,8 @@ registry:
 {{- end }}
 {{- with .Values.sources }}
 pod_listen: 0.0.0.0:4004
+# kubelet has a credential for each image, and none for the mirror's address.
+relay_challenges: true
 source:
 {{- range $index, $source := . }}
   - name: {{ quote .name }}

@@ -17,7 +17,7 @@ use crate::models::registry::ModelRegistry;
 use crate::origin::Listener;
 use crate::proxy::Proxy;
 use crate::proxy::logins::Logins;
-use crate::proxy::own_realm::{self, OwnRealm};
+use crate::proxy::own_realm::{self, Guarded, OwnRealm};
 use crate::proxy::prefixed::Prefixed;
 use crate::proxy::request::Refused;
 use crate::settings::PrepareError;
@@ -40,6 +40,7 @@ pub(super) struct Front {
     pub(super) logins: Arc<Logins>,
     pub(super) rules: Vec<Rule>,
     pub(super) password: Option<Password>,
+    pub(super) relays_challenges: bool,
 }
 
 /// The hash of `USER:PASSWORD`, which compares in constant time.
@@ -133,8 +134,12 @@ impl Front {
         if let Some(prefixed) = Prefixed::of(&self.proxy.parser, &request) {
             return Box::pin(prefixed.answer(request, self.proxy.clone(), &self.logins)).await;
         }
-        let has_realm = self.proxy.parser.default_registry.is_some() && self.catalog.hubs().next().is_some();
-        let realm = (has_realm && !is_proxied && !is_tunnel).then(|| OwnRealm::of(&request, has_login)).flatten();
+        let has_realm = self.catalog.hubs().next().is_some() && !is_proxied && !is_tunnel;
+        let guarded = Guarded {
+            default_registry: self.proxy.parser.default_registry.is_some(),
+            mirrored_pulls: !self.relays_challenges,
+        };
+        let realm = has_realm.then(|| OwnRealm::of(&request, has_login, guarded)).flatten();
         let mut answer = match realm.as_ref().and_then(|_| OwnRealm::answer(&request, has_login)) {
             Some(answer) => {
                 let labels = ResponseLabels { kind: "ping", code: answer.status().as_u16() };

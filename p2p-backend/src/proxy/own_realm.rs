@@ -1,6 +1,6 @@
-//! The token service of a mirror whose address stands both for a default registry and for the images of a hub.
+//! The token service of a mirror whose address stands both for registries and for the images of a hub.
 //!
-//! A client sends its login for that address to the realm of any challenge, so the default registry's would get a hub's token. This
+//! A client sends its login for that address to the realm of any challenge, so a registry's would get a hub's token. This
 //! realm hands the login back as the token, and the mirror decides for each request where it may go.
 
 use axum::Json;
@@ -29,6 +29,15 @@ pub(crate) fn take_login(headers: &mut HeaderMap) -> bool {
     true
 }
 
+/// The requests that get the challenge of this realm.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Guarded {
+    /// Those that name no registry.
+    pub(crate) default_registry: bool,
+    /// Those that containerd's resolver sends to a host of `hosts.toml`. nerdctl answers their challenges with its login for that host.
+    pub(crate) mirrored_pulls: bool,
+}
+
 /// The realm as one request reaches it.
 #[derive(Debug)]
 pub(crate) struct OwnRealm {
@@ -36,10 +45,16 @@ pub(crate) struct OwnRealm {
 }
 
 impl OwnRealm {
-    /// None if the request names its registry. `has_login` if it has brought a token of this realm.
-    pub(crate) fn of(request: &Request, has_login: bool) -> Option<Self> {
+    /// None if the request is to get its registry's challenge. `has_login` if it has brought a token of this realm.
+    pub(crate) fn of(request: &Request, has_login: bool, guarded: Guarded) -> Option<Self> {
         let query = request.uri().query().unwrap_or_default().as_bytes();
-        if request.headers().contains_key(REGISTRY) || url::form_urlencoded::parse(query).any(|(key, _)| key == "ns") {
+        let is_guarded = if url::form_urlencoded::parse(query).any(|(key, _)| key == "ns") {
+            guarded.mirrored_pulls
+        } else {
+            guarded.default_registry || (guarded.mirrored_pulls && request.uri().path() == ROUTE)
+        };
+        // nydusd names the registry in a header, and sends the credential of that.
+        if !is_guarded || request.headers().contains_key(REGISTRY) {
             return None;
         }
         let text = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());

@@ -189,6 +189,14 @@ async fn no_route_takes_a_hub_token_to_a_registry() {
     }
     let artifact = format!("/v2/model/{}/private/manifests/1", site.registry.host.replace(':', "-"));
     let named = format!("/v2/private/manifests/1?ns={}", site.registry.host);
+    // nerdctl would send its login for the mirror to the token service that this names.
+    let refused = get(&site.node, &named, &[]);
+    let realm = format!("realm=\"http://{}/v2/_login\"", site.node.listen);
+    assert!(refused.header("www-authenticate").contains(&realm), "{refused:?}");
+    assert_status(
+        &get(&site.node, &named, &[&format!("Authorization: Bearer shoal-login.{}", encoded("right"))]),
+        &[200],
+    );
     let basic = encoded(TOKEN);
     for sent in [format!("Basic {basic}"), format!("Bearer shoal-login.{basic}"), format!("Bearer {TOKEN}")] {
         for path in site.paths[0].iter().chain([&artifact, &named]) {
