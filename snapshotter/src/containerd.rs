@@ -21,8 +21,6 @@ pub(crate) mod sockets;
 pub(crate) const CRI_NAMESPACE: &str = "k8s.io";
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The limit for an index, manifest or configuration, in bytes. containerd has none.
-const MAX_DOCUMENT: i64 = 64 << 20;
 /// containerd deletes a lease after this long, should the snapshotter be killed while it holds one.
 const LEASE_LIFETIME: Duration = Duration::from_secs(6 * 3600);
 /// With this type, containerd tells gzip, zstd and plain tars by their first bytes.
@@ -208,9 +206,9 @@ impl Containerd {
         applied.map(|tar| tar.digest).ok_or_else(|| Status::internal("containerd has not named the layer's diff ID"))
     }
 
-    /// Returns an index, manifest or configuration, truncated to [`MAX_DOCUMENT`]; `None` if it is absent.
-    pub(crate) async fn document(&self, namespace: &str, digest: &str) -> Result<Option<Vec<u8>>, Status> {
-        unless_absent(self.0.read(namespace, digest, MAX_DOCUMENT)).await
+    /// Returns an index, manifest or configuration, truncated to `limit` bytes; `None` if it is absent.
+    pub(crate) async fn document(&self, namespace: &str, digest: &str, limit: i64) -> Result<Option<Vec<u8>>, Status> {
+        unless_absent(self.0.read(namespace, digest, limit)).await
     }
 
     /// Calls `changed` whenever an image record is created or updated, until containerd ends the stream.

@@ -8,7 +8,6 @@ use nydus_rafs::Digest;
 use nydus_registry::image::{Configuration, Manifest};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 
 use crate::containerd::Containerd;
 use crate::labels::{self, Content};
@@ -16,6 +15,9 @@ use crate::names::{chain, name_of};
 
 /// The limit of indexes and manifests that are read for one image.
 const MAX_DOCUMENTS: usize = 256;
+/// The limits for an index or manifest, and for a configuration, in bytes. containerd has none for the second.
+const MAX_MANIFEST: i64 = 8 << 20;
+const MAX_CONFIGURATION: i64 = 64 << 20;
 /// The limit of layers of all its platforms together.
 const MAX_LAYERS: usize = 16_384;
 /// The label of an image that overrides `complete_after`.
@@ -34,8 +36,19 @@ const IMAGE_CONFIGS: [&str; 4] = [
 /// Parsed apart from the layers, which a malformed label must not hide.
 #[derive(Default, Deserialize)]
 struct Labelled {
-    #[serde(default)]
-    config: Value,
+    config: Option<RunConfig>,
+}
+
+#[derive(Deserialize)]
+struct RunConfig {
+    #[serde(rename = "Labels")]
+    labels: Option<ImageLabels>,
+}
+
+#[derive(Deserialize)]
+struct ImageLabels {
+    #[serde(rename = "shoal.complete-after")]
+    complete_after: Option<String>,
 }
 
 /// A layer of a manifest.
@@ -83,24 +96,25 @@ pub(crate) async fn read(containerd: &Containerd, namespace: &str, digest: &str)
     for _ in 0..MAX_DOCUMENTS {
         let Some(digest) = waiting.pop_front() else { break };
         // The manifests of other platforms are usually absent.
-        let Some(bytes) = containerd.document(namespace, &digest).await? else { continue };
+        let Some(bytes) = containerd.document(namespace, &digest, MAX_MANIFEST).await? else { continue };
         let Some(Manifest { manifests, config, layers }) = parse(&digest, &bytes) else {
             is_unreadable = true;
             continue;
         };
         waiting.extend(manifests.into_iter().map(|child| child.digest).filter(|digest| !digest.is_empty()));
         let Some(config) = config.filter(|config| !config.digest.is_empty()) else { continue };
-        let Some(bytes) = containerd.document(namespace, &config.digest).await? else { continue };
-        let diff_ids = parse::<Configuration>(&config.digest, &bytes).unwrap_or_default().rootfs.diff_ids;
+        let Some(bytes) = containerd.document(namespace, &config.digest, MAX_CONFIGURATION).await? else { continue };
+        let mut diff_ids = parse::<Configuration>(&config.digest, &bytes).unwrap_or_default().rootfs.diff_ids;
         let is_image = IMAGE_CONFIGS.contains(&config.media_type.as_str());
         let room = MAX_LAYERS - found.len();
         is_unreadable |= is_image && (diff_ids.len() != layers.len() || layers.len() > room);
         let Labelled { config } = parse(&config.digest, &bytes).unwrap_or_default();
         let shortened = |text: &str| Arc::from(format!("{text:.MAX_LABEL$}"));
-        let label = config["Labels"][COMPLETE_AFTER].as_str().map(shortened);
+        let label = config.and_then(|config| config.labels?.complete_after).as_deref().map(shortened);
+        diff_ids.truncate(room);
         let chain_ids = chain(diff_ids.clone());
         let mut parent = None;
-        for ((layer, chain_id), diff_id) in layers.into_iter().zip(chain_ids).zip(diff_ids).take(room) {
+        for ((layer, chain_id), diff_id) in layers.into_iter().zip(chain_ids).zip(diff_ids) {
             let mut annotations = layer.annotations;
             annotations.remove(labels::STARGZ_LAYER);
             let content = labels::content(&annotations);
