@@ -120,6 +120,11 @@ pub struct PullSecret {
     pub secret: String,
 }
 
+impl PullSecret {
+    /// Stands for a pull without a credential.
+    pub(crate) const ANONYMOUS: Self = Self { user: String::new(), secret: String::new() };
+}
+
 impl std::fmt::Debug for PullSecret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "PullSecret {{ user: {:?}, .. }}", self.user)

@@ -21,7 +21,7 @@ use tokio::net::UnixStream;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::JoinHandle;
 
-use crate::auth::keychain::{Keychain, retained};
+use crate::auth::keychain::Keychain;
 use crate::blocking;
 use crate::containerd::{Containerd, Image, Target, sockets};
 use crate::labels;
@@ -378,14 +378,13 @@ impl Repositories {
             let mut repositories = before.clone();
             for (image, reference) in names.get(chain).into_iter().flatten() {
                 let name = name_of(reference);
-                let stored = self.keychain.stored(reference);
                 if let Some(known) = repositories.iter_mut().find(|known| known.name == name) {
                     let recorded = known.clone().into_secrets();
-                    *known = Repository::new(name, retained(stored.iter().chain(&recorded)));
+                    *known = Repository::new(name, self.keychain.merged_with(reference, recorded));
                 } else {
                     let labels = containerd.labels(&image.target.namespace, &image.target.digest).await?;
                     if was_pulled(&image.name, reference, &labels) {
-                        repositories.push(Repository::new(name, stored));
+                        repositories.push(Repository::new(name, self.keychain.stored(reference)));
                     }
                 }
             }

@@ -37,6 +37,20 @@ struct PullImage {
     image: Option<ImageSpec>,
     #[prost(message, optional, tag = "2")]
     auth: Option<Auth>,
+    #[prost(message, optional, tag = "3")]
+    sandbox_config: Option<PodConfig>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct PodConfig {
+    #[prost(message, optional, tag = "1")]
+    metadata: Option<PodMetadata>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct PodMetadata {
+    #[prost(string, tag = "3")]
+    namespace: String,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -184,8 +198,8 @@ async fn forward(
     let pulled = if parts.uri.path().ends_with("/PullImage") { pull_request(&bytes) } else { None };
     let inspected = if parts.uri.path().ends_with("/ImageStatus") { inspected_image(&bytes) } else { None };
     let call = Call { channel, parts, message: bytes };
-    if let Some((image, secret)) = pulled {
-        let offer = secret.map(|secret| keychain.offer(&image, secret));
+    if let Some((image, secret, namespace)) = pulled {
+        let offer = keychain.offer(&namespace, &image, secret.unwrap_or(PullSecret::ANONYMOUS));
         return pull(snapshots.as_ref(), &image, offer, &call).await;
     }
     let response = call.send().await?;
@@ -200,12 +214,12 @@ async fn forward(
 async fn pull(
     snapshots: Option<&Snapshots>,
     image: &Reference,
-    offer: Option<Offer>,
+    offer: Offer,
     call: &Call,
 ) -> Result<Response<BoxBody>, Status> {
     let Some(snapshots) = snapshots else {
         let response = call.send().await?;
-        if let Some(offer) = offer.filter(|_| !is_error(&response)) {
+        if !is_error(&response) {
             offer.confirm();
         }
         return Ok(response);
@@ -221,7 +235,7 @@ async fn pull(
         }
         response = call.send().await?;
     }
-    if offer.as_ref().is_some_and(Offer::confirm) {
+    if offer.confirm() {
         // The scan that containerd's event has started may have missed the secret.
         snapshots.repositories().rescan();
     }
@@ -277,15 +291,16 @@ fn inspected_image(frame: &[u8]) -> Option<Reference> {
     decode::<ImageStatus>(frame)?.image?.image.parse().ok()
 }
 
-/// Returns the image and the credential of a pull.
-fn pull_request(frame: &[u8]) -> Option<(Reference, Option<PullSecret>)> {
-    let PullImage { image, auth } = decode(frame)?;
+/// Returns the image and the credential of a pull, and the namespace of its pod.
+fn pull_request(frame: &[u8]) -> Option<(Reference, Option<PullSecret>, String)> {
+    let PullImage { image, auth, sandbox_config } = decode(frame)?;
     let reference = image?.image.parse().ok()?;
     let secret = auth.and_then(secret);
     if secret.is_some() {
         tracing::debug!(image = %reference, "pull secret received from kubelet");
     }
-    Some((reference, secret))
+    let pod = sandbox_config.and_then(|config| config.metadata).unwrap_or_default();
+    Some((reference, secret, pod.namespace))
 }
 
 fn secret(auth: Auth) -> Option<PullSecret> {
@@ -309,7 +324,7 @@ mod tests {
 
     fn found(auth: Auth) -> Option<PullSecret> {
         let image = ImageSpec { image: "r.example/a:1".to_owned() };
-        let message = PullImage { image: Some(image), auth: Some(auth) }.encode_to_vec();
+        let message = PullImage { image: Some(image), auth: Some(auth), sandbox_config: None }.encode_to_vec();
         let mut frame = vec![0];
         frame.extend(u32::try_from(message.len()).expect("short").to_be_bytes());
         frame.extend(message);
@@ -327,6 +342,12 @@ mod tests {
         assert_eq!(found(Auth { identity_token: text("t"), ..Auth::default() }), None);
         assert_eq!(found(Auth { auth: text("*"), ..Auth::default() }), None);
         assert_eq!(found(Auth::default()), None);
+    }
+
+    #[test]
+    fn namespace_is_read_from_the_pod() {
+        let frame = b"\0\0\0\0\x10\x0a\x03\x0a\x01a\x1a\x09\x0a\x07\x0a\x01p\x1a\x02ns";
+        assert_eq!(pull_request(frame).expect("a pull").2, "ns");
     }
 
     proptest::proptest! {

@@ -6,6 +6,7 @@
 //! repositories (`repositories.rs`).
 
 use std::collections::{HashMap, HashSet};
+use std::hash::Hash;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use crate::labels::PullSecret;
 use crate::names::{name_of, record_name};
 
 /// The secrets that are kept for one repository. After a rejection, a read may have to try them all.
-const MAX_SECRETS: usize = 8;
+const MAX_SECRETS: usize = 16;
 
 /// The secrets of pulls, kubelet's credential providers, and the watched Secrets. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -33,8 +34,8 @@ pub struct Keychain {
 
 #[derive(Debug, Default)]
 struct Pulled {
-    /// By repository, the latest first.
-    stored: HashMap<String, Vec<PullSecret>>,
+    /// By repository, in the order of [`retained`]. Each has the namespace of its pod.
+    stored: HashMap<String, Vec<(String, PullSecret)>>,
     /// The latest of each registry and user.
     by_user: HashMap<(String, String), PullSecret>,
     /// Those of the pulls that are running, the oldest first.
@@ -46,14 +47,16 @@ struct Pulled {
 pub(crate) struct Offer {
     keychain: Keychain,
     pull: Arc<(Reference, PullSecret)>,
+    /// That of the pod; empty if the caller names none.
+    namespace: String,
 }
 
 impl Offer {
     /// Stores the secret, because its pull has succeeded. Returns whether that has changed the latest secret of its repository.
     pub(crate) fn confirm(&self) -> bool {
         let (image, secret) = &*self.pull;
-        let is_new = self.keychain.find(image).as_ref() != Some(secret);
-        self.keychain.keep(image, secret.clone());
+        let is_new = self.keychain.stored(image).first() != Some(secret);
+        self.keychain.keep_for(&self.namespace, image, secret.clone());
         is_new
     }
 }
@@ -88,7 +91,13 @@ impl Keychain {
         let (last, earlier) = own.split_at(own.len().min(1));
         let rotated = own.iter().filter_map(|old| pulled.by_user.get(&user_key(image, old)?));
         let running = pulled.offered.iter().filter(|pull| name_of(&pull.0) == name_of(image)).map(|pull| &pull.1);
-        distinct(successors.iter().chain(last).chain(rotated).chain(earlier).chain(running).chain(&others))
+        let mut all =
+            distinct(successors.iter().chain(last).chain(rotated).chain(earlier).chain(running).chain(&others));
+        // Reading anonymously helps only where another tenant's secret has come into the way.
+        if own.iter().all(|secret| *secret == PullSecret::ANONYMOUS) {
+            all.retain(|secret| *secret != PullSecret::ANONYMOUS);
+        }
+        all
     }
 
     /// Asks the providers and Docker's configuration anew, and returns the first credential that is not `rejected`. Blocks.
@@ -140,22 +149,27 @@ impl Keychain {
 
     /// Stores a secret as the latest of its repository.
     pub fn keep(&self, image: &Reference, secret: PullSecret) {
+        self.keep_for("", image, secret);
+    }
+
+    fn keep_for(&self, namespace: &str, image: &Reference, secret: PullSecret) {
         let mut pulled = lock(&self.pulled);
         let stored = pulled.stored.entry(name_of(image)).or_default();
-        *stored = retained([&secret].into_iter().chain(&*stored));
+        stored.insert(0, (namespace.to_owned(), secret.clone()));
+        *stored = retained(std::mem::take(stored));
         pulled.by_user.extend(user_key(image, &secret).map(|key| (key, secret)));
     }
 
     /// Lets the pull of `image` use a secret that the registry has not accepted yet.
-    pub(crate) fn offer(&self, image: &Reference, secret: PullSecret) -> Offer {
+    pub(crate) fn offer(&self, namespace: &str, image: &Reference, secret: PullSecret) -> Offer {
         let pull = Arc::new((image.clone(), secret));
         lock(&self.pulled).offered.push(pull.clone());
-        Offer { keychain: self.clone(), pull }
+        Offer { keychain: self.clone(), pull, namespace: namespace.to_owned() }
     }
 
     /// Returns the latest stored secret for the repository of `image`.
     pub fn find(&self, image: &Reference) -> Option<PullSecret> {
-        self.stored(image).into_iter().next()
+        self.stored(image).into_iter().find(|secret| *secret != PullSecret::ANONYMOUS)
     }
 
     /// Returns the secret of a running pull of `image`, or else the latest stored one. The oldest pull counts, because a pull with a
@@ -163,26 +177,42 @@ impl Keychain {
     pub(crate) fn find_for_pull(&self, image: &Reference) -> Option<PullSecret> {
         let offered =
             lock(&self.pulled).offered.iter().find(|pull| record_name(&pull.0) == record_name(image)).cloned();
-        offered.map(|pull| pull.1.clone()).or_else(|| self.find(image))
+        offered
+            .map(|pull| pull.1.clone())
+            .filter(|secret| *secret != PullSecret::ANONYMOUS)
+            .or_else(|| self.find(image))
     }
 
-    /// Returns the stored secrets for the repository of `image`, the latest first.
+    /// Returns the stored secrets for the repository of `image`, the latest first. One may be [`PullSecret::ANONYMOUS`].
     pub(crate) fn stored(&self, image: &Reference) -> Vec<PullSecret> {
-        lock(&self.pulled).stored.get(&name_of(image)).cloned().unwrap_or_default()
+        let pulled = lock(&self.pulled);
+        pulled.stored.get(&name_of(image)).into_iter().flatten().map(|(_, secret)| secret.clone()).collect()
+    }
+
+    /// Returns the secrets to record for the repository of `image`, whose record has `recorded`. Those may be from before a restart,
+    /// so the stored ones never displace them all.
+    pub(crate) fn merged_with(&self, image: &Reference, recorded: Vec<PullSecret>) -> Vec<PullSecret> {
+        let stored = self.stored(image).into_iter().map(|secret| ("stored", secret));
+        let all = stored.chain(recorded.into_iter().map(|secret| ("recorded", secret)));
+        retained(all.collect()).into_iter().map(|(_, secret)| secret).collect()
     }
 }
 
-/// Returns which of a repository's secrets to keep, given the latest first. The user with the most secrets loses the oldest, so that
-/// one tenant's short-lived passwords do not displace another's only one.
-pub(crate) fn retained<'s>(secrets: impl Iterator<Item = &'s PullSecret>) -> Vec<PullSecret> {
-    let mut kept = distinct(secrets);
-    while kept.len() > MAX_SECRETS {
-        let of_same_user = |at: &usize| kept.iter().filter(|other| other.user == kept[*at].user).count();
-        // Of equal ones, this is the last.
-        let oldest = (0..kept.len()).max_by_key(of_same_user).expect("there are secrets");
-        kept.remove(oldest);
+/// Returns which of a repository's secrets to keep, given their owners and the latest first. The latest of each owner and user come first,
+/// then their predecessors, and so on. One tenant's short-lived passwords therefore displace no other's only one, also where all share a
+/// user name, as at cloud registries.
+fn retained<Owner: Clone + Eq + Hash>(mut secrets: Vec<(Owner, PullSecret)>) -> Vec<(Owner, PullSecret)> {
+    let mut seen = HashSet::new();
+    secrets.retain(|(_, secret)| seen.insert((secret.user.clone(), secret.secret.clone())));
+    let mut counts: HashMap<_, usize> = HashMap::new();
+    let mut ranked = Vec::new();
+    for (owner, secret) in secrets {
+        let count = counts.entry((owner.clone(), secret.user.clone())).or_default();
+        *count += 1;
+        ranked.push((*count, (owner, secret)));
     }
-    kept
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, owned)| owned).take(MAX_SECRETS).collect()
 }
 
 fn distinct<'s>(secrets: impl Iterator<Item = &'s PullSecret>) -> Vec<PullSecret> {
@@ -216,8 +246,8 @@ mod tests {
         let [one, two] = ["r.example/a:1", "r.example/a:2"].map(|name| name.parse::<Reference>().expect("a reference"));
         let [valid, wrong] = ["valid", "wrong"].map(|text| PullSecret { user: "u".into(), secret: text.into() });
         let keychain = Keychain::default();
-        assert!(keychain.offer(&one, valid.clone()).confirm());
-        let offer = keychain.offer(&two, wrong.clone());
+        assert!(keychain.offer("", &one, valid.clone()).confirm());
+        let offer = keychain.offer("", &two, wrong.clone());
         assert_eq!([keychain.find_for_pull(&one), keychain.find(&two)], [Some(valid.clone()), Some(valid.clone())]);
         assert_eq!(keychain.find_for_pull(&two), Some(wrong));
         drop(offer);
@@ -225,17 +255,21 @@ mod tests {
     }
 
     #[test]
-    fn many_passwords_of_one_user_displace_no_other() {
+    fn many_passwords_of_one_tenant_displace_no_other() {
         let image = "r.example/a".parse().expect("a reference");
         let secret = |user: &str, number: usize| PullSecret { user: user.into(), secret: number.to_string() };
         let keychain = Keychain::default();
-        keychain.keep(&image, secret("ann", 0));
-        (0..100).for_each(|number| keychain.keep(&image, secret("bob", number)));
+        keychain.keep_for("ann", &image, secret("AWS", 0));
+        keychain.keep_for("bob", &image, secret("robot", 0));
+        let mut recorded = vec![secret("AWS", 1000)];
+        for number in 1..=100 {
+            keychain.keep_for("bob", &image, secret("AWS", number));
+            recorded = keychain.merged_with(&image, recorded);
+        }
         let stored = keychain.stored(&image);
-        assert_eq!(
-            (stored.len(), &stored[0], stored.last()),
-            (MAX_SECRETS, &secret("bob", 99), Some(&secret("ann", 0)))
-        );
+        assert_eq!(stored[..4], [secret("AWS", 100), secret("robot", 0), secret("AWS", 0), secret("AWS", 99)]);
+        assert_eq!([stored.len(), recorded.len()], [MAX_SECRETS; 2]);
+        assert!(stored[..3].iter().chain([&secret("AWS", 1000)]).all(|secret| recorded.contains(secret)));
     }
 
     #[test]

@@ -47,7 +47,7 @@ pub(crate) struct Search {
 }
 
 impl Search {
-    /// Returns the successor of a `rejected` credential. If there is none, the search starts over, because a registry may accept one again.
+    /// Returns the successor of a `rejected` credential, which is `None` for an anonymous reader. If there is none, the search starts over, because a registry may accept one again.
     /// Blocks while helpers and providers run.
     pub(crate) fn next(
         &mut self,
@@ -57,6 +57,7 @@ impl Search {
         rejected: Option<ResolvedCredential>,
     ) -> Option<ResolvedCredential> {
         self.patience = Duration::ZERO;
+        let rejected = rejected.or_else(|| Some(ResolvedCredential::from(&PullSecret::ANONYMOUS)));
         self.rejected.extend(rejected.filter(|rejected| !self.rejected.contains(rejected)));
         self.rejected.drain(..self.rejected.len().saturating_sub(MAX_REJECTED));
         let candidates = keychain.candidates(image, pulls, &self.rejected);

@@ -196,7 +196,10 @@ impl Credentials {
         let tried = lock(&self.tried).get(&key).filter(|_| refused).cloned();
         let (mut search, current) = tried.unwrap_or_default();
         let keychain = &self.keychain;
-        let pulled = keychain.find(&reference).or(pulls.first().cloned()).filter(|_| !refused);
+        let pulled = keychain
+            .find(&reference)
+            .or(pulls.iter().find(|pull| **pull != PullSecret::ANONYMOUS).cloned())
+            .filter(|_| !refused);
         pulls.extend(template::credential(&template).map(PullSecret::from));
         let found =
             pulled.as_ref().map(Into::into).or_else(|| search.next(keychain, &reference, pulls, current.clone()));

@@ -31,9 +31,9 @@ pub(crate) struct Repository {
 
 impl Repository {
     /// `secrets` begin with the latest.
-    pub(crate) fn new(name: String, secrets: Vec<PullSecret>) -> Self {
-        let mut secrets = secrets.into_iter();
-        Self { name, secret: secrets.next(), earlier: secrets.collect() }
+    pub(crate) fn new(name: String, mut secrets: Vec<PullSecret>) -> Self {
+        let latest = secrets.iter().position(|secret| *secret != PullSecret::ANONYMOUS);
+        Self { name, secret: latest.map(|at| secrets.remove(at)), earlier: secrets }
     }
 
     pub(crate) fn into_secrets(self) -> Vec<PullSecret> {

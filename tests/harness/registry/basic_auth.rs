@@ -54,6 +54,8 @@ struct Shared {
     fault: Option<Fault>,
     /// The headers of further passwords that it accepts.
     granted: BTreeSet<String>,
+    /// Whether it accepts a request without a credential too.
+    is_public: bool,
     foreign: BTreeSet<String>,
     blobs: u64,
 }
@@ -89,6 +91,11 @@ impl BasicAuthProxy {
         }
     }
 
+    /// Also serves callers without a credential from now on. As at Docker Hub, a wrong one is still refused.
+    pub fn make_public(&self) {
+        self.inner.state().is_public = true;
+    }
+
     /// Sets or clears the fault.
     pub fn fail(&self, fault: Option<Fault>) {
         self.inner.state().fault = fault;
@@ -120,7 +127,10 @@ impl Inner {
 async fn serve(State(inner): State<Arc<Inner>>, mut request: Request) -> Response {
     let authorization = request.headers_mut().remove(AUTHORIZATION);
     let authorization = authorization.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-    let is_granted = authorization.as_ref().is_some_and(|header| inner.state().granted.contains(header));
+    let is_granted = match &authorization {
+        Some(header) => inner.state().granted.contains(header),
+        None => inner.state().is_public,
+    };
     if !is_granted && authorization != inner.auth.as_ref().map(|auth| format!("Basic {auth}")) {
         inner.state().foreign.extend(authorization);
         return (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, "Basic realm=\"guard\"")]).into_response();

@@ -128,7 +128,8 @@ impl Sources {
         };
         *last_lookup = Some(Instant::now());
         match answer {
-            Ok(credential) if credential != Credential::Anonymous && !self.uses(&credential) => {
+            // That includes none at all, because registries refuse a wrong password also for a public image.
+            Ok(credential) if !self.uses(&credential) => {
                 self.set_credential(credential);
                 tracing::info!(%place, "the registry refused the pull credential, which was replaced by the current one");
                 true

@@ -117,6 +117,11 @@ impl Cluster {
                 let layers = self.forge(rng)?;
                 fixture.push(&repository, &layers).await?;
                 let pulled = fixture.pull(&repository).await.is_ok();
+                if !pulled {
+                    // Before 1.6.32, containerd may collect what a failed pull has left while the next pull builds on it.
+                    fixture.ctr(CRI, &["leases", "create", "--id", "collection"])?;
+                    fixture.ctr(CRI, &["leases", "delete", "--sync", "collection"])?;
+                }
                 let started = rng.bool() && fixture.start(&layers).and_then(|root| fixture.stop(&root)).is_ok();
                 match rng.u8(..4) {
                     0 => fixture.remove(&repository).await?,
@@ -214,5 +219,23 @@ async fn valid_password_outlasts_wrong_and_withdrawn_ones() -> Result<()> {
     cluster.fixture.images().await?.image_size(&cluster.name(converted)).await?;
     cluster.fixture.restart()?;
     ensure!(cluster.finish(&root).await?.contains_key(Path::new("tmp/patch")));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn withdrawn_password_stops_no_anonymous_reader() -> Result<()> {
+    let Some(fixture) = Fixture::as_installed("tenant-anonymous")? else { return Ok(()) };
+    let registry = BasicAuthProxy::start(&fixture.registry.host, Some(HONEST)).await?;
+    let layers = fixture.convert("app", &[plain("first", "1")?, plain("data", "right")?]).await?;
+    let image = format!("{}/app:1", registry.host);
+    registry.set_valid("withdrawn", true);
+    fixture.images().await?.pull_as(&image, USER, "withdrawn").await?;
+    // From this read on, nydusd sends the password with each request.
+    fixture.inspect(&layers, |root| fs::read(root.join("first")))??;
+    registry.make_public();
+    fixture.images().await?.pull(&image).await?;
+    registry.set_valid("withdrawn", false);
+    ensure!(fixture.read(&layers)? == "right");
+    ensure!(registry.foreign().len() == 1, "the registry has not been asked with the withdrawn password");
     Ok(())
 }
