@@ -103,11 +103,13 @@ pub(crate) async fn of_image(
 }
 
 /// Returns all manifests of a namespace that have the layer `chain_id`: those of `images`, and those that have no record yet.
+/// The names that are being `pulled` tell where these come from.
 pub(crate) async fn of_layer(
     containerd: &Containerd,
     namespace: &str,
     chain_id: &str,
     images: &[ScannedImage],
+    pulled: &[Reference],
 ) -> Result<Vec<Origin>, Status> {
     let mut found = Vec::new();
     let mut listed = HashSet::new();
@@ -120,7 +122,13 @@ pub(crate) async fn of_layer(
     for manifest in containerd.manifests(namespace).await? {
         if !listed.contains(&manifest.digest) {
             let layers = descriptions::read(containerd, namespace, &manifest.digest).await?.layers;
-            found.push(Origin { image: first_repository(&manifest.labels), layers });
+            let mut names = Vec::from_iter(
+                pulled.iter().filter(|image| was_pulled(&name_of(image), image, &manifest.labels)).cloned().map(Some),
+            );
+            if names.is_empty() {
+                names.push(first_repository(&manifest.labels));
+            }
+            found.extend(names.into_iter().map(|image| Origin { image, layers: layers.clone() }));
         }
     }
     found.retain(|origin| origin.position(chain_id).is_some());

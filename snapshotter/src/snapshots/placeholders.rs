@@ -48,6 +48,9 @@ const PATIENCE: Duration = Duration::from_secs(90);
 const BRIEF_PATIENCE: Duration = Duration::from_secs(2);
 /// The failed sources that a message names.
 const MAX_NAMED: usize = 3;
+/// containerd shows no snapshotter the password of a client, but a client can put the layer into the content store.
+const ADVICE: &str = "pull the image that needs it again; if only your client has its password, first log in to its registry as \
+    root, or run `ctr content fetch`";
 
 /// A fill that goes on if its callers leave. The error is its message.
 type Fill = Shared<BoxFuture<'static, std::result::Result<(), String>>>;
@@ -144,14 +147,21 @@ impl Placeholders {
         let task = tokio::spawn(async move {
             let mut failures = Vec::new();
             let tried = first.as_ref().map(|(origin, _)| origin.identity());
+            let own = first.as_ref().and_then(|(origin, _)| origin.image.clone());
             if this.race(&need, first.into_iter().collect(), &mut failures).await {
                 return Ok(());
             }
-            match this.all_origins(&need).await {
+            match this.all_origins(&need, own).await {
                 Ok(origins) => {
                     let is_new = |origin: &Origin| Some(origin.identity()) != tried;
                     let others = origins.into_iter().filter(is_new).map(|origin| (origin, Labels::new())).collect();
-                    if this.race(&need, others, &mut failures).await {
+                    let race = this.race(&need, others, &mut failures);
+                    // A pull whose own source has failed must not wait for another tenant's slow one without end.
+                    let has_served = match tried {
+                        Some(_) => tokio::time::timeout(PATIENCE, race).await.unwrap_or(false),
+                        None => race.await,
+                    };
+                    if has_served {
                         return Ok(());
                     }
                 }
@@ -161,14 +171,19 @@ impl Placeholders {
                 Vec::from_iter(failures.iter().take(MAX_NAMED).map(|(name, why)| format!("from {name}: {why}")));
             let reasons =
                 if reasons.is_empty() { "no image of the namespace has it".to_owned() } else { reasons.join("; ") };
-            Err(failure(&need.top, &format!("{reasons}; pull the image that needs it again")))
+            Err(failure(&need.top, &format!("{reasons}; {ADVICE}")))
         });
         task.map(|ended| ended.unwrap_or_else(|error| Err(error.to_string()))).boxed().shared()
     }
 
-    async fn all_origins(&self, Need { containerd, namespace, top, .. }: &Need) -> Result<Vec<Origin>> {
+    /// `own` is the image of the pull that has the need.
+    async fn all_origins(&self, need: &Need, own: Option<Reference>) -> Result<Vec<Origin>> {
+        let Need { containerd, namespace, top, .. } = need;
+        let mut pulled = Vec::from_iter(own);
+        let is_running = |(_, handover): &(&String, &Weak<Handover>)| handover.strong_count() > 0;
+        pulled.extend(lock(&self.pulls).iter().filter(is_running).filter_map(|(name, _)| name.parse().ok()));
         let images = self.daemons.repositories().require_images().await?;
-        origins::of_layer(containerd, namespace, &top.chain_id, &images).await.map_err(unanswered)
+        origins::of_layer(containerd, namespace, &top.chain_id, &images, &pulled).await.map_err(unanswered)
     }
 
     /// Tries manifests side by side, and returns whether one has served. Adds the names of the others to `failures`, with the reasons.

@@ -56,6 +56,8 @@ async fn annotations_change_no_ordinary_layer() -> Result<()> {
 
     // This layer was unpacked without the files below it, so it cannot serve as an ordinary one.
     let layers = [plain("data", "below")?, Layer::of(&[])?];
+    // Before 1.6.32, containerd may collect what a failed pull has left while the next pull builds on it.
+    fixture.shadow("holder", &layers[..1]).await?;
     let pulled = fixture.deploy("liar", &[as_data(&layers[0]), announced(&layers[1])]).await;
     let error = format!("{:#}", pulled.err().context("an empty bootstrap is pulled")?);
     ensure!(error.contains("announced as a Nydus bootstrap"), "{error}");
@@ -71,10 +73,7 @@ async fn annotation_chooses_no_repository() -> Result<()> {
     fixture.deploy("private", &private).await?;
     let manifest = fixture.client.manifest("private", "1").await?.digest;
     // Without labels of its own, containerd passes the annotations on.
-    let config = fixture.node.dir.join("ctd/config.toml");
-    let text = fs::read_to_string(&config)?.replace("snapshot_annotations = false", "snapshot_annotations = true");
-    fs::write(&config, text.replace("snapshot_annotations = \"true\"", "snapshot_annotations = \"false\""))?;
-    fixture.restart()?;
+    fixture.disable_labels()?;
 
     for (liar, key, manifest) in
         [("cri", "cri.image-ref", Some(&manifest)), ("stargz", "remote/stargz.reference", None)]

@@ -13,8 +13,16 @@ use super::*;
 const FETCHING: &str = "fetching a layer that another image has announced as Nydus data";
 
 impl Fixture {
+    /// Restarts containerd with the settings that keep it from naming a layer's image.
+    pub(super) fn disable_labels(&mut self) -> Result<()> {
+        let config = self.node.dir.join("ctd/config.toml");
+        let text = fs::read_to_string(&config)?.replace("snapshot_annotations = false", "snapshot_annotations = true");
+        fs::write(&config, text.replace("snapshot_annotations = \"true\"", "snapshot_annotations = \"false\""))?;
+        self.restart()
+    }
+
     /// Pulls a Nydus image that has `layers` as its data, and leaves no source of them.
-    async fn shadow(&self, repository: &str, layers: &[Layer]) -> Result<()> {
+    pub(super) async fn shadow(&self, repository: &str, layers: &[Layer]) -> Result<()> {
         let no_data = self.bootstrap_of(&tar(&[empty(repository)]))?;
         let claimed = Vec::from_iter(layers.iter().map(as_data).chain([annotated(&no_data, BOOTSTRAP, "true")]));
         self.deploy(repository, &claimed).await?;
@@ -65,6 +73,18 @@ async fn image_that_adds_no_layer_is_filled_at_its_pull() -> Result<()> {
 
     fixture.registry.process.crash()?;
     ensure!(fixture.read(&original)? == "raw" && fixture.read(&other)? == "other");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pull_without_labels_fills_from_its_own_port() -> Result<()> {
+    let Some(mut fixture) = Fixture::as_installed("fill-port")? else { return Ok(()) };
+    let layers = [plain("data", "right")?, plain("top", "")?];
+    fixture.shadow("liar", &layers[..1]).await?;
+    // containerd's own note of the repository lacks the registry's port.
+    fixture.disable_labels()?;
+    fixture.deploy("app", &layers).await?;
+    ensure!(fixture.read(&layers)? == "right");
     Ok(())
 }
 
