@@ -111,7 +111,9 @@ impl Node<'_> {
             ensure!(row.effect.is_none_or(|effect| before.contains(effect)), "{row:?} has no effect:\n{before}");
         }
 
-        let said = machine.sh("shoal-*/install.sh; shoal-node install")?;
+        machine
+            .sh("shoal-*/install.sh; sed -i 's/^enable_stargz = false/enable_stargz = true/' /etc/nydus/config.toml")?;
+        let said = machine.sh("systemctl try-restart nydus-snapshotter; shoal-node install")?;
         let discards = self.rows.iter().any(|row| row.key == "discard_unpacked_layers");
         ensure!(take_starts(machine)? == if discards { 2 } else { 1 }, "{said}");
         let installed = self.dump()?;
