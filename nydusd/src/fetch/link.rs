@@ -44,6 +44,9 @@ pub(super) struct Link {
     /// The same for the product, which is measured as one: a mirror's hits have the high rates, and its misses the long latencies.
     product: f64,
     decayed_at: Option<Instant>,
+    /// A product that no measurement changes.
+    #[cfg(test)]
+    pub(super) assumed: Option<u64>,
 }
 
 impl Link {
@@ -87,6 +90,10 @@ impl Link {
     }
 
     pub(super) fn product(&self) -> u64 {
+        #[cfg(test)]
+        if let Some(assumed) = self.assumed {
+            return assumed.min(MAX_PRODUCT);
+        }
         (self.product as u64).min(MAX_PRODUCT)
     }
 

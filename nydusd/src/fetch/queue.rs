@@ -384,9 +384,7 @@ impl Drop for Waiting<'_> {
 #[cfg(test)]
 impl FetchQueue {
     pub(crate) fn assume_product(&self, bytes: u64) {
-        let (link, took) = (&mut self.state().link, Duration::from_secs(1));
-        link.note_latency(took, Instant::now());
-        link.note_end(Sample { first_byte: took, took, bytes, was_full: true }, Instant::now());
+        self.state().link.assumed = Some(bytes);
     }
 }
 
