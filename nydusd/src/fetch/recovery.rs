@@ -320,7 +320,16 @@ impl Pass {
         let mut layer = LayerChunks::new(download, largest.plain_len(), limit)?;
         let mut outcome = Outcome::NoChunks;
         while !missing.is_empty() && self.fetcher.strong_count() > 0 {
-            let Some(bytes) = layer.next_chunk()?.map(Bytes::from) else { return Ok(outcome) };
+            let bytes = match layer.next_chunk() {
+                Ok(Some(bytes)) => Bytes::from(bytes),
+                Ok(None) => return Ok(outcome),
+                Err(error) if error.get_ref().is_some_and(|cause| cause.is::<SourceError>()) => return Err(error),
+                // A further download would end at the same byte.
+                Err(error) => {
+                    tracing::warn!(blob = %self.info.id, error = text::report(&error), "an equivalent layer is damaged");
+                    return Ok(outcome);
+                }
+            };
             self.recovery.note_progress();
             for at in missing.remove(&largest.algorithm.digest(&bytes)).unwrap_or_default() {
                 outcome = Outcome::SomeChunks;
