@@ -1,10 +1,17 @@
 //! Reads manifests and referrers of a route's repository, from the first source that answers. It changes the health of no source.
 
+use std::time::Duration;
+
 use oci_spec::image::ImageIndex;
 
 use super::{Avoid, Route};
 use crate::registry::{Client, Manifest, RegistryError};
 use crate::signed_index::ARTIFACT_TYPE;
+
+/// The pause before a search asks a busy host again, unless that names one.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// A pull waits for the search.
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 impl Route {
     /// Returns a manifest or index by tag or digest; `None` for a backend that is no registry.
@@ -21,29 +28,58 @@ impl Route {
             .await
     }
 
-    /// Returns the artifacts with signed layer indexes of `digest`. Their signatures prove them, so any host may answer.
+    /// Returns the artifacts with signed layer indexes of `digest`; `None` if no host lists any.
     #[doc(hidden)]
     pub async fn signed_indexes(&self, digest: &str) -> Result<Option<ImageIndex>, RegistryError> {
-        self.first_answer(false, |client, repository| async move {
-            client.referrers(&repository, digest, Some(ARTIFACT_TYPE)).await
+        self.search(|client, repository| async move {
+            let listed = client.referrers(&repository, digest, Some(ARTIFACT_TYPE)).await?;
+            Ok(Some(listed).filter(|listed| !listed.manifests().is_empty()))
         })
         .await
     }
 
-    /// Returns one of those by tag or digest; `None` if it is missing. Most images have none, so a 404 for a tag is final.
+    /// Returns one of those by tag or digest; `None` if no host has it.
     #[doc(hidden)]
     pub async fn signed_index(&self, target: &str) -> Result<Option<Manifest>, RegistryError> {
-        let is_missing = |error: &RegistryError| error.status().is_some_and(|status| status == 404);
-        let ask = |client: Client, repository: String| async move {
+        self.search(|client, repository| async move {
             match client.manifest(&repository, target).await {
-                Err(error) if is_missing(&error) && !target.contains(':') => Ok(None),
+                Err(error) if error.status().is_some_and(|status| status == 404) => Ok(None),
                 found => found.map(Some),
             }
-        };
-        match self.first_answer(false, ask).await {
-            Err(error) if is_missing(&error) => Ok(None),
-            found => found.map(Option::flatten),
+        })
+        .await
+    }
+
+    /// Asks the sources in turn for something that a signature proves, so that any host may answer.
+    ///
+    /// A site's mirror may have an image without what is attached to it. containerd then goes on to the next host, and so does this.
+    async fn search<T, F: Future<Output = Result<Option<T>, RegistryError>>>(
+        &self,
+        ask: impl Fn(Client, String) -> F,
+    ) -> Result<Option<T>, RegistryError> {
+        let Some(sources) = self.registry() else { return Ok(None) };
+        let mut outcome = Ok(None);
+        let mut has_asked_host = false;
+        for source in sources.choose(Avoid::Nothing) {
+            let request = || source.ask(|client| ask(client, sources.repository.clone()));
+            let answer = match request().await {
+                Err(error) if source.last && error.status().is_some() && error.is_transient() => {
+                    tokio::time::sleep(error.retry_after().unwrap_or(RETRY_PAUSE).min(MAX_RETRY_PAUSE)).await;
+                    request().await
+                }
+                answer => answer,
+            };
+            match answer {
+                Ok(Some(found)) => return Ok(Some(found)),
+                // The node's mirror has asked all hosts.
+                Ok(None) if source.is_mirror() => return Ok(None),
+                // In a closed network the later hosts are never reached, which explains nothing.
+                Err(RegistryError::Http(_)) if has_asked_host => {}
+                answer => outcome = answer,
+            }
+            has_asked_host |= source.last;
         }
+        outcome
     }
 
     /// With `needs_trust`, no digest proves the answer.

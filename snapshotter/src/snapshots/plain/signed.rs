@@ -162,10 +162,14 @@ pub(super) async fn find(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> 
     });
     match select(tagged, listed).await {
         Either::Left((Ok(found), _)) | Either::Right((Ok(found), _)) => Ok(found),
-        // If both fail, the list has the better reason.
-        Either::Left((Err(_), listed)) => listed.await,
-        Either::Right((Err(reason), tagged)) => tagged.await.or(Err(reason)),
+        Either::Left((Err(of_tag), listed)) => listed.await.map_err(|of_list| reason(of_list, of_tag)),
+        Either::Right((Err(of_list), tagged)) => tagged.await.map_err(|of_tag| reason(of_list, of_tag)),
     }
+}
+
+/// The list knows all keys, and so has the better reason unless it is empty.
+fn reason(of_list: anyhow::Error, of_tag: anyhow::Error) -> anyhow::Error {
+    if of_list.downcast_ref() == Some(&NotLazy::Unsigned) { of_tag } else { of_list }
 }
 
 async fn promptly<T>(request: impl Future<Output = T>) -> Result<T> {
@@ -173,7 +177,8 @@ async fn promptly<T>(request: impl Future<Output = T>) -> Result<T> {
     tokio::time::timeout(READ_TIMEOUT, request).await.with_context(late)
 }
 
-/// Reads the artifacts with these tags or digests until one has all signatures. Fails with `absent` if none exists.
+/// Reads the artifacts with these tags or digests until one has all signatures. Fails with the fault of the first one, or with `absent`
+/// if none exists.
 async fn first_signed(
     targets: &[String],
     absent: NotLazy,
@@ -181,23 +186,26 @@ async fn first_signed(
     route: &Route,
     pulled: &Pulled,
 ) -> Result<Signed> {
-    let mut outcome = Err(absent);
+    let mut first_fault = None;
     for target in targets {
-        let artifact = promptly(Box::pin(route.signed_index(target))).await?.context("reading its signed index")?;
+        let read = promptly(Box::pin(route.signed_index(target))).await?.context("reading its signed index");
         // The list under the fallback tag outlives its entries.
-        let Some(artifact) = artifact else { continue };
-        // A malformed one has no valid signature.
-        let artifact = serde_json::from_slice(&artifact.bytes).unwrap_or_default();
-        let layers: Result<(Vec<_>, Signers), _> =
-            pulled.layers.iter().map(|layer| signed(layer, &artifact, keys)).collect();
-        let startup_files = StartupFiles::verified(&artifact, &pulled.digest, keys).map(|files| files.list);
-        let profile = StartupProfile::verified(&artifact, &pulled.digest, keys).map(|profile| profile.blob);
-        outcome = layers.map(|(layers, signers)| Signed { layers, signers, startup_files, profile });
-        if outcome.is_ok() {
-            break;
+        let Some(read) = read.transpose() else { continue };
+        match read.and_then(|artifact| verified(&artifact.bytes, keys, pulled)) {
+            Ok(found) => return Ok(found),
+            Err(fault) => first_fault = first_fault.or(Some(fault)),
         }
     }
-    Ok(outcome?)
+    Err(first_fault.unwrap_or_else(|| absent.into()))
+}
+
+fn verified(artifact: &[u8], keys: &[PublicKey], pulled: &Pulled) -> Result<Signed> {
+    let artifact = serde_json::from_slice(artifact).context("the manifest of its signed index is malformed")?;
+    let (layers, signers) =
+        pulled.layers.iter().map(|layer| signed(layer, &artifact, keys)).collect::<Result<_, _>>()?;
+    let startup_files = StartupFiles::verified(&artifact, &pulled.digest, keys).map(|files| files.list);
+    let profile = StartupProfile::verified(&artifact, &pulled.digest, keys).map(|profile| profile.blob);
+    Ok(Signed { layers, signers, startup_files, profile })
 }
 
 /// Returns a layer with its signed index, and the ID of the key.
