@@ -7,6 +7,7 @@ pub mod connect_proxy;
 pub mod fault_injector;
 pub mod fixture;
 mod h2_server;
+pub mod referrers;
 pub mod response_quirk;
 pub mod resumable;
 pub mod scripted;

@@ -99,7 +99,19 @@ pub(super) async fn select(
         let manifest = parse(&document.media_type, &document.bytes)?;
         found.push(FetchedManifest { descriptor, manifest, bytes: document.bytes });
     }
+    // Other tools list their artifacts beside the images, and with the same platforms.
+    if found.iter().any(|found| has_image_config(&found.manifest)) {
+        found.retain(|found| {
+            let manifest = &found.manifest;
+            let has_tars = !manifest.layers.is_empty() && reject_artifact(manifest).is_ok();
+            has_image_config(manifest) || is_nydus(found) || has_tars
+        });
+    }
     Ok((found, Some(index)))
+}
+
+fn has_image_config(manifest: &Manifest) -> bool {
+    [names::OCI_CONFIG, names::DOCKER_CONFIG].contains(&manifest.config.media_type.as_str())
 }
 
 /// Returns the platform from an image's configuration; `None` if the entry is not an image.
@@ -179,7 +191,7 @@ impl PlatformFilter {
         }
     }
 
-    fn choose(&self, index: &Index, nydus: bool) -> anyhow::Result<Vec<Descriptor>> {
+    pub(super) fn choose(&self, index: &Index, nydus: bool) -> anyhow::Result<Vec<Descriptor>> {
         let images = || {
             index.manifests.iter().filter(|entry| {
                 let attestation = entry.annotations.contains_key("vnd.docker.reference.type")
@@ -238,10 +250,9 @@ impl PlatformFilter {
 /// Rejects artifacts that are not container images. An unknown configuration type is accepted if all layers are file system layers.
 pub(super) fn reject_artifact(manifest: &Manifest) -> anyhow::Result<()> {
     let kind = manifest.config.media_type.as_str();
-    let known = kind == names::OCI_CONFIG || kind == names::DOCKER_CONFIG;
     let invalid = manifest.layers.iter().find(|layer| declared_compression(&layer.media_type).is_err());
     match invalid {
-        Some(layer) if !known => bail!(
+        Some(layer) if !has_image_config(manifest) => bail!(
             "the source is not a container image: its configuration has the type `{kind}`, and layer {} the type `{}`; \
              to convert it as a file, push it with the annotation org.opencontainers.image.title",
             layer.digest,

@@ -2,6 +2,7 @@
 //!
 //! The artifact becomes visible only after its indexes have been read back and merged, as a node does.
 
+mod artifact;
 mod startup;
 
 use std::collections::HashSet;
@@ -10,24 +11,23 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use nydus_rafs::{Algorithm, Digest, profile};
 use nydus_registry::image::Manifest;
 use nydus_registry::registry::Reference;
-use nydus_registry::signed_index::{
-    self, ARTIFACT_TYPE, Blob, Candidates, SigningKey, StartupFiles, StartupProfile, Statement,
-};
+use nydus_registry::signed_index::{self, ARTIFACT_TYPE, Blob, SigningKey, StartupFiles, StartupProfile, Statement};
 use serde_json::Value;
 
+use self::artifact::Artifact;
+pub use self::artifact::Tagging;
 use super::download;
 use super::fetch::{self, FetchedManifest, PlatformFilter};
 use super::location::Location;
 use super::progress::{LayerBar, Progress};
 use super::push::Destination;
 use super::referrers::Repository;
-use super::retry::{MAX_ATTEMPTS, retry_delay};
 use super::store::Blobs;
 use crate::image::index::published::{Pass, needs_recompression};
 use crate::image::index::{Merged, Source};
@@ -46,8 +46,10 @@ const READING_BACK: &str = "reading the artifact back; to replace a damaged blob
 pub struct Indexed {
     /// Such as `linux/amd64`.
     pub platform: String,
-    /// The tag of the artifact.
+    /// The tag of the artifact; empty if it needs none.
     pub tag: String,
+    /// The digest of the artifact.
+    pub digest: String,
     /// Bytes of the image's layers.
     pub layers: u64,
     /// Bytes of their indexes.
@@ -58,7 +60,7 @@ pub struct Indexed {
     pub was_there: bool,
 }
 
-/// Indexes the `wanted` platforms of an image in a registry. `work_dir` must exist.
+/// Indexes the `wanted` platforms of an image in a registry, and tags each artifact. `work_dir` must exist.
 ///
 /// # Errors
 ///
@@ -71,7 +73,24 @@ pub async fn index(
     work_dir: &Path,
     progress: &Progress,
 ) -> anyhow::Result<Vec<Indexed>> {
-    let publisher = Publisher::new(image, location, key, progress)?;
+    index_with(image, location, wanted, key, Tagging::Always, work_dir, progress).await
+}
+
+/// Like [`index`], with a choice of when an artifact gets a tag.
+///
+/// # Errors
+///
+/// As [`index`].
+pub async fn index_with(
+    image: &Reference,
+    location: &Location,
+    wanted: &PlatformFilter,
+    key: &SigningKey,
+    tagging: Tagging,
+    work_dir: &Path,
+    progress: &Progress,
+) -> anyhow::Result<Vec<Indexed>> {
+    let publisher = Publisher { tagging, ..Publisher::new(image, location, key, progress)? };
     let (found, _) = fetch::manifests(location, image.target(), wanted, false).await?;
     let mut indexed = Vec::new();
     for found in &found {
@@ -95,6 +114,48 @@ pub async fn index(
     Ok(indexed)
 }
 
+/// Returns whether each of the `wanted` platforms has an artifact of this key. It reads one manifest, and verifies nothing.
+///
+/// # Errors
+///
+/// If the registry does not answer, or lacks the image.
+pub async fn is_indexed(
+    image: &Reference,
+    location: &Location,
+    wanted: &PlatformFilter,
+    key: &SigningKey,
+    progress: &Progress,
+) -> anyhow::Result<bool> {
+    let publisher = Publisher::new(image, location, key, progress)?;
+    let document = fetch::document(location, image.target()).await?;
+    if !document.is_index() {
+        return publisher.artifact(&document.digest).exists().await;
+    }
+    let index = fetch::parse_index(&document.bytes)?;
+    // Only their manifests say what such entries are.
+    if index
+        .manifests
+        .iter()
+        .any(|entry| entry.is_index() || (entry.platform.is_none() && entry.artifact_type.is_none()))
+    {
+        return Ok(false);
+    }
+    let is_linux_image = |entry: &Descriptor| {
+        entry.platform.as_ref().is_some_and(|platform| platform.os == "linux")
+            && entry
+                .artifact_type
+                .as_deref()
+                .is_none_or(|kind| [names::OCI_CONFIG, names::DOCKER_CONFIG].contains(&kind))
+    };
+    let images = Vec::from_iter(wanted.choose(&index, false)?.into_iter().filter(is_linux_image));
+    for entry in &images {
+        if !publisher.artifact(&entry.digest).exists().await? {
+            return Ok(false);
+        }
+    }
+    Ok(!images.is_empty())
+}
+
 fn platform(config: &Value) -> String {
     let parts = ["os", "architecture", "variant"].into_iter().filter_map(|part| config[part].as_str());
     Vec::from_iter(parts).join("/")
@@ -114,6 +175,7 @@ pub(super) struct Publisher<'p> {
     repository: Repository<'p>,
     destination: Destination,
     key: &'p SigningKey,
+    tagging: Tagging,
     progress: &'p Progress,
 }
 
@@ -125,12 +187,16 @@ impl<'p> Publisher<'p> {
         progress: &'p Progress,
     ) -> anyhow::Result<Self> {
         let destination = Destination::new(location.clone(), image.clone(), location);
-        Ok(Self { repository: Repository::of(location)?, destination, key, progress })
+        Ok(Self { repository: Repository::of(location)?, destination, key, tagging: Tagging::IfNeeded, progress })
     }
 
     fn run<'r>(&'r self, scratch: &'r Path, command: Option<Command>) -> Run<'r> {
-        let Self { repository, destination, key, progress } = self;
-        Run { repository: *repository, destination, key, scratch, progress, command, has_built: false.into() }
+        let Self { destination, key, progress, .. } = self;
+        Run { publisher: self, destination, key, scratch, progress, command, has_built: false.into() }
+    }
+
+    fn artifact<'a>(&'a self, subject: &'a str) -> Artifact<'a> {
+        Artifact { repository: self.repository, destination: &self.destination, subject, key: self.key.public() }
     }
 
     /// Indexes one image. `profile` is called once `scratch` has the bootstrap; if it returns none, the image keeps the one that it has.
@@ -150,7 +216,7 @@ impl<'p> Publisher<'p> {
         let unsigned = "it has no index that this key has signed";
         let image = Descriptor::of("", &found.bytes).digest;
         let keys = [self.key.public()];
-        let artifact = self.repository.manifest(&signed_index::tag(&image, &keys[0].id())).await?.context(unsigned)?;
+        let artifact = self.artifact(&image).earlier().await?.context(unsigned)?;
         let artifact: Manifest = serde_json::from_slice(&artifact.bytes).context(unsigned)?;
         let run = self.run(scratch, None);
         let mut statements = Vec::new();
@@ -171,7 +237,7 @@ impl<'p> Publisher<'p> {
 
 /// The work on one platform.
 struct Run<'r> {
-    repository: Repository<'r>,
+    publisher: &'r Publisher<'r>,
     destination: &'r Destination,
     key: &'r SigningKey,
     scratch: &'r Path,
@@ -195,10 +261,10 @@ impl Run<'_> {
         profile: impl AsyncFnOnce() -> anyhow::Result<Option<Vec<u8>>>,
     ) -> anyhow::Result<Indexed> {
         let subject = Descriptor::of(&found.manifest.media_type, &found.bytes);
-        let tag = signed_index::tag(&subject.digest, &self.key.public().id());
-        let before = self.repository.manifest(&tag).await?.map(|document| document.bytes);
+        let artifact = self.publisher.artifact(&subject.digest);
+        let before = artifact.earlier().await?;
         // Whatever else has the tag holds no signature, and is replaced.
-        let earlier = &before.as_ref().and_then(|bytes| serde_json::from_slice(bytes).ok()).unwrap_or_default();
+        let earlier = &before.as_ref().and_then(|it| serde_json::from_slice(&it.bytes).ok()).unwrap_or_default();
         let mut seen = HashSet::new();
         let distinct = Vec::from_iter(found.manifest.layers.iter().filter(|layer| seen.insert(&layer.digest)));
         let layer = async |layer: &&Descriptor| self.layer(layer, earlier).await.with_context(|| layer.to_string());
@@ -212,27 +278,14 @@ impl Run<'_> {
         let described = serde_json::to_value(&subject)?;
         let bytes =
             Bytes::from(signed_index::manifest_with_profile(&described, &statements, startup, profile, self.key));
-        let was_there = before.as_ref() == Some(&bytes);
+        let was_there = before.as_ref().is_some_and(|before| before.bytes == bytes);
         let config = Descriptor::of(ARTIFACT_TYPE, signed_index::CONFIG);
         self.destination.push_bytes(&config.digest, signed_index::CONFIG.into()).await?;
-        // A registry with immutable tags refuses even the same manifest.
-        if !was_there {
-            self.destination.put(&tag, names::OCI_MANIFEST, &bytes).await?;
-        }
-        let tagged = self.repository.manifest(&tag).await?;
-        ensure!(
-            tagged.is_some_and(|tagged| tagged.bytes == bytes),
-            "the registry has not kept the tag {tag}; check its rules for tags"
-        );
-        if let Err(error) = self.attach(&subject.digest, &bytes).await {
-            tracing::warn!(
-                tag,
-                "the artifact is found only by its tag, so put its key first in `index_keys`; a copy or preheat leaves it out: {error:#}"
-            );
-        }
+        let tag = artifact.publish(&bytes, before.as_ref(), self.publisher.tagging).await?;
         Ok(Indexed {
             platform,
-            tag,
+            tag: tag.unwrap_or_default(),
+            digest: Descriptor::of("", &bytes).digest,
             layers: distinct.iter().map(|layer| layer.size).fold(0, u64::saturating_add),
             indexes: statements.iter().map(|statement| statement.index.size).sum(),
             chunks: statements.iter().filter_map(|statement| statement.chunks).map(|chunks| chunks.size).sum(),
@@ -384,23 +437,5 @@ impl Run<'_> {
             merged.write(&[], &output).map(|()| merged)
         };
         tokio::task::spawn_blocking(merge).await.context("the merging task failed")?
-    }
-
-    /// Returns when the artifact is among the referrers. Another client may overwrite the list of a registry without the referrers API.
-    async fn attach(&self, subject: &str, bytes: &Bytes) -> anyhow::Result<()> {
-        let artifact = Descriptor::of(names::OCI_MANIFEST, bytes);
-        for attempt in 0..MAX_ATTEMPTS {
-            let listed = self.repository.referrers(subject, Some(ARTIFACT_TYPE)).await?;
-            if Candidates::among(&listed, &[self.key.public()]).digests.contains(&artifact.digest)
-                && self.repository.manifest(&artifact.digest).await?.is_some()
-            {
-                return Ok(());
-            }
-            if attempt > 0 {
-                tokio::time::sleep(retry_delay(attempt, None)).await;
-            }
-            self.destination.refer(artifact.clone(), bytes).await?;
-        }
-        bail!("the registry does not list {} among the newest referrers of {subject}", artifact.digest)
     }
 }

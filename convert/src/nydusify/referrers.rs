@@ -39,6 +39,16 @@ impl<'r> Repository<'r> {
         with_retry("listing referrers", async || Ok(self.client.referrers(self.name, subject, kind).await?)).await
     }
 
+    pub(super) async fn has_referrers_api(self, subject: &str) -> anyhow::Result<bool> {
+        with_retry("listing referrers", async || Ok(self.client.has_referrers_api(self.name, subject).await?)).await
+    }
+
+    /// Asks with HEAD, which registries do not count as a pull.
+    pub(super) async fn has_manifest(self, target: &str) -> anyhow::Result<bool> {
+        let ask = async || Ok(self.client.has_manifest(self.name, target).await?.is_some());
+        with_retry("looking for a manifest", ask).await
+    }
+
     /// None if there is no such tag or digest.
     pub(super) async fn manifest(self, target: &str) -> anyhow::Result<Option<Document>> {
         with_retry("reading a manifest", async || match self.client.manifest(self.name, target).await {
@@ -99,16 +109,28 @@ impl Copier<'_> {
         if fields["artifactType"] == ARTIFACT_TYPE
             && let Some(key) = fields["annotations"][signed_index::KEY].as_str().filter(is_key)
         {
-            let tag = signed_index::tag(subject, key);
-            let at_source = Repository::of(self.origin)?.manifest(&tag).await?;
-            let at_target = Repository::of(&self.destination.location)?.manifest(&tag).await?;
-            let is_same = |tagged: Document| tagged.digest == referrer.digest;
-            if at_source.is_none_or(is_same) && !at_target.is_some_and(is_same) {
-                self.destination.put(&tag, &referrer.media_type, &referrer.bytes).await?;
-            }
+            self.tag_signed_index(subject, key, referrer).await?;
         }
         tracing::info!(subject, digest = referrer.digest, "copied a referrer");
         Ok(descriptor)
+    }
+
+    /// Gives the artifact of signed layer indexes its tag, if the source has that or the target needs it.
+    async fn tag_signed_index(&self, subject: &str, key: &str, artifact: &Document) -> anyhow::Result<()> {
+        let tag = signed_index::tag(subject, key);
+        let target = Repository::of(&self.destination.location)?;
+        let at_source = Repository::of(self.origin)?.manifest(&tag).await?;
+        let is_wanted = match (at_source, target.manifest(&tag).await?) {
+            (_, Some(at_target)) if at_target.digest == artifact.digest => false,
+            (Some(at_source), _) => at_source.digest == artifact.digest,
+            // The source lists all revisions, in any order.
+            (None, Some(at_target)) => revision(&at_target) <= revision(artifact),
+            (None, None) => !target.has_referrers_api(subject).await?,
+        };
+        if is_wanted {
+            self.destination.put(&tag, &artifact.media_type, &artifact.bytes).await?;
+        }
+        Ok(())
     }
 
     async fn copy_tagged(&self, tag: &str, attached: Document) -> anyhow::Result<Descriptor> {
@@ -124,6 +146,12 @@ impl Copier<'_> {
         tracing::info!(tag, "copied an attachment of cosign");
         Ok(Descriptor::of(&attached.media_type, &bytes))
     }
+}
+
+/// Whatever is no artifact of signed layer indexes counts as the oldest.
+fn revision(artifact: &Document) -> u64 {
+    let fields: Value = serde_json::from_slice(&artifact.bytes).unwrap_or_default();
+    signed_index::revision(fields["annotations"][signed_index::REVISION].as_str())
 }
 
 /// Each signature is a layer, and those that only the target has must stay.

@@ -197,7 +197,7 @@ pub fn manifest_with_profile(
     manifest.to_string().into()
 }
 
-/// Returns the tag that keeps the artifact from a registry's garbage collection.
+/// Returns the tag that keeps the artifact from the garbage collection of a registry without the referrers API.
 pub fn tag(subject: &str, key_id: &str) -> String {
     format!("{}.{key_id}.index", subject.replace(':', "-"))
 }

@@ -37,9 +37,15 @@ impl Key {
 
     /// Runs `nydusify index` with at most 1 GiB of memory, and returns its log.
     pub fn index(&self, image: &str) -> Result<String> {
+        self.index_with(image, &[])
+    }
+
+    /// The same, with further flags.
+    pub fn index_with(&self, image: &str, flags: &[&str]) -> Result<String> {
         let mut command = Command::new("prlimit");
         command.arg("--data=1073741824").arg(bin("nydusify")?).args(["index", image, "--key"]).arg(&self.private);
-        let output = command.arg("--work-dir").arg(self.private.parent().context("a directory")?).output()?;
+        let output =
+            command.args(flags).arg("--work-dir").arg(self.private.parent().context("a directory")?).output()?;
         let log = String::from_utf8_lossy(&output.stderr).into_owned();
         ensure!(output.status.success(), "nydusify index has failed: {log}");
         Ok(log)

@@ -5,6 +5,7 @@ mod keys;
 mod large;
 mod profile;
 mod publishing;
+mod registries;
 mod startup;
 
 use std::os::unix::fs::FileExt as _;
@@ -207,6 +208,36 @@ async fn unlisted_artifact_with_damaged_chunks_gives_the_right_files() -> Result
     node.cri().await?.pull(&image).await?;
     ensure!(read(&node, &start(&node, &image)?)? == Content::noise(1, 3 * MIB).bytes());
     ensure!(node.nydusd_log().contains("equivalent layer"), "{}", node.nydusd_log());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_layer_is_not_downloaded_for_each_failing_read() -> Result<()> {
+    let Some(site) = Site::new("signed-broken")? else { return Ok(()) };
+    let key = key(&site, "key")?;
+    let client = client(&site)?;
+    let files = [("a", 1), ("b", 2), ("data", 3), ("more", 4)]
+        .map(|(name, seed)| file(name, Content::noise(seed, MIB).bytes()));
+    let image = site.push("app", &[shell()?, Layer::stored(&tar(&files))?]).await?.replace("app:1", "app:zstd");
+    push_as_zstd(&client, "app", "1").await?;
+    key.index(&image)?;
+    let node = lone(&site, "n", &trusting(&site, &[&key]))?;
+    node.cri().await?.pull(&image).await?;
+    let (_, artifact) = artifact(&client, "app", "zstd").await?;
+    blobs(&artifact, "chunks").iter().try_for_each(|blob| delete_blob(&site, "app", blob))?;
+    let manifest: Value = serde_json::from_slice(&client.manifest("app", "zstd").await?.bytes)?;
+    let layer = blobs(&manifest, "")[1].trim_start_matches("sha256:");
+    let stored = std::fs::File::options().write(true).open(stored_blob(&site, layer))?;
+    stored.write_all_at(&vec![0xff; MIB as usize / 2], 2 * MIB)?;
+
+    let more = start(&node, &image)?.replace("/data", "/more");
+    for _ in 0..5 {
+        ensure!(read(&node, &more).is_err(), "{}", node.nydusd_log());
+    }
+    // The first pass finds the chunks before the damage, and the second finds that no more will come.
+    let log = node.nydusd_log();
+    let passes = log.lines().filter(|line| line.contains("reading an equivalent layer") && line.contains(layer));
+    ensure!((1..=2).contains(&passes.count()), "{log}");
     Ok(())
 }
 

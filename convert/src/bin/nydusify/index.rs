@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use nydus_convert::nydusify::fetch::PlatformFilter;
-use nydus_convert::nydusify::index::{self, Indexed};
+use nydus_convert::nydusify::index::{self, Indexed, Tagging};
 use nydus_convert::nydusify::progress::Progress;
 use nydus_convert::oci::Platform;
 use nydus_host::space::Size;
@@ -24,6 +24,12 @@ pub(crate) struct Index {
     /// Select these platforms of an image index, for example linux/amd64,linux/arm64 [default: all]
     #[arg(long, value_delimiter = ',')]
     platform: Vec<Platform>,
+    /// Do nothing if each platform has an artifact of this key, without verifying it; that costs the registry one pull
+    #[arg(long)]
+    if_missing: bool,
+    /// Tag the artifact even if the registry has the referrers API, for mirrors that lack it
+    #[arg(long)]
+    always_tag: bool,
     /// Do not check the certificate of the registry; plain HTTP is tried as well
     #[arg(long, aliases = ["source-insecure", "target-insecure"])]
     insecure: bool,
@@ -43,17 +49,26 @@ pub(crate) async fn run(flags: &Index, progress: &Progress) -> anyhow::Result<()
     let wanted = PlatformFilter::of(flags.platform.is_empty(), &flags.platform);
     let interrupted = crate::shutdown()?;
     let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
+    let tagging = if flags.always_tag { Tagging::Always } else { Tagging::IfNeeded };
+    let indexing = async {
+        if flags.if_missing && index::is_indexed(image, &location, &wanted, &key, progress).await? {
+            tracing::info!(key = key.public().id(), "{image} was indexed already");
+            return Ok(Vec::new());
+        }
+        index::index_with(image, &location, &wanted, &key, tagging, &work_dir.path, progress).await
+    };
     let indexed = tokio::select! {
-        indexed = index::index(image, &location, &wanted, &key, &work_dir.path, progress) => indexed,
+        indexed = indexing => indexed,
         () = interrupted => Err(anyhow!("interrupted; run the command again")),
     };
     let indexed =
         indexed.map_err(|error| with_auth_hint(error, &[&endpoint])).with_context(|| format!("indexing {image}"))?;
-    for Indexed { platform, tag, layers, indexes, chunks, was_there, .. } in indexed {
+    for Indexed { platform, tag, digest, layers, indexes, chunks, was_there, .. } in indexed {
         let state = if was_there { "was indexed already, and is verified" } else { "is indexed and verified" };
         let chunks = if chunks > 0 { format!(" and {} of recompressed chunks", Size(chunks)) } else { String::new() };
         let storage = format!("{} of layer indexes{chunks} to its {}", Size(indexes), Size(layers));
-        tracing::info!(platform, key = key.public().id(), tag, "{image} {state}; the artifact adds {storage}");
+        let tag = Some(tag).filter(|tag| !tag.is_empty());
+        tracing::info!(platform, key = key.public().id(), digest, tag, "{image} {state}; the artifact adds {storage}");
     }
     Ok(())
 }

@@ -143,6 +143,12 @@ impl Client {
         Ok(index)
     }
 
+    /// Returns whether the registry itself lists the referrers of `digest`, so that they need no tag.
+    pub async fn has_referrers_api(&self, repository: &str, digest: &str) -> Result<bool, RegistryError> {
+        let url = self.url(&format!("v2/{}/referrers/{}", name(repository)?, name(digest)?)).await?;
+        Ok(self.referrers_page(repository, url).await?.is_some())
+    }
+
     /// None if the registry lacks the referrers API.
     async fn referrers_page(&self, repository: &str, url: url::Url) -> Result<Option<Page>, RegistryError> {
         let mut call = Call::new(Method::GET, url, repository, self.access());

@@ -1,0 +1,178 @@
+//! Finds and publishes the manifest of the artifact that one key has attached to an image.
+//!
+//! Where the referrers API lists the artifact, it needs no tag. Retention rules count tags, and would delete releases in its place.
+
+use anyhow::{Context as _, bail, ensure};
+use bytes::Bytes;
+use nydus_registry::signed_index::{self, ARTIFACT_TYPE, Candidates, PublicKey};
+use serde_json::Value;
+
+use crate::nydusify::location::LocationError;
+use crate::nydusify::push::Destination;
+use crate::nydusify::referrers::Repository;
+use crate::nydusify::retry::{MAX_ATTEMPTS, retry_delay};
+use crate::oci::{Descriptor, names};
+
+/// When the artifact gets a tag.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tagging {
+    /// If the registry does not list it through the referrers API, or if an earlier artifact has the tag.
+    IfNeeded,
+    /// Also otherwise, for mirrors of the registry that lack that API.
+    Always,
+}
+
+/// The place of the artifact.
+pub(super) struct Artifact<'a> {
+    pub(super) repository: Repository<'a>,
+    pub(super) destination: &'a Destination,
+    /// The digest of the image's manifest.
+    pub(super) subject: &'a str,
+    pub(super) key: PublicKey,
+}
+
+/// The manifest that an earlier run has pushed.
+pub(super) struct Earlier {
+    pub(super) bytes: Bytes,
+    is_tagged: bool,
+}
+
+impl Artifact<'_> {
+    fn tag(&self) -> String {
+        signed_index::tag(self.subject, &self.key.id())
+    }
+
+    /// Returns the digests of the referrers that may be this key's, the newest first.
+    async fn listed(&self) -> anyhow::Result<Vec<String>> {
+        let listed = self.repository.referrers(self.subject, Some(ARTIFACT_TYPE)).await?;
+        Ok(Candidates::among(&listed, std::slice::from_ref(&self.key)).digests)
+    }
+
+    /// Returns whether there is one. That costs no request that a registry counts as a pull.
+    pub(super) async fn exists(&self) -> anyhow::Result<bool> {
+        if self.repository.has_manifest(&self.tag()).await? {
+            return Ok(true);
+        }
+        if !self.repository.has_referrers_api(self.subject).await? {
+            return Ok(false);
+        }
+        let listed = self.repository.referrers(self.subject, Some(ARTIFACT_TYPE)).await?;
+        let mut annotations = listed.manifests().iter().filter_map(|entry| entry.annotations().as_ref());
+        Ok(annotations.any(|annotations| annotations.get(signed_index::KEY) == Some(&self.key.id())))
+    }
+
+    pub(super) async fn earlier(&self) -> anyhow::Result<Option<Earlier>> {
+        let tag = self.tag();
+        if let Some(tagged) = self.read(&tag).await? {
+            return Ok(Some(Earlier { bytes: tagged, is_tagged: true }));
+        }
+        let listed = self.listed().await.unwrap_or_else(|error| {
+            tracing::warn!("cannot look for an earlier artifact without a tag: {error:#}");
+            Vec::new()
+        });
+        for digest in listed {
+            let Some(bytes) = self.read(&digest).await? else { continue };
+            // Not every registry lists annotations.
+            let has_key = |fields: Value| fields["annotations"][signed_index::KEY] == self.key.id();
+            if serde_json::from_slice(&bytes).is_ok_and(has_key) {
+                return Ok(Some(Earlier { bytes, is_tagged: false }));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn read(&self, target: &str) -> anyhow::Result<Option<Bytes>> {
+        match self.repository.manifest(target).await {
+            Err(error) if is_refused_by_policy(&error) => Err(error.context(self.policy_advice(target))),
+            read => Ok(read?.map(|document| document.bytes)),
+        }
+    }
+
+    /// Makes `bytes` the artifact that nodes find. Returns its tag if it has one.
+    pub(super) async fn publish(
+        &self,
+        bytes: &Bytes,
+        earlier: Option<&Earlier>,
+        tagging: Tagging,
+    ) -> anyhow::Result<Option<String>> {
+        let tagged = earlier.filter(|earlier| earlier.is_tagged);
+        let is_listed = match self.attach(bytes).await {
+            Ok(()) => true,
+            Err(error) if is_refused_by_policy(&error) => {
+                tracing::warn!("{}: {error:#}", self.policy_advice(&Descriptor::of("", bytes).digest));
+                true
+            }
+            Err(error) => {
+                tracing::warn!(
+                    "the artifact is found only by its tag, so put its key first in `index_keys`; a copy or preheat leaves it out: {error:#}"
+                );
+                false
+            }
+        };
+        // A node may take the tagged artifact in place of a newer one, so an earlier tag has to move.
+        let may_omit_tag = is_listed && tagging == Tagging::IfNeeded && tagged.is_none();
+        if may_omit_tag && self.repository.has_referrers_api(self.subject).await? {
+            return Ok(None);
+        }
+        let tag = self.tag();
+        // A registry with immutable tags refuses even the same manifest.
+        if tagged.is_none_or(|tagged| tagged.bytes != bytes) {
+            self.put_tag(&tag, bytes).await?;
+        }
+        if tagged.is_none() {
+            tracing::warn!(
+                tag,
+                "the artifact has added a tag; exempt tags that begin with `sha256-` from retention rules, or a rule that keeps \
+                 the newest tags prunes releases in their place"
+            );
+        }
+        Ok(Some(tag))
+    }
+
+    async fn put_tag(&self, tag: &str, bytes: &Bytes) -> anyhow::Result<()> {
+        self.destination.put(tag, names::OCI_MANIFEST, bytes).await?;
+        let tagged = match self.repository.manifest(tag).await {
+            // The attachment has met the policy first, and has given the advice.
+            Err(error) if is_refused_by_policy(&error) => return Ok(()),
+            tagged => tagged?,
+        };
+        ensure!(
+            tagged.is_some_and(|tagged| tagged.bytes == bytes),
+            "the registry has not kept the tag {tag}; check its rules for tags"
+        );
+        Ok(())
+    }
+
+    /// Returns when the artifact is among the referrers. Another client may overwrite the list of a registry without the referrers API.
+    async fn attach(&self, bytes: &Bytes) -> anyhow::Result<()> {
+        let artifact = Descriptor::of(names::OCI_MANIFEST, bytes);
+        for attempt in 0..MAX_ATTEMPTS {
+            if self.listed().await?.contains(&artifact.digest) && self.repository.has_manifest(&artifact.digest).await?
+            {
+                return Ok(());
+            }
+            if attempt > 0 {
+                tokio::time::sleep(retry_delay(attempt, None)).await;
+            }
+            self.destination.refer(artifact.clone(), bytes).await.context("attaching the artifact")?;
+        }
+        bail!("the registry does not list {} among the newest referrers of {}", artifact.digest, self.subject)
+    }
+
+    fn policy_advice(&self, target: &str) -> String {
+        let name = &self.destination.name;
+        let separator = if target.contains(':') { '@' } else { ':' };
+        format!(
+            "the registry's policy refuses to send the artifact, so nodes unpack the image; if the policy demands signatures, \
+             sign {}/{}{separator}{target} too, with cosign or notation",
+            name.registry(),
+            name.repository()
+        )
+    }
+}
+
+/// Harbor answers 412 for each manifest that lacks the signature which its project demands.
+fn is_refused_by_policy(error: &anyhow::Error) -> bool {
+    let refusal = error.downcast_ref().and_then(LocationError::registry);
+    refusal.and_then(|refusal| refusal.status()).is_some_and(|status| status == 412)
+}
