@@ -1,4 +1,4 @@
-//! Keeps new containers off a lazy layer whose files its chain ID does not prove, until they are proved or nobody disputes them.
+//! Keeps new containers off a lazy layer whose files its chain ID does not prove, until they are checked or no image disputes them.
 //!
 //! Most layers need none of this: containerd has verified unpacked layers and bootstraps, a bootstrap has the digests of its chunks, and a
 //! layer index has computed its diff ID. The start of such an image asks containerd nothing. For the others, this module gathers the facts
