@@ -7,7 +7,7 @@ pub(crate) mod attestations;
 pub(crate) mod auth_file;
 pub(crate) mod blob;
 mod buffers;
-mod data_dir;
+pub(crate) mod data_dir;
 pub(crate) mod document;
 pub(crate) mod documents;
 mod eviction;

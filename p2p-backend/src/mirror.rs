@@ -14,6 +14,7 @@ mod upkeep;
 
 use std::io::Read as _;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -24,12 +25,14 @@ use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use nydus_control::listener::HttpServer;
 use nydus_host::space;
+use nydus_rafs::Digest;
 use nydus_scheduler::AuthKeys;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::cache::auth_file::AuthCacheFile;
+use crate::cache::data_dir::DELIVERIES;
 use crate::cache::store::Store;
 use crate::cluster::{Bound, NodeError};
 use crate::counters::Metrics;
@@ -45,6 +48,7 @@ use crate::sources::Sources;
 use crate::status::overview::Overview;
 use crate::transfer::Driver;
 use crate::transfer::context::CLUSTER_HOP;
+use crate::upstream::hub::deliveries;
 use crate::upstream::links::Links;
 use crate::upstream::source::client::Account;
 use crate::{collections, status};
@@ -74,6 +78,8 @@ pub mod config {
 
 /// How often the authorization cache is saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the documents of a migration wait for this node to join its cluster.
+const JOIN_LIMIT: Duration = Duration::from_secs(600);
 
 /// Why the mirror cannot run; completes "could not start the mirror".
 #[derive(Debug, thiserror::Error)]
@@ -125,6 +131,8 @@ pub struct Mirror {
     auth_file: AuthCacheFile,
     swarm: Option<Bound>,
     control: Control,
+    /// The keys of the documents that this start has made for the cluster.
+    inferred: Vec<Digest>,
 }
 
 impl Mirror {
@@ -193,6 +201,7 @@ impl Mirror {
         if has_run_before {
             migrate(&services, auth_file.clone(), secret).await;
         }
+        let inferred = infer_deliveries(&services, &settings.data_dir).await;
         services.driver.auth_cache(|cache, now| cache.restore(services.keys, &grants, now));
         let pod_listener = match settings.pod_listen {
             Some(address) => Some(listen("pod_listen", address).await?),
@@ -236,6 +245,7 @@ impl Mirror {
             auth_file,
             swarm,
             control,
+            inferred,
         })
     }
 
@@ -268,6 +278,11 @@ impl Mirror {
             bound.start_with(Arc::new(driver.uploader()), routes).map_err(failed).ok()
         });
         driver.start(node).await;
+        let Services { peers, documents, .. } = services.clone();
+        services.tasks.spawn(async move {
+            peers.await_joining(JOIN_LIMIT).await;
+            deliveries::offer(&documents, self.inferred).await;
+        });
         let upkeep = Upkeep::new(services);
         upkeep.start();
         services.tasks.spawn(heap::trim_periodically());
@@ -340,7 +355,7 @@ impl Mirror {
 }
 
 /// Whether systemd makes this directory at each start. A confined service cannot make it itself.
-fn is_state_directory(dir: &std::path::Path) -> bool {
+fn is_state_directory(dir: &Path) -> bool {
     std::env::var_os("STATE_DIRECTORY")
         .is_some_and(|dirs| std::env::split_paths(&dirs).any(|state| dir.starts_with(state)))
 }
@@ -356,6 +371,21 @@ async fn migrate(services: &Services, file: AuthCacheFile, secret: [u8; 32]) {
         }
     };
     services.tasks.blocking(migrate).await;
+}
+
+/// Takes over the models of a release that has recorded no deliveries. Here too the mark comes first.
+async fn infer_deliveries(services: &Services, data_dir: &Path) -> Vec<Digest> {
+    let own = services.clone();
+    let mark = data_dir.join(DELIVERIES);
+    let infer = move || match nydus_host::private::options().write(true).create_new(true).open(mark) {
+        Ok(_) => crate::sources::migration::infer_deliveries(&own),
+        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Vec::new(),
+        Err(error) => {
+            tracing::warn!(%error, "could not upgrade data_dir, so cached models may not open in an outage; check its disk");
+            Vec::new()
+        }
+    };
+    services.tasks.blocking(infer).await
 }
 
 /// Writes the authorization cache to its file if it has changed.

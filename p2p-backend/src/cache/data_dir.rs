@@ -13,8 +13,10 @@ use nydus_host::sync::lock;
 use super::files::allocated;
 use super::store::StoreError;
 
+/// An empty file that says that the deliveries of what earlier releases have cached are recorded.
+pub(crate) const DELIVERIES: &str = "deliveries";
 /// The files beside the blobs. The directory may be shared, so others do not count.
-const STATE_FILES: [&str; 12] = [
+const STATE_FILES: [&str; 13] = [
     "lock",
     "members",
     "forgotten",
@@ -26,6 +28,7 @@ const STATE_FILES: [&str; 12] = [
     "resumes",
     "collections",
     "removed",
+    DELIVERIES,
     nydus_registry::hosts::FILE,
 ];
 

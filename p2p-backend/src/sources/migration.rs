@@ -1,17 +1,24 @@
-//! Moves the packages that a release without scopes has cached under their sha256 into their scopes.
+//! Takes over the packages and models that earlier releases have cached.
 //!
-//! That release did not record which origin delivered a blob, and a page can state any hash. So a blob is moved only if this node knows it as
-//! nothing else, and its links do not differ in their rights. Any other package is read from its index once more.
+//! They did not record which origin delivered a blob, and a page or a tree can state any hash. So a blob is taken over only if this node
+//! knows it as nothing else, or all that name it are public. The source is asked about any other once more.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
+use nydus_rafs::Digest;
 use nydus_scheduler::Object;
 
 use super::endpoint::PACKAGES;
+use super::hub;
+use crate::cache::document::{Document, LOCATOR};
 use crate::cache::store::renaming::rename;
-use crate::names::key;
+use crate::names::{Key, Name, key};
 use crate::services::Services;
+use crate::upstream::hub::route::Route;
+use crate::upstream::hub::{deliveries, listed};
 
+/// Moves the packages that are cached under their sha256 into their scopes.
+///
 /// Call it once, after the documents and the names are loaded, and before any caller could add a document. Blocks.
 pub(crate) fn move_packages(services: &Services) {
     let Services { store, documents, names, scopes, .. } = services;
@@ -39,4 +46,50 @@ pub(crate) fn move_packages(services: &Services) {
         }
     }
     tracing::debug!(moved, "cached packages moved into their scopes");
+}
+
+/// Records the deliveries of the cached LFS files that only a tree has named, so that they still open in an outage. Returns the keys
+/// of the new documents.
+///
+/// Call it once, as [`move_packages`]. A blob that arrives later may be another caller's.
+pub(crate) fn infer_deliveries(services: &Services) -> Vec<Digest> {
+    let Services { store, documents, names, sources, .. } = services;
+    let mut files = BTreeMap::<Object, Vec<Document>>::new();
+    for document in documents.disk().files() {
+        if let Some(object) = document.object().filter(|it| deliveries::needs_delivery(*it) && store.has(&it.0)) {
+            files.entry(object).or_default().push(document);
+        }
+    }
+    let names = names.all();
+    let mut names_of = HashMap::<Key, Vec<&Name>>::new();
+    for name in &names {
+        name.blobs.keys().for_each(|blob| names_of.entry(*blob).or_default().push(name));
+    }
+    let mut keys = Vec::new();
+    for (object, files) in files {
+        let names = names_of.get(&key(&[&object.0.0])).map_or(&[][..], Vec::as_slice);
+        if !has_one_audience(&files, names) {
+            continue;
+        }
+        for file in files.iter().filter(|file| listed::is_guessed(file)) {
+            let source = sources.iter().find(|source| source.client.name == file.head.source);
+            if let (Some(source), Some(Route::File(place))) = (source, file.header(LOCATOR).map(Route::of)) {
+                keys.extend(deliveries::infer(source, place, object));
+            }
+        }
+    }
+    keys
+}
+
+/// Whether the documents and names of a blob are all public, or all of one repository of one hub.
+fn has_one_audience(files: &[Document], names: &[&Name]) -> bool {
+    let owner = |file: &Document| {
+        let [repository, ..] = hub::split(file.header(LOCATOR)?)?;
+        Some((file.head.source.clone(), format!("hf://{}@", repository.to_lowercase())))
+    };
+    let has_one_owner = files.first().and_then(owner).is_some_and(|first| {
+        files.iter().all(|file| owner(file).as_ref() == Some(&first))
+            && names.iter().all(|name| name.text.to_lowercase().starts_with(&first.1))
+    });
+    has_one_owner || (files.iter().all(|file| file.head.is_public) && names.iter().all(|name| name.is_public))
 }

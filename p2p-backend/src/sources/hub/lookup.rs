@@ -194,7 +194,7 @@ impl<'l> Lookup<'l> {
     pub(super) async fn delivered(self, place: Place<'_>, file: Document) -> Outcome {
         let source = self.source;
         let Some(object) = deliveries::in_doubt(&file) else { return Ok(file) };
-        let opens = deliveries::opens(source, place, object, &file).await;
+        let opens = deliveries::opens(source, place, object).await;
         if opens == Opens::Now {
             return Ok(file);
         }

@@ -106,15 +106,7 @@ impl Given<'_> {
     }
 }
 
-/// An LFS file that is known only from a tree, for a caller that has the right to its commit.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Listed {
-    /// What the cluster has last heard of its object in this repository.
-    pub(super) delivery: Delivery,
-    /// The caller's right is from a release that has recorded no deliveries.
-    pub(super) is_from_earlier_release: bool,
-}
-
+/// What the cluster has last heard of an LFS object in a repository whose tree lists it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Delivery {
     Unknown,
@@ -133,14 +125,12 @@ pub(crate) enum Opens {
     ByHub,
 }
 
-impl Listed {
+impl Delivery {
     pub(super) fn opens(self) -> Opens {
-        match self.delivery {
-            Delivery::Recent => Opens::Now,
-            Delivery::Earlier => Opens::InOutage,
-            // Otherwise an upgrade during an outage would take pinned models away.
-            Delivery::Unknown if self.is_from_earlier_release => Opens::InOutage,
-            Delivery::Unknown | Delivery::Missing => Opens::ByHub,
+        match self {
+            Self::Recent => Opens::Now,
+            Self::Earlier => Opens::InOutage,
+            Self::Unknown | Self::Missing => Opens::ByHub,
         }
     }
 }
@@ -213,15 +203,7 @@ mod tests {
 
     #[test]
     fn tree_opens_only_what_was_delivered() {
-        for (delivery, expected) in [
-            (Delivery::Recent, [Opens::Now; 2]),
-            (Delivery::Earlier, [Opens::InOutage; 2]),
-            (Delivery::Unknown, [Opens::ByHub, Opens::InOutage]),
-            (Delivery::Missing, [Opens::ByHub; 2]),
-        ] {
-            let found =
-                [false, true].map(|is_from_earlier_release| Listed { delivery, is_from_earlier_release }.opens());
-            assert_eq!(found, expected, "{delivery:?}");
-        }
+        let found = [Delivery::Recent, Delivery::Earlier, Delivery::Unknown, Delivery::Missing].map(Delivery::opens);
+        assert_eq!(found, [Opens::Now, Opens::InOutage, Opens::ByHub, Opens::ByHub]);
     }
 }

@@ -2,17 +2,18 @@
 //!
 //! Each repository and object has one document, which members share, so that a crowd asks the hub about a file once. It is no caller's right.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use nydus_rafs::Digest;
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;
 
-use super::consent::{Delivery, Listed, Opens};
+use super::consent::{Delivery, Opens};
+use super::listed;
 use super::route::Place;
-use super::{gate, listed};
 use crate::cache::document::{Document, seconds_since_1970};
-use crate::documents::{among_members, copy_key};
+use crate::documents::{Documents, among_members, copy_key};
 use crate::origin::Credential;
 use crate::upstream::source::{FRESH, Source};
 
@@ -20,6 +21,8 @@ use crate::upstream::source::{FRESH, Source};
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// For a peer to take one. Other nodes may be waiting for the file's address meanwhile, and ask the hub themselves after a second.
 const OFFER_TIMEOUT: Duration = Duration::from_millis(200);
+/// The header of a document that rests on what an earlier release has cached, and not on the hub's word.
+const INFERRED: &str = "inferred";
 
 fn key(source: &Source, place: Place<'_>, object: Object) -> Digest {
     let name = format!("delivery {}/{} {}", place.kind, place.repo.to_ascii_lowercase(), object.0);
@@ -57,19 +60,39 @@ pub(crate) async fn note(source: &Source, place: Place<'_>, object: Object, is_d
     }
 }
 
-/// Returns when the object of a `file` that is in doubt may be sent.
-pub(crate) async fn opens(source: &Source, place: Place<'_>, object: Object, file: &Document) -> Opens {
+/// Records that an earlier release has cached an object for this repository, and returns the key of that new document. Blocks.
+pub(crate) fn infer(source: &Source, place: Place<'_>, object: Object) -> Option<Digest> {
+    let disk = source.shared.documents.disk();
+    let key = Some(key(source, place, object)).filter(|key| !disk.has(key))?;
+    let mut document = among_members(INFERRED.into());
+    document.set_header(INFERRED, Some(String::new()));
+    disk.put(&key, &document.encode());
+    Some(key)
+}
+
+/// Offers the documents of [`infer`] to their home nodes.
+pub(crate) async fn offer(documents: &Arc<Documents>, keys: Vec<Digest>) {
+    for key in keys {
+        if let Some(document) = documents.get(key).await {
+            documents.spread(key, &document, OFFER_TIMEOUT).await;
+        }
+    }
+}
+
+/// Returns when an object that is in doubt may be sent.
+pub(crate) async fn opens(source: &Source, place: Place<'_>, object: Object) -> Opens {
     let documents = &source.shared.documents;
     let key = key(source, place, object);
     let judge = |known: [&Option<Document>; 2]| {
-        let last = known.into_iter().flatten().max_by_key(|it| (it.head.fetched, it.head.is_refusal));
+        let is_from_hub = |document: &Document| document.header(INFERRED).is_none();
+        let last = known.into_iter().flatten().max_by_key(|it| (is_from_hub(it), it.head.fetched, it.head.is_refusal));
         let delivery = match last {
             Some(last) if last.head.is_refusal => Delivery::Missing,
-            Some(last) if source.is_granted(last) => Delivery::Recent,
+            Some(last) if is_from_hub(last) && source.is_granted(last) => Delivery::Recent,
             Some(last) if source.serves_outage(last) => Delivery::Earlier,
             _ => Delivery::Unknown,
         };
-        Listed { delivery, is_from_earlier_release: file.header(gate::PROVED).is_none() }.opens()
+        delivery.opens()
     };
     let own = documents.get(key).await;
     match judge([&own, &documents.held_copy(key).await]) {

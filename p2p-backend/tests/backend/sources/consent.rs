@@ -108,9 +108,53 @@ fn released_node_keeps_its_models_and_loses_its_guesses() {
     drop(peer);
     origins.set(Some(Fault::Down));
     restart(&mut node);
-    files[..2].iter().for_each(|(path, content)| assert_whole(&get(&node, &at(path), &[]), content));
+    let mut newcomer = prepare(&origins.sources(), Some(&node));
+    newcomer.run();
+    newcomer.wait_for_members(2);
+    for node in [&node, &newcomer] {
+        files[..2].iter().for_each(|(path, content)| assert_whole(&get(node, &at(path), &[]), content));
+        assert_status(&get(node, &at("lost.bin"), &[]), &[404, 429]);
+    }
     origins.set(None);
     assert_status(&get(&node, &at("lost.bin"), &[]), &[404]);
+}
+
+#[test]
+#[ignore = "tool: the mirror of commit 6626c7d"]
+fn tree_of_released_node_opens_no_private_file_in_outage() {
+    let Some(earlier) = std::env::var_os("SHOAL_LISTING_MIRROR") else { return skip("SHOAL_LISTING_MIRROR") };
+    // Whether the released node has been asked about the pointer, and whether it has cached the private file.
+    for (was_asked, was_cached) in [(false, true), (true, true), (true, false)] {
+        let origins = Origins::start();
+        let hub = &origins.hub;
+        let mut node = prepare(&origins.sources(), None);
+        node.run_as(std::process::Command::new(&earlier));
+        let secret = Content::noise(1, 200_000);
+        let files = with_secret(&secret);
+        hub.push("org/private", &files);
+        let commit = hub.push("org/open", &files);
+        hub.lose("org/open", "lost.bin");
+        let at = |path| file("org/open", &commit, path);
+        let cache_secret = |node: &Node| {
+            assert_whole(&get(node, &file("org/private", "main", "lost.bin"), &[&bearer()]), &secret);
+        };
+        if was_cached {
+            cache_secret(&node);
+        }
+        assert_status(&get(&node, &tree("org/open", &commit), &[]), &[200]);
+        files[..2].iter().for_each(|(path, content)| assert_whole(&get(&node, &at(path), &[]), content));
+        if was_asked {
+            assert_status(&head(&node, &at("lost.bin"), &[]), &[200]);
+        }
+        restart(&mut node);
+        if !was_cached {
+            cache_secret(&node);
+        }
+        origins.set(Some(Fault::Down));
+        restart(&mut node);
+        assert_status(&get(&node, &at("lost.bin"), &[]), &[429]);
+        assert_whole(&get(&node, &at("kept.bin"), &[]), &files[1].1);
+    }
 }
 
 #[test]
