@@ -18,7 +18,7 @@ pub(super) enum Need {
 /// The part of one data file in the copies of the loaded images.
 #[derive(Debug, Default)]
 pub(super) struct Donations {
-    /// Chunks are being copied into it.
+    /// Chunks are being copied into it, or were.
     pub(super) is_recipient: bool,
     /// By plain offset.
     chunks: HashMap<u64, Need>,

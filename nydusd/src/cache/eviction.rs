@@ -24,6 +24,7 @@ use super::donors::Donors;
 use super::inventory::{Entry, Inventory};
 use super::layout::{BLOCK, Layout};
 use super::peers::Peer;
+use super::provenance::REUSED;
 use super::state::{ChunkState, Event, millis};
 use super::{export, file};
 
@@ -123,7 +124,10 @@ impl Holdings {
             let path = dir.path().unwrap_or(Path::new("")).join(&name);
             let is_exported = export::is_exported_at(&path);
             let in_use = is_exported || (in_use && !is_stray);
-            let donations = donations.remove(&path).filter(|_| !in_use).unwrap_or_default();
+            let mut donations = donations.remove(&path).filter(|_| !in_use).unwrap_or_default();
+            // After the copy has ended too, or the first reads of the new version would evict the rest of it, and spare the old one.
+            let has_reused = entry.files.iter().any(|file| file.to_string_lossy().ends_with(REUSED));
+            donations.is_recipient |= has_reused && !in_use;
             let goes_whole = entry.has_foreign_map;
             (!is_foreign).then_some(Holding {
                 name,
