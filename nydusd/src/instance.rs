@@ -455,6 +455,13 @@ impl Instance {
         if before.unwrap_or(0) == 0 && containers > 0 {
             self.prefetch(Scope::Start, &self.store.context.runtime);
         }
+        if before.unwrap_or(0) < containers {
+            // The new container may be the first of an image from another repository.
+            self.when_loaded(&self.store.context.runtime, |instance, loaded| {
+                let blobs = loaded.fetchers().map(Arc::downgrade).collect();
+                instance.store.context.runtime.spawn(crate::prefetch::reuse::offer_to_others(blobs));
+            });
+        }
         self.store.prefetcher.recorder.set_unused(containers == 0);
     }
 

@@ -1,8 +1,8 @@
 //! Fetches the chunks of one blob for one image: claims them, groups them into requests, and joins fetches in flight.
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::{try_join, try_join_all};
@@ -20,8 +20,8 @@ use super::source::Source;
 use super::table::Table;
 use super::transfer::{FetchContext, Transfer, blocking};
 use crate::cache::{
-    CacheError, CachedBlob, ChunkBytes, Claim, ClaimResult, DemandSignal, Event, Fill, InflightChunk, is_verbatim,
-    ranges,
+    CacheError, CachedBlob, ChunkBytes, ChunkState, Claim, ClaimResult, DemandSignal, Event, Fill, InflightChunk,
+    Scope, is_verbatim, ranges,
 };
 
 /// Concurrent requests of one call.
@@ -46,6 +46,7 @@ const BUFFERED_CODE: u64 = 2 << 30;
 
 #[derive(Debug)]
 pub(crate) struct Fetcher {
+    this: Weak<Self>,
     pub(crate) info: BlobInfo,
     pub(crate) context: FetchContext,
     pub(crate) source: Arc<dyn Source>,
@@ -78,7 +79,8 @@ impl Fetcher {
             lazy @ Table::Lazy(_) => (lazy, None),
         };
         let (queue, cached) = (context.queues.of(source.host()), OnceCell::new_with(cached));
-        Ok(Arc::new(Self {
+        Ok(Arc::new_cyclic(|this| Self {
+            this: this.clone(),
             info: info.clone(),
             reuse: BlobReuse::new(&context, &info.id, &source).map(Arc::new),
             has_fetched: false.into(),
@@ -113,11 +115,20 @@ impl Fetcher {
         let open = |table: &ChunkTable| {
             self.context.dir.open_blob(&self.info, table, self.context.scope(&*self.source)).map_err(ReadError::Table)
         };
-        let load = async || match &self.table {
-            Table::Known(table) => open(table),
-            Table::Lazy(fetch) => open(&fetch().await?),
+        let mut is_new = false;
+        let load = async || {
+            is_new = true;
+            match &self.table {
+                Table::Known(table) => open(table),
+                Table::Lazy(fetch) => open(&fetch().await?),
+            }
         };
-        self.cached.get_or_try_init(load).await
+        let cached = self.cached.get_or_try_init(load).await?;
+        // If another image has cached all that this one reads, no fetch would offer the blob.
+        if is_new && self.has_chunks() {
+            self.context.runtime.spawn(self.offer());
+        }
+        Ok(cached)
     }
 
     /// Fetches `chunks` for a waiting reader, and decodes them on the polling thread. Returns those that were not ready; the others are.
@@ -373,17 +384,36 @@ impl Fetcher {
     }
 
     /// Makes the blob a donor if its repository has it. The wait for that answer does not keep the cache files open.
-    pub(crate) fn offer(self: &Arc<Self>) -> impl Future<Output = ()> + use<> {
-        let fetcher = Arc::downgrade(self);
+    pub(crate) fn offer(&self) -> impl Future<Output = ()> + use<> {
+        self.offer_to(async |reuse| Vec::from_iter(reuse.is_of_repository().await.then_some(reuse.image.repository)))
+    }
+
+    /// The same for the other repositories from which the node has pulled this blob.
+    pub(crate) fn offer_to_others(&self) -> impl Future<Output = ()> + use<> {
+        self.offer_to(async |reuse| reuse.confirming_repositories().await)
+    }
+
+    fn offer_to<C, F>(&self, confirming: C) -> impl Future<Output = ()> + use<C, F>
+    where
+        C: FnOnce(Arc<BlobReuse>) -> F,
+        F: Future<Output = Vec<Scope>>,
+    {
+        let fetcher = self.this.clone();
         let reuse = self.reuse.clone().filter(|_| self.context.dir.keeps_files());
         async move {
-            if let Some(reuse) = reuse
-                && reuse.is_of_repository().await
-                && let Some(fetcher) = fetcher.upgrade()
-            {
-                blocking(move || fetcher.try_cached().into_iter().for_each(|cached| reuse.offer(cached))).await;
+            let Some(reuse) = reuse else { return };
+            for repository in confirming(reuse.clone()).await {
+                let Some(fetcher) = fetcher.upgrade() else { return };
+                let reuse = reuse.clone();
+                blocking(move || fetcher.try_cached().map(|cached| reuse.offer(repository, cached))).await;
             }
         }
+    }
+
+    /// Whether a chunk is cached. It may be from another image, from a donor, or from an earlier release.
+    pub(crate) fn has_chunks(&self) -> bool {
+        let is_cached = |state| matches!(state, ChunkState::Ready | ChunkState::Unverified);
+        self.try_cached().is_some_and(|cached| cached.all().any(|at| is_cached(cached.state(at))))
     }
 
     /// Decides how `plain` more bytes are written, which came as `stored` bytes.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use nydus_host::sync::lock;
 use nydus_host::uncached;
 use nydus_rafs::{BlobId, Chunk};
 use tokio::sync::{Mutex, OnceCell, watch};
@@ -59,6 +60,8 @@ pub(crate) struct BlobReuse {
     provenance: Provenance,
     /// The first answer to whether the repository has the blob.
     is_served: OnceCell<bool>,
+    /// The image's other repositories that were asked about the blob.
+    asked: std::sync::Mutex<Vec<Scope>>,
     has_reused: AtomicBool,
 }
 
@@ -72,6 +75,7 @@ impl BlobReuse {
             source: source.clone(),
             provenance: Provenance::new(context.dir.path()?, blob),
             is_served: OnceCell::new(),
+            asked: std::sync::Mutex::default(),
             has_reused: AtomicBool::new(false),
         })
     }
@@ -89,14 +93,34 @@ impl BlobReuse {
 
     /// Returns whether the repository has served the blob, and asks it if that is not known.
     pub(super) async fn is_of_repository(&self) -> bool {
-        let provenance = self.provenance.clone();
-        let repository = self.image.repository;
-        blocking(move || provenance.is_donor(repository)).await == Some(true) || self.source.serves(&self.blob).await
+        self.is_donor(self.image.repository).await || self.source.serves(&self.blob).await
     }
 
-    /// Makes the blob a donor, after [`Self::is_of_repository`]. Blocks.
-    pub(super) fn offer(&self, cached: &CachedBlob) {
-        if let Err(error) = self.provenance.offer(self.image.repository, cached.layout.chunks()) {
+    /// Asks the image's other repositories about the blob, each once, and returns those that confirm it. containerd reuses a layer
+    /// for all of them, so the image is mounted only from the first.
+    pub(super) async fn confirming_repositories(&self) -> Vec<Scope> {
+        let mut confirming = Vec::new();
+        for route in self.source.others(&self.blob).await {
+            let Some(repository) = route.repository().map(|name| Scope::of(&name)) else { continue };
+            if repository == self.image.repository || lock(&self.asked).contains(&repository) {
+                continue;
+            }
+            lock(&self.asked).push(repository);
+            if self.is_donor(repository).await || route.serves(&self.blob).await {
+                confirming.push(repository);
+            }
+        }
+        confirming
+    }
+
+    async fn is_donor(&self, repository: Scope) -> bool {
+        let provenance = self.provenance.clone();
+        blocking(move || provenance.is_donor(repository)).await == Some(true)
+    }
+
+    /// Makes the blob a donor for a repository that has confirmed it. Blocks.
+    pub(super) fn offer(&self, repository: Scope, cached: &CachedBlob) {
+        if let Err(error) = self.provenance.offer(repository, cached.layout.chunks()) {
             tracing::debug!(blob = %self.blob, %error, "cannot offer a blob to other versions of its image");
         }
     }

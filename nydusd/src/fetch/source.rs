@@ -2,14 +2,19 @@
 
 use std::fmt::Debug;
 use std::ops::Range;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use nydus_rafs::BlobId;
 use nydus_registry::registry::Progress;
 use nydus_registry::route::{EquivalentSource, is_damaged};
 use nydus_registry::{Avoid, Priority, Route, Served, SourceError, Urgency};
+use tokio::time::Instant;
 
 use crate::cache::Scope;
+
+/// For the snapshotter to name an image's other repositories, and their credentials.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves the stored bytes of blobs.
 pub(crate) trait Source: Debug + Send + Sync {
@@ -34,6 +39,11 @@ pub(crate) trait Source: Debug + Send + Sync {
 
     /// Returns whether the image's own repository has served `blob`, or does so now.
     fn serves<'r>(&'r self, blob: &'r BlobId) -> BoxFuture<'r, bool>;
+
+    /// Returns the other places from which the node has pulled `blob` as a part of this image.
+    fn others<'r>(&'r self, _blob: &'r BlobId) -> BoxFuture<'r, Vec<Route>> {
+        Box::pin(async { Vec::new() })
+    }
 
     fn read<'r>(
         &'r self,
@@ -84,6 +94,10 @@ impl Source for Route {
 
     fn serves<'r>(&'r self, blob: &'r BlobId) -> BoxFuture<'r, bool> {
         Box::pin(self.serves(blob))
+    }
+
+    fn others<'r>(&'r self, blob: &'r BlobId) -> BoxFuture<'r, Vec<Route>> {
+        Box::pin(self.other_routes(blob, Instant::now() + LOOKUP_TIMEOUT))
     }
 
     fn read<'r>(

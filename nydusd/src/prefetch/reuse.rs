@@ -1,6 +1,6 @@
 //! Finds an image's donors, and copies what they have before they are evicted or deleted.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures::stream::{self, StreamExt as _};
@@ -149,16 +149,19 @@ async fn copy_blobs(blobs: &[Arc<Fetcher>]) -> bool {
     true
 }
 
-/// Makes donors of the blobs that have chunks without a fetch: from another image, from donors, or from an earlier release.
+/// Makes donors of the blobs that have chunks without a fetch.
 fn offer_all(blobs: &[Arc<Fetcher>]) {
-    let mut offers = Vec::new();
-    for blob in blobs {
-        let is_cached = |state| matches!(state, ChunkState::Ready | ChunkState::Unverified);
-        if blob.try_cached().is_some_and(|cached| cached.all().any(|at| is_cached(cached.state(at)))) {
-            offers.push(blob.offer());
-        }
-    }
+    let offers = Vec::from_iter(blobs.iter().filter(|blob| blob.has_chunks()).map(|blob| blob.offer()));
     tokio::spawn(stream::iter(offers).buffer_unordered(MAX_OFFERS).count());
+}
+
+/// Makes the cached blobs donors for the image's other repositories, once a new container has started.
+pub(crate) async fn offer_to_others(blobs: Vec<Weak<Fetcher>>) {
+    tokio::time::sleep(DELAY).await;
+    let cached = blobs.iter().filter_map(Weak::upgrade).filter(|blob| blob.has_chunks());
+    let offers = Vec::from_iter(cached.map(|blob| blob.offer_to_others()));
+    // Together they need one lookup of those repositories.
+    futures::future::join_all(offers).await;
 }
 
 /// Returns groups of chunks, each with the disk space that it takes.

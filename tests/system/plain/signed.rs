@@ -7,6 +7,7 @@ mod profile;
 mod publishing;
 mod registries;
 mod startup;
+mod updates;
 
 use std::os::unix::fs::FileExt as _;
 
