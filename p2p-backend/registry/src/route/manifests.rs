@@ -31,7 +31,7 @@ impl Route {
     /// Returns the artifacts with signed layer indexes of `digest`; `None` if no host lists any.
     #[doc(hidden)]
     pub async fn signed_indexes(&self, digest: &str) -> Result<Option<ImageIndex>, RegistryError> {
-        self.search(|client, repository| async move {
+        self.search(true, |client, repository| async move {
             let listed = client.referrers(&repository, digest, Some(ARTIFACT_TYPE)).await?;
             Ok(Some(listed).filter(|listed| !listed.manifests().is_empty()))
         })
@@ -41,7 +41,7 @@ impl Route {
     /// Returns one of those by tag or digest; `None` if no host has it.
     #[doc(hidden)]
     pub async fn signed_index(&self, target: &str) -> Result<Option<Manifest>, RegistryError> {
-        self.search(|client, repository| async move {
+        self.search(false, |client, repository| async move {
             match client.manifest(&repository, target).await {
                 Err(error) if error.status().is_some_and(|status| status == 404) => Ok(None),
                 found => found.map(Some),
@@ -53,13 +53,17 @@ impl Route {
     /// Asks the sources in turn for something that a signature proves, so that any host may answer.
     ///
     /// A site's mirror may have an image without what is attached to it. containerd then goes on to the next host, and so does this.
+    /// With `is_list`, such a mirror's answer is an empty list, which the node's mirror passes on.
     async fn search<T, F: Future<Output = Result<Option<T>, RegistryError>>>(
         &self,
+        is_list: bool,
         ask: impl Fn(Client, String) -> F,
     ) -> Result<Option<T>, RegistryError> {
         let Some(sources) = self.registry() else { return Ok(None) };
         let mut outcome = Ok(None);
         let mut has_asked_host = false;
+        let has_site_mirror = sources.all().iter().filter(|source| !source.is_mirror()).count() > 1;
+        let mirror_asks_all = !(is_list && has_site_mirror);
         for source in sources.choose(Avoid::Nothing) {
             let request = || source.ask(|client| ask(client, sources.repository.clone()));
             let answer = match request().await {
@@ -71,8 +75,7 @@ impl Route {
             };
             match answer {
                 Ok(Some(found)) => return Ok(Some(found)),
-                // The node's mirror has asked all hosts.
-                Ok(None) if source.is_mirror() => return Ok(None),
+                Ok(None) if source.is_mirror() && mirror_asks_all => return Ok(None),
                 // In a closed network the later hosts are never reached, which explains nothing.
                 Err(RegistryError::Http(_)) if has_asked_host => {}
                 answer => outcome = answer,

@@ -134,6 +134,20 @@ async fn empty_site_mirror_and_one_429_hide_no_index() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn empty_list_of_a_site_mirror_hides_no_index() -> Result<()> {
+    let Some((site, _api)) = with_api("signed-site-list").await? else { return Ok(()) };
+    let key = key(&site, "key")?;
+    let image = site.push("app", &[shell()?]).await?;
+    key.index(&image)?;
+    // It has the API too, but nothing was attached through it.
+    let site_mirror = ReferrersApi::start(&site.registry.host).await?;
+    let node = lone(&site, "n", &Setup { direct: false, only_hosts: true, ..trusting(&site, &[&key]) })?;
+    let hosts = format!("server = \"http://{}\"\n[host.\"http://{}\"]\n", site.link.host, site_mirror.host);
+    std::fs::write(node.containerd.dir.join("certs.d").join(&site.link.host).join("hosts.toml"), hosts)?;
+    ensure_lazy(&node, &image).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn unreadable_artifact_hides_no_other() -> Result<()> {
     let Some(mut site) = Site::new("signed-unreadable")? else { return Ok(()) };
     let [first, second] = [key(&site, "first")?, key(&site, "second")?];
