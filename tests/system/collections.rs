@@ -5,6 +5,7 @@ mod images;
 mod life_cycle;
 mod outage;
 mod put;
+mod roles;
 mod selection;
 mod status;
 
@@ -20,6 +21,7 @@ use nydus_test_support::sources::content::Content;
 use nydus_test_support::sources::files::Files;
 use nydus_test_support::sources::hub::Hub;
 use nydus_test_support::sources::server::Fault;
+use nydus_test_support::stores::roles::isolate;
 use nydus_tests::image::tree;
 use nydus_tests::needs::Need;
 use nydus_tests::node::{SwarmSettings, start_mirror};
@@ -105,7 +107,7 @@ impl Member {
     /// Returns `nydusctl` for this node, in its directory.
     fn command(&self, words: &[&str]) -> Result<Command> {
         let mut command = Command::new(bin("nydusctl")?);
-        command.current_dir(&self.dir).args(words).env_remove("HF_TOKEN").env("DOCKER_CONFIG", &self.dir);
+        isolate(&mut command).current_dir(&self.dir).args(words).env_remove("HF_TOKEN").env("DOCKER_CONFIG", &self.dir);
         match words[0] {
             "umount" => command.args(["--work-dir", "mounts"]),
             "mount" => command.args(["--work-dir", "mounts", "--mirror-dir", "p2p"]),

@@ -12,6 +12,7 @@ mod sign;
 mod upload;
 
 pub use bucket::{Bucket, StoreError};
+pub use keys::Role;
 pub(crate) use objects::Objects;
 pub(crate) use refusal::{is_denial, is_slow_down, summarize};
 pub use sign::{AccessKey, Service};

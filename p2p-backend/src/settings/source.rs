@@ -49,8 +49,11 @@ pub(crate) struct SourceConfig {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Lend {
     pub(crate) username: Option<String>,
-    pub(crate) password_file: PathBuf,
+    pub(crate) password_file: Option<PathBuf>,
     pub(crate) s3_region: Option<String>,
+    /// The account is the mirror's own AWS role, in place of a user name and a password.
+    #[serde(default)]
+    role: bool,
     /// Also on `pod_listen`.
     #[serde(default)]
     pub(crate) pods: bool,
@@ -99,13 +102,23 @@ pub(super) fn check(sources: &[SourceConfig]) -> Result<(), ConfigError> {
         if !source.weights.is_empty() && source.kind != Kind::HuggingFace {
             return Err(source.error("weights", "it needs kind = \"huggingface\""));
         }
-        if let Some(Lend { s3_region: Some(_), username, .. }) = &source.lend
-            && (username.is_none() || source.kind != Kind::Files)
-        {
-            return Err(
-                source.error("lend.s3_region", "it needs kind = \"files\", and the access key id as `username`")
-            );
+        source.lend.iter().try_for_each(|lend| check_lend(source, lend))?;
+    }
+    Ok(())
+}
+
+fn check_lend(source: &SourceConfig, lend: &Lend) -> Result<(), ConfigError> {
+    let Lend { username, password_file, s3_region, role, .. } = lend;
+    let is_for_s3 = s3_region.is_some() && source.kind == Kind::Files;
+    if *role {
+        if !is_for_s3 || username.is_some() || password_file.is_some() {
+            let fix = "it needs kind = \"files\" and `s3_region`, and takes no `username` or `password_file`";
+            return Err(source.error("lend.role", fix));
         }
+    } else if password_file.is_none() {
+        return Err(source.error("lend.password_file", "it is missing; give it, or for S3 `role = true`"));
+    } else if s3_region.is_some() && !(is_for_s3 && username.is_some()) {
+        return Err(source.error("lend.s3_region", "it needs kind = \"files\", and the access key id as `username`"));
     }
     Ok(())
 }
@@ -148,6 +161,9 @@ mod tests {
             ("a", "files", "http://h/?secret", "", "[source.lend]"),
             ("a", "files", "http://169.254.0.1", "", "link-local"),
             ("a", "files", "http://h", "[source.lend]\npassword_file = \"p\"\ns3_region = \"r\"", "access key id"),
+            ("a", "files", "http://h", "[source.lend]\ns3_region = \"r\"", "role = true"),
+            ("a", "files", "http://h", "[source.lend]\nrole = true", "s3_region"),
+            ("a", "pypi", "http://h", "[source.lend]\nrole = true\ns3_region = \"r\"", "lend.role"),
         ] {
             let error = url_of(name, kind, url, more).unwrap_err();
             assert!(error.contains(expected) && !error.contains("secret"), "{error}");

@@ -69,6 +69,8 @@ pub struct State {
     pub keys: HashMap<String, Key>,
     /// Whether unsigned reads are allowed.
     pub is_public: bool,
+    /// It ignores the region of a signature, as MinIO does by default.
+    pub accepts_any_region: bool,
     /// Whether it has Object Lock with a default retention, so that each object and part needs a checksum.
     pub has_object_lock: bool,
     /// The injected error.
@@ -218,7 +220,9 @@ impl State {
             return if self.is_public && is_read { Ok(()) } else { Err((403, "AccessDenied")) };
         };
         match self.keys.get(&signature.key_id).ok_or((403, "InvalidAccessKeyId"))? {
-            _ if !["", REGION].contains(&&*signature.region) => Err((400, "AuthorizationHeaderMalformed")),
+            _ if !self.accepts_any_region && !["", REGION].contains(&&*signature.region) => {
+                Err((400, "AuthorizationHeaderMalformed"))
+            }
             key if !signature.is_made_with(&key.secret) => Err((403, "SignatureDoesNotMatch")),
             key if key.token != signature.token => Err((400, "InvalidToken")),
             key if key.is_expired && is_oss => Err((403, "SecurityTokenExpired")),

@@ -87,7 +87,7 @@ pub(super) async fn run(
     Options { url, output, digest, filter, login, place }: Options,
     raw: bool,
 ) -> anyhow::Result<()> {
-    let mirror = place.mirror()?.with(login.credential(&url)?);
+    let mirror = login.log_in(place.mirror()?, &url).await?;
     let begun = Instant::now();
     let listing = list(&mirror, &url, &filter).await?;
     check_paths(listing.files.iter().map(|file| &*file.path))

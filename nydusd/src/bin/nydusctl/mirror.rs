@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Context as _, bail};
@@ -15,13 +15,14 @@ use hyper::http::request::Builder;
 use hyper::{Method, Request, Response, StatusCode};
 use nydus_control::client::{self, Body, Client, Error};
 use nydus_control::socket::SOCKET;
-use nydus_control::socket::collections::{HUB_AUTHORIZATION, Line, RetryAfter, WithOmissions};
+use nydus_control::socket::collections::{HUB_AUTHORIZATION, Line, Named, RetryAfter, WithOmissions};
 use nydus_host::input;
 use nydus_host::sync::lock;
 use nydus_registry::Credential;
-use nydus_registry::registry::Reference;
+use nydus_registry::registry::{Reference, RegistryError};
+use nydus_registry::store::{AccessKey, Role};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::cache::places;
 use crate::cache::terminal::escape;
@@ -42,7 +43,7 @@ pub(super) const URLS: &str = "\
 URL is hf://ORG/MODEL[@REVISION[--WORD]][/PATH], https://…, s3://BUCKET/KEY, oci://REGISTRY/REPOSITORY:TAG, or a name that `put` has printed. \
 Its hub, server or registry must be configured in nydus-p2p.toml. --WORD keeps only the weight files with WORD in their path.
 
-Without --credential-file, every URL of a hub uses HF_TOKEN, s3:// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and oci:// Docker's config.json.";
+Without --credential-file, every URL of a hub uses HF_TOKEN, s3:// the AWS key, profile or role of this command, and oci:// Docker's config.json.";
 
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Places")]
@@ -102,6 +103,37 @@ impl Login {
         }
         .unwrap_or_default())
     }
+
+    /// Returns the mirror with the credential for a URL. For S3 that may be the command's own role, whose key is renewed.
+    pub(super) async fn log_in(&self, mirror: Mirror, url: &str) -> anyhow::Result<Mirror> {
+        let mut mirror = mirror.with(self.credential(url)?);
+        if !url.starts_with("s3://") || mirror.credential != Credential::Anonymous {
+            return Ok(mirror);
+        }
+        let role = Role::of_process(&variable("AWS_DEFAULT_REGION").unwrap_or_else(|| "us-east-1".into()));
+        let problem = match role.key().await {
+            Ok(None) => return Ok(mirror),
+            Ok(Some(_)) => {
+                mirror.role = Some(role);
+                match mirror.try_listing(url).await {
+                    Err(refusal @ Failure::Refused { .. }) => anyhow::Error::from(refusal),
+                    // The command itself reports a mirror that is down.
+                    _ => return Ok(mirror),
+                }
+            }
+            Err(error) => error.into(),
+        };
+        // A public bucket refuses a role that has no right to it, and the mirror may have an account of its own.
+        mirror.role = None;
+        if mirror.try_listing(url).await.is_err() {
+            return Err(problem);
+        }
+        progress::say(&format!(
+            "warning: reading without this command's AWS identity: {}",
+            escape(&format!("{problem:#}"))
+        ));
+        Ok(mirror)
+    }
 }
 
 /// Prints what a result leaves out, and returns the result.
@@ -138,6 +170,8 @@ pub(super) enum Failure {
     Broken(String),
     #[error("{text}")]
     Refused { status: StatusCode, text: String },
+    #[error("cannot renew the key of this command's AWS role")]
+    Role(#[source] Box<RegistryError>),
 }
 
 fn broken(error: impl ToString) -> Failure {
@@ -164,7 +198,7 @@ impl Retries {
             Failure::Refused { status, text } => {
                 matches!(status.as_u16(), 429 | 502..=504) && RetryAfter::find(text).is_none()
             }
-            Failure::Connect { .. } | Failure::Broken(_) => true,
+            Failure::Connect { .. } | Failure::Broken(_) | Failure::Role(_) => true,
         });
         if !is_passing || self.best.1.get_or_insert_with(Instant::now).elapsed() > PATIENCE {
             return Err(error);
@@ -178,23 +212,56 @@ impl Retries {
 pub(super) struct Mirror {
     socket: PathBuf,
     credential: Credential,
+    /// Its key replaces `credential`.
+    role: Option<Role>,
     /// The end of the last wait of which the user was told.
     announced: Mutex<Option<Instant>>,
 }
 
 impl Mirror {
     pub(super) fn at(data_dir: &std::path::Path) -> Self {
-        Self { socket: data_dir.join(SOCKET), credential: Credential::Anonymous, announced: Mutex::default() }
+        Self {
+            socket: data_dir.join(SOCKET),
+            credential: Credential::Anonymous,
+            role: None,
+            announced: Mutex::default(),
+        }
     }
 
     pub(super) fn with(self, credential: Credential) -> Self {
         Self { credential, ..self }
     }
 
+    async fn role_key(&self) -> Result<Option<Arc<AccessKey>>, Failure> {
+        let Some(role) = &self.role else { return Ok(None) };
+        role.key().await.map_err(|error| Failure::Role(error.into()))
+    }
+
+    async fn try_listing(&self, url: &str) -> Result<(), Failure> {
+        self.call::<IgnoredAny>("/files/list", &Named { url: url.to_owned() }).await.map(drop)
+    }
+
+    /// Repeats an attempt that was refused with a new key of the role: once, and whenever the key has expired meanwhile.
+    async fn renewing<T>(&self, attempt: &mut impl AsyncFnMut() -> Result<T, Failure>) -> Result<T, Failure> {
+        let mut is_first = true;
+        loop {
+            let used = self.role.as_ref().zip(self.role_key().await?);
+            let outcome = attempt().await;
+            let (Err(Failure::Refused { .. }), Some((role, key))) = (&outcome, used) else { return outcome };
+            let may_repeat = std::mem::take(&mut is_first) || key.has_expired();
+            if !may_repeat || role.replace(&key).await.map_err(|error| Failure::Role(error.into()))?.is_none() {
+                return outcome;
+            }
+        }
+    }
+
     /// Returns a successful response.
     pub(super) async fn send(&self, mut request: Builder, body: Body) -> Result<Response<Incoming>, Failure> {
         let authorization = if let Credential::Bearer(token) = &self.credential {
             Some(format!("Bearer {token}"))
+        } else if let Some(key) = self.role_key().await? {
+            let (user, password) = key.to_account();
+            Credential::Basic { user, password }.basic_header()
         } else {
             self.credential.basic_header()
         };
@@ -214,7 +281,7 @@ impl Mirror {
     async fn patiently<T>(&self, mut attempt: impl AsyncFnMut() -> Result<T, Failure>) -> Result<T, Failure> {
         let mut waited = Duration::ZERO;
         loop {
-            let outcome = attempt().await;
+            let outcome = self.renewing(&mut attempt).await;
             let Err(Failure::Refused { text, .. }) = &outcome else { return outcome };
             let Some(RetryAfter(wait)) = RetryAfter::find(text).filter(|_| waited < LIMIT_PATIENCE) else {
                 return outcome;

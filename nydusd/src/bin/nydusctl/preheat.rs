@@ -22,7 +22,7 @@ IMAGE is a name as containerd has it. URL is hf://ORG/MODEL[@REVISION][/PATH], h
 must be configured in nydus-p2p.toml.
 
 This node reads the origin, and the others take from peers, so the credential stays here. Without --credential-file, an image uses \
-Docker's config.json, hf:// HF_TOKEN, and s3:// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+Docker's config.json or else kubelet's credential providers, hf:// HF_TOKEN, and s3:// the AWS key, profile or role of this command.
 
 Exit status: 0 if all wanted nodes hold all of it; else 1. Repeat the command to continue.";
 
@@ -65,7 +65,7 @@ pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
     let Options { url, nodes: Nodes(nodes), zone, platform, index, login, place, snapshotter_config } = options;
     let indexes = index || places::indexes_plain_images(snapshotter_config)?;
     let image = image_of_manifest_url(&url).map(|name| format!("oci://{name}"));
-    let mirror = place.mirror()?.with(login.credential(image.as_ref().unwrap_or(&url))?);
+    let mirror = login.log_in(place.mirror()?, image.as_ref().unwrap_or(&url)).await?;
     let mut screen = Screen::new();
     let show = |line| {
         if let Line::Update(report) = line {

@@ -31,6 +31,34 @@ pub(super) enum Keys {
     Chain(Arc<Renewed>),
 }
 
+/// The identity of this process at S3, by the credential chain. Cheap to clone.
+#[derive(Clone)]
+#[doc(hidden)]
+pub struct Role(Keys);
+
+impl std::fmt::Debug for Role {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Role").finish_non_exhaustive()
+    }
+}
+
+impl Role {
+    /// Looks nothing up yet. STS is asked in `region`, unless the environment names another.
+    pub fn of_process(region: &str) -> Self {
+        Self(Keys::chain(region))
+    }
+
+    /// Returns the key to sign with; `None` if the process has no identity.
+    pub async fn key(&self) -> Result<Option<Arc<AccessKey>>, RegistryError> {
+        self.0.current().await
+    }
+
+    /// Returns another key after the store has rejected `used`, if there is one.
+    pub async fn replace(&self, used: &Arc<AccessKey>) -> Result<Option<Arc<AccessKey>>, RegistryError> {
+        Ok(self.0.after_refusal(&Some(used.clone())).await?.filter(|key| key != used))
+    }
+}
+
 pub(super) struct Renewed {
     chain: Chain,
     state: Mutex<State>,

@@ -28,6 +28,26 @@ impl AccessKey {
         let token = Some(token.trim().to_owned()).filter(|token| !token.is_empty());
         Self { id: id.trim().into(), secret: secret.trim().into(), token, expires: None }
     }
+
+    /// Returns it as a user name and a password, in which a line break precedes the token.
+    #[doc(hidden)]
+    pub fn to_account(&self) -> (String, String) {
+        let token = self.token.as_ref().map(|token| format!("\n{token}")).unwrap_or_default();
+        (self.id.clone(), format!("{}{token}", self.secret))
+    }
+
+    /// Reads what [`Self::to_account`] returns.
+    #[doc(hidden)]
+    pub fn of_account(user: &str, password: &str) -> Self {
+        let (secret, token) = password.split_once('\n').unwrap_or((password, ""));
+        Self::new(user, secret, token)
+    }
+
+    /// Whether the end that its provider has stated has come.
+    #[doc(hidden)]
+    pub fn has_expired(&self) -> bool {
+        self.expires.is_some_and(|end| end <= SystemTime::now())
+    }
 }
 
 impl fmt::Debug for AccessKey {

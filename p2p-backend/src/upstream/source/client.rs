@@ -9,9 +9,10 @@ use http::header::{
     ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, CONTENT_ENCODING, LOCATION, RANGE, WWW_AUTHENTICATE,
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use nydus_host::input;
+use nydus_host::{input, text};
 use nydus_registry::registry::head::{content_range, length};
 use nydus_registry::registry::{Client, is_redirect};
+use nydus_registry::store::{AccessKey, Role};
 use prometheus_client::metrics::counter::Counter;
 use reqwest::Response;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -56,18 +57,24 @@ pub(crate) const S3_SCHEME: &str = "Shoal-S3 ";
 pub(crate) enum Account {
     Header(HeaderValue),
     S3(S3Key),
+    /// The mirror's own identity at S3.
+    Role(Role),
 }
 
 impl Account {
     /// Reads its password. Blocks.
     pub(crate) fn of(source: &SourceConfig) -> Result<Option<Self>, PrepareError> {
         let Some(Lend { username, password_file, s3_region, .. }) = &source.lend else { return Ok(None) };
+        // A checked configuration lacks the file only if it lends the role.
+        let Some(password_file) = password_file else {
+            return Ok(s3_region.as_deref().map(|region| Self::Role(Role::of_process(region))));
+        };
         let read = || {
             let text = input::read_text(password_file, input::MAX_CONFIG)?;
             let password = text.lines().next().map(str::trim).filter(|line| !line.is_empty());
             let password = password.ok_or_else(|| std::io::Error::other("its first line is empty"))?;
             let header = match (username, s3_region) {
-                (Some(id), Some(region)) => return Ok(Self::S3(S3Key::new(id, password, region))),
+                (Some(id), Some(region)) => return Ok(Self::S3(S3Key::new(AccessKey::new(id, password, ""), region))),
                 (Some(user), None) => {
                     format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(format!("{user}:{password}")))
                 }
@@ -166,7 +173,7 @@ impl SourceClient {
     }
 
     pub(crate) fn lends_s3(&self) -> bool {
-        matches!(self.account, Some(Account::S3(_)))
+        matches!(self.account, Some(Account::S3(_) | Account::Role(_)))
     }
 
     /// Whether the mirror signs a caller's requests for S3.
@@ -195,8 +202,32 @@ impl SourceClient {
     /// The same, but returns the first redirect that `suffices`.
     pub(crate) async fn send_until(
         &self,
+        request: Outgoing,
+        credential: &Credential,
+        mut suffices: impl FnMut(&Response) -> bool,
+    ) -> Result<Response, UpstreamError> {
+        let Some(Account::Role(role)) = self.account.as_ref().filter(|_| credential.is_lent) else {
+            return self.follow(request, credential, None, suffices).await;
+        };
+        let failed =
+            |error| self.invalid(format!("the mirror cannot get the key of its role: {}", text::report(&error)));
+        let lacking = || self.invalid("it has lend.role, but the mirror has no AWS role or key; give it one");
+        let key = Box::pin(role.key()).await.map_err(failed)?.ok_or_else(lacking)?;
+        let response = Box::pin(self.follow(request.clone(), credential, Some(&key), &mut suffices)).await?;
+        // S3 answers an expired token with 400, and a revoked key with 403.
+        if matches!(response.status().as_u16(), 400 | 403)
+            && let Some(key) = Box::pin(role.replace(&key)).await.map_err(failed)?
+        {
+            return Box::pin(self.follow(request, credential, Some(&key), suffices)).await;
+        }
+        Ok(response)
+    }
+
+    async fn follow(
+        &self,
         mut request: Outgoing,
         credential: &Credential,
+        role_key: Option<&Arc<AccessKey>>,
         mut suffices: impl FnMut(&Response) -> bool,
     ) -> Result<Response, UpstreamError> {
         let http = self.client.http();
@@ -209,7 +240,7 @@ impl SourceClient {
             }
             let hop = Box::pin(http.send_for(
                 Some(&self.url),
-                self.authorize(&request, credential),
+                self.authorize(&request, credential, role_key),
                 http.timeouts().first_byte,
             ));
             let response = match redirect.take() {
@@ -240,7 +271,12 @@ impl SourceClient {
         url.origin() == self.url.origin()
     }
 
-    fn authorize(&self, request: &Outgoing, credential: &Credential) -> reqwest::Request {
+    fn authorize(
+        &self,
+        request: &Outgoing,
+        credential: &Credential,
+        role_key: Option<&Arc<AccessKey>>,
+    ) -> reqwest::Request {
         let mut sent = reqwest::Request::new(request.method.clone(), request.url.clone());
         *sent.headers_mut() = request.headers.clone();
         *sent.body_mut() = request.body.clone().map(Into::into);
@@ -248,6 +284,9 @@ impl SourceClient {
             let header = |value: &HeaderValue| HeaderMap::from_iter([(AUTHORIZATION, value.clone())]);
             sent.headers_mut().extend(match self.account.as_ref().filter(|_| credential.is_lent) {
                 Some(Account::S3(key)) => key.sign(&request.method, &request.url),
+                Some(Account::Role(_)) => role_key
+                    .map(|key| S3Key::new(key.clone(), &self.region).sign(&request.method, &request.url))
+                    .unwrap_or_default(),
                 Some(Account::Header(value)) => header(value),
                 None => match credential.authorization.as_ref().map(|value| (value, self.s3_key(value))) {
                     Some((_, Some(key))) => key.sign(&request.method, &request.url),
@@ -264,7 +303,7 @@ impl SourceClient {
     fn s3_key(&self, authorization: &HeaderValue) -> Option<S3Key> {
         let encoded = authorization.as_bytes().strip_prefix(S3_SCHEME.as_bytes())?;
         let account = String::from_utf8(base64::engine::general_purpose::STANDARD.decode(encoded).ok()?).ok()?;
-        account.split_once(':').map(|(id, secret)| S3Key::new(id, secret, &self.region))
+        account.split_once(':').map(|(id, secret)| S3Key::new(AccessKey::of_account(id, secret), &self.region))
     }
 
     /// Requests a document, and reads all of it.

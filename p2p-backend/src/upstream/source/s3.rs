@@ -1,11 +1,13 @@
 //! Signs reads of S3.
 
+use std::sync::Arc;
+
 use http::{HeaderMap, Method};
 use nydus_registry::store::{AccessKey, Service};
 use url::Url;
 
 /// An access key for one region.
-pub(crate) struct S3Key(AccessKey, Service);
+pub(crate) struct S3Key(Arc<AccessKey>, Service);
 
 /// Returns the region in a host such as `bucket.s3.eu-west-1.amazonaws.com`, else the one that most other servers accept.
 pub(crate) fn region_of(url: &Url) -> String {
@@ -17,8 +19,8 @@ pub(crate) fn region_of(url: &Url) -> String {
 }
 
 impl S3Key {
-    pub(crate) fn new(id: &str, secret: &str, region: &str) -> Self {
-        Self(AccessKey::new(id, secret, ""), Service::S3 { region: region.into() })
+    pub(crate) fn new(key: impl Into<Arc<AccessKey>>, region: &str) -> Self {
+        Self(key.into(), Service::S3 { region: region.into() })
     }
 
     /// Returns the headers that authorize a request without a body; none if the key or the path cannot be signed.

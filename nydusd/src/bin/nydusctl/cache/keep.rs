@@ -37,7 +37,7 @@ pub(super) async fn pin(
 ) -> anyhow::Result<Outcome> {
     let url = url_of(survey, typed)?;
     let mut pinned: WithOmissions<Item> =
-        mirror.with(login.credential(&url)?).follow("/cache/pin", &Pin { url, expires }, "fetched").await?;
+        login.log_in(mirror, &url).await?.follow("/cache/pin", &Pin { url, expires }, "fetched").await?;
     if let Some(all) = &pinned.omissions.all_weights {
         let warning =
             format!("the key `weights` leaves files out; for `hf download` of all files in an outage, pin {all}");
