@@ -10,6 +10,7 @@ pub(crate) mod ledger;
 pub(crate) mod lister;
 pub(crate) mod listing;
 mod omissions;
+pub(crate) mod providers;
 pub(crate) mod put;
 pub(crate) mod reading;
 mod removals;
@@ -34,6 +35,7 @@ use address::Addresses;
 use artifact::Artifacts;
 use ledger::Ledger;
 use lister::Lister;
+use providers::Providers;
 use reading::Reader;
 use revisions::Revisions;
 use writing::Writer;
@@ -49,6 +51,7 @@ pub(crate) struct Collections {
     pub(crate) writer: Arc<Writer>,
     pub(crate) ledger: Arc<Ledger>,
     pub(crate) revisions: Arc<Revisions>,
+    pub(crate) providers: Arc<Providers>,
 }
 
 impl Collections {
@@ -69,7 +72,8 @@ impl Collections {
         let artifacts = Artifacts::new(services, proxy, logins, &reader);
         let revisions = Revisions::new(services);
         let lister = Lister::new(&addresses, catalog, &artifacts, &reader, &ledger, &revisions, settings);
-        Self { addresses, lister, reader, writer: Writer::new(services), ledger, revisions }
+        let providers = Providers::new(&addresses);
+        Self { addresses, lister, reader, writer: Writer::new(services), ledger, revisions, providers }
     }
 }
 

@@ -22,6 +22,7 @@ use crate::collections::address::Address;
 use crate::collections::artifact::Platform;
 use crate::collections::lister::Lister;
 use crate::collections::listing::{File, Listing, Shape};
+use crate::collections::providers::{Loan, Providers};
 use crate::collections::reading::Reader;
 use crate::collections::{Caller, Collections, Error};
 use crate::orders::{Answer, DEMAND, MAX_ANSWER, MAX_BYTES, MAX_PARTS, ORDER, Order, Part, Worker};
@@ -102,6 +103,7 @@ pub(crate) struct Preheater {
     driver: Arc<Driver>,
     peers: Arc<Peers>,
     lister: Arc<Lister>,
+    providers: Arc<Providers>,
     reader: Arc<Reader>,
     naming: Arc<Naming>,
     catalog: Arc<Catalog>,
@@ -120,6 +122,7 @@ impl Preheater {
             driver: services.driver.clone(),
             peers: services.peers.clone(),
             lister: collections.lister.clone(),
+            providers: collections.providers.clone(),
             reader: collections.reader.clone(),
             naming: proxy.naming.clone(),
             catalog: catalog.clone(),
@@ -135,7 +138,10 @@ impl Preheater {
         report: &Shown,
     ) -> Result<Report, Error> {
         caller.platform = asked.platform.as_deref().map(Platform::parse).transpose()?;
-        let named = self.lister.resolve(&asked.url, &mut caller).await?;
+        let resolve = |mut caller: Caller| {
+            Box::pin(async move { Ok((self.lister.resolve(&asked.url, &mut caller).await?, caller)) })
+        };
+        let ((named, caller), loan) = self.providers.with_loan(&asked.url, caller, resolve).await?;
         let listing = self.lister.with_signed_indexes(&named, &caller).await;
         if let Address::Put { .. } = listing.address {
             return Err(Error::Invalid("a put stays only on its replicas; repeat it with `--replicas`".into()));
@@ -174,7 +180,7 @@ impl Preheater {
         let others = Mutex::new(others);
         let followers = join_all((0..places).map(|_| run.fill_place(&others)));
         let (read, _) = tokio::select! {
-            done = join(run.read(&listing, &caller), followers) => done,
+            done = join(run.read(&listing, &caller, &loan), followers) => done,
             never = run.pause.control() => match never {},
             never = run.pause.watch(|known| self.worker.watch_demand(known)) => match never {},
         };
@@ -240,18 +246,22 @@ impl Run<'_> {
         state
     }
 
-    async fn read(&self, listing: &Listing, caller: &Caller) -> Result<(), String> {
+    async fn read(&self, listing: &Listing, caller: &Caller, loan: &Loan) -> Result<(), String> {
         let own = self.preheater;
         // For each part again, because tokens expire.
         let admit = |part: Part| async move {
             let file = listing.find(part.object()).ok_or("a file has left the listing")?;
             own.reader
-                .admit(file, caller)
+                .admit(file, &loan.apply(caller))
                 .await
                 .map_err(|error| error.about(format_args!("{:?}", file.path)).to_string())
         };
         let attempt = |at: usize| async move {
-            own.worker.carry_out(self.orders[at].clone(), admit).await.map_err(State::Failed)
+            let outcome = own.worker.carry_out(self.orders[at].clone(), admit).await;
+            if outcome.is_err() {
+                loan.renew().await;
+            }
+            outcome.map_err(State::Failed)
         };
         let begin = Instant::now();
         let mut window = Window::new(BOUNDS);
@@ -267,7 +277,7 @@ impl Run<'_> {
         };
         let state = tokio::select! {
             state = self.follow(0, attempt, done) => state,
-            why = self.await_outage(listing, caller) => State::Failed(format!("{why}; repeat the command when its origin is back")),
+            why = self.await_outage(listing, caller, loan) => State::Failed(format!("{why}; repeat the command when its origin is back")),
         };
         match state {
             State::Failed(why) => {
@@ -279,7 +289,7 @@ impl Run<'_> {
     }
 
     /// Returns the cause when this node makes no progress, and the origin keeps failing.
-    async fn await_outage(&self, listing: &Listing, caller: &Caller) -> Error {
+    async fn await_outage(&self, listing: &Listing, caller: &Caller, loan: &Loan) -> Error {
         let mut last = None;
         let mut failures = 0;
         loop {
@@ -290,9 +300,12 @@ impl Run<'_> {
                 .and_then(|at| self.orders.get(at)?.parts.first())
                 .filter(|part| is_stalled && part.pieces.is_some());
             let outcome = match part.and_then(|part| listing.find(part.object())) {
-                Some(file) => self.preheater.reader.confirm(file, caller).await,
+                Some(file) => self.preheater.reader.confirm(file, &loan.apply(caller)).await,
                 None => Ok(()),
             };
+            if outcome.is_err() {
+                loan.renew().await;
+            }
             failures = if outcome.is_ok() { 0 } else { failures + 1 };
             if let Some(error) = outcome.err().filter(|_| failures == OUTAGE_FAILURES) {
                 return error;

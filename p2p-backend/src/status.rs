@@ -7,6 +7,7 @@ mod failures;
 mod join;
 pub(crate) mod overview;
 pub(crate) mod page;
+pub(crate) mod registries;
 mod summary;
 
 use std::collections::HashMap;
@@ -16,6 +17,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use bytes::Bytes;
 use futures::future::join_all;
 use nydus_control::socket::status::{Cluster, Node, NodeState, Traffic, UnreadableImage};
+use nydus_control::socket::unshared::Unshared;
 use nydus_host::sync::lock;
 use nydus_scheduler::Peer;
 
@@ -35,6 +37,7 @@ use crate::upstream::Upstreams;
 use failures::Failures;
 use join::Reported;
 use overview::Overview;
+use registries::Registries;
 use summary::{Fetching, MAX_SLOW_PEERS, MAX_TRANSFERS, MAX_UNREADABLE, Summary, Symptoms};
 
 pub(crate) const SUMMARY: PeerRoute = DocumentRequest::Summary.route();
@@ -64,6 +67,7 @@ pub(crate) struct Status {
     tasks: Tasks,
     naming: Arc<Naming>,
     overview: Arc<Overview>,
+    pub(crate) registries: Arc<Registries>,
     symptoms: Mutex<Symptoms>,
     failures: Mutex<Failures>,
     /// The members that have vanished without leaving, and since when.
@@ -77,10 +81,11 @@ pub(crate) struct Status {
 pub(crate) struct Collected {
     pub(crate) full: Cluster,
     pub(crate) public: Cluster,
+    pub(crate) unshared: Unshared,
 }
 
 impl Status {
-    pub(crate) fn new(services: &Services, proxy: &Arc<Proxy>) -> Arc<Self> {
+    pub(crate) fn new(services: &Services, proxy: &Arc<Proxy>, registries: Arc<Registries>) -> Arc<Self> {
         Arc::new(Self {
             driver: services.driver.clone(),
             store: services.store.clone(),
@@ -92,6 +97,7 @@ impl Status {
             tasks: services.tasks.clone(),
             naming: proxy.naming.clone(),
             overview: Overview::new(services),
+            registries,
             symptoms: Mutex::default(),
             failures: Mutex::default(),
             lost: Mutex::default(),
@@ -161,7 +167,9 @@ impl Status {
         others.insert(0, Reported { node: own.as_ref().map(describe).unwrap_or_default(), summary });
         let join = move || {
             let cluster = |shows_private| Cluster { time, unasked, ..join::join(&others, shows_private) };
-            Collected { full: cluster(true), public: cluster(false) }
+            let mut unshared = Unshared::default();
+            others.iter().for_each(|other| registries::merge(&mut unshared, &other.summary.unshared));
+            Collected { full: cluster(true), public: cluster(false), unshared }
         };
         self.tasks.blocking(join).await
     }
@@ -231,6 +239,7 @@ impl Status {
             problems,
             unreadable,
             slow_peers: self.slow_peers(),
+            unshared: self.registries.unshared(&[]),
             names: self.names.all(),
             held: blobs.iter().take(MAX_BLOBS).map(|(digest, blob, _)| (key(&[&digest.0]), blob.cached)).collect(),
             fetching: fetching.collect(),

@@ -9,7 +9,7 @@ mod answer;
 mod challengers;
 pub(crate) mod consent;
 pub(crate) mod files;
-mod hosts;
+pub(crate) mod hosts;
 pub(crate) mod hub;
 pub(crate) mod index;
 mod link;

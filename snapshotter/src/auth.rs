@@ -2,6 +2,8 @@
 
 pub mod credentials;
 pub mod keychain;
+#[doc(hidden)]
+pub mod lending;
 mod lookups;
 pub mod providers;
 pub(crate) mod search;

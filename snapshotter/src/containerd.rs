@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use containerd_snapshots::api::types::Mount;
 use nydus_containerd::messages::{
-    self, Blob, Blobs, Delete, DeleteResource, Filters, Images, Lease, Named, Names, Plugins, Resource, WriteBlob,
-    named,
+    self, Blob, Blobs, Containers, Delete, DeleteResource, Filters, Images, Lease, Named, Names, Plugins, Resource,
+    WriteBlob, named,
 };
 use nydus_containerd::{Code, Connection, Status, service};
 use prost::Message;
@@ -132,6 +132,13 @@ impl Containerd {
     pub(crate) async fn has_container(&self, namespace: &str, id: &str) -> Result<bool, Status> {
         let method = service("containers.v1.Containers/Get");
         Ok(unless_absent(self.0.call::<()>(&method, Some(namespace), named(id))).await?.is_some())
+    }
+
+    /// Returns the labels of a container or a sandbox; none if there is no such.
+    pub(crate) async fn container_labels(&self, namespace: &str, id: &str) -> Result<HashMap<String, String>, Status> {
+        let method = service("containers.v1.Containers/Get");
+        let found: Option<Containers> = unless_absent(self.0.call(&method, Some(namespace), named(id))).await?;
+        Ok(found.into_iter().flat_map(|found| found.all).flat_map(|container| container.labels).collect())
     }
 
     pub(crate) async fn has_blob(&self, namespace: &str, digest: &str) -> Result<bool, Status> {

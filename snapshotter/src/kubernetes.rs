@@ -1,5 +1,6 @@
 //! Optional use of the Kubernetes API: pull Secrets in, Events out. Nothing waits for it.
 
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -37,17 +38,45 @@ pub(crate) async fn client(kubeconfig: &Path) -> anyhow::Result<Client> {
     Ok(Client::try_from(config)?)
 }
 
-/// Creates a Warning on the Node.
-pub(crate) async fn create_event(kubeconfig: &Path, node: &str, reason: &str, message: &str) -> anyhow::Result<()> {
+/// A pod, as kubelet has named it to the runtime.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Pod {
+    namespace: String,
+    name: String,
+    uid: String,
+}
+
+impl Pod {
+    /// Reads the labels of a container or a sandbox.
+    pub(crate) fn of(labels: &HashMap<String, String>) -> Option<Self> {
+        let label = |name: &str| labels.get(&format!("io.kubernetes.pod.{name}")).cloned();
+        Some(Self { namespace: label("namespace")?, name: label("name")?, uid: label("uid")? })
+    }
+}
+
+/// Creates a Warning on a pod of the Node, or without one on the Node.
+pub(crate) async fn create_event(
+    kubeconfig: &Path,
+    node: &str,
+    pod: Option<&Pod>,
+    reason: &str,
+    message: &str,
+) -> anyhow::Result<()> {
     let now = Some(Time(Timestamp::now()));
     let named = |text: &str| Some(text.to_owned());
-    let event = Event {
-        metadata: ObjectMeta { generate_name: Some(format!("{node}.")), ..ObjectMeta::default() },
+    let (kind, name, uid) = match pod {
+        Some(pod) => ("Pod", &*pod.name, &*pod.uid),
         // kubelet too uses the name as UID, and `kubectl describe node` looks for it.
+        None => ("Node", node, node),
+    };
+    let namespace = pod.map(|pod| &*pod.namespace);
+    let event = Event {
+        metadata: ObjectMeta { generate_name: Some(format!("{name}-")), ..ObjectMeta::default() },
         involved_object: ObjectReference {
-            kind: named("Node"),
-            name: named(node),
-            uid: named(node),
+            kind: named(kind),
+            namespace: namespace.and_then(named),
+            name: named(name),
+            uid: named(uid),
             ..ObjectReference::default()
         },
         type_: named("Warning"),
@@ -60,7 +89,8 @@ pub(crate) async fn create_event(kubeconfig: &Path, node: &str, reason: &str, me
         ..Event::default()
     };
     let create = async {
-        Api::namespaced(client(kubeconfig).await?, "default").create(&PostParams::default(), &event).await?;
+        let events = Api::namespaced(client(kubeconfig).await?, namespace.unwrap_or("default"));
+        events.create(&PostParams::default(), &event).await?;
         Ok(())
     };
     tokio::time::timeout(API_TIMEOUT, create).await?

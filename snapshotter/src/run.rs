@@ -33,6 +33,7 @@ use crate::snapshots::cache::Cache;
 use crate::snapshots::estargz::Indexer;
 use crate::snapshots::plain::PlainImages;
 use crate::snapshots::plain::mirror::Mirror;
+use crate::snapshots::plain::registries;
 use crate::snapshots::plain::sharing::Sharing;
 use crate::snapshots::{self, Snapshots, overlay};
 use crate::status::full_text;
@@ -92,6 +93,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     let meta = Arc::new(Meta::open(&layout.records()).context("opening the snapshot database")?);
 
     let (work_dir, exclusive) = work_dir(&config, &template, &layout);
+    let lent = providers.as_ref().map(|[config, programs]| Arc::new(Providers::new(config, programs)));
     let keychain = Keychain::with_providers(providers.map(|[config, programs]| Providers::new(&config, &programs)));
     let settings = daemons::Settings {
         nydusd,
@@ -122,11 +124,18 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     };
     let hosts = Watcher::start(hosts, layout.hosts(), mirror.clone(), daemons.repositories().caller());
     tokio::spawn(trim_heap_periodically());
+    if let Some(providers) = lent {
+        tokio::spawn(crate::auth::lending::serve(mirror.clone(), move |image| {
+            let providers = providers.clone();
+            async move { Ok(crate::blocking::spawn(move || providers.issue(&image)).await?) }
+        }));
+    }
     tokio::spawn(daemons::failures::keep_reporting(daemons.clone(), mirror.clone()));
     let (repositories, mirror) = (daemons.repositories().clone(), Mirror::at(&mirror));
     let is_indexing = plain.cluster_index;
     let plain =
         PlainImages::start(plain, indexer.clone(), mirror.clone(), layout.clone(), meta.clone(), daemons.clone());
+    tokio::spawn(registries::keep_reporting(mirror.clone(), repositories.changes()));
     if shares_content || is_indexing {
         let name = shares_content.then(|| Name::of(layout.root()));
         tokio::spawn(Sharing { mirror, meta: meta.clone(), plain: plain.clone(), name }.run(repositories.changes()));
@@ -140,7 +149,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     }
     let event_target = kubernetes.event_node.map(|node| (kubernetes.kubeconfig, node));
     if let Some((kubeconfig, node)) = event_target.clone() {
-        tokio::spawn(events::report(daemons.clone(), kubeconfig, node));
+        tokio::spawn(events::report(daemons.clone(), meta.clone(), kubeconfig, node));
     }
 
     let cache = Arc::new(Cache::new(work_dir, exclusive));

@@ -301,6 +301,11 @@ impl Node {
             "name": "false", "matchImages": [registry], "defaultCacheDuration": "0s", "tokenAttributes": {},
             "apiVersion": "credentialprovider.kubelet.k8s.io/v1",
         });
+        self.add_provider(&provider)
+    }
+
+    /// Restarts the snapshotter with one credential provider, whose program is in `/bin`.
+    pub fn add_provider(&mut self, provider: &Value) -> Result<()> {
         let providers = self.dir.join("providers.json");
         std::fs::write(&providers, json!({"providers": [provider]}).to_string())?;
         let section = format!(

@@ -4,8 +4,10 @@ mod detect;
 mod equivalents;
 mod index;
 mod parity;
+mod providers;
 mod sharing;
 mod signed;
+mod unshared;
 
 use anyhow::{Context, Result, ensure};
 use nydus_rafs::Algorithm;

@@ -9,7 +9,9 @@
 pub mod collections;
 pub mod plain;
 pub mod preheat;
+pub mod providers;
 pub mod status;
+pub mod unshared;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

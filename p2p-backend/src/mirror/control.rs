@@ -7,10 +7,13 @@
 //! | `/files`, `/images`, `/puts`, `/cache/pin`, `/cache/unpin`, `/cache/rm` | see [`nydus_control::socket::collections`] |
 //! | `PUT /hosts`, `GET /hosts` | replaces the [hosts of registries](nydus_registry::hosts); returns the sha256 of those in force |
 //! | `/status`, `/status/failures` | see [`nydus_control::socket::status`] |
+//! | `/status/registries`, `/status/unshared` | see [`nydus_control::socket::unshared`] |
+//! | `/providers` | see [`nydus_control::socket::providers`] |
 //! | `/indexes`, `/store` | see [`nydus_control::socket::plain`] |
 
 mod collections;
 mod plain;
+mod unshared;
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -100,6 +103,7 @@ impl Control {
         let router = router
             .with_state(services.clone())
             .merge(plain::routes(&services, features.clone()))
+            .merge(unshared::routes(features.status.clone()))
             .merge(collections::routes(features))
             .layer(DefaultBodyLimit::max(MAX_BODY));
         loop {

@@ -24,6 +24,7 @@ use crate::services::Services;
 use crate::settings::Settings;
 use crate::sources::catalog::Catalog;
 use crate::status::Status;
+use crate::status::registries::Registries;
 use crate::tasks::Tasks;
 use crate::upstream::hub::shortcut;
 use crate::{documents, status};
@@ -76,8 +77,9 @@ impl Features {
         parser: RequestParser,
         listen: SocketAddr,
     ) -> Arc<Self> {
-        let hosts = HostsFile::open(services, &settings.data_dir);
         let proxy = Proxy::new(services, settings, parser);
+        let registries = Arc::new(Registries::new(proxy.parser.clone(), listen));
+        let hosts = HostsFile::open(services, &settings.data_dir, registries.clone());
         let catalog = Catalog::new(services, settings);
         let logins = Logins::new(services);
         let collections = Collections::open(services, settings, listen, &proxy, &catalog, &logins).await;
@@ -89,7 +91,7 @@ impl Features {
         let worker = Worker::new(services);
         let preheater = Preheater::new(services, &collections, &proxy, &catalog, &worker);
         let indexes = Indexes::new(services, &collections, &proxy);
-        let status = Status::new(services, &proxy);
+        let status = Status::new(services, &proxy, registries);
         pins.scope_records().await;
         Arc::new(Self {
             hosts,

@@ -10,6 +10,7 @@ use nydus_rafs::Algorithm;
 use nydus_registry::hosts::{FILE, Hosts};
 
 use crate::services::Services;
+use crate::status::registries::Registries;
 use crate::transfer::Driver;
 use crate::upstream::Upstreams;
 
@@ -18,17 +19,19 @@ pub(super) struct HostsFile {
     path: PathBuf,
     driver: Arc<Driver>,
     upstreams: Arc<Upstreams>,
+    registries: Arc<Registries>,
     /// Of the table in force.
     sha256: Mutex<String>,
 }
 
 impl HostsFile {
     /// Puts the saved table into force. Blocks.
-    pub(super) fn open(services: &Services, data_dir: &Path) -> Arc<Self> {
+    pub(super) fn open(services: &Services, data_dir: &Path, registries: Arc<Registries>) -> Arc<Self> {
         let file = Self {
             path: data_dir.join(FILE),
             driver: services.driver.clone(),
             upstreams: services.upstreams.clone(),
+            registries,
             sha256: Mutex::default(),
         };
         if let Err(error) = input::read(&file.path, input::MAX_STATE).and_then(|saved| file.apply(&saved))
@@ -55,6 +58,7 @@ impl HostsFile {
     fn apply(&self, table: &[u8]) -> io::Result<()> {
         let hosts: Hosts = serde_json::from_slice(table)?;
         let mut sha256 = lock(&self.sha256);
+        self.registries.set_hosts(&hosts);
         if self.upstreams.links().follow(hosts, |registry| self.driver.lend(registry)) {
             self.driver.auth_cache(|cache, _| cache.revoke_all());
         }

@@ -102,7 +102,7 @@ pub(crate) enum Refused {
     NoRegistry,
     /// A registry that is not configured.
     #[error(
-        "registry `{0}` is not configured on this mirror; add a [[registry]] entry with this name to its configuration"
+        "registry `{0}` is not configured on this mirror; add a [[registry]] entry with this name to its configuration, or in the chart to `registries`"
     )]
     Registry(String),
     /// An unsupported header.

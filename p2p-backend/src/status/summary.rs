@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use nydus_control::socket::status::Traffic;
+use nydus_control::socket::unshared::Unshared;
 use serde::{Deserialize, Serialize};
 
 use super::RECENT;
@@ -30,6 +31,7 @@ pub(super) struct Summary {
     pub(super) unreadable: Vec<String>,
     /// The addresses of the members that it passes over.
     pub(super) slow_peers: Vec<String>,
+    pub(super) unshared: Unshared,
     pub(super) names: Vec<Name>,
     /// The cached bytes of its largest blobs.
     pub(super) held: HashMap<Key, u64>,

@@ -13,6 +13,7 @@ use nydus_registry::Credential;
 use nydus_registry::hosts::{Host, Hosts, is_same_host};
 use nydus_registry::http::{HttpError, Pools, Reach};
 use nydus_registry::registry::{Client, ClientOptions, RegistryError};
+use url::Url;
 
 use super::Call;
 use super::challengers::Challengers;
@@ -22,6 +23,12 @@ use super::link::Link;
 const SILENCE: Duration = Duration::from_secs(2);
 /// Such a host is asked after the others for this long.
 const SILENT_FOR: Duration = Duration::from_secs(60);
+
+/// Whether a URL is that of the mirror that listens at `listen`.
+pub(crate) fn is_own_host(url: &Url, listen: SocketAddr) -> bool {
+    let own = if listen.ip().is_unspecified() { format!("localhost:{}", listen.port()) } else { listen.to_string() };
+    is_same_host(url, &own)
+}
 
 /// The node's hosts, as this mirror may use them.
 #[derive(Debug, Clone)]
@@ -34,13 +41,8 @@ pub(super) struct Table {
 impl Table {
     /// Returns the hosts of a registry, without this mirror itself.
     pub(super) fn of(&self, registry: &str) -> Vec<Host> {
-        let own = if self.listen.ip().is_unspecified() {
-            format!("localhost:{}", self.listen.port())
-        } else {
-            self.listen.to_string()
-        };
         let mut hosts = self.hosts.of(registry);
-        hosts.retain(|host| !host.url().is_some_and(|url| is_same_host(&url, &own)));
+        hosts.retain(|host| !host.url().is_some_and(|url| is_own_host(&url, self.listen)));
         if hosts.is_empty() { vec![Host::default()] } else { hosts }
     }
 

@@ -39,7 +39,7 @@ pub(crate) async fn watch(sources: Sources, events: Option<(PathBuf, String)>) {
                 "{image} was made from a peer's false checksums; remove it, and stop its {count} containers: {}",
                 named.join(", ")
             );
-            if let Err(error) = kubernetes::create_event(kubeconfig, node, "ImageRefuted", &message).await {
+            if let Err(error) = kubernetes::create_event(kubeconfig, node, None, "ImageRefuted", &message).await {
                 tracing::warn!(error = text::report(&*error), "cannot create an Event");
             }
         }

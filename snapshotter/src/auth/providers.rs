@@ -164,6 +164,12 @@ impl Providers {
         credentials(self.matching(image).into_iter().flat_map(accounts), image).into_iter().next()
     }
 
+    /// Like [`Self::find`], but runs the providers even if their responses are cached.
+    #[doc(hidden)]
+    pub fn issue(&self, image: &str) -> Option<ResolvedCredential> {
+        self.matching(image).iter().find_map(|provider| self.renew(provider, image).found.into_iter().next())
+    }
+
     /// Blocks.
     pub(super) fn unrenewable(&self) -> Unrenewable {
         let mut providers = Configuration::read(&self.config).providers;

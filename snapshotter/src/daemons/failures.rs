@@ -23,6 +23,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FailedReads {
     pub(crate) image: String,
+    /// The snapshots with that name whose reads have failed.
+    pub(crate) snapshots: Vec<u64>,
     pub(crate) cause: String,
     pub(crate) count: u64,
     /// The last one.
@@ -74,8 +76,10 @@ fn by_image(meta: &Meta, failures: Vec<(String, Failure)>) -> Result<Vec<FailedR
     for (daemon, Failure { mountpoint, cause, count, error, age }) in failures {
         let Some((instance, _)) = image_at(meta, &daemon, &mountpoint)? else { continue };
         let image = instance.image.unwrap_or_else(|| format!("snapshot {}", instance.id));
-        let new = FailedReads { image: image.clone(), cause: cause.clone(), count: 0, error, age };
+        let new =
+            FailedReads { image: image.clone(), snapshots: Vec::new(), cause: cause.clone(), count: 0, error, age };
         let known = all.entry((image, cause)).or_insert(new);
+        known.snapshots.push(instance.id);
         known.count += count;
         known.age = known.age.min(age);
     }

@@ -17,6 +17,7 @@
 //! | `builder` | runs `nydus-image index` |
 //! | `indexing`, `proof` | index the layers that this node has unpacked, and check the indexes of other nodes |
 //! | `sharing` | hands the images in containerd's content store to the mirror |
+//! | `registries` | tells the mirror which registries those images are from |
 //! | `mirror` | the calls of the mirror's control socket |
 
 mod builder;
@@ -29,6 +30,8 @@ mod manifest;
 pub(crate) mod mirror;
 mod proof;
 mod reason;
+#[doc(hidden)]
+pub mod registries;
 pub(crate) mod sharing;
 mod signed;
 mod signers;

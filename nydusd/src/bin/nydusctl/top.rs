@@ -5,9 +5,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use hyper::StatusCode;
 use nydus_control::socket::status::{Cluster, Node, NodeState, Traffic};
+use nydus_control::socket::unshared::{Unshared, has_chart};
 use nydus_host::space::Size;
 use nydusd::api::failures::Failure;
+use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use crate::cache::places::{Flags, Places};
@@ -34,6 +37,7 @@ pub(super) struct Options {
 #[derive(Default)]
 struct Sample {
     cluster: Option<Cluster>,
+    unshared: Unshared,
     /// With the bytes in nydusd's cache.
     images: Vec<(Image, u64)>,
     /// From nydusd itself, so that they show without a mirror or a snapshotter.
@@ -41,8 +45,26 @@ struct Sample {
     notes: Vec<String>,
 }
 
-async fn ask(mirror: &Mirror) -> anyhow::Result<Cluster> {
-    let response = async { mirror::whole(mirror.get("/status", &[], 0).await?).await };
+async fn ask(mirror: &Mirror) -> anyhow::Result<(Cluster, Unshared)> {
+    let cluster: Cluster = get(mirror, "/status").await?;
+    if cluster.nodes.iter().all(|node| node.address.is_empty()) {
+        // A mirror without a cluster has nobody to share with.
+        return Ok((cluster, Unshared::default()));
+    }
+    let unshared = match get(mirror, "/status/unshared").await {
+        Err(error) if is_unknown_route(&error) => Unshared::default(),
+        unshared => unshared?,
+    };
+    Ok((cluster, unshared))
+}
+
+/// Whether the mirror is of an earlier release.
+fn is_unknown_route(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(mirror::Failure::Refused { status: StatusCode::NOT_FOUND, .. }))
+}
+
+async fn get<T: DeserializeOwned>(mirror: &Mirror, path: &str) -> anyhow::Result<T> {
+    let response = async { mirror::whole(mirror.get(path, &[], 0).await?).await };
     let Ok(body) = tokio::time::timeout(TIMEOUT, response).await else {
         anyhow::bail!("the mirror does not answer within {TIMEOUT:?}; see the log of nydus-p2p");
     };
@@ -55,7 +77,8 @@ async fn sample(places: &Places, mirror: Option<&Mirror>) -> Sample {
     let failures = survey.failures().await;
     let (images, mut notes) = survey.into_images();
     let cluster = cluster.and_then(|cluster| cluster.inspect_err(|error| notes.insert(0, error.to_string())).ok());
-    Sample { cluster, images, failures, notes }
+    let (cluster, unshared) = cluster.unzip();
+    Sample { cluster, unshared: unshared.unwrap_or_default(), images, failures, notes }
 }
 
 pub(super) async fn run(Options { once, places }: Options, sock: Option<PathBuf>, raw: bool) -> anyhow::Result<()> {
@@ -68,7 +91,9 @@ pub(super) async fn run(Options { once, places }: Options, sock: Option<PathBuf>
             json!({"names": names, "size": size, "cached": cached, "complete": complete, "containers": containers})
         });
         let images: Vec<_> = images.collect();
-        let all = json!({"cluster": now.cluster, "images": images, "failures": now.failures, "notes": now.notes});
+        let all = json!({
+            "cluster": now.cluster, "unshared": now.unshared, "images": images, "failures": now.failures, "notes": now.notes,
+        });
         terminal::output(&if raw { terminal::json(&all) } else { draw(&now, None, usize::MAX) })?;
         anyhow::ensure!(now.notes.is_empty(), "the result is incomplete: see the notes");
         return Ok(());
@@ -100,7 +125,10 @@ fn section<const N: usize>(
     if rows.len() > 1 { format!("\n\n{}{more}", table(&rows, numbers)) } else { String::new() }
 }
 
-fn draw(Sample { cluster, images, failures, notes }: &Sample, earlier: Option<&Cluster>, most: usize) -> String {
+fn draw(sample: &Sample, earlier: Option<&Cluster>, most: usize) -> String {
+    let Sample { cluster, unshared, images, failures, notes } = sample;
+    let unshared = unshared.explain(has_chart()).into_iter().map(|(what, fix)| [what, fix.to_owned()]);
+    let unshared = section(["NOT COUNTED ABOVE", "FIX"], unshared, 0..0, most);
     let notes: String = notes.iter().map(|note| format!("Note: {}\n", escape(note))).collect();
     let unknown = |known: Option<String>| known.unwrap_or_else(|| "-".into());
     let images = images.iter().map(|(image, cached)| {
@@ -122,7 +150,7 @@ fn draw(Sample { cluster, images, failures, notes }: &Sample, earlier: Option<&C
         .iter()
         .map(|it| [it.count.to_string(), format!("{} s ago", it.age), it.cause.clone(), it.error.clone()]);
     let failures = section(["FAILED READS", "LAST", "CAUSE", "ERROR ON THIS NODE"], failures, 0..2, most);
-    format!("{notes}{cluster}{failures}{images}").trim_matches('\n').to_owned()
+    format!("{notes}{cluster}{unshared}{failures}{images}").trim_matches('\n').to_owned()
 }
 
 fn draw_cluster(cluster: &Cluster, earlier: Option<&Cluster>, reads_fail: bool, most: usize) -> String {

@@ -17,7 +17,7 @@ use nydus_host::sync::lock;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::collections::{Caller, Error, Progress};
+use crate::collections::{Caller, Collections, Error, Progress};
 use crate::mirror::features::Features;
 use crate::origin::Listener;
 use crate::preheat::Shown;
@@ -50,6 +50,8 @@ pub(super) fn routes(features: Arc<Features>) -> Router {
         .route("/puts/{id}", post(finish_put))
         .route("/puts/{id}/{sha256}", put(receive))
         .route("/preheat", post(preheat))
+        .route("/providers/question", post(next_question))
+        .route("/providers/answer", post(answer))
         .route("/cache/pin", post(pin))
         .route("/cache/unpin", post(|own, body| release(own, body, false)))
         .route("/cache/rm", post(|own, body| release(own, body, true)))
@@ -104,11 +106,24 @@ async fn list(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
 
 async fn content(State(own): Own, Query(Content { url, object }): Query<Content>, request: Request) -> Reply {
     let (request, _) = request.into_parts();
-    let mut caller = Caller::new(&request.headers, Listener::Node);
-    own.collections
-        .reader
-        .content(&*own.collections.lister.recall(&url, &mut caller).await?, &object, &caller, &request)
-        .await
+    let Collections { lister, reader, providers, .. } = &own.collections;
+    let (url, object, request) = (&url, &object, &request);
+    let read = |mut caller: Caller| {
+        Box::pin(
+            async move { reader.content(&*lister.recall(url, &mut caller).await?, object, &caller, request).await },
+        )
+    };
+    // A preheat reads the layers that it indexes.
+    Ok(providers.with_loan(url, Caller::new(&request.headers, Listener::Node), read).await?.0)
+}
+
+async fn next_question(State(own): Own) -> Reply {
+    Ok(Json(own.collections.providers.next_question().await).into_response())
+}
+
+async fn answer(State(own): Own, body: Bytes) -> Reply {
+    own.collections.providers.answer(parse(&body)?);
+    Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 async fn status(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {

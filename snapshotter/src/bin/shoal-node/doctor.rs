@@ -4,11 +4,13 @@ mod host;
 mod image;
 mod runtime;
 mod services;
+pub(crate) mod sharing;
 
 use std::fmt::Display;
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
+use nydus_control::socket::unshared::has_chart;
 use nydus_host::text;
 use nydus_snapshotter::layout::Layout;
 
@@ -59,6 +61,11 @@ impl Findings {
     }
 }
 
+/// Names a setting as the operator changes it: by its key in a file, or by its value if the chart writes that file.
+fn setting(key: &str, value: &str) -> String {
+    if has_chart() { format!("the chart's value {value}") } else { key.to_owned() }
+}
+
 pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "run this as root");
     let (found, mut count) = (&mut Findings::default(), 0);
@@ -96,8 +103,11 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let mirror = found.check(services::MirrorConfig::load(&path), format!("correct {}", path.display())).flatten();
     let has_mirror = services::mirror(found, template.as_ref(), config).await;
     count += found.print("mirror");
-    services::cluster(found, mirror.as_ref().filter(|_| has_mirror)).await;
+    let is_in_cluster = services::cluster(found, mirror.as_ref().filter(|_| has_mirror)).await;
     count += found.print("cluster");
+    if let Some(mirror) = mirror.as_ref().filter(|_| is_in_cluster) {
+        sharing::print(&mirror.data_dir, options.image.as_deref()).await;
+    }
     host::credentials(found, &settings, template.as_ref());
     count += found.print("credentials");
     let directories = [Some(config.root.clone()), config.cache.clone(), mirror.map(|mirror| mirror.data_dir)];

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use nydus_host::text;
+use nydus_snapshotter::auth::providers::Providers;
 
 use crate::document::Document;
 use crate::journal::History;
@@ -44,6 +45,10 @@ impl ProviderPaths {
         // The command of a stopped unit may have variables in place of paths.
         let paths = paths.filter(|(config, programs)| config.exists() && programs.exists());
         Ok(paths.map(|(config, programs)| Self { config, programs }))
+    }
+
+    pub(crate) fn providers(&self) -> Providers {
+        Providers::new(&self.config, &self.programs)
     }
 
     /// Sets them in the snapshotter's configuration, unless the operator has decided on providers there.

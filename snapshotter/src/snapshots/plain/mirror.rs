@@ -1,5 +1,6 @@
 //! The routes for plain images on the control socket of the node's mirror; see [`nydus_control::socket::plain`].
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -47,6 +48,10 @@ impl Mirror {
 
     async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
         Ok(serde_json::from_slice(&self.call(Method::POST, path, json(body)?).await?)?)
+    }
+
+    pub(super) async fn set_registries(&self, registries: &BTreeSet<String>) -> Result<()> {
+        self.call(Method::PUT, "/status/registries", json(registries)?).await.map(drop)
     }
 
     /// Returns what the cluster knows of each layer.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use nydus_control::socket::unshared::has_chart;
 use nydus_host::text;
 use nydus_rafs::Algorithm;
 use nydus_registry::image::{Descriptor, Manifest};
@@ -17,7 +18,7 @@ use nydus_snapshotter::layout::Layout;
 use nydus_snapshotter::snapshots::plain::NotLazy;
 use nydusd::config::Template;
 
-use super::{Findings, services};
+use super::{Findings, services, setting};
 use crate::Node;
 use crate::containerd::Containerd;
 use crate::images::SNAPSHOT_REF;
@@ -62,7 +63,8 @@ pub(super) async fn check(
         Some(404) => "check the name and the tag".to_owned(),
         Some(_) => "check the registry".to_owned(),
         None => format!(
-            "check the name and the network; for a private CA or a registry without TLS, correct containerd's hosts.toml, or set ca_cert_files or scheme in {path}"
+            "check the name and the network; for a private CA or a registry without TLS, correct containerd's hosts.toml, or set {}",
+            setting(&format!("ca_cert_files or scheme in {path}"), "registries[].ca")
         ),
     };
     let selected = match fetched {
@@ -157,11 +159,25 @@ async fn format(
         Err(error) => found.note(format!("its layers on this node were not checked: {}", text::report(&*error))),
     }
     let convert = format!("run `nydusify convert --source {image} --target-suffix=-nydus`, and use that image");
-    let sign = format!("run `nydusify index {image} --key FILE` with a key of image.index_keys");
+    let sign =
+        format!("run `nydusify index {image} --key FILE` with a key of {}", setting("image.index_keys", "indexKeys"));
     let sign_again = format!("{sign}; a node that has the image must then remove it and pull it again");
     let or_sign = format!("{sign}, or {convert}");
-    let or_index = format!("set experimental.enable_cluster_index on all nodes, or {or_sign}");
-    let text = reason.to_string();
+    let or_index = format!(
+        "{sign}; or set {}; or {convert}",
+        setting("experimental.enable_cluster_index on all nodes", "lazyPlainImages")
+    );
+    let detect = "experimental.enable_index_detect";
+    let detect = setting(detect, &format!("snapshotter.config.{detect}"));
+    let detect = format!("set {detect}, or convert it without --merge-platform, to a tag of its own");
+    let estargz = setting("experimental.enable_stargz = true, and restart the snapshotter", "lazyEstargz=true");
+    let estargz = format!("set {estargz}");
+    let mut text = reason.to_string();
+    if has_chart() {
+        text = text
+            .replace("experimental.enable_cluster_index", "lazyPlainImages")
+            .replace("image.index_keys", "indexKeys");
+    }
     let (why, fix) = match reason {
         NotLazy::OwnImage
         | NotLazy::Stored
@@ -175,16 +191,11 @@ async fn format(
             }
             return None;
         }
-        NotLazy::Off if *hides_nydus => (
-            "containerd takes the original from an image index that has both",
-            "set experimental.enable_index_detect, or convert it without --merge-platform, to a tag of its own",
-        ),
+        NotLazy::Off if *hides_nydus => ("containerd takes the original from an image index that has both", &*detect),
         NotLazy::Off if is_estargz && config.estargz => {
             ("eStargz needs nydus-image, which is missing", "install Shoal again, or correct daemon.nydusimage_path")
         }
-        NotLazy::Off if is_estargz => {
-            ("eStargz is turned off", "set experimental.enable_stargz = true, and restart the snapshotter")
-        }
+        NotLazy::Off if is_estargz => ("eStargz is turned off", &*estargz),
         NotLazy::Off if manifest.layers.iter().any(has_toc) => ("its lowest layer is not eStargz", &*convert),
         NotLazy::Off => (&*text, &*or_index),
         NotLazy::ForeignHandler(_) => (&*text, &*convert),
@@ -234,6 +245,10 @@ fn providers(settings: &Settings) -> Option<Providers> {
 fn route(image: &Reference, template: Template, settings: &Settings) -> Result<Route> {
     let config = &settings.config;
     let keychain = Keychain::with_providers(providers(settings));
+    // A mount would not wait for a slow provider, and ask it again later.
+    if let Some(credential) = keychain.provided(image) {
+        keychain.keep(image, credential.into());
+    }
     let labels = [(IMAGE_REF.to_owned(), image.to_string())].into();
     let filled = template::fill(template, 0, &labels, &config.root, config.skip_verify, &keychain, None)?;
     let options = RouteOptions { deadline: READ_TIMEOUT, ..RouteOptions::default() };

@@ -15,7 +15,7 @@ use nydusd::api::failures::Failure;
 use nydusd::config::Template;
 use serde::Deserialize;
 
-use super::Findings;
+use super::{Findings, setting};
 use crate::client::Client;
 use crate::install::SNAPSHOTTER_UNIT;
 use crate::{http, journal, service};
@@ -33,7 +33,10 @@ pub(super) async fn snapshotter(found: &mut Findings, config: &Config) {
         found.problem("it will not start at the next boot", "run `systemctl enable nydus-snapshotter`");
     }
     if config.end_on_close {
-        found.problem("its restart takes the files of running containers away", "set cleanup_on_close = false");
+        found.problem(
+            "its restart takes the files of running containers away",
+            format!("set {}", setting("cleanup_on_close = false", "snapshotter.config.cleanup_on_close=false")),
+        );
     }
 }
 
@@ -109,7 +112,10 @@ pub(super) async fn mirror(found: &mut Findings, template: Option<&Template>, co
         match http::get_tcp(&address, url.path()).await {
             Err(error) if http::status(&error).is_none_or(|status| status >= 500) => found.problem(
                 format!("nydusd bypasses it: {}", text::report(&*error)),
-                format!("{RESTART_MIRROR}; or remove it from `mirrors` in {}", config.template.display()),
+                format!(
+                    "{RESTART_MIRROR}; or remove it from `mirrors` in {}",
+                    setting(&config.template.display().to_string(), "snapshotter.nydusdConfig")
+                ),
             ),
             _ => found.note(url),
         }
@@ -139,16 +145,23 @@ impl MirrorConfig {
     }
 }
 
-pub(super) async fn cluster(found: &mut Findings, mirror: Option<&MirrorConfig>) {
-    let Some(mirror) = mirror else { return found.note("not checked without a mirror") };
+/// Returns whether the mirror is in a cluster.
+pub(super) async fn cluster(found: &mut Findings, mirror: Option<&MirrorConfig>) -> bool {
+    let Some(mirror) = mirror else {
+        found.note("not checked without a mirror");
+        return false;
+    };
     let status = match http::get_tcp(&mirror.metrics_listen.to_string(), "/swarm/status").await {
-        Err(error) if mirror.swarm.is_none() && http::status(&error).is_some() => return found.note("none"),
+        Err(error) if mirror.swarm.is_none() && http::status(&error).is_some() => {
+            found.note("none");
+            return false;
+        }
         other => other.and_then(|body| Ok(text::from_json::<Diagnosis>(body)?)),
     };
     let Some(Diagnosis { status, problems }) =
         found.check(status.context("the mirror is in no cluster"), RESTART_MIRROR)
     else {
-        return;
+        return false;
     };
     for problem in &problems {
         let (what, fix) = problem
@@ -163,4 +176,5 @@ pub(super) async fn cluster(found: &mut Findings, mirror: Option<&MirrorConfig>)
         );
     }
     found.note(format!("{} members", status.members));
+    true
 }

@@ -43,6 +43,12 @@ pub(super) fn block_on<T: Send>(work: impl AsyncFnOnce() -> Result<T> + Send) ->
         .map_err(|_| anyhow!("the thread that calls containerd has ended"))?
 }
 
+/// Returns the path by which the pod's other threads reach a file of the node. Runs on the node.
+pub(super) fn from_pod(path: &Path) -> Result<PathBuf> {
+    let real = path.canonicalize().with_context(|| format!("finding {}", path.display()))?;
+    Ok(Path::new("/proc/1/root").join(real.strip_prefix("/")?))
+}
+
 /// Returns a path in the chart's directory, which is the directory itself for an empty name.
 pub(super) fn state(name: &str) -> PathBuf {
     Path::new(STATE).join(name).components().collect()

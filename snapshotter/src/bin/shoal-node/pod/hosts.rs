@@ -1,14 +1,14 @@
-//! Hands containerd's hosts of registries to the mirror, on a node that has no snapshotter to do it.
+//! Tells the mirror containerd's hosts and the registries of its images, on a node that has no snapshotter to do it.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use nydus_registry::hosts::Hosts;
 use nydus_snapshotter::hosts::{Cri, Handover, Survey};
+use nydus_snapshotter::snapshots::plain::registries;
 
-use super::host;
 use super::settings::Settings;
+use super::{host, mirror};
 
 /// How often containerd's own configuration is read, which starts its program.
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(60);
@@ -26,24 +26,28 @@ impl Courier {
         if settings.snapshotter.is_some() {
             return Ok(());
         }
+        let data_dir = mirror::data_dir(settings).await?;
+        let mut socket = None;
         if self.inspected.is_none_or(|at| at.elapsed() > INSPECTION_INTERVAL) {
             self.inspected = Some(Instant::now());
             let containerd = settings.containerd.clone();
-            let inspect = move || containerd.inspect().map(|(_, dump)| Cri::of_dump(&dump.0.text())).transpose();
-            if let Some(cri) = host::enter(inspect).await? {
+            let inspect = move || {
+                let Some((found, dump)) = containerd.inspect() else { return Ok(None) };
+                Ok(Some((Cri::of_dump(&dump.0.text())?, host::from_pod(&found.socket)?)))
+            };
+            if let Some((cri, path)) = host::enter(inspect).await? {
                 self.cri = cri;
+                socket = Some(path);
             }
         }
         let cri = self.cri.clone();
         let earlier = self.hosts.clone();
-        let data_dir = settings.mirror_directory.join("data");
-        let (survey, data_dir) =
-            host::enter(move || Ok((Survey::take("", &cri, &earlier), data_dir.canonicalize()?))).await?;
-        // This thread sees the pod's files.
-        let data_dir = Path::new("/proc/1/root").join(data_dir.strip_prefix("/")?);
-        self.hosts = survey.hosts;
+        self.hosts = host::enter(move || Ok(Survey::take("", &cri, &earlier))).await?.hosts;
         let handover = Handover::of(&self.hosts, settings.lends_hosts);
         handover.send(&data_dir).await.context("handing containerd's hosts to the mirror")?;
+        if let Some(socket) = socket {
+            registries::report(&socket, &data_dir).await.context("telling the mirror containerd's registries")?;
+        }
         anyhow::ensure!(self.hosts.problems.is_empty(), self.hosts.problems.join("; "));
         Ok(())
     }

@@ -13,7 +13,7 @@ use crate::install::REFUSED;
 use crate::journal::{self, Journal};
 use crate::pull_mode::{self, Idle};
 use crate::settings::Stage;
-use crate::{purge, selinux};
+use crate::{doctor, purge, selinux};
 
 /// Exists while the pod is ready. Its directory is in memory, so that a full disk does not matter.
 const READY: &str = "/run/shoal/ready";
@@ -24,6 +24,7 @@ const DRIFT_INTERVAL: Duration = Duration::from_secs(60);
 const TAINT_INTERVAL: Duration = Duration::from_secs(15);
 /// How long the taint waits for the mirror, without which pods run too.
 const MIRROR_WAIT: Duration = Duration::from_secs(60);
+const UNSHARED: &str = "this node has all of Shoal, but does not share ordinary images";
 
 pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<()> {
     set_ready(false)?;
@@ -39,11 +40,16 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
     let (wanted, name) = (settings.clone(), node.to_owned());
     host::enter(move || set_up(&wanted, &name)).await?;
     say!("the node is set up");
+    if settings.snapshotter.is_none() {
+        tokio::spawn(mirror::lend_providers(mirror::data_dir(&settings).await?));
+    }
 
     let started = Instant::now();
     let mut lifted: Option<Instant> = None;
     let mut reported = None;
-    let (mut compared, mut drift) = (started, find_drift(&settings).await);
+    let mut compared = started;
+    let mut unshared = share_pulls(&settings).await;
+    let mut drift = find_drift(&settings).await;
     let mut courier = Courier::default();
     let mut stage = if settings.containerd.configure { Stage::Selected } else { Stage::Absent };
     loop {
@@ -53,10 +59,15 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
             drift = reached.map(|reached| stage = reached).err().map(|error| text::report(&*error));
         }
         if compared.elapsed() > DRIFT_INTERVAL {
-            (compared, drift) = (Instant::now(), find_drift(&settings).await);
+            compared = Instant::now();
+            unshared = share_pulls(&settings).await;
+            drift = find_drift(&settings).await;
         }
-        let mut outcome =
-            check(&settings).await.and(drift.clone().map_or(Ok(()), |drift| Err(anyhow::Error::msg(drift))));
+        let mut outcome = check(&settings).await.and(fail_with(drift.as_deref()));
+        // Pods run without sharing. It is the whole purpose only of a node without the snapshotter.
+        if settings.snapshotter.is_none() {
+            outcome = outcome.and(fail_with(unshared.as_deref()));
+        }
         let is_in_order = outcome.is_ok();
         if let Some(key) = settings.taint.as_deref().filter(|_| is_in_order)
             && lifted.is_none_or(|at| at.elapsed() > TAINT_INTERVAL)
@@ -69,6 +80,7 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
             .and(provide(&settings).await)
             .and(courier.deliver(&settings).await)
             .and(label(&settings).await)
+            .and(fail_with(unshared.as_deref()).context(UNSHARED))
             .err()
             .map(|error| text::report(&*error));
         if problem != reported {
@@ -94,7 +106,7 @@ async fn retire(settings: Settings) -> Result<()> {
 }
 
 fn set_up(settings: &Settings, node: &str) -> Result<()> {
-    // Pods run without sharing, and `find_drift` keeps this one from becoming ready.
+    // Pods run without sharing, and `share_pulls` keeps reporting it.
     let report = |error: anyhow::Error| say!("{}", text::report(&*error));
     if settings.snapshotter.is_some() || package::is_installed() {
         pulls::prepare(&settings.pulls(), &settings.containerd).unwrap_or_else(report);
@@ -143,16 +155,23 @@ async fn check(settings: &Settings) -> Result<()> {
     Ok(())
 }
 
-/// Renews each `hosts.toml`, but only reports the rest: to restart containerd after each run of a configuration manager would harm more.
+fn fail_with(problem: Option<&str>) -> Result<()> {
+    problem.map_or(Ok(()), |problem| Err(anyhow::Error::msg(problem.to_owned())))
+}
+
+/// Renews each `hosts.toml`. Returns why containerd does not pull through the mirror, if it should.
+async fn share_pulls(settings: &Settings) -> Option<String> {
+    let selection =
+        Some(settings.pulls()).filter(|selection| settings.containerd.configure && !selection.is_empty())?;
+    let containerd = Containerd { configure: false, ..settings.containerd.clone() };
+    host::enter(move || pulls::set(&selection, &containerd)).await.err().map(|error| text::report(&*error))
+}
+
+/// Only reports lost settings: to restart containerd after each run of a configuration manager would harm more.
 async fn find_drift(settings: &Settings) -> Option<String> {
-    let settings = Some(settings.clone()).filter(|settings| settings.containerd.configure)?;
-    let compare = move || {
-        if !settings.pulls().is_empty() {
-            pulls::set(&settings.pulls(), &Containerd { configure: false, ..settings.containerd.clone() })?;
-        }
-        settings.snapshotter.map_or(Ok(()), |snapshotter| package::check_files(&snapshotter, &settings.containerd))
-    };
-    host::enter(compare).await.err().map(|error| text::report(&*error))
+    let snapshotter = settings.snapshotter.clone().filter(|_| settings.containerd.configure)?;
+    let containerd = settings.containerd.clone();
+    host::enter(move || package::check_files(&snapshotter, &containerd)).await.err().map(|error| text::report(&*error))
 }
 
 fn set_ready(ready: bool) -> Result<()> {
@@ -180,7 +199,8 @@ pub(super) async fn doctor(settings: &Settings, image: Option<String>) -> Result
         say!("this node runs only the mirror, which counts {} members", mirror::members().await?);
         let containerd = settings.containerd.clone();
         host::enter(move || check_verifiers(&containerd)).await?;
-        return find_drift(settings).await.map_or(Ok(()), |drift| Err(anyhow::Error::msg(drift)));
+        doctor::sharing::print(&mirror::data_dir(settings).await?, image.as_deref()).await;
+        return fail_with(share_pulls(settings).await.as_deref());
     }
     let containerd = settings.containerd.clone();
     let status = host::enter(move || {

@@ -13,10 +13,13 @@ use anyhow::{Context, Result};
 use clap::Args;
 use nydus_control::client::Client;
 use nydus_host::private;
+use nydus_snapshotter::auth::lending;
 use serde_json::Value;
 
 use super::host::Directories;
-use super::{api, files, key, settings};
+use super::settings::Settings;
+use super::{api, files, host, key, settings};
+use crate::providers::ProviderPaths;
 
 /// The user and group of the mirror's pod.
 const USER: u32 = 65532;
@@ -62,6 +65,20 @@ pub(super) fn prepare(directory: &Path) -> Result<()> {
         .and_then(|()| private::create_dir(&data))
         .and_then(|()| chown(&data, Some(USER), Some(USER)))
         .with_context(|| format!("making {}", data.display()))
+}
+
+/// Returns the mirror's `data_dir` as the installer's pod reaches it.
+pub(super) async fn data_dir(settings: &Settings) -> Result<PathBuf> {
+    let data_dir = settings.mirror_directory.join("data");
+    host::enter(move || host::from_pod(&data_dir)).await
+}
+
+/// Runs kubelet's credential providers for the mirror, on a node that has no snapshotter to do it. Never returns.
+pub(super) async fn lend_providers(data_dir: PathBuf) {
+    let issue = |image: String| {
+        host::enter(move || Ok(ProviderPaths::find().and_then(|paths| paths.providers().issue(&image))))
+    };
+    lending::serve(data_dir, issue).await;
 }
 
 /// Deletes the directories once no mirror uses them. Runs on the node.

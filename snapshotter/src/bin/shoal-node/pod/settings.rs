@@ -29,7 +29,7 @@ pub(super) struct Settings {
     /// None on nodes that run only the mirror.
     pub(super) snapshotter: Option<Snapshotter>,
     pub(super) mirror_directory: PathBuf,
-    /// The URL of each registry that containerd pulls from through the mirror.
+    /// The registries that containerd pulls from through the mirror. A URL is empty unless the values give one.
     pub(super) mirrored_pulls: BTreeMap<String, String>,
     /// It pulls from all others through the mirror too.
     #[serde(default)]
@@ -70,7 +70,11 @@ impl Settings {
     }
 
     pub(super) fn pulls(&self) -> Selection {
-        let named = self.mirrored_pulls.iter().map(|(name, url)| (name.clone(), Some(url.clone()))).collect();
+        let named = self
+            .mirrored_pulls
+            .iter()
+            .map(|(name, url)| (name.clone(), Some(url.clone()).filter(|url| !url.is_empty())))
+            .collect();
         Selection { all: self.mirrors_all_pulls, named, ..Selection::default() }
     }
 }

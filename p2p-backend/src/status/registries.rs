@@ -1,0 +1,72 @@
+//! Judges whether containerd pulls through this mirror, for each registry of its images.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+
+use nydus_control::socket::unshared::Unshared;
+use nydus_host::sync::lock;
+use nydus_registry::hosts::Hosts;
+
+use crate::names::shortened;
+use crate::proxy::request::RequestParser;
+use crate::settings::canonical;
+use crate::upstream::hosts::is_own_host;
+
+/// The registries that a node names.
+const MAX_REGISTRIES: usize = 64;
+
+#[derive(Debug)]
+pub(crate) struct Registries {
+    parser: Arc<RequestParser>,
+    listen: SocketAddr,
+    /// Those of containerd's images.
+    pulled: Mutex<Vec<String>>,
+    /// Without their certificates.
+    hosts: Mutex<Hosts>,
+}
+
+impl Registries {
+    pub(crate) fn new(parser: Arc<RequestParser>, listen: SocketAddr) -> Self {
+        Self { parser, listen, pulled: Mutex::default(), hosts: Mutex::default() }
+    }
+
+    pub(crate) fn set_pulled(&self, mut registries: Vec<String>) {
+        registries.truncate(MAX_REGISTRIES);
+        *lock(&self.pulled) = registries;
+    }
+
+    pub(crate) fn set_hosts(&self, hosts: &Hosts) {
+        *lock(&self.hosts) = Hosts { registries: hosts.registries.clone(), ..Hosts::default() };
+    }
+
+    /// Judges the registries of containerd's images, and `others`.
+    pub(crate) fn unshared(&self, others: &[String]) -> Unshared {
+        let mut unshared = Unshared::default();
+        let pulled = lock(&self.pulled).clone();
+        for registry in pulled.iter().chain(others).map(|name| canonical(name)) {
+            // The images of models are named after the mirror.
+            if format!("http://{registry}").parse().is_ok_and(|url| is_own_host(&url, self.listen)) {
+                continue;
+            }
+            let hosts = lock(&self.hosts).of(&registry);
+            let mut used = hosts.iter().filter(|host| !host.is_ignored_by_cri).filter_map(|host| host.url());
+            if !self.parser.admits(&registry) {
+                unshared.unlisted.insert(registry);
+            } else if !used.any(|url| is_own_host(&url, self.listen)) {
+                unshared.bypassed.insert(registry);
+            }
+        }
+        unshared
+    }
+}
+
+/// Adds the registries that a node has named to those of the cluster.
+pub(super) fn merge(all: &mut Unshared, of_node: &Unshared) {
+    let add = |all: &mut BTreeSet<String>, names: &BTreeSet<String>| {
+        let room = MAX_REGISTRIES.saturating_sub(all.len());
+        all.extend(names.iter().take(room).map(|name| shortened(name)));
+    };
+    add(&mut all.unlisted, &of_node.unlisted);
+    add(&mut all.bypassed, &of_node.bypassed);
+}
