@@ -31,6 +31,7 @@ sources: []
 #      secret: hub-token                   # a Secret in this namespace with the key `password`
 #      username: ""
 #      s3Region: ""
+#      role: false                         # true, with s3Region and without secret: the AWS role of the mirror's pod
 # true: a node mounts a model that is named by a tag at once, on the word of the node that has read it, and checks it afterwards.
 trustPeerSums: false
 # Public keys in PEM. An unconverted image starts lazily on every node if `nydusify index` has signed it with one of them.
@@ -50,9 +51,11 @@ preheat:
   #    nodes: all                          # or a number
   #    zone: ""
   #    platform: ""                        # default: that of the Job's node
-  # A pull Secret in this namespace, and variables such as HF_TOKEN.
+  # A pull Secret in this namespace, and variables such as HF_TOKEN. A cloud's registry needs no Secret: kubelet's credential providers serve.
   pullSecret: ""
   env: []
+  # An account in this namespace, whose AWS role reads s3:// URLs. Empty: `default`.
+  serviceAccountName: ""
   resources:
     requests: {cpu: 5m, memory: 16Mi}
 
@@ -80,8 +83,8 @@ snapshotter:
   kubeletEndpoint: true
   # Learn a changed pull secret without a pull. Every node may then read all Secrets of the cluster.
   watchSecrets: false
-  # Report reads that fail for good as Events of the Node.
-  events: false
+  # Report reads that fail for good as Events of the pod and the Node. Every node may then create Events in all namespaces.
+  events: true
   # Merged into config.toml, and into nydusd's template.
   config: {}
   nydusdConfig: {}
@@ -96,14 +99,16 @@ hooks:
     requests: {cpu: 5m, memory: 16Mi}
 
 mirror:
-  # Send containerd's own pulls through the mirror too. Always on without the snapshotter.
-  plainImages: false
+  # Share ordinary images: containerd pulls from the listed registries through the mirror. Always on without the snapshotter.
+  plainImages: true
   # Give the mirror the client certificates and headers of the node's hosts.toml. All who reach 127.0.0.1:4001 then read with them.
   lendHosts: false
   # A Secret whose cluster.key has 64 hex digits. Empty: the chart makes one.
   existingSecret: ""
   # The node label that names the zone, such as topology.kubernetes.io/zone.
   zoneLabel: ""
+  # For the mirror's ServiceAccount, such as eks.amazonaws.com/role-arn for sources[].lend.role.
+  serviceAccountAnnotations: {}
   # Merged into nydus-p2p.toml.
   config: {}
   env: []

@@ -98,6 +98,7 @@ scene_helm_3() {
   says '^v3\.' helm version --short
   chart "${flags[@]}"; key=$(key_in shoal-mirror)
   page start/kubernetes Install 3
+  helm test shoal -n shoal --logs
   lazy third 1; once n1 "$registry/third:1-nydus"
   chart "${flags[@]}"
   same "$key" "$(key_in shoal-mirror)"

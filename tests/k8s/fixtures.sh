@@ -66,7 +66,8 @@ lazy() {
 manifest() { lab exec cp curl -fsS --cacert "$K8S_STATE/ca.crt" -H 'Accept: application/vnd.oci.image.manifest.v1+json' "https://$registry/v2/$1/manifests/$2" "${@:3}"; }
 unpublish() { manifest "$1" "sha256:$(manifest "$1" "$2" | sha256sum | cut -d' ' -f1)" -X DELETE; }
 # Bytes of a repository's blobs that the registry has sent to nodes. A pull costs some, so none is a failure, and no number.
-egress() { awk -v path="/v2/$1/blobs/" '$1 ~ /^10\.88\.0\.1[1-9]$/ && $6 == "\"GET" && index($7, path) == 1 { sum += $10 } END { print sum; exit !sum }' "$K8S_STATE/registry-5000.log"; }
+# egress REPOSITORY [PORT]
+egress() { awk -v path="/v2/$1/blobs/" '$1 ~ /^10\.88\.0\.1[1-9]$/ && $6 == "\"GET" && index($7, path) == 1 { sum += $10 } END { print sum; exit !sum }' "$K8S_STATE/registry-${2:-5000}.log"; }
 set_password() {
   perl -e 'print "user:", crypt($ARGV[0], q($2b$04$) . "." x 22), "\n"' "$1" >"$K8S_STATE/htpasswd"
   echo "{\"auths\": {\"$private\": {\"auth\": \"$(printf 'user:%s' "$1" | base64)\"}}}" >config.json
@@ -83,7 +84,7 @@ spec() { echo "{terminationGracePeriodSeconds: 0, containers: [{name: main, imag
 # pod NAME NODE IMAGE [FIELDS]
 pod() { kubectl create -f - <<<"# pod"$'\n'"{apiVersion: v1, kind: Pod, metadata: {name: $1}, spec: $(spec "$3" "$idle" "nodeName: $2, ${4:-}")}"; }
 started() { kubectl wait --for=condition=Ready --timeout=300s pod "$@"; }
-# deploy NAME IMAGE SCRIPT: a Deployment with one pod on each node.
+# deploy NAME IMAGE SCRIPT [FIELDS]: a Deployment with one pod on each node.
 deploy() {
   local apart="affinity: {podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution:
     [{topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app: $1}}}]}}"
@@ -92,7 +93,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata: {name: $1}
 spec: {replicas: ${#nodes[@]}, strategy: {type: Recreate}, selector: {matchLabels: {app: $1}},
-  template: {metadata: {labels: {app: $1}}, spec: $(spec "$2" "$3" "$apart")}}
+  template: {metadata: {labels: {app: $1}}, spec: $(spec "$2" "$3" "$apart, ${4:-}")}}
 EOF
   kubectl rollout status --timeout=300s "deployment/$1" | tail -1
 }

@@ -13,7 +13,7 @@ scene_restarts() {
   unset_config_path
   restarts() { echo "$(($(starts n1) - n1)) $(($(starts n2) - n2))"; }
   n1=$(starts n1) n2=$(starts n2)
-  chart --set mirror.plainImages=true
+  chart
   same '1 2' "$(restarts)"
   helm uninstall shoal -n shoal --timeout 10m
   await is_clean
@@ -42,7 +42,7 @@ scene_taint() {
   kubectl taint nodes --all $taint:NoSchedule
   touch streaming; trap 'rm -f streaming' EXIT
   stream & stream=$!
-  chart --set startupTaint=$taint,mirror.plainImages=true
+  chart --set startupTaint=$taint
   for node in "${nodes[@]}"; do await says " $node " kubectl get pods -l app=stream -o wide; done
   rm streaming; wait $stream
   await lacks 'Pending|Running' streamed

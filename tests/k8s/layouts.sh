@@ -8,7 +8,7 @@ serves_private_pods() {
   local before node
   app old:1 1; deploy old "$registry/old:1" "$idle"
   before=$(containers_of old)
-  chart --set mirror.plainImages=true
+  chart
   for node in "${nodes[@]}"; do await says 'the node is set up' installer_log "$node"; done
   await has_containers old "$before"
   PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
@@ -43,7 +43,7 @@ scene_regenerated() {
 
 scene_regenerated_mirror() {
   local node
-  chart --set snapshotter.enabled=false,mirror.plainImages=true
+  chart --set snapshotter.enabled=false
   app mirrored:1 4; app plain:1 4
   for node in "${nodes[@]}"; do
     lab reboot "$node"
@@ -96,7 +96,7 @@ scene_one_unit() {
 # Under Shoal a distribution changes a setting of CRI, and then becomes a release with containerd 2.4 and drop-ins.
 scene_one_unit_upgrade() {
   local node name restart='systemctl restart "k3s*" "rke2*" "k0s*"'
-  chart --set mirror.plainImages=true
+  chart
   # The nodes do not return to their first state.
   rm "$K8S_STATE/prepared"
   lazy changed 4; lazy upgraded 4; app plain:1 4; lab push pause:2 "$K8S_STATE/images/pause" -- /pause

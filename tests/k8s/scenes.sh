@@ -2,7 +2,7 @@
 
 # Nodes with running pods, whose images are in no registry and have lost their layers; and a lazy pod that comes too early.
 scene_install() {
-  local before
+  local before tag
   uninstalled
   app old:1 1; deploy old "$registry/old:1" "$idle"
   lab push pause:1 "$K8S_STATE/images/pause" -- /pause
@@ -18,13 +18,106 @@ scene_install() {
   once n2 "$registry/old:1"
   started early; intact early; kubectl delete pod early
 
-  app app:1 16
-  page start/kubernetes 'Run a lazy image' 1
-  [ "$(egress app)" -lt $((8 << 20)) ] || fail "the image was not loaded lazily: $(egress app) bytes"
-  page start/kubernetes 'Check that it works' 1
-  await says 'peers [0-9.]+ [KM]iB' page start/kubernetes 'Check that it works' 2
+  helm test shoal -n shoal --logs
+
+  # The reader's own Deployment, whose pull secret the start page does not touch.
+  app app:0 1; app app:1 16; app app:2 32
+  for tag in 0 1 2; do nydusify copy --source "$registry/app:$tag" --target "$private/app:$tag"; done
+  PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
+  page guides/private-registries 'On Kubernetes' 2 >/dev/null; rolled_out; await is_one_cluster
+  deploy app "$private/app:0" "$idle" 'imagePullSecrets: [{name: pull}]'
+  await says 'peers [0-9.]+ [KM]iB' is_shared_by_the_start_page
+  before=$(egress app 5001)
+  registry=$private page start/kubernetes 'Add one line to your pipeline' 1
+  registry=$private page start/kubernetes 'See it start lazily' 1
+  kubectl rollout status --timeout=300s deployment/app
+  [ $(($(egress app 5001) - before)) -lt $((16 << 20)) ] || fail "the image was not loaded lazily: $(egress app 5001) bytes"
+  page start/kubernetes 'See your image shared' 1
+  says 'loads lazily' on n1 "shoal-node doctor $private/app:2"
   NODE=n2 page operate/troubleshooting 'On Kubernetes' 1 >/dev/null
   intact deployment/app; kubectl delete deployment app
+  chart
+}
+is_shared_by_the_start_page() {
+  registry=$private page start/kubernetes 'See your image shared' 2
+  kubectl rollout status --timeout=300s deployment/app
+  page start/kubernetes 'See your image shared' 1
+}
+
+# With only `image` set, three nodes pull a private, ordinary image at once.
+scene_default_sharing() {
+  local name=own$RANDOM size node
+  uninstalled
+  nydusify copy --source "$registry/shoal:1" --target "$private/shoal:1"
+  # The nodes may read Shoal's own image, as by a cloud's identity, and nothing else.
+  sed "s|$private|&/shoal|" config.json >node.json
+  for node in "${nodes[@]}"; do on "$node" 'cat >/var/lib/kubelet/config.json; systemctl restart kubelet' <node.json; done
+  trap 'on_all "rm /var/lib/kubelet/config.json"' EXIT
+  says "Nodes share images of.*$private" helm install shoal config/kubernetes -n shoal --create-namespace --set "image=$private/shoal:1"
+  rolled_out; await is_one_cluster
+  app $name:1 64; nydusify copy --source "$registry/$name:1" --target "$private/$name:1"
+  size=$(manifest $name 1 | jq -e '[.config.size, .layers[].size] | add')
+  PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
+  deploy $name "$private/$name:1" "$idle" 'imagePullSecrets: [{name: pull}]'
+  echo "the registry sent $(egress $name 5001) bytes of an image of $size"
+  [ "$(egress $name 5001)" -ge $((64 << 20)) ]
+  [ "$(egress $name 5001)" -le $((size * 110 / 100)) ]
+  intact deployment/$name
+  kubectl run stranger --image "$private/$name:1" --image-pull-policy Always
+  await says 'ErrImagePull|BackOff' kubectl get pod stranger
+
+  once n2 "$registry/$name:1"
+  await says "images of .*$registry.* are not shared .*value .registries" kubectl -n shoal exec daemonset/shoal-mirror -- nydusctl top
+  says "note +sharing +images of .*$registry" is_healthy n2
+  uninstalled
+  says 'Ordinary images are not shared' helm install shoal config/kubernetes -n shoal --set "image=$registry/shoal:1,mirror.plainImages=false"
+  rolled_out
+  lacks 127.0.0.1:4001 on n1 'find /etc/containerd -type f -exec cat {} +'
+  await says "ordinary images of .*$registry" is_healthy n1
+  uninstalled
+}
+
+mirror_on() { kubectl -n shoal get pods -l app.kubernetes.io/component=mirror --field-selector "spec.nodeName=$1" -o name; }
+
+# Pulls pass a mirror by that is away, and outlast one that is replaced or hangs.
+scene_mirror_trouble() {
+  local name=trouble$RANDOM tag began pid
+  chart --set imagePullPolicy=Always
+  for tag in 1 2 3; do app $name:$tag 48; done
+  pod replaced n1 "$registry/$name:1" 'restartPolicy: Never'
+  kubectl -n shoal delete "$(mirror_on n1)" "$(installer_on n1)"
+  started replaced; intact replaced
+  rolled_out; await is_one_cluster
+
+  pid=$(on n1 'pidof nydus-p2p'); began=$SECONDS
+  on n1 "kill -STOP $pid"
+  pod hung n1 "$registry/$name:2" 'restartPolicy: Never'
+  await on n1 "test ! -e /proc/$pid"
+  echo "the hung mirror was ended after $((SECONDS - began)) s"
+  [ $((SECONDS - began)) -le 75 ]
+  started hung; intact hung
+  echo "its pod ran after $((SECONDS - began)) s"
+  rolled_out
+
+  kubectl -n shoal delete daemonset shoal-mirror --cascade=foreground
+  once n1 "$registry/$name:3" 'restartPolicy: Never'
+  kubectl delete pod replaced hung
+  chart
+}
+
+# A node on which CRI cannot read hosts.toml gets the rest, and says why.
+scene_unshared_node() {
+  uninstalled
+  on n1 'mv /etc/containerd/certs.d/docker.io/hosts.toml /run/'
+  chart
+  await says 'does not share ordinary images.*registry.mirrors' installer_log n1
+  await says 'note +sharing +ordinary images of' is_healthy n1
+  lazy alone 4; once n1 "$registry/alone:1-nydus"
+  app plain:1 4; once n1 "$registry/plain:1"
+  helm test shoal -n shoal --logs
+  helm uninstall shoal -n shoal --timeout 10m
+  on n1 'mv /run/hosts.toml /etc/containerd/certs.d/docker.io/'
+  cleaned
 }
 
 scene_rollout() {
@@ -192,20 +285,23 @@ scene_values() {
 
 # A changed password fails cold reads visibly, and the changed Secret heals them without a pull.
 scene_rotation() {
-  chart --set snapshotter.watchSecrets=true,snapshotter.events=true,metrics.enabled=true
+  chart --set snapshotter.watchSecrets=true,metrics.enabled=true
   lazy rotated 16 "$private"
   PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
   pod rotated n1 "$private/rotated:1-nydus" 'imagePullSecrets: [{name: pull}]'; started rotated
+  lazy bystander 1; pod bystander n1 "$registry/bystander:1-nydus"; started bystander
   trap 'set_password secret' EXIT
   set_password changed
   fails 'Input/output error' kubectl exec rotated -- dd if=/data of=/dev/null
-  await says rotated page reference/kubernetes 'Failed reads' 1
+  PATIENCE=30 await says 'Warning +ImageReadFailed.*rotated.*denied' kubectl describe pod rotated
+  await says 'node/n1.*rotated' page reference/kubernetes 'Failed reads' 1
+  lacks ImageReadFailed kubectl describe pod bystander
   fails 'PROBLEM +nydusd +containers got' on n1 'shoal-node doctor'
   await says 'I/O errors \(denied' on n2 'curl -fsS 127.0.0.1:4002/status.json'
   await says 'nydusd_failed_reads_total.*(rotated.*denied|denied.*rotated)' on n1 'curl -fsS 127.0.0.1:9110/v1/metrics'
   PASSWORD=changed page guides/private-registries 'On Kubernetes' 1
   await intact rotated
-  kubectl delete pod rotated
+  kubectl delete pod rotated bystander
 }
 
 # Every 5 s the private registry gets a new account, which ends 20 s after the provider has first issued it.
@@ -237,9 +333,11 @@ EOF
 edit_kubelet_unit() { on "$1" "sed -i '$2' /etc/systemd/system/kubelet.service; systemctl daemon-reload; systemctl restart kubelet"; }
 renewals() { on n1 'journalctl -u nydus-snapshotter' | grep -c "pull credential replaced.*/$1:"; }
 
+preheat_on() { kubectl -n shoal get pods -l app.kubernetes.io/component=preheat --field-selector "spec.nodeName=$1" -o name; }
+
 # With default values, pods that were pulled with different passwords read cold data for five minutes, across a restart of the snapshotter.
 scene_providers() {
-  local name names=(first second third) clock
+  local name names=(first second third) clock values
   # Backwards, so that nothing is read ahead.
   local script='for i in $(seq 99 -1 0); do dd if=/data of=/dev/null bs=4k count=1 skip=$((i * 256)) iflag=direct status=none || exit; sleep 3; done'
   uninstalled
@@ -262,6 +360,14 @@ scene_providers() {
     [ "$(renewals "$name")" -ge 8 ]
   done
   says 'ok +credentials .*provider cloud' on n1 'shoal-node doctor'
+  says 'first:1-nydus loads lazily \(Nydus\)$' on n1 "shoal-node doctor $private/first:1-nydus"
+  # Only n1 has providers. The second time it has no snapshotter to run them.
+  for values in snapshotter.enabled=true snapshotter.enabled=false; do
+    kubectl delete pods --all
+    chart --set "$values,registries[0].name=$private,preheat.everyNode[0]=$private/second:1-nydus"
+    await says 'on 1 of 1 nodes' kubectl -n shoal logs -c preheat-0 "$(preheat_on n1)"
+    uninstalled
+  done
   edit_kubelet_unit n1 's| --image-credential.*||'
   uninstalled
 }
@@ -486,12 +592,10 @@ s.save_file({"pooler.dense.bias": numpy.ones(384, "f"), "rest": numpy.random.ran
 # An unchanged Deployment of an unconverted image.
 scene_plain() {
   local name=plain$RANDOM pod pods
-  chart
-  page guides/unconverted 'Share them' 1; rolled_out
+  # The next value implies it.
+  chart --set mirror.plainImages=false
+  page guides/unconverted 'Let the cluster index them' 1; rolled_out; await is_one_cluster
   on_all 'grep -rq 127.0.0.1:4001 /etc/containerd/certs.d'
-  # Without that value, which the next one implies.
-  chart
-  page guides/unconverted 'Start them lazily' 1; rolled_out; await is_one_cluster
   # A base of its own: the nodes may have discarded that of other scenes.
   app $name:0 64; rm -rf base; cp -a "$K8S_STATE/images/busybox" base; echo $name >base/name
   lab push $name:1 base layer
@@ -519,8 +623,8 @@ scene_signed() {
   chart; app $name:1 32
   nydusify copy --source "$registry/$name:1" --target "$private/$name:1"
   cp "$K8S_STATE/ca.crt" ca.crt
-  page guides/signed-indexes 'Make a key, and give it to your nodes' 1; rolled_out
-  APP=$private/$name page guides/signed-indexes 'Index images on a schedule' 1
+  page guides/unconverted 'Make a key, and give it to your nodes' 1; rolled_out
+  APP=$private/$name page guides/unconverted 'Index images on a schedule' 1
   kubectl create secret docker-registry $name --from-file=.dockerconfigjson=config.json
   for node in n1 n2; do
     once $node "$private/$name:1" "imagePullSecrets: [{name: $name}]"

@@ -56,12 +56,41 @@ fn chart_lints_and_configures_the_mirror() -> Result<()> {
 }
 
 #[test]
-fn all_pulls_are_mirrored_only_on_request() -> Result<()> {
+fn listed_registries_are_mirrored_unless_a_value_says_no() -> Result<()> {
     if has_helm() {
-        let (any, plain) = ("anyRegistry=true", "mirror.plainImages=true");
-        for (values, all) in [(any, false), (plain, false), (&format!("{any},{plain}"), true)] {
-            ensure!(file(&helm("template", values)?, "node.json")?["mirrorsAllPulls"] == all, "{values}");
+        for (values, listed, all) in [
+            ("", true, false),
+            ("anyRegistry=true", true, true),
+            ("mirror.plainImages=false", false, false),
+            ("mirror.plainImages=false,anyRegistry=true", false, false),
+            ("containerd.configure=false", false, false),
+        ] {
+            let node = file(&helm("template", values)?, "node.json")?;
+            // An empty URL leaves it to containerd how the registry is reached.
+            ensure!((node["mirroredPulls"]["images.example"] == "") == listed, "{values}");
+            ensure!(node["mirrorsAllPulls"] == all, "{values}");
         }
+        let node =
+            file(&helm("template", "registries[0].name=r.example,registries[0].url=http://r.example")?, "node.json")?;
+        ensure!(node["mirroredPulls"]["r.example"] == "http://r.example", "{node}");
+    }
+    Ok(())
+}
+
+#[test]
+fn mirror_lends_its_role_only_on_request() -> Result<()> {
+    if has_helm() {
+        let source =
+            "sources[0].name=b,sources[0].kind=files,sources[0].url=https://b.example,sources[0].lend.role=true";
+        ensure!(helm("template", source).is_err(), "it has no region");
+        let rendered =
+            helm("template", &format!("{source},sources[0].lend.s3Region=r,mirror.serviceAccountAnnotations.a=ARN"))?;
+        let mirror = file(&rendered, "mirror.json")?;
+        ensure!(
+            mirror["source"][0]["lend"] == serde_json::json!({"pods": true, "role": true, "s3_region": "r"}),
+            "{mirror}"
+        );
+        ensure!(rendered.matches("ARN").count() == 1 && !rendered.contains("shoal-accounts"), "{rendered}");
     }
     Ok(())
 }
@@ -95,22 +124,20 @@ fn estargz_is_off_unless_a_value_or_the_node_has_it() -> Result<()> {
 }
 
 #[test]
-fn default_values_grant_no_cluster_rights() -> Result<()> {
+fn default_values_grant_the_cluster_only_events() -> Result<()> {
     if !has_helm() {
         return Ok(());
     }
     let (default, all) = (helm("template", "")?, helm("template", EVERYTHING)?);
-    for word in [
-        "ClusterRole",
-        "- watch",
-        "automountServiceAccountToken: true",
-        "PodMonitor",
-        "ShoalReadsFail",
-        "grafana_dashboard",
-        "--nodes=3",
-    ] {
+    for word in ["- watch", "PodMonitor", "ShoalReadsFail", "grafana_dashboard", "--nodes=3"] {
         ensure!(all.contains(word) && !default.contains(word), "{word}");
     }
+    let roles = Vec::from_iter(default.split("---").filter(|object| object.contains("\nkind: ClusterRole\n")));
+    let rules =
+        Vec::from_iter(roles.iter().flat_map(|role| role.split("rules:").skip(1)).flat_map(str::split_whitespace));
+    ensure!(rules.join(" ") == r#"- apiGroups: - "" resources: - events verbs: - create"#, "{rules:?}");
+    let silent = helm("template", "snapshotter.events=false")?;
+    ensure!(!silent.contains("ClusterRole") && !silent.contains("automountServiceAccountToken: true"));
     ensure!(file(&default, "node.json")?["snapshotter"]["kubelet"] == true);
     Ok(())
 }

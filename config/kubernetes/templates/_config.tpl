@@ -68,7 +68,11 @@ source:
     {{- with .lend }}
     lend:
       pods: true
+      {{- if .role }}
+      role: true
+      {{- else }}
       password_file: /etc/shoal-accounts/{{ $index }}/password
+      {{- end }}
       {{- with .username }}
       username: {{ quote . }}
       {{- end }}
@@ -153,8 +157,9 @@ containerd:
 taint: {{ .Values.startupTaint | default nil | toJson }}
 mirrorDirectory: {{ include "shoal.mirrorDirectory" . }}
 {{- $pulls := dict }}
-{{- if and .Values.containerd.configure (or .Values.mirror.plainImages .Values.lazyPlainImages (not .Values.snapshotter.enabled)) }}
-  {{- range $name, $registry := $registries }}{{ $_ := set $pulls $name $registry.url }}{{ end }}
+{{- if include "shoal.sharesPulls" . }}
+  {{- /* Without a URL, containerd reaches the registry as it did before, also one on localhost without TLS. */}}
+  {{- range $name, $registry := $registries }}{{ $_ := set $pulls $name (empty $registry.hasUrl | ternary "" $registry.url) }}{{ end }}
 {{- end }}
 lendsHosts: {{ .Values.mirror.lendHosts | default false }}
 mirroredPulls: {{ toJson $pulls }}

@@ -99,6 +99,9 @@ securityContext:
 {{- define "shoal.podsMakeKey" }}{{ if not (or .Values.mirror.existingSecret (include "shoal.seesCluster" .)) }}true{{ end }}{{ end }}
 {{- define "shoal.metrics" }}{{ if or .Values.metrics.enabled .Values.metrics.podMonitor }}true{{ end }}{{ end }}
 {{- define "shoal.watchSecrets" }}{{ if and .Values.snapshotter.enabled .Values.snapshotter.watchSecrets }}true{{ end }}{{ end }}
+{{- define "shoal.sharesPulls" }}
+{{- if and .Values.containerd.configure (or .Values.mirror.plainImages .Values.lazyPlainImages (not .Values.snapshotter.enabled)) }}true{{ end }}
+{{- end }}
 {{- define "shoal.events" }}{{ if and .Values.snapshotter.enabled .Values.snapshotter.events }}true{{ end }}{{ end }}
 
 {{- define "shoal.mirrorDirectory" }}{{ printf "%s/shoal-mirror" (.Values.cache.directory | default "/var/lib") | clean }}{{ end }}

@@ -129,10 +129,13 @@ spec:
           readinessProbe:
             httpGet: {host: 127.0.0.1, port: 4003, path: /healthy}
             timeoutSeconds: 5
+          # Pulls wait for a mirror that hangs, and pass one by that has ended. A hung one would ignore SIGTERM.
           livenessProbe:
             httpGet: {host: 127.0.0.1, port: 4003, path: /healthy}
+            periodSeconds: 10
             timeoutSeconds: 5
-            failureThreshold: 6
+            failureThreshold: 5
+            terminationGracePeriodSeconds: 2
           resources: {{ toJson .Values.mirror.resources }}
           volumeMounts:
             - {name: config, mountPath: /etc/shoal, readOnly: true}
@@ -141,7 +144,7 @@ spec:
             # Where `kubectl exec … nydusctl` looks for the configuration.
             - {name: run, mountPath: /etc/nydus, readOnly: true}
             - {name: cache, mountPath: {{ $directory }}}
-            {{- range $index, $source := .Values.sources }}{{ if .lend }}
+            {{- range $index, $source := .Values.sources }}{{ if dig "lend" "secret" "" $source }}
             - {name: account-{{ $index }}, mountPath: /etc/shoal-accounts/{{ $index }}, readOnly: true}
             {{- end }}{{ end }}
       volumes:
@@ -150,8 +153,8 @@ spec:
         - {name: key, secret: {secretName: {{ quote $secret }}, defaultMode: 288}}
         - {name: run, emptyDir: {medium: Memory}}
         - {name: cache, hostPath: {path: {{ $directory }}, type: DirectoryOrCreate}}
-        {{- range $index, $source := .Values.sources }}{{ with .lend }}
-        - {name: account-{{ $index }}, secret: {secretName: {{ quote .secret }}, defaultMode: 288}}
+        {{- range $index, $source := .Values.sources }}{{ with dig "lend" "secret" "" $source }}
+        - {name: account-{{ $index }}, secret: {secretName: {{ quote . }}, defaultMode: 288}}
         {{- end }}{{ end }}
         {{- if or $makesKey .Values.mirror.zoneLabel }}
         # For the init container only: the mirror itself has no access to the API.

@@ -20,6 +20,9 @@
 
 {{- define "shoal.preheatVolumes" -}}
 automountServiceAccountToken: false
+{{- with .Values.preheat.serviceAccountName }}
+serviceAccountName: {{ quote . }}
+{{- end }}
 securityContext: {fsGroup: 65532}
 volumes:
   # With DirectoryOrCreate, each restart of kubelet would make it again, also on a node that has retired.
@@ -74,7 +77,7 @@ spec:
 {{- $placement := omit (include "shoal.hookPlacement" $ | fromYaml) "priorityClassName" | toYaml }}
 {{- /* A Job cannot be changed, so each revision has its own. */}}
 {{- $metadata := print (include "shoal.podLabels" (list $ "preheat-job")) $.Values.podAnnotations }}
-{{- $hash := print $index $metadata $container $placement $.Values.preheat.pullSecret $.Release.Revision | sha256sum | trunc 6 }}
+{{- $hash := print $index $metadata $container $placement $.Values.preheat.pullSecret ($.Values.preheat.serviceAccountName | default "") $.Release.Revision | sha256sum | trunc 6 }}
 ---
 apiVersion: batch/v1
 kind: Job

@@ -4,7 +4,11 @@
 ---
 apiVersion: v1
 kind: ServiceAccount
-metadata: {{- include "shoal.metadata" (list $ .) | nindent 2 }}
+metadata:
+  {{- include "shoal.metadata" (list $ .) | nindent 2 }}
+  {{- if and (eq . "mirror") $.Values.mirror.serviceAccountAnnotations }}
+  annotations: {{ toJson $.Values.mirror.serviceAccountAnnotations }}
+  {{- end }}
 {{- end }}
 
 {{- /* Each grant has an account, rules, and a namespace unless it is for the whole cluster. */}}
@@ -41,7 +45,8 @@ taint: {account: node, rules: [{apiGroups: [""], resources: [nodes], verbs: [get
 secrets: {account: node, rules: [{apiGroups: [""], resources: [secrets], verbs: [list, watch]}]}
 {{- end }}
 {{- if include "shoal.events" . }}
-events: {account: node, namespace: default, rules: [{apiGroups: [""], resources: [events], verbs: [create]}]}
+{{- /* An Event must be in the namespace of its pod. */}}
+events: {account: node, rules: [{apiGroups: [""], resources: [events], verbs: [create]}]}
 {{- end }}
 {{- if .Values.mirror.zoneLabel }}
 zone: {account: mirror, rules: [{apiGroups: [""], resources: [nodes], verbs: [get]}]}
