@@ -64,7 +64,8 @@ cache:
   directory: ""
   # The share of the file system that both caches leave free.
   keepFree: 20%
-  mirrorQuota: 20GiB
+  # Empty: half of the file system, and at least 20GiB.
+  mirrorQuota: ""
   # Empty: no limit but keepFree.
   nydusdQuota: ""
 

@@ -17,6 +17,7 @@ mod index;
 pub(crate) mod inflight;
 mod map;
 pub(crate) mod pieces;
+pub(crate) mod quota;
 mod recent;
 pub(crate) mod store;
 

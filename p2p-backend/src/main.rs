@@ -55,16 +55,18 @@ fn quota(text: &str) -> Result<u64, String> {
 impl Flags {
     fn resolve(&self) -> anyhow::Result<(Config, ExtraConfig)> {
         let standard = Some(Path::new(DEFAULT_PATH)).filter(|path| path.exists());
-        let loaded = match self.config.as_deref().or(standard) {
+        let file = self.config.as_deref().or(standard);
+        let loaded = match file {
             Some(path) => Config::load(path).and_then(|config| Ok((config, ExtraConfig::load(path)?))),
             None => Ok(Default::default()),
         };
-        let (mut config, extra) = loaded.context("loading the configuration")?;
+        let (mut config, mut extra) = loaded.context("loading the configuration")?;
         let own = |slot: &mut SocketAddr, flag: Option<SocketAddr>| *slot = flag.unwrap_or(*slot);
         own(&mut config.listen, self.listen);
         own(&mut config.health_listen, self.health_listen);
         own(&mut config.metrics_listen, self.metrics_listen);
         config.quota = self.quota.unwrap_or(config.quota);
+        extra.quota_follows_disk = self.quota.is_none() && (file.is_none() || extra.quota_follows_disk);
         if let Some(dir) = &self.data_dir {
             config.data_dir = std::path::absolute(dir).context("--data-dir")?;
         }

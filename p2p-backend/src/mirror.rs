@@ -167,7 +167,7 @@ impl Mirror {
     async fn of_settings(settings: Settings) -> Result<Self, MirrorError> {
         fallback_dns::enable();
         let metrics = Arc::new(Metrics::new());
-        let limits = space::Limits { quota: Some(settings.quota), ..settings.limits };
+        let limits = space::Limits { quota: settings.quota, ..settings.limits };
         let dir = settings.data_dir.clone();
         let for_store = metrics.clone();
         let store = tokio::task::spawn_blocking(move || Store::open(&dir, limits, for_store)).await;

@@ -19,6 +19,7 @@ use nydus_registry::registry::{WHOLE_BLOB, host_of};
 use nydus_scheduler::FixedLimits;
 use serde::{Deserialize, Deserializer};
 
+use crate::cache::quota;
 use crate::cluster;
 use crate::origin::{Origin, PUT_SOURCE};
 use crate::quantity::duration;
@@ -43,8 +44,9 @@ pub(crate) struct Settings {
     pub(crate) health_listen: SocketAddr,
     pub(crate) metrics_listen: SocketAddr,
     pub(crate) data_dir: PathBuf,
+    /// None: it follows the disk.
     #[serde(deserialize_with = "bytes")]
-    pub(crate) quota: u64,
+    pub(crate) quota: Option<u64>,
     keep_free: Option<Share>,
     min_free: Option<Share>,
     pub(crate) default_registry: String,
@@ -92,7 +94,7 @@ impl Default for Settings {
             health_listen: SocketAddr::from(([127, 0, 0, 1], 4003)),
             metrics_listen: SocketAddr::from(([127, 0, 0, 1], 4002)),
             data_dir: PathBuf::from("/var/lib/nydus-p2p"),
-            quota: 20 << 30,
+            quota: None,
             default_registry: String::new(),
             prefetch: false,
             log_level: "info".into(),
@@ -123,12 +125,13 @@ impl Settings {
     pub(crate) fn new(config: Config, extra: ExtraConfig) -> Self {
         let Timeouts { connect, first_byte_mirror, first_byte_registry, stall, headers, drain } = config.timeouts;
         let whole_blob = extra.whole_blob;
+        let follows_disk = extra.quota_follows_disk && config.quota == quota::LEAST;
         Self {
             listen: config.listen,
             health_listen: config.health_listen,
             metrics_listen: config.metrics_listen,
             data_dir: config.data_dir,
-            quota: config.quota,
+            quota: (!follows_disk).then_some(config.quota),
             default_registry: config.default_registry,
             prefetch: config.prefetch,
             log_level: config.log_level,
@@ -231,6 +234,6 @@ impl Default for TimeLimits {
     }
 }
 
-fn bytes<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-    Size::deserialize(from).map(|Size(bytes)| bytes)
+fn bytes<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    Size::deserialize(from).map(|Size(bytes)| Some(bytes))
 }

@@ -27,7 +27,9 @@
 
 {{- define "shoal.mirrorConfig" -}}
 data_dir: {{ include "shoal.mirrorDirectory" . }}/data
+{{- if not (has (toString .Values.cache.mirrorQuota) (list "" "<nil>")) }}
 quota: {{ toJson .Values.cache.mirrorQuota }}
+{{- end }}
 keep_free: {{ quote .Values.cache.keepFree }}
 metrics_listen: {{ include "shoal.metrics" . | empty | ternary "127.0.0.1" "0.0.0.0" }}:4002
 {{- if .Values.trustPeerSums }}

@@ -32,6 +32,7 @@ use super::files::{BlobDir, Stamp, lacks_descriptors};
 use super::hash::WholeHash;
 use super::index::{Index, MAX_AWAKE, Summary};
 use super::pieces::{Claim, PIECE, PieceSource, Sum};
+use super::quota;
 use crate::counters::Metrics;
 
 pub(crate) use inspection::Inspector;
@@ -39,7 +40,9 @@ pub(crate) use upkeep::{Caretaker, Condition};
 
 /// A batch is this fraction of the cache.
 const BATCH_FRACTION: u64 = 32;
+/// It is at most this large, or this smaller fraction of a large cache, whose many pieces take longer to look at.
 const MAX_BATCH: u64 = 64 << 20;
+const LARGE_BATCH_FRACTION: u64 = 320;
 /// The block size of common file systems.
 const BLOCK: u64 = 4096;
 /// Evictions for one piece that does not fit on the disk.
@@ -49,7 +52,7 @@ const RESIZE_TIMEOUT: Duration = Duration::from_secs(3);
 const RESIZE_POLL: Duration = Duration::from_millis(20);
 
 fn batch(size: u64) -> u64 {
-    (size / BATCH_FRACTION).min(MAX_BATCH)
+    (size / BATCH_FRACTION).min(MAX_BATCH).max(size / LARGE_BATCH_FRACTION)
 }
 
 /// The last measurement.
@@ -126,7 +129,7 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Opens or creates `data_dir`, and loads the existing blobs. Blocks.
+    /// Opens or creates `data_dir`, and loads the existing blobs. Without a [`quota`] in `limits` it follows the disk. Blocks.
     pub(crate) fn open(data_dir: &Path, limits: Limits, metrics: Arc<Metrics>) -> Result<Arc<Self>, StoreError> {
         let store = Self {
             data_dir: DataDir::new(data_dir),
@@ -134,7 +137,7 @@ impl Store {
             index: Mutex::default(),
             is_loaded: AtomicBool::new(false),
             limits,
-            space: Mutex::new(Space { disk: Disk::default(), budget: limits.budget(Disk::default(), 0) }),
+            space: Mutex::new(Space { disk: Disk::default(), budget: quota::budget(limits, Disk::default(), 0) }),
             overhead: AtomicU64::new(0),
             reserved: Arc::default(),
             evicting: Mutex::default(),
@@ -390,7 +393,7 @@ impl Store {
         let disk = Disk::of(&self.dir.path).inspect_err(|error| tracing::debug!(%error, "could not measure the disk"));
         let mut space = lock(&self.space);
         if let Ok(disk) = disk {
-            *space = Space { disk, budget: self.limits.budget(disk, used) };
+            *space = Space { disk, budget: quota::budget(self.limits, disk, used) };
         }
         *space
     }
@@ -446,7 +449,7 @@ impl Store {
             let slack = if more > 0 { batch(budget.soft) } else { 0 };
             let (freed, took_used) = self.evict(at_most, budget, slack, |_| true);
             at_most = at_most.saturating_sub(freed);
-            let is_for_disk = self.limits.quota.is_none_or(|quota| budget.hard < quota);
+            let is_for_disk = budget.hard < quota::of(self.limits, disk);
             if is_for_disk && (took_used || is_critical) && !self.warned.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
                     path = %self.data_dir.path.display(), available = disk.available, min_free = %self.limits.min_free,
@@ -561,27 +564,38 @@ impl Store {
     pub(crate) fn refuses_to_retain(&self, blobs: &Retained) -> Option<String> {
         let all = cost(blobs);
         let before = cost(&self.retained());
-        let space = self.measure();
-        let more = Size(all.saturating_sub(before));
-        let held = Size(before);
-        let half = self.limits.quota.map_or(u64::MAX, |quota| quota / 2);
-        let on_disk = self.used().saturating_add(space.disk.available);
         if all <= before {
-            None
-        } else if all > half {
-            let limit =
-                format!("pinned and put data may take half of the mirror's quota, {}, and takes {held}", Size(half));
-            Some(format!("no room for {more}: {limit}; raise `quota`, or use `nydusctl cache unpin` or `rm`"))
-        } else if !self.is_locked() || !fits(all, space.budget.hard.min(on_disk)) {
-            let path = self.data_dir.path.display();
-            let free = Size(space.disk.available);
-            Some(format!(
-                "no room for {more} in {path}: its disk has {free} free, and min_free is {}; free some space",
-                self.limits.min_free
-            ))
-        } else {
-            None
+            return None;
         }
+        let Space { disk, budget } = self.measure();
+        let more = Size(all - before);
+        let most = quota::retainable(self.limits, disk);
+        if all > most {
+            let share = if self.limits.quota.is_some() { "half of" } else { "all but 10 GiB of" };
+            return Some(format!(
+                "no room for {more}: pinned and put data may take {share} the mirror's quota, {}, and takes {}; raise `quota`, or use \
+                 `nydusctl cache unpin` or `rm`",
+                Size(most),
+                Size(before)
+            ));
+        }
+        let (room, key, share) = if self.limits.quota.is_none() && all > quota::LEAST_RETAINED {
+            (budget.soft, "keep_free", self.limits.keep_free)
+        } else {
+            (budget.hard, "min_free", self.limits.min_free)
+        };
+        if self.is_locked() && fits(all, room.min(self.used().saturating_add(disk.available))) {
+            return None;
+        }
+        let path = self.data_dir.path.display();
+        let free = Size(disk.available);
+        Some(format!("no room for {more} in {path}: its disk has {free} free, and {key} is {share}; free some space"))
+    }
+
+    /// Returns about how many bytes may be retained in all; never blocks.
+    pub(crate) fn retainable(&self) -> u64 {
+        let Space { disk, budget } = *lock(&self.space);
+        quota::retainable(self.limits, disk).min(budget.hard)
     }
 
     /// Drops the pieces of a blob that only nydusd has, so that they are fetched again. Blocks.

@@ -189,7 +189,7 @@ impl From<Settings> for Config {
             health_listen: file.health_listen,
             metrics_listen: file.metrics_listen,
             data_dir: file.data_dir,
-            quota: file.quota,
+            quota: file.quota.unwrap_or(crate::cache::quota::LEAST),
             default_registry: file.default_registry,
             prefetch: file.prefetch,
             log_level: file.log_level,
@@ -338,19 +338,24 @@ impl Config {
 pub struct ExtraConfig {
     /// Timeout for the first byte of a whole-blob request.
     pub whole_blob: Duration,
+    /// Whether [`Config::quota`], unless it was changed, grows with the file system. That is so for a file without the key.
+    pub quota_follows_disk: bool,
     /// Boxed, because callers keep copies of this in their futures.
     pub(crate) file: Box<Settings>,
 }
 
 impl Default for ExtraConfig {
     fn default() -> Self {
-        Self::of(Settings::default())
+        let mut extra = Self::of(Settings::default());
+        // The `Config` beside it may come from a file that sets a quota.
+        extra.quota_follows_disk = false;
+        extra
     }
 }
 
 impl ExtraConfig {
     fn of(file: Settings) -> Self {
-        Self { whole_blob: file.timeouts.whole_blob, file: Box::new(file) }
+        Self { whole_blob: file.timeouts.whole_blob, quota_follows_disk: file.quota.is_none(), file: Box::new(file) }
     }
 
     /// Reads `path`, which must be a valid [`Config`].
@@ -468,6 +473,17 @@ mod tests {
                 "{key} is not in the sample"
             );
         }
+    }
+
+    #[test]
+    fn only_a_quota_that_nobody_has_set_follows_the_disk() {
+        let extra = |text: &str| ExtraConfig::parse(text, Path::new("x")).unwrap();
+        let quota = |config: Config, extra: ExtraConfig| Settings::new(config, extra).quota;
+        let set = "quota = '20GiB'";
+        assert_eq!(quota(parse("").unwrap(), extra("")), None);
+        assert_eq!(quota(parse(set).unwrap(), extra(set)), Some(20 << 30));
+        assert_eq!(quota(parse(set).unwrap(), ExtraConfig::default()), Some(20 << 30));
+        assert_eq!(quota(Config { quota: 0, ..Config::default() }, extra("")), Some(0));
     }
 
     #[test]

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, HashSet};
 
 use nydus_control::socket::{Cache, CachedBlob, Pruned, VerifiedBlob};
-use nydus_host::space::Budget;
+use nydus_host::space::{Budget, Limits};
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 
 use super::Store;
 use crate::cache::index::Summary;
+use crate::cache::quota;
 
 fn describe(Summary { size, allocated, last_read }: Summary, cached: u64) -> CachedBlob {
     CachedBlob { size, cached, used: allocated, last_read: (last_read > 0).then_some(last_read / 1_000_000) }
@@ -42,7 +43,7 @@ impl<'s> Inspector<'s> {
         let disk = self.store.measure().disk;
         Cache {
             path,
-            limits: self.store.limits,
+            limits: Limits { quota: Some(quota::of(self.store.limits, disk)), ..self.store.limits },
             disk,
             used: self.store.used(),
             blobs,

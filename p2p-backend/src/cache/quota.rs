@@ -1,0 +1,54 @@
+//! The quota of a mirror that has none configured, and the share of a quota that pins and uploads may take.
+//!
+//! Such a quota is half of the file system, because nydusd needs as much again for its copy of a model. What the cache holds beyond
+//! [`LEAST`] gives way at `keep_free` even while it is being read, so nydusd never evicts data in use for its sake.
+
+use nydus_host::space::{Budget, Disk, Limits};
+
+/// The quota on a small file system.
+pub(crate) const LEAST: u64 = 20 << 30;
+/// Pins and uploads may take this much down to `min_free`, and leave as much to the rest of the cache.
+pub(super) const LEAST_RETAINED: u64 = LEAST / 2;
+
+/// Returns the quota that is in force.
+pub(super) fn of(limits: Limits, disk: Disk) -> u64 {
+    limits.quota.unwrap_or(LEAST.max(disk.size / 2))
+}
+
+/// Returns the budget of a cache that has `used` bytes on `disk`.
+pub(super) fn budget(limits: Limits, disk: Disk, used: u64) -> Budget {
+    let Budget { soft, hard } = Limits { quota: Some(of(limits, disk)), ..limits }.budget(disk, used);
+    let hard = if limits.quota.is_some() { hard } else { hard.min(LEAST).max(soft) };
+    Budget { soft, hard }
+}
+
+/// Returns the part of the quota that pins and uploads may take.
+pub(super) fn retainable(limits: Limits, disk: Disk) -> u64 {
+    limits.quota.map_or_else(|| of(limits, disk) - LEAST_RETAINED, |quota| quota / 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    #[test]
+    fn quota_follows_the_disk_and_yields_at_keep_free() {
+        // The quota, the disk's size and free space, and the cache's use; then the budget and what may be retained.
+        for (quota, size, available, used, expected) in [
+            (None, 2000, 2000, 0, (1000, 1000, 990)),
+            (None, 30, 30, 0, (20, 20, 10)),
+            (None, 1000, 180, 300, (280, 280, 490)),
+            (None, 1000, 180, 25, (5, 20, 490)),
+            (Some(400), 1000, 180, 300, (280, 320, 200)),
+            (Some(20), 2000, 2000, 0, (20, 20, 10)),
+            (Some(0), 2000, 2000, 0, (0, 0, 0)),
+        ] {
+            let limits = Limits { quota: quota.map(|quota: u64| quota * GIB), ..Limits::default() };
+            let disk = Disk { size: size * GIB, available: available * GIB };
+            let Budget { soft, hard } = budget(limits, disk, used * GIB);
+            assert_eq!((soft / GIB, hard / GIB, retainable(limits, disk) / GIB), expected, "{quota:?} {disk:?}");
+        }
+    }
+}
