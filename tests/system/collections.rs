@@ -111,7 +111,7 @@ impl Member {
         match words[0] {
             "umount" => command.args(["--work-dir", "mounts"]),
             "mount" => command.args(["--work-dir", "mounts", "--mirror-dir", "p2p"]),
-            "cache" => command.args(["--root", "stack/snap", "--mirror-dir", "p2p"]),
+            "cache" => command.args(["--root", "stack/snap", "--work-dir", "mounts", "--mirror-dir", "p2p"]),
             _ => command.args(["--mirror-dir", "p2p"]),
         };
         Ok(command)

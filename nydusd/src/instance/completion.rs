@@ -16,6 +16,10 @@ use crate::prefetch::{completion, reuse};
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The shortest pause after an attempt has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// The shortest time for which there must be room before an image is completed again.
+const LASTING: Duration = Duration::from_secs(20);
+/// That time doubles with each repetition, so that a disk that fills again and again causes no cycle of fetching and evicting.
+const MAX_DOUBLINGS: u32 = 10;
 
 /// The time for which containers have used an image without a break.
 #[derive(Debug, Default)]
@@ -28,9 +32,18 @@ pub(super) struct UseTimer {
     has_failed: bool,
     /// This process has begun to have the mirrors seeded.
     seeds: bool,
+    /// How often this process has completed the image.
+    completions: u32,
+    /// The cache has run out of room since the last completion. What an operator has pruned is not fetched again.
+    has_lacked_room: bool,
 }
 
 impl UseTimer {
+    /// Returns for how long an image that has been complete must have had use and room.
+    fn repetition_after(&self, after: Duration) -> Duration {
+        after.max(LASTING) * (1 << self.completions.saturating_sub(1).min(MAX_DOUBLINGS))
+    }
+
     /// Returns whether the image has been used for `after`, and a random half of that: the nodes of a rollout must not start together.
     fn is_due(&mut self, now: Instant, after: Duration, is_used: impl FnOnce() -> bool) -> bool {
         if self.is_running || self.next_sample.is_some_and(|next| now < next) {
@@ -53,13 +66,29 @@ impl Instance {
             runtime.spawn(self.stop.clone().run_until_cancelled_owned(seeding::run(self.clone())));
         }
         let after = lock(&self.use_timer).changed_after.unwrap_or(self.extensions.complete_after);
-        let Some(after) = after.filter(|_| !is_completed) else { return };
+        let Some(after) = after.filter(|_| !is_completed || self.has_room_for_losses()) else { return };
+        let mut wait = Duration::from_secs(after.into());
+        if is_completed {
+            wait = lock(&self.use_timer).repetition_after(wait);
+        }
         let is_used = || self.containers().is_none_or(|containers| containers > 0 && (after == 0 || has_overlay()));
-        if self.store.context.dir.keeps_files()
-            && lock(&self.use_timer).is_due(now, Duration::from_secs(after.into()), is_used)
-        {
+        if self.store.context.dir.keeps_files() && lock(&self.use_timer).is_due(now, wait, is_used) {
             runtime.spawn(self.stop.clone().run_until_cancelled_owned(self.clone().complete()));
         }
+    }
+
+    /// Returns whether a completed image has lost chunks for lack of room, and the cache has some again.
+    fn has_room_for_losses(&self) -> bool {
+        if self.store.context.dir.free_room() == 0 {
+            let timer = &mut *lock(&self.use_timer);
+            timer.has_lacked_room = true;
+            timer.due = None;
+            return false;
+        }
+        let has_lacked_room = lock(&self.use_timer).has_lacked_room;
+        let has_losses = has_lacked_room && !self.is_complete();
+        lock(&self.use_timer).has_lacked_room = has_losses;
+        has_losses
     }
 
     /// Applies a changed template. A completion that has begun goes on.
@@ -86,7 +115,7 @@ impl Instance {
             Ok::<_, String>(())
         };
         let (outcome, mountpoint) = (fetch.await, self.mountpoint());
-        lock(&self.progress).completed = outcome.is_ok();
+        lock(&self.progress).completed |= outcome.is_ok();
         let has_failed = lock(&self.use_timer).has_failed;
         match &outcome {
             Ok(()) => tracing::info!(mountpoint, took = ?began.elapsed(), "image complete"),
@@ -96,6 +125,7 @@ impl Instance {
             }
         }
         let timer = &mut *lock(&self.use_timer);
+        timer.completions += u32::from(outcome.is_ok());
         (timer.next_sample, timer.is_running, timer.has_failed) = (Some(Instant::now() + RETRY_DELAY), false, true);
     }
 
@@ -134,5 +164,14 @@ mod tests {
         assert!(times.len() == 50 && times.iter().all(|time| (400..=560).contains(time)), "{times:?}");
         assert!(times.iter().any(|time| *time != times[0]));
         assert_eq!(due(|second| second % 300 < 280), None, "jobs that follow each other");
+    }
+
+    #[test]
+    fn each_repetition_waits_twice_as_long() {
+        let wait = |completions, after| {
+            UseTimer { completions, ..UseTimer::default() }.repetition_after(Duration::from_secs(after)).as_secs()
+        };
+        assert_eq!([wait(1, 0), wait(1, 300), wait(2, 300), wait(3, 300)], [20, 300, 600, 1200]);
+        assert_eq!(wait(u32::MAX, u32::MAX.into()), u64::from(u32::MAX) << MAX_DOUBLINGS);
     }
 }

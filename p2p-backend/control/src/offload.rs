@@ -22,6 +22,8 @@ use tokio::sync::Semaphore;
 
 /// Has the [`Name`] of the caller's socket.
 pub const HEADER: &str = "x-shoal-offload";
+/// As the value of [`HEADER`] in a mirror's entry of nydusd's configuration, this leaves that mirror its own copy.
+pub const OFF: &str = "off";
 /// The size of a piece. nydusd supplies no shorter one, at the end of a blob.
 pub const PIECE: u64 = 1 << 20;
 /// For each step of an exchange. nydusd may have to load an idle image.

@@ -1,4 +1,6 @@
-//! `nydusctl cache ls`, `pin`, `unpin` and `rm`.
+//! `nydusctl cache ls`, `pin`, `unpin` and `rm`, and what stays in the caches without a pin.
+
+use nydus_tests::needs::met;
 
 use super::*;
 
@@ -46,4 +48,56 @@ fn pinned_data_stays_until_unpinned() -> Result<()> {
     node.run(&["cache", "rm", "o/kept"])?;
     ensure!(cached(&node, "kept")? == 0);
     Ok(())
+}
+
+#[test]
+fn model_outlasts_its_mount_and_is_listed_with_it() -> Result<()> {
+    if !met(MOUNTS) {
+        return Ok(());
+    }
+    let mut site = Site::new("remount")?;
+    let files = model(3, 33 * MIB);
+    site.hub.push("o/m", &files);
+    let [mut node] = site.cluster([""])?;
+    node.run(&["preheat", "hf://o/m"])?;
+    node.run(&["mount", "hf://o/m", "here"])?;
+    ensure_tree(&node.dir.join("here"), &files)?;
+    let listed = node.json(&["cache", "ls"])?;
+    ensure!(listed["items"][0]["nydusd"].as_u64() > Some(32 * MIB), "{listed}");
+
+    // The mirror offloads once a blob has been quiet for 20 s. No event tells that it has not.
+    node.until(|node| {
+        let last_read = node.json(&["cache", "ls"]).ok().and_then(|listed| listed["items"][0]["last_read"].as_u64());
+        last_read.is_some_and(|time| time + 23 < std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs())
+    })?;
+
+    node.run(&["umount", "here"])?;
+    node.restart()?;
+    site.set(Some(Fault::Down));
+    node.run(&["mount", "hf://o/m", "again"])?;
+    ensure_tree(&node.dir.join("again"), &files)
+}
+
+#[test]
+fn mount_completes_again_after_a_full_disk() -> Result<()> {
+    if !met(MOUNTS) {
+        return Ok(());
+    }
+    let mut site = Site::new("recomplete")?;
+    site.hub.push("o/m", &model(5, 16 * MIB));
+    let [node] = site.cluster([""])?;
+    let disk = node.dir.join("mounts");
+    std::fs::create_dir(&disk)?;
+    run(Command::new("mount").args(["-t", "tmpfs", "-o", "size=128m,mode=700", "disk"]).arg(&disk))?;
+    let template = r#"{"device": {"backend": {"type": "registry", "config": {}}}, "complete_after": 0}"#;
+    std::fs::write(node.dir.join("template.json"), template)?;
+    node.run(&["mount", "hf://o/m", "here", "--config", "template.json"])?;
+    let is_complete = |wanted: bool| {
+        node.until(|node| node.json(&["cache", "ls"]).is_ok_and(|listed| listed["images"][0]["complete"] == wanted))
+    };
+    is_complete(true)?;
+    run(Command::new("fallocate").args(["-l", "108m"]).arg(disk.join("other")))?;
+    is_complete(false)?;
+    std::fs::remove_file(disk.join("other"))?;
+    is_complete(true)
 }

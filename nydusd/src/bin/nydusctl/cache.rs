@@ -17,6 +17,7 @@ use nydus_host::space::Size;
 use serde_json::Value;
 
 use crate::mirror::{self, Login, Mirror};
+use crate::mount::host;
 use places::Places;
 use prune::Goal;
 use survey::{Severity, Survey};
@@ -38,6 +39,9 @@ arguments.";
 pub(super) struct Options {
     #[command(flatten)]
     places: places::Flags,
+    /// Directory of the mounts of `nydusctl mount`
+    #[arg(long, global = true, value_name = "DIR", default_value = host::WORK_DIR, help_heading = "Places")]
+    work_dir: PathBuf,
     #[command(subcommand)]
     command: Command,
 }
@@ -92,9 +96,17 @@ struct Outcome {
     failure: Option<String>,
 }
 
-pub(super) async fn run(Options { places, command }: Options, sock: Option<PathBuf>, raw: bool) -> anyhow::Result<()> {
+pub(super) async fn run(
+    Options { places, work_dir, command }: Options,
+    sock: Option<PathBuf>,
+    raw: bool,
+) -> anyhow::Result<()> {
+    let is_single = sock.is_some();
     let places = Places::find(places, sock)?;
-    let survey = Survey::take(&places).await;
+    let mut survey = Survey::take(&places).await;
+    if !is_single {
+        survey.add_host_mounts(&work_dir).await;
+    }
     let is_about_mirror = matches!(command, Command::Pin { .. } | Command::Unpin { .. });
     for note in survey.notes.iter().filter(|note| !is_about_mirror || note.severity != Severity::Remark) {
         terminal::note(&format!("Note: {}", note.text));

@@ -165,6 +165,8 @@ impl LocalMirrors for Backend {
     fn set_header(&mut self, name: &str, value: &str) -> bool {
         let Self::Registry(registry) = self else { return false };
         let local = registry.mirrors.iter_mut().filter(|mirror| mirror.url().is_ok_and(|url| is_loopback(&url)));
+        let local =
+            local.filter(|mirror| mirror.headers.get(name).is_none_or(|own| own != nydus_control::offload::OFF));
         local.map(|mirror| mirror.headers.insert(name.to_owned(), value.to_owned())).count() > 0
     }
 }

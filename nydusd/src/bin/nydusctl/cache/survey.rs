@@ -19,13 +19,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::places::{Daemons, Places};
+use crate::mount::host;
 
 const MAX_CONCURRENT_CALLS: usize = 16;
 
 #[derive(Debug, Default)]
 pub(crate) struct Survey {
     pub(super) images: Vec<Image>,
-    /// nydusd's directories, then the mirror's.
+    /// nydusd's directories, the mirror's, then those of host mounts.
     pub(super) caches: Vec<Cache>,
     /// The blobs that are files of each of the mirror's sources.
     pub(super) sources: BTreeMap<String, BTreeSet<String>>,
@@ -202,6 +203,25 @@ impl Survey {
         survey
     }
 
+    /// Adds the mounts of `nydusctl mount`, each of which has a daemon and a cache of its own.
+    pub(super) async fn add_host_mounts(&mut self, work_dir: &Path) {
+        let states = match host::states(work_dir) {
+            Ok(states) => states,
+            Err(error) if error.kind() == ErrorKind::NotFound => return,
+            Err(error) => {
+                return self
+                    .note(Severity::Failed, format!("cannot list the mounts in {}: {error}", work_dir.display()));
+            }
+        };
+        // A mount that a reboot has ended hides no image with containers.
+        let hidden_images = self.hidden_images;
+        self.ask_daemons(states.iter().map(|state| state.join("api.sock")).collect(), false).await;
+        self.hidden_images = hidden_images;
+        for state in &states {
+            self.read_directory(&state.join("cache"), None);
+        }
+    }
+
     /// Asks the daemons that have answered for their recent failed reads.
     pub(crate) async fn failures(&mut self) -> Vec<Failure> {
         let calls = futures::stream::iter(&self.daemons).map(async |socket| Client::new(socket).failures().await);
@@ -342,7 +362,11 @@ impl Survey {
         let mut server = Server { client: Client::new(socket).with_timeout(Duration::MAX), blobs: BTreeSet::new() };
         for (mountpoint, mounted) in images {
             // The snapshotter mounts image N at `/N`, or at `/` in the daemon `image-N`.
-            let dedicated = || socket.parent()?.file_name()?.to_str()?.strip_prefix("image-");
+            // A host mount goes by the name of its directory.
+            let dedicated = || {
+                let daemon = socket.parent()?.file_name()?.to_str()?;
+                daemon.strip_prefix("image-").or(daemon.starts_with(host::STATE_PREFIX).then_some(daemon))
+            };
             let id = if single { &mountpoint } else { dedicated().unwrap_or(mountpoint.trim_start_matches('/')) };
             let at = self.images.iter().position(|image| image.id == id).unwrap_or_else(|| {
                 let (id, names, containers) = (id.to_owned(), vec![name_of(&mounted.source)], mounted.containers);

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use nix::errno::Errno;
 use nydus_control::launch::{Launch, Service};
+use nydus_control::offload;
 use nydus_control::socket::collections::Image;
 use nydus_host::private;
 use nydus_registry::registry::Reference;
@@ -26,6 +27,7 @@ use crate::cache::{places, terminal};
 use crate::mirror::{self, Login, Mirror};
 
 pub(crate) const WORK_DIR: &str = "/var/lib/nydusctl";
+pub(crate) const STATE_PREFIX: &str = "mount-";
 /// In MiB.
 const LOG_ROTATION: u64 = 10;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -59,13 +61,15 @@ impl WorkDir {
     }
 
     fn states(&self) -> anyhow::Result<Vec<PathBuf>> {
-        let entries = fs::read_dir(&self.path)?.collect::<Result<Vec<_>, _>>()?;
-        Ok(entries
-            .iter()
-            .filter(|entry| entry.file_name().as_bytes().starts_with(b"mount-"))
-            .map(fs::DirEntry::path)
-            .collect())
+        Ok(states(&self.path)?)
     }
+}
+
+/// Returns the directory of each mount in a work directory.
+pub(crate) fn states(work_dir: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let entries = fs::read_dir(work_dir)?.collect::<Result<Vec<_>, _>>()?;
+    let is_state = |entry: &&fs::DirEntry| entry.file_name().as_bytes().starts_with(STATE_PREFIX.as_bytes());
+    Ok(entries.iter().filter(is_state).map(fs::DirEntry::path).collect())
 }
 
 fn mountpoint_of(state: &Path) -> Option<PathBuf> {
@@ -122,7 +126,7 @@ pub(super) async fn mount(
     require_free()?;
     let others = work_dir.states()?;
     let state = tempfile::Builder::new()
-        .prefix("mount-")
+        .prefix(STATE_PREFIX)
         .permissions(private::directory_permissions())
         .tempdir_in(&work_dir.path)?;
     let write = || {
@@ -165,7 +169,9 @@ fn configure(mut template: Template, image: &Image, credential: &Credential, sta
     ["auth", "registry_token", "proxy"].iter().for_each(|key| template.remove_backend(key));
     template.set_backend("host", reference.host());
     template.set_backend("repo", reference.repository());
-    template.set_backend("mirrors", json!([{"host": format!("http://{}", image.mirror)}]));
+    // The cache of this mount ends with it, so the mirror has to keep the data for the next one.
+    let headers = json!({offload::HEADER: offload::OFF});
+    template.set_backend("mirrors", json!([{"host": format!("http://{}", image.mirror), "headers": headers}]));
     match (credential, credential.basic_header()) {
         (Credential::Bearer(token), _) => template.set_backend("registry_token", token.as_str()),
         (_, Some(header)) => template.set_backend("auth", header.trim_start_matches("Basic ")),
