@@ -5,6 +5,7 @@
 
 pub(crate) mod address;
 pub(crate) mod artifact;
+pub(crate) mod choice;
 mod error;
 pub(crate) mod ledger;
 pub(crate) mod lister;

@@ -12,19 +12,21 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nydus_control::socket::collections as api;
+use nydus_host::space::Size;
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 use nydus_scheduler::Peer;
 use nydus_scheduler::protocol::Urgency;
 use tokio::sync::watch;
 
+use crate::cache::store::Store;
 use crate::collections::address::{Address, Addresses};
 use crate::collections::ledger::{Claim, Ledger};
 use crate::collections::lister::Lister;
 use crate::collections::listing::{Listing, Shape};
 use crate::collections::reading::Reader;
 use crate::collections::revisions::Revisions;
-use crate::collections::{Caller, Collections, Error, Progress, spelling};
+use crate::collections::{Caller, Collections, Error, Progress, choice, spelling};
 use crate::documents::{Documents, SIGNATURE, among_members, is_due};
 use crate::peers::Peers;
 use crate::services::Services;
@@ -37,6 +39,8 @@ const ABANDONED: Duration = Duration::from_secs(900);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Files of an image. nydusd opens two cache files for each while the mount waits.
 const MAX_BLOBS: usize = 2048;
+/// Characters of an image's name without its digest, as containerd and kubelet count them.
+const MAX_NAME: usize = 255;
 /// Bytes of a bootstrap's layer.
 const MAX_LAYER: u64 = 1 << 30;
 
@@ -57,6 +61,7 @@ fn key_of(id: &Digest) -> Digest {
 #[derive(Debug)]
 pub(crate) struct Models {
     driver: Arc<Driver>,
+    store: Arc<Store>,
     documents: Arc<Documents>,
     peers: Arc<Peers>,
     tasks: Tasks,
@@ -76,6 +81,7 @@ impl Models {
     pub(crate) fn new(services: &Services, collections: &Collections, trusts_sums: bool) -> Arc<Self> {
         Arc::new(Self {
             driver: services.driver.clone(),
+            store: services.store.clone(),
             documents: services.documents.clone(),
             peers: services.peers.clone(),
             tasks: services.tasks.clone(),
@@ -95,8 +101,31 @@ impl Models {
         self.tasks.blocking(move || Image::new(&listing, &sums)).await
     }
 
-    /// Returns the image of a listing, which has the part `wanted`. A proof goes on when this is dropped.
+    /// Returns the image that has the part `wanted`, and its listing. A proof goes on when this is dropped.
     async fn image(
+        self: &Arc<Self>,
+        listing: &Arc<Listing>,
+        caller: &Caller,
+        wanted: Option<&Digest>,
+        progress: &Progress,
+    ) -> Result<(Image, Arc<Listing>), Error> {
+        match Box::pin(self.image_of(listing, caller, wanted, progress)).await {
+            // The name may come from a cluster without the key `weights`, where it means all files.
+            Err(Error::Missing(_)) if wanted.is_some() && listing.exact_revision.is_some() => {
+                let address = listing.address.at(&format!("{}--{}", listing.address.revision(), choice::ALL));
+                let all = self.lister.list(&address, caller).await?;
+                Ok((Box::pin(self.image_of(&all, caller, wanted, progress)).await?, all))
+            }
+            image => Ok((image?, listing.clone())),
+        }
+    }
+
+    /// Returns the room of the cache if a listing does not fit, so that a proof evicts what the image is going to read.
+    pub(crate) fn lacking_room(&self, listing: &Listing) -> Option<u64> {
+        (!self.store.fits(listing.size())).then(|| self.store.room())
+    }
+
+    async fn image_of(
         self: &Arc<Self>,
         listing: &Arc<Listing>,
         caller: &Caller,
@@ -228,6 +257,12 @@ impl Models {
                 }
             };
             tracing::info!(url = listing.url(), size = listing.size(), "reading the files of an image");
+            if let Some(room) = own.lacking_room(&listing) {
+                tracing::warn!(
+                    url = listing.url(), size = %Size(listing.size()), room = %Size(room),
+                    "the files of an image do not fit into the cache, and are downloaded twice; raise `quota`, or free some space"
+                );
+            }
             let outcome = tokio::select! {
                 outcome = own.reader.prove(&listing, &caller, urgency, &task.progress) => outcome,
                 () = abandoned() => Err(Error::Unavailable("no pull waits for it any more".into())),
@@ -318,6 +353,24 @@ impl Models {
         lock(&self.callers).remove(&url);
     }
 
+    /// Returns the name of an image without its digest. With the commit and the selection in it, any cluster can make the image again.
+    fn name_of(&self, listing: &Listing) -> Result<String, Error> {
+        let address = &listing.address;
+        let mut name = format!("{}/{}", self.addresses.listen, address.image_repository().unwrap_or_default());
+        if let Address::Hub { revision, .. } = address {
+            name =
+                format!("{name}/{}", spelling::spelled_revision(listing.exact_revision.as_ref().unwrap_or(revision)));
+        }
+        if name.len() > MAX_NAME {
+            return Err(Error::Invalid(format!(
+                "this selection needs a name of {} characters, and that of an image has at most {MAX_NAME}; choose whole folders or \
+                 files that follow each other, append `--WORD` to the revision, or copy the files with `nydusctl get`",
+                name.len()
+            )));
+        }
+        Ok(name)
+    }
+
     /// Makes the image at a URL, and returns its name. A Nydus image of a registry has one already.
     pub(crate) async fn name_image(
         self: &Arc<Self>,
@@ -331,15 +384,10 @@ impl Models {
         let reference = match (listing.shape, address) {
             (Shape::Layers { bootstrap: Some(_) }, _) => listing.url().replacen("oci://", "", 1),
             _ => {
-                let digest = self.image(listing, caller, wanted.as_ref(), progress).await?.index.digest;
-                // With the commit in its name it can be made again when no node remembers it.
-                let has_commit = matches!(address, Address::Hub { .. }) && spelling::is_part(address.revision());
-                let commit = if has_commit { format!("/{}", address.revision()) } else { String::new() };
-                format!(
-                    "{}/{}{commit}@sha256:{digest}",
-                    self.addresses.listen,
-                    address.image_repository().unwrap_or_default()
-                )
+                // A name that is refused must not cost a download.
+                self.name_of(listing)?;
+                let (image, listing) = self.image(listing, caller, wanted.as_ref(), progress).await?;
+                format!("{}@sha256:{}", self.name_of(&listing)?, image.index.digest)
             }
         };
         Ok(api::Image { url: listing.url(), reference, mirror: self.addresses.listen.to_string() })
@@ -350,7 +398,7 @@ impl Models {
         let wanted = self.addresses.parse(url, caller)?.1;
         let listing = self.lister.resolve(url, caller).await?;
         let Shape::Layers { bootstrap: Some(bootstrap) } = listing.shape else {
-            return Ok(self.image(&listing, caller, wanted.as_ref(), &Progress::default()).await?.layer.bytes);
+            return Ok(self.image(&listing, caller, wanted.as_ref(), &Progress::default()).await?.0.layer.bytes);
         };
         let file = listing.find(bootstrap).filter(|file| file.size <= MAX_LAYER);
         let file = file.ok_or_else(|| {

@@ -186,7 +186,12 @@ impl Addresses {
                 let parts = rest.split_at_checked(length).filter(|(_, revision)| revision.len() < 2);
                 let plain = parts.and_then(|(name, revision)| {
                     let name = name.iter().map(|part| spelling::plain(part)).collect::<Option<Vec<_>>>()?;
-                    Some(self.hub(Some(source), name.join("/"), revision.first().unwrap_or(&MAIN), ""))
+                    Some(self.hub(
+                        Some(source),
+                        name.join("/"),
+                        &spelling::plain_revision(revision.first().unwrap_or(&MAIN)),
+                        "",
+                    ))
                 });
                 let fix = "write hf/HUB/ORG/MODEL, with `--` and the positions of capitals after a part: qwen--1/qwen3-8b--1-8";
                 Some(plain.unwrap_or_else(|| Err(Error::Invalid(format!("{repository} names no model; {fix}")))))

@@ -1,6 +1,6 @@
 //! Finds the files at an address.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
 use nydus_host::sync::lock;
@@ -13,12 +13,12 @@ use super::listing::{File, Listing, Shape};
 use super::put::{PutId, read_index};
 use super::reading::Reader;
 use super::revisions::Revisions;
-use super::{Caller, Error, omissions, weights};
+use super::{Caller, Error, choice, omissions, weights};
 use crate::origin::{Origin, split_hash};
 use crate::settings::Settings;
-use crate::sources::Snapshot;
 use crate::sources::catalog::{Catalog, is_usable};
-use crate::upstream::hub::consent;
+use crate::sources::{Failure, Snapshot};
+use crate::upstream::hub::{ERROR_CODE, NO_REVISION, consent};
 use crate::upstream::source::path;
 
 /// Listings that stay in memory.
@@ -83,6 +83,34 @@ impl Lister {
         }
     }
 
+    /// Returns the URL of some of the files at a hub's URL. It keeps a branch, which a pin needs for an outage.
+    pub(crate) async fn choose(
+        self: &Arc<Self>,
+        url: &str,
+        paths: &[String],
+        caller: &mut Caller,
+    ) -> Result<String, Error> {
+        let listing = self.resolve(url, caller).await?;
+        let (Address::Hub { path: folder, .. }, Some(snapshot)) = (&listing.address, &listing.snapshot) else {
+            let fix = "only the files of a hub's repository can be chosen; `nydusctl get` chooses among any";
+            return Err(Error::Invalid(format!("{}: {fix}", listing.address)));
+        };
+        if listing.shape == Shape::File {
+            return Ok(url.to_owned());
+        }
+        let Snapshot { source, repository, revision, .. } = snapshot;
+        let credential = self.catalog.credential(source, &caller.credential, caller.listener)?;
+        let (_, files) = self.catalog.list_repository(source, repository, revision, &credential).await?;
+        let listed = BTreeSet::from_iter(files.iter().map(|file| &*file.path));
+        let in_repository = |path: &String| if folder.is_empty() { path.clone() } else { format!("{folder}/{path}") };
+        let chosen = BTreeSet::from_iter(paths.iter().map(in_repository));
+        if chosen.is_empty() || !chosen.iter().all(|path| listed.contains(&**path)) {
+            return Err(Error::Missing(format!("{} lacks a chosen file; list it again", listing.address)));
+        }
+        let word = choice::word_of(&listed, |path| chosen.contains(path));
+        Ok(listing.address.at(&format!("{revision}--{word}")).to_string())
+    }
+
     pub(crate) fn listed(&self, suits: impl Fn(&Listing) -> bool) -> Option<Arc<Listing>> {
         let mut listings = lock(&self.listings);
         let found = listings.iter().position(|listing| suits(listing)).and_then(|at| listings.remove(at))?;
@@ -119,7 +147,7 @@ impl Lister {
                 readings.push((revision, None));
                 for (revision, word) in readings {
                     let listed = self.catalog.list_repository(source, repository, revision, &credential).await;
-                    let (commit, files) = match listed.map_err(Error::from) {
+                    let (commit, files) = match listed.map_err(|failure| explain(failure, revision)) {
                         Err(error @ Error::Missing(_)) => {
                             missing.get_or_insert(error);
                             continue;
@@ -175,6 +203,13 @@ impl Lister {
         path: &str,
         mut files: Vec<File>,
     ) -> Result<Listing, Error> {
+        let listed = Vec::from_iter(files.iter().map(|file| file.path.clone()));
+        let listed = BTreeSet::from_iter(listed.iter().map(String::as_str));
+        let choice = word.filter(|word| choice::is_choice(word));
+        if let Some(choice) = choice {
+            let chosen = choice::chosen(choice, &listed)?;
+            files.retain(|file| chosen.contains(&*file.path));
+        }
         // No repository can have `..`, so such a tree is refused whole.
         let is_odd = |path: &str| !is_usable(path) && !path.split('/').any(|name| name == "..");
         let odd = files.extract_if(.., |file| is_odd(&file.path)).map(|file| file.path);
@@ -186,12 +221,12 @@ impl Lister {
         let all = Vec::from_iter(files.iter().map(|file| &file.path).filter(|path| weights::is_weights(path)).cloned());
         let count = files.len();
         let word = word.map(str::to_lowercase);
-        if let Some(word) = &word {
+        if let Some(word) = word.as_ref().filter(|_| choice.is_none()) {
             if !weights::select(&mut files, |file| &file.path, &[format!("*{word}*")]) {
                 let some = &all[..all.len().min(30)];
                 return Err(Error::Missing(format!("no weight file has {word:?} in its path; there are {some:?}")));
             }
-        } else if path.is_empty() {
+        } else if word.is_none() && path.is_empty() {
             weights::select(
                 &mut files,
                 |file| &file.path,
@@ -201,11 +236,18 @@ impl Lister {
         let selection = word.as_ref().map_or_else(|| "the key `weights`".to_owned(), |word| format!("`--{word}`"));
         let lost = omissions::of_weights(&all, &files, path, &selection);
         let with_word = |word: &str| address.at(&format!("{}--{word}", snapshot.commit));
-        let all_weights = (word.is_none() && files.len() < count).then(|| with_word(weights::ALL).to_string());
+        let is_chosen_by_key = word.is_none() && files.len() < count;
+        let exact_revision = is_chosen_by_key.then(|| {
+            let kept = BTreeSet::from_iter(files.iter().map(|file| &*file.path));
+            format!("{}--{}", snapshot.commit, choice::word_of(&listed, |path| kept.contains(path)))
+        });
+        let all_weights = is_chosen_by_key.then(|| with_word(weights::ALL).to_string());
         let fixed = word.as_deref().map_or_else(|| address.at(&snapshot.commit), with_word);
         let mut listing = Listing::below(fixed, &snapshot.repository, path, files)?;
         listing.omissions.warnings.extend(lost.into_iter().chain(odd));
         listing.omissions.all_weights = all_weights;
+        listing.omissions.is_selection = word.is_some() || is_chosen_by_key;
+        listing.exact_revision = exact_revision;
         listing.snapshot = Some(snapshot);
         Ok(listing)
     }
@@ -292,5 +334,18 @@ impl Lister {
     /// Drops the listings at and below a URL from memory.
     pub(crate) fn forget(&self, url: &str) {
         lock(&self.listings).retain(|listing| !listing.url().starts_with(url));
+    }
+}
+
+/// A hub says the same of a commit that it has dropped as of a branch that is misspelled.
+fn explain(failure: Failure, revision: &str) -> Error {
+    let is_commit = revision.len() == 40 && revision.bytes().all(|digit| digit.is_ascii_hexdigit());
+    match &failure {
+        Failure::Answer(answer) if is_commit && answer.header(ERROR_CODE) == Some(NO_REVISION) => Error::Missing(
+            "the hub no longer has this commit, as after a squashed history, or never had it. Even a pinned copy needs the hub's consent; \
+             name a current commit, whose unchanged files are not fetched again"
+                .into(),
+        ),
+        _ => failure.into(),
     }
 }

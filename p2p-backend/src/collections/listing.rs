@@ -69,6 +69,8 @@ pub(crate) struct Listing {
     /// Only for a hub.
     pub(crate) snapshot: Option<Snapshot>,
     pub(crate) omissions: api::Omissions,
+    /// The revision that names the same files in any cluster, if the key `weights` has chosen them.
+    pub(crate) exact_revision: Option<String>,
     /// The media type of a layer that is neither a file nor an archive of files.
     pub(super) unreadable: Option<String>,
     by_object: HashMap<Object, usize>,
@@ -96,6 +98,7 @@ impl Listing {
             index: None,
             snapshot: None,
             omissions: api::Omissions::default(),
+            exact_revision: None,
             unreadable: None,
             by_object,
         })

@@ -31,7 +31,7 @@ pub(super) fn of_weights(all: &[String], kept: &[File], folder: &str, selection:
     let mut lost = weights::lost(all.iter().map(String::as_str), kept.iter().map(|file| &*file.path));
     lost.retain(|path| is_within(path, folder));
     Some(format!(
-        "{selection} leaves no weights for {}; if the model needs them, append `--.` to the revision for all weight files",
+        "{selection} leaves no weights for {}; if the model needs them, append `--.` to the revision for all weight files, or choose files with --include",
         enumerate(&lost)?
     ))
 }

@@ -36,6 +36,23 @@ pub(crate) fn plain(part: &str) -> Option<String> {
     String::from_utf8(name).ok()
 }
 
+/// Spells `COMMIT` or `COMMIT--WORD`. A word that no image name allows is written in hex digits.
+pub(crate) fn spelled_revision(revision: &str) -> String {
+    match revision.split_once("--") {
+        Some((commit, word)) if !is_part(revision) => format!("{commit}--{}{HEX}", hex::encode(word)),
+        _ => revision.to_owned(),
+    }
+}
+
+pub(crate) fn plain_revision(part: &str) -> String {
+    let decoded = || {
+        let (commit, digits) = part.strip_suffix(HEX)?.split_once("--")?;
+        let revision = format!("{commit}--{}", String::from_utf8(hex::decode(digits).ok()?).ok()?);
+        (spelled_revision(&revision) == part).then_some(revision)
+    };
+    decoded().unwrap_or_else(|| part.to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -52,5 +69,14 @@ mod tests {
             assert!(is_part(expected));
         }
         assert_eq!(["a--0", "a--2", "a1--2", "a--b", "zz--x", "2f--x"].map(plain), [const { None }; 6]);
+    }
+
+    #[test]
+    fn every_word_has_a_spelling() {
+        for (revision, expected) in
+            [("c1", "c1"), ("c1--q4_k", "c1--q4_k"), ("c1--.", "c1--2e--x"), ("c1--61--x", "c1--61--x")]
+        {
+            assert_eq!([spelled_revision(revision), plain_revision(expected)], [expected, revision]);
+        }
     }
 }

@@ -15,9 +15,9 @@ use nydus_rafs::{
 use nydus_scheduler::grid::PIECE;
 use serde_json::json;
 
-use crate::collections::Error;
 use crate::collections::artifact::BOOTSTRAP;
 use crate::collections::listing::{File, Listing};
+use crate::collections::{Error, choice};
 
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
@@ -80,7 +80,7 @@ impl Image {
             entries.push(manifest.descriptor("", &format!(r#""platform":{{{platform}}},"#)));
             others.extend([manifest, config]);
         }
-        let revision = json!({"org.opencontainers.image.revision": listing.address.revision()});
+        let revision = json!({"org.opencontainers.image.revision": choice::without_choice(listing.address.revision())});
         let index = format!(
             r#"{{"annotations":{revision},"manifests":[{}],"mediaType":"{INDEX}","schemaVersion":2}}"#,
             entries.join(",")

@@ -167,7 +167,7 @@ impl ModelRegistry {
         let progress = Progress::default();
         let image =
             async { self.models.image(&self.lister.list(address, caller).await?, caller, wanted, &progress).await };
-        let image = tokio::time::timeout(PATIENCE, image).await.map_err(|_| {
+        let (image, _) = tokio::time::timeout(PATIENCE, image).await.map_err(|_| {
             let (done, total) = progress.get();
             Error::Busy(format!(
                 "{address}: this node is still reading its files, {} of {}; pull again",

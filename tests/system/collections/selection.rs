@@ -1,5 +1,7 @@
 //! Which files a URL gives, and what is said of the others.
 
+use nydus_tests::needs::met;
+
 use super::*;
 
 fn named(names: &[&str]) -> Tree {
@@ -78,5 +80,83 @@ fn odd_entries_fail_no_others() -> Result<()> {
         node.run(&["preheat", url])?;
         node.run(&["get", &format!("{url}/{long}")])?;
     }
+    Ok(())
+}
+
+/// Returns a mirror of the same hub that knows no other, and has this `weights`.
+fn stranger(site: &Site, name: &str, weights: &str) -> Result<Member> {
+    let dir = site.scratch.dir(name)?;
+    let config = Config::stable_ports()?.source("hub", "huggingface", &site.hub.server.url()).text(weights);
+    let mirror = start_mirror(&dir, config, &[])?;
+    Ok(Member { host: mirror.listen.clone(), mirror, dir })
+}
+
+#[test]
+fn each_command_takes_the_chosen_files_and_lists_them() -> Result<()> {
+    let mut site = Site::new("chosen")?;
+    let names = ["m-Q4_K_M.gguf", "mmproj-F16.gguf", "m-F16.gguf", "m-Q2_K.gguf"];
+    let files: Tree = (1..).zip(names).map(|(seed, name)| (name.to_owned(), Content::noise(seed, MIB))).collect();
+    site.hub.push("o/m", &files);
+    let [node, _peer] = site.cluster(["", ""])?;
+    let filter = ["hf://o/m", "--include", "*Q4_K_M*", "--include", "*F16*", "--exclude", "m-F16.gguf"];
+    for words in [&["preheat"][..], &["cache", "pin"], &["image"], &["get"]] {
+        let said = node.warnings(&[words, &filter].concat())?;
+        ensure!(said.contains("chosen: 2 files, 2.0 MiB") && said.contains("1.0 MiB  mmproj-F16.gguf"), "{said}");
+    }
+    ensure!(site.hub.sent() < 3 * MIB, "{}", site.hub.sent());
+    let said = node.warnings(&["preheat", "hf://o/m@main--f16"])?;
+    ensure!(said.contains(" m-F16.gguf") && !said.contains("Q2_K"), "{said}");
+    node.refuses(&["image", "hf://o/m", "--include", "*.bin"], "leave no file")?;
+    if met(MOUNTS) {
+        site.set(Some(Fault::Down));
+        node.run(&[&["mount"][..], &filter, &["here"]].concat())?;
+        ensure_tree(&node.dir.join("here"), &files[..2])?;
+    }
+    Ok(())
+}
+
+#[test]
+fn printed_name_gives_the_same_files_in_any_cluster() -> Result<()> {
+    let site = Site::new("names")?;
+    let files = named(&["config.json", "model.safetensors", "pytorch_model.bin"]);
+    let commit = site.hub.push("o/m", &files);
+    let one = stranger(&site, "one", "weights = ['*.safetensors']")?;
+    let plain = stranger(&site, "plain", "")?;
+    for (number, (node, words, expected)) in [
+        (&one, &["hf://o/m"][..], &files[..2]),
+        (&one, &["hf://o/m@main--."], &files[..]),
+        (&one, &["hf://o/m", "--exclude", "*.json"], &files[1..]),
+        (&plain, &["hf://o/m"], &files[..]),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let name = node.run(&[&["image"], words].concat())?;
+        let other = stranger(&site, &format!("other{number}"), "weights = ['*.bin']")?;
+        let name = name.replace(&node.host, &other.host);
+        let (_, digest) = name.split_once('@').context("a digest")?;
+        let again = other.run(&["image", &name])?;
+        ensure!(name.contains(&commit) && again.ends_with(digest), "{name} {again}");
+        other.run(&["get", &format!("oci://{again}")])?;
+        ensure_tree(&other.dir.join("m"), expected)?;
+    }
+    // Earlier releases left the key's selection out of the name.
+    let name = one.run(&["image", "hf://o/m"])?;
+    let (_, digest) = name.split_once('@').context("a digest")?;
+    ensure!(one.get(&format!("/v2/hf/hub/o/m/{commit}/manifests/{digest}"), &[])?.status == 200);
+    Ok(())
+}
+
+#[test]
+fn image_says_beforehand_what_cannot_work() -> Result<()> {
+    let mut site = Site::new("beforehand")?;
+    site.hub.push("o/large", &model(1, 6 * MIB));
+    let many = Vec::from_iter((0..200).map(|number| (format!("{number:03}.bin"), Content::noise(number, 99))));
+    site.hub.push("o/many", &many);
+    let [node] = site.cluster(["quota = '4MiB'"])?;
+    node.refuses(&["image", "hf://o/many", "--include", "*[02468].bin"], "choose whole folders")?;
+    node.refuses(&["image", &format!("hf://o/large@{}", "a".repeat(40))], "no longer has this commit")?;
+    let said = node.warnings(&["image", "hf://o/large"])?;
+    ensure!(said.contains("has room for 4.0 MiB") && said.contains("`quota`"), "{said}");
     Ok(())
 }

@@ -16,6 +16,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use nydus_host::space::Size;
 use serde_json::Value;
 
+use crate::filter::Filter;
 use crate::mirror::{self, Login, Mirror};
 use crate::mount::host;
 use places::Places;
@@ -58,6 +59,8 @@ enum Command {
         /// End the pin after this time, such as 30m or 7d
         #[arg(long, value_name = "TIME", value_parser = mirror::end_of)]
         ttl: Option<u64>,
+        #[command(flatten)]
+        filter: Filter,
         #[command(flatten)]
         login: Login,
     },
@@ -122,7 +125,7 @@ pub(super) async fn run(
         .context("only the mirror pins; omit --no-mirror, or give --mirror-dir");
     let Outcome { text, mut json, failure } = match command {
         Command::Ls => ls::run(&survey),
-        Command::Pin { image, ttl, login } => keep::pin(&survey, mirror?, &image, ttl, &login).await?,
+        Command::Pin { image, ttl, filter, login } => keep::pin(&survey, mirror?, &image, &filter, ttl, &login).await?,
         Command::Unpin { image } => keep::unpin(&survey, mirror?, &image).await?,
         Command::Rm { image } => keep::remove(&survey, mirror.ok(), &image).await?,
         Command::Verify { image } => {

@@ -2,7 +2,6 @@
 //!
 //! The mirror holds back the end of a whole file unless it matches its hash. A file that came in several responses is hashed here.
 
-mod filter;
 mod staging;
 
 use std::cell::Cell;
@@ -15,15 +14,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _};
-use nydus_control::socket::collections::{File, Listing, Named, Status, WithOmissions, check_paths, check_title};
+use nydus_control::socket::collections::{File, Named, Status, check_paths, check_title};
 use nydus_host::space::Size;
 use nydus_rafs::{Digest, Sha256};
 use serde_json::json;
 
 use crate::cache::terminal::{self, count, escape};
+use crate::filter::Filter;
 use crate::mirror::{self, Login, Mirror, Place, Retries};
 use crate::progress::{Meter, percent, speed};
-use filter::Filter;
 use staging::Staging;
 
 /// Files that are downloaded at once.
@@ -66,30 +65,13 @@ struct Download<'a> {
     received: Cell<u64>,
 }
 
-/// A filter takes the place of the key `weights`.
-async fn list(mirror: &Mirror, url: &str, filter: &Filter) -> anyhow::Result<Listing> {
-    let mut listed: WithOmissions<Listing> = mirror.call("/files/list", &Named { url: url.to_owned() }).await?;
-    if let Some(url) = listed.omissions.all_weights.take().filter(|_| filter.is_set()) {
-        listed = mirror.call("/files/list", &Named { url }).await?;
-    }
-    let mut listing = mirror::warn_of(listed);
-    let dropped = Vec::from_iter(listing.files.extract_if(.., |file| !filter.keeps(&file.path)));
-    if let Some(File { path, .. }) = dropped.first().filter(|_| listing.files.is_empty()) {
-        bail!(
-            "--include and --exclude leave no file of {}; a pattern must match a whole path, such as {path:?}",
-            listing.url
-        );
-    }
-    Ok(listing)
-}
-
 pub(super) async fn run(
     Options { url, output, digest, filter, login, place }: Options,
     raw: bool,
 ) -> anyhow::Result<()> {
     let mirror = login.log_in(place.mirror()?, &url).await?;
     let begun = Instant::now();
-    let listing = list(&mirror, &url, &filter).await?;
+    let listing = mirror::warn_of(filter.list(&mirror, &url).await?);
     check_paths(listing.files.iter().map(|file| &*file.path))
         .and(check_paths([&*listing.name]))
         .map_err(anyhow::Error::msg)?;

@@ -1,6 +1,7 @@
 //! `nydusctl`: queries and controls nydusd and nydus-p2p.
 
 mod cache;
+mod filter;
 mod get;
 mod image;
 mod info;

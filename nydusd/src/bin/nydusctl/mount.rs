@@ -11,6 +11,7 @@ use nydusd::api::{Client, MountRequest};
 use serde_json::json;
 
 use crate::cache::terminal;
+use crate::filter::Filter;
 use crate::mirror::{Login, Place, url_of};
 
 pub(super) const USAGE: &str = "\
@@ -24,6 +25,8 @@ pub(super) struct Options {
     url: Option<String>,
     /// Where its files appear
     dir: Option<PathBuf>,
+    #[command(flatten)]
+    filter: Filter,
     /// Configuration file of the image [default with URL: the snapshotter's template]
     #[arg(short, long, required_unless_present = "url")]
     config: Option<PathBuf>,
@@ -46,9 +49,9 @@ pub(super) struct Options {
 }
 
 pub(super) async fn run(client: impl FnOnce() -> Client, options: Options, raw: bool) -> anyhow::Result<()> {
-    let Options { url, dir, config, work_dir, login, source, mountpoint, kind, place } = options;
+    let Options { url, dir, filter, config, work_dir, login, source, mountpoint, kind, place } = options;
     if let Some((url, dir)) = url.zip(dir) {
-        let image = host::mount(place.mirror()?, &login, url, &dir, config, &work_dir).await?;
+        let image = host::mount(place.mirror()?, &login, url, &filter, &dir, config, &work_dir).await?;
         let text = terminal::escape(&format!("{} is mounted at {}", image.url, dir.display()));
         return terminal::output(&if raw { terminal::json(&json!(image)) } else { text });
     }

@@ -14,6 +14,7 @@ use nydus_control::socket::preheat::{NodeReport, Preheat, Report, State, image_o
 use nydus_host::space::Size;
 
 use crate::cache::{places, terminal};
+use crate::filter::Filter;
 use crate::mirror::{self, Failure, Login, Place};
 use crate::progress::{self, INTERVALS, percent};
 
@@ -43,6 +44,8 @@ pub(super) struct Options {
     #[arg(long)]
     index: bool,
     #[command(flatten)]
+    filter: Filter,
+    #[command(flatten)]
     login: Login,
     #[command(flatten)]
     place: Place,
@@ -62,10 +65,11 @@ fn nodes(text: &str) -> Result<Nodes, &'static str> {
 }
 
 pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
-    let Options { url, nodes: Nodes(nodes), zone, platform, index, login, place, snapshotter_config } = options;
+    let Options { url, nodes: Nodes(nodes), zone, platform, index, filter, login, place, snapshotter_config } = options;
     let indexes = index || places::indexes_plain_images(snapshotter_config)?;
     let image = image_of_manifest_url(&url).map(|name| format!("oci://{name}"));
     let mirror = login.log_in(place.mirror()?, image.as_ref().unwrap_or(&url)).await?;
+    let url = filter.apply(&mirror, url).await?;
     let mut screen = Screen::new();
     let show = |line| {
         if let Line::Update(report) = line {

@@ -3,6 +3,7 @@
 //! | request | body | response |
 //! | --- | --- | --- |
 //! | `POST /files/list` | [`Named`] | [`Listing`], with [`Omissions`] |
+//! | `POST /files/choose` | [`Choice`] | [`Named`] |
 //! | `GET /files/content?url=&object=` | | the bytes; takes `Range` |
 //! | `POST /files/status` | [`Named`] | [`Status`] |
 //! | `POST /images` | [`Named`] | [`Line`]s, then [`Image`], with [`Omissions`] |
@@ -59,6 +60,12 @@ pub struct Omissions {
     /// The URL with all weight files, if the key `weights` has left some out.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub all_weights: Option<String>,
+    /// A `WORD` or the key `weights` has chosen the files.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_selection: bool,
+    /// The bytes that the mirror can cache, if the files do not fit. Only in the response to `/files/list`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lacking_room: Option<u64>,
 }
 
 /// A response with the fields of both.
@@ -75,6 +82,15 @@ pub struct WithOmissions<T> {
 #[serde(deny_unknown_fields)]
 pub struct Named {
     pub url: String,
+}
+
+/// Asks for a URL that names only some of the files at a hub's URL.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Choice {
+    pub url: String,
+    /// As in its [`Listing`]. The key `weights` does not apply.
+    pub paths: Vec<String>,
 }
 
 /// The files at a URL.

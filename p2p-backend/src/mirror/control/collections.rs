@@ -12,7 +12,7 @@ use axum::{Json, Router};
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, StatusCode};
-use nydus_control::socket::collections::{Line, Named, Pin, WithOmissions};
+use nydus_control::socket::collections::{Choice, Line, Named, Pin, WithOmissions};
 use nydus_host::sync::lock;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -42,6 +42,7 @@ struct Offset {
 pub(super) fn routes(features: Arc<Features>) -> Router {
     Router::new()
         .route("/files/list", post(list))
+        .route("/files/choose", post(choose))
         .route("/files/content", get(content))
         .route("/files/status", post(status))
         .route("/images", post(image))
@@ -101,7 +102,15 @@ fn follow<T: Serialize>(
 async fn list(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
     let listing =
         own.collections.lister.resolve(&parse::<Named>(&body)?.url, &mut Caller::new(&headers, Listener::Node)).await?;
-    Ok(Json(WithOmissions { value: listing.describe()?, omissions: listing.omissions.clone() }).into_response())
+    let mut omissions = listing.omissions.clone();
+    omissions.lacking_room = own.models.lacking_room(&listing);
+    Ok(Json(WithOmissions { value: listing.describe()?, omissions }).into_response())
+}
+
+async fn choose(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
+    let Choice { url, paths } = parse(&body)?;
+    let url = own.collections.lister.choose(&url, &paths, &mut Caller::new(&headers, Listener::Node)).await?;
+    Ok(Json(Named { url }).into_response())
 }
 
 async fn content(State(own): Own, Query(Content { url, object }): Query<Content>, request: Request) -> Reply {

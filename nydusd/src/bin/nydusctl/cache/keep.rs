@@ -10,6 +10,7 @@ use super::select::{self, Selection};
 use super::survey::Survey;
 use super::terminal::escape;
 use super::{Outcome, ls};
+use crate::filter::Filter;
 use crate::mirror::{Login, Mirror, warn_of};
 
 /// Returns the URL of what a user has typed: an item or an image of `cache ls`, a URL, or the name of an image that is not here.
@@ -32,12 +33,14 @@ pub(super) async fn pin(
     survey: &Survey,
     mirror: Mirror,
     typed: &str,
+    filter: &Filter,
     expires: Option<u64>,
     login: &Login,
 ) -> anyhow::Result<Outcome> {
     let url = url_of(survey, typed)?;
-    let mut pinned: WithOmissions<Item> =
-        login.log_in(mirror, &url).await?.follow("/cache/pin", &Pin { url, expires }, "fetched").await?;
+    let mirror = login.log_in(mirror, &url).await?;
+    let url = filter.apply(&mirror, url).await?;
+    let mut pinned: WithOmissions<Item> = mirror.follow("/cache/pin", &Pin { url, expires }, "fetched").await?;
     if let Some(all) = &pinned.omissions.all_weights {
         let warning =
             format!("the key `weights` leaves files out; for `hf download` of all files in an outage, pin {all}");

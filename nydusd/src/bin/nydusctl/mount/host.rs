@@ -24,6 +24,7 @@ use nydusd::failover::{self, HolderClient};
 use serde_json::json;
 
 use crate::cache::{places, terminal};
+use crate::filter::Filter;
 use crate::mirror::{self, Login, Mirror};
 
 pub(crate) const WORK_DIR: &str = "/var/lib/nydusctl";
@@ -97,6 +98,7 @@ pub(super) async fn mount(
     mirror: Mirror,
     login: &Login,
     url: String,
+    filter: &Filter,
     dir: &Path,
     template: Option<PathBuf>,
     work_dir: &Path,
@@ -114,7 +116,7 @@ pub(super) async fn mount(
     require_free()?;
     ensure!(dir.is_dir() || !dir.exists(), "{} is not a directory", dir.display());
     let template = load(template)?;
-    let image = crate::image::make(&mirror, url).await?;
+    let image = crate::image::make(&mirror, url, filter).await?;
     if matches!(credential, Credential::Anonymous) && image.url.starts_with("hf://") {
         credential = login.credential(&image.url)?;
     }
