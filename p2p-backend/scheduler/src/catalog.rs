@@ -95,10 +95,13 @@ impl Catalog {
         &self.get(object).origin
     }
 
-    /// Whether a blob is a small file of a source, whose names begin with `@`.
+    /// Whether a blob is a file of a source, whose names begin with `@`.
+    pub(crate) fn is_file(&self, object: Object) -> bool {
+        self.origin(object).starts_with('@')
+    }
+
     pub(crate) fn is_small_file(&self, object: Object) -> bool {
-        let blob = self.get(object);
-        blob.origin.starts_with('@') && blob.size.known().is_some_and(|size| size <= SMALL_FILE)
+        self.is_file(object) && self.get(object).size.known().is_some_and(|size| size <= SMALL_FILE)
     }
 
     pub(crate) fn objects(&self) -> Vec<Object> {

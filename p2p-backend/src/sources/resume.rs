@@ -2,9 +2,14 @@
 //!
 //! Clients keep what they got of a response that broke off, and some check no hash. So the node records the hash of each beginning that it
 //! has sent unverified. A resume is hashed from the file's first byte, and has to arrive at all of these.
+//! A running response keeps its beginning in a [`Journal`], in case the mirror is killed.
 
 use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use nydus_host::sync::lock;
@@ -30,6 +35,9 @@ const REFUSAL_SECONDS: u64 = 60;
 
 /// Marks an offset, which an earlier release takes for a length that no file has.
 const OFFSET: u64 = 1 << 63;
+
+/// Begins the name of a journal in `DATA_DIR`.
+const JOURNAL: &str = "sending.";
 
 /// A length, and the hash of so many bytes. Or [`OFFSET`] with an offset, and the few bytes that were sent there.
 type Prefix = (u64, Vec<u8>);
@@ -62,7 +70,26 @@ impl SentPrefixes {
     pub(super) fn load(data_dir: &Path) -> Self {
         let path = data_dir.join("resumes");
         let records = input::read(&path, input::MAX_STATE).ok().and_then(|bytes| postcard::from_bytes(&bytes).ok());
-        Self { path, records: Mutex::new(records.unwrap_or_default()) }
+        let sent = Self { path, records: Mutex::new(records.unwrap_or_default()) };
+        for entry in fs::read_dir(data_dir).into_iter().flatten().flatten() {
+            let name = entry.file_name();
+            let digest = name.to_str().and_then(|name| name.strip_prefix(JOURNAL)?.split('.').next()?.parse().ok());
+            if let Some(digest) = digest {
+                sent.take_over(&digest, &entry.path());
+            }
+        }
+        sent
+    }
+
+    /// Records the journal of a response whose mirror was killed.
+    fn take_over(&self, digest: &Digest, journal: &Path) {
+        let bytes = input::read(journal, input::MAX_STATE).unwrap_or_default();
+        match postcard::take_from_bytes(&bytes) {
+            Ok((prefix, _)) => self.note(digest, prefix),
+            // What the client has got is unknown.
+            Err(_) => self.note_wrong(digest),
+        }
+        remove(journal);
     }
 
     pub(super) fn of(&self, digest: &Digest) -> Option<Record> {
@@ -104,9 +131,60 @@ impl SentPrefixes {
         }
         let (new, bytes) =
             (self.path.with_extension("new"), postcard::to_allocvec(&*records).expect("numbers can be encoded"));
-        if let Err(error) = private::write(&new, bytes).and_then(|()| std::fs::rename(&new, &self.path)) {
+        if let Err(error) = private::write(&new, bytes).and_then(|()| fs::rename(&new, &self.path)) {
             tracing::warn!(path = %self.path.display(), %error, "could not save which downloads broke off; check the disk of data_dir");
         }
+    }
+}
+
+/// What a running response would record if it broke off now. It is written before the bytes are sent, and removed when it is dropped.
+#[derive(Debug)]
+pub(super) struct Journal {
+    path: PathBuf,
+    file: Option<File>,
+    has_failed: bool,
+}
+
+impl Journal {
+    pub(super) fn new(sent: &SentPrefixes, digest: &Digest) -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        let name = format!("{JOURNAL}{digest}.{}", NEXT.fetch_add(1, Ordering::Relaxed));
+        Self { path: sent.path.with_file_name(name), file: None, has_failed: false }
+    }
+
+    pub(super) fn note_unhashed(&mut self, offset: u64, bytes: &[u8]) {
+        self.note(&(OFFSET | offset, bytes.to_vec()));
+    }
+
+    /// A full disk must not end the download.
+    fn note(&mut self, prefix: &Prefix) {
+        if let Err(error) = self.write(prefix)
+            && !std::mem::replace(&mut self.has_failed, true)
+        {
+            tracing::debug!(path = %self.path.display(), %error, "could not record how far a download has come");
+        }
+    }
+
+    fn write(&mut self, prefix: &Prefix) -> io::Result<()> {
+        let file = match &self.file {
+            Some(file) => file,
+            None => self.file.insert(private::options().write(true).create(true).open(&self.path)?),
+        };
+        file.write_all_at(&postcard::to_allocvec(prefix).map_err(io::Error::other)?, 0)
+    }
+}
+
+impl Drop for Journal {
+    fn drop(&mut self) {
+        if self.file.is_some() {
+            remove(&self.path);
+        }
+    }
+}
+
+fn remove(journal: &Path) {
+    if let Err(error) = fs::remove_file(journal) {
+        tracing::debug!(path = %journal.display(), %error, "could not remove the record of a download");
     }
 }
 
@@ -121,6 +199,7 @@ pub(super) struct ResumeVerifier {
     range: std::ops::Range<u64>,
     /// The recorded beginnings, in order of length.
     prefixes: Vec<Prefix>,
+    journal: Journal,
 }
 
 impl ResumeVerifier {
@@ -128,7 +207,13 @@ impl ResumeVerifier {
     pub(super) fn new(sent: &Arc<SentPrefixes>, digest: Digest, range: std::ops::Range<u64>) -> Option<Self> {
         let mut prefixes = sent.of(&digest).unwrap_or_default().prefixes;
         prefixes.sort_unstable();
-        Some(Self { sent: sent.clone(), digest, hash: WholeHash::new(digest, range.end)?, at: 0, range, prefixes })
+        let hash = WholeHash::new(digest, range.end)?;
+        Some(Self { sent: sent.clone(), digest, hash, at: 0, range, prefixes, journal: Journal::new(sent, &digest) })
+    }
+
+    /// Returns what the caller has got unverified, if anything.
+    fn unverified(&self) -> Option<Prefix> {
+        (self.range.start < self.at && self.at < self.range.end).then(|| (self.at, self.hash.so_far()))
     }
 
     /// Nothing more is to be recorded.
@@ -167,6 +252,9 @@ impl Verifier for ResumeVerifier {
             return self.reject(Rejection::Object);
         }
         self.at = end;
+        if let Some(prefix) = self.unverified() {
+            self.journal.note(&prefix);
+        }
         if end == self.range.end && self.sent.of(&self.digest).is_some() {
             self.sent.update(&self.digest, |record| {
                 record.mismatches = 0;
@@ -179,8 +267,8 @@ impl Verifier for ResumeVerifier {
 
 impl Drop for ResumeVerifier {
     fn drop(&mut self) {
-        if self.range.start < self.at && self.at < self.range.end {
-            self.sent.note(&self.digest, (self.at, self.hash.so_far()));
+        if let Some(prefix) = self.unverified() {
+            self.sent.note(&self.digest, prefix);
         }
     }
 }
@@ -213,6 +301,19 @@ mod tests {
         assert_eq!(send(dir.path(), 0, &[b"0X23"]), (Ok(()), Some(false)));
         assert_eq!(send(dir.path(), 3, &[FILE]), (Err(Rejection::Prefix), Some(true)));
         assert_eq!(send(dir.path(), 0, &[FILE]), (Ok(()), Some(true)), "another client may have the same");
+    }
+
+    #[test]
+    fn beginning_is_checked_after_a_kill() {
+        for (second, expected) in [(b"23", (Ok(()), None)), (b"2X", (Err(Rejection::Prefix), Some(true)))] {
+            let dir = tempfile::tempdir().unwrap();
+            let sent = Arc::new(SentPrefixes::load(dir.path()));
+            let mut verifier = ResumeVerifier::new(&sent, nydus_rafs::Algorithm::Sha256.digest(FILE), 0..10).unwrap();
+            verifier.verify(b"01").and_then(|()| verifier.verify(second)).unwrap();
+            let _killed = std::mem::ManuallyDrop::new(verifier);
+            assert_eq!(send(dir.path(), 4, &[b"01234", b"56789"]), expected);
+            assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no journal is left");
+        }
     }
 
     #[test]

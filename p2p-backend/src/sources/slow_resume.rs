@@ -15,7 +15,7 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-use super::resume::SentPrefixes;
+use super::resume::{Journal, SentPrefixes};
 use crate::serve::body;
 use crate::transfer::blob_reader::BlobReader;
 
@@ -33,6 +33,7 @@ pub(super) struct Trickle {
     buffered: Bytes,
     due: Instant,
     sent: Vec<u8>,
+    journal: Journal,
 }
 
 impl Trickle {
@@ -52,6 +53,7 @@ impl Trickle {
             buffered: Bytes::new(),
             due: Instant::now(),
             sent: Vec::new(),
+            journal: Journal::new(records, &digest),
         }
     }
 
@@ -66,6 +68,7 @@ impl Trickle {
         }
         self.due = Instant::now() + INTERVAL;
         self.sent.push(self.buffered[0]);
+        self.journal.note_unhashed(self.range.start, &self.sent);
         Ok(self.buffered.split_to(1))
     }
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::grid::Object;
 use crate::time::Time;
 use crate::view::Peer;
 
@@ -38,6 +39,8 @@ struct Health {
     /// It sent only keepalives, or hardly any bytes.
     unproductive: Penalty,
     quarantined_until: Time,
+    /// The one file of a source for which its attestations do not count, and until when.
+    doubted: Option<(Object, Time)>,
     /// Its last byte on any connection.
     heard: Time,
     last_break: Option<Time>,
@@ -138,6 +141,17 @@ impl PeerHealth {
         std::mem::replace(&mut self.of(peer).quarantined_until, until) <= now
     }
 
+    /// Ends the trust in a peer's attestations of one object. Returns false if another object is in doubt already.
+    pub(crate) fn doubt(&mut self, peer: Peer, object: Object, now: Time, until: Time) -> bool {
+        let earlier = self.of(peer).doubted.replace((object, until));
+        earlier.is_none_or(|(other, end)| other == object || end <= now)
+    }
+
+    pub(crate) fn is_doubted(&self, peer: &Peer, object: Object, now: Time) -> bool {
+        let doubted = self.peers.get(peer).and_then(|health| health.doubted);
+        doubted.is_some_and(|(own, end)| own == object && end > now)
+    }
+
     pub(crate) fn quarantined(&self, peer: &Peer, now: Time) -> bool {
         self.peers.get(peer).is_some_and(|health| health.quarantined_until > now)
     }
@@ -193,7 +207,9 @@ impl PeerHealth {
     }
 
     pub(super) fn clean_up(&mut self, now: Time, member: impl Fn(&Peer) -> bool) {
-        self.peers.retain(|peer, health| health.quarantined_until > now || health.requested > 0 || member(peer));
+        let is_blamed =
+            |health: &Health| health.quarantined_until > now || health.doubted.is_some_and(|(_, end)| end > now);
+        self.peers.retain(|peer, health| is_blamed(health) || health.requested > 0 || member(peer));
     }
 }
 

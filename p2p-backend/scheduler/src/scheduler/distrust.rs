@@ -42,6 +42,9 @@ impl Scheduler {
                 let backoff = if scope.mode == RequestMode::Home { Backoff::Busy } else { Backoff::Failed };
                 (backoff(now + RETRY), Accepts::HomeOnly)
             }
+            Some(attestation) if self.peers.health.is_doubted(&attestation.by, at.object, now) => {
+                (Backoff::Busy(now), Accepts::RegistryOnly)
+            }
             Some(attestation) => match self.catalog.entry(at.object).attestations.attested(piece, attestation) {
                 Finding::Consistent => return self.delivered(id, scope, at),
                 finding => {
@@ -92,7 +95,7 @@ impl Scheduler {
         self.track(object).mark_verified();
         for (peer, (piece, sum)) in self.catalog.entry(object).accused.take().unwrap_or_default() {
             if self.catalog.get(object).attestations.sum(piece) == Some(sum) {
-                self.quarantine(peer, Misbehavior::FalseAttestation, object.at(piece));
+                self.blame_signer(peer, Misbehavior::FalseAttestation, object.at(piece));
             }
         }
         self.cx.emit(Command::Trust { object, pieces: self.catalog.get(object).have().clone() });
@@ -120,8 +123,20 @@ impl Scheduler {
                 Some((accused, sum)) if misbehavior == Misbehavior::FalseAttestation => {
                     accused.insert(peer, (at.piece, sum));
                 }
-                _ => self.quarantine(peer, misbehavior, at),
+                _ => self.blame_signer(peer, misbehavior, at),
             }
+        }
+    }
+
+    /// A hub's CDN may have sent the signer wrong bytes, so one such file costs only the trust in its attestations of that file.
+    fn blame_signer(&mut self, peer: Peer, misbehavior: Misbehavior, at: Place) {
+        let now = self.cx.now;
+        let has_excuse = self.catalog.is_file(at.object) && at.object.check() != Check::Put;
+        if !(has_excuse && self.peers.health.doubt(peer, at.object, now, now + self.cx.config.quarantine)) {
+            return self.quarantine(peer, misbehavior, at);
+        }
+        for place in self.catalog.attested_only_by(peer).into_iter().filter(|place| place.object == at.object) {
+            self.replace(place, Accepts::RegistryOnly);
         }
     }
 

@@ -173,15 +173,15 @@ async fn lying_peer_spoils_no_file() {
     let (liar, _member, _dir) = MaliciousPeer::join(&node).await;
     node.wait_for_members(2);
     // The liar is the home node of about every second group, so a round without a lie is rare.
-    for seed in 1..=5 {
+    for seed in 1..=8 {
         let (user, files) = (user(), model(seed, 24 * MIB));
         let commit = origins.hub.push("org/model", &files);
         hf_download(&user, "current", &node, &["org/model", "--revision", &commit]).unwrap();
         assert_model(&user, &files);
-        // A lie that arrives after the origin's bytes is discarded unread.
-        if liar.reported.load(Ordering::SeqCst) > 0 && node.metric("nydus_p2p_refuted_blobs_total") > 0 {
+        // A lie that arrives after the origin's bytes is discarded unread, and one wrong file may be the hub's fault.
+        if liar.reported.load(Ordering::SeqCst) > 0 && node.metric("nydus_p2p_refuted_blobs_total") > 1 {
             return node.wait_for_log(&["WARN", "peer quarantined"]);
         }
     }
-    panic!("no lie was accepted");
+    panic!("no second lie was accepted");
 }

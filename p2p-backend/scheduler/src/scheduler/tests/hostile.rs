@@ -173,6 +173,33 @@ fn conflict_blames_a_peer_only_if_the_object_has_a_check() {
 }
 
 #[test]
+fn signer_is_doubted_for_one_file_of_a_hub_and_quarantined_for_two() {
+    let config = Config { registries: vec!["@hub".to_owned()], ..Config::default() };
+    let mut scheduler = Scheduler::new(ME, 1, config, 1, Time(0));
+    let now = at(100_000);
+    scheduler.step(now, view(&[other(1)]));
+    let objects = [1, 2].map(|number| Object(Digest([number; 32])));
+    for object in objects {
+        let pieces = [0, 1].map(|piece| (piece, protocol::PieceAttestation { by: other(1), sum: [1; 32] })).into();
+        scheduler.step(now, Event::Restored { object, size: Some(2 * PIECE), pieces, sealed: false });
+    }
+    for (number, object, is_banned) in [(1, objects[0], false), (2, objects[1], true)] {
+        assert!(scheduler.catalog.has(object.at(1)), "the doubt about one file spares the other");
+        let mut want = want(number, 0..1, Urgency::Demand, None);
+        if let Event::Want { object: wanted, size, origin, reader, .. } = &mut want {
+            *wanted = object;
+            *size = Some(2 * PIECE);
+            *origin = "@hub/org/model".into();
+            reader.no_peer = true;
+        }
+        let reading = reading(&scheduler.step(now, want));
+        let commands = scheduler.step(now, Event::ReadPiece { reading, piece: 0, sum: [2; 32] });
+        assert_eq!(commands.iter().any(|command| matches!(command, Command::Quarantine { .. })), is_banned);
+        assert!(!scheduler.catalog.has(object.at(1)) && scheduler.peers.health.is_doubted(&other(1), object, now));
+    }
+}
+
+#[test]
 fn peer_is_blamed_for_a_mismatch_only_once_the_registry_is_right() {
     let blames = |commands: Vec<Command>| commands.iter().any(|command| matches!(command, Command::Quarantine { .. }));
     for (is_registry_right, outcome) in
