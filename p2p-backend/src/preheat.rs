@@ -3,6 +3,7 @@
 //! This node reads it with the caller's credential, order by order. The others get an order only after this node has carried it out, so
 //! the cluster has every piece that they ask for, and the credential stays here. No state is kept: a repetition finds the pieces cached.
 
+mod named;
 mod pause;
 
 use std::collections::BTreeSet;
@@ -130,10 +131,11 @@ impl Preheater {
         })
     }
 
-    /// Ends when every node has succeeded or failed. Fails only if nothing could begin.
+    /// Ends when every node has succeeded or failed. Fails only if nothing could begin. Without `names`, any node may take part.
     pub(crate) async fn preheat(
         self: &Arc<Self>,
         asked: &Preheat,
+        names: &[String],
         mut caller: Caller,
         report: &Shown,
     ) -> Result<Report, Error> {
@@ -158,9 +160,12 @@ impl Preheater {
         self.lister.prepare_for_outage(&listing, &caller).await?;
         let (own, mut others) = self.peers.members();
         let is_in_zone = |zone: &str| asked.zone.as_deref().is_none_or(|wanted| wanted == zone);
-        let counts = is_in_zone(own.as_ref().map_or("", |own| &own.zone));
+        let mut counts = is_in_zone(own.as_ref().map_or("", |own| &own.zone));
         let zones: BTreeSet<Box<str>> = others.iter().chain(&own).map(|member| member.zone.clone()).collect();
         others.retain(|member| is_in_zone(&member.zone) && member.standing != Standing::Leaving);
+        if !names.is_empty() {
+            counts &= named::retain(&self.peers, names, own.as_ref(), &mut others).await?;
+        }
         if others.is_empty() && !counts {
             let zone = asked.zone.as_deref().unwrap_or_default();
             return Err(Error::Invalid(format!("no node is in the zone {zone:?}; the cluster has {zones:?}")));

@@ -70,6 +70,25 @@ async fn private_image_is_read_by_the_caller_and_opens_nothing() -> Result<()> {
     let item = json!({"name": name, "size": layer.len(), "held": ([0, 1, 2].map(|node| [node, layer.len()]))});
     ensure!(top["cluster"]["items"] == json!([item]), "{top}");
 
+    let on_node = |node: &str| {
+        let mut command = cluster.nydusctl(0, "preheat")?;
+        run(command
+            .args([&name, "--raw", "--platform", "linux/s390x", "--node", node, "--credential-file"])
+            .arg(&account))
+    };
+    let last = run(cluster
+        .nydusctl(2, "preheat")?
+        .args([&name, "--raw", "--platform", "linux/s390x", "--credential-file"])
+        .arg(&account))?;
+    let address = serde_json::from_str::<Value>(&last)?["nodes"][0]["address"].clone();
+    let ip = address.as_str().unwrap_or_default().split(':').next().unwrap_or_default();
+    let report: Value = serde_json::from_str(&on_node(ip)?)?;
+    let nodes = report["nodes"].as_array().into_iter().flatten();
+    let counted = Vec::from_iter(nodes.filter(|node| node["counts"] == true).map(|node| &node["address"]));
+    ensure!(report["wanted"] == 1 && counted == [&address], "{report}");
+    let refusal = format!("{:#}", on_node("elsewhere").unwrap_err());
+    ensure!(refusal.contains("host name or address \"elsewhere\""), "{refusal}");
+
     let mut single = cluster.nydusctl(0, "preheat")?;
     single.arg(format!("{}/{REPOSITORY}:s390x", cluster.host(Endpoint::Public))).args(["--platform", "linux/mips"]);
     let refusal = format!("{:#}", run(&mut single).unwrap_err());

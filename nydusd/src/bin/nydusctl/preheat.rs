@@ -10,7 +10,7 @@ use std::time::Instant;
 use anyhow::bail;
 use clap::Args;
 use nydus_control::socket::collections::Line;
-use nydus_control::socket::preheat::{NodeReport, Preheat, Report, State, image_of_manifest_url};
+use nydus_control::socket::preheat::{NodeReport, Preheat, PreheatNodes, Report, State, image_of_manifest_url};
 use nydus_host::space::Size;
 
 use crate::cache::{places, terminal};
@@ -34,6 +34,9 @@ pub(super) struct Options {
     /// Number of nodes to preheat, including this one
     #[arg(long, value_name = "N|all", default_value = "all", value_parser = nodes)]
     nodes: Nodes,
+    /// Only the node with this host name or address; can be repeated
+    #[arg(long = "node", value_name = "NAME", conflicts_with_all = ["nodes", "zone"])]
+    names: Vec<String>,
     /// Only nodes of this zone
     #[arg(long)]
     zone: Option<String>,
@@ -65,7 +68,8 @@ fn nodes(text: &str) -> Result<Nodes, &'static str> {
 }
 
 pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
-    let Options { url, nodes: Nodes(nodes), zone, platform, index, filter, login, place, snapshotter_config } = options;
+    let Options { url, nodes: Nodes(nodes), names, zone, platform, index, filter, login, place, snapshotter_config } =
+        options;
     let indexes = index || places::indexes_plain_images(snapshotter_config)?;
     let image = image_of_manifest_url(&url).map(|name| format!("oci://{name}"));
     let mirror = login.log_in(place.mirror()?, image.as_ref().unwrap_or(&url)).await?;
@@ -76,7 +80,13 @@ pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
             screen.show(&report);
         }
     };
-    let report: Report = match mirror.watch("/preheat", &Preheat { url, nodes, zone, platform }, show).await {
+    let preheat = Preheat { url, nodes, zone, platform };
+    let outcome = if names.is_empty() {
+        mirror.watch("/preheat", &preheat, show).await
+    } else {
+        mirror.watch("/preheat/nodes", &PreheatNodes { preheat, names }, show).await
+    };
+    let report: Report = match outcome {
         Err(broken @ Failure::Broken(_)) => bail!("{broken}, and repeat the command to continue"),
         outcome => outcome?,
     };
@@ -120,7 +130,7 @@ fn describe(report: &Report) -> String {
     nodes.sort_by_key(|node| (node.state == State::Complete, node.state == State::Running, &node.address));
     let row = |node: &&NodeReport| {
         let share = if node.state == State::Complete { 100 } else { percent(node.done, report.size) };
-        let role = if node.counts { "" } else { " (reads for the zone)" };
+        let role = if node.counts { "" } else { " (reads for the others)" };
         [title(node), Size(node.done).to_string(), format!("{share} %"), format!("{}{role}", state(&node.state))]
     };
     let (url, size) = (terminal::escape(&report.url), Size(report.size));

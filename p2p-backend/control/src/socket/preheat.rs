@@ -1,4 +1,5 @@
 //! The JSON of `POST /preheat` on the mirror's control socket: a [`Preheat`], answered by [`Line`](super::collections::Line)s of [`Report`]s.
+//! `POST /preheat/nodes` takes a [`PreheatNodes`].
 
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +16,15 @@ pub struct Preheat {
     /// `OS/ARCHITECTURE[/VARIANT]`; `None`: that of the node that is asked.
     #[serde(default)]
     pub platform: Option<String>,
+}
+
+/// A [`Preheat`] of certain nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PreheatNodes {
+    pub preheat: Preheat,
+    /// Host names or addresses.
+    pub names: Vec<String>,
 }
 
 /// How far a [`Preheat`] has come.
@@ -44,7 +54,7 @@ pub struct NodeReport {
     /// Its host name, once it has answered.
     pub name: String,
     pub address: String,
-    /// False for a reading node outside the zone.
+    /// False for a reading node that is outside the zone, or is not named.
     pub counts: bool,
     pub done: u64,
     pub state: State,

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, StatusCode};
 use nydus_control::socket::collections::{Choice, Line, Named, Pin, WithOmissions};
+use nydus_control::socket::preheat::PreheatNodes;
 use nydus_host::sync::lock;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -51,6 +52,7 @@ pub(super) fn routes(features: Arc<Features>) -> Router {
         .route("/puts/{id}", post(finish_put))
         .route("/puts/{id}/{sha256}", put(receive))
         .route("/preheat", post(preheat))
+        .route("/preheat/nodes", post(preheat_nodes))
         .route("/providers/question", post(next_question))
         .route("/providers/answer", post(answer))
         .route("/cache/pin", post(pin))
@@ -184,11 +186,18 @@ async fn pin(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
 }
 
 async fn preheat(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
-    let asked = parse(&body)?;
-    let caller = Caller::new(&headers, Listener::Node);
+    begin_preheat(own, &headers, PreheatNodes { preheat: parse(&body)?, names: Vec::new() })
+}
+
+async fn preheat_nodes(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
+    begin_preheat(own, &headers, parse(&body)?)
+}
+
+fn begin_preheat(own: Arc<Features>, headers: &HeaderMap, PreheatNodes { preheat, names }: PreheatNodes) -> Reply {
+    let caller = Caller::new(headers, Listener::Node);
     let report = Shown::default();
     let shown = report.clone();
-    follow(async move { own.preheater.preheat(&asked, caller, &report).await }, move || {
+    follow(async move { own.preheater.preheat(&preheat, &names, caller, &report).await }, move || {
         Line::Update(lock(&shown).clone())
     })
 }
