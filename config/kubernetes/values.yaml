@@ -34,6 +34,11 @@ sources: []
 #      role: false                         # true, with s3Region and without secret: the AWS role of the mirror's pod
 # true: a node mounts a model that is named by a tag at once, on the word of the node that has read it, and checks it afterwards.
 trustPeerSums: false
+# Lets pods hand files to each other. See docs/guides/files.md.
+handoff:
+  # A Secret in this namespace with the key `token`. Empty: off.
+  secret: ""
+  lifetime: 24h
 # Public keys in PEM. An unconverted image starts lazily on every node if `nydusify index` has signed it with one of them.
 indexKeys: []
 # true: an unconverted image starts lazily from the second node on, on the word of the node that has indexed it, and is checked afterwards.

@@ -17,6 +17,8 @@ mod counters;
 #[cfg(feature = "mirror")]
 mod documents;
 #[cfg(feature = "mirror")]
+mod handoffs;
+#[cfg(feature = "mirror")]
 pub mod mirror;
 #[cfg(feature = "mirror")]
 mod models;

@@ -36,6 +36,7 @@ use crate::cache::data_dir::DELIVERIES;
 use crate::cache::store::Store;
 use crate::cluster::{Bound, NodeError};
 use crate::counters::Metrics;
+use crate::handoffs::Handoffs;
 use crate::orders::Order;
 use crate::origin::Listener;
 use crate::proxy::listener::StallGuard;
@@ -147,6 +148,7 @@ impl Mirror {
         Links::new(&settings, String::new(), &Metrics::new())?;
         settings.sources.iter().try_for_each(|source| Account::of(source).map(drop))?;
         Password::read(&settings.proxy)?;
+        settings.handoff.iter().try_for_each(|handoff| handoff.token().map(drop))?;
         if let Some(section) = &settings.swarm {
             Bound::check(section, &settings.data_dir)?;
         }
@@ -225,6 +227,7 @@ impl Mirror {
             front: Arc::new(Front {
                 proxy: features.proxy.clone(),
                 sources: Sources::new(&services, &features.catalog),
+                handoffs: Handoffs::new(&services, &settings, &features.collections, &features.puts),
                 catalog: features.catalog.clone(),
                 metrics: services.metrics.clone(),
                 models: features.registry.clone(),

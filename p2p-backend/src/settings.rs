@@ -4,6 +4,7 @@
 //! configuration text, and knows only [`Settings`].
 
 pub(crate) mod dragonfly;
+pub(crate) mod handoff;
 pub(crate) mod proxy;
 mod released;
 pub(crate) mod source;
@@ -23,6 +24,7 @@ use crate::cache::quota;
 use crate::cluster;
 use crate::origin::{Origin, PUT_SOURCE};
 use crate::quantity::duration;
+use handoff::HandoffConfig;
 use proxy::ProxyConfig;
 use source::SourceConfig;
 
@@ -63,13 +65,15 @@ pub(crate) struct Settings {
     pub(crate) trust_peer_sums: bool,
     /// Pulls through `hosts.toml` get their registry's challenge, although the mirror has a hub.
     pub(crate) relay_challenges: bool,
-    /// The address for callers that may use only the sources.
+    /// The address for callers that may use only the sources and handoffs.
     pub(crate) pod_listen: Option<SocketAddr>,
     /// On the status page.
     pub(crate) show_private_names: bool,
     /// Further names by which the listeners on loopback may be called.
     pub(crate) allowed_hosts: Vec<String>,
     pub(crate) proxy: ProxyConfig,
+    /// None: pods cannot hand files to each other.
+    pub(crate) handoff: Option<HandoffConfig>,
     #[serde(rename = "source")]
     pub(crate) sources: Vec<SourceConfig>,
     /// `keep_free` and `min_free`, checked against each other; without the quota.
@@ -111,6 +115,7 @@ impl Default for Settings {
             show_private_names: false,
             allowed_hosts: Vec::new(),
             proxy: ProxyConfig::default(),
+            handoff: None,
             sources: Vec::new(),
             limits: Limits::default(),
             abandon_after: ABANDON_AFTER,
@@ -163,6 +168,7 @@ impl Settings {
         }
         source::check(&file.sources)?;
         file.proxy.check()?;
+        file.handoff.iter().try_for_each(HandoffConfig::check)?;
         let with_url =
             file.registries.iter().filter(|entry| entry.url.is_some()).map(|entry| canonical(&entry.name)).collect();
         let table: toml::Table = from_toml(text).map_err(malformed)?;

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 const EVERYTHING: &str = "registries[0].name=registry.example:5000,cache.directory=/mnt,cache.nydusdQuota=1GiB,\
     snapshotter.watchSecrets=true,snapshotter.events=true,mirror.zoneLabel=zone,mirror.config.swarm.window=7,\
-    anyRegistry=true,startupTaint=a/b,metrics.podMonitor=true,metrics.prometheusRule=true,metrics.dashboard=true,\
+    handoff.secret=handoff,anyRegistry=true,startupTaint=a/b,metrics.podMonitor=true,metrics.prometheusRule=true,metrics.dashboard=true,\
     preheat.everyNode[0]=base:1,preheat.jobs[0].name=app:2,preheat.jobs[0].nodes=3,preheat.pullSecret=pull,\
     sources[0].name=hub,sources[0].kind=huggingface,sources[0].url=https://hub.example,sources[0].lend.secret=token";
 

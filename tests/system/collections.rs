@@ -1,6 +1,7 @@
 //! Models, artifacts and puts as directories: `nydusctl` and containerd against real mirrors with default settings, and mock origins.
 
 mod get;
+mod handoff;
 mod images;
 mod life_cycle;
 mod outage;

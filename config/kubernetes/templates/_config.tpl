@@ -25,6 +25,10 @@
 {{- range .Values.sources }}{{ with .ca }}{{ trim . }}{{ "\n" }}{{ end }}{{ end }}
 {{- end }}
 
+{{- define "shoal.handoffSecret" }}{{ (.Values.handoff).secret | default "" }}{{ end }}
+
+{{- define "shoal.servesPods" }}{{ if or .Values.sources (include "shoal.handoffSecret" .) }}true{{ end }}{{ end }}
+
 {{- define "shoal.mirrorConfig" -}}
 data_dir: {{ include "shoal.mirrorDirectory" . }}/data
 {{- if not (has (toString .Values.cache.mirrorQuota) (list "" "<nil>")) }}
@@ -50,8 +54,15 @@ registry:
 {{- if .Values.anyRegistry }}
   - name: "*"
 {{- end }}
-{{- with .Values.sources }}
+{{- if include "shoal.servesPods" . }}
 pod_listen: 0.0.0.0:4004
+{{- end }}
+{{- if include "shoal.handoffSecret" . }}
+handoff:
+  token_file: /etc/shoal-handoff/token
+  lifetime: {{ .Values.handoff.lifetime | default "24h" | quote }}
+{{- end }}
+{{- with .Values.sources }}
 # kubelet has a credential for each image, and none for the mirror's address.
 relay_challenges: true
 source:

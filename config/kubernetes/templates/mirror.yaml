@@ -114,7 +114,7 @@ spec:
           ports:
             - {name: peers, containerPort: 4011}
             - {name: gossip, containerPort: 4012}
-            {{- if .Values.sources }}
+            {{- if include "shoal.servesPods" . }}
             - {name: sources, containerPort: 4004}
             {{- end }}
             {{- if include "shoal.metrics" . }}
@@ -147,7 +147,14 @@ spec:
             {{- range $index, $source := .Values.sources }}{{ if dig "lend" "secret" "" $source }}
             - {name: account-{{ $index }}, mountPath: /etc/shoal-accounts/{{ $index }}, readOnly: true}
             {{- end }}{{ end }}
+            {{- if include "shoal.handoffSecret" . }}
+            - {name: handoff, mountPath: /etc/shoal-handoff, readOnly: true}
+            {{- end }}
       volumes:
+        {{- with include "shoal.handoffSecret" . }}
+        # Without its Secret only the handoffs fail, and the mirror still starts.
+        - {name: handoff, secret: {secretName: {{ quote . }}, defaultMode: 288, optional: true}}
+        {{- end }}
         - {name: config, configMap: {name: {{ $name }}}}
         # Mode 0440: the mirror refuses a key that everybody can read.
         - {name: key, secret: {secretName: {{ quote $secret }}, defaultMode: 288}}

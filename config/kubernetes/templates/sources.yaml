@@ -1,4 +1,4 @@
-{{- if and (eq .Values.state "present") .Values.sources }}
+{{- if and (eq .Values.state "present") (include "shoal.servesPods" .) }}
 # Pods reach the mirror of their own node, so that nothing crosses the network twice, and no token crosses it at all.
 apiVersion: v1
 kind: Service

@@ -46,6 +46,9 @@ pub(crate) struct Record {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) documents: BTreeSet<String>,
     pub(crate) replica: Option<Replica>,
+    /// A pod has put it on this node.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_handoff: bool,
     pub(crate) claims: BTreeSet<Claim>,
 }
 

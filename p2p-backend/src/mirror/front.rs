@@ -13,6 +13,7 @@ use nydus_host::input;
 use url::Url;
 
 use crate::counters::{Metrics, ResponseLabels};
+use crate::handoffs::Handoffs;
 use crate::models::registry::ModelRegistry;
 use crate::origin::Listener;
 use crate::proxy::Proxy;
@@ -34,6 +35,7 @@ const USE_P2P: &str = "x-dragonfly-use-p2p";
 pub(super) struct Front {
     pub(super) proxy: Arc<Proxy>,
     pub(super) sources: Sources,
+    pub(super) handoffs: Handoffs,
     pub(super) catalog: Arc<Catalog>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) models: Arc<ModelRegistry>,
@@ -99,9 +101,12 @@ impl Front {
                 "a source has linked or redirected to a mirror's `listen`; use its `pod_listen`",
             );
         }
-        // A startup profile is all that a caller can store.
+        // A startup profile is all that a caller can store without a token.
         if request.method() == Method::PUT && !is_local && request.uri().path().contains("/profiles/") {
             return self.refuse(StatusCode::FORBIDDEN, "startup profiles are taken only from this machine");
+        }
+        if !is_proxied && !is_tunnel && Handoffs::serves(request.uri()) {
+            return Box::pin(self.handoffs.answer(request)).await;
         }
         let has_login = own_realm::take_login(request.headers_mut());
         if is_proxied && !is_tunnel {

@@ -466,7 +466,7 @@ mod tests {
             uploads queue prefetch_window prefetch_reads prefetch_rate upload_rate download_rate source_rate
             trust hedge peer_timeout keepalive_interval deadline lease report registry_fallback_after
             registry_fallback_jitter peer_retry_after quarantine eviction_notice summary pod_listen kind offline s3_region pods
-            show_private_names regex use_tls redirect filtered_query_params direct";
+            show_private_names regex use_tls redirect filtered_query_params direct token_file lifetime";
         for key in keys.split_whitespace() {
             assert!(
                 text.lines().any(|line| line.trim_start_matches("#: ").starts_with(&format!("{key} = "))),

@@ -19,7 +19,7 @@ const LAYERS: &[&[&str]] = &[
     &["proxy"],
     &["collections", "status"],
     &["models", "plain", "preheat", "puts"],
-    &["pins"],
+    &["handoffs", "pins"],
     &["mirror"],
 ];
 

@@ -1,0 +1,52 @@
+//! The `[handoff]` section.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use nydus_host::input;
+use serde::Deserialize;
+
+use super::{ConfigError, PrepareError};
+use crate::quantity::duration;
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+/// Characters of a token. Any pod can try tokens as fast as the mirror answers.
+const MIN_TOKEN: usize = 16;
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct HandoffConfig {
+    token_file: PathBuf,
+    #[serde(default = "default_lifetime", deserialize_with = "duration")]
+    pub(crate) lifetime: Duration,
+}
+
+fn default_lifetime() -> Duration {
+    DAY
+}
+
+impl HandoffConfig {
+    pub(super) fn check(&self) -> Result<(), ConfigError> {
+        if (Duration::from_secs(1)..=365 * DAY).contains(&self.lifetime) {
+            return Ok(());
+        }
+        let reason = format!("{:?} is out of range; give 1s to 365d", self.lifetime);
+        Err(ConfigError::Value { key: "handoff.lifetime".into(), reason })
+    }
+
+    /// Returns the hash of the token, which compares in constant time. Blocks.
+    pub(crate) fn token(&self) -> Result<blake3::Hash, PrepareError> {
+        let read = || {
+            let text = input::read_text(&self.token_file, input::MAX_CONFIG)?;
+            let token = text.lines().next().unwrap_or_default().trim();
+            if token.len() < MIN_TOKEN {
+                let fix = "make one with `openssl rand -hex 32`";
+                return Err(io::Error::other(format!("its first line has fewer than {MIN_TOKEN} characters; {fix}")));
+            }
+            Ok(blake3::hash(token.as_bytes()))
+        };
+        let of = "[handoff] (token_file)".to_owned();
+        read().map_err(|source| PrepareError::Password { of, path: self.token_file.clone(), source })
+    }
+}
