@@ -337,7 +337,7 @@ preheat_on() { kubectl -n shoal get pods -l app.kubernetes.io/component=preheat 
 
 # With default values, pods that were pulled with different passwords read cold data for five minutes, across a restart of the snapshotter.
 scene_providers() {
-  local name names=(first second third) clock values
+  local name names=(first second third) clock
   # Backwards, so that nothing is read ahead.
   local script='for i in $(seq 99 -1 0); do dd if=/data of=/dev/null bs=4k count=1 skip=$((i * 256)) iflag=direct status=none || exit; sleep 3; done'
   uninstalled
@@ -360,11 +360,21 @@ scene_providers() {
     [ "$(renewals "$name")" -ge 8 ]
   done
   says 'ok +credentials .*provider cloud' on n1 'shoal-node doctor'
-  says 'first:1-nydus loads lazily \(Nydus\)$' on n1 "shoal-node doctor $private/first:1-nydus"
+  says 'ok +image .*first:1-nydus loads lazily' on n1 "shoal-node doctor $private/first:1-nydus"
+  edit_kubelet_unit n1 's| --image-credential.*||'
+  uninstalled
+}
+
+scene_provider_preheat() {
+  local values clock
+  uninstalled
+  lazy lent 8 "$private"
+  add_providers n1
+  expire_passwords & clock=$!
+  trap "kill $clock; wait $clock || true; set_password secret" EXIT
   # Only n1 has providers. The second time it has no snapshotter to run them.
   for values in snapshotter.enabled=true snapshotter.enabled=false; do
-    kubectl delete pods --all
-    chart --set "$values,registries[0].name=$private,preheat.everyNode[0]=$private/second:1-nydus"
+    chart --set "$values,registries[0].name=$private,preheat.everyNode[0]=$private/lent:1-nydus"
     await says 'on 1 of 1 nodes' kubectl -n shoal logs -c preheat-0 "$(preheat_on n1)"
     uninstalled
   done
