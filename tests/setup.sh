@@ -5,6 +5,7 @@
 # $XDG_CACHE_HOME/shoal-clients (~/.cache/shoal-clients), and conda-forge's Helm. `setup.sh s3` installs conda-forge's SeaweedFS there instead,
 # unless `weed` is on PATH, and prints the program's directory. `setup.sh viewers` adds Chromium and Prometheus to the packages,
 # `setup.sh vm` the emulators, and `setup.sh bench` nginx. `setup.sh checkers` installs the tools of `make check`.
+# `setup.sh llama` installs conda-forge's llama.cpp beside the clients, and prints its directory.
 #
 # `setup.sh containerds` only installs the missing ones of containerd 1.7, 2.1 and 2.4 into $K8S_TOOLS/roots/VERSION/usr/bin
 # (k8s-tools in the target directory), and prints the paths of the three programs with colons between them.
@@ -58,6 +59,16 @@ if [ "${1:-}" = s3 ]; then
     micromamba create -y -q -p "$server" --override-channels -c conda-forge seaweedfs=4.18 >&2
   fi
   dirname "$weed"
+  exit 0
+fi
+
+if [ "${1:-}" = llama ]; then
+  llama=${XDG_CACHE_HOME:-$HOME/.cache}/shoal-clients/llama
+  if [ ! -x "$llama/bin/llama-server" ]; then
+    command -v micromamba >/dev/null || { echo "setup: llama.cpp needs micromamba" >&2; exit 1; }
+    micromamba create -y -q -p "$llama" --override-channels -c conda-forge 'llama.cpp=9222=cpu*' >&2
+  fi
+  echo "$llama"
   exit 0
 fi
 

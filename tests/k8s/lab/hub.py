@@ -31,7 +31,7 @@ class Hub(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         path = self.path.partition(f"/resolve/{COMMIT}/")[2]
-        if "gated" not in self.path and "/all-MiniLM-L6-v2/" not in self.path:
+        if not any(name in self.path for name in ("gated", "/all-MiniLM-L6-v2/", "/example/model/")):
             self.send(404)
         elif self.path.startswith("/api/"):
             self.send(200, json.dumps(list(tree.values()) if "/tree/" in self.path else {"sha": COMMIT}).encode())

@@ -1,0 +1,113 @@
+# shellcheck shell=bash
+# Scenes of pods that serve a model, or hand files to each other.
+
+# client NAME NODE: an unprivileged pod with the machine's curl.
+client() {
+  rm -rf client; mkdir client; ln -s usr/{lib,lib64} client/; chmod -R a+rX client
+  lab push client:1 "$K8S_STATE/images/busybox" client
+  kubectl create -f - <<EOF
+apiVersion: v1
+kind: Pod
+metadata: {name: $1}
+spec: {nodeName: $2, terminationGracePeriodSeconds: 0,
+  containers: [{name: main, image: '$registry/client:1', command: [sh, -c, '$idle'], workingDir: /tmp, securityContext: {runAsUser: 1000},
+    env: [{name: PATH, value: '/bin:/usr/bin'}], volumeMounts: [{name: usr, mountPath: /usr, readOnly: true}]}],
+  volumes: [{name: usr, hostPath: {path: /usr}}]}
+EOF
+  started "$1"
+}
+# page_in POD BEFORE PAGE HEADING NUMBER [AFTER]: runs a block of the manual in a pod, between two lines of the scene.
+page_in() { kubectl exec "$1" -- sh -ec "$2"$'\n'"$(blocks | sed -n "s|^$3.md $4 $5\t||p" | grep .)"$'\n'"${6:-}"; }
+
+scene_handoff() {
+  local token name sum heading='Hand a file to another pod'
+  chart
+  page guides/files 'Hand a file to another pod' 1; await is_one_cluster
+  client giver n1; client taker n2
+  sum=$(kubectl exec giver -- sh -c 'head -c 100000000 /dev/urandom >checkpoint.pt; sha256sum checkpoint.pt')
+  name=$(page_in giver "TOKEN=$token" guides/files "$heading" 2 'echo "$name"')
+  same "$sum" "$(page_in taker "TOKEN=$token name=$name" guides/files "$heading" 3 'sha256sum checkpoint.pt')"
+  fails 401 page_in taker "TOKEN=wrong name=$name" guides/files "$heading" 3
+  fails 'not a route' kubectl exec taker -- curl -s --fail-with-body --oauth2-bearer "$token" -d '{}' http://shoal-sources.shoal.svc/puts
+  kubectl delete pod giver taker; kubectl delete secret handoff; kubectl -n shoal delete secret handoff
+  chart
+}
+
+# llama_image DIR PID: the manifest's image cannot be pulled here, so this packs a running server with the libraries that it uses.
+llama_image() {
+  local library
+  rm -rf server; mkdir -p server/{lib/x86_64-linux-gnu,lib64,llama/{bin,lib}}
+  cp "$1/bin/llama-server" server/llama/bin
+  cp -L /lib64/ld-linux-x86-64.so.2 server/lib64
+  for library in $({ ldd "$1/bin/llama-server" | grep -oP '=> \K/\S+'; grep -oE '/\S+\.so[.0-9]*$' "/proc/$2/maps"; } | sort -u); do
+    case $library in
+      "$1"/bin/../*) ln -sf "$(basename "$(realpath "$library")")" "server/llama/lib/${library##*/}" ;;
+      "$1"/*) cp --remove-destination "$library" "server/llama/${library#"$1"/}" ;;
+      *) cp -L "$library" server/lib/x86_64-linux-gnu ;;
+    esac
+  done
+  chmod -R a+rX server
+  GZIP_LEVEL=1 lab push llama:1 server
+}
+
+# ask BEFORE: prints the completion that the manual's request gets in the pod `asker`.
+ask() { page_in asker "key=$key; ${1:-}" guides/serve 'On Kubernetes' 4 | jq -er '.choices[0].text'; }
+answers() { for _ in $(seq 9); do same "$expected" "$(ask)"; done; }
+replica_on() { kubectl get pods -l app=llama --field-selector "spec.nodeName=$1" -o "jsonpath={.items[0].$2}"; }
+
+scene_serving() {
+  local clients=${XDG_CACHE_HOME:-$HOME/.cache}/shoal-clients/current llama model key=none expected size sent control
+  "$repository/tests/setup.sh" clients
+  llama=$("$repository/tests/setup.sh" llama)
+  rm -rf gpt2 model; mkdir model
+  "$clients/bin/hf" download distilbert/distilgpt2 config.json vocab.json merges.txt model.safetensors --local-dir gpt2 >/dev/null
+  "$clients/bin/python" "$repository/tests/k8s/lab/gguf.py" gpt2 model/model-F16.gguf
+  head -c 20000000 /dev/urandom >model/model-Q2_K.gguf
+
+  "$llama/bin/llama-server" --model model/model-F16.gguf --host "$PWD/control.sock" --threads 1 >control.log 2>&1 &
+  control=$!
+  lab exec cp sh -c 'echo $$ >hub.pid; exec "$@"' - "$repository/tests/k8s/lab/hub.py" model 5002 >hub.log 2>hub.errors &
+  trap 'kill $(jobs -p) "$(<hub.pid)" 2>/dev/null || true' EXIT
+  await curl -fs --noproxy '*' --unix-socket control.sock http://llama/health
+  expected=$(curl() { command curl --noproxy '*' --unix-socket control.sock "$@"; }; page guides/serve 'On Kubernetes' 4 | jq -er '.choices[0].text')
+  echo "the local file says: $expected"
+  llama_image "$llama" $control; kill $control
+
+  chart --set 'sources[0].name=hub,sources[0].kind=huggingface,sources[0].url=http://10.88.0.1:5002'
+  kubectl cordon n3
+  page guides/serve 'On Kubernetes' 1
+  page guides/serve 'On Kubernetes' 2
+  sed -i "s|image: .*:server$|image: $registry/llama:1\n          command: [/llama/bin/llama-server, --threads, '1']|" llama.yaml
+  page guides/serve 'On Kubernetes' 3
+  same 'n1 n2' "$(kubectl get pods -l app=llama -o 'jsonpath={range .items[*]}{.spec.nodeName}{"\n"}{end}' | sort -u | paste -sd' ')"
+  client asker n1
+  await ask; answers
+  fails 401 ask key=wrong
+
+  kubectl delete --wait=false pod "$(replica_on n2 metadata.name)"
+  answers
+  kubectl rollout status --timeout=300s deployment/llama
+
+  # The third node has never seen the model. Its mirror is stopped as the server opens the file, so that nydusd dies in a read.
+  kill "$(<hub.pid)"
+  kubectl uncordon n3; kubectl cordon n1 n2
+  on n3 'until ls -l /proc/$(pidof llama-server)/fd 2>/dev/null | grep -q gguf; do sleep 0.01; done
+    mirror=$(pidof nydus-p2p); kill -STOP $mirror; sleep 1
+    pkill -KILL -n -x nydusd && echo "killed nydusd"; kill -CONT $mirror' >killer.log &
+  kubectl scale deployment/llama --replicas=4
+  kubectl rollout status --timeout=300s deployment/llama
+  kubectl uncordon n1 n2
+  says 'killed nydusd' cat killer.log
+  same 0 "$(replica_on n3 'status.containerStatuses[0].restartCount')"
+  same "$expected" "$(ask "curl() { command curl --connect-to ::$(replica_on n3 status.podIP):8080 \"\$@\"; }")"
+  answers
+  says 'on 1 of 1 nodes' page guides/serve 'Prepare the next node' 1
+
+  size=$(stat -c %s model/model-F16.gguf)
+  sent=$(awk '{ sum += $2 } END { print sum }' hub.log)
+  echo "the hub sent $sent bytes for a model of $size"
+  [ "$sent" -ge "$size" ]
+  [ "$sent" -le $((size * 105 / 100)) ]
+  kubectl delete -f llama.yaml; kubectl delete pod asker; kubectl delete secret llama
+  chart
+}
