@@ -369,17 +369,16 @@ scene_provider_preheat() {
   local values clock
   uninstalled
   lazy lent 8 "$private"
-  add_providers n1
   expire_passwords & clock=$!
   trap "kill $clock; wait $clock || true; set_password secret" EXIT
   # Only n1 has providers. The second time it has no snapshotter to run them.
   for values in snapshotter.enabled=true snapshotter.enabled=false; do
+    add_providers n1
     chart --set "$values,registries[0].name=$private,preheat.everyNode[0]=$private/lent:1-nydus"
     await says 'on 1 of 1 nodes' kubectl -n shoal logs -c preheat-0 "$(preheat_on n1)"
+    edit_kubelet_unit n1 's| --image-credential.*||'
     uninstalled
   done
-  edit_kubelet_unit n1 's| --image-credential.*||'
-  uninstalled
 }
 
 reported_size() {

@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn words_never_change_and_fit_no_other_list() {
         let word = word_of(&BTreeSet::from(PATHS), |path| path == "README.md" || path == "m-Q4.gguf");
-        assert_eq!(word, "files-XXXXXXXX-0-1-2-1");
+        assert_eq!(word, "files-6d65d495-0-1-2-1");
         assert!(chosen(&word, &PATHS[1..].iter().copied().collect()).is_err());
     }
 }

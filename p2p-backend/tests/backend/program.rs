@@ -246,7 +246,7 @@ fn data_dir_entries_are_made_private() {
             let path = entry.unwrap().path();
             assert_eq!(mode(&path) & 0o077, 0, "{}", path.display());
             // These were private in every release.
-            if path.file_stem().unwrap() != "rights" {
+            if !["rights", "deliveries"].iter().any(|name| path.file_stem().unwrap() == *name) {
                 open_up(&path);
             }
         }

@@ -285,8 +285,11 @@ async fn nydus_image_is_mounted_and_pinned() -> Result<()> {
     ensure_tree(&node.dir.join("app"), &files)?;
     node.run(&["cache", "unpin", &target])?;
     node.run(&["cache", "prune", "--unused"])?;
-    ensure!(node.cached() == 0);
-    Ok(())
+    ensure!(node.cached() > 0, "a mounted image is in use");
+    node.run(&["umount", "app"])?;
+    // The mount namespace of another test may have a copy of the mount, which ends with its directory.
+    std::fs::remove_dir(node.dir.join("app"))?;
+    node.until(|node| node.run(&["cache", "prune", "--unused"]).is_ok() && node.cached() == 0)
 }
 
 #[test]
