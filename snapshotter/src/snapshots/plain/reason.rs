@@ -53,6 +53,8 @@ pub enum NotLazy {
     ForeignHandler(String),
     #[error("its layers are in containerd's content store already")]
     Stored,
+    #[error("its base is unpacked on this node without its compressed layers, which a lazy mount would download again")]
+    DiscardedBase,
 }
 
 impl From<anyhow::Error> for NotLazy {

@@ -21,7 +21,7 @@ use super::manifest::Pulled;
 use super::signers::Signers;
 use super::stack::{Layer, Staged, blobs_of, index_in, layers_of, startup_files_in};
 use super::{MIN_REMAINING, NotLazy, PlainImages, READ_TIMEOUT, blocking, check_readable};
-use crate::labels::{self, Labels};
+use crate::labels::{self, Content, Labels};
 use crate::meta::Record;
 use crate::snapshots::whole_blob::fetch_sized;
 
@@ -32,6 +32,8 @@ const MIN_RATE: u64 = 256 << 10;
 const CONCURRENCY: usize = 16;
 /// Keys whose artifacts are looked for by their tags.
 const MAX_TAGS: usize = 4;
+/// A base that has to be downloaded again may be this fraction of the new layers. A large update on a small base is still worth its lazy start.
+const DISCARDED_FRACTION: u64 = 10;
 const CHECKING_BLOBS: &str = "checking its blobs; `nydusify index` restores those of its artifact";
 
 /// What an artifact says about an image, with valid signatures.
@@ -54,6 +56,9 @@ pub(super) async fn stage(
     ensure!(parent.is_none() || remaining >= MIN_REMAINING, NotLazy::Small);
     let route = images.route(labels, TRANSFER_TIMEOUT).await?;
     let Signed { layers, signers, startup_files, profile } = find(keys, &route, pulled).await?;
+    if parent.is_some_and(|parent| labels::content(&parent.labels) == Content::Files) {
+        ensure!(discarded_bytes(images, pulled).await? <= remaining / DISCARDED_FRACTION, NotLazy::DiscardedBase);
+    }
     let staged = Staged::signed(&images.tools.scratch, &layers, &signers).await?;
     let mut missing = claims_of(&layers);
     for (held, path) in held_indexes(images, parent).await? {
@@ -83,6 +88,17 @@ pub(super) async fn stage(
         Err(error) if error.downcast_ref().is_some_and(SourceError::is_missing) => Err(error.context(CHECKING_BLOBS)),
         Err(error) => Err(error),
     }
+}
+
+/// Returns the size of the layers below this one that containerd's content store lacks. nydusd cannot read their unpacked files.
+async fn discarded_bytes(images: &PlainImages, pulled: &Pulled) -> Result<u64> {
+    let store = images.daemons.repositories().blob_directory().await?;
+    let base = pulled.layers[..pulled.position].to_vec();
+    blocking(move || {
+        let is_stored = |layer: &Layer| store.as_ref().is_some_and(|store| store.join(&layer.digest).is_file());
+        Ok(base.iter().filter(|layer| !is_stored(layer)).fold(0, |sum, layer| layer.size.saturating_add(sum)))
+    })
+    .await
 }
 
 async fn fetch_index(route: &Route, claim: &Claim, staged: &Staged) -> Result<()> {

@@ -1,4 +1,4 @@
-//! Repositories that share a base, which is then rebuilt with the same files.
+//! Repositories that share a base, which is then rebuilt with the same files, or which the node has only unpacked.
 
 use super::*;
 
@@ -45,5 +45,25 @@ async fn shared_base_is_a_donor_for_each_repository_that_has_it() -> Result<()> 
         ensure!(sent < BASE / 3, "{repository}: {sent}");
     }
     ensure!(deploy("lacking", &[base("lacking")?], false).await? > BASE);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn discarded_base_is_not_downloaded_again() -> Result<()> {
+    let Some(site) = Site::new("signed-discarded")? else { return Ok(()) };
+    let key = key(&site, "key")?;
+    let content = Content::noise(1, BASE);
+    let base = [shell()?, Layer::stored(&tar(&[file("data", content.bytes())]))?];
+    let node = lone(&site, "n", &trusting(&site, &[&key]))?;
+    node.cri().await?.pull(&site.push("old", &base).await?).await?;
+    run(node.containerd.ctr().args(["content", "rm", &format!("sha256:{}", digest(&base[1]))]))?;
+
+    let update = site.push("new", &[&base[..], &[noise("own", 2, 9 * MIB)?]].concat()).await?;
+    key.index(&update)?;
+    node.cri().await?.pull(&update).await?;
+    ensure!(node.snapshotter.log().contains("without its compressed layers"), "{}", node.snapshotter.log());
+    let before = site.link.traffic();
+    ensure!(read(&node, &start(&node, &update)?)? == content.bytes());
+    ensure!((site.link.traffic() - before).bytes < MIB);
     Ok(())
 }

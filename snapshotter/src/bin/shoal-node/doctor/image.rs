@@ -184,6 +184,7 @@ async fn format(
         | NotLazy::Unasked
         | NotLazy::Small
         | NotLazy::LargeIndexes
+        | NotLazy::DiscardedBase
         | NotLazy::NoIndex(_) => {
             found.notes.insert(0, format!("{image} {verdict}: {reason}"));
             if matches!(reason, NotLazy::NoIndex(_)) {
