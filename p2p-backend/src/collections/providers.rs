@@ -125,6 +125,10 @@ impl Providers {
                 caller.credential.authorization = Some(authorization);
                 issued = Some((image, Instant::now()));
                 outcome = attempt(caller.clone()).await;
+            } else if let Err(Error::Unauthorized(text) | Error::Forbidden(text)) = &mut outcome
+                && self.are_offered.load(Ordering::Relaxed)
+            {
+                *text += "; no credential provider of the node has issued a password, and the snapshotter's log says why if one has failed";
             }
         }
         Ok((outcome?, Loan { providers: self.clone(), authorization: Mutex::default(), issued: issued.into() }))

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use nydus_control::socket::unshared::Unshared;
 use nydus_host::sync::lock;
-use nydus_registry::hosts::Hosts;
+use nydus_registry::hosts::{Host, Hosts};
 
 use crate::names::shortened;
 use crate::proxy::request::RequestParser;
@@ -50,11 +50,13 @@ impl Registries {
                 continue;
             }
             let hosts = lock(&self.hosts).of(&registry);
-            let mut used = hosts.iter().filter(|host| !host.is_ignored_by_cri).filter_map(|host| host.url());
+            let is_own = |host: &Host| host.url().is_some_and(|url| is_own_host(&url, self.listen));
             if !self.parser.admits(&registry) {
                 unshared.unlisted.insert(registry);
-            } else if !used.any(|url| is_own_host(&url, self.listen)) {
+            } else if !hosts.iter().any(|host| !host.is_ignored_by_cri && is_own(host)) {
                 unshared.bypassed.insert(registry);
+            } else if hosts.iter().find(|host| !is_own(host)).is_some_and(|first| first.is_stripped) {
+                unshared.unlent.insert(registry);
             }
         }
         unshared
@@ -69,4 +71,5 @@ pub(super) fn merge(all: &mut Unshared, of_node: &Unshared) {
     };
     add(&mut all.unlisted, &of_node.unlisted);
     add(&mut all.bypassed, &of_node.bypassed);
+    add(&mut all.unlent, &of_node.unlent);
 }

@@ -34,6 +34,14 @@ async fn unlisted_and_bypassed_registries_are_named() -> Result<()> {
     until(&first, || Ok(top(&first)?.contains(&not_served)))?;
 
     let hosts = first.containerd.dir.join("certs.d").join(listed).join("hosts.toml");
+    let with_header = format!(
+        "server = \"http://{listed}\"\n[header]\nx-key = \"secret\"\n[host.\"http://{}\"]\ncapabilities = [\"pull\", \"resolve\"]\n",
+        first.mirror.listen
+    );
+    std::fs::write(&hosts, with_header)?;
+    until(&first, || Ok(top(&second)?.contains(&format!("images of {listed} that need the client certificate"))))?;
+    ensure!(doctor(&first, None)?.contains("mirror.lend_hosts"));
+
     std::fs::write(hosts, format!("server = \"http://{listed}\"\n"))?;
     let bypassed = format!("ordinary images of {listed} are not shared");
     until(&first, || Ok(top(&second)?.contains(&bypassed)))?;

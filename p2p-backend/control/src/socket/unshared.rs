@@ -23,6 +23,8 @@ pub struct Unshared {
     pub unlisted: BTreeSet<String>,
     /// The mirror is not among containerd's hosts for them.
     pub bypassed: BTreeSet<String>,
+    /// containerd shows them a client certificate or headers that the mirror is not given.
+    pub unlent: BTreeSet<String>,
 }
 
 impl Unshared {
@@ -46,6 +48,15 @@ impl Unshared {
         }
         if !self.bypassed.is_empty() {
             reasons.push((format!("ordinary images of {} are not shared", names(&self.bypassed)), route));
+        }
+        if !self.unlent.is_empty() {
+            let lend = if has_chart {
+                "set the chart's value `mirror.lendHosts`, if all programs of a node may read with these"
+            } else {
+                "set mirror.lend_hosts in the snapshotter's config.toml, if all programs of a node may read with these"
+            };
+            let what = "that need the client certificate or the headers of hosts.toml are not shared";
+            reasons.push((format!("images of {} {what}", names(&self.unlent)), lend));
         }
         reasons
     }

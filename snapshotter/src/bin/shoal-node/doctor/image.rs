@@ -53,11 +53,11 @@ pub(super) async fn check(
     }
     let fix = |error: &anyhow::Error| match status(error) {
         Some(401 | 403) if has_secrets => format!(
-            "check the name; to check a private image, start a pod of it here, or run `docker login {}`",
+            "check the name, and the snapshotter's log for a credential provider that fails; to check a private image, start a pod of it here, or run `docker login {}`",
             image.registry()
         ),
         Some(401 | 403) => format!(
-            "check the name; then run `shoal-node install --kubelet` for pull secrets, or `docker login {}`",
+            "check the name, and the snapshotter's log for a credential provider that fails; then run `shoal-node install --kubelet` for pull secrets, or `docker login {}`",
             image.registry()
         ),
         Some(404) => "check the name and the tag".to_owned(),
