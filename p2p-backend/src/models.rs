@@ -122,7 +122,7 @@ impl Models {
 
     /// Returns the room of the cache if a listing does not fit, so that a proof evicts what the image is going to read.
     pub(crate) fn lacking_room(&self, listing: &Listing) -> Option<u64> {
-        (!self.store.fits(listing.size())).then(|| self.store.room())
+        Some(self.store.room_with_copy_for(&listing.blobs())).filter(|room| *room < listing.size())
     }
 
     async fn image_of(
@@ -135,7 +135,7 @@ impl Models {
         listing.require_files()?;
         if listing.address.image_repository().is_none() {
             return Err(Error::Invalid(format!(
-                "{} cannot be an image; name a whole model, an artifact or an upload",
+                "{} cannot be an image; name a whole model, an artifact or an upload, and choose among a model's files with --include",
                 listing.address
             )));
         }
@@ -260,7 +260,7 @@ impl Models {
             if let Some(room) = own.lacking_room(&listing) {
                 tracing::warn!(
                     url = listing.url(), size = %Size(listing.size()), room = %Size(room),
-                    "the files of an image do not fit into the cache, and are downloaded twice; raise `quota`, or free some space"
+                    "the files of an image do not fit into the cache, and may be downloaded twice; raise `quota`, or free some space"
                 );
             }
             let outcome = tokio::select! {

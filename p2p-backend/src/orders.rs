@@ -205,7 +205,8 @@ impl Worker {
         if !self.store.fits(total) {
             let total = Size(total);
             let room = Size(self.store.room());
-            return Err(format!("no room for {total} in a cache of {room}; raise `quota`, or free space on its disk"));
+            let fix = "raise `quota`, or free space on its disk";
+            return Err(format!("no room for {total} in a cache of {room}, of which a tenth is a reserve; {fix}"));
         }
         if let Some(snapshot) = snapshot {
             self.catch_up(&snapshot).await;

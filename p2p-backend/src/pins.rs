@@ -13,7 +13,7 @@ use crate::collections::ledger::{Ledger, Record};
 use crate::collections::lister::Lister;
 use crate::collections::listing::Listing;
 use crate::collections::reading::Reader;
-use crate::collections::{Caller, Collections, Error, Progress};
+use crate::collections::{Caller, Collections, Error, Progress, choice};
 use crate::documents::Documents;
 use crate::origin::Origin;
 use crate::puts::replicas::Replicas;
@@ -164,8 +164,14 @@ impl Pins {
         let is_revision = |url: &str| {
             self.addresses.parse(url, &mut Caller::node()).is_ok_and(|(it, _)| Some(it.at("")) == any_revision)
         };
+        // A user who has pinned with --include need not know the word for that choice.
+        let is_named = |own: &String| {
+            let whole = |(address, _): (Address, _)| address.at(choice::without_choice(address.revision())).to_string();
+            *own == url || self.addresses.parse(own, &mut Caller::node()).map(whole).is_ok_and(|whole| whole == url)
+        };
         items.retain(|item| {
-            (item.url == url || item.aliases.contains(&url) || is_revision(&item.url)) && (item.pinned || removes)
+            (is_named(&item.url) || item.aliases.iter().any(is_named) || is_revision(&item.url))
+                && (item.pinned || removes)
         });
         if items.is_empty() {
             let state = if removes { "cached" } else { "pinned" };

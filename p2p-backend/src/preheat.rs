@@ -6,18 +6,20 @@
 mod named;
 mod pause;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::future::{join, join_all};
 use futures::stream::{FuturesOrdered, StreamExt as _};
 use nydus_control::socket::preheat::{NodeReport, Preheat, Report, State};
+use nydus_host::space::Size;
 use nydus_host::sync::lock;
 use nydus_host::window::{Bounds, Window};
 use nydus_scheduler::grid::PIECE;
 use tokio::sync::watch;
 
+use crate::cache::store::Store;
 use crate::cluster::member::{Member, Standing};
 use crate::collections::address::Address;
 use crate::collections::artifact::Platform;
@@ -102,6 +104,7 @@ fn orders(listing: &Listing) -> Vec<Order> {
 #[derive(Debug)]
 pub(crate) struct Preheater {
     driver: Arc<Driver>,
+    store: Arc<Store>,
     peers: Arc<Peers>,
     lister: Arc<Lister>,
     providers: Arc<Providers>,
@@ -121,6 +124,7 @@ impl Preheater {
     ) -> Arc<Self> {
         Arc::new(Self {
             driver: services.driver.clone(),
+            store: services.store.clone(),
             peers: services.peers.clone(),
             lister: collections.lister.clone(),
             providers: collections.providers.clone(),
@@ -147,6 +151,16 @@ impl Preheater {
         let listing = self.lister.with_signed_indexes(&named, &caller).await;
         if let Address::Put { .. } = listing.address {
             return Err(Error::Invalid("a put stays only on its replicas; repeat it with `--replicas`".into()));
+        }
+        // The first order refuses what exceeds the whole cache. It cannot tell the pins of this listing from others.
+        let room = self.store.room_for(&listing.blobs());
+        if room < listing.size() && self.store.fits(listing.size()) {
+            return Err(Error::NoRoom(format!(
+                "{}: no room for {} on this node, whose pins and uploads leave {}; raise `quota`, or use `nydusctl cache unpin`",
+                listing.address,
+                Size(listing.size()),
+                Size(room)
+            )));
         }
         for file in listing.distinct() {
             if let Origin::Source { name, locator } = Origin::parse(&file.origin) {
@@ -226,7 +240,9 @@ impl Run<'_> {
         let confirmations = (0..all).find(|at| !fetches(at)).unwrap_or(all);
         let mut state = State::Complete;
         let mut in_flight = IN_FLIGHT;
-        for phase in [0..1, 1..confirmations, confirmations..all] {
+        let mut phases = VecDeque::from([0..1, 1..confirmations, confirmations..all]);
+        let mut may_repeat = true;
+        while let Some(phase) = phases.pop_front().filter(|_| state == State::Complete) {
             let carry_out = |at: usize| async move {
                 let work = || persist(move || attempt(at));
                 // After a pause the hash of a confirmation would start over.
@@ -245,6 +261,12 @@ impl Run<'_> {
                     Some(Err(failed)) => state = failed,
                     None => break,
                 }
+            }
+            // A file that has not matched its hash is dropped, and the origin may send it right the second time.
+            if phases.is_empty() && state != State::Complete && std::mem::take(&mut may_repeat) {
+                state = State::Complete;
+                lock(self.report).nodes[node].done = 0;
+                phases.extend([1..confirmations, confirmations..all]);
             }
         }
         lock(self.report).nodes[node].state = state.clone();

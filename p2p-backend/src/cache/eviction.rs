@@ -13,7 +13,12 @@ const REMEMBERED: usize = 57_344;
 
 /// Whether a blob of `size` bytes can be cached whole in `room`, with its map and the mirror's state.
 pub(super) fn fits(size: u64, room: u64) -> bool {
-    size <= room - room / 10
+    size <= usable(room)
+}
+
+/// Returns the part of `room` that blobs can fill.
+pub(super) fn usable(room: u64) -> u64 {
+    room - room / 10
 }
 
 /// A ready piece that no reader is about to read.

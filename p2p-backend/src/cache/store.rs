@@ -27,7 +27,7 @@ use tokio::time::Instant;
 
 use super::blob::Blob;
 use super::data_dir::DataDir;
-use super::eviction::{Candidate, Evicted, Load, choose, fits};
+use super::eviction::{Candidate, Evicted, Load, choose, fits, usable};
 use super::files::{BlobDir, Stamp, lacks_descriptors};
 use super::hash::WholeHash;
 use super::index::{Index, MAX_AWAKE, Summary};
@@ -381,6 +381,20 @@ impl Store {
         fits(size, self.room())
     }
 
+    /// Returns the bytes that `blobs` may take beside the other retained ones; never blocks.
+    pub(crate) fn room_for(&self, blobs: &Retained) -> u64 {
+        let mut others = Retained::clone(&self.retained());
+        others.retain(|digest, _| !blobs.contains_key(digest));
+        usable(self.room()).saturating_sub(cost(&others))
+    }
+
+    /// The same if nydusd is to keep a copy of them on this disk.
+    pub(crate) fn room_with_copy_for(&self, blobs: &Retained) -> u64 {
+        let disk = lock(&self.space).disk;
+        let by_disk = Limits { quota: None, ..self.limits }.budget(disk, self.used()).hard;
+        self.room_for(blobs).min(by_disk.min(self.used().saturating_add(disk.available)) / 2)
+    }
+
     /// Whether the disk has less than `keep_free`, or would have with `more` bytes.
     pub(crate) fn is_short_of_disk(&self, more: u64) -> bool {
         let disk = lock(&self.space).disk;
@@ -589,7 +603,9 @@ impl Store {
         }
         let path = self.data_dir.path.display();
         let free = Size(disk.available);
-        Some(format!("no room for {more} in {path}: its disk has {free} free, and {key} is {share}; free some space"))
+        Some(format!(
+            "no room for {more} in {path}: its disk has {free} free, {key} is {share}, and a tenth of the rest is a reserve; free some space"
+        ))
     }
 
     /// Returns about how many bytes may be retained in all; never blocks.

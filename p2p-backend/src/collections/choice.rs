@@ -51,7 +51,7 @@ pub(super) fn is_choice(word: &str) -> bool {
 
 /// Returns a revision without its choice. The files of an image show that choice, and its digest does not depend on how they were named.
 pub(crate) fn without_choice(revision: &str) -> &str {
-    revision.split_once("--").filter(|(_, word)| is_choice(word)).map_or(revision, |(commit, _)| commit)
+    revision.rsplit_once("--").filter(|(_, word)| is_choice(word)).map_or(revision, |(commit, _)| commit)
 }
 
 /// Returns the paths that a choice names.

@@ -101,3 +101,32 @@ fn mount_completes_again_after_a_full_disk() -> Result<()> {
     std::fs::remove_file(disk.join("other"))?;
     is_complete(true)
 }
+
+#[test]
+fn room_beside_pins_is_known_beforehand() -> Result<()> {
+    let mut site = Site::new("beside")?;
+    site.hub.push("o/pinned", &model(1, 9 * MIB));
+    site.hub.push("o/m", &model(2, 14 * MIB));
+    let [node] = site.cluster(["quota = '20MiB'"])?;
+    node.run(&["cache", "pin", "hf://o/pinned"])?;
+    node.run(&["preheat", "hf://o/pinned"])?;
+    node.refuses(&["preheat", "hf://o/m"], "pins and uploads leave")?;
+    ensure!(site.hub.sent() < 10 * MIB, "{}", site.hub.sent());
+    let said = node.warnings(&["image", "hf://o/m"])?;
+    ensure!(said.contains("beside its pins"), "{said}");
+    Ok(())
+}
+
+#[test]
+fn preheat_outlasts_one_wrong_byte() -> Result<()> {
+    let mut site = Site::new("wrong-once")?;
+    site.hub.push("o/m", &model(1, 6 * MIB));
+    let [node] = site.cluster([""])?;
+    site.hub.cdn.state().fault = Some(Fault::Wrong(3 * MIB));
+    std::thread::scope(|scope| {
+        let preheat = scope.spawn(|| node.run(&["preheat", "hf://o/m"]));
+        node.mirror.wait_for_log(&["digest mismatch"])?;
+        site.set(None);
+        preheat.join().expect("the command has run").map(drop)
+    })
+}

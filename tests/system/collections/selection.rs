@@ -112,6 +112,7 @@ fn each_command_takes_the_chosen_files_and_lists_them() -> Result<()> {
         node.run(&[&["mount"][..], &filter, &["here"]].concat())?;
         ensure_tree(&node.dir.join("here"), &files[..2])?;
     }
+    ensure!(node.run(&["cache", "unpin", "hf://o/m"])?.contains("--files-"));
     Ok(())
 }
 
@@ -157,6 +158,6 @@ fn image_says_beforehand_what_cannot_work() -> Result<()> {
     node.refuses(&["image", "hf://o/many", "--include", "*[02468].bin"], "choose whole folders")?;
     node.refuses(&["image", &format!("hf://o/large@{}", "a".repeat(40))], "no longer has this commit")?;
     let said = node.warnings(&["image", "hf://o/large"])?;
-    ensure!(said.contains("has room for 4.0 MiB") && said.contains("`quota`"), "{said}");
+    ensure!(said.contains("has room for 3.6 MiB") && said.contains("`quota`"), "{said}");
     Ok(())
 }

@@ -34,8 +34,8 @@ pub(super) async fn make(mirror: &Mirror, url: String, filter: &Filter) -> anyho
         && let Some(room) = omissions.lacking_room
     {
         progress::say(&format!(
-            "warning: the files have {}, and the mirror's cache has room for {}. A node that has to read them for their checksums \
-             downloads them again for the mount; raise its `quota`, or free some space",
+            "warning: the files have {}, and the mirror has room for {}, beside its pins and nydusd's copy. A node that has to read \
+             them for their checksums may download them again for each mount; raise its `quota`, or free some space",
             Size(value.files.iter().map(|file| file.size).sum()),
             Size(room)
         ));
