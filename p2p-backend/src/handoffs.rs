@@ -7,12 +7,13 @@ mod incoming;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
-use http::header::{AUTHORIZATION, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS};
+use http::header::{AUTHORIZATION, CONTENT_RANGE, RANGE, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS};
 use http::request::Parts;
 use http::{HeaderMap, Method, StatusCode, Uri};
 use nydus_control::socket::collections as api;
@@ -28,7 +29,9 @@ use crate::collections::reading::Reader;
 use crate::collections::writing::IDLE;
 use crate::collections::{Caller, Collections, Error, Progress};
 use crate::counters::{Metrics, ResponseLabels};
+use crate::proxy::CONTENT_DIGEST;
 use crate::puts::Puts;
+use crate::serve::range::Wanted;
 use crate::services::Services;
 use crate::settings::Settings;
 use crate::settings::handoff::HandoffConfig;
@@ -57,15 +60,15 @@ pub(crate) struct Handoffs {
 }
 
 /// The part of the quota that a running upload has taken.
-struct Claim<'h> {
-    handoffs: &'h Handoffs,
+struct Claim {
+    handoffs: Arc<Handoffs>,
     bytes: u64,
 }
 
-impl Claim<'_> {
+impl Claim {
     /// Handoffs may take half of the room for pins and uploads.
     fn grow_to(&mut self, size: u64) -> Result<(), Error> {
-        let Handoffs { store, ledger, claimed, .. } = self.handoffs;
+        let Handoffs { store, ledger, claimed, .. } = &*self.handoffs;
         let size = size.max(LEAST_COST);
         if size <= self.bytes {
             return Ok(());
@@ -78,7 +81,7 @@ impl Claim<'_> {
         let add = |all: u64| all.checked_add(more).filter(|all| *all <= quota.saturating_sub(kept));
         if let Err(all) = claimed.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add) {
             return Err(Error::NoRoom(format!(
-                "no room for {}: handoffs may take {} on this node, and others take {}; wait until they expire, or raise the mirror's `quota`",
+                "no room for {}: handoffs may take {} on this node, and others take {}; wait until they end or expire, or raise the mirror's `quota`",
                 Size(size),
                 Size(quota),
                 Size(kept + all - self.bytes)
@@ -89,7 +92,7 @@ impl Claim<'_> {
     }
 }
 
-impl Drop for Claim<'_> {
+impl Drop for Claim {
     fn drop(&mut self) {
         self.handoffs.claimed.fetch_sub(self.bytes, Ordering::SeqCst);
     }
@@ -102,8 +105,13 @@ fn name_in(uri: &Uri) -> Option<&str> {
 }
 
 impl Handoffs {
-    pub(crate) fn new(services: &Services, settings: &Settings, collections: &Collections, puts: &Arc<Puts>) -> Self {
-        Self {
+    pub(crate) fn new(
+        services: &Services,
+        settings: &Settings,
+        collections: &Collections,
+        puts: &Arc<Puts>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
             config: settings.handoff.clone(),
             store: services.store.clone(),
             tasks: services.tasks.clone(),
@@ -113,14 +121,14 @@ impl Handoffs {
             ledger: collections.ledger.clone(),
             puts: puts.clone(),
             claimed: AtomicU64::new(0),
-        }
+        })
     }
 
     pub(crate) fn serves(uri: &Uri) -> bool {
         name_in(uri).is_some()
     }
 
-    pub(crate) async fn answer(&self, request: Request) -> Response {
+    pub(crate) async fn answer(self: &Arc<Self>, request: Request) -> Response {
         let (request, body) = request.into_parts();
         let answer = self.respond(request, body).await.unwrap_or_else(|error| {
             let challenge = matches!(error, Error::Unauthorized(_)).then_some([(WWW_AUTHENTICATE, "Bearer")]);
@@ -131,11 +139,14 @@ impl Handoffs {
         answer
     }
 
-    async fn respond(&self, mut request: Parts, body: Body) -> Result<Response, Error> {
+    async fn respond(self: &Arc<Self>, mut request: Parts, body: Body) -> Result<Response, Error> {
         let off = "handoffs are off on this mirror; give it a [handoff] section, or the chart the value handoff.secret";
         let config = self.config.as_ref().ok_or_else(|| Error::Forbidden(off.into()))?;
         self.admit(config, &mut request.headers).await?;
         match request.method {
+            Method::PUT if request.headers.contains_key(CONTENT_RANGE) => {
+                Err(Error::Invalid("an upload cannot be resumed; send the whole file, without Content-Range".into()))
+            }
             // curl appends the name of its file, which is of no use here.
             Method::PUT => Ok((StatusCode::CREATED, self.put(config, body).await? + "\n").into_response()),
             Method::GET | Method::HEAD => self.get(&request).await,
@@ -160,7 +171,7 @@ impl Handoffs {
         }
     }
 
-    async fn receive(&self, body: Body, claim: &mut Claim<'_>) -> Result<Incoming, Error> {
+    async fn receive(&self, body: Body, claim: &mut Claim) -> Result<Incoming, Error> {
         claim.grow_to(body.size_hint().lower())?;
         let store = self.store.clone();
         let mut incoming = self.tasks.blocking(move || Incoming::create(store)).await?;
@@ -183,9 +194,20 @@ impl Handoffs {
     }
 
     /// Returns the name of the file once it is on this node's disk.
-    async fn put(&self, config: &HandoffConfig, body: Body) -> Result<String, Error> {
-        let mut claim = Claim { handoffs: self, bytes: 0 };
+    async fn put(self: &Arc<Self>, config: &HandoffConfig, body: Body) -> Result<String, Error> {
+        let mut claim = Claim { handoffs: self.clone(), bytes: 0 };
         let incoming = self.receive(body, &mut claim).await?;
+        let lifetime = config.lifetime;
+        // A caller that hangs up now must not leave a put that the quota does not count.
+        let keeping = tokio::spawn(async move {
+            let name = claim.handoffs.keep(incoming, lifetime).await;
+            drop(claim);
+            name
+        });
+        keeping.await.map_err(std::io::Error::other)?
+    }
+
+    async fn keep(&self, incoming: Incoming, lifetime: Duration) -> Result<String, Error> {
         let sha256 = incoming.sha256().to_string();
         let size = incoming.size();
         let file = api::File { path: FILE.into(), size, sha256: Some(sha256.clone()), ..api::File::default() };
@@ -193,7 +215,7 @@ impl Handoffs {
             name: hex::encode(rand::random::<[u8; 16]>()),
             is_file: false,
             files: vec![file],
-            expires: seconds_since_1970() + config.lifetime.as_secs() + 1,
+            expires: seconds_since_1970() + lifetime.as_secs() + 1,
             replicas: 1,
         };
         let upload = self.puts.begin_put(put).await?;
@@ -211,11 +233,21 @@ impl Handoffs {
         let id: PutId = name_in(&request.uri).and_then(|name| name.parse().ok()).ok_or_else(unknown)?;
         self.ledger.require_alive(&id)?;
         let listing = self.lister.recall(&id.address().to_string(), &mut Caller::node()).await?;
-        match &listing.files[..] {
-            [file] if file.path != FILE => Err(unknown()),
-            [file] if file.size == 0 => Ok(StatusCode::OK.into_response()),
-            [file] => self.reader.content_of(file, &Caller::node(), request).await,
-            _ => Err(unknown()),
+        let [file] = &listing.files[..] else { return Err(unknown()) };
+        if file.path != FILE {
+            return Err(unknown());
         }
+        let range = request.headers.get(RANGE).and_then(|range| range.to_str().ok());
+        if let Wanted::Unsatisfiable = Wanted::of(range, file.size) {
+            let size = [(CONTENT_RANGE, format!("bytes */{}", file.size))];
+            return Ok((StatusCode::RANGE_NOT_SATISFIABLE, size).into_response());
+        }
+        if file.size == 0 {
+            return Ok(StatusCode::OK.into_response());
+        }
+        let mut answer = self.reader.content_of(file, &Caller::node(), request).await?;
+        // It has the name of the blob, which is not the file's sha256.
+        answer.headers_mut().remove(CONTENT_DIGEST);
+        Ok(answer)
     }
 }

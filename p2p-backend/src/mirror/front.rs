@@ -35,7 +35,7 @@ const USE_P2P: &str = "x-dragonfly-use-p2p";
 pub(super) struct Front {
     pub(super) proxy: Arc<Proxy>,
     pub(super) sources: Sources,
-    pub(super) handoffs: Handoffs,
+    pub(super) handoffs: Arc<Handoffs>,
     pub(super) catalog: Arc<Catalog>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) models: Arc<ModelRegistry>,

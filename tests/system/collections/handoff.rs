@@ -56,6 +56,8 @@ fn file_reaches_another_node_by_its_name_and_the_token() -> Result<()> {
     one.restart()?;
     let path = format!("/handoff/{}", names[1]);
     ensure!(curl(&one, TOKEN, &path, &["-r", "7-"])? == (206, Content::noise(1, 5 * MIB + 1).bytes()[7..].to_vec()));
+    ensure!(curl(&one, TOKEN, &path, &["-r", "9000000-"])?.0 == 416);
+    ensure!(curl(&one, TOKEN, "/handoff/", &["-C", "1000", "-T", "checkpoint"])?.0 == 400);
     std::fs::write(site.scratch.path().join("token"), "another token of this length")?;
     ensure!(curl(&one, TOKEN, &path, &[])?.0 == 401);
     Ok(())
