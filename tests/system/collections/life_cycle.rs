@@ -123,10 +123,7 @@ fn preheat_outlasts_one_wrong_byte() -> Result<()> {
     site.hub.push("o/m", &model(1, 6 * MIB));
     let [node] = site.cluster([""])?;
     site.hub.cdn.state().fault = Some(Fault::Wrong(3 * MIB));
-    std::thread::scope(|scope| {
-        let preheat = scope.spawn(|| node.run(&["preheat", "hf://o/m"]));
-        node.mirror.wait_for_log(&["digest mismatch"])?;
-        site.set(None);
-        preheat.join().expect("the command has run").map(drop)
-    })
+    node.run(&["preheat", "hf://o/m"])?;
+    ensure!(node.mirror.log().contains("digest mismatch"), "{}", node.mirror.log());
+    Ok(())
 }

@@ -57,6 +57,9 @@ async fn discarded_base_is_not_downloaded_again() -> Result<()> {
     let node = lone(&site, "n", &trusting(&site, &[&key]))?;
     node.cri().await?.pull(&site.push("old", &base).await?).await?;
     run(node.containerd.ctr().args(["content", "rm", &format!("sha256:{}", digest(&base[1]))]))?;
+    // containerd would delete the file only at its next collection.
+    let blob = node.containerd.dir.join("root/io.containerd.content.v1.content/blobs/sha256").join(digest(&base[1]));
+    std::fs::remove_file(&blob).or_else(|error| if blob.exists() { Err(error) } else { Ok(()) })?;
 
     let update = site.push("new", &[&base[..], &[noise("own", 2, 9 * MIB)?]].concat()).await?;
     key.index(&update)?;
