@@ -164,7 +164,7 @@ impl Pins {
         let is_revision = |url: &str| {
             self.addresses.parse(url, &mut Caller::node()).is_ok_and(|(it, _)| Some(it.at("")) == any_revision)
         };
-        // A user who has pinned with --include need not know the word for that choice.
+        // A model's URL also names the pins that --include has made of some of its files.
         let is_named = |own: &String| {
             let whole = |(address, _): (Address, _)| address.at(choice::without_choice(address.revision())).to_string();
             *own == url || self.addresses.parse(own, &mut Caller::node()).map(whole).is_ok_and(|whole| whole == url)

@@ -48,7 +48,7 @@ struct Sample {
 async fn ask(mirror: &Mirror) -> anyhow::Result<(Cluster, Unshared)> {
     let cluster: Cluster = get(mirror, "/status").await?;
     if cluster.nodes.iter().all(|node| node.address.is_empty()) {
-        // A mirror without a cluster has nobody to share with.
+        // A mirror without a cluster has no peers to share with.
         return Ok((cluster, Unshared::default()));
     }
     let unshared = match get(mirror, "/status/unshared").await {
