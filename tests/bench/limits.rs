@@ -1,4 +1,4 @@
-//! Measures the time limits of docs/reference/guarantees.md against a registry that never responds. Tests do not assert them, because a loaded machine
+//! Measures the time limits of docs/dev/guarantees.md against a registry that never responds. Tests do not assert them, because a loaded machine
 //! would exceed them.
 
 use std::net::{TcpListener, TcpStream};

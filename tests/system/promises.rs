@@ -1,4 +1,4 @@
-//! Keeps `promises.txt`, the index from the guarantees of docs/reference/guarantees.md to their tests, true.
+//! Keeps `promises.txt`, the index from the guarantees of docs/dev/guarantees.md to their tests, true.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,7 +11,7 @@ pub(crate) fn read(path: &str) -> Result<String> {
 
 #[test]
 fn index_covers_guarantees_with_existing_tests() -> Result<()> {
-    let (semantics, index) = (read("docs/reference/guarantees.md")?, read("tests/promises.txt")?);
+    let (semantics, index) = (read("docs/dev/guarantees.md")?, read("tests/promises.txt")?);
     let guarantees: BTreeSet<_> =
         semantics.lines().filter_map(|line| Some(line.strip_prefix("- **")?.split_once('.')?.0)).collect();
     let mut tested = BTreeSet::new();
