@@ -172,10 +172,8 @@ impl Scheduler {
 
     fn answer_as_home(&mut self, id: IncomingId, mask: Mask, missing: Mask) {
         let Some(&IncomingRequest { scope, urgency, below, can_read, .. }) = self.uploads.get(id) else { return };
-        if !can_read {
-            // Refused before it acknowledged its lease, the peer would wait for itself.
-            self.directory.end_lease(scope, missing);
-        }
+        // A peer that asks for pieces that are leased to it has given them up, and would wait for itself until the lease expires.
+        self.directory.end_lease(scope, missing);
         let cached = mask.without(missing);
         let mut mask = mask.without(match scope.mode {
             RequestMode::Home => self.refer(id, scope, below, cached, missing),

@@ -38,6 +38,18 @@ fn sole_reader_reads_registry_and_gets_referrals() {
     assert!(reads(&commands).is_empty() && leases(&commands).is_empty());
 }
 
+/// containerd hangs up after each part of a parallel download, so its mirror drops leases that it has not acknowledged yet.
+#[test]
+fn reader_that_has_dropped_its_lease_gets_another_at_once() {
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[]));
+    scheduler.step(at(100_000), free());
+    for number in 1..=2 {
+        let commands = scheduler.step(at(100_000 + 50 * number), asked(other(1), number, reader()));
+        assert_eq!(leases(&commands), [Mask::of(1)], "request {number}: {commands:?}");
+    }
+}
+
 #[test]
 fn home_reads_for_ineligible_peers() {
     let elsewhere = Object(Digest([8; 32]));
