@@ -238,10 +238,6 @@ impl Uploads {
         self.queue.receivers(at)
     }
 
-    pub(crate) fn queued_peers(&self) -> usize {
-        self.queue.queued_by_peer().len()
-    }
-
     /// Returns about how many pieces are sent before one that a new peer requests.
     pub(crate) fn backlog(&self) -> u8 {
         self.queue.backlog()

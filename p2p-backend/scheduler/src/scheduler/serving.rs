@@ -170,15 +170,14 @@ impl Scheduler {
             && self.peers.view().homes(&self.peers.me, &scope.object, scope.group).all.first() == Some(&scope.peer)
     }
 
-    fn answer_as_home(&mut self, id: IncomingId, mask: Mask, missing: Mask) {
+    fn answer_as_home(&mut self, id: IncomingId, mut mask: Mask, missing: Mask) {
         let Some(&IncomingRequest { scope, urgency, below, can_read, .. }) = self.uploads.get(id) else { return };
         // A peer that asks for pieces that are leased to it has given them up, and would wait for itself until the lease expires.
         self.directory.end_lease(scope, missing);
         let cached = mask.without(missing);
-        let mut mask = mask.without(match scope.mode {
-            RequestMode::Home => self.refer(id, scope, below, cached, missing),
-            _ => self.shed_load(id, scope, cached),
-        });
+        if scope.mode == RequestMode::Home {
+            mask = mask.without(self.refer(id, scope, below, cached, missing));
+        }
         if can_read && self.registries.has_slow_route(self.catalog.origin(scope.object), self.cx.now) {
             scope.places(mask).for_each(|at| self.make_way(at));
         }
@@ -231,26 +230,6 @@ impl Scheduler {
             self.cx.emit(Command::Count(Incident::Referral));
             referred.or(mask)
         })
-    }
-
-    /// Names idle holders even to a peer that refuses referrals, if many peers queue here. It is a busy reply, so the peer may come back.
-    /// Returns the pieces that were shed.
-    fn shed_load(&mut self, id: IncomingId, scope: Scope, cached: Mask) -> Mask {
-        let (now, most) = (self.cx.now, self.cx.config.backlog);
-        // Peers count, not pieces: one that floods this node must not drive the others away.
-        if cached.is_empty() || self.uploads.queued_peers() < 2 * most as usize {
-            return Mask::NONE;
-        }
-        let start = self.random_peer();
-        let Some(group) = self.directory.group(scope.object, scope.group) else { return Mask::NONE };
-        let idle = |peer: &Peer| {
-            Some(self.peers.health.load(peer, now)).filter(|load| *load < most && self.may_refer(peer, scope))
-        };
-        let (mask, holders) = group.refer(cached, start, true, idle, &self.cx);
-        let Some(first) = holders.first() else { return Mask::NONE };
-        self.peers.health.add_backlog(first.peer, first.have.and(mask).len(), now);
-        self.cx.answer(id, Frame::Busy { mask, holders });
-        mask
     }
 
     fn may_refer(&self, holder: &Peer, scope: Scope) -> bool {
