@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::leasing::lessor_depth;
 use crate::access::Access;
 use crate::context::Timer;
-use crate::download::{Accepts, RegistryRead, Source};
+use crate::download::{Accepts, Source};
 use crate::grid::{Mask, Object, PIECE, Pieces};
 use crate::place::{Place, Scope};
 use crate::port::{Command, Incident, IncomingId, Order};
@@ -136,7 +136,7 @@ impl Scheduler {
     fn answer_as_holder(&mut self, id: IncomingId, mask: Mask, missing: Mask) {
         let Some(&IncomingRequest { scope, below, urgency, .. }) = self.uploads.get(id) else { return };
         let (mut busy, mut gone) = (Mask::NONE, Mask::NONE);
-        let skips_limit = scope.mode == RequestMode::CachedOnly || self.would_starve_home(scope);
+        let skips_limit = scope.mode == RequestMode::CachedOnly;
         for at in scope.places(mask) {
             let is_cached = !missing.has(at.piece);
             // Demand must not wait behind this node's prefetch.
@@ -160,14 +160,6 @@ impl Scheduler {
         if !gone.is_empty() {
             self.cx.answer(id, Frame::Gone { mask: gone });
         }
-    }
-
-    /// Uploads that follow a slow registry keep the backlog high for seconds, on an idle link. All that ask the home node would wait as long.
-    fn would_starve_home(&self, scope: Scope) -> bool {
-        let is_slow =
-            |read: &RegistryRead| read.receiving().is_some() && self.cx.now.since(read.began) >= REGISTRY_LATE;
-        self.reads.iter().any(is_slow)
-            && self.peers.view().homes(&self.peers.me, &scope.object, scope.group).all.first() == Some(&scope.peer)
     }
 
     fn answer_as_home(&mut self, id: IncomingId, mut mask: Mask, missing: Mask) {
