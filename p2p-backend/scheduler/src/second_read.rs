@@ -17,10 +17,8 @@ const LEAD: u32 = 3;
 const TIME_LIMIT: Duration = Duration::from_secs(1);
 /// A node that gets a piece in this time races no peer: 56 Mbit/s.
 const FAST_PIECE: Duration = Duration::from_millis(150);
-/// There is none for this long after one that was not won.
-const BACKOFF: Duration = Duration::from_secs(2);
-/// Each further one doubles that, up to about two minutes. One that the other sources have outrun does so at once.
-const MAX_DOUBLINGS: u32 = 6;
+/// A node that has lost a race starts no other for this long, because the registry would send each raced piece twice.
+const PAUSE: Duration = Duration::from_secs(128);
 /// A peer that loses twice within this time has not mended its route.
 const RELAPSE: Duration = Duration::from_secs(10);
 
@@ -45,7 +43,6 @@ pub(crate) struct SecondReads {
     /// The nodes among which that peer may divide its link; zero if none is late.
     receivers: u32,
     not_before: Time,
-    doublings: u32,
     last_loser: Option<(Peer, Time)>,
 }
 
@@ -94,12 +91,8 @@ impl SecondReads {
     pub(crate) fn end(&mut self, has_won: bool, now: Time) -> Option<SecondRead> {
         let read = self.running.take()?;
         self.delay = Duration::ZERO;
-        if has_won {
-            self.doublings = 0;
-        } else {
-            let doublings = if self.is_outrun() { MAX_DOUBLINGS } else { self.doublings };
-            self.not_before = now + BACKOFF * (1 << doublings);
-            self.doublings = MAX_DOUBLINGS.min(self.doublings + 1);
+        if !has_won {
+            self.not_before = now + PAUSE;
         }
         Some(read)
     }
