@@ -16,8 +16,9 @@ use std::borrow::Cow;
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, Write};
 use std::sync::mpsc::{Receiver, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use nydus_host::sync::lock;
 use nydus_rafs::blob::write::{BlobWriter, Form, Options, StoredChunk};
 use nydus_rafs::codec;
 use nydus_rafs::tree::ChunkRef;
@@ -117,7 +118,7 @@ struct Shared {
 
 impl Shared {
     fn spare(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
-        self.spare.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.spare)
     }
 }
 
@@ -141,7 +142,7 @@ fn digest_prefix(digest: Digest) -> u64 {
 
 impl DigestIndex {
     fn lock(&self) -> MutexGuard<'_, Digests> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Records a digest, and returns whether a chunk with a lower sequence number probably has it.

@@ -14,10 +14,11 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hyper::{Method, StatusCode};
+use nydus_host::sync::lock;
 use nydus_registry::route::{Alternative, Candidates, Equivalent};
 use nydus_registry::{Config, Credential, CredentialSource, hosts};
 use serde::Deserialize;
@@ -124,7 +125,7 @@ impl ImageClient {
         let path = with_query(&format!("{}{route}", self.source.path), &query);
         let response =
             Client::new(&self.source.socket).with_timeout(timeout).raw(Method::GET, &path, bytes::Bytes::new()).await;
-        let inherited = self.inherited.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
+        let inherited = lock(&self.inherited).remove(&key);
         match response {
             Err(error @ (ClientError::Connect { .. } | ClientError::Broken { .. })) => inherited.ok_or(error),
             response => response.inspect(|response| (self.on_response)(&key, response)),

@@ -1,8 +1,10 @@
 //! Recent backend errors, for the API.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Instant;
+
+use nydus_host::sync::lock;
 
 use crate::api::failures::Failure;
 use crate::api::types::Events;
@@ -29,7 +31,7 @@ impl EventLog {
     /// Adds an error, and drops the oldest ones beyond the limits.
     pub fn push(&self, text: &str) {
         let entry = format!("{} - {text}", Timestamp::now().http());
-        let mut ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ring = lock(&self.0);
         ring.total += 1;
         ring.bytes += entry.len();
         ring.entries.push_back(entry);
@@ -43,18 +45,18 @@ impl EventLog {
     /// Adds the error of a read, and counts it.
     pub(crate) fn push_failure(&self, mountpoint: &str, cause: &'static str, error: String) {
         self.push(&error);
-        let mut ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ring = lock(&self.0);
         let key = (mountpoint.to_owned(), cause);
         let count = ring.failures.get(&key).map_or(0, |known| known.0);
         ring.failures.insert(key, (count + 1, error, Instant::now()));
     }
 
     pub(crate) fn forget(&self, mountpoint: &str) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).failures.retain(|(of, _), _| of != mountpoint);
+        lock(&self.0).failures.retain(|(of, _), _| of != mountpoint);
     }
 
     pub(crate) fn failures(&self) -> Vec<Failure> {
-        let failures = self.0.lock().unwrap_or_else(PoisonError::into_inner).failures.clone();
+        let failures = lock(&self.0).failures.clone();
         let failure = |((mountpoint, cause), (count, error, last)): ((_, &str), (_, _, Instant))| Failure {
             mountpoint,
             cause: cause.to_owned(),
@@ -67,7 +69,7 @@ impl EventLog {
 
     /// Returns the current contents.
     pub fn snapshot(&self) -> Events {
-        let ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let ring = lock(&self.0);
         Events {
             max_errors: MAX_ERRORS,
             total_errors: ring.total,

@@ -8,9 +8,10 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use nydus_host::private;
+use nydus_host::sync::lock;
 use nydus_host::text::OneLine;
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Subscriber};
@@ -139,7 +140,7 @@ impl Write for Sink {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         match self {
             Self::Stderr => io::stderr().write(line),
-            Self::File(file) => file.lock().unwrap_or_else(PoisonError::into_inner).write(line),
+            Self::File(file) => lock(file).write(line),
         }
     }
 

@@ -3,10 +3,11 @@
 //! They are always on and cost a few uncontended atomics per request. Per-file counters cost memory, and the configuration enables them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use nydus_host::sync::lock;
 use nydus_rafs::Ino;
 
 use crate::api::types::{AccessPattern, FileMetrics, FsMetrics};
@@ -101,7 +102,7 @@ impl FsCounters {
             });
         }
         if self.record_pattern {
-            let mut pattern = self.pattern.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut pattern = lock(&self.pattern);
             let entry = pattern.entry(ino.0).or_insert_with(|| {
                 let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
                 AccessPattern {
@@ -114,12 +115,12 @@ impl FsCounters {
             entry.nr_read += 1;
         }
         if self.record_latest {
-            self.latest.lock().unwrap_or_else(PoisonError::into_inner).insert(ino.0);
+            lock(&self.latest).insert(ino.0);
         }
     }
 
     fn file(&self, ino: Ino, change: impl FnOnce(&mut FileMetrics)) {
-        let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut files = lock(&self.files);
         change(files.entry(ino.0).or_default());
     }
 
@@ -143,19 +144,19 @@ impl FsCounters {
 
     /// Returns the counters per inode; `None` if they are disabled.
     pub fn files(&self) -> Option<BTreeMap<u64, FileMetrics>> {
-        self.count_files.then(|| self.files.lock().unwrap_or_else(PoisonError::into_inner).clone())
+        self.count_files.then(|| lock(&self.files).clone())
     }
 
     /// Returns the first accesses, earliest first.
     pub fn pattern(&self) -> Vec<AccessPattern> {
-        let mut all: Vec<_> = self.pattern.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect();
+        let mut all: Vec<_> = lock(&self.pattern).values().cloned().collect();
         all.sort_by_key(|entry| (entry.first_access_time_secs, entry.first_access_time_nanos));
         all
     }
 
     /// Returns the inodes read since the last call as ranges: `[first, last]`, or `[only]`.
     pub fn take_latest(&self) -> Vec<Vec<u64>> {
-        let inodes = std::mem::take(&mut *self.latest.lock().unwrap_or_else(PoisonError::into_inner));
+        let inodes = std::mem::take(&mut *lock(&self.latest));
         let inodes = Vec::from_iter(inodes);
         let runs = inodes.chunk_by(|a, b| a + 1 == *b);
         runs.map(|run| if let [first, .., last] = *run { vec![first, last] } else { run.to_vec() }).collect()

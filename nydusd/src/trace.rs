@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use nydus_host::sync::lock;
 use nydus_rafs::BlobId;
 use nydus_registry::http::Step;
 use serde_json::{Value, json};
@@ -99,7 +100,7 @@ impl Trace {
     }
 
     fn log(&self) -> MutexGuard<'_, Option<Log>> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.log)
     }
 
     fn note(&self, into: impl FnOnce(&mut Log)) {

@@ -38,10 +38,11 @@ mod tls;
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use nydus_host::sync::lock;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -385,7 +386,7 @@ impl Node {
         self.gossip.end();
         self.members.leave().await;
         self.quit.cancel();
-        let serving = self.serving.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let serving = lock(&self.serving).take();
         if let Some(mut serving) = serving
             && tokio::time::timeout_at(end, &mut serving).await.is_err()
         {

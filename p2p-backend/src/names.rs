@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 
+use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 use nydus_rafs::{Algorithm, Digest};
 use nydus_registry::image::{Descriptor, Manifest};
@@ -83,7 +84,7 @@ struct Table {
     names: HashMap<Key, Name>,
     blobs: usize,
     /// The tags that have led to indexes and manifests.
-    tags: HashMap<Key, String>,
+    tags: Lru<Key, String, { 4 * MAX_NAMES }>,
     is_changed: bool,
 }
 
@@ -125,9 +126,6 @@ impl Table {
     }
 
     fn note_tag(&mut self, origin: &str, digest: &Digest, tag: &str) {
-        if self.tags.len() >= 4 * MAX_NAMES {
-            self.tags.clear();
-        }
         self.tags.insert(key(&[origin.as_bytes(), &digest.0]), tag.to_owned());
     }
 }

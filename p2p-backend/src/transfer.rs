@@ -34,10 +34,11 @@ mod writes;
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
+use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 use nydus_scheduler::grid::Pieces;
 use nydus_scheduler::port::{OutgoingId, ReaderId, Verdict};
@@ -207,7 +208,7 @@ impl Driver {
     }
 
     fn state(&self) -> MutexGuard<'_, DriverState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn now(&self) -> Time {

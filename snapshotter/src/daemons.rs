@@ -18,6 +18,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt as _, StreamExt as _};
 use nydus_host::mounts::is_mounted;
+use nydus_host::sync::lock;
 use nydus_registry::BackendKind;
 use nydusd::api::client::Client;
 use nydusd::api::types::{DaemonState, MountRequest};
@@ -406,7 +407,7 @@ impl Daemons {
 
     /// Returns the status of all daemons, sorted by name.
     pub fn report(&self) -> Vec<Report> {
-        let daemons = self.inner.daemons.lock().expect("not poisoned");
+        let daemons = lock(&self.inner.daemons);
         let mut reports: Vec<Report> = daemons
             .values()
             .map(|daemon| {
@@ -435,7 +436,7 @@ impl Daemons {
         version(&program).await?;
         // Set first, so that a daemon that starts meanwhile runs it.
         let previous = self.inner.set_program(program.clone());
-        let all: Vec<_> = self.inner.daemons.lock().expect("not poisoned").values().cloned().collect();
+        let all: Vec<_> = lock(&self.inner.daemons).values().cloned().collect();
         for daemon in all {
             // A dead daemon has a holder, too; one that is being started has none yet.
             if daemon.query_holder(HolderClient::status).await.is_none() {
@@ -462,7 +463,7 @@ impl Daemons {
             tracing::warn!(error = error.full_text(), "cannot unmount EROFS mounts");
         }
         let daemons: Vec<_> = {
-            let daemons = self.inner.daemons.lock().expect("not poisoned");
+            let daemons = lock(&self.inner.daemons);
             daemons.values().cloned().collect()
         };
         for daemon in daemons {
@@ -481,7 +482,7 @@ impl Inner {
     /// Starts to mount an image, or joins the running attempt.
     fn attempt(self: &Arc<Self>, record: &Record) -> MountAttempt {
         let image = record.id;
-        let mut attempts = self.attempts.lock().expect("not poisoned");
+        let mut attempts = lock(&self.attempts);
         if let Some(running) = attempts.get(&image) {
             return running.clone();
         }
@@ -490,7 +491,7 @@ impl Inner {
         // A separate task, so that it outlives the call that started it.
         let task = tokio::spawn(async move {
             let result = inner.mount(&record).await.map_err(Arc::new);
-            inner.attempts.lock().expect("not poisoned").remove(&record.id);
+            lock(&inner.attempts).remove(&record.id);
             result
         });
         let joined =
@@ -512,7 +513,7 @@ impl Inner {
     }
 
     fn mode(&self) -> Mode {
-        *self.mode.lock().expect("not poisoned")
+        *lock(&self.mode)
     }
 
     fn name_for(&self, image: u64) -> String {
@@ -524,12 +525,12 @@ impl Inner {
 
     fn daemon_of(&self, image: u64) -> Option<Arc<Daemon>> {
         let name = self.name_for(image);
-        self.daemons.lock().expect("not poisoned").get(&name).cloned()
+        lock(&self.daemons).get(&name).cloned()
     }
 
     /// Returns the daemon with this name, and registers it if it is new.
     fn daemon(&self, name: &str) -> Arc<Daemon> {
-        let mut daemons = self.daemons.lock().expect("not poisoned");
+        let mut daemons = lock(&self.daemons);
         let new = || Arc::new(Daemon::new(name, &self.layout, self.caches.unreported.clone()));
         daemons.entry(name.to_owned()).or_insert_with(new).clone()
     }
@@ -756,7 +757,7 @@ impl Inner {
             log_removal_error(std::fs::remove_dir_all(directory), directory);
         }
         if daemon.serves == Scope::One(image) {
-            self.daemons.lock().expect("not poisoned").remove(&daemon.name);
+            lock(&self.daemons).remove(&daemon.name);
             let directory = self.layout.daemon_config(&daemon.name);
             log_removal_error(std::fs::remove_dir_all(&directory), &directory);
             log_removal_error(std::fs::remove_dir(&daemon.mountpoint), &daemon.mountpoint);
@@ -797,7 +798,7 @@ impl Inner {
         };
         if used != self.settings.mode {
             tracing::warn!(wanted = ?self.settings.mode, ?used, "daemon_mode change postponed until all images of the old mode are removed");
-            *self.mode.lock().expect("not poisoned") = used;
+            *lock(&self.mode) = used;
         }
     }
 
@@ -929,11 +930,11 @@ impl Inner {
 
     /// Returns the program for new daemons.
     fn program(&self) -> PathBuf {
-        self.program.lock().expect("not poisoned").clone()
+        lock(&self.program).clone()
     }
 
     fn set_program(&self, program: PathBuf) -> PathBuf {
-        std::mem::replace(&mut self.program.lock().expect("not poisoned"), program)
+        std::mem::replace(&mut lock(&self.program), program)
     }
 
     /// Replaces an adopted daemon if the installed program differs or the daemon does not respond.

@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use nydus_host::sync::lock;
 use nydus_registry::registry::Reference;
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, Notify, watch};
@@ -238,13 +239,13 @@ impl Repositories {
     /// Returns the names of the images that contain each lazy snapshot.
     pub(crate) async fn names(self: &Arc<Self>) -> HashMap<u64, BTreeSet<Name>> {
         self.refresh().await;
-        self.names.lock().expect("not poisoned").clone()
+        lock(&self.names).clone()
     }
 
     /// Returns the chain IDs of each lazy image, by its ID in CRI.
     pub(crate) async fn layers(self: &Arc<Self>) -> HashMap<String, BTreeSet<String>> {
         self.refresh().await;
-        self.layers.lock().expect("not poisoned").clone()
+        lock(&self.layers).clone()
     }
 
     /// Returns the blob directory of containerd's content store. containerd's first call may arrive before it is known.
@@ -296,12 +297,12 @@ impl Repositories {
 
     async fn containerd(&self) -> Result<Containerd, ScanError> {
         let caller = *self.caller.borrow();
-        let connection = self.connection.lock().expect("not poisoned").clone();
+        let connection = lock(&self.connection).clone();
         if let Some((containerd, _)) = connection.filter(|(_, found_for)| *found_for == caller) {
             return Ok(containerd);
         }
         let containerd = self.connect(caller).await?;
-        *self.connection.lock().expect("not poisoned") = Some((containerd.clone(), caller));
+        *lock(&self.connection) = Some((containerd.clone(), caller));
         Ok(containerd)
     }
 
@@ -364,14 +365,14 @@ impl Repositories {
             let images = names.get(&snapshot.chain).into_iter().flatten();
             (snapshot.id, images.flat_map(|(image, _)| &by_digest[image.target.digest.as_str()]).cloned().collect())
         };
-        *self.names.lock().expect("not poisoned") = snapshots.iter().map(names_of).collect();
+        *lock(&self.names) = snapshots.iter().map(names_of).collect();
         let lazy: HashSet<&String> = snapshots.iter().map(|snapshot| &snapshot.chain).collect();
         let mut layers = HashMap::new();
         for (target, ids) in chains.iter().filter(|(_, ids)| ids.iter().any(|id| lazy.contains(id))) {
             let cri_ids = by_digest[target.digest.as_str()].iter().filter(|name| name.name.starts_with("sha256:"));
             layers.extend(cri_ids.map(|id| (id.name.clone(), ids.clone())));
         }
-        *self.layers.lock().expect("not poisoned") = layers;
+        *lock(&self.layers) = layers;
 
         let mut changed = Vec::new();
         for LazySnapshot { id, chain, repositories: before, .. } in snapshots {

@@ -1,7 +1,7 @@
 //! Detects CPU steal. Measurements that overlap it show the hypervisor, not the program.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use nix::libc;
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
+use nydus_host::sync::lock;
 
 /// The probe interval. A shorter one would keep idle CPUs from sleeping as they normally do.
 const INTERVAL: Duration = Duration::from_micros(500);
@@ -39,7 +40,7 @@ impl StealMonitor {
                     std::thread::sleep(INTERVAL);
                     let end = Instant::now();
                     if end - begin > INTERVAL + STEAL_THRESHOLD {
-                        stolen.lock().unwrap_or_else(PoisonError::into_inner).push([begin, end]);
+                        lock(&stolen).push([begin, end]);
                     }
                 }
             }));
@@ -50,7 +51,7 @@ impl StealMonitor {
 
     /// Whether a CPU was stolen during this interval.
     pub(crate) fn overlaps(&self, [from, to]: [Instant; 2]) -> bool {
-        let stolen = self.stolen.lock().unwrap_or_else(PoisonError::into_inner);
+        let stolen = lock(&self.stolen);
         stolen.iter().any(|[begin, end]| *begin < to && from < *end)
     }
 }

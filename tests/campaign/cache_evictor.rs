@@ -3,10 +3,11 @@
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use nydus_host::sync::lock;
 use nydus_tests::node::cache::{data_files, truncate};
 
 use crate::rng::Rng;
@@ -43,7 +44,7 @@ impl CacheEvictor {
 
     /// Changes the mode. The old mode has stopped when this returns.
     pub(crate) fn set_mode(&self, mode: Mode) {
-        *self.mode.lock().unwrap_or_else(PoisonError::into_inner) = mode;
+        *lock(&self.mode) = mode;
         if mode != Mode::FillDisk {
             // The file exists only after filling.
             drop(std::fs::remove_file(filler_path(&self.dir)));
@@ -69,7 +70,7 @@ fn work(dir: &Path, mode: &Mutex<Mode>, mut rng: Rng, truncates: bool) {
     loop {
         {
             // Held during the work, so that a mode change waits for it.
-            let mode = mode.lock().unwrap_or_else(PoisonError::into_inner);
+            let mode = lock(mode);
             match *mode {
                 Mode::Stop => return,
                 Mode::Idle => {}

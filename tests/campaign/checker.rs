@@ -13,10 +13,11 @@ use std::fmt::Write as _;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use nydus_host::sync::lock;
 
 use crate::kinds::Kind;
 use crate::readers::{InflightRead, ReadMode, Readers};
@@ -124,7 +125,7 @@ impl Checker {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Returns the time since the campaign started.
@@ -134,7 +135,7 @@ impl Checker {
 
     /// Appends a line to the event log.
     pub(crate) fn log(&self, text: &str) {
-        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = lock(&self.events);
         // A failed log write must not end the campaign.
         drop(writeln!(events, "{:9.3} {text}", self.age().as_secs_f64()));
     }

@@ -5,13 +5,14 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_host::sync::lock;
 use nydus_tests::needs::program;
 
 use crate::checker::{Checker, LIMIT, Outcome};
@@ -79,7 +80,7 @@ enum Status {
 
 impl Workers {
     fn all(&self) -> MutexGuard<'_, BTreeMap<usize, (Pid, Status)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Sends SIGURG, which is ignored until the handler is installed, to every reader; returns their number.

@@ -1,13 +1,14 @@
 //! The system under test: a private registry, and a node with containerd and containers.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nix::mount::{MsFlags, mount};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_host::sync::lock;
 use nydus_test_support::wait;
 use nydus_tests::node::cri::{Container, Cri};
 use nydus_tests::node::{Node, Setup};
@@ -118,7 +119,7 @@ impl Testbed {
             (!pids.is_empty()).then_some(pids)
         });
         let killed = killed.await?;
-        *self.killed.lock().unwrap_or_else(PoisonError::into_inner) = killed;
+        *lock(&self.killed) = killed;
         self.shared.checker.count_kill(Victim::Nydusd);
         Ok(())
     }
@@ -130,7 +131,7 @@ impl Testbed {
     /// Waits until nydusd serves and its holder responds.
     pub(crate) async fn wait_for_holder(&self) -> Result<()> {
         // A holder reports `serving` until it notices that nydusd has died.
-        let killed = self.killed.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let killed = lock(&self.killed).clone();
         let lives = |status: HolderStatus| status.serving && !killed.iter().any(|pid| status.pid == Some(pid.as_raw()));
         wait::until_async("a new holder", async || self.holders().iter().any(|holder| holder.status().is_ok_and(lives)))
             .await
@@ -152,7 +153,7 @@ impl Testbed {
             self.holders().iter().filter_map(|holder| Some(Pid::from_raw(holder.status().ok()?.pid?))).collect();
         let holders = if with_holder { self.node.holder_pids() } else { Vec::new() };
         serving.iter().chain(&holders).try_for_each(|pid| kill(*pid, Signal::SIGTERM))?;
-        *self.killed.lock().unwrap_or_else(PoisonError::into_inner) = serving;
+        *lock(&self.killed) = serving;
         self.shared.checker.count_kill(Victim::Nydusd);
         self.wait_for_holder().await
     }

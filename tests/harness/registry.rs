@@ -17,7 +17,6 @@ mod tls;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result};
 
@@ -78,8 +77,4 @@ impl Registry {
         process.wait_until(|| std::net::TcpStream::connect(&host).is_ok())?;
         Ok(Self { process, host, dir: dir.to_owned(), port })
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

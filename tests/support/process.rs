@@ -10,12 +10,13 @@ use std::os::unix::process::CommandExt;
 use std::panic::Location;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_host::sync::lock;
 
 use crate::wait::{self, Outcome};
 
@@ -141,7 +142,7 @@ pub fn reserve(name: &str) -> Option<UnixListener> {
 pub fn free_port() -> io::Result<u16> {
     const BLOCK: u16 = 64;
     static RESERVED: Mutex<(Vec<UnixListener>, Range<u16>)> = Mutex::new((Vec::new(), 0..0));
-    let (locks, ports) = &mut *RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
+    let (locks, ports) = &mut *lock(&RESERVED);
     let mut blocks = (12_000..32_000).step_by(BLOCK.into());
     loop {
         // Probe by connecting: a listener could leak into a child that another thread is forking, and block the port briefly.

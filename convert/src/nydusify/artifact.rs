@@ -6,10 +6,11 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::io::{BufRead as _, BufReader, Read as _, Write};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, bail, ensure};
 use nydus_control::socket::collections::check_title;
+use nydus_host::sync::lock;
 use serde::Deserialize;
 use tokio::sync::mpsc;
 
@@ -143,7 +144,7 @@ impl Group {
                 bail!("{:?} is a device or a pipe: push the artifact without it", entry.name());
             }
             // An insertion is complete or has not happened, so a panic elsewhere leaves the table usable.
-            self.paths.lock().unwrap_or_else(PoisonError::into_inner).claim(&entry, digest)?;
+            lock(&self.paths).claim(&entry, digest)?;
             let permissions = entry.permissions & 0o777;
             let entry = Entry { permissions, uid: 0, gid: 0, xattrs: Default::default(), ..entry };
             packer.add(entry, |chunk| archive.read_body_exact(chunk))?;

@@ -6,9 +6,10 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, ensure};
+use nydus_host::sync::lock;
 use tokio::runtime::Handle;
 
 use super::store::Blobs;
@@ -54,7 +55,7 @@ impl BlobFile {
     pub(super) fn fill(&self, range: Range<u64>) -> anyhow::Result<()> {
         ensure!(range.start <= range.end && range.end <= self.size, "bytes {range:?} are outside the blob");
         let Some(Remote { location, digest, runtime, present }) = self.remote.as_deref() else { return Ok(()) };
-        let mut present = present.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut present = lock(present);
         let missing: Vec<u64> =
             (range.start / WINDOW..range.end.div_ceil(WINDOW)).filter(|it| !present.contains(it)).collect();
         for windows in missing.chunk_by(|one, next| one + 1 == *next).flat_map(|run| run.chunks(MAX_WINDOWS)) {

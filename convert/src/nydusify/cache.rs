@@ -4,10 +4,11 @@
 //! the bootstrap at the end of its blob, so the source layer is not read. A cache that fails costs time, never the conversion.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
+use nydus_host::sync::{ignore_poison, lock};
 use nydus_host::text;
 use nydus_rafs::blob::format::features;
 use nydus_rafs::{Algorithm, Bootstrap, Chunk, ChunkTable};
@@ -156,7 +157,7 @@ impl<'c> Cache<'c> {
         };
         match loading.await {
             Ok(converted) => {
-                self.used.lock().unwrap_or_else(PoisonError::into_inner).push(record.clone());
+                lock(&self.used).push(record.clone());
                 Some(converted)
             }
             Err(error) => {
@@ -185,14 +186,14 @@ impl<'c> Cache<'c> {
             bootstrap,
             is_in_store: self.store.is_some(),
         };
-        self.used.lock().unwrap_or_else(PoisonError::into_inner).push(record);
+        lock(&self.used).push(record);
         Ok(())
     }
 
     /// Pushes the records of this run, whose blobs are in `target`, and as many older ones as the limit allows.
     pub(super) async fn save(self, target: &Destination, work_dir: &Path) {
         let BuildCache { name, location, max_records, .. } = self.settings;
-        let mut records = self.used.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let mut records = ignore_poison(self.used.into_inner());
         records.sort_by(|one, other| one.key.cmp(&other.key));
         records.dedup();
         records.truncate(*max_records);

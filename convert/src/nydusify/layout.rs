@@ -12,9 +12,10 @@ use std::io::{self, BufReader};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
+use nydus_host::sync::lock;
 use nydus_host::{input, text};
 use nydus_rafs::{Algorithm, Sha256};
 use nydus_registry::registry::{Manifest, Reference};
@@ -241,7 +242,7 @@ impl Layout {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // The state is consistent between any two statements.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     pub(super) fn blob(&self, digest: &str) -> Result<Span, LayoutError> {

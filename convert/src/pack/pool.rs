@@ -5,8 +5,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::JoinHandle;
+
+use nydus_host::sync::{ignore_poison, lock};
 
 use super::PackError;
 
@@ -47,7 +49,7 @@ impl std::fmt::Debug for QueueState {
 
 impl Queue {
     fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.waiting)
     }
 
     /// Waits for a job; `None` once the queue is closed and empty.
@@ -60,7 +62,7 @@ impl Queue {
             if waiting.closed {
                 return None;
             }
-            waiting = self.changed.wait(waiting).unwrap_or_else(PoisonError::into_inner);
+            waiting = ignore_poison(self.changed.wait(waiting));
         }
     }
 }

@@ -8,11 +8,12 @@ mod removal;
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use nydus_host::private;
+use nydus_host::sync::{lock, read_lock, write_lock};
 use nydus_rafs::{BlobId, Chunk, Verified as VerifiedChunk};
 
 use super::chunk_map::{Record, overlapping};
@@ -78,11 +79,11 @@ impl BlobCache {
     }
 
     pub(super) fn file(&self) -> Option<Arc<CacheFile>> {
-        self.file.read().unwrap_or_else(PoisonError::into_inner).clone()
+        read_lock(&self.file).clone()
     }
 
     fn set_file(&self, file: Option<Arc<CacheFile>>) {
-        *self.file.write().unwrap_or_else(PoisonError::into_inner) = file;
+        *write_lock(&self.file) = file;
     }
 
     /// Returns the file, and keeps it open for good.
@@ -104,11 +105,11 @@ impl BlobCache {
     pub(super) fn touch<'s>(&self, slots: impl IntoIterator<Item = &'s Slot>) {
         let now = millis(SystemTime::now());
         slots.into_iter().for_each(|slot| slot.touch(now));
-        self.file.read().unwrap_or_else(PoisonError::into_inner).iter().for_each(|file| file.touch(now));
+        read_lock(&self.file).iter().for_each(|file| file.touch(now));
     }
 
     fn lock_layouts(&self) -> (MutexGuard<'_, Vec<Weak<Layout>>>, Vec<Arc<Layout>>) {
-        let mut layouts = self.layouts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut layouts = lock(&self.layouts);
         layouts.retain(|layout| layout.strong_count() > 0);
         let open = layouts.iter().filter_map(Weak::upgrade).collect();
         (layouts, open)
@@ -120,7 +121,7 @@ impl BlobCache {
 
     /// Runs `work` on the layouts, while no chunk is written and no image is added.
     pub(super) fn exclusively<T>(&self, work: impl FnOnce(&[Arc<Layout>]) -> T) -> T {
-        let _exclusive = self.commit_lock.write().unwrap_or_else(PoisonError::into_inner);
+        let _exclusive = write_lock(&self.commit_lock);
         let (_locked, layouts) = self.lock_layouts();
         work(&layouts)
     }
@@ -140,7 +141,7 @@ impl BlobCache {
     /// Tries to open a file if there is none: it may have been deleted, or the disk may have recovered.
     fn reopen(&self) {
         let Some(dir) = self.shared.path.as_deref().filter(|_| self.file().is_none()) else { return };
-        let mut last = self.last_reopen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&self.last_reopen);
         if self.file().is_some() || last.is_some_and(|last| last.elapsed() < REOPEN_INTERVAL) {
             return;
         }
@@ -247,7 +248,7 @@ impl BlobCache {
         for _ in 0..2 {
             let Some(_room) = self.shared.room.reserve(size) else { break };
             self.reopen();
-            let commit_lock = self.commit_lock.read().unwrap_or_else(PoisonError::into_inner);
+            let commit_lock = read_lock(&self.commit_lock);
             let Some(file) = self.file() else { break };
             match file.write(claim.chunk(), claim.identity(), bytes, checked, is_bulk) {
                 Ok(Written::Yes) => {
@@ -336,7 +337,7 @@ impl BlobCache {
             return Err(claim);
         };
         claim.publish(bytes.clone());
-        let _shared = self.commit_lock.read().unwrap_or_else(PoisonError::into_inner);
+        let _shared = read_lock(&self.commit_lock);
         if self.invalidations() == invalidations {
             file.record(claim.chunk(), claim.identity(), true);
             claim.commit();

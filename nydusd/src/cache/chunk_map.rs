@@ -51,6 +51,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nydus_host::input;
+use nydus_host::sync::lock;
 use nydus_rafs::profile::ChunkKey;
 use nydus_rafs::{Algorithm, BlobId, Chunk, Digest};
 
@@ -353,7 +354,7 @@ impl ChunkMap {
         plain_size: u64,
         stamp: impl FnOnce(SystemTime) -> io::Result<Metadata>,
     ) -> io::Result<()> {
-        let _one = self.sealing.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let _one = lock(&self.sealing);
         let to = self.session.fetch_add(1, Ordering::SeqCst);
         let from = self.trusted_from.load(Ordering::Acquire);
         data.sync_data()?;

@@ -4,9 +4,10 @@
 //! Waiters get the verified bytes before the cache file has them.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
+use nydus_host::sync::lock;
 use nydus_registry::Priority;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -84,7 +85,7 @@ pub(crate) enum ClaimResult {
 impl Claims {
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, InflightChunk>> {
         // Single inserts and removes leave the map consistent after a panic.
-        self.inflight.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inflight)
     }
 
     pub(super) fn claim(self: &Arc<Self>, layout: &Arc<Layout>, at: usize, signal: &DemandSignal) -> ClaimResult {

@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
 use nydus_host::space::Limits;
+use nydus_host::sync::lock;
 use nydus_host::{input, private};
 use nydus_rafs::{Algorithm, BlobId, BlobInfo, ChunkTable};
 
@@ -176,11 +177,11 @@ impl CacheDir {
     }
 
     pub(super) fn checks(&self) -> MutexGuard<'_, Checks> {
-        self.checks.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.checks)
     }
 
     fn blobs(&self) -> MutexGuard<'_, HashMap<BlobId, Vec<Weak<BlobCache>>>> {
-        self.blobs.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.blobs)
     }
 
     /// Opens a blob for an image with this chunk table. A cache file that cannot be created or locked is no error: the blob is then read
@@ -253,7 +254,7 @@ impl CacheDir {
             // What was cached before is still served, in case it cannot be evicted.
             return CacheFile::open_existing(dir, blob, size).ok();
         }
-        let mut lock_wait = self.lock_wait.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lock_wait = lock(&self.lock_wait);
         let wait = if is_first { *lock_wait } else { Duration::ZERO };
         // An operator may have deleted the directory.
         match private::create_dir(dir).and_then(|()| CacheFile::open(dir, blob, size, wait)) {

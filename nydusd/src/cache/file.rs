@@ -20,12 +20,13 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError as Contended};
+use std::sync::{Mutex, MutexGuard, TryLockError as Contended};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
 use nix::unistd::{Whence, lseek};
+use nydus_host::sync;
 use nydus_host::{private, uncached};
 use nydus_rafs::{Algorithm, BlobId, Chunk};
 use xattr::FileExt as _;
@@ -378,7 +379,7 @@ impl CacheFile {
     }
 
     fn mtime(&self) -> MutexGuard<'_, SystemTime> {
-        self.mtime.lock().unwrap_or_else(PoisonError::into_inner)
+        sync::lock(&self.mtime)
     }
 
     fn is_modified(&self, mtime: &SystemTime) -> io::Result<bool> {

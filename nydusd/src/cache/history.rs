@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
+use nydus_host::sync::lock;
 use nydus_rafs::BlobId;
 
 use super::ranges;
@@ -37,7 +38,7 @@ pub(crate) struct History {
 
 impl History {
     fn ranges(&self) -> MutexGuard<'_, HashMap<BlobId, Vec<Range<u64>>>> {
-        self.ranges.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.ranges)
     }
 
     pub(super) fn note_eviction(&self, blob: &BlobId, plain: &[Range<u64>]) {

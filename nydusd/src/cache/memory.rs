@@ -5,10 +5,11 @@
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use nydus_host::sync::lock;
 use nydus_rafs::BlobId;
 
 use super::identity::Identity;
@@ -38,7 +39,7 @@ struct Entries {
 
 impl MemoryFallback {
     fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     pub(super) fn put(&self, key: Key, value: Value) {

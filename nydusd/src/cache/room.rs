@@ -4,10 +4,11 @@
 //! therefore never exceeds its budget, and a write costs no system call for that. A writer without credit waits briefly, and then
 //! leaves its chunk uncached.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use nydus_host::space::{Budget, Disk, Limits};
+use nydus_host::sync::{ignore_poison, lock};
 
 /// How long a writer waits for credit.
 const CREDIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -90,7 +91,7 @@ impl Default for Room {
 
 impl Room {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     pub(super) fn limits(&self) -> Limits {
@@ -125,7 +126,7 @@ impl Room {
             if state.is_stuck || state.is_closed {
                 return None;
             }
-            state = self.granted.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+            state = ignore_poison(self.granted.wait_timeout(state, left)).0;
         }
         state.credit -= bytes;
         state.used += bytes;
@@ -202,7 +203,7 @@ impl Room {
     pub(super) fn next_request(&self, timeout: Duration) -> Option<Request> {
         let is_idle = |state: &mut State| state.request.is_none() && !state.is_closed;
         let waited = self.requested.wait_timeout_while(self.state(), timeout, is_idle);
-        waited.unwrap_or_else(PoisonError::into_inner).0.request.take()
+        ignore_poison(waited).0.request.take()
     }
 
     /// Returns the bytes that this process has written so far.

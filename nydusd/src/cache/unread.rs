@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nydus_host::buffer::Buffer;
+use nydus_host::sync::lock;
 
 use super::state::Slot;
 
@@ -33,7 +34,7 @@ struct Entry {
 
 impl Unread {
     fn entries(&self) -> MutexGuard<'_, VecDeque<Entry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.entries)
     }
 
     pub(super) fn put(&self, slot: &Arc<Slot>, bytes: Bytes) {

@@ -1,9 +1,9 @@
 //! Mount, remount and unmount, serialized per mountpoint.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
-use nydus_host::sync::lock;
+use nydus_host::sync::{ignore_poison, lock};
 use nydus_registry::CredentialSource;
 use serde_json::Value;
 
@@ -147,7 +147,7 @@ impl Daemon {
         let busy = lock(&self.0.busy_mountpoints);
         // A retried call waits for the first one, and then sees its result.
         let free = self.0.changed.wait_timeout_while(busy, MOUNTPOINT_LOCK_TIMEOUT, |busy| busy.contains(&key));
-        let (mut busy, waited) = free.unwrap_or_else(PoisonError::into_inner);
+        let (mut busy, waited) = ignore_poison(free);
         if waited.timed_out() {
             return Err(DaemonError::Busy(mountpoint.to_owned()));
         }

@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::os::fd::AsRawFd as _;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nydus_host::input;
-use nydus_host::sync::lock;
+use nydus_host::sync::{ignore_poison, lock};
 
 use super::{Daemon, DaemonError};
 use crate::config::AnyConfig;
@@ -95,7 +95,7 @@ impl Daemon {
             }
             open();
         });
-        opened.into_inner().unwrap_or_else(PoisonError::into_inner)
+        ignore_poison(opened.into_inner())
     }
 
     /// Retries the incomplete images in the background.

@@ -8,11 +8,12 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{getsockopt, sockopt};
+use nydus_host::sync::lock;
 
 use super::message::{FromHolder, Inheritance, ToHolder, receive, send, socket_pair};
 use super::{HOLDER, HOLDER_NAME as NAME, VARIABLE, protocol_error};
@@ -146,7 +147,7 @@ impl Link {
     }
 
     fn socket(&self) -> Arc<OwnedFd> {
-        self.socket.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.socket).clone()
     }
 
     /// Sends heartbeats, and replaces a dead or outdated holder.
@@ -179,7 +180,7 @@ impl Link {
             }
             match spec.start(replaces) {
                 Ok(socket) => {
-                    *self.socket.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(socket);
+                    *lock(&self.socket) = Arc::new(socket);
                     self.outdated.store(false, Ordering::Release);
                     // A supervisor may start a successor of layout 1 at any time.
                     if spec.starts {

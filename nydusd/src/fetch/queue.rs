@@ -16,9 +16,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
+use nydus_host::sync::lock;
 use nydus_host::window::{Bounds, Window};
 use nydus_registry::Priority;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
@@ -79,7 +80,7 @@ pub(crate) struct FetchQueues(Mutex<HashMap<String, Arc<FetchQueue>>>);
 
 impl FetchQueues {
     pub(super) fn of(&self, host: String) -> Arc<FetchQueue> {
-        let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = lock(&self.0);
         queues.retain(|_, queue| Arc::strong_count(queue) > 1);
         queues.entry(host).or_default().clone()
     }
@@ -155,12 +156,12 @@ pub(crate) struct Waiting<'l>(&'l Arc<FetchQueue>);
 
 impl FetchQueue {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Lends the window of the readers of large files, with its time.
     pub(crate) fn window<T>(&self, with: impl FnOnce(&mut Window, Duration) -> T) -> T {
-        with(&mut self.window.lock().unwrap_or_else(PoisonError::into_inner), self.created.elapsed())
+        with(&mut lock(&self.window), self.created.elapsed())
     }
 
     /// Returns the bytes that all permits have received.

@@ -1,9 +1,10 @@
 //! Releases the chunks of a response for decoding as soon as their bytes have arrived.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use bytes::Bytes;
+use nydus_host::sync::{ignore_poison, lock};
 use tokio::sync::mpsc;
 
 use super::queue::Permit;
@@ -39,7 +40,7 @@ impl<'g> ChunkStream<'g> {
 
     /// `bytes` are all that the current attempt has received.
     pub(super) fn progress(&self, bytes: &[u8]) {
-        let (pending, most) = &mut *self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let (pending, most) = &mut *lock(&self.pending);
         let length = bytes.len() as u64;
         if let Some(permit) = self.permit {
             permit.arrived(length.saturating_sub(*most));
@@ -62,6 +63,6 @@ impl<'g> ChunkStream<'g> {
 
     /// Closes the channel and returns the unreleased claims.
     pub(super) fn rest(self) -> Vec<Claim> {
-        self.pending.into_inner().unwrap_or_else(PoisonError::into_inner).0.into()
+        ignore_poison(self.pending.into_inner()).0.into()
     }
 }

@@ -5,8 +5,10 @@
 //! opened by its path before the lookup is answered.
 
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use nydus_host::sync::lock;
 
 use super::NodeId;
 use super::namespace::Table;
@@ -31,7 +33,7 @@ impl Handles {
     pub(super) fn connect(&self, table: &Table, node: NodeId) -> bool {
         let Some(path) = table.path(node).map(|path| self.mountpoint.join(path)) else { return false };
         let deadline = Instant::now() + OPEN_TIMEOUT;
-        let opened = self.opener.lock().unwrap_or_else(PoisonError::into_inner).open(&path, deadline);
+        let opened = lock(&self.opener).open(&path, deadline);
         let opened = opened.inspect_err(|error| {
             tracing::debug!(?path, %error, "cannot resolve a file handle; a copy of the file gets another inode number");
         });

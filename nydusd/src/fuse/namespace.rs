@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 
+use nydus_host::sync::{lock, read_lock, write_lock};
 use nydus_rafs::Ino;
 use serde::{Deserialize, Serialize};
 
@@ -269,7 +270,7 @@ impl Default for Namespace {
 impl Namespace {
     /// Returns the current table.
     pub(crate) fn table(&self) -> Arc<Table> {
-        self.0.table.read().unwrap_or_else(PoisonError::into_inner).clone()
+        read_lock(&self.0.table).clone()
     }
 
     /// Installs the recorder, and saves the current table.
@@ -299,7 +300,7 @@ impl Namespace {
     }
 
     fn pending_invalidations(&self) -> MutexGuard<'_, Vec<Changed>> {
-        self.0.pending_invalidations.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.pending_invalidations)
     }
 
     /// Returns the image at `path`.
@@ -456,7 +457,7 @@ impl Namespace {
             pending.extend(changed);
             (recorder.0)(&next, &pending);
         }
-        *self.0.table.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(next);
+        *write_lock(&self.0.table) = Arc::new(next);
         Ok(result)
     }
 }

@@ -20,12 +20,13 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
 use fuse_backend_rs::abi::fuse_abi::{InHeader, Opcode, OutHeader};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::time::{ClockId, clock_gettime};
+use nydus_host::sync::{ignore_poison, lock};
 
 use crate::sys::shared::{BLOCK, REQUEST, Shared};
 
@@ -179,7 +180,7 @@ impl Requests {
     }
 
     fn free(&self) -> MutexGuard<'_, Free> {
-        self.free.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.free)
     }
 
     pub(crate) fn file(&self) -> &File {
@@ -200,7 +201,7 @@ impl Requests {
                     free.next += 1;
                     break free.next - 1;
                 }
-                _ => free = self.freed.wait(free).unwrap_or_else(PoisonError::into_inner),
+                _ => free = ignore_poison(self.freed.wait(free)),
             }
         };
         drop(free);
@@ -212,7 +213,7 @@ impl Requests {
 
     /// Atomically replaces the [document](Self::document) for a successor.
     pub(crate) fn write_document(&self, bytes: &[u8]) -> io::Result<()> {
-        let _guard = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = lock(&self.writing);
         let current = self.memory.word(0, header::DOCUMENT);
         let next = usize::from(current.load(Acquire) == 1);
         if bytes.len() as u64 > DOCUMENTS[0] {

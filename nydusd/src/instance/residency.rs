@@ -1,10 +1,10 @@
 //! Holds an image's [`Loaded`] parts while it is used, and drops them when it is idle.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, TryLockError};
+use std::sync::{Arc, Mutex, RwLock, TryLockError};
 use std::time::Instant;
 
-use nydus_host::sync::lock;
+use nydus_host::sync::{lock, read_lock, write_lock};
 use nydus_rafs::Bootstrap;
 
 use super::InstanceError;
@@ -65,7 +65,7 @@ impl Residency {
 
     /// Returns the parts if they are loaded. Never blocks, and does not count as a use.
     pub(super) fn peek(&self) -> Option<Arc<Loaded>> {
-        self.loaded.read().unwrap_or_else(PoisonError::into_inner).clone()
+        read_lock(&self.loaded).clone()
     }
 
     /// Returns the parts, which `open` makes from the bootstrap if needed. Concurrent callers wait for one load.
@@ -95,7 +95,7 @@ impl Residency {
             }
         })?);
         loader.timer.reloaded(Instant::now());
-        *self.loaded.write().unwrap_or_else(PoisonError::into_inner) = Some(loaded.clone());
+        *write_lock(&self.loaded) = Some(loaded.clone());
         tracing::debug!(mountpoint, took = ?began.elapsed(), "image loaded");
         Ok(loaded)
     }
@@ -107,7 +107,7 @@ impl Residency {
             Err(TryLockError::Poisoned(loader)) => loader.into_inner(),
             Err(TryLockError::WouldBlock) => return false,
         };
-        let is_shared = self.loaded.read().unwrap_or_else(PoisonError::into_inner).as_ref().map(is_shared);
+        let is_shared = read_lock(&self.loaded).as_ref().map(is_shared);
         let is_idle = is_shared.is_some_and(|is_shared| self.is_idle(&mut loader, is_shared, usage, now));
         self.peek().filter(|_| is_idle).inspect(|loaded| last_look(loaded));
         let unloads = is_idle && self.unload(mountpoint, &mut loader, usage, now);
@@ -135,7 +135,7 @@ impl Residency {
             return false;
         }
         let mut remains = lock(&self.remains);
-        let taken = self.loaded.write().unwrap_or_else(PoisonError::into_inner).take_if(|loaded| !is_shared(loaded));
+        let taken = write_lock(&self.loaded).take_if(|loaded| !is_shared(loaded));
         let Some(loaded) = taken else { return false };
         remains.history.update(loaded.fetchers());
         remains.files.resize_with(loaded.blobs.len(), || None);

@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
+use nydus_host::sync::lock;
 use nydus_rafs::Chunk;
 use tokio_util::sync::CancellationToken;
 
@@ -33,7 +34,7 @@ struct State {
 
 impl Forecast {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Replaces the forecast.

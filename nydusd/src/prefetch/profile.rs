@@ -10,9 +10,10 @@ use std::collections::HashSet;
 use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::SystemTime;
 
+use nydus_host::sync::lock;
 use nydus_host::{input, private};
 use nydus_rafs::Algorithm;
 pub(crate) use nydus_rafs::profile::{ChunkKey, Ranks, Run, key};
@@ -53,7 +54,7 @@ impl Profiles {
     pub(crate) fn add(&self, repository: &str, run: Run) -> io::Result<()> {
         // Two images of a repository may be mounted here. Between processes, the last writer wins.
         static ADDING: Mutex<()> = Mutex::new(());
-        let _alone = ADDING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&ADDING);
         with_run(read(&self.path(repository)), run).map_or(Ok(()), |runs| self.write(repository, &runs))
     }
 

@@ -1,8 +1,9 @@
 //! Read-ahead within a blob: when it starts, how far it reaches, and at which priority. [`super::window`] selects the chunks.
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use nydus_host::sync::lock;
 use nydus_rafs::Chunk;
 
 use super::forecast::Forecast;
@@ -53,7 +54,7 @@ impl ReadAhead {
     }
 
     fn windows(&self) -> MutexGuard<'_, Windows> {
-        self.windows.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.windows)
     }
 
     /// Returns `None` for a read that neither waits nor has reached a mark, and for the reader of a large file.

@@ -5,9 +5,10 @@
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use nydus_host::sync::lock;
 use nydus_rafs::Chunk;
 use nydus_rafs::profile::MAX_CHUNKS;
 use tokio::sync::Notify;
@@ -42,7 +43,7 @@ struct Log {
 
 impl Recorder {
     fn log(&self) -> MutexGuard<'_, Log> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.log)
     }
 
     fn is_on(&self) -> bool {

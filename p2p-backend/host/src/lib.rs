@@ -4,6 +4,7 @@
 pub mod buffer;
 pub mod heap;
 pub mod input;
+pub mod lru;
 pub mod mounts;
 pub mod private;
 pub mod space;

@@ -1,8 +1,25 @@
-//! Locks.
+//! Locks that ignore poisoning.
+//!
+//! The data behind these locks is consistent between any two statements, so a panic in one thread need not fail all others.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{LockResult, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// Locks a mutex whose data is consistent between any two statements, so that poisoning can be ignored.
+/// Locks a mutex.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    ignore_poison(mutex.lock())
+}
+
+/// Locks for reading.
+pub fn read_lock<T>(shared: &RwLock<T>) -> RwLockReadGuard<'_, T> {
+    ignore_poison(shared.read())
+}
+
+/// Locks for writing.
+pub fn write_lock<T>(shared: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
+    ignore_poison(shared.write())
+}
+
+/// Takes the result of any other call on a lock, such as the wait for a condition.
+pub fn ignore_poison<T>(result: LockResult<T>) -> T {
+    result.unwrap_or_else(PoisonError::into_inner)
 }

@@ -20,7 +20,7 @@ mod redirect;
 mod reference;
 mod token;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -42,9 +42,9 @@ pub use crate::compat::registry_names::*;
 use crate::credentials::Credential;
 use crate::http::{Http, HttpError, HttpOptions, Pools, Proxy, Reach, Timeouts, Tls, is_loopback};
 use crate::store::Objects;
+use call::MAX_ERROR_BODY;
 #[doc(hidden)]
 pub use call::{Access, AuthIdentity, Call};
-use call::{AuthScheme, MAX_ERROR_BODY};
 use endpoint::Endpoint;
 pub(crate) use login::is_denial;
 #[doc(hidden)]
@@ -53,7 +53,7 @@ use token::Identity;
 #[doc(hidden)]
 pub use token::{CHALLENGER, MARK};
 
-/// Capacity of a client's caches of challenges and redirect targets; a full cache is cleared.
+/// Capacity of a client's caches of challenges and redirect targets.
 const MAX_CACHED: usize = 4096;
 
 /// The first-byte timeout for a whole blob: some registries fetch it from elsewhere, or scan it, first.
@@ -145,7 +145,7 @@ struct Inner {
     http: Http,
     headers: HeaderMap,
     identity: Arc<Identity>,
-    wanted: Mutex<HashMap<(String, Access), AuthScheme>>,
+    wanted: login::Schemes,
     targets: blob::Targets,
     logins: login::Logins,
     blob_url_scheme: Option<String>,

@@ -8,8 +8,9 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
+use nydus_host::sync::lock;
 use nydus_host::{input, private};
 use nydus_rafs::Digest;
 use nydus_scheduler::Object;
@@ -39,7 +40,7 @@ impl Attestations {
     }
 
     fn known(&self) -> MutexGuard<'_, HashMap<Digest, HashMap<u32, SignedAttestation>>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.known)
     }
 
     fn path(&self, digest: &Digest) -> PathBuf {

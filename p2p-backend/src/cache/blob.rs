@@ -18,11 +18,11 @@ use std::io::{self, Write as _};
 use std::ops::{Deref, Range};
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 
 use bytes::Bytes;
 use nydus_control::offload::{Listing, Name, Request};
-use nydus_host::sync::lock;
+use nydus_host::sync::{lock, read_lock, write_lock};
 use nydus_host::{input, private, uncached};
 use nydus_rafs::Digest;
 use nydus_scheduler::Object;
@@ -300,7 +300,7 @@ impl Blob {
     ) -> Result<(), (Claim, io::Error)> {
         let piece = claim.piece();
         let sum = claim.inflight().sum();
-        let writing = self.writing.read().unwrap_or_else(PoisonError::into_inner);
+        let writing = read_lock(&self.writing);
         if let Err(error) = self.store(piece, &claim.inflight().segments(), &sum) {
             drop(writing);
             // A part of it may have been written.
@@ -326,7 +326,7 @@ impl Blob {
 
     /// Frees the blocks of `pieces`, which are sorted, and returns their bytes; blocks. `gone` gets those that were ready.
     pub(super) fn evict(&self, pieces: &[u64], gone: impl Fn(&[u64])) -> u64 {
-        let _alone = self.writing.write().unwrap_or_else(PoisonError::into_inner);
+        let _alone = write_lock(&self.writing);
         let before = self.files.allocated();
         let dropped: Vec<u64> = pieces.iter().copied().filter(|piece| self.drop_piece(*piece).is_some()).collect();
         gone(&dropped);
@@ -354,7 +354,7 @@ impl Blob {
 
     /// Drops all pieces and returns them; with `unlink`, also removes the files. Blocks.
     pub(super) fn clear(&self, unlink: bool) -> Vec<u64> {
-        let _alone = self.writing.write().unwrap_or_else(PoisonError::into_inner);
+        let _alone = write_lock(&self.writing);
         self.remove_all(unlink)
     }
 
@@ -618,7 +618,7 @@ impl Blob {
 
     /// Makes `daemon`, which has all pieces with these sums, their holder. Those that are in flight or differ stay as they are.
     pub(crate) fn adopt(&self, daemon: Name, sums: &[Sum]) -> io::Result<()> {
-        let alone = self.writing.write().unwrap_or_else(PoisonError::into_inner);
+        let alone = write_lock(&self.writing);
         let files = self.files.open(true)?;
         let group = FetchGroup::new([0; 32], false);
         let mut claims = Vec::new();
@@ -649,7 +649,7 @@ impl Blob {
     }
 
     fn offload_pieces(&self, listed: &[Range<u64>]) -> io::Result<()> {
-        let alone = self.writing.write().unwrap_or_else(PoisonError::into_inner);
+        let alone = write_lock(&self.writing);
         let mut new: Vec<u64> = self.inventory().0.into_iter().map(|(piece, _)| piece).collect();
         new.retain(|piece| contains(listed, *piece) && self.length(*piece) == PIECE && !self.is_offloaded(*piece));
         if new.is_empty() {
@@ -668,7 +668,7 @@ impl Blob {
 
     fn save_offload(&self) -> io::Result<()> {
         // The blob's files are not removed meanwhile.
-        let _writing = self.writing.read().unwrap_or_else(PoisonError::into_inner);
+        let _writing = read_lock(&self.writing);
         if self.is_empty() { Ok(()) } else { self.write_offload() }
     }
 

@@ -3,9 +3,10 @@
 //! One source writes, and any number of readers follow, each with a [`PieceSubscription`]. The download ends when the last of them leaves.
 
 use std::ops::Range;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use nydus_host::sync::ignore_poison;
 use tokio::sync::{Notify, watch};
 
 use super::pieces::Sum;
@@ -81,7 +82,7 @@ impl InflightPiece {
     }
 
     fn flow(&self) -> MutexGuard<'_, Flow> {
-        self.flow.lock().unwrap_or_else(PoisonError::into_inner)
+        ignore_poison(self.flow.lock())
     }
 
     pub(crate) fn got(&self) -> u64 {

@@ -6,8 +6,9 @@
 //! `sync` is the standard library's; `tests/interleavings.rs` compiles this file with one that explores thread interleavings.
 
 use std::ops::Range;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
+use nydus_host::sync::ignore_poison;
 use nydus_scheduler::Peer;
 
 use super::inflight::{End, FetchGroup, InflightPiece, PieceSubscription};
@@ -103,7 +104,7 @@ impl Table {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // Every change of the state is one assignment, so a panic elsewhere leaves it consistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        ignore_poison(self.state.lock())
     }
 
     /// Returns the blob's size in bytes.

@@ -17,9 +17,10 @@
 use std::io::{self, Write as _};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use nydus_host::sync::lock;
 use nydus_host::{input, private, text};
 use ring::rand::{SecureRandom, SystemRandom};
 use ring::signature::{Ed25519KeyPair, KeyPair};
@@ -144,7 +145,7 @@ impl Identity {
 
     /// Writes the files that are out of date. Blocks.
     pub(super) fn save(&self) -> Result<(), IdentityError> {
-        let mut storage = self.storage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut storage = lock(&self.storage);
         let Some(Storage { data_dir, file, new_cache }) = &mut *storage else { return Ok(()) };
         if *new_cache {
             let path = data_dir.join("blobs/id");
@@ -163,7 +164,7 @@ impl Identity {
     /// Writes the files again, after the data directory was deleted. Blocks.
     #[cfg(feature = "mirror")]
     pub(crate) fn save_again(&self) -> Result<(), IdentityError> {
-        if let Some(storage) = &mut *self.storage.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(storage) = &mut *lock(&self.storage) {
             (storage.new_cache, storage.file.boot) = (true, self.boot().wrapping_sub(1));
         }
         self.save()
@@ -219,7 +220,7 @@ impl Identity {
     }
 
     fn nonces(&self) -> std::sync::MutexGuard<'_, Vec<Nonce>> {
-        self.nonces.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.nonces)
     }
 
     /// Returns the seed, for libraries that manage their own connections.

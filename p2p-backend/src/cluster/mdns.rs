@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use mdns_sd::{IfKind, Receiver, ResolvedService, ServiceDaemon, ServiceEvent, ServiceInfo};
+use nydus_host::sync::lock;
 use tokio::sync::Notify;
 
 use super::key::{ClusterKeys, Fingerprint};
@@ -34,7 +35,7 @@ struct DiscoveredPeers {
 
 impl DiscoveredPeers {
     fn found(&self) -> MutexGuard<'_, BTreeMap<String, SocketAddr>> {
-        self.found.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.found)
     }
 
     fn handle(&self, event: ServiceEvent, keys: &ClusterKeys, own: &str) {

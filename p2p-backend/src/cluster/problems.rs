@@ -1,7 +1,9 @@
 //! Membership problems, for the log and for `nydusctl swarm status`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use nydus_host::sync::lock;
 
 /// The subject of a problem; each has at most one at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,7 +24,7 @@ pub(super) struct Problems(Arc<Mutex<BTreeMap<Subject, String>>>);
 
 impl Problems {
     fn current(&self) -> MutexGuard<'_, BTreeMap<Subject, String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Records a problem; true if its subject had none, so that it is worth a log line.

@@ -16,7 +16,7 @@ use std::convert::Infallible;
 use std::hash::Hash;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use nydus_control::listener::{Share, Slot, Slots};
+use nydus_host::sync::lock;
 use nydus_registry::http::Reach;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
@@ -112,7 +113,7 @@ struct ConnectionSlot<'s, K: Eq + Hash> {
 impl<'s, K: Eq + Hash + Copy> ConnectionSlot<'s, K> {
     /// Returns none if `key` is at its limit.
     fn acquire(counts: &'s Mutex<HashMap<K, usize>>, key: K, limit: usize) -> Option<Self> {
-        let mut all = counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(counts);
         let count = all.entry(key).or_default();
         if *count >= limit {
             return None;
@@ -125,7 +126,7 @@ impl<'s, K: Eq + Hash + Copy> ConnectionSlot<'s, K> {
 
 impl<K: Eq + Hash> Drop for ConnectionSlot<'_, K> {
     fn drop(&mut self) {
-        let mut all = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(self.counts);
         if let Some(count) = all.get_mut(&self.key) {
             *count -= 1;
             if *count == 0 {
@@ -190,7 +191,7 @@ impl Server {
     }
 
     fn failure_log(&self) -> std::sync::MutexGuard<'_, FailureLog> {
-        self.failure_log.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.failure_log)
     }
 
     async fn serve(

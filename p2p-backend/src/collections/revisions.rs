@@ -3,9 +3,9 @@
 //! Each repository has one document, with a line for each image: its revision, and the beginnings of its parts' digests. It is only a hint:
 //! the origin lists the revision for the caller, and the image must have the digest.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
+use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 
@@ -15,7 +15,7 @@ use crate::services::Services;
 
 /// Images of one repository; the oldest go.
 const MAX_LINES: usize = 256;
-/// Beyond this many repositories all are dropped from memory.
+/// The number of repositories whose documents stay in memory.
 const MAX_REPOSITORIES: usize = 256;
 
 fn key_of(address: &Address) -> Digest {
@@ -42,7 +42,7 @@ pub(crate) fn revision_of<'a>(lines: &'a [String], digest: &Digest) -> Option<&'
 pub(crate) struct Revisions {
     documents: Arc<Documents>,
     /// The documents' bodies, for a node without room for documents.
-    bodies: Mutex<HashMap<Digest, String>>,
+    bodies: Mutex<Lru<Digest, String, MAX_REPOSITORIES>>,
 }
 
 impl Revisions {
@@ -90,13 +90,7 @@ impl Revisions {
         lines.insert(0, line);
         lines.truncate(MAX_LINES);
         let body = lines.join("\n");
-        {
-            let mut bodies = lock(&self.bodies);
-            if bodies.len() >= MAX_REPOSITORIES {
-                bodies.clear();
-            }
-            bodies.insert(key, body.clone());
-        }
+        lock(&self.bodies).insert(key, body.clone());
         self.documents.keep(key, &among_members(body.into()), before.as_ref()).await;
     }
 }

@@ -2,13 +2,14 @@
 
 mod decision;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, FutureExt, Shared, WeakShared};
 use nydus_control::offload::Name;
+use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 use nydus_scheduler::protocol::Urgency;
 
@@ -65,7 +66,7 @@ pub(super) struct Admission {
     headers_within: Duration,
     checks: Mutex<Checks>,
     /// Registries whose last request timed out, and when.
-    silent: Mutex<HashMap<String, Instant>>,
+    silent: Mutex<Lru<String, Instant, MAX_SILENT>>,
 }
 
 impl Admission {
@@ -196,11 +197,7 @@ impl Admission {
 
     /// Records that a request to `registry` has timed out.
     pub(super) fn note_silence(&self, registry: &str) {
-        let mut silent = lock(&self.silent);
-        if silent.len() >= MAX_SILENT {
-            silent.clear();
-        }
-        silent.insert(registry.to_owned(), Instant::now());
+        lock(&self.silent).insert(registry.to_owned(), Instant::now());
     }
 
     /// Whether the registry's last check timed out. Stale grants are then used at once, and it is asked again in the background.

@@ -3,7 +3,6 @@
 //! A client with `http_proxy` cannot exempt one path of a host. Only the path that the registry's challenge names is passed, with the
 //! caller's own credential, and nothing is cached.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -12,6 +11,7 @@ use axum::extract::Request;
 use axum::response::Response;
 use http::header::{ACCEPT, AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderMap, Method, Uri};
+use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 use nydus_registry::http::authority;
 use nydus_registry::registry::{Challenge, challenges};
@@ -27,7 +27,7 @@ use crate::services::Services;
 use crate::settings::canonical;
 use crate::upstream::{Call, Upstreams};
 
-/// Beyond this many realms all are dropped, and learned again.
+/// The number of realms that are remembered. A forgotten one is learned again from the next challenge.
 const MAX_REALMS: usize = 1024;
 const MAX_FORM: usize = 64 << 10;
 /// Tokens are a few kilobytes; some with many groups are larger.
@@ -41,7 +41,7 @@ pub(crate) struct Realms {
     upstreams: Arc<Upstreams>,
     parser: Arc<RequestParser>,
     /// By the realm's URL without its query.
-    registries: Mutex<HashMap<String, String>>,
+    registries: Mutex<Lru<String, String, MAX_REALMS>>,
 }
 
 /// Where a request for a token may go.
@@ -71,11 +71,7 @@ impl Realms {
         let is_own = |host: &str| canonical(host) == registry || host == client.host();
         // HTTPS goes through a tunnel.
         for realm in realms.filter(|realm| realm.scheme() == "http" && is_own(&authority(realm))) {
-            let mut registries = lock(&self.registries);
-            if registries.len() >= MAX_REALMS {
-                registries.clear();
-            }
-            registries.insert(realm[..Position::AfterPath].to_owned(), registry.to_owned());
+            lock(&self.registries).insert(realm[..Position::AfterPath].to_owned(), registry.to_owned());
         }
     }
 

@@ -2,9 +2,10 @@
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use nydus_host::buffer::Buffer;
+use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 use nydus_scheduler::port::{ReaderId, RegistryReadId};
 use tokio::sync::OwnedSemaphorePermit;
@@ -90,7 +91,7 @@ impl InflightPieces {
         let drafts = self.drafts.entry(key).or_default();
         drafts.retain(|draft| draft.strong_count() > 0);
         let mut live = drafts.iter().filter_map(Weak::upgrade);
-        let live = live.find_map(|draft| prefix(&draft.lock().unwrap_or_else(PoisonError::into_inner)));
+        let live = live.find_map(|draft| prefix(&lock(&draft)));
         let begun = live.or_else(|| prefix(self.interrupted.get(&key).map_or(&[], Buffer::as_ref)))?;
         let mut bytes = Buffer::with_capacity(within.end);
         bytes.extend_from_slice(&begun);
@@ -100,7 +101,7 @@ impl InflightPieces {
     }
 
     pub(super) fn interrupt(&mut self, key: Key, draft: &Draft) {
-        let mut draft = draft.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut draft = lock(draft);
         let kept = self.interrupted.entry(key).or_default();
         if draft.len() > kept.len() {
             *kept = std::mem::take(&mut draft);

@@ -1,10 +1,11 @@
 //! Outgoing requests to peers and their responses.
 
 use std::collections::HashMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use nydus_host::sync::lock;
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::port::{End, Event, OutgoingId};
 use nydus_scheduler::protocol::{Frame, PieceAttestation, PieceRequest, Report, Sum, Summary};
@@ -227,14 +228,14 @@ impl Receiver {
                 let draft = self.driver.state().inflight.draft((self.object.0, piece), within);
                 let Some(draft) = draft else { return false };
                 let mut hash = Box::new(blake3::Hasher::new());
-                hash.update(&draft.lock().unwrap_or_else(PoisonError::into_inner));
+                hash.update(&lock(&draft));
                 self.coming =
                     Some(PartialPiece { piece, draft, hash, reported: 0, reported_at: Instant::now(), left: length });
             }
             Record::Bytes(bytes) => {
                 let Some(coming) = &mut self.coming else { return false };
                 let got = {
-                    let mut draft = coming.draft.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut draft = lock(&coming.draft);
                     draft.extend_from_slice(&bytes);
                     draft.len()
                 };
@@ -267,7 +268,7 @@ impl Receiver {
         if left > 0 {
             return self.driver.state().inflight.interrupt((object.0, piece), &draft);
         }
-        let bytes = Bytes::from_owner(std::mem::take(&mut *draft.lock().unwrap_or_else(PoisonError::into_inner)));
+        let bytes = Bytes::from_owner(std::mem::take(&mut *lock(&draft)));
         let sum = *hash.finalize().as_bytes();
         let signed = signed.filter(|signed| signed.holds(&object.0, piece));
         let attestation = signed.map(|signed| PieceAttestation { by: signed.by, sum: signed.sum });

@@ -2,9 +2,10 @@
 //!
 //! Transfers wait in FIFO order. Unused capacity accumulates for at most 100 ms.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
+use nydus_host::sync::lock;
 use tokio::time::Instant;
 
 use crate::cluster;
@@ -38,7 +39,7 @@ impl RateLimit {
             return;
         }
         let turn = {
-            let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut free_at = lock(&self.free_at);
             let now = Instant::now();
             let begin = (*free_at).max(now.checked_sub(BURST).unwrap_or(now));
             *free_at = begin + Duration::from_secs_f64(bytes as f64 / self.rate as f64);

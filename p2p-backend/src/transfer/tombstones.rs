@@ -8,9 +8,10 @@
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
+use nydus_host::sync::lock;
 use nydus_host::{input, private};
 use nydus_rafs::Digest;
 use nydus_registry::overview::Delivery;
@@ -52,15 +53,15 @@ impl Tombstones {
     }
 
     fn kept(&self) -> MutexGuard<'_, Vec<(Object, u32)>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.kept)
     }
 
     fn active(&self) -> MutexGuard<'_, HashSet<Digest>> {
-        self.active.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.active)
     }
 
     fn own(&self) -> MutexGuard<'_, HashSet<Digest>> {
-        self.own.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.own)
     }
 
     /// Returns the audience for these tombstones: the originating node announces each to all members, and other nodes
@@ -83,7 +84,7 @@ impl Tombstones {
 
     /// Saves the tombstones. Blocks.
     pub(super) fn write(&self, now: SystemTime) {
-        let _alone = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&self.writing);
         let forgotten = self.kept().clone();
         let line = |(object, left): &(Object, u32)| format!("{} {}\n", object.0, seconds(now) + u64::from(*left));
         let new = self.path.with_extension("new");

@@ -4,14 +4,15 @@
 //! host are relayed for each repository. That choice is saved, and lasts until the registry has other hosts. From then on even a sole host
 //! gets no token before it has challenged a caller. Our own clients also say whose challenge they answer, which the proxy checks.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, RwLock};
 
 use http::HeaderValue;
-use nydus_host::sync::lock;
+use nydus_host::lru::Lru;
+use nydus_host::sync::{lock, read_lock, write_lock};
 use nydus_host::{input, private};
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +23,7 @@ const FILE: &str = "challengers.json";
 const MAX_REPOSITORIES: usize = 16_384;
 /// Callers can name any number of them, if `*` is listed.
 const MAX_REGISTRIES: usize = 1024;
-/// Beyond this many tokens, all are forgotten.
+/// The number of tokens whose server is remembered.
 const MAX_TOKENS: usize = 16_384;
 /// The repository of `/v2/`. Docker answers its challenge with tokens for any repository.
 const PING: &str = "";
@@ -35,7 +36,7 @@ pub(super) struct Challengers {
     /// Held while the file is written.
     saving: Mutex<()>,
     /// The server that each token was for when it was first seen, if that was known. By a hash of registry and token.
-    tokens: RwLock<HashMap<u64, Option<String>>>,
+    tokens: Mutex<Lru<u64, Option<String>, MAX_TOKENS>>,
     hasher: RandomState,
 }
 
@@ -60,20 +61,20 @@ impl Challengers {
             path,
             registries: RwLock::new(saved.unwrap_or_default()),
             saving: Mutex::default(),
-            tokens: RwLock::default(),
+            tokens: Mutex::default(),
             hasher: RandomState::new(),
         })
     }
 
     /// Returns which of `hosts` challenges the callers of a repository; none if that is still open.
     pub(super) fn of(&self, call: &Call<'_>, hosts: &[String]) -> Option<usize> {
-        chosen(&read(&self.registries), call, hosts)
+        chosen(&read_lock(&self.registries), call, hosts)
     }
 
     /// Returns whether the challenge of the host at `index` may be relayed, and chooses that host if none is chosen yet.
     pub(super) async fn choose(self: &Arc<Self>, call: &Call<'_>, hosts: &[String], index: usize) -> bool {
         {
-            let mut registries = write(&self.registries);
+            let mut registries = write_lock(&self.registries);
             let is_new = !registries.contains_key(call.registry) && registries.len() < MAX_REGISTRIES;
             let chosen = chosen(&registries, call, hosts);
             // A sole host needs no choice, and is saved so that its successor is noticed.
@@ -106,24 +107,22 @@ impl Challengers {
         // A caller answers every challenge with the same password.
         let is_password = given.as_bytes().starts_with(b"Basic ");
         let fits = is_password || self.bind(self.hasher.hash_one((call.registry, given.as_bytes())), server);
-        server.and(fits.then_some(given))
+        if server.is_some() && fits { Some(given) } else { None }
     }
 
-    /// Returns whether a token is for `server`, as one is that has not been seen before.
+    /// Binds a new token to `server`, and returns whether the token is bound to it.
     fn bind(&self, token: u64, server: Option<&str>) -> bool {
-        if let Some(bound) = read(&self.tokens).get(&token) {
+        let mut tokens = lock(&self.tokens);
+        if let Some(bound) = tokens.get(&token) {
             return bound.as_deref() == server;
         }
-        let mut tokens = write(&self.tokens);
-        if tokens.len() >= MAX_TOKENS {
-            tokens.clear();
-        }
-        tokens.entry(token).or_insert_with(|| server.map(str::to_owned)).as_deref() == server
+        tokens.insert(token, server.map(str::to_owned));
+        true
     }
 
     fn save(&self) -> io::Result<()> {
         let _saving = lock(&self.saving);
-        let content = serde_json::to_vec(&*read(&self.registries))?;
+        let content = serde_json::to_vec(&*read_lock(&self.registries))?;
         let new = self.path.with_extension("new");
         private::write(&new, content)?;
         std::fs::rename(new, &self.path)
@@ -140,12 +139,4 @@ fn chosen(registries: &BTreeMap<String, Choices>, call: &Call<'_>, hosts: &[Stri
     let saved = choices.and_then(|choices| choices.repositories.get(call.repo).or(choices.repositories.get(PING)));
     let is_full = || registries.values().map(|choices| choices.repositories.len()).sum::<usize>() >= MAX_REPOSITORIES;
     saved.copied().or_else(|| (call.repo != PING && is_full()).then_some(last))
-}
-
-fn read<T>(shared: &RwLock<T>) -> RwLockReadGuard<'_, T> {
-    shared.read().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn write<T>(shared: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
-    shared.write().unwrap_or_else(PoisonError::into_inner)
 }

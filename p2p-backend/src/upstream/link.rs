@@ -1,9 +1,10 @@
 //! One upstream: its client and its health.
 
+use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use nydus_host::sync::lock;
 use nydus_registry::http::Body;
 use nydus_registry::registry::Client;
 use prometheus_client::metrics::counter::Counter;
@@ -77,10 +78,7 @@ impl Link {
     }
 
     pub(super) fn is_unreachable(&self) -> bool {
-        self.unreachable_until
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .is_some_and(|until| Instant::now() < until)
+        lock(&self.unreachable_until).is_some_and(|until| Instant::now() < until)
     }
 
     /// Logs a failure, and starts the backoff after an outage. Only mirrors are skipped during the backoff: a registry
@@ -88,7 +86,7 @@ impl Link {
     pub(super) fn note(&self, error: &UpstreamError, what: &str) {
         let now = Instant::now();
         if error.is_outage() {
-            *self.unreachable_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(now + RETRY_UNREACHABLE);
+            *lock(&self.unreachable_until) = Some(now + RETRY_UNREACHABLE);
         }
         let problem = match error {
             UpstreamError::Busy { .. } | UpstreamError::Limited { .. } => Some("is rate-limited by"),
@@ -97,24 +95,21 @@ impl Link {
             _ => None,
         };
         if let Some(problem) = problem {
-            *self.problem.lock().unwrap_or_else(PoisonError::into_inner) =
-                Some((now, format!("{problem} {}{}", self.name, error.advice())));
+            *lock(&self.problem) = Some((now, format!("{problem} {}{}", self.name, error.advice())));
         }
-        if error.is_upstream_fault()
-            && should_log(&mut self.last_logged.lock().unwrap_or_else(PoisonError::into_inner), now)
-        {
+        if error.is_upstream_fault() && should_log(&mut lock(&self.last_logged), now) {
             let advice = error.advice();
             tracing::warn!(upstream = %self.name, what, "could not read upstream: {error}{advice}");
         }
     }
 
     pub(super) fn note_pause(&self) {
-        *self.last_pause.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *lock(&self.last_pause) = Some(Instant::now());
     }
 
     /// A new connection mends one that is stuck. If that pauses too, the upstream does so by habit, and only waiting helps.
     pub(super) fn allow_for_pauses(&self, body: &mut Body) {
-        let last_pause = *self.last_pause.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_pause = *lock(&self.last_pause);
         if last_pause.is_some_and(|pause| pause.elapsed() < PAUSE_MEMORY) {
             body.wait_longer(PAUSE_FACTOR);
         }
@@ -122,7 +117,7 @@ impl Link {
 
     /// Describes a failure of the last minute.
     pub(super) fn problem(&self) -> Option<String> {
-        let problem = self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let problem = lock(&self.problem).clone();
         problem.filter(|(at, _)| at.elapsed() < 2 * LOG_INTERVAL).map(|(_, text)| text)
     }
 

@@ -1,7 +1,7 @@
 //! The registries that only `name = "*"` admits. Callers and peers choose them, so their clients reach only public addresses, and few are kept.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use nydus_host::sync::lock;
 use nydus_registry::hosts::Host;
@@ -46,7 +46,7 @@ impl Unlisted {
     }
 
     pub(super) fn link(&self, name: &str) -> Result<Arc<Link>, UpstreamError> {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = lock(&self.links);
         let known =
             links.iter().position(|link| link.name == name && link.trusted).and_then(|index| links.remove(index));
         let link = match known {

@@ -4,9 +4,10 @@
 //! stop. A lazy image's size here is that of its snapshots and its cached chunks; what several share is divided among them.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use nydus_host::sync::lock;
 use prost::Message;
 use prost::encoding::{self, DecodeContext, WireType};
 
@@ -46,14 +47,14 @@ impl ImageSizes {
     }
 
     pub(super) fn last(&self) -> Arc<Table> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.last).clone()
     }
 
     pub(super) async fn refresh(self: &Arc<Self>) {
         let this = self.clone();
         let measure = tokio::spawn(async move {
             match this.measure().await {
-                Ok(table) => *this.last.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(table),
+                Ok(table) => *lock(&this.last) = Arc::new(table),
                 Err(error) => tracing::warn!(error = error.full_text(), "cannot measure the lazy images for kubelet"),
             }
         });

@@ -6,9 +6,10 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::time::Duration;
 
+use nydus_host::sync::lock;
 use nydus_registry::credentials::{Credential, IDENTITY, docker_config};
 
 use super::lookups::{Answer, Outlook};
@@ -73,7 +74,7 @@ pub(super) fn lookup_with_timeout(
 ) -> Option<ResolvedCredential> {
     static OVERDUE: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     fn overdue() -> MutexGuard<'static, BTreeSet<String>> {
-        OVERDUE.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&OVERDUE)
     }
     if overdue().contains(registry) {
         return None;
@@ -165,7 +166,7 @@ mod tests {
         }
         let quick: fn(&str) -> Option<ResolvedCredential> = |_| Some(ResolvedCredential::Token("t".into()));
         let forever = Duration::from_secs(600);
-        let hanging = RELEASE.lock().expect("not poisoned");
+        let hanging = lock(&RELEASE);
         assert_eq!(lookup_with_timeout("hangs.example", Duration::from_millis(10), hangs), None);
         assert_eq!(lookup_with_timeout("hangs.example", forever, hangs), None, "the next one does not wait at all");
         assert_eq!(lookup_with_timeout("other.example", forever, quick), quick(""));

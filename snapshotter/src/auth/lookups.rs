@@ -3,10 +3,10 @@
 //! Callers share a run, and it outlasts them: a read that has given up leaves the answer to the next.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
-use nydus_host::sync::lock;
+use nydus_host::sync::{ignore_poison, lock};
 
 use super::credentials::ResolvedCredential;
 
@@ -122,7 +122,7 @@ impl Lookups {
                 return Err(outlook);
             }
             let left = timeout.checked_sub(asked.elapsed()).ok_or(Outlook::Failing)?;
-            runs = self.ended.wait_timeout(runs, left).unwrap_or_else(PoisonError::into_inner).0;
+            runs = ignore_poison(self.ended.wait_timeout(runs, left)).0;
         }
     }
 

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, ListParams, WatchEvent, WatchParams};
+use nydus_host::sync::lock;
 use nydus_host::text;
 use nydus_registry::Credential;
 use nydus_registry::registry::Reference;
@@ -55,7 +56,7 @@ struct Entry {
 
 impl Secrets {
     fn lock(&self) -> MutexGuard<'_, HashMap<Key, Accounts>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Returns the accounts for `image` in two lists: the likely successors of the `rejected` credentials, and the others. Each wrong one

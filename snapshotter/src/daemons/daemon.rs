@@ -18,6 +18,7 @@ use nix::unistd::Pid;
 use nydus_control::launch::{self, Launch, Service};
 use nydus_host::mounts::is_mounted;
 use nydus_host::private;
+use nydus_host::sync::lock;
 use nydusd::activation;
 use nydusd::api::address::Address;
 use nydusd::api::client::{Client, ClientError};
@@ -111,7 +112,7 @@ impl Daemon {
     }
 
     pub(super) fn lock(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().expect("not poisoned")
+        lock(&self.state)
     }
 
     /// Returns an image's mountpoint in nydusd's API.

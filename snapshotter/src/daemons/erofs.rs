@@ -5,7 +5,7 @@
 use std::collections::{HashMap, HashSet};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
@@ -13,6 +13,7 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
 use nydus_host::mounts::{self, is_mounted};
 use nydus_host::private;
+use nydus_host::sync::lock;
 use nydusd::api::client::ClientError;
 use nydusd::api::erofs::{ErofsRequest, ErofsState};
 use nydusd::config::Template;
@@ -57,11 +58,11 @@ impl ErofsMounts {
     }
 
     fn needed(&self) -> MutexGuard<'_, HashMap<PathBuf, Instant>> {
-        self.needed.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.needed)
     }
 
     fn log_refusal(&self, image: u64, reason: String) {
-        if self.logged.lock().unwrap_or_else(PoisonError::into_inner).insert(reason.clone()) {
+        if lock(&self.logged).insert(reason.clone()) {
             tracing::warn!(image, reason, "no EROFS mount; such images stay on FUSE");
         }
     }

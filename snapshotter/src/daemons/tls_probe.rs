@@ -6,11 +6,12 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use nydus_host::sync::lock;
 use nydus_registry::BackendKind;
 use nydus_registry::config::Mirror;
 use nydus_registry::hosts::{self, Host};
@@ -66,7 +67,7 @@ impl TlsProbe {
         if hosts::of_node().is_some_and(|hosts| hosts.of(&host) != [Host::default()]) {
             return None;
         }
-        let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut results = lock(&self.results);
         if let Some(result) = results.get(&host) {
             return Some((host, result.clone()));
         }
@@ -84,7 +85,7 @@ impl TlsProbe {
             return None;
         }
         // The user may fix the registry or the mirror before the next attempt.
-        self.results.lock().unwrap_or_else(PoisonError::into_inner).remove(&host);
+        lock(&self.results).remove(&host);
         Some(format!(
             "registry {host} has no TLS: give it an http:// host in its hosts.toml, \
              or set device.backend.config.scheme to \"http\" in the nydusd template and \

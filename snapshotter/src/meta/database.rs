@@ -4,10 +4,11 @@
 //! the next call reopens it. Committed transactions survive, and unfinished ones are lost.
 
 use std::path::{Path, PathBuf};
-use std::sync::{PoisonError, RwLock};
+use std::sync::RwLock;
 use std::time::{Duration, Instant};
 
 use nydus_host::private;
+use nydus_host::sync::{read_lock, write_lock};
 use redb::{ReadTransaction, ReadableDatabase, WriteTransaction};
 
 use super::storage::Storage;
@@ -72,16 +73,16 @@ impl Database {
     }
 
     fn with<T>(&self, work: impl FnOnce(&redb::Database, &Storage) -> Result<T>) -> Result<T> {
-        let mut guard = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        let mut guard = read_lock(&self.open);
         if guard.is_none() {
             drop(guard);
-            let mut closed = self.open.write().unwrap_or_else(PoisonError::into_inner);
+            let mut closed = write_lock(&self.open);
             if closed.is_none() {
                 *closed = Some(open(&self.path)?);
                 tracing::info!(path = %self.path.display(), "snapshot database reopened");
             }
             drop(closed);
-            guard = self.open.read().unwrap_or_else(PoisonError::into_inner);
+            guard = read_lock(&self.open);
         }
         let Some((db, storage)) = guard.as_ref() else {
             return Err(SnapshotError::Unavailable(
@@ -93,7 +94,7 @@ impl Database {
             if matches!(**error, redb::Error::Io(_) | redb::Error::PreviousIo | redb::Error::LockPoisoned(_)));
         drop(guard);
         if failed {
-            *self.open.write().unwrap_or_else(PoisonError::into_inner) = None;
+            *write_lock(&self.open) = None;
         }
         result
     }

@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nydus_host::sync::lock;
 use nydus_registry::registry::Reference;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
@@ -109,7 +110,7 @@ impl Repositories {
         let began = Instant::now();
         let outcome = self.describe(&mut lister.described).await.map(Arc::new).map_err(Arc::new);
         if outcome.is_err() {
-            *self.connection.lock().expect("not poisoned") = None;
+            *lock(&self.connection) = None;
         }
         lister.last = Some((began, outcome.clone()));
         outcome

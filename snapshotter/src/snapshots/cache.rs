@@ -9,9 +9,10 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
+use nydus_host::sync::lock;
 use nydusd::cache::{self, CacheError};
 use tokio::task::AbortHandle;
 
@@ -68,7 +69,7 @@ impl Cache {
 
     /// Returns the disk usage of one blob's files.
     pub fn usage(&self, blob: &str) -> Usage {
-        let mut listing = self.listing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut listing = lock(&self.listing);
         let modified = self.directory.metadata().and_then(|found| found.modified()).ok();
         listing.take_if(|listing| listing.modified != modified || listing.taken.elapsed() > LISTING_LIFETIME);
         let listing = listing.get_or_insert_with(|| {
@@ -118,7 +119,7 @@ impl Cache {
                 }
             }
         });
-        let earlier = self.retries.lock().unwrap_or_else(PoisonError::into_inner).replace(retries.abort_handle());
+        let earlier = lock(&self.retries).replace(retries.abort_handle());
         earlier.iter().for_each(AbortHandle::abort);
         if tokio::time::timeout_at((open_since + RECLAIM_TIMEOUT).into(), retries).await.is_err() {
             tracing::debug!("unused blobs are still open; deleting them in the background");
@@ -128,7 +129,7 @@ impl Cache {
 
     /// Like [`Self::reclaim`]. If unused blobs are still open, returns when the latest of them was first found so.
     fn try_reclaim(&self, meta: &Meta) -> Result<Option<Instant>, SnapshotError> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = lock(&self.open);
         let earlier = std::mem::take(&mut *open);
         // Under the database lock, an image that is about to be mounted has either recorded its blobs, or opens their files only after the
         // deletion.
@@ -289,7 +290,7 @@ mod tests {
         let cache = Cache::new(dir.path().to_owned(), true);
         let small = cache.usage(&id('a'));
         let stop_clock = |listing: &mut Listing| listing.taken += Duration::from_secs(3600);
-        cache.listing.lock().expect("not poisoned").iter_mut().for_each(stop_clock);
+        lock(&cache.listing).iter_mut().for_each(stop_clock);
 
         let (directory, modified) =
             (fs::File::open(dir.path()).expect("opened"), dir.path().metadata().expect("there"));

@@ -3,8 +3,9 @@
 //! containerd polls the usage of every snapshot, even while the previous call is still running.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use nydus_host::sync::lock;
 use tokio::sync::OnceCell;
 
 use super::Result;
@@ -28,7 +29,7 @@ impl Walks {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, Arc<OnceCell<Usage>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -13,6 +13,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use base64::Engine as _;
 use futures::StreamExt as _;
+use nydus_host::sync::lock;
 use nydus_test_support::wait;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -53,7 +54,7 @@ async fn secrets(
 }
 
 async fn create_event(State(api): State<Api>, Json(event): Json<Value>) -> Json<Value> {
-    api.events.lock().expect("not poisoned").push(event.clone());
+    lock(&api.events).push(event.clone());
     Json(event)
 }
 
@@ -110,8 +111,8 @@ async fn rotated_secret_heals_reported_failures() {
         metrics.get(&format!("nydusd_failed_reads_total{{image=\"{reference}\",cause=\"denied\"}}")).is_some(),
         "{metrics:?}"
     );
-    until("the Event", &fixture, || !api.events.lock().expect("not poisoned").is_empty());
-    let event = api.events.lock().expect("not poisoned")[0].clone();
+    until("the Event", &fixture, || !lock(&api.events).is_empty());
+    let event = lock(&api.events)[0].clone();
     assert_eq!((&event["reason"], &event["involvedObject"]["name"]), (&json!("ImageReadFailed"), &json!("n1")));
     assert!(
         event["message"].as_str().is_some_and(|it| it.contains(&reference) && it.contains("denied access")),

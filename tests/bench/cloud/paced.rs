@@ -6,13 +6,14 @@ use std::io::{BufRead, BufReader, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use nix::sys::sendfile::sendfile;
 use nix::sys::socket::{Backlog, listen};
+use nydus_host::sync::lock;
 use serde_json::Value;
 
 /// The header in which a proxy names its client's connection.
@@ -142,7 +143,7 @@ impl Storage {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn pause(&self, time: Duration) {

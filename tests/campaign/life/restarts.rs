@@ -1,11 +1,12 @@
 //! The restarts of a life, and the failures that they excuse.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{RwLock, RwLockReadGuard};
 
 use anyhow::Result;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_host::sync::{read_lock, write_lock};
 use nydus_test_support::wait;
 use nydus_tests::node::Node;
 use nydus_tests::process::{bin, run};
@@ -38,7 +39,7 @@ impl Outages {
 
     /// A containerd that ends while it starts or stops a container leaks the shim, with any snapshotter.
     pub(super) fn keep_containerd(&self) -> RwLockReadGuard<'_, ()> {
-        self.containerd.read().unwrap_or_else(PoisonError::into_inner)
+        read_lock(&self.containerd)
     }
 
     fn during(&self, node: &mut Node, restart: impl FnOnce(&mut Node) -> Result<()>) -> Result<()> {
@@ -68,7 +69,7 @@ impl Restart {
     pub(super) fn apply(self, node: &mut Node, outages: &Outages) -> Result<()> {
         match self {
             Self::Containerd(signal) => {
-                let _alone = outages.containerd.write().unwrap_or_else(PoisonError::into_inner);
+                let _alone = write_lock(&outages.containerd);
                 outages.during(node, |node| {
                     node.containerd.process.end(signal)?;
                     node.containerd.restart()

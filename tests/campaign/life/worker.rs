@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Mutex, RwLock, RwLockReadGuard};
 
 use anyhow::{Context, Result, ensure};
+use nydus_host::sync::{lock, read_lock};
 use nydus_test_support::wait;
 use nydus_tests::node::Node;
 use nydus_tests::node::cri::{Container, Cri};
@@ -49,7 +50,7 @@ struct Slot<'c> {
 
 impl Slot<'_> {
     fn share(&self) -> RwLockReadGuard<'_, ()> {
-        self.users.read().unwrap_or_else(PoisonError::into_inner)
+        read_lock(&self.users)
     }
 }
 
@@ -255,8 +256,4 @@ impl<'c> Workers<'c> {
         }
         lines.join("\n")
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

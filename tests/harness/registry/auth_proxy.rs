@@ -19,16 +19,17 @@ use axum::http::header::{AUTHORIZATION, LOCATION, RANGE, TRANSFER_ENCODING, WWW_
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use nydus_backend::credentials::Credential;
+use nydus_host::sync::lock;
 use nydus_test_support::authority::Authority;
 use serde_json::json;
 use tokio_rustls::rustls::crypto;
 
 use crate::registry::auth_quirk::{AuthQuirk, H2Fault};
 use crate::registry::fault_injector::{FaultInjector, ResponseFault, is_mirror};
+use crate::registry::h2_server;
 use crate::registry::response_quirk::ResponseQuirk;
 use crate::registry::throttling_proxy::{Disconnect, LinkSpeed, ThrottlingProxy, Traffic};
 use crate::registry::tls::TlsListener;
-use crate::registry::{h2_server, lock};
 
 /// The only user of the token service.
 pub const USER: &str = "puller";

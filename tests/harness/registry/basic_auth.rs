@@ -2,7 +2,7 @@
 //! demand.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use anyhow::Result;
 use axum::Router;
@@ -12,6 +12,7 @@ use axum::http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use nydus_host::sync::lock;
 use tokio::net::TcpListener;
 
 use crate::registry::scripted::{Action, forward};
@@ -58,6 +59,8 @@ struct Shared {
     is_public: bool,
     foreign: BTreeSet<String>,
     blobs: u64,
+    /// The paths of all requests.
+    paths: Vec<String>,
 }
 
 impl BasicAuthProxy {
@@ -107,6 +110,11 @@ impl BasicAuthProxy {
         self.throttle.traffic().requests
     }
 
+    /// Returns the paths of the requests that it has received, in order.
+    pub fn paths(&self) -> Vec<String> {
+        self.inner.state().paths.clone()
+    }
+
     /// Returns the number of blob requests served.
     pub fn blobs(&self) -> u64 {
         self.inner.state().blobs
@@ -120,11 +128,12 @@ impl BasicAuthProxy {
 
 impl Inner {
     fn state(&self) -> MutexGuard<'_, Shared> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 
 async fn serve(State(inner): State<Arc<Inner>>, mut request: Request) -> Response {
+    inner.state().paths.push(request.uri().path().to_owned());
     let authorization = request.headers_mut().remove(AUTHORIZATION);
     let authorization = authorization.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
     let is_granted = match &authorization {

@@ -2,7 +2,9 @@
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use nydus_host::sync::lock;
 
 /// A proxy that connects every tunnel to one target. It runs until the process exits.
 #[derive(Debug)]
@@ -36,7 +38,7 @@ impl ConnectProxy {
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 let (target, hosts) = (target.clone(), Arc::clone(&recorded));
-                let state = *shared_state.lock().unwrap_or_else(PoisonError::into_inner);
+                let state = *lock(&shared_state);
                 std::thread::spawn(move || drop(tunnel(client, &target, &hosts, state)));
             }
         });
@@ -45,12 +47,12 @@ impl ConnectProxy {
 
     /// Sets the state for new connections.
     pub fn set(&self, state: State) {
-        *self.state.lock().unwrap_or_else(PoisonError::into_inner) = state;
+        *lock(&self.state) = state;
     }
 
     /// Returns the requested hosts, in order.
     pub fn requested_hosts(&self) -> Vec<String> {
-        self.hosts.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.hosts).clone()
     }
 }
 
@@ -59,7 +61,7 @@ fn tunnel(mut client: TcpStream, target: &str, hosts: &Mutex<Vec<String>>, state
     let mut line = String::new();
     head.read_line(&mut line)?;
     let authority = line.strip_prefix("CONNECT ").and_then(|rest| rest.split(' ').next());
-    hosts.lock().unwrap_or_else(PoisonError::into_inner).push(authority.unwrap_or(&line).to_owned());
+    lock(hosts).push(authority.unwrap_or(&line).to_owned());
     while line.trim_end() != "" {
         line.clear();
         head.read_line(&mut line)?;

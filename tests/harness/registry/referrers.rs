@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use anyhow::Result;
 use axum::Router;
@@ -11,6 +11,7 @@ use axum::extract::{Request, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
+use nydus_host::sync::lock;
 use nydus_test_support::registry::descriptor;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -72,7 +73,7 @@ async fn serve(State(inner): State<Arc<Inner>>, request: Request) -> Response {
 
 impl Inner {
     fn lists(&self) -> MutexGuard<'_, BTreeMap<String, BTreeMap<String, Value>>> {
-        self.lists.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.lists)
     }
 
     async fn answer(&self, request: Request) -> Result<Response> {

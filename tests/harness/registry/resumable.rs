@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use anyhow::{Context as _, Result};
 use axum::Router;
@@ -15,6 +15,7 @@ use axum::http::header::{CONTENT_RANGE, LOCATION, RANGE};
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
+use nydus_host::sync::lock;
 use tokio::net::TcpListener;
 
 use crate::registry::scripted::{Action, forward};
@@ -69,7 +70,7 @@ async fn serve(State(inner): State<Arc<Inner>>, request: Request) -> Response {
 
 impl Inner {
     fn sessions(&self) -> MutexGuard<'_, HashMap<String, Vec<u8>>> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.sessions)
     }
 
     async fn upload(&self, request: Request) -> Result<Response> {

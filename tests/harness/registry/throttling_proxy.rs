@@ -9,9 +9,8 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use nix::sys::socket::{setsockopt, sockopt};
+use nydus_host::sync::lock;
 use socket2::{SockFilter, SockRef};
-
-use crate::registry::lock;
 
 /// Bandwidth and latency of a link.
 #[derive(Debug, Clone, Copy, Default)]

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use nydus_host::space::Limits;
+use nydus_host::sync::write_lock;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -166,6 +167,6 @@ impl Saved {
         let pending = self.pending_invalidations.into_iter();
         let pending = pending.map(|(parent, name)| Changed { parent: NodeId(parent), name: name.into() });
         *namespace.pending_invalidations() = pending.collect();
-        *namespace.0.table.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(table);
+        *write_lock(&namespace.0.table) = Arc::new(table);
     }
 }

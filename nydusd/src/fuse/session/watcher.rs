@@ -1,10 +1,10 @@
 //! The thread that ends waiting reads whose reader is dying or whose deadline has passed.
 
 use std::collections::HashMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nydus_host::sync::lock;
+use nydus_host::sync::{ignore_poison, lock};
 
 use super::Shared;
 use super::worker::Job;
@@ -78,11 +78,7 @@ impl Shared {
         let mut state = lock(&self.waiting);
         if !state.0.prune(Instant::now()) && !*self.ended.borrow() {
             state.1 = Watcher::Asleep;
-            drop(
-                self.watcher
-                    .wait_while(state, |state| state.1 == Watcher::Asleep)
-                    .unwrap_or_else(PoisonError::into_inner),
-            );
+            drop(ignore_poison(self.watcher.wait_while(state, |state| state.1 == Watcher::Asleep)));
         }
         !*self.ended.borrow()
     }

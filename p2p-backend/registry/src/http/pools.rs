@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use nydus_host::input;
+use nydus_host::sync::lock;
 
 use super::{Certificates, Http, HttpError, HttpOptions, Inner};
 
@@ -49,7 +50,7 @@ impl Pools {
             contents.push(input::read_named(path, input::MAX_LIST).map_err(unread)?);
         }
         let key = (options, contents, self.certificates.clone());
-        let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.all);
         if let Some(pool) = all.get(&key).and_then(Weak::upgrade) {
             return Ok(Http(pool));
         }

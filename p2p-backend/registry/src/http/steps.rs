@@ -4,10 +4,11 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Instant;
 
+use nydus_host::sync::lock;
 use tower::{Layer, Service};
 
 tokio::task_local! {
@@ -39,7 +40,7 @@ impl Steps {
 
     /// Removes and returns the recorded phases.
     pub fn take(&self) -> Vec<(Step, Instant, Instant)> {
-        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut lock(&self.0))
     }
 }
 
@@ -49,7 +50,7 @@ pub(crate) async fn step<F: Future>(step: Step, work: F) -> F::Output {
     let done = work.await;
     // Outside of `of` steps are not recorded.
     let _ = CURRENT.try_with(|steps| {
-        steps.0.lock().unwrap_or_else(PoisonError::into_inner).push((step, began, Instant::now()));
+        lock(&steps.0).push((step, began, Instant::now()));
     });
     done
 }

@@ -7,7 +7,6 @@
 //! but all earlier bytes are downloaded. [`BlobStream::ignores_ranges`] reports this, so that a caller with many ranges can read the blob
 //! once instead.
 
-use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
@@ -17,6 +16,7 @@ use bytes::{Bytes, BytesMut};
 use http::header::{ACCEPT_ENCODING, RANGE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use nydus_host::buffer::Buffer;
+use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 use nydus_rafs::Algorithm;
 use reqwest::{Response, Url};
@@ -52,7 +52,7 @@ type TargetKey = (String, Option<[u8; 32]>);
 
 /// The cached redirect targets of blobs.
 #[derive(Default)]
-pub(super) struct Targets(Mutex<HashMap<TargetKey, Url>>);
+pub(super) struct Targets(Mutex<Lru<TargetKey, Url, MAX_CACHED>>);
 
 impl Targets {
     pub(super) fn clear(&self) {
@@ -64,11 +64,7 @@ impl Targets {
     }
 
     fn keep(&self, key: TargetKey, target: Url) {
-        let mut all = lock(&self.0);
-        if all.len() >= MAX_CACHED {
-            all.clear();
-        }
-        all.insert(key, target);
+        lock(&self.0).insert(key, target);
     }
 
     /// Removes a target, unless it was replaced meanwhile.

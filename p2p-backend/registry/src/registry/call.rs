@@ -17,7 +17,7 @@ use reqwest::{Request, Response, Url};
 use super::head::retry_after;
 use super::login::{Login, is_denial};
 use super::token::{CHALLENGER, MARK, TokenKey};
-use super::{Challenge, Client, MAX_CACHED, Refusal, RegistryError, challenges, secret};
+use super::{Challenge, Client, Refusal, RegistryError, challenges, secret};
 use crate::http::{authority, is_loopback, loggable};
 
 /// Bytes of an error response's body that are kept for the message.
@@ -194,11 +194,7 @@ impl Client {
             }
             match choose(login, response.headers(), call) {
                 Some(wanted) => {
-                    let mut all = lock(login.schemes());
-                    if all.len() >= MAX_CACHED {
-                        all.clear();
-                    }
-                    all.insert(key, wanted);
+                    lock(login.schemes()).insert(key, wanted);
                     bare = false;
                 }
                 // Some registries reject a stale token without a challenge; the previous challenge most likely applies.

@@ -3,11 +3,11 @@
 //! A host that the registry leads to may ask for a login of its own. It has a separate identity, which is anonymous unless the program
 //! has a lookup that knows that host.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
 use futures::future::BoxFuture;
+use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 use url::{Origin, Url};
 
@@ -21,14 +21,14 @@ use crate::http::{authority, is_loopback};
 type Lookup = Box<dyn Fn(String) -> BoxFuture<'static, Option<Credential>> + Send + Sync>;
 
 /// What a host has demanded, by repository and access.
-type Schemes = Mutex<HashMap<(String, Access), AuthScheme>>;
+pub(super) type Schemes = Mutex<Lru<(String, Access), AuthScheme, MAX_CACHED>>;
 
 /// The state of a client's logins, besides its own identity.
 #[derive(Default)]
 pub(super) struct Logins {
     lookup: OnceLock<Lookup>,
     renewal: tokio::sync::Mutex<Renewal>,
-    others: Mutex<HashMap<Origin, Arc<OtherHost>>>,
+    others: Mutex<Lru<Origin, Arc<OtherHost>, MAX_CACHED>>,
     /// The other host that has denied the last request to any of them.
     pub(super) denier: Mutex<Option<String>>,
 }
@@ -93,9 +93,6 @@ impl Client {
             return Login::Own(self);
         }
         let mut others = lock(&self.0.logins.others);
-        if others.len() >= MAX_CACHED {
-            others.clear();
-        }
         let host = others.entry(url.origin()).or_insert_with(|| {
             Arc::new(OtherHost {
                 url: url.clone(),

@@ -3,11 +3,11 @@
 //! A small file is requested at once. A large one is read by many nodes, so one of them asks for its signed address, and tells the others.
 //! They use it only if it names the file's hash on a CDN to which the hub itself has sent them.
 
-use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 use nydus_registry::registry::head::{content_range, length};
@@ -34,7 +34,7 @@ const MAX_CDNS: usize = 64;
 
 /// The places to which the hub has redirected this node.
 #[derive(Default)]
-pub(super) struct Cdns(Mutex<HashSet<(url::Origin, String)>>);
+pub(super) struct Cdns(Mutex<Lru<(url::Origin, String), (), MAX_CDNS>>);
 
 impl Cdns {
     /// The first folder may be a bucket, on a host that has those of others too.
@@ -44,11 +44,7 @@ impl Cdns {
     }
 
     pub(super) fn note(&self, url: &Url) {
-        let mut places = lock(&self.0);
-        if places.len() >= MAX_CDNS {
-            places.clear();
-        }
-        places.insert(Self::place(url));
+        lock(&self.0).insert(Self::place(url), ());
     }
 
     fn serves(&self, url: &Url, file: &Entry) -> bool {
@@ -56,7 +52,7 @@ impl Cdns {
         let is_plain = !url.path().contains(['%', ';']) && url.username().is_empty() && url.password().is_none();
         is_plain
             && file.xet.iter().chain([&file.hash]).any(|hash| name == Some(hash))
-            && lock(&self.0).contains(&Self::place(url))
+            && lock(&self.0).contains_key(&Self::place(url))
     }
 }
 

@@ -1,6 +1,5 @@
 //! Reads ranges of a source's files, for callers and peers.
 
-use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -10,6 +9,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_MATCH, RANGE};
 use http::{HeaderValue, Method, StatusCode};
+use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 use nydus_scheduler::Object;
@@ -24,7 +24,7 @@ use crate::origin::{Credential, SHORTENED};
 use crate::upstream::hub::shortcut;
 use crate::upstream::{Call, Remote};
 
-/// Beyond this many targets all are dropped, which costs a request for each file that is being read.
+/// The number of targets that are remembered. A forgotten one costs a request to the source.
 const MAX_TARGETS: usize = 16_384;
 /// Requests after which a file counts as changed: servers behind one address may each have an ETag of their own for it.
 const REPLICA_TRIES: u32 = 10;
@@ -40,16 +40,15 @@ pub(in crate::upstream) struct Target {
 
 /// By the key of the file's document. They may be signed, and so stay in memory.
 #[derive(Default)]
-pub(super) struct Targets(Mutex<HashMap<Digest, Target>>);
+pub(super) struct Targets(Mutex<Lru<Digest, Target, MAX_TARGETS>>);
 
 impl Targets {
     pub(super) fn set(&self, key: Digest, target: Option<Target>) {
         let mut targets = lock(&self.0);
-        targets.remove(&key);
-        if targets.len() >= MAX_TARGETS {
-            targets.clear();
-        }
-        targets.extend(target.map(|target| (key, target)));
+        match target {
+            Some(target) => targets.insert(key, target),
+            None => targets.remove(&key),
+        };
     }
 }
 

@@ -4,13 +4,14 @@ use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use axum::http::StatusCode;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
+use nydus_host::sync::lock;
 use nydus_tests::registry::connect_proxy::{ConnectProxy, State};
 use nydus_tests::registry::fixture::Fixture;
 use nydus_tests::registry::throttling_proxy::{Disconnect, LinkSpeed, ThrottlingProxy};
@@ -69,7 +70,7 @@ impl PlainServer {
             for mut stream in listener.incoming().flatten() {
                 let mut buffer = [0; 4096];
                 let count = stream.read(&mut buffer).unwrap_or(0);
-                shared.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(&buffer[..count]);
+                lock(&shared).extend_from_slice(&buffer[..count]);
                 // The client may have disconnected.
                 drop(stream.write_all(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"));
             }
@@ -78,7 +79,7 @@ impl PlainServer {
     }
 
     fn received(&self) -> Vec<u8> {
-        self.received.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.received).clone()
     }
 }
 
