@@ -267,9 +267,14 @@ async fn shared_estargz_layers_use_every_repository() -> Result<()> {
     first.fail(Some(Fault::Status(404)));
     derived.read_from(&node, 0, &second)?;
     base.read_from(&node, 1, &second)?;
-    let before = second.requests();
     ensure!(base.read(&node, 2).is_err(), "a layer was read that only the first repository has");
-    ensure!(second.requests() == before, "a repository was asked for a layer that it does not share");
+    // nydusd asks the second repository about the shared layers in the background, at any time.
+    let was_asked = |layer: &Layer| {
+        let digest = Algorithm::Sha256.digest(&layer.gzip).to_string();
+        second.paths().iter().any(|path| path.ends_with(&digest))
+    };
+    ensure!(was_asked(&lazy[2]), "the proxy has not recorded the read of a shared layer");
+    ensure!(!was_asked(&lazy[3]), "a repository was asked for a layer that it does not share");
     Ok(())
 }
 
