@@ -12,7 +12,7 @@ use http::StatusCode;
 use nydus_rafs::BlobId;
 use tokio::time::{Instant, timeout_at};
 
-use super::source::{Source, SourceRequest};
+use super::source::Source;
 use super::sources::Sources;
 use crate::credentials::Credential;
 use crate::registry::RegistryError;
@@ -101,11 +101,10 @@ impl Sources {
     }
 
     async fn reads_with(&self, credential: &Credential, blob: &BlobId, hosts: &[Arc<str>]) -> bool {
-        let request = SourceRequest::first_byte();
         for source in self.open_with(credential) {
             if source.last && hosts.contains(source.name()) {
-                match source.send(&self.repository, blob, &request).await {
-                    Ok(_) => return true,
+                match source.has_blob(&self.repository, blob).await {
+                    Ok(()) => return true,
                     Err(error) => tracing::debug!(%blob, %error, "another credential does not read it either"),
                 }
             }

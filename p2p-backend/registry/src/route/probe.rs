@@ -8,7 +8,7 @@ use nydus_rafs::BlobId;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::source::{RetryAction, SourceRequest};
+use super::source::RetryAction;
 use super::sources::Sources;
 use super::{Backend, Route, SourceError, Urgency};
 use crate::error::Failure;
@@ -95,8 +95,7 @@ impl Sources {
             if source.last {
                 continue;
             }
-            let error =
-                source.send(&self.repository, blob, &SourceRequest::Size).await.err().ok_or(Readability::Readable)?;
+            let Err(error) = source.has_blob(&self.repository, blob).await else { return Err(Readability::Readable) };
             if !is_unreachable(&error) && error.status().is_none_or(|status| status == StatusCode::TOO_MANY_REQUESTS) {
                 return Err(Readability::Unknown);
             }
@@ -110,9 +109,7 @@ impl Sources {
             if !source.last {
                 continue;
             }
-            // A mirror would fetch a whole piece for a read.
-            let request = if source.is_mirror() { SourceRequest::Size } else { SourceRequest::first_byte() };
-            let error = source.send(&self.repository, blob, &request).await.err().ok_or(Readability::Readable)?;
+            let Err(error) = source.has_blob(&self.repository, blob).await else { return Err(Readability::Readable) };
             if source.may_hide(&error) {
                 found.hiding.push(Arc::clone(source.name()));
             }

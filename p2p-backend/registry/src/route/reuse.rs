@@ -9,7 +9,7 @@ use nydus_host::sync::lock;
 use nydus_rafs::BlobId;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::source::{Kind, SourceRequest};
+use super::source::Kind;
 use super::sources::Sources;
 use super::{Avoid, Route};
 use crate::registry::RegistryError;
@@ -40,10 +40,8 @@ impl Route {
             if has_served() {
                 break;
             }
-            // A mirror would fetch a whole piece for a read.
-            let request = if source.is_mirror() { SourceRequest::Size } else { SourceRequest::first_byte() };
-            match timeout(TIMEOUT, source.send(&sources.repository, blob, &request)).await {
-                Ok(Ok(_)) => sources.note_served(blob),
+            match timeout(TIMEOUT, source.has_blob(&sources.repository, blob)).await {
+                Ok(Ok(())) => sources.note_served(blob),
                 Ok(Err(error)) => tracing::debug!(source = %source.name(), %blob, %error, "blob not confirmed"),
                 Err(_) => tracing::debug!(source = %source.name(), %blob, "blob not confirmed in time"),
             }

@@ -48,11 +48,6 @@ pub(super) enum SourceRequest<'p> {
 }
 
 impl SourceRequest<'_> {
-    /// The smallest request that follows the redirect to a registry's storage.
-    pub(super) fn first_byte() -> Self {
-        Self::byte(0)
-    }
-
     pub(super) fn byte(at: u64) -> Self {
         Self::Bytes { range: at..at + 1, priority: Priority::high(), avoid: Avoid::Nothing, progress: &|_| {} }
     }
@@ -186,6 +181,13 @@ impl Source {
         request: &'a SourceRequest<'_>,
     ) -> BoxFuture<'a, Result<SourceResponse, RegistryError>> {
         Box::pin(self.ask(move |client| self.send_with(client, repository, blob, request)))
+    }
+
+    /// Succeeds if the source has `blob` and accepts the credential. The question leaves the health of the source as it is.
+    pub(super) async fn has_blob(&self, repository: &str, blob: &BlobId) -> Result<(), RegistryError> {
+        // A mirror would fetch a whole piece for a read. At a registry only a read follows the redirect to its storage.
+        let request = if self.is_mirror() { SourceRequest::Size } else { SourceRequest::byte(0) };
+        self.send(repository, blob, &request).await.map(drop)
     }
 
     async fn send_with(

@@ -27,7 +27,7 @@ impl Route {
             (SourceRequest::Size, &blobs[..blobs.len().min(1)])
         } else {
             // Redirect targets are signed for GET.
-            (SourceRequest::first_byte(), &blobs[blobs.len().saturating_sub(MAX_BLOBS)..])
+            (SourceRequest::byte(0), &blobs[blobs.len().saturating_sub(MAX_BLOBS)..])
         };
         let answers = join_all(blobs.iter().map(|(blob, _)| source.send(&sources.repository, blob, &request))).await;
         if let Some(error) = answers.into_iter().find_map(Result::err) {
