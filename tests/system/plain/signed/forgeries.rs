@@ -71,6 +71,11 @@ async fn image_without_a_valid_index_is_unpacked_with_one_reason() -> Result<()>
         ensure!(has(&node, &layers[0])? && lines.len() == count && lines[count - 1].contains(reason), "{case}: {log}");
         let report = doctor(&node, Some(&image))?;
         ensure!(report.contains(reason), "{case}: {report}");
+        if case == "unsigned" {
+            trusted.index(&image)?;
+            let report = doctor(&node, Some(&image))?;
+            ensure!(report.contains("it has one now") && !report.contains("nydusify index"), "{report}");
+        }
     }
     ensure!(!node.snapshotter.log().contains(LAZY));
     Ok(())

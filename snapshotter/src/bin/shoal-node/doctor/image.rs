@@ -138,6 +138,7 @@ async fn format(
         }
     }
     let (_, detects) = settings.lazy_plain_images();
+    let was_pulled = saved.is_some();
     let (verdict, reason) = match saved {
         Some(NotLazy::Stored) => ("was unpacked", NotLazy::Stored),
         Some(reason) => ("was downloaded whole when this node pulled it", reason),
@@ -157,6 +158,12 @@ async fn format(
         Ok(false) => {}
         // containerd and the snapshotter have their own findings.
         Err(error) => found.note(format!("its layers on this node were not checked: {}", text::report(&*error))),
+    }
+    let lacked_index = matches!(reason, NotLazy::Unsigned | NotLazy::OtherKey(_) | NotLazy::BadSignature(_));
+    if was_pulled && lacked_index && settings.forecaster().forecast(route, image, digest, manifest).await.is_ok() {
+        let problem = format!("{image} {verdict}, because it had no valid index then");
+        found.problem(problem, "it has one now; remove the image from this node, and pull it again");
+        return None;
     }
     let convert = format!("run `nydusify convert --source {image} --target-suffix=-nydus`, and use that image");
     let sign =
