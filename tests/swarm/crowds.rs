@@ -7,6 +7,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use nydus_swarm::limits::CROWD;
+use nydus_swarm::registry::RegistryMode;
 use nydus_swarm::scenario::{Fault, SECOND};
 use nydus_swarm::sickness::{Case, Sickness};
 use nydus_swarm::{Limits, LivelockDetector, Outcome, Scenario, find_cycle};
@@ -185,6 +186,21 @@ fn links_that_all_slow_down_cost_a_group_for_each_node() {
     for (seed, outcome) in run(&scenario, seeds(2, 8)) {
         assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
         assert!(outcome.egress <= (12 * 6 + 4 * 4) << 20, "seed {seed}: {} MiB", outcome.egress >> 20);
+    }
+}
+
+#[test]
+fn registry_that_pauses_within_responses_sends_each_piece_once() {
+    // The first blob comes without a pause, so that the nodes have measured their links.
+    let faults = vec![
+        (SECOND / 2, Fault::Registry(RegistryMode::Pausing)),
+        (6 * SECOND, Fault::Registry(RegistryMode::Healthy)),
+    ];
+    let scenario = Scenario { objects: 2, at_once: 1, pieces: 8, faults, ..Scenario::bench(4, 100, 0) };
+    for (seed, outcome) in run(&scenario, 20) {
+        assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
+        assert!(outcome.slowest_seconds() > 8.0, "seed {seed}: no response has paused");
+        assert!(outcome.egress <= (16 + 1) << 20, "seed {seed}: {} KiB", outcome.egress >> 10);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Cost limits per scenario: those of the fault-free crowd, raised where a fault costs more.
 //!
-//! With 10 and with 100 nodes they hold for the first twenty seeds, which `make soak` runs.
+//! They hold for the seeds that `crowds.rs` runs. docs/dev/simulator.md names those of the first twenty that exceed them.
 
 use crate::attack::Attack;
 use crate::{Outcome, Scenario};
@@ -88,7 +88,9 @@ impl Limits {
                 Self { egress: 1.25, seconds: 65.0, messages: 200.0, stall: 35.0, ..CROWD }
             }
             // The rest takes 13.4 s to leave the registry.
-            "registry slows down" => Self { egress: 1.25, seconds: 18.0, messages: 45.0, stall: 5.0, ..CROWD },
+            "registry slows down" => {
+                Self { egress: 1.25, seconds: by_size(16.0, 18.0), messages: 45.0, stall: 5.0, ..CROWD }
+            }
             "slow registry" => Self { seconds: 5.0, messages: by_size(4.0, 4.5), stall: 1.5, ..CROWD },
             "429" => Self { egress: 1.02, seconds: 5.5, messages: by_size(5.0, 4.8), stall: 3.5, ..CROWD },
             // The outage lasts two seconds, and bytes in flight are lost.
@@ -157,7 +159,7 @@ impl Limits {
                 // A reader can hit the attacker in two consecutive windows.
                 Some(Attack::Promises) => Self {
                     egress: 1.15,
-                    seconds: by_size(13.0, 26.5),
+                    seconds: by_size(9.0, 26.5),
                     messages: by_size(6.5, 10.0),
                     stall: by_size(6.6, 12.0),
                     ..CROWD

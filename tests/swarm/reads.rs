@@ -65,6 +65,9 @@ impl World<'_> {
             return self.notify(self.now + STALL_TIMEOUT, node, Event::ReadEnded { reading, end });
         }
         let mut stream = Stream::new(Source::Registry(reading.0), node, object, self.scenario.segment);
+        if self.registry.mode == RegistryMode::Pausing {
+            stream.pause_after = Some(PIECE / 2);
+        }
         let pieces = pieces.map(|piece| Part::Piece { piece, offset: if piece == first { offset } else { 0 } });
         stream.parts.extend(pieces.chain([Part::Small(Packet::End(End::Finished))]));
         self.next += 1;

@@ -11,6 +11,8 @@ pub enum RegistryMode {
     RateLimited(u64),
     /// It requires a token.
     RequiresToken,
+    /// It pauses for some seconds in the first piece of each response that it begins, as when its storage hangs.
+    Pausing,
     /// It cannot be reached.
     Down,
 }

@@ -64,6 +64,8 @@ pub(crate) struct Stream {
     pub(crate) object: u32,
     /// When a registry that limits its connections has sent what was transmitted.
     pub(crate) paced_until: u64,
+    /// The bytes that a pausing registry transmits before its pause.
+    pub(crate) pause_after: Option<u64>,
     pub(crate) parts: VecDeque<Part>,
     /// The sending or the receiving process has a job queued for it.
     pub(crate) writing: bool,
@@ -92,6 +94,7 @@ impl Stream {
             to,
             object,
             paced_until: 0,
+            pause_after: None,
             parts: VecDeque::new(),
             writing: false,
             reading: false,

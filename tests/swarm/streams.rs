@@ -17,6 +17,8 @@ const BATCH: u64 = 256 << 10;
 /// The driver reports progress after this many bytes, or after this many microseconds.
 const PROGRESS: u64 = 64 << 10;
 const PROGRESS_TIME: u64 = 50_000;
+/// A pausing registry is silent for this many microseconds, which is less than the driver waits for a body.
+const REGISTRY_PAUSE: u64 = 8_000_000;
 
 impl World<'_> {
     /// Returns the current latency of a small packet; `None` stands for the registry.
@@ -139,11 +141,17 @@ impl World<'_> {
                 }
             };
             segment.congested = link.is_full(self.now);
-            let mut through = link.carry(self.now, length);
+            let through = link.carry(self.now, length);
             if let Some(rate) = self.scenario.connection_rate.filter(|_| from.is_none()) {
                 stream.paced_until = stream.paced_until.max(self.now) + length * 1_000_000 / rate;
-                through = through.max(stream.paced_until);
             }
+            if let Some(left) = stream.pause_after {
+                stream.pause_after = left.checked_sub(length);
+                if stream.pause_after.is_none() {
+                    stream.paced_until = self.now + REGISTRY_PAUSE;
+                }
+            }
+            let through = through.max(stream.paced_until);
             let lost = self.scenario.loss > 0.0 && self.rng.f64() < self.scenario.loss;
             // A lost segment comes a round trip and a bit later.
             let delay = if lost { 3 * self.scenario.latency + 1000 } else { self.scenario.latency };

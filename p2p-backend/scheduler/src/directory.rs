@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::catalog::MAX_BLOBS;
 use crate::context::Context;
-use crate::grid::{Mask, Object};
+use crate::grid::{Mask, Object, Pieces};
 use crate::peers::Peers;
 use crate::place::{Place, Scope};
 use crate::port::{Command, Incident};
@@ -79,7 +79,8 @@ impl Directory {
         let compute = || peers.view().homes(&peers.me, &object, group);
         let Some(BlobDirectory { homes, .. }) = self.blobs.get_mut(&object) else { return compute() };
         if homes.len() >= MAX_HOMES && !homes.contains_key(&group) {
-            homes.clear();
+            // Blobs are mostly read in order, so the first group is the least likely to be needed again.
+            homes.pop_first();
         }
         let cached = homes.entry(group).or_default();
         if cached.0 != peers.epoch() {
@@ -228,6 +229,16 @@ impl Directory {
         if let Some(group) = self.entry(scope.object).groups.get_mut(&scope.group) {
             group.end_lease(&scope.peer, mask);
         }
+    }
+
+    pub(crate) fn is_leased_to(&self, at: Place, peer: &Peer, now: Time) -> bool {
+        self.group(at.object, at.group()).is_some_and(|group| group.is_leased_to(peer, at.piece, now))
+    }
+
+    /// Returns the pieces that a peer is expected to get, and that it reads under a lease from this node.
+    pub(crate) fn coming_by_lease(&self, object: Object, peer: &Peer, now: Time) -> Pieces {
+        let coming = self.neighbours(object).get(peer).into_iter().flat_map(|other| other.coming.iter());
+        coming.filter(|piece| self.is_leased_to(object.at(*piece), peer, now)).collect()
     }
 
     pub(crate) fn is_leased(&self, at: Place, now: Time) -> bool {

@@ -10,6 +10,7 @@
 //! | `upload` | requests from peers: their queue, and those that wait for a download |
 //! | `directory` | holders, home nodes and leases |
 //! | `peers` | members, their health, lateness, backoff and quarantine |
+//! | `clock`, `second_read` | which peer is too slow; the read of the registry that races such a peer |
 //! | `timing` | measured delays and throughput, which lengthen the timeouts |
 //! | `registries` | backoff and prefetch budget towards registries |
 //! | `bulk` | the blobs whose requests may exceed the windows |
@@ -24,6 +25,7 @@ mod access;
 mod announcements;
 mod bulk;
 mod catalog;
+mod clock;
 mod compat;
 pub mod config;
 mod context;

@@ -7,6 +7,7 @@ use crate::context::Context;
 use crate::download::BUSY_RETRY;
 use crate::grid::{GROUP, PIECE};
 use crate::protocol::Origin;
+use crate::rules::Rule;
 use crate::time::Time;
 use crate::view::Peer;
 
@@ -131,7 +132,10 @@ impl Registries {
     /// Whether this node is in backoff, knows of no peer that is, and may let one try.
     pub(crate) fn has_trial_lease(&self, origin: &Origin, now: Time) -> bool {
         self.get(origin).is_some_and(|registry| {
-            registry.backoff > Some(now) && registry.trial_leases > 0 && registry.witnesses(now) == 0
+            Rule::TrialLeases.holds()
+                && registry.backoff > Some(now)
+                && registry.trial_leases > 0
+                && registry.witnesses(now) == 0
         })
     }
 

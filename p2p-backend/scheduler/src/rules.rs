@@ -33,6 +33,40 @@ pub(crate) enum Rule {
     Company,
     /// A peer that introduces unreachable peers is ignored.
     Introductions,
+    /// A peer that pauses again and again is passed over.
+    Stutter,
+    /// A peer that waits for its own source is timed by pings.
+    Pings,
+    /// The pace starts anew when the link of this node has slowed down.
+    PaceRestart,
+    /// The only late peer does not slow the pace by which it is judged.
+    PaceSuspect,
+    /// A late peer is raced with a second read of the registry.
+    Racing,
+    /// A peer whose registry has paused in the middle of a piece is not raced.
+    Pauses,
+    /// The only holder of a blob is raced even while other peers are late.
+    FirstHolder,
+    /// A peer that loses a race against its read leaves the registry to others.
+    Yielding,
+    /// Unused peers are asked beyond the window.
+    Spreading,
+    /// A node that the registry refuses lets a peer try.
+    TrialLeases,
+    /// The requests of a bulk transfer exceed the windows.
+    Widening,
+    /// A bulk transfer asks for new pieces although its window is full.
+    Frontier,
+    /// On fast links a bulk transfer sends only complete pieces.
+    WholePieces,
+    /// On very fast links a bulk transfer has twice the window.
+    DoubleWindow,
+    /// The next piece of a reader is hedged when it waits behind other waiting peers.
+    ChainHedge,
+    /// A stalled request is hedged.
+    StallHedge,
+    /// The next piece of a reader may exceed the window of the node.
+    Overtaking,
 }
 
 impl Rule {

@@ -9,15 +9,14 @@
 //! * A peer's piece is not cached, served or forwarded before its hash has matched.
 
 mod announcing;
-mod clock;
 mod distrust;
 mod leasing;
 mod racing;
 mod reading;
 mod requesting;
 mod serving;
+mod slow_peers;
 mod sources;
-
 mod unranged;
 mod wanting;
 mod widening;
@@ -30,6 +29,7 @@ use crate::access::{Access, AuthCache, PendingChecks};
 use crate::announcements::Announcements;
 use crate::bulk::BulkBlobs;
 use crate::catalog::{Blob, Catalog};
+use crate::clock::Clock;
 use crate::config::{Config, Trust};
 use crate::context::{Context, Timer};
 use crate::directory::Directory;
@@ -50,7 +50,6 @@ use crate::time::Time;
 use crate::tombstones::Tombstones;
 use crate::upload::Uploads;
 use crate::view::{Homes, Peer};
-use clock::Clock;
 pub use reading::MAX_READ_PIECES;
 
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
@@ -403,7 +402,8 @@ impl Scheduler {
     fn sample_throughput(&mut self, more: Option<u32>) {
         if let Some(took) = self.cx.timing.received(more, self.cx.now) {
             self.peers.health.sample_piece_time(took);
-            self.sample_pace(took);
+            let is_reading_registry = self.reads.iter().any(|read| read.receiving().is_some());
+            self.clock.sample_pace(&mut self.cx, &self.peers, took, is_reading_registry);
         }
     }
 

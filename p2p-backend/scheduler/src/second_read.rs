@@ -1,22 +1,24 @@
-//! When a node reads a piece of the registry although a peer is delivering it.
+//! A second read fetches a piece from the registry although a late peer is delivering it.
 //!
-//! A peer with a slow route, a slow registry and this node's own slow link all deliver alike. Only a race tells them apart. It ends as
-//! soon as it cannot be won clearly, so a lost one costs the registry a fraction of a piece.
+//! A peer with a slow route, a slow registry and this node's own slow link all look alike, and only a race tells them apart. The race
+//! ends as soon as it cannot be won clearly, so a lost race costs the registry only a fraction of a piece.
+
+mod rivals;
 
 use std::time::Duration;
 
 use crate::grid::PIECE;
-use crate::place::Place;
 use crate::port::RegistryReadId;
 use crate::time::Time;
 use crate::view::Peer;
+pub(crate) use rivals::{LATE, Rival, Rivals};
 
-/// A second read wins if it is so many times faster than all other sources together, for each receiver of its rival.
+/// To win, a second read must be this many times faster than all other sources together, for each receiver of its rival.
 const LEAD: u32 = 3;
-/// And if it takes less than this.
+/// A second read that takes this long has lost.
 const TIME_LIMIT: Duration = Duration::from_secs(1);
-/// A node that gets a piece in this time races no peer: 56 Mbit/s.
-const FAST_PIECE: Duration = Duration::from_millis(150);
+/// A node that gets a piece in this time (56 Mbit/s) races no peer.
+const GOOD_PIECE: Duration = Duration::from_millis(150);
 /// A node that has lost a race starts no other for this long, because the registry would send each raced piece twice.
 const PAUSE: Duration = Duration::from_secs(128);
 /// A peer that loses twice within this time has not mended its route.
@@ -25,22 +27,19 @@ const RELAPSE: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SecondRead {
     pub(crate) id: RegistryReadId,
-    pub(crate) at: Place,
-    pub(crate) rival: Peer,
-    /// The rival gets the piece from the registry itself.
-    pub(crate) is_upstream: bool,
+    pub(crate) rival: Rival,
     pub(crate) started: Time,
 }
 
-/// A node has one at a time.
+/// The race of a node. At most one is running.
 #[derive(Debug, Default)]
 pub(crate) struct SecondReads {
     running: Option<SecondRead>,
-    /// What all other sources have delivered since it began.
+    /// The bytes that all other sources have delivered since the race began.
     other_bytes: u64,
-    /// The time in which a peer was late, less what the bytes of all sources make up for.
+    /// The delay that a late peer has caused: the time of the wait, less the time that the arriving bytes were allowed to take.
     delay: Duration,
-    /// The nodes among which that peer may divide its link; zero if none is late.
+    /// The number of nodes among which the late peer may divide its link. It is zero if no peer is late.
     receivers: u32,
     not_before: Time,
     last_loser: Option<(Peer, Time)>,
@@ -53,16 +52,18 @@ impl SecondReads {
 
     pub(crate) fn advance(&mut self, time: Duration, receivers: u32) {
         self.receivers = receivers;
-        self.delay = if receivers > 0 { self.delay + time } else { self.delay.saturating_sub(time) };
+        if receivers > 0 {
+            self.delay += time;
+        }
     }
 
     pub(crate) fn is_in_crowd(&self) -> bool {
         self.receivers > 1
     }
 
-    /// Bytes have come from another source. `by_itself` is what a piece would take this node.
+    /// Records bytes from another source. `by_itself` is the time that a piece would take this node without the late peer.
     pub(crate) fn credit(&mut self, bytes: u32, by_itself: Duration) {
-        let allowed = FAST_PIECE.max(by_itself * self.lead());
+        let allowed = GOOD_PIECE.max(by_itself * self.lead());
         self.other_bytes += u64::from(bytes);
         self.delay = self.delay.saturating_sub(allowed * bytes / PIECE as u32);
     }
@@ -97,8 +98,8 @@ impl SecondReads {
         Some(read)
     }
 
-    /// Notes that a peer has lost, and returns whether it has just lost before.
-    pub(crate) fn has_relapsed(&mut self, peer: Peer, now: Time) -> bool {
+    /// Records that a peer has lost a race, and returns whether it had also lost the previous one a short time ago.
+    pub(crate) fn note_loser(&mut self, peer: Peer, now: Time) -> bool {
         self.last_loser.replace((peer, now)).is_some_and(|(last, at)| last == peer && now.since(at) < RELAPSE)
     }
 }

@@ -101,6 +101,10 @@ impl HolderDirectory {
         self.leases.iter().filter(|lease| lease.until > now).fold(Mask::NONE, |all, lease| all.or(lease.mask))
     }
 
+    pub(super) fn is_leased_to(&self, peer: &Peer, piece: u32, now: Time) -> bool {
+        self.leases.iter().any(|lease| lease.to == *peer && lease.until > now && lease.mask.has(piece))
+    }
+
     pub(super) fn expire_leases(&mut self, now: Time) {
         for lease in self.leases.extract_if(.., |lease| lease.until <= now) {
             self.entries.entry(lease.to).and_modify(|entry| entry.coming = entry.coming.without(lease.mask));

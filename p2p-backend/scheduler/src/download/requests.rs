@@ -180,6 +180,10 @@ impl OutgoingRequest {
         self.times.sent
     }
 
+    pub(crate) fn last_heard(&self) -> Time {
+        self.times.heard
+    }
+
     pub(crate) fn expects(&self, piece: u32) -> bool {
         group_of(piece) == self.scope.group && self.mask.has(piece)
     }

@@ -1,7 +1,7 @@
 //! How much longer than necessary each peer has made this node wait, and which peers are passed over for that.
 //!
 //! Waiting for a peer adds to its *debt*, and its bytes pay that off. The debt outlives requests and blobs, so many short delays count
-//! like a long one. No message but bytes lowers it.
+//! like a long one. Keepalives and other messages do not lower it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,21 +11,21 @@ use crate::view::Peer;
 
 /// How long a peer is passed over the first time.
 const FIRST_BACKOFF: Duration = Duration::from_secs(10);
-/// The same in a bulk transfer, which would take gigabytes from the registry because of one pause of a holder's disk.
+/// A bulk transfer returns to the peer sooner, or one pause of a holder's disk would cost the registry gigabytes.
 const FIRST_BULK_BACKOFF: Duration = Duration::from_secs(2);
-/// Each relapse doubles the time, up to this.
+/// Each time that a peer is late again, it is passed over for twice as long, up to this limit.
 const MAX_BACKOFF: Duration = Duration::from_secs(160);
 /// A peer that was not late for this long after its backoff starts anew.
 const MEMORY: Duration = Duration::from_secs(300);
-/// The same in a bulk transfer, which finds a slow peer out at once, and lasts long enough for several pauses of a healthy one.
+/// A bulk transfer forgets sooner, because it lasts long enough to meet several pauses of a healthy peer.
 const BULK_MEMORY: Duration = Duration::from_secs(10);
 /// While a peer is not waited for, its debt falls this many times more slowly than it rises.
 const DECAY: u32 = 4;
 const PING_INTERVAL: Duration = Duration::from_millis(500);
-/// Two long pauses are a stutter, and so are three short ones.
+/// These weights make two long pauses a stutter, and also three short ones.
 const LONG_PAUSE: u32 = 3;
 const SHORT_PAUSE: u32 = 2;
-/// The longest time between them.
+/// Pauses add up to a stutter only if they follow each other within this time.
 const STUTTER: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy)]
@@ -53,7 +53,7 @@ pub(crate) struct Lateness {
 }
 
 impl Lateness {
-    /// Time has passed, in which this node has waited for these peers.
+    /// Adds `time` to the debt of the awaited peers, and lets the debt of all others decay.
     pub(crate) fn advance(&mut self, awaited: &BTreeSet<Peer>, time: Duration) {
         self.debts.retain(|peer, debt| {
             if !awaited.contains(peer) {
@@ -75,8 +75,8 @@ impl Lateness {
         self.debts.values().filter(|debt| **debt >= least).count()
     }
 
-    /// Whether a ping is due; it counts as sent then.
-    pub(crate) fn takes_ping(&mut self, peer: Peer, now: Time) -> bool {
+    /// Records a ping to a peer and returns true, unless the last one was sent too recently.
+    pub(crate) fn reserve_ping(&mut self, peer: Peer, now: Time) -> bool {
         self.pings.retain(|_, sent| now.since(*sent) < PING_INTERVAL);
         *self.pings.entry(peer).or_insert(now) == now
     }
@@ -85,8 +85,8 @@ impl Lateness {
         self.debts.entry(peer).and_modify(|debt| *debt = debt.saturating_sub(time));
     }
 
-    /// Notes a peer's silence, and returns whether such pauses follow each other. The debt of a long one is forgiven.
-    pub(crate) fn stutters(&mut self, peer: Peer, began: Time, is_long: bool, now: Time) -> bool {
+    /// Records that a peer has been silent since `began`. A long pause clears its debt, because the timeout for silence deals with that pause.
+    pub(crate) fn note_pause(&mut self, peer: Peer, began: Time, is_long: bool, now: Time) {
         self.pauses.retain(|_, pause| now.since(pause.noticed) < STUTTER);
         if is_long {
             self.debts.remove(&peer);
@@ -98,7 +98,11 @@ impl Lateness {
         };
         let weight = if is_long { LONG_PAUSE } else { SHORT_PAUSE };
         self.pauses.insert(peer, Pause { began, noticed: now, weight, earlier });
-        earlier.saturating_add(weight) >= 2 * LONG_PAUSE
+    }
+
+    /// Whether the last pause of a peer has closely followed others.
+    pub(crate) fn stutters(&self, peer: &Peer) -> bool {
+        self.pauses.get(peer).is_some_and(|pause| pause.earlier.saturating_add(pause.weight) >= 2 * LONG_PAUSE)
     }
 
     pub(crate) fn pass_over(&mut self, peer: Peer, is_bulk: bool, now: Time) {
@@ -117,7 +121,7 @@ impl Lateness {
         self.backoffs.keys().filter(|peer| self.is_passed_over(peer, now)).count()
     }
 
-    /// The peers that are passed over are needed after all, and are asked for a while however slow they are.
+    /// Lets the peers that are passed over be asked again for a while, however slow they are.
     pub(crate) fn recall(&mut self, now: Time) {
         for backoff in self.backoffs.values_mut().filter(|backoff| backoff.until > now) {
             backoff.is_recalled = true;

@@ -8,7 +8,7 @@ use crate::download::{Accepts, Backoff, Download, Mandate, RETRY};
 use crate::grid::{GROUP, Mask, Object};
 use crate::place::{Place, Scope};
 use crate::port::{IncomingId, OutgoingId};
-use crate::protocol::{Frame, Holder, HolderUpdate, Origin, PASSES_OVER, RequestMode, Urgency};
+use crate::protocol::{Frame, Holder, HolderUpdate, PASSES_OVER, RequestMode, Urgency};
 use crate::scheduler::Scheduler;
 use crate::sole_reader::RECENT;
 use crate::time::Time;
@@ -37,7 +37,7 @@ impl Scheduler {
         self.has_credential(at) || (registry_answers && self.seems_public(object) && !self.is_unranged(object))
     }
 
-    /// The registry refuses this node. The idlest waiting peer that can read gets a lease; without one all are dismissed.
+    /// Leases a piece to the least loaded waiting peer that can read it. If no waiting peer can, all of them are dismissed.
     pub(super) fn lease_to_waiter(&mut self, at: Place) {
         let leased = self.directory.live_leases(at.object, at.group(), self.cx.now);
         let able = self.uploads.waiters(at).filter(|(_, request)| request.can_read).min_by_key(|(_, request)| {
@@ -55,7 +55,7 @@ impl Scheduler {
                 self.grant_lease(id, scope, mask);
                 self.uploads.close_if_done(&mut self.cx, id);
                 // A healthy home node fetches copies, or the first of many readers would hold the only ones.
-                // In a small cluster that reader can supply all others.
+                // In a small cluster the copies are not needed, because that one reader can supply all other nodes.
                 let is_small = self.peers.view().members().len() <= self.cx.config.uploads;
                 if self.is_unfit(at.object) || (is_small && !self.downloads.is(at, Download::has_readers)) {
                     self.refer_waiters(scope, mask);
@@ -98,36 +98,21 @@ impl Scheduler {
         }
     }
 
-    /// The registry is out of this node's reach. Returns whether a waiting peer reads a piece instead.
-    pub(super) fn leave_to_waiter(&mut self, at: Place) -> bool {
-        let can_read = self.uploads.waiters(at).any(|(_, request)| request.can_read)
-            && self
-                .downloads
-                .is(at, |download| download.accepts() == Accepts::AnyPeer && download.lease_from().is_none());
-        if can_read {
-            self.lease_to_waiter(at);
-        }
-        can_read
+    /// Whether a peer that waits for a piece could read it in place of this node.
+    pub(super) fn can_leave_to_waiter(&self, at: Place) -> bool {
+        let may_lease = |download: &Download| download.accepts() == Accepts::AnyPeer && download.lease_from().is_none();
+        self.uploads.waiters(at).any(|(_, request)| request.can_read) && self.downloads.is(at, may_lease)
     }
 
-    /// The same during a backoff, as far as its budget allows: a limit by address or a broken proxy concerns this node alone.
-    pub(super) fn lease_on_trial(&mut self, at: Place, origin: &Origin) -> bool {
-        let leases = self.registries.has_trial_lease(origin, self.cx.now)
-            && self.downloads.is(at, |download| download.urgency() == Urgency::Demand)
-            && self.leave_to_waiter(at);
-        if leases {
-            self.registries.take_trial_lease(origin);
-        }
-        leases
-    }
-
-    /// Precedes a report's change of the directory. Leased pieces in it show that the registry serves other nodes.
+    /// Allows more trial leases if a report has leased pieces, which shows that the registry serves other nodes.
+    ///
+    /// It must be called before the report changes the directory.
     pub(super) fn credit_trial_leases(&mut self, update: &HolderUpdate) {
         let now = self.cx.now;
         let origin = self.catalog.origin(update.object);
         if self.registries.has_failed(origin, now) {
             let read = self.directory.live_leases(update.object, update.group, now).and(update.have);
-            // Twice as many, so that blobs of one piece do not go one by one.
+            // Each piece earns two leases, or blobs of one piece would be leased one after the other.
             self.registries.add_trial_leases(origin, 2 * read.len());
             self.downloads.wake_all();
         }
@@ -181,7 +166,7 @@ impl Scheduler {
         let now = self.cx.now;
         let is_first_home = self.is_first_home(object.at(group * GROUP));
         let is_home = is_first_home || below == PASSES_OVER;
-        // It has followed a referral to a slow peer, from which this node would get the pieces no faster.
+        // Such a requester has followed a referral to a slow peer, from which this node would get the pieces no faster.
         let passes_holder_over = is_first_home && below == PASSES_OVER && mode == RequestMode::NoReferral;
         let would_ask_slow_home = below == PASSES_OVER && !self.has_judged_home(object.at(group * GROUP));
         let slow_home = self.homes(object, group).zone.first().copied().filter(|_| would_ask_slow_home);
@@ -194,11 +179,20 @@ impl Scheduler {
             idle.collect::<Vec<_>>().into_iter().for_each(|at| self.abandon_unless_needed(at));
         }
         let is_free = |at: Place| self.downloads.is(at, Download::is_queued) || self.downloads.get(at).is_none();
-        let may_lease = (mode == RequestMode::Home || passes_holder_over || would_ask_slow_home) && !is_held && is_home && !missing.is_empty() && self.usable(&peer)
-&& !self.is_unranged(object) && !(self.peers.is_newcomer(&self.cx) && self.peers.awaits_reports(&self.cx))
-&& scope.places(missing).all(|at| is_free(at) && !self.directory.is_leased(at, now) )
-// A registry in backoff gets requests from one home node, not from each reader.
-&& self.registries.backoff(self.catalog.origin(object), now).is_none();
+        let accepts_lease = mode == RequestMode::Home || passes_holder_over || would_ask_slow_home;
+        let lacks_reports = self.peers.is_newcomer(&self.cx) && self.peers.awaits_reports(&self.cx);
+        let has_no_source = !is_held
+            && !missing.is_empty()
+            && scope.places(missing).all(|at| is_free(at) && !self.directory.is_leased(at, now));
+        // During a backoff the registry gets requests from one home node, and not from each reader.
+        let is_in_backoff = self.registries.backoff(self.catalog.origin(object), now).is_some();
+        let may_lease = is_home
+            && accepts_lease
+            && has_no_source
+            && self.usable(&peer)
+            && !self.is_unranged(object)
+            && !lacks_reports
+            && !is_in_backoff;
         let load = self.peers.health.load(&peer, now);
         let is_faster = if self.is_unfit(object) {
             load < 2 * self.cx.config.backlog
@@ -220,7 +214,7 @@ impl Scheduler {
         home.is_some_and(|home| {
             !self.usable(&home)
                 || (self.peers.health.last_delivery(&home) + RECENT > self.cx.now
-                    && self.peers.lateness.debt(&home) < self.patience() / 4)
+                    && self.peers.lateness.debt(&home) < self.clock.patience(&self.cx) / 4)
         })
     }
 
@@ -261,7 +255,7 @@ impl Scheduler {
         }
     }
 
-    /// The home node then looks for another reader at once.
+    /// Gives a lease back, so that the home node looks for another reader at once.
     pub(super) fn return_lease(&mut self, at: Place) {
         if let Some(home) = self.downloads.get_mut(at).and_then(Download::end_lease) {
             self.report(home, [((at.object, at.group()), false)]);

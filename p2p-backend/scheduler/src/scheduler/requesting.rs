@@ -185,10 +185,12 @@ impl Scheduler {
         }
         match frame {
             Frame::Pending { depth, retry_after, .. } => {
+                // A lease holder that may yet be refused announces a greater depth, although it reads the registry.
+                let holds_lease = scope.places(mask).any(|at| self.directory.is_leased_to(at, &scope.peer, now));
                 if let Some(request) = self.requests.get_mut(id) {
                     request.promise = match depth {
                         None => Promise::Queued,
-                        Some(0) if retry_after <= HELD_UP => Promise::Reading,
+                        Some(depth) if (depth == 0 || holds_lease) && retry_after <= HELD_UP => Promise::Reading,
                         Some(_) => Promise::Relaying,
                     };
                     if retry_after == HELD_UP {
@@ -257,7 +259,7 @@ impl Scheduler {
         let max_wait = self.cx.timing.pieces(CHAIN_PIECES).max(self.cx.config.peer_timeout);
         let is_late =
             self.downloads.is(at, |download| download.progress.elapsed(now) > max_wait) && self.downloads.is_next(at);
-        if is_late && depth > Some(0) && !has_trouble {
+        if is_late && depth > Some(0) && !has_trouble && Rule::ChainHedge.holds() {
             self.downloads.set_hedge(at, true);
             self.downloads.wake(at.object);
         } else if has_trouble || self.requests.get(id).is_some_and(|request| !request.is_stalled(&self.cx)) {
@@ -444,7 +446,7 @@ impl Scheduler {
                 if unanswered && scope.places(mask).any(|at| self.downloads.get(at).is_some()) {
                     self.cx.emit(Command::Count(Incident::Hedge));
                 }
-                for at in scope.places(mask).filter(|_| unanswered || stalled) {
+                for at in scope.places(mask).filter(|_| unanswered || (stalled && Rule::StallHedge.holds())) {
                     self.downloads.set_hedge(at, true);
                     self.downloads.wake(at.object);
                 }

@@ -7,7 +7,7 @@ use super::leasing::lessor_depth;
 use crate::access::Access;
 use crate::context::Timer;
 use crate::download::{Accepts, Source};
-use crate::grid::{Mask, Object, PIECE, Pieces};
+use crate::grid::{Mask, Object, PIECE};
 use crate::place::{Place, Scope};
 use crate::port::{Command, Incident, IncomingId, Order};
 use crate::protocol::{Frame, HaveMap, Holder, PASSES_OVER, PieceRequest, RequestMode, Size, Urgency};
@@ -30,7 +30,7 @@ impl Scheduler {
         let (scope, now) = (Scope { peer, object, group, mode }, self.cx.now);
         self.peers.health.contacted_by(&peer, now);
         if mode == RequestMode::CachedOnly && request.below == PASSES_OVER {
-            self.lost_race(object);
+            self.concede_race(object);
         }
         let as_keeper = self.is_asked_as_keeper(scope);
         let as_home = as_keeper || (scope.is_to_home() && self.may_be_home(scope));
@@ -45,6 +45,10 @@ impl Scheduler {
             return self.cx.emit(Command::Close { incoming });
         }
         self.uploads.accept(incoming, scope, &request, now);
+        if as_home {
+            // A peer that asks for pieces that are leased to it has given them up, and would wait for itself until the lease expires.
+            self.directory.end_lease(scope, missing);
+        }
         self.note_requester(peer, request);
         if is_bulk {
             self.bulk.mark_for_peer(object, now);
@@ -101,12 +105,14 @@ impl Scheduler {
             blob.offer_origin(&request.origin, false);
         }
         let have = blob.bound(request.have);
+        // Older predictions are dropped, but this node must still be able to wait at the peer for what it has leased to it.
+        let coming = self.directory.coming_by_lease(request.object, &peer, now);
         let neighbours = self.directory.neighbours_mut(request.object);
         if neighbours.get(&peer).is_some_and(|before| have.len() > before.have.len()) {
             self.peers.health.made_progress(&peer, self.cx.config.deadline * 2, now);
         }
         let neighbour = neighbours.entry(&self.cx, peer);
-        (neighbour.have, neighbour.coming) = (have, Pieces::new());
+        (neighbour.have, neighbour.coming) = (have, coming);
         // A home node that looks for replicas is no reader.
         if request.mode != RequestMode::CachedOnly {
             neighbour.read_at = Some(now);
@@ -164,8 +170,6 @@ impl Scheduler {
 
     fn answer_as_home(&mut self, id: IncomingId, mut mask: Mask, missing: Mask) {
         let Some(&IncomingRequest { scope, urgency, below, can_read, .. }) = self.uploads.get(id) else { return };
-        // A peer that asks for pieces that are leased to it has given them up, and would wait for itself until the lease expires.
-        self.directory.end_lease(scope, missing);
         let cached = mask.without(missing);
         if scope.mode == RequestMode::Home {
             mask = mask.without(self.refer(id, scope, below, cached, missing));

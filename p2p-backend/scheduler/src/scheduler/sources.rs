@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::context::Timer;
 use crate::directory::WAITING_COST;
 use crate::download::{Accepts, BUSY_RETRY, Backoff, Download, Mandate, Provenance, RETRY, Source};
-
+use crate::grid::Object;
 use crate::place::Place;
 use crate::port::{Command, Credential, Failure, Incident};
 use crate::protocol::{Origin, RequestMode, Urgency};
@@ -19,32 +19,62 @@ use crate::sole_reader::RECENT;
 use crate::time::Time;
 use crate::view::{Homes, Peer};
 
-/// Peers that a home node asks for a replica.
+/// A home node asks this many peers for a replica.
 const REPLICA_CANDIDATES: usize = 4;
-/// The same for a node that reads in place of the home node, to which no holder has reported.
+/// A node that reads in place of the home node asks more peers, because no holder has reported to it.
 const TAKEOVER_CANDIDATES: usize = 32;
-/// Busy replies after which a node that peers take for the home node acts as one.
+/// A node that peers take for the home node acts as one after this many busy replies from its own home node.
 const BUSY_UNTIL_STAND_IN: u32 = 2;
-/// Busy replies after which, given half a deadline, the next home node is asked.
+/// The next home node is asked after this many busy replies, once half of the deadline has passed.
 const BUSY_UNTIL_NEXT_HOME: u32 = 8;
-/// Busy replies without a holder, two seconds of them, after which a home node is passed over however slow the pieces have been.
+/// It is also asked after this many busy replies that name no holder, which takes two seconds on any link.
 const REFUSALS_UNTIL_NEXT_HOME: u32 = 16;
 /// Prefetch falls back to the registry so many times later, because home nodes take turns.
 const PREFETCH_FALLBACK_FACTOR: u32 = 5;
 /// How long a backoff that peers reported delays a download.
 const REPORTED_BACKOFF_TTL: Duration = Duration::from_secs(10);
 
+/// What is to be done for a download.
 #[derive(Debug)]
 enum Plan {
+    /// The peer is asked for the piece.
     Request(Peer, RequestMode),
-    /// These peers are asked for replicas meanwhile.
-    Read(Origin, Credential, Vec<Peer>),
-    /// These peers are asked for replicas first.
+    /// The next upstream is read, and the candidates are asked for replicas meanwhile.
+    Read(UpstreamRead),
+    /// The next upstream is read because peers have made no progress.
+    FallBack(UpstreamRead),
+    /// These peers are asked for replicas before anything is read.
     Search(Vec<Peer>),
-    /// The home node is asked meanwhile whether the piece has other readers.
+    /// The registry is read, and the home node is asked meanwhile whether the piece has other readers.
     ReadSpeculatively(Origin, Credential, Peer),
+    /// A waiting peer reads the piece, because this node has a bad route to the registry.
+    Lease,
+    /// A waiting peer reads the piece, to find out whether this registry refuses only this node.
+    LeaseOnTrial(Origin),
+    /// This node has no credential, so a waiting peer that has one reads the piece. An overdue download fails then.
+    SeekCredential {
+        is_overdue: bool,
+    },
+    /// The download waits for the end of a backoff, or for the turn of its prefetch.
+    WaitForRegistry(Time),
+    /// The download waits until a peer may be asked.
     Wait(Time),
     Fail(Failure),
+}
+
+#[derive(Debug)]
+struct UpstreamRead {
+    origin: Origin,
+    credential: Credential,
+    /// The peers that may have a replica.
+    candidates: Vec<Peer>,
+}
+
+impl Plan {
+    /// Whether it gives the download no source.
+    fn is_wait(&self) -> bool {
+        matches!(self, Self::Wait(_) | Self::WaitForRegistry(_) | Self::SeekCredential { is_overdue: false })
+    }
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -57,40 +87,15 @@ enum HomeLookup {
 impl Scheduler {
     /// Gives a download a source, or lets it wait or fail.
     pub(super) fn find_source(&mut self, at: Place, hedges: bool) {
+        self.prepare(at);
         if let Some(plan) = self.plan(at) {
             self.execute(plan, at, hedges);
         }
     }
 
-    fn execute(&mut self, plan: Plan, at: Place, hedges: bool) {
-        match plan {
-            Plan::Request(peer, mode) => self.request(at, peer, mode, false),
-            Plan::Read(origin, credential, candidates) => {
-                candidates.iter().for_each(|peer| self.request(at, *peer, RequestMode::CachedOnly, false));
-                // A new home node waits for their answers: a registry that is nearer than they are would always win.
-                let has_lease = self.downloads.is(at, |download| download.lease_from().is_some());
-                if candidates.is_empty() || hedges || has_lease || !self.peers.awaits_reports(&self.cx) {
-                    self.read(at, origin, credential);
-                }
-            }
-            Plan::Search(candidates) => {
-                candidates.iter().for_each(|peer| self.request(at, *peer, RequestMode::CachedOnly, false));
-            }
-            Plan::ReadSpeculatively(origin, credential, home) => {
-                self.request(at, home, RequestMode::Home, true);
-                self.read(at, origin, credential);
-            }
-            Plan::Wait(until) => {
-                self.downloads.update(at, Download::wait_for_peers);
-                self.cx.set_timer(until, Timer::Retry(at.object));
-            }
-            Plan::Fail(why) => self.fail(at, why),
-        }
-    }
-
-    /// None if the download has ended, or keeps its one source.
-    fn plan(&mut self, at: Place) -> Option<Plan> {
-        let (now, object) = (self.cx.now, at.object);
+    /// Brings the state of a download up to date, and ends the download if nothing wants it.
+    fn prepare(&mut self, at: Place) {
+        let now = self.cx.now;
         if self.downloads.is(at, Download::is_unwanted) {
             self.abandon(at);
         }
@@ -99,46 +104,105 @@ impl Scheduler {
         if self.uploads.waiters(at).next().is_none() {
             self.downloads.update(at, Download::release_depth);
         }
-        let download = self.downloads.get(at)?;
-        if download.urgency() == Urgency::Demand {
+        if self.downloads.is(at, |download| download.urgency() == Urgency::Demand) {
             self.bulk.note_demand(now);
         }
+    }
+
+    fn execute(&mut self, plan: Plan, at: Place, hedges: bool) {
+        let soon = self.cx.now + BUSY_RETRY;
+        match plan {
+            Plan::Request(peer, mode) => self.request(at, peer, mode, false),
+            Plan::Read(read) => self.read_beside_search(at, read, hedges),
+            Plan::FallBack(read) => {
+                self.cx.emit(Command::Count(Incident::RegistryFallback));
+                if let Some(download) = self.downloads.get_mut(at) {
+                    download.mandate.get_or_insert(Mandate::Fallback);
+                }
+                self.read_beside_search(at, read, hedges);
+            }
+            Plan::Search(candidates) => self.search(at, &candidates),
+            Plan::ReadSpeculatively(origin, credential, home) => {
+                self.request(at, home, RequestMode::Home, true);
+                self.read(at, origin, credential);
+            }
+            Plan::Lease | Plan::SeekCredential { is_overdue: false } => {
+                self.lease_to_waiter(at);
+                self.wait(at, soon);
+            }
+            Plan::LeaseOnTrial(origin) => {
+                self.lease_to_waiter(at);
+                self.registries.take_trial_lease(&origin);
+                self.wait(at, soon);
+            }
+            Plan::SeekCredential { is_overdue: true } => {
+                self.lease_to_waiter(at);
+                if self.downloads.get(at).is_some() {
+                    self.fail(at, Failure::Refused);
+                }
+            }
+            Plan::WaitForRegistry(until) => {
+                self.downloads.update(at, Download::wait_for_registry);
+                self.wait(at, until);
+            }
+            Plan::Wait(until) => self.wait(at, until),
+            Plan::Fail(why) => self.fail(at, why),
+        }
+    }
+
+    fn read_beside_search(&mut self, at: Place, read: UpstreamRead, hedges: bool) {
+        self.search(at, &read.candidates);
+        // A new home node waits for the answers of the candidates, because a registry that is nearer than they are would always win.
+        let has_lease = self.downloads.is(at, |download| download.lease_from().is_some());
+        if read.candidates.is_empty() || hedges || has_lease || !self.peers.awaits_reports(&self.cx) {
+            self.read(at, read.origin, read.credential);
+        }
+    }
+
+    fn search(&mut self, at: Place, candidates: &[Peer]) {
+        for peer in candidates {
+            self.request(at, *peer, RequestMode::CachedOnly, false);
+        }
+    }
+
+    /// Plans a download again at that time, unless it has ended.
+    fn wait(&mut self, at: Place, until: Time) {
+        if self.downloads.get(at).is_some() {
+            self.downloads.update(at, Download::wait_for_peers);
+            self.cx.set_timer(until, Timer::Retry(at.object));
+        }
+    }
+
+    /// Decides what is to be done for a download. It returns `None` if the download has ended, or keeps its one source.
+    ///
+    /// Planning emits no command and changes no download. It needs `&mut self` for cached rankings and for random choices.
+    fn plan(&mut self, at: Place) -> Option<Plan> {
+        let (now, object) = (self.cx.now, at.object);
+        let download = self.downloads.get(at)?;
         let is_relayed = download.mandate == Some(Mandate::Relayed);
         let asks_mirror =
             Provenance::of(download.next_upstream(&self.cx.config), &self.cx.config) == Provenance::UntrustedMirror;
-        let (accepts, not_before, has_lease) =
-            (download.accepts(), download.attempts.not_before, download.lease_from().is_some());
-        // The home node of a zone that cannot read a leased piece passes the lease on.
-        let passes_lease = has_lease && (self.directory.is_leased(at, now) || self.credential_for(at).is_none());
-        let must_read = accepts == Accepts::RegistryOnly || self.is_alone(object) || (has_lease && !passes_lease);
-        let factor = match download.urgency() {
-            _ if self.is_slow_to_come(object) => UNRANGED_TIMEOUT_FACTOR,
-            Urgency::Prefetch => PREFETCH_FALLBACK_FACTOR,
-            Urgency::Demand => 1,
-        };
+        let takes_any_peer = download.accepts() == Accepts::AnyPeer;
+        let not_before = download.attempts.not_before;
         let hedges = download.wants_hedge();
         if hedges && download.read().is_some() {
-            return self
-                .best_holder(at)
-                .filter(|_| accepts == Accepts::AnyPeer)
-                .map(|holder| Plan::Request(holder, RequestMode::Holder));
+            let holder = self.best_holder(at)?;
+            return takes_any_peer.then_some(Plan::Request(holder, RequestMode::Holder));
         }
-        // A request has its own timeouts.
-        let is_overdue = !hedges && download.progress.is_overdue(self.fallback_after() * factor, now);
-        // One read at a time: lateness is no evidence, and all nodes may be late together.
-        if must_read || (is_overdue && self.reads.fallbacks() == 0) {
-            let plan = if must_read {
-                let candidates = self.candidates_under_lease(at);
-                self.plan_read(at, candidates)
-            } else {
-                self.plan_takeover(at)
-            }?;
-            if is_overdue && self.has_peers() && matches!(plan, Plan::Read(..)) && !self.is_first_home(at) {
-                self.cx.emit(Command::Count(Incident::RegistryFallback));
-                self.downloads.get_mut(at)?.mandate.get_or_insert(Mandate::Fallback);
-            }
-            if must_read || !matches!(plan, Plan::Wait(_)) {
-                return Some(plan);
+        let has_lease = download.lease_from().is_some() && !self.passes_lease_on(at);
+        let must_read = download.accepts() == Accepts::RegistryOnly || self.is_alone(object) || has_lease;
+        // A download that hedges has a request open, and that request has timeouts of its own.
+        let is_overdue = !hedges && self.is_overdue(object, download);
+        if must_read {
+            let candidates = self.candidates_under_lease(at);
+            let plan = self.plan_read(at, candidates)?;
+            return Some(if is_overdue { self.mark_fallback(at, plan) } else { plan });
+        }
+        // A node falls back with one read at a time, because all nodes may be late together.
+        if is_overdue && self.reads.fallbacks() == 0 {
+            let plan = self.plan_takeover(at)?;
+            if !plan.is_wait() {
+                return Some(self.mark_fallback(at, plan));
             }
         }
         if self.catalog.get(object).registry.spooled_until > now {
@@ -147,40 +211,71 @@ impl Scheduler {
         if not_before > now {
             return Some(Plan::Wait(not_before));
         }
-        if accepts == Accepts::AnyPeer
-            && let Some(holder) = self.best_holder(at)
-        {
+        if takes_any_peer && let Some(holder) = self.best_holder(at) {
             return Some(Plan::Request(holder, RequestMode::Holder));
-        }
-        if hedges && !is_relayed && !asks_mirror {
-            return self.plan_hedge(at);
         }
         if asks_mirror || is_relayed {
             let candidates = if is_relayed { self.replica_candidates(at) } else { Vec::new() };
             return self.plan_read(at, candidates);
         }
+        if hedges {
+            return self.plan_hedge(at);
+        }
         if let Some(deadline) = self.peers.view_deadline(&self.cx) {
             return if now < deadline { Some(Plan::Wait(deadline)) } else { self.plan_read(at, Vec::new()) };
         }
-        let home = if passes_lease { HomeLookup::ThisNode } else { self.find_home(at)? };
-        let has_no_home = home == HomeLookup::ThisNode || self.downloads.get(at)?.attempts.home_refusals > 0;
-        if has_no_home && !has_lease && self.are_readers_refused(at) && self.holder_available_at(at).is_none() {
+        self.plan_without_holder(at)
+    }
+
+    /// Decides for a piece of which no holder can be asked now: the home node supplies it, which may be this node.
+    fn plan_without_holder(&mut self, at: Place) -> Option<Plan> {
+        let passes_lease_on = self.passes_lease_on(at);
+        let home = if passes_lease_on { HomeLookup::ThisNode } else { self.find_home(at)? };
+        let download = self.downloads.get(at)?;
+        let takes_any_peer = download.accepts() == Accepts::AnyPeer;
+        let has_no_home = home == HomeLookup::ThisNode || download.attempts.home_refusals > 0;
+        if has_no_home && !passes_lease_on && self.are_readers_refused(at) && self.holder_available_at(at).is_none() {
             return self.plan_refused(at);
         }
         match home {
-            HomeLookup::Peer(home) => self.plan_home_request(at, home),
-            HomeLookup::NotBefore(until) => Some(Plan::Wait(until)),
-            HomeLookup::ThisNode if accepts != Accepts::AnyPeer => self.plan_read(at, Vec::new()),
-            HomeLookup::ThisNode => self.holder_available_at(at).map(Plan::Wait).or_else(|| {
-                if passes_lease {
-                    self.plan_read(at, Vec::new())
-                } else if self.is_first_home(at) {
-                    let candidates = self.replica_candidates(at);
-                    self.plan_read(at, candidates)
-                } else {
-                    self.plan_takeover(at)
-                }
-            }),
+            HomeLookup::Peer(home) => return self.plan_home_request(at, home),
+            HomeLookup::NotBefore(until) => return Some(Plan::Wait(until)),
+            HomeLookup::ThisNode if !takes_any_peer => return self.plan_read(at, Vec::new()),
+            HomeLookup::ThisNode => {}
+        }
+        if let Some(until) = self.holder_available_at(at) {
+            Some(Plan::Wait(until))
+        } else if passes_lease_on {
+            self.plan_read(at, Vec::new())
+        } else if self.is_first_home(at) {
+            let candidates = self.replica_candidates(at);
+            self.plan_read(at, candidates)
+        } else {
+            self.plan_takeover(at)
+        }
+    }
+
+    /// Whether this node has a lease for a piece that it cannot read itself. The home node of a zone then passes the lease on.
+    fn passes_lease_on(&self, at: Place) -> bool {
+        self.downloads.is(at, |download| download.lease_from().is_some())
+            && (self.directory.is_leased(at, self.cx.now) || self.credential_for(at).is_none())
+    }
+
+    /// Whether a download has been without progress for so long that it falls back to the registry.
+    fn is_overdue(&self, object: Object, download: &Download) -> bool {
+        let factor = match download.urgency() {
+            _ if self.is_slow_to_come(object) => UNRANGED_TIMEOUT_FACTOR,
+            Urgency::Prefetch => PREFETCH_FALLBACK_FACTOR,
+            Urgency::Demand => 1,
+        };
+        download.progress.is_overdue(self.fallback_after() * factor, self.cx.now)
+    }
+
+    /// Marks the read of an overdue download as a fallback, unless this node would have read the piece in any case.
+    fn mark_fallback(&mut self, at: Place, plan: Plan) -> Plan {
+        match plan {
+            Plan::Read(read) if self.has_peers() && !self.is_first_home(at) => Plan::FallBack(read),
+            plan => plan,
         }
     }
 
@@ -194,12 +289,17 @@ impl Scheduler {
         self.downloads.is(at, Download::has_readers) && self.accesses(at).all(is_revoked)
     }
 
-    /// Only a replica or another credential can help. Without them the readers fail at once: they may have other sources.
+    /// Decides for readers that the registry has refused. Only a replica or another credential can help them.
+    ///
+    /// If there is neither, the readers fail at once, because their callers may have other sources.
     fn plan_refused(&mut self, at: Place) -> Option<Plan> {
         let plan = self.plan_takeover(at)?;
-        let may_be_read =
-            self.credential_for(at).is_some() || self.has_credential(at) || self.directory.is_leased(at, self.cx.now);
-        Some(if matches!(plan, Plan::Wait(_)) && !may_be_read { Plan::Fail(Failure::Refused) } else { plan })
+        Some(if plan.is_wait() && !self.can_be_read(at) { Plan::Fail(Failure::Refused) } else { plan })
+    }
+
+    /// Whether this node, a waiting peer or a lease holder has a credential for a piece.
+    pub(super) fn can_be_read(&self, at: Place) -> bool {
+        self.credential_for(at).is_some() || self.has_credential(at) || self.directory.is_leased(at, self.cx.now)
     }
 
     /// Returns how long a download may be without progress.
@@ -207,7 +307,9 @@ impl Scheduler {
         self.cx.config.registry_fallback_after + self.cx.timing.message_slack(self.cx.now)
     }
 
-    /// No holder is left to hedge with. Nothing here reads a piece that a slow peer has read already.
+    /// Decides for a download that wants a second source and has no holder left to ask.
+    ///
+    /// It avoids the registry, because the slow peer has probably read the piece already.
     fn plan_hedge(&mut self, at: Place) -> Option<Plan> {
         let (is_home, homes) = (self.is_first_home(at), self.homes(at.object, at.group()));
         let download = self.downloads.get(at)?;
@@ -237,7 +339,7 @@ impl Scheduler {
             let neighbours = self.directory.neighbours(at.object).iter().map(|(peer, _)| *peer);
             for peer in self.directory.holders(at).copied().chain(homes.all).chain(neighbours) {
                 let waits = self.uploads.waiters(at).any(|(_, request)| request.scope.peer == peer);
-                // A busy peer sends a replica all the same.
+                // A busy peer still sends a replica, so only a peer that has failed is left out.
                 let has_failed =
                     matches!(download.attempts.backoff(&peer), Some(Backoff::Failed(until)) if until > self.cx.now);
                 let suits = peer != self.peers.me
@@ -266,13 +368,13 @@ impl Scheduler {
             && is_new
             && download.urgency() == Urgency::Demand
             && !download.for_peers
-            // The home node has to admit it.
+            // The reads of a bulk transfer need the permission of the home node.
             && !self.bulk.is_wide(at.object, now)
-            // Otherwise the home node gives no lease, and reads too.
+            // A home node gives no lease to a busy node, and would read the piece too.
             && self.stated_backlog(at.object, RequestMode::Home) == 0
             && !self.is_unranged(at.object)
             && self.can_take_lease(at)
-            && let Plan::Read(origin, credential, _) = self.plan_read(at, Vec::new())?
+            && let Plan::Read(UpstreamRead { origin, credential, .. }) = self.plan_read(at, Vec::new())?
         {
             return Some(Plan::ReadSpeculatively(origin, credential, home));
         }
@@ -292,13 +394,17 @@ impl Scheduler {
             // The reader's check brings the size, and wakes the download.
             return Some(Plan::Wait(now + RETRY));
         } else if let Some(credential) = credential.filter(|_| provenance != Provenance::Registry) {
-            return Some(Plan::Read(origin, credential, candidates));
+            return Some(Plan::Read(UpstreamRead { origin, credential, candidates }));
         }
-        if (self.registries.has_bad_route(&origin, now) && self.leave_to_waiter(at)) || self.lease_on_trial(at, &origin)
-        {
-            return self.downloads.get(at).map(|_| Plan::Wait(now + BUSY_RETRY));
+        if self.registries.has_bad_route(&origin, now) && self.can_leave_to_waiter(at) {
+            return Some(Plan::Lease);
         }
-        // One peer's backoff may be its own, and holds up only the reads in its place.
+        // A limit by address or a broken proxy concerns this node alone, so a peer may succeed during its backoff.
+        let has_trial_lease = self.registries.has_trial_lease(&origin, now) && download.urgency() == Urgency::Demand;
+        if has_trial_lease && self.can_leave_to_waiter(at) {
+            return Some(Plan::LeaseOnTrial(origin));
+        }
+        // A backoff that only one peer reports may concern that peer alone, so it holds up only the reads in its place.
         let is_unaffected = self.registries.registry_health(&origin, now) == RegistryHealth::Reported
             && (self.is_first_home(at) || self.downloads.is(at, |download| download.lease_from().is_some()));
         let download = self.downloads.get(at)?;
@@ -318,18 +424,13 @@ impl Scheduler {
             };
         }
         if let Some(until) = wait {
-            self.downloads.update(at, Download::wait_for_registry);
-            return Some(Plan::Wait(until));
+            return Some(Plan::WaitForRegistry(until));
         }
         let is_overdue = download.progress.is_overdue(self.cx.config.registry_fallback_after, now);
         match (credential, candidates.first()) {
-            (Some(credential), _) => Some(Plan::Read(origin, credential, candidates)),
+            (Some(credential), _) => Some(Plan::Read(UpstreamRead { origin, credential, candidates })),
             (None, Some(peer)) => Some(Plan::Request(*peer, RequestMode::CachedOnly)),
-            (None, None) => {
-                self.lease_to_waiter(at);
-                self.downloads.get(at)?;
-                Some(if is_overdue { Plan::Fail(Failure::Refused) } else { Plan::Wait(now + BUSY_RETRY) })
-            }
+            (None, None) => Some(Plan::SeekCredential { is_overdue }),
         }
     }
 
@@ -401,7 +502,7 @@ impl Scheduler {
     fn find_home(&mut self, at: Place) -> Option<HomeLookup> {
         let (now, is_unranged) = (self.cx.now, self.is_unranged(at.object));
         let keeper = is_unranged.then(|| self.keeper(at.object)).flatten();
-        // Peers take this node for the home node, and its own has nothing for it: their view is as good as this one.
+        // If peers take this node for the home node while its own home node stays busy, their view is as good as this node's.
         let download = self.downloads.get(at)?;
         let stands_in = download.attempts.home_busy >= BUSY_UNTIL_STAND_IN
             && download.progress.elapsed(now) >= self.cx.timing.message_slack(now)
@@ -440,7 +541,7 @@ impl Scheduler {
         if homes.all.contains(&me) {
             return HomeLookup::ThisNode;
         }
-        // All ranks are unreachable, as in a partition: the remaining nodes have home nodes of their own.
+        // All ranked home nodes are unreachable, as in a partition, so the nodes that remain are ranked among themselves.
         let rest = self.peers.view().homes_among(&at.object, at.group(), |peer| *peer == me || self.usable(peer));
         let mut above = rest.into_iter().take_while(|peer| *peer != me);
         above.find(|peer| self.is_untried(download, peer)).map_or(HomeLookup::ThisNode, HomeLookup::Peer)

@@ -9,25 +9,26 @@ use crate::download::{Download, ReadStage, RegistryRead};
 use crate::grid::{Mask, Object};
 use crate::place::{Place, Scope};
 use crate::port::{IncomingId, ReadEnd};
+use crate::rules::Rule;
 use crate::scheduler::Scheduler;
 use crate::time::Time;
 use crate::view::Peer;
 
-/// Groups that the home nodes of a cluster admit for bulk transfers at once.
+/// All home nodes of a cluster together admit this many groups of bulk transfers at once.
 const CLUSTER_READS: usize = 512;
-/// The share of one home node in a large cluster. With less, the groups of a single reader would collide by chance.
+/// Each home node admits at least this many, or the groups of a single reader would collide by chance in a large cluster.
 const MIN_HOME_READS: usize = 4;
-/// A node has eight connections to a peer, and starts need some.
+/// A bulk transfer has at most this many requests at one peer, which leaves two of the eight connections for container starts.
 const MAX_PEER_REQUESTS: usize = 6;
-/// For so long after the start of a transfer, a registry may refuse a read only because of the others.
+/// A refused read is repeated for this long after the start of a transfer, because its other reads may have caused the refusal.
 const SERVING: Duration = Duration::from_secs(5);
-/// The same after its last bytes. A single download would not notice a time in which new requests fail.
+/// It is also repeated for this long after the last bytes, because a single download would outlast a time in which new requests fail.
 const OUTAGE: Duration = Duration::from_secs(30);
-/// Of a caller on a node without peers.
+/// An ordinary caller on a node without peers has this many reads open.
 const USUAL_READS: usize = 2;
-/// A piece at 2 Gbit/s.
+/// On a link that brings a piece in less than this time (2 Gbit/s), only complete pieces are sent.
 const FAST_PIECE: Duration = Duration::from_millis(4);
-/// After a refusal without `Retry-After`.
+/// A read waits this long after a refusal without `Retry-After`.
 const PAUSE: Duration = Duration::from_millis(250);
 
 impl Scheduler {
@@ -39,7 +40,11 @@ impl Scheduler {
 
     /// Says whether a local reader of a blob adapts its wants to the link. It repeats that with each of them.
     pub fn set_bulk(&mut self, now: Time, object: Object, is_bulk: bool) {
-        if is_bulk { self.bulk.mark_own(object, now) } else { self.bulk.unmark_own(object, now) }
+        if is_bulk && Rule::Widening.holds() {
+            self.bulk.mark_own(object, now);
+        } else {
+            self.bulk.unmark_own(object, now);
+        }
     }
 
     /// Whether requests to peers for a blob are to be marked as bulk.
@@ -47,7 +52,7 @@ impl Scheduler {
         self.bulk.is_wide(object, self.cx.now)
     }
 
-    /// Precedes the [`Event::Requested`](crate::Event::Requested) of a request with that mark.
+    /// Notes that a request of a peer is marked as bulk. Call it before the [`Event::Requested`](crate::Event::Requested) of that request.
     pub fn mark_as_bulk(&mut self, incoming: IncomingId) {
         self.bulk.marked = Some(incoming);
     }
@@ -65,7 +70,7 @@ impl Scheduler {
     /// Asks once for each new piece without a known holder, although pieces from holders fill the window. Otherwise the registry and the
     /// links would take turns.
     pub(super) fn advance_frontier(&mut self, object: Object) {
-        if !self.bulk.is_wide(object, self.cx.now) || self.is_disk_behind {
+        if !self.bulk.is_wide(object, self.cx.now) || self.is_disk_behind || !Rule::Frontier.holds() {
             return;
         }
         loop {
@@ -125,7 +130,7 @@ impl Scheduler {
     /// Whether peers get the pieces of a blob only when they are complete. An upload at the pace of one connection to the registry would
     /// hold up dozens of others.
     pub(super) fn sends_only_complete(&self, object: Object) -> bool {
-        self.is_bulk(object) && self.peers.health.piece_time() < FAST_PIECE
+        Rule::WholePieces.holds() && self.is_bulk(object) && self.peers.health.piece_time() < FAST_PIECE
     }
 
     /// Returns false if a bulk request needs a read beyond this home node's share.
@@ -162,7 +167,7 @@ impl Scheduler {
         let (failing, limit) =
             if last_bytes > since { (now.since(last_bytes), OUTAGE) } else { (now.since(since), SERVING) };
         let pause = Some(pause.max(failing / 8)).filter(|pause| failing + *pause < limit)?;
-        // Its reader waits, and so renews nothing.
+        // The reader waits meanwhile, and so does not renew the mark of its blob.
         self.bulk.extend_own(object, now + pause);
         Some(pause)
     }

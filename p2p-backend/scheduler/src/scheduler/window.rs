@@ -8,6 +8,7 @@ use crate::grid::Object;
 use crate::place::Place;
 use crate::protocol::Urgency;
 use crate::registries::RegistryHealth;
+use crate::rules::Rule;
 use crate::scheduler::Scheduler;
 use crate::sole_reader::RECENT;
 use crate::view::Peer;
@@ -93,7 +94,7 @@ impl Scheduler {
         let least = if urgency == Urgency::Demand || is_wide { MIN_WINDOW } else { MIN_WINDOW / 2 };
         let window = self.cx.timing.fitting(WINDOW_TIME, least, self.cx.config.window);
         if is_wide {
-            let factor = if self.cx.timing.pace() < ROUND_TRIP_PIECE { 2 } else { 1 };
+            let factor = if Rule::DoubleWindow.holds() && self.cx.timing.pace() < ROUND_TRIP_PIECE { 2 } else { 1 };
             return self.requests.bulk_load(&self.cx, object, urgency) >= factor * window;
         }
         let credit = self.requests.window_credit(&self.cx, object) + self.reads.queued(object);
@@ -102,7 +103,8 @@ impl Scheduler {
 
     /// A few blobs of a slow origin can fill the node's window. Another blob still gets the piece that its reader waits for.
     fn overtakes(&self, at: Place) -> bool {
-        self.downloads.is_next(at)
+        Rule::Overtaking.holds()
+            && self.downloads.is_next(at)
             && self.has_peers()
             && self.requests.in_use(&self.reads, Urgency::Demand) < 2 * self.cx.config.node_window
     }
@@ -111,7 +113,7 @@ impl Scheduler {
     /// same few nodes, while the links of the others are idle.
     fn has_unused_source(&mut self, at: Place, urgency: Urgency) -> bool {
         let now = self.cx.now;
-        let spreads = self.peers.view().members().len() <= SPREAD_MEMBERS
+        let spreads = Rule::Spreading.holds() && self.peers.view().members().len() <= SPREAD_MEMBERS
             // On faster links the window moves on soon enough.
             && self.cx.timing.is_measured()
             && self.cx.timing.pace() * SPREAD_REQUESTS as u32 > WINDOW_TIME

@@ -54,7 +54,8 @@ fn home_behind_slow_registry_is_raced_once_and_awaited() {
     let outgoing = scheduler.requests.matching(|request| request.receiving().is_some())[0];
     let piece = reads(&commands)[0].2.start;
     let mut later = Vec::new();
-    for turn in 1..=60 {
+    // The race runs into its time limit after one second, and five more seconds bring no other.
+    for turn in 1..=200 {
         let now = scheduler.cx.now + Duration::from_millis(30);
         later.extend(answering(&mut scheduler, now, Event::Bytes { outgoing, piece, got: 200_000 + turn * 3750 }));
     }

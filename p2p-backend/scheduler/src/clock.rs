@@ -1,0 +1,173 @@
+//! The reader's clock decides which peers are clearly slower than what this node could do without them.
+//!
+//! A peer that has a piece is timed by its bytes. A peer that waits for the piece itself may be held up by the registry, which would hold up
+//! any other node too. Such a peer is timed by its answers to pings, and by a second read (`second_read`).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::context::{Context, Timer};
+use crate::grid::PIECE;
+use crate::peers::Peers;
+use crate::rules::Rule;
+use crate::time::Time;
+use crate::view::Peer;
+
+/// The clock looks at the open requests at this interval.
+pub(crate) const TICK: Duration = Duration::from_millis(25);
+/// Other transfers excuse at most this part of a tick, so that a late peer is noticed on a full link too.
+const MAX_BUSY: Duration = Duration::from_millis(19);
+/// A healthy peer divides its link among up to this many receivers.
+const RECEIVERS: u32 = 8;
+/// A peer may be this many times slower than this node's own reads of the registry.
+const REGISTRY_FACTOR: u32 = 2;
+/// The first source of a node must deliver a piece in this time (10 Mbit/s), because there is no other source to compare it with.
+const UNCOMPARED_PIECE: Duration = Duration::from_millis(800);
+/// A tick that comes later than this shows an outage, which says nothing about the next tick.
+const MAX_LAG: Duration = Duration::from_millis(250);
+/// Each tick multiplies the lag by this factor, which halves it within a second.
+const LAG_DECAY: f64 = 0.98;
+/// A handshake and the slow start of a connection take this many round trips.
+const ROUND_TRIPS: u32 = 8;
+/// On a full link, an answer may be queued behind this many pieces.
+const QUEUED_PIECES: u32 = 2;
+
+#[derive(Debug, Default)]
+pub(crate) struct Clock {
+    next_tick: Option<Time>,
+    last_tick: Time,
+    /// The time for which arriving bytes have filled this node's link since the last tick.
+    busy: Duration,
+    /// The number of transfers that shared this node's link at the last tick.
+    transfers: u32,
+    round_trip: Duration,
+    /// How late the recent ticks have been. Whatever delays this process may delay its peers too.
+    lag: Duration,
+    /// The first two sources that have sent bytes, one of which may be this node's own read.
+    sources: BTreeSet<Peer>,
+}
+
+/// What the open requests show at a tick.
+#[derive(Debug)]
+pub(crate) struct Observation<'p> {
+    /// The peers that owe this node an answer or bytes.
+    pub(crate) awaited: &'p BTreeSet<Peer>,
+    pub(crate) transfers: u32,
+    pub(crate) round_trip: Duration,
+}
+
+/// A peer that owes this node an answer or bytes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct AwaitedPeer {
+    pub(crate) peer: Peer,
+    /// When the oldest open request was sent to the peer.
+    pub(crate) asked: Time,
+    /// Whether this node has no request to another peer, and no read of the registry.
+    pub(crate) is_only_source: bool,
+}
+
+impl Clock {
+    /// Plans the next tick, unless one is planned already.
+    pub(crate) fn start(&mut self, cx: &mut Context, peers: &mut Peers) {
+        if self.next_tick.is_none() {
+            self.next_tick = Some(cx.now + TICK);
+            peers.lateness.advance(&BTreeSet::new(), cx.now.since(self.last_tick));
+            cx.set_timer(cx.now + TICK, Timer::Clock);
+        }
+    }
+
+    /// Adds one tick to the debt of each awaited peer.
+    pub(crate) fn tick(&mut self, cx: &Context, peers: &mut Peers, seen: &Observation<'_>) {
+        // A late tick counts as one tick, because no peer is to blame for what has held up this node.
+        // The time in which other transfers filled the link does not count either, because the link may have caused the wait.
+        peers.lateness.advance(seen.awaited, TICK.saturating_sub(self.busy.min(MAX_BUSY)));
+        self.busy = self.busy.saturating_sub(TICK).min(cx.timing.pace());
+        self.transfers = seen.transfers;
+        self.round_trip = seen.round_trip;
+        self.last_tick = cx.now;
+        let lag = cx.now.since(self.next_tick.take().unwrap_or(cx.now)).min(MAX_LAG);
+        self.lag = lag.max(self.lag.mul_f64(LAG_DECAY));
+    }
+
+    /// Lowers the debt of a source that has sent bytes. `registry_piece` is the time that a piece takes in this node's own reads.
+    pub(crate) fn credit(
+        &mut self,
+        cx: &Context,
+        peers: &mut Peers,
+        source: Peer,
+        bytes: u32,
+        registry_piece: Duration,
+    ) {
+        if self.can_compare(cx, peers) {
+            self.busy += cx.timing.pace() * bytes / PIECE as u32;
+        } else if self.sources.len() < 2 {
+            self.sources.insert(source);
+        }
+        let allowance = self.allowance(cx, peers, source, registry_piece);
+        peers.lateness.credit(source, allowance * bytes / PIECE as u32);
+    }
+
+    /// Returns how long a piece may take: as long as from a healthy peer in a crowd, or somewhat longer than from the registry.
+    fn allowance(&self, cx: &Context, peers: &Peers, source: Peer, registry_piece: Duration) -> Duration {
+        let queue = peers.health.stated_backlog(&source).min(RECEIVERS);
+        let shares = RECEIVERS + queue + 2 * self.transfers.saturating_sub(1);
+        let mut in_crowd = cx.timing.pace() * shares;
+        if !self.can_compare(cx, peers) {
+            in_crowd = in_crowd.min(UNCOMPARED_PIECE);
+        }
+        in_crowd.max(registry_piece * REGISTRY_FACTOR) + self.round_trip * ROUND_TRIPS
+    }
+
+    /// Updates the pace, by which peers are judged, with the time that the last piece took.
+    pub(crate) fn sample_pace(&self, cx: &mut Context, peers: &Peers, took: Duration, is_reading_registry: bool) {
+        // If no single peer can be the cause of a very slow piece, the link of this node has slowed down.
+        let has_general_cause = peers.lateness.passed_over(cx.now) > 0 || self.transfers > 1 || is_reading_registry;
+        if has_general_cause && took > cx.timing.pace() * RECEIVERS && Rule::PaceRestart.holds() {
+            return cx.timing.restart_pace(took);
+        }
+        // The only late peer must not slow the pace, or it would set its own limit.
+        let has_suspect = self.can_compare(cx, peers) && peers.lateness.debtors(self.patience(cx) / 4) == 1;
+        if !has_suspect || took < cx.timing.pace() || !Rule::PaceSuspect.holds() {
+            cx.timing.sample_pace(took);
+        }
+    }
+
+    /// Returns the debt at which a peer is passed over.
+    pub(crate) fn patience(&self, cx: &Context) -> Duration {
+        let measured = (self.round_trip + self.lag) * ROUND_TRIPS + cx.timing.pace() * QUEUED_PIECES;
+        Rule::Clock.limit(cx.config.peer_timeout + measured)
+    }
+
+    /// Returns the part of a wait that this node's own delays and the network can explain.
+    pub(crate) fn slack(&self) -> Duration {
+        self.lag * ROUND_TRIPS + self.round_trip * 2
+    }
+
+    /// Whether the pace has been measured with more than one peer, or with the registry.
+    pub(crate) fn can_compare(&self, cx: &Context, peers: &Peers) -> bool {
+        cx.timing.is_measured() && (self.sources.len() > 1 || self.sources.contains(&peers.me))
+    }
+
+    /// Records a pause of the peer, if there is one, and returns whether the peer is to be passed over.
+    pub(crate) fn judge(&self, cx: &Context, peers: &mut Peers, awaited: AwaitedPeer) -> bool {
+        let AwaitedPeer { peer, asked, is_only_source } = awaited;
+        let patience = self.patience(cx);
+        let heard = peers.health.last_heard(&peer);
+        let silence = cx.now.since(heard.max(asked));
+        let timeout = cx.config.peer_timeout;
+        let measured = patience.saturating_sub(timeout);
+        let is_long_pause = silence >= timeout + measured / 2;
+        let is_short_pause = silence >= timeout + measured / ROUND_TRIPS + self.lag * 2;
+        if is_long_pause || is_short_pause {
+            // A single pause is left to the timeout for silence, whose penalty the peer can end by making contact.
+            peers.lateness.note_pause(peer, heard, is_long_pause, cx.now);
+            return peers.lateness.stutters(&peer) && Rule::Stutter.holds();
+        }
+        let may_be_pausing = cx.now.since(heard) >= cx.config.keepalive_interval;
+        // A guessed pace counts only while there is no other transfer that could correct the guess.
+        let has_yardstick = self.can_compare(cx, peers) || is_only_source;
+        // Peers that are late together probably have a common cause, so each of them raises the limit for all.
+        let late_peers = peers.lateness.debtors(patience / 2).max(1) as u32;
+        !may_be_pausing && has_yardstick && peers.lateness.debt(&peer) >= patience * late_peers
+    }
+}

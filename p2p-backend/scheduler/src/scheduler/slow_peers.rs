@@ -1,0 +1,167 @@
+//! Passes over the peers that the [`Clock`](crate::clock::Clock) finds slow, and returns to them when the registry is no alternative.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::clock::{AwaitedPeer, Observation, TICK};
+use crate::download::{Backoff, OutgoingRequest, Promise, RETRY, RegistryRead, Wait};
+use crate::grid::Object;
+use crate::place::{Place, Scope};
+use crate::rules::Rule;
+use crate::scheduler::Scheduler;
+use crate::view::Peer;
+
+/// At most one member in this many is passed over. If more seem slow, the cause is this node or the registry.
+const MEMBERS_PER_SLOW_PEER: usize = 4;
+
+impl Scheduler {
+    /// The clock runs while a request to a peer is open, or a read in place of a slow peer.
+    pub(super) fn start_clock(&mut self) {
+        self.clock.start(&mut self.cx, &mut self.peers);
+    }
+
+    pub(super) fn run_clock(&mut self) {
+        let round_trip = self.cx.timing.round_trip().unwrap_or(self.cx.config.peer_timeout);
+        let mut awaited = BTreeSet::new();
+        let mut to_ping = BTreeMap::new();
+        for request in self.requests.iter().filter(|request| self.usable(&request.scope.peer)) {
+            let Scope { peer, object, .. } = request.scope;
+            match self.wait_of(request, round_trip) {
+                Wait::Usual => {}
+                Wait::Due => _ = awaited.insert(peer),
+                Wait::Upstream => _ = to_ping.insert(peer, object),
+            }
+        }
+        let seen = Observation { awaited: &awaited, transfers: self.transfers(), round_trip };
+        self.clock.tick(&self.cx, &mut self.peers, &seen);
+
+        for peer in awaited {
+            let awaited = self.describe(peer);
+            if self.clock.judge(&self.cx, &mut self.peers, awaited) {
+                self.pass_over(peer);
+            }
+        }
+        self.race_late_peer();
+        for (peer, object) in to_ping {
+            if Rule::Pings.holds() && self.usable(&peer) && self.peers.lateness.reserve_ping(peer, self.cx.now) {
+                self.ping(peer, object, 0);
+            }
+        }
+        let reads_in_place_of_peer = self.passes_peers_over() && self.reads.iter().next().is_some();
+        if reads_in_place_of_peer {
+            self.hedge_stuck_reads();
+        }
+        if reads_in_place_of_peer || self.requests.iter().next().is_some() {
+            self.start_clock();
+        }
+    }
+
+    fn wait_of(&self, request: &OutgoingRequest, round_trip: Duration) -> Wait {
+        let object = request.scope.object;
+        match request.wait(&self.cx, round_trip, self.peers.view().members().len()) {
+            _ if self.is_unranged(object) => Wait::Usual,
+            // During a backoff this node could not read the registry in place of the peer.
+            Wait::Upstream if self.is_in_backoff(object) => Wait::Usual,
+            wait => wait,
+        }
+    }
+
+    /// Counts the peers and the reads that are sending bytes to this node.
+    fn transfers(&self) -> u32 {
+        let receiving = self.requests.iter().filter(|request| request.receiving().is_some());
+        let senders: BTreeSet<Peer> = receiving.map(|request| request.scope.peer).collect();
+        (senders.len() + self.reads.iter().filter_map(RegistryRead::receiving).count()) as u32
+    }
+
+    fn describe(&self, peer: Peer) -> AwaitedPeer {
+        let is_to_peer = |request: &OutgoingRequest| request.scope.peer == peer;
+        let asked = self.requests.iter().filter(|request| is_to_peer(request)).map(OutgoingRequest::sent).min();
+        AwaitedPeer {
+            peer,
+            asked: asked.unwrap_or(self.cx.now),
+            is_only_source: self.requests.iter().all(is_to_peer) && self.reads.iter().next().is_none(),
+        }
+    }
+
+    /// Records bytes from a peer, or from this node's own read.
+    pub(super) fn credit(&mut self, source: Peer, object: Object, bytes: u32) {
+        self.credit_race(object, bytes);
+        let registry_piece = self.registries.piece_time(self.catalog.origin(object));
+        self.clock.credit(&self.cx, &mut self.peers, source, bytes, registry_piece);
+    }
+
+    /// Cancels the requests to a slow peer and stops asking it, unless too many peers are passed over already.
+    pub(super) fn pass_over(&mut self, peer: Peer) {
+        let now = self.cx.now;
+        let most = self.peers.view().members().len().div_ceil(MEMBERS_PER_SLOW_PEER);
+        if self.peers.lateness.passed_over(now) >= most || self.peers.lateness.is_recalled(&peer, now) {
+            return;
+        }
+        let is_bulk =
+            self.requests.iter().any(|request| request.scope.peer == peer && self.is_bulk(request.scope.object));
+        self.peers.lateness.pass_over(peer, is_bulk, now);
+        self.cx.timing.discard_sample();
+        self.directory.revoke_leases(&peer);
+        // Another peer that waits for a piece which only slow peers hold would pass it on no faster.
+        let waits_behind_slow_peer = |request: &OutgoingRequest| {
+            request.promise == Promise::Relaying
+                && request.receiving().is_none()
+                && request.scope.places(request.mask()).any(|at| self.passes_holder_over(at))
+        };
+        for id in self.requests.matching(|request| request.scope.peer == peer || waits_behind_slow_peer(request)) {
+            self.cancel(id, Backoff::Busy(now));
+        }
+        self.downloads.wake_all();
+    }
+
+    /// Asks the slow holders of a piece again if the read in their place has got no bytes for about a second.
+    fn hedge_stuck_reads(&mut self) {
+        let limit = RETRY + self.clock.patience(&self.cx);
+        let stuck =
+            self.reads.iter().filter(|read| self.cx.now.since(read.heard) >= limit).flat_map(RegistryRead::places);
+        let is_slow = |holder: &Peer| self.peers.lateness.is_passed_over(holder, self.cx.now);
+        let held: Vec<Place> = stuck.filter(|at| self.directory.holders(*at).any(is_slow)).collect();
+        for at in held {
+            self.peers.lateness.recall(self.cx.now);
+            self.downloads.set_hedge(at, true);
+            self.downloads.wake(at.object);
+        }
+    }
+
+    /// Asks slow peers again if a piece has no other source, because the registry fails, limits its rate, or refuses this node.
+    pub(super) fn recall_if_needed(&mut self, at: Place) {
+        let Some(download) = self.downloads.get(at).filter(|_| self.passes_peers_over()) else { return };
+        let now = self.cx.now;
+        let origin = self.catalog.origin(at.object);
+        let lacks_registry = !self.can_be_read(at)
+            || download.attempts.registry_failures > 0
+            || self.is_in_backoff(at.object)
+            || self.registries.is_out_of_reach(origin, now)
+            || !self.cx.config.reads(origin)
+            || self.are_readers_refused(at);
+        let is_awaited = download.has_readers() || self.uploads.waiters(at).next().is_some();
+        let has_usable_holder = self.directory.holders(at).any(|holder| self.usable(holder));
+        if is_awaited && lacks_registry && !has_usable_holder {
+            self.peers.lateness.recall(now);
+            self.downloads.update(at, |download| download.attempts.searched = false);
+        }
+    }
+
+    /// Whether this node or a peer has to wait before it reads the registry of a blob again.
+    pub(super) fn is_in_backoff(&self, object: Object) -> bool {
+        // Peers report a late registry as a backoff of 1 ms. That must not count here, so the backoff has to outlast a tick.
+        self.registries.any_backoff(self.catalog.origin(object), self.cx.now + TICK).is_some()
+    }
+
+    /// Whether all holders of a piece that this node knows of are passed over.
+    pub(super) fn passes_holder_over(&self, at: Place) -> bool {
+        let is_slow = |holder: &Peer| self.peers.lateness.is_passed_over(holder, self.cx.now);
+        let knows_only_slow = || self.directory.holders(at).next().is_some() && self.directory.holders(at).all(is_slow);
+        self.passes_peers_over()
+            && (self.downloads.is(at, |download| download.attempts.has_slow_holder) || knows_only_slow())
+    }
+
+    pub(super) fn passes_peers_over(&self) -> bool {
+        self.peers.lateness.passed_over(self.cx.now) > 0
+    }
+}

@@ -1,0 +1,175 @@
+//! Finds the late peer that a second read would race, and how much delay that peer is allowed first.
+
+use std::time::Duration;
+
+use crate::catalog::Catalog;
+use crate::context::Context;
+use crate::directory::Directory;
+use crate::download::{OutgoingRequest, OutgoingRequests, Promise, RegistryReads};
+use crate::grid::Object;
+use crate::peers::Peers;
+use crate::place::{Place, Scope};
+use crate::protocol::Urgency;
+use crate::registries::Registries;
+use crate::rules::Rule;
+use crate::sole_reader::RECENT;
+use crate::view::Peer;
+
+/// A request or a read is late when it has been open for this long.
+pub(crate) const LATE: Duration = Duration::from_millis(200);
+/// A peer that reads the registry is raced once it has caused this much delay.
+const UPSTREAM_PATIENCE: Duration = Duration::from_millis(250);
+/// A holder is allowed more delay, because it spares the registry.
+const HOLDER_PATIENCE: Duration = Duration::from_millis(750);
+/// A healthy first holder needs the time of this many pieces, and of two for each reader, until its first copies have spread.
+const SPREAD_PIECES: u32 = 8;
+/// Any number of nodes may wait for a silent registry, so their second reads follow each other at this interval.
+const TURN: Duration = Duration::from_millis(50);
+
+/// A late peer, and the piece for which it would be raced.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Rival {
+    pub(crate) peer: Peer,
+    pub(crate) at: Place,
+    /// Whether the peer gets its pieces from the registry itself.
+    pub(crate) is_upstream: bool,
+    /// The delay that the peer may cause before it is raced.
+    pub(crate) patience: Duration,
+}
+
+/// A view of the scheduler's components that changes none of them.
+#[derive(Debug)]
+pub(crate) struct Rivals<'s> {
+    pub(crate) cx: &'s Context,
+    pub(crate) peers: &'s Peers,
+    pub(crate) catalog: &'s Catalog,
+    pub(crate) directory: &'s Directory,
+    pub(crate) requests: &'s OutgoingRequests,
+    pub(crate) reads: &'s RegistryReads,
+    pub(crate) registries: &'s Registries,
+    /// Whether the pace has been measured with more than one peer, or with the registry.
+    pub(crate) can_compare: bool,
+    /// Whether the late peer seemed to have several receivers at the last tick.
+    pub(crate) is_in_crowd: bool,
+}
+
+impl Rivals<'_> {
+    /// Estimates among how many nodes the late peer divides its link, and returns zero if there is no peer to race.
+    pub(crate) fn receivers(&self) -> u32 {
+        let Some(late) = self.late_request() else { return 0 };
+        let Scope { peer, object, .. } = late.scope;
+        let to_peer = self.requests.iter().filter(|request| request.scope.peer == peer);
+        let own_pieces: u32 = to_peer.map(|request| request.mask().len()).sum();
+        // A peer states no backlog in the middle of a piece, so a peer that streams from the registry may have a crowd.
+        let serves_only_this_node = !late.is_upstream(self.cx.now)
+            && self.peers.health.stated_backlog(&peer) <= own_pieces + 1
+            && self.directory.is_sole_reader(self.peers.me, object, self.cx.now - RECENT);
+        // The receivers of a first holder exchange its pieces, so each of them gains from all that the holder sends.
+        if serves_only_this_node || self.is_to_first_holder(late) {
+            return 1;
+        }
+        self.peers.view().members().len().saturating_sub(1).min(self.cx.config.uploads) as u32
+    }
+
+    /// Returns the peer to race, if there is one. `receivers` is the result of [`Self::receivers`].
+    pub(crate) fn find(&self, receivers: u32) -> Option<Rival> {
+        let late = self.late_request()?;
+        let Scope { peer, object, .. } = late.scope;
+        let is_upstream = late.is_upstream(self.cx.now);
+        // On a full link, one connection can go without bytes for this long.
+        let starvation = self.own_piece_time(object) * 2 * receivers;
+        let patience = match late.receiving() {
+            _ if self.is_to_first_holder(late) => HOLDER_PATIENCE.max(self.spread_time(object)),
+            Some(_) if is_upstream => UPSTREAM_PATIENCE.max(starvation),
+            Some(_) => HOLDER_PATIENCE.max(starvation),
+            // The peer has waited for its registry already before it reported that registry as late.
+            None => TURN * (1 + self.turn()),
+        };
+        // The race is for the piece that the peer would deliver last, so that the peer is unlikely to have begun it.
+        let is_open = |request: &&OutgoingRequest| {
+            request.scope.peer == peer && request.scope.object == object && !request.is_ping
+        };
+        let at =
+            self.requests.iter().filter(is_open).flat_map(|request| request.scope.places(request.mask())).last()?;
+        Some(Rival { peer, at, is_upstream, patience })
+    }
+
+    /// Estimates how long a piece would take this node without the late peer.
+    ///
+    /// It is zero for a sole reader that has measured nothing yet, because only a race can give that reader an estimate.
+    pub(crate) fn own_piece_time(&self, object: Object) -> Duration {
+        let timing = &self.cx.timing;
+        match self.registries.piece_time(self.catalog.origin(object)) {
+            // A first holder sets the usual pace itself, so only the best pace shows what the link can do.
+            Duration::ZERO if self.can_compare && self.first_holder(object).is_some() => timing.best_pace(),
+            Duration::ZERO if self.can_compare || self.is_in_crowd => timing.pace(),
+            // The measured reads may have shared the link with other transfers.
+            measured => measured.min(timing.pace()),
+        }
+    }
+
+    /// Returns the newest late request to a first holder, or else to the only late source.
+    ///
+    /// Several late sources have a common cause, which a race cannot avoid unless that cause is a first holder.
+    fn late_request(&self) -> Option<&OutgoingRequest> {
+        let now = self.cx.now;
+        let old = || self.requests.iter().filter(move |request| now.since(request.sent()) >= LATE);
+        if let Some(request) = old().filter(|request| self.is_to_first_holder(request)).last() {
+            return Some(request);
+        }
+        let waits = || {
+            old().filter(move |request| {
+                let has_reached_source = request.receiving().is_some() || request.is_upstream(now);
+                has_reached_source && request.urgency == Urgency::Demand
+            })
+        };
+        // A peer that only relays may be waiting for the one that reads, so it counts only if no peer is known to read.
+        let is_relay =
+            |request: &OutgoingRequest| request.receiving().is_none() && request.promise == Promise::Relaying;
+        let has_only_relays = waits().all(is_relay);
+        let is_late = |request: &&OutgoingRequest| has_only_relays || !is_relay(request);
+        let newest = waits().filter(is_late).last()?;
+        let has_late_read = self.reads.iter().any(|read| now.since(read.started) >= LATE);
+        let has_other_late_peer = waits().filter(is_late).any(|request| request.scope.peer != newest.scope.peer);
+        if has_late_read || has_other_late_peer || self.has_paused(newest.scope.peer) { None } else { Some(newest) }
+    }
+
+    /// Whether the registry has stopped in the middle of the pieces that a peer streams from it.
+    ///
+    /// A slow route keeps sending, and a stuck route never begins. Every reader of this peer would race into the same pause.
+    fn has_paused(&self, peer: Peer) -> bool {
+        let now = self.cx.now;
+        let is_streaming = |request: &&OutgoingRequest| {
+            request.scope.peer == peer && request.receiving().is_some() && request.is_upstream(now)
+        };
+        let last_bytes = self.requests.iter().filter(is_streaming).map(OutgoingRequest::last_heard).max();
+        last_bytes.is_some_and(|time| now.since(time) >= LATE) && Rule::Pauses.holds()
+    }
+
+    /// Returns the only peer that had all of a blob before its readers came. Every piece that those readers exchange has passed its link.
+    fn first_holder(&self, object: Object) -> Option<Peer> {
+        let pieces = self.catalog.get(object).size.pieces()?;
+        let mut holders = self.directory.neighbours(object).iter().filter(|(peer, other)| {
+            other.read_at.is_none() && other.have.len() == pieces && self.peers.usable(peer, self.cx.now)
+        });
+        let (first, _) = holders.next()?;
+        if holders.next().is_none() && Rule::FirstHolder.holds() { Some(*first) } else { None }
+    }
+
+    fn is_to_first_holder(&self, request: &OutgoingRequest) -> bool {
+        request.urgency == Urgency::Demand
+            && request.is_answered()
+            && !request.is_ping
+            && self.first_holder(request.scope.object) == Some(request.scope.peer)
+    }
+
+    fn spread_time(&self, object: Object) -> Duration {
+        let readers = self.directory.neighbours(object).iter().filter(|(_, other)| other.read_at.is_some()).count();
+        self.own_piece_time(object) * (SPREAD_PIECES + 2 * readers as u32)
+    }
+
+    /// Returns the position of this node among the members.
+    fn turn(&self) -> u32 {
+        self.peers.view().members().iter().take_while(|member| member.peer != self.peers.me).count() as u32
+    }
+}
