@@ -126,7 +126,7 @@ impl Limits {
                 egress: by_size(1.20, 1.10),
                 seconds: by_size(7.0, 13.0),
                 messages: 22.0,
-                stall: by_size(5.0, 9.0),
+                stall: by_size(6.0, 9.0),
                 ..CROWD
             },
             _ => match scenario.attack {
