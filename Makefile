@@ -6,13 +6,13 @@ PROGRAMS := containerd-nydus-grpc nydus-overlayfs nydusd nydusctl nydus-image ny
 MACHINE := $(shell uname -m)
 PACKAGED := $(subst amd64,x86_64,$(subst arm64,aarch64,$(or $(ARCHITECTURES),$(MACHINE))))
 PORTABLE := $(PACKAGED:%=$(TARGET)/%-unknown-linux-gnu/release)
-deb dist image: export NATIVE := $(abspath $(TARGET))/$(MACHINE)-unknown-linux-gnu/release
+deb dist image release: export NATIVE := $(abspath $(TARGET))/$(MACHINE)-unknown-linux-gnu/release
 # The last release. Its nodes can be upgraded, and programs written against these crates of it must keep compiling.
 RELEASED := 6626c7d
 LIBRARIES := nydus-rafs nydus-registry nydus-scheduler nydus-backend nydusd nydus-snapshotter nydus-convert
 DEMONSTRATED := containerd-nydus-grpc nydusd nydusctl nydus-image nydusify nydus-p2p shoal-demo
 
-.PHONY: help setup clients build portable deb dist image demo quick test test-runner test-k8s test-vm test-all test-table soak bench check check-code check-spelling clean
+.PHONY: help setup clients build portable deb dist image release demo quick test test-runner test-k8s test-vm test-all test-table soak bench check check-code check-spelling clean
 
 help:
 	@echo 'make demo      convert a real image, run it lazily on nodes alone, in pairs and in a swarm, print what came from where'
@@ -28,7 +28,8 @@ help:
 	@echo 'make deb       Debian package in $(TARGET)/dist'
 	@echo 'make dist      tarball with an install script, for glibc 2.31 or newer, in $(TARGET)/dist'
 	@echo 'make image     container image for the Helm chart, in $(TARGET)/dist; IMAGE=REGISTRY/shoal:TAG pushes it'
-	@echo '               the last three take ARCHITECTURES="amd64 arm64"'
+	@echo 'make release   these three, the packaged chart, the change log and checksums, in $(TARGET)/dist/shoal-VERSION'
+	@echo '               the last four take ARCHITECTURES="amd64 arm64"'
 
 setup:
 	@tests/setup.sh
@@ -51,6 +52,9 @@ dist: portable
 image: portable
 	systemd/package/image.sh $(subst $() ,:,$(PORTABLE)) $(TARGET)/dist $(IMAGE)
 
+release: clients portable
+	systemd/package/release.sh $(subst $() ,:,$(PORTABLE)) $(TARGET)/dist
+
 demo:
 	@echo 'demo: installs the Debian packages that are missing, builds seven programs (on two cores some ten minutes the first time),'
 	@echo 'demo: makes an image, converts it and runs it on eleven nodes of this machine (four minutes), and prints what came from where'
@@ -59,7 +63,7 @@ demo:
 	$(TARGET)/demo/shoal-demo
 
 CLIENTS := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/shoal-clients
-quick test check-code check-spelling: export PATH := $(PATH):$(CLIENTS)/helm/bin:$(CLIENTS)/checkers/bin
+quick test release check-code check-spelling: export PATH := $(PATH):$(CLIENTS)/helm/bin:$(CLIENTS)/checkers/bin
 
 quick: clients
 	cargo fmt --all -- --check

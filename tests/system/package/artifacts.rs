@@ -6,6 +6,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use nydus_tests::node::machine::Machine;
 use nydus_tests::process::{bin, run};
+use tempfile::TempDir;
 
 pub(super) const PROGRAMS: [&str; 8] = [
     "containerd-nydus-grpc",
@@ -36,12 +37,8 @@ pub(super) enum Release {
 
 /// Builds a package and makes it the only one in each node's `/srv`.
 pub(super) fn deliver(format: Format, release: Release, nodes: &[Machine]) -> Result<()> {
-    let (programs, output) = (tempfile::tempdir()?, tempfile::tempdir()?);
-    for name in PROGRAMS {
-        let built =
-            std::env::var_os("SHOAL_PROGRAMS").map_or_else(|| bin(name), |dir| Ok(Path::new(&dir).join(name)))?;
-        run(Command::new("strip").arg(built).arg("-o").arg(programs.path().join(name)))?;
-    }
+    let programs = stripped_programs()?;
+    let output = tempfile::tempdir()?;
     if release == Release::Next {
         change_commit(&programs.path().join("nydusd"))?;
     }
@@ -50,8 +47,7 @@ pub(super) fn deliver(format: Format, release: Release, nodes: &[Machine]) -> Re
         Format::Deb => ("deb.sh", vec!["--fast", "--compress-type=gz", &revision]),
         Format::Tarball => ("tarball.sh", vec![]),
     };
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../systemd/package").join(script);
-    run(Command::new(script).args([programs.path(), output.path()]).args(flags))?;
+    run(packaging_script(script).args([programs.path(), output.path()]).args(flags))?;
     for node in nodes {
         node.sh("rm -rf shoal_*.deb shoal-*-linux-*")?;
         for file in std::fs::read_dir(output.path())? {
@@ -62,10 +58,46 @@ pub(super) fn deliver(format: Format, release: Release, nodes: &[Machine]) -> Re
     Ok(())
 }
 
+fn stripped_programs() -> Result<TempDir> {
+    let programs = tempfile::tempdir()?;
+    for name in PROGRAMS {
+        let built =
+            std::env::var_os("SHOAL_PROGRAMS").map_or_else(|| bin(name), |dir| Ok(Path::new(&dir).join(name)))?;
+        run(Command::new("strip").arg(built).arg("-o").arg(programs.path().join(name)))?;
+    }
+    Ok(programs)
+}
+
+fn packaging_script(name: &str) -> Command {
+    Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../systemd/package").join(name))
+}
+
 fn change_commit(nydusd: &Path) -> Result<()> {
     let version = run(Command::new(nydusd).arg("--version"))?;
     let commit = version.lines().find_map(|line| line.strip_prefix("Git Commit:")).unwrap_or_default().trim();
     ensure!(commit.len() >= NEXT_COMMIT.len(), "nydusd was not built in a Git checkout: {version}");
     let replace = format!("s/{}/{NEXT_COMMIT}/g", &commit[..NEXT_COMMIT.len()]);
     run(Command::new("sed").env("LC_ALL", "C").args(["-i", &replace]).arg(nydusd)).map(drop)
+}
+
+#[test]
+#[ignore = "slow: builds every kind of package"]
+fn release_folder_has_all_that_is_published() -> Result<()> {
+    let programs = stripped_programs()?;
+    let output = tempfile::tempdir()?;
+    let mut script = packaging_script("release.sh");
+    let printed = run(script.args([programs.path(), output.path()]).args(["--fast", "--compress-type=gz"]))?;
+    let version = env!("CARGO_PKG_VERSION");
+    let folder = output.path().join(format!("shoal-{version}"));
+    ensure!(Path::new(printed.trim()) == folder.canonicalize()? && output.path().read_dir()?.count() == 1, "{printed}");
+
+    let checked = run(Command::new("sha256sum").args(["--check", "SHA256SUMS"]).current_dir(&folder))?;
+    let endings = [".deb", ".tar.gz", ".tar", ".tgz", "CHANGELOG.md"];
+    ensure!(endings.iter().all(|ending| checked.contains(&format!("{ending}: OK"))), "{checked}");
+    ensure!(folder.read_dir()?.count() == endings.len() + 1, "a file has no checksum: {checked}");
+    let chart = folder.join(format!("shoal-{version}.tgz"));
+    let rendered =
+        run(Command::new("helm").arg("template").arg(chart).arg("--set=image=registry.example.com/shoal:1"))?;
+    ensure!(rendered.contains("registry.example.com/shoal:1"), "{rendered}");
+    Ok(())
 }
