@@ -1,7 +1,7 @@
-//! The reader's clock decides which peers are clearly slower than what this node could do without them.
+//! The clock times this node's peers, and decides which are clearly slower than what this node could do without them.
 //!
-//! A peer that has a piece is timed by its bytes. A peer that waits for the piece itself may be held up by the registry, which would hold up
-//! any other node too. Such a peer is timed by its answers to pings, and by a second read (`second_read`).
+//! A peer that has a piece is timed by its bytes. A peer that waits for the piece itself may be held up by the registry, which would hold
+//! up any other node too. Such a peer is timed by its answers to pings, and by a second read (`second_read`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +15,9 @@ use crate::view::Peer;
 
 /// The clock looks at the open requests at this interval.
 pub(crate) const TICK: Duration = Duration::from_millis(25);
-/// Other transfers excuse at most this part of a tick, so that a late peer is noticed on a full link too.
+/// The most time per tick that is kept out of a peer's debt because this node's link was full.
+///
+/// It is less than a tick, so that a late peer is noticed on a full link too.
 const MAX_BUSY: Duration = Duration::from_millis(19);
 /// A healthy peer divides its link among up to this many receivers.
 const RECEIVERS: u32 = 8;
@@ -25,7 +27,7 @@ const REGISTRY_FACTOR: u32 = 2;
 const UNCOMPARED_PIECE: Duration = Duration::from_millis(800);
 /// A tick that comes later than this shows an outage, which says nothing about the next tick.
 const MAX_LAG: Duration = Duration::from_millis(250);
-/// Each tick multiplies the lag by this factor, which halves it within a second.
+/// Each tick multiplies `Clock::lag` by this factor, which halves the lag within a second.
 const LAG_DECAY: f64 = 0.98;
 /// A handshake and the slow start of a connection take this many round trips.
 const ROUND_TRIPS: u32 = 8;
@@ -41,7 +43,7 @@ pub(crate) struct Clock {
     /// The number of transfers that shared this node's link at the last tick.
     transfers: u32,
     round_trip: Duration,
-    /// How late the recent ticks have been. Whatever delays this process may delay its peers too.
+    /// The longest recent delay of a tick. Whatever delays this process may delay its peers too.
     lag: Duration,
     /// The first two sources that have sent bytes, one of which may be this node's own read.
     sources: BTreeSet<Peer>,
@@ -107,7 +109,9 @@ impl Clock {
         peers.lateness.credit(source, allowance * bytes / PIECE as u32);
     }
 
-    /// Returns how long a piece may take: as long as from a healthy peer in a crowd, or somewhat longer than from the registry.
+    /// Returns how long a piece may take from `source` without adding debt.
+    ///
+    /// That is as long as from a healthy peer with many receivers, or somewhat longer than from the registry.
     fn allowance(&self, cx: &Context, peers: &Peers, source: Peer, registry_piece: Duration) -> Duration {
         let queue = peers.health.stated_backlog(&source).min(RECEIVERS);
         let shares = RECEIVERS + queue + 2 * self.transfers.saturating_sub(1);
@@ -125,14 +129,14 @@ impl Clock {
         if has_general_cause && took > cx.timing.pace() * RECEIVERS && Rule::PaceRestart.holds() {
             return cx.timing.restart_pace(took);
         }
-        // The only late peer must not slow the pace, or it would set its own limit.
+        // If only one peer is late, its slow pieces must not count into the pace, or that peer would set its own limit.
         let has_suspect = self.can_compare(cx, peers) && peers.lateness.debtors(self.patience(cx) / 4) == 1;
         if !has_suspect || took < cx.timing.pace() || !Rule::PaceSuspect.holds() {
             cx.timing.sample_pace(took);
         }
     }
 
-    /// Returns the debt at which a peer is passed over.
+    /// Returns the debt (the accumulated waiting time) at which this node stops asking a peer for a while.
     pub(crate) fn patience(&self, cx: &Context) -> Duration {
         let measured = (self.round_trip + self.lag) * ROUND_TRIPS + cx.timing.pace() * QUEUED_PIECES;
         Rule::Clock.limit(cx.config.peer_timeout + measured)

@@ -1,4 +1,4 @@
-//! Where pieces are: home nodes, holders and leases, from reports, responses and gossip.
+//! Tracks where pieces are: their home nodes, holders and leases, as learned from reports, responses and gossip.
 
 mod availability;
 mod group;
@@ -20,17 +20,17 @@ use availability::PeerAvailability;
 use group::HolderDirectory;
 pub(crate) use group::WAITING_COST;
 
-/// Groups of a blob whose home nodes are cached.
+/// The most groups per blob whose ranking of home nodes is cached.
 const MAX_HOMES: usize = 4096;
-/// Peers per blob that are remembered from summaries.
+/// The most peers per blob that are remembered because their gossiped summaries name the blob.
 const MAX_CLAIMS: usize = 8;
-/// Groups in which one peer is listed: 256 GiB at one home node.
+/// The most groups for which this node lists one peer as a holder, which amounts to 256 GiB.
 const MAX_LISTED_GROUPS: u32 = 65_536;
 
 #[derive(Debug, Default)]
 pub(crate) struct Directory {
     blobs: BTreeMap<Object, BlobDirectory>,
-    /// The default for every untracked blob.
+    /// The empty entry that lookups return for a blob that is not tracked.
     unknown: BlobDirectory,
     claims: BTreeMap<Object, BTreeSet<Peer>>,
     generations: BTreeMap<Peer, u64>,
@@ -39,21 +39,21 @@ pub(crate) struct Directory {
 
 #[derive(Debug, Default)]
 struct BlobDirectory {
-    /// With the epoch of the view that they were computed from.
+    /// The home nodes of each group, with the epoch of the view from which they were computed.
     homes: BTreeMap<u32, (u64, Homes)>,
     groups: BTreeMap<u32, HolderDirectory>,
     neighbours: PeerAvailability,
 }
 
-/// Returns a number of pieces as messages carry it.
+/// Converts a number of pieces to the single byte that messages have for it, saturating at 255.
 pub(crate) fn saturate(pieces: impl TryInto<u8>) -> u8 {
     pieces.try_into().unwrap_or(u8::MAX)
 }
 
-/// The first renewal may need a new connection, whose handshake takes two more messages.
+/// A new lease lasts this many times longer than a renewed one, because the first renewal may need a handshake.
 const FIRST_LEASE_FACTOR: u32 = 3;
 
-/// Returns how long a lease lasts after a renewal. Its holder has as long as a silent peer.
+/// Returns how long a lease lasts after a renewal, which is about as long as a peer may be silent.
 fn lease_time(cx: &Context) -> Duration {
     cx.config.lease * 2 + cx.timing.message_slack(cx.now)
 }
@@ -132,7 +132,7 @@ impl Directory {
         self.neighbours(object).iter().all(|(peer, other)| *peer == reader || other.read_at <= Some(since))
     }
 
-    /// Returns the least loaded holders of some of `mask`, as a hint with a busy reply.
+    /// Returns the least loaded holders of any piece in `mask`, which a `Busy` reply names as alternatives.
     pub(crate) fn alternatives(&self, cx: &mut Context, peers: &Peers, scope: Scope, mask: Mask) -> Vec<Holder> {
         let mut found = Vec::new();
         for (peer, other) in self.neighbours(scope.object).iter() {
@@ -147,7 +147,7 @@ impl Directory {
         found.into_iter().take(MAX_HOLDERS).map(holder).collect()
     }
 
-    /// Returns the least loaded holders of a blob near a peer, for a have-map: the well-known ones are the busiest.
+    /// Returns the least loaded holders of a blob near the peer `to`. A `HaveMap` names them, because well-known holders are the busiest.
     pub(crate) fn idlest(&self, cx: &mut Context, peers: &Peers, object: Object, to: &Peer) -> Vec<Other> {
         let (now, skip) = (cx.now, cx.rng.usize(..cx.config.neighbours.max(1)));
         let holders = self.neighbours(object).iter().map(|(peer, other)| (*peer, &other.have));
@@ -162,7 +162,7 @@ impl Directory {
         idlest.map(|(load, peer, have)| Other { peer, have: have.clone(), backlog: saturate(load) }).collect()
     }
 
-    /// Whether a peer is listed in a group or, with `add`, may be; a new listing is counted.
+    /// Whether a peer is listed as a holder in a group or, if `add` is set, may be added. An addition counts against the peer's limit.
     pub(crate) fn admit(&mut self, peer: Peer, object: Object, group: u32, add: bool) -> bool {
         if self.group(object, group).is_some_and(|group| group.lists(&peer)) {
             return true;
@@ -173,7 +173,7 @@ impl Directory {
         adds
     }
 
-    /// A peer requested pieces from this node as their home node, and will hold them soon.
+    /// Records that a peer will soon hold the pieces that it has requested from this node as their home node.
     pub(crate) fn expect(&mut self, scope: Scope, mask: Mask, now: Time) {
         if self.admit(scope.peer, scope.object, scope.group, true) {
             self.entry(scope.object).groups.entry(scope.group).or_default().expect(scope.peer, mask, now);
@@ -188,7 +188,7 @@ impl Directory {
         blob.neighbours.uploaded(&scope.peer, piece);
     }
 
-    /// Returns whether the peer holds new pieces.
+    /// Applies a peer's report of its pieces and leases, and returns whether the peer holds new pieces.
     pub(crate) fn apply(&mut self, cx: &Context, from: Peer, update: &HolderUpdate) -> bool {
         let blob = self.entry(update.object);
         let group = blob.groups.entry(update.group).or_default();
@@ -198,7 +198,7 @@ impl Directory {
         new
     }
 
-    /// Returns false for a summary of an earlier generation of the peer's cache.
+    /// Records the blobs that a peer's summary names. Returns false, and ignores the summary, if it describes an earlier cache of the peer.
     pub(crate) fn apply_summary(&mut self, from: Peer, summary: &Summary) -> bool {
         let generation = self.generations.entry(from).or_insert(summary.generation);
         if summary.generation < *generation {

@@ -1,4 +1,4 @@
-//! The grid that all nodes agree on: pieces of 1 MiB of an object as stored, groups of four of them.
+//! All nodes divide an object, as it is stored, in the same way: into pieces of 1 MiB, and groups of four pieces.
 //!
 //! A group is the unit of home assignment and of piece requests. Smaller groups spread the start of a mass pull better,
 //! larger ones need fewer registry requests; four balances both (docs/dev/protocol.md).
@@ -10,29 +10,32 @@ use nydus_rafs::Digest;
 
 pub use crate::compat::grid::*;
 
-/// Bytes of a piece; the last one of an object is shorter.
+/// The size of a piece in bytes. The last piece of an object may be shorter.
 pub const PIECE: u64 = 1 << 20;
-/// Pieces of a group; the last one of an object may have fewer.
+/// The number of pieces in a group. The last group of an object may have fewer.
 pub const GROUP: u32 = 4;
-/// Maximum number of pieces per object: 1 TiB.
+/// The most pieces that an object can have, which amounts to 1 TiB.
 pub const MAX_PIECES: u32 = 1 << 20;
 
 /// A shared object, identified by its digest, or by a hash of its URL and validator if it has none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Object(pub Digest);
 
-/// How the whole of an object is checked. Its name says so, to every node and in every cache: the names of all but the first kind begin with
-/// a mark, and a sha256 that does so is refused.
+/// The way in which the whole content of an object is verified.
+///
+/// The object's name encodes this for every node and cache. The names of all kinds but `Sha256` begin with a marker, and a sha256 that
+/// begins with a marker is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Check {
     /// The name is the sha256 of the content.
     Sha256,
     /// The name ends with git's id of the content.
     Git,
-    /// The name ends with the beginning of the content's sha256. A caller has put it, and so it is no blob of a registry.
+    /// The name ends with the beginning of the content's sha256. A caller has uploaded the object, so it is no blob of a registry.
     Put,
-    /// The name is a hash of where the content is, and of its validator. Or it is [scoped](Object::scoped): either way its origin
-    /// may give each node other bytes, so no peer is blamed for them.
+    /// The name is a hash of the content's location and validator, or the name is [scoped](Object::scoped).
+    ///
+    /// In both cases the origin may give each node different bytes, so no peer is blamed for them.
     None,
 }
 
@@ -41,7 +44,7 @@ impl Object {
     const PUT: &[u8; 12] = b"shoal:putsha";
     const UNCHECKED: &[u8; 12] = b"shoal:nohash";
     const SCOPED: &[u8; 6] = b"shoal/";
-    /// Where the tag of a scoped name ends.
+    /// The offset in a scoped name at which its tag ends.
     const TAG_END: usize = 18;
 
     /// Names a file by its git blob id.
@@ -49,7 +52,7 @@ impl Object {
         Self::marked(Self::GIT, &id)
     }
 
-    /// Names a file that a caller has put by the first 20 bytes of its sha256.
+    /// Names a file that a caller has uploaded, using the first 20 bytes of its sha256.
     pub fn put(sha256: [u8; 20]) -> Self {
         Self::marked(Self::PUT, &sha256)
     }
@@ -84,12 +87,12 @@ impl Object {
         self.0.0.starts_with(Self::SCOPED)
     }
 
-    /// Whether it is a scoped name of the content with this sha256.
+    /// Whether this is a scoped name of the content with the given sha256.
     pub fn is_copy_of(&self, sha256: &Digest) -> bool {
         self.is_scoped() && self.ending_for(sha256) == *self
     }
 
-    /// Whether the whole can be compared with the name.
+    /// Whether the name contains a hash against which the whole content can be verified.
     pub fn has_hash(&self) -> bool {
         self.check() != Check::None || self.is_scoped()
     }
@@ -98,7 +101,7 @@ impl Object {
         Self(Digest(std::array::from_fn(|at| if at < mark.len() { mark[at] } else { id[at - mark.len()] })))
     }
 
-    /// Returns how the whole is checked.
+    /// Returns how the whole content of the object is verified.
     pub fn check(&self) -> Check {
         match self.0.0.first_chunk() {
             Some(Self::GIT) => Check::Git,
@@ -125,7 +128,7 @@ impl Mask {
     /// All pieces that a group can have.
     pub const ALL: Self = Self((1 << GROUP) - 1);
 
-    /// Returns the mask of these bits, none if there are bits beyond a group.
+    /// Returns the mask with these bits, or `None` if a bit lies beyond the pieces of a group.
     pub fn from_bits(bits: u8) -> Option<Self> {
         (bits & !Self::ALL.0 == 0).then_some(Self(bits))
     }
@@ -140,28 +143,28 @@ impl Mask {
         Self(1 << (piece % GROUP))
     }
 
-    /// Whether there is no piece in it.
+    /// Whether the mask contains no piece.
     pub fn is_empty(self) -> bool {
         self.0 == 0
     }
 
-    /// Returns the number of pieces in it.
+    /// Returns the number of pieces in the mask.
     pub fn len(self) -> u32 {
         self.0.count_ones()
     }
 
-    /// Whether it contains `piece`, which must belong to this group.
+    /// Whether the mask contains `piece`, which must belong to the mask's group.
     pub fn has(self, piece: u32) -> bool {
         !self.and(Self::of(piece)).is_empty()
     }
 
-    /// Returns the pieces in either.
+    /// Returns the pieces that are in either mask.
     #[must_use]
     pub fn or(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
-    /// Returns the pieces in both.
+    /// Returns the pieces that are in both masks.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self(self.0 & other.0)
@@ -211,7 +214,7 @@ impl Pieces {
         &self.words
     }
 
-    /// Whether `piece` is among them.
+    /// Whether the set contains `piece`.
     pub fn has(&self, piece: u32) -> bool {
         self.words.get(piece as usize / 64).is_some_and(|word| word & (1 << (piece % 64)) != 0)
     }
@@ -242,7 +245,7 @@ impl Pieces {
         had
     }
 
-    /// Adds those of another set.
+    /// Adds all pieces of `other` to the set.
     pub fn extend(&mut self, other: &Self) {
         if self.words.len() < other.words.len() {
             self.words.resize(other.words.len(), 0);
@@ -250,7 +253,7 @@ impl Pieces {
         self.words.iter_mut().zip(&other.words).for_each(|(mine, more)| *mine |= more);
     }
 
-    /// Leaves out those from `end` on.
+    /// Returns the set without the pieces from index `end` on.
     #[must_use]
     pub fn below(mut self, end: u32) -> Self {
         self.words.truncate(end.div_ceil(64) as usize);
@@ -265,14 +268,14 @@ impl Pieces {
         self
     }
 
-    /// Returns those in `group`.
+    /// Returns the pieces of the set that belong to `group`.
     pub fn in_group(&self, group: u32) -> Mask {
         let Some(first) = group.checked_mul(GROUP) else { return Mask::NONE };
         let word = self.words.get(first as usize / 64).copied().unwrap_or(0);
         Mask((word >> (first % 64)) as u8 & Mask::ALL.0)
     }
 
-    /// Replaces those in `group`.
+    /// Replaces the pieces of `group` with those in `mask`.
     #[deprecated = "has no use outside the scheduler"]
     pub fn set_group(&mut self, group: u32, mask: Mask) {
         for piece in Mask::ALL.pieces(group) {
@@ -284,24 +287,24 @@ impl Pieces {
         }
     }
 
-    /// Returns their number.
+    /// Returns the number of pieces in the set.
     pub fn len(&self) -> u32 {
         self.words.iter().map(|word| word.count_ones()).sum()
     }
 
-    /// Whether there are none.
+    /// Whether the set contains no piece.
     pub fn is_empty(&self) -> bool {
         self.words.is_empty()
     }
 
-    /// Returns them in order.
+    /// Returns the pieces in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u32> {
         self.words.iter().enumerate().filter(|(_, word)| **word != 0).flat_map(|(at, word)| {
             (0..64).filter(move |bit| word & (1 << bit) != 0).map(move |bit| at as u32 * 64 + bit)
         })
     }
 
-    /// Returns the groups that have any of them, in order.
+    /// Returns the groups that contain a piece of the set, in ascending order.
     pub fn groups(&self) -> impl Iterator<Item = u32> {
         let groups = self.words.len() as u32 * (64 / GROUP);
         (0..groups).filter(|group| !self.in_group(*group).is_empty())

@@ -19,6 +19,31 @@
 //!
 //! Components keep their collections private. Rules that involve several of them are in `scheduler`, by the event that triggers them.
 //! docs/dev/protocol.md gives the reason for each rule.
+//!
+//! # Terms
+//!
+//! | term | meaning |
+//! | --- | --- |
+//! | reader | A reader is a local caller that waits for pieces; a *sole reader* is the only node that reads a blob. |
+//! | source | A source is a request to a peer, or a *read* of a mirror or the registry, that is to deliver a piece. |
+//! | home node | The home node of a group of four 1 MiB pieces tracks their holders, and reads them if there is none. |
+//! | holder | A holder is a node that has a piece cached or in flight, and uploads it to peers. |
+//! | first holder | The first holder is the only peer that had a whole blob before other nodes began to read it. |
+//! | replica | A replica is a cached copy that a node searches for among its peers because no holder has reported it. |
+//! | lease | A lease lets a peer read pieces from the registry in place of their home node. |
+//! | depth | A download's depth is its distance from the registry: 0 for a read, and one more for each peer in between. |
+//! | `below` | This field of a request lets it wait only for downloads of a smaller depth, which prevents cycles. |
+//! | window | A window limits how much is fetched at once, for one blob or for the whole node. |
+//! | bulk transfer | A bulk transfer is the reading of a large file, whose requests may exceed the windows. |
+//! | hedge | To hedge is to ask a second source for a piece while the first, late request stays open. |
+//! | fall back | To fall back is to read a mirror or the registry because peers have made no progress. |
+//! | pace | The pace is the median time in which 1 MiB arrives at this node, by which peers are judged. |
+//! | debt | A peer's debt is the time that this node has waited for it, less an allowance for the bytes it has sent. |
+//! | excuse | A request is excused, and its deadline extended, while the peer says that its registry is late. |
+//! | pass over | To pass over a slow peer is to cancel the requests to it, and not to ask it for a while. |
+//! | `PASSES_OVER` | This value of `below` says that the sender passes over a home node or holder or, in a ping, has won a race. |
+//! | race | In a race, a *second read* fetches a piece from the registry while a late peer is still asked for it. |
+//! | rival | The rival is the late peer against which a second read races. |
 #![forbid(unsafe_code)]
 
 mod access;

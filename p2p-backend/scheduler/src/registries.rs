@@ -1,4 +1,4 @@
-//! When a registry may be read: its backoff, and the budget of prefetch.
+//! Tracks when each registry may be read: its backoff, this node's route to it, and the budget for prefetch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,33 +11,33 @@ use crate::rules::Rule;
 use crate::time::Time;
 use crate::view::Peer;
 
-/// How long a registry that ignored a range is expected to do so again.
+/// A registry that has ignored a `Range` header is expected to do so again for this long.
 pub(crate) const UNRANGED_TTL: Duration = Duration::from_secs(600);
-/// How many times longer the pieces of such a registry are waited for.
+/// Timeouts are multiplied by this factor for a registry that ignores ranges, because it sends the whole blob from the start.
 pub(crate) const UNRANGED_TIMEOUT_FACTOR: u32 = 60;
-/// With `*`, callers and peers choose the names.
+/// The most registries that are tracked. If the configuration allows any registry (`*`), callers and peers choose the names.
 const MAX_REGISTRIES: usize = 1024;
-/// How long a node that could not connect leaves a registry to its peers.
+/// A node that could not connect to a registry leaves that registry to its peers for this long.
 const OUT_OF_REACH: Duration = Duration::from_secs(20);
-/// How long a node whose read has timed out or lost a race avoids reading for peers, even if it can connect.
+/// A node whose read has timed out or lost a race avoids reading for peers for this long, even if it can connect.
 const STUCK: Duration = Duration::from_secs(60);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
-/// How long after a backoff the registry's readers may still be behind.
+/// A registry still counts as failing for this long after a backoff, because the nodes that read it need time to catch up.
 const RECOVERY: Duration = Duration::from_secs(3);
-/// Home nodes that must report a backoff to confirm it.
+/// The number of home nodes that must report a backoff before it counts as confirmed.
 const BACKOFF_QUORUM: usize = 2;
-/// A registry that has sent bytes so recently does not shut this node out, and other nodes would fare no better.
+/// A backoff earns no trial lease if the registry has sent this node bytes within this time, because peers would fare no better.
 const SERVED: Duration = Duration::from_secs(1);
-/// Leases that a node in backoff can save up.
+/// The most trial leases that a node in backoff can save up. A trial lease tests whether the registry still serves a peer.
 const MAX_TRIAL_LEASES: u32 = 4;
-/// The first estimate of a prefetch read: a group at 1 Gbit/s, and a round trip.
+/// The assumed duration of a prefetch read until one is measured: a group at 1 Gbit/s, plus a round trip.
 const FIRST_READ_TIME: Duration = Duration::from_millis(60);
 
 /// Whether a registry failed or limited its rate a moment ago.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RegistryHealth {
     None,
-    /// By one peer.
+    /// One peer has reported a backoff, and no other node has confirmed it.
     Reported,
     Confirmed,
 }
@@ -51,24 +51,26 @@ pub(crate) struct Registries {
 #[derive(Debug, Default)]
 struct Registry {
     backoff: Option<Time>,
-    /// The first of its current series of backoffs.
+    /// The time at which the current series of backoffs began.
     failing_since: Time,
-    /// When it has last begun to send a piece to this node.
+    /// The time at which the registry last began to send a piece to this node.
     last_bytes: Time,
-    /// The backoff that home nodes report, some of those nodes, and the time of the last report.
+    /// The end of the backoff that home nodes have reported. `witnesses` has some of those nodes, the last of them at `reported_at`.
     reported: Option<Time>,
     witnesses: BTreeSet<Peer>,
     reported_at: Time,
     unranged_until: Time,
-    /// This node cannot connect to it, although peers may.
+    /// The time until which this node assumes that it cannot connect to the registry, although peers may.
     out_of_reach_until: Time,
-    /// A read has timed out, and no bytes have come since.
+    /// The time until which the route counts as stuck after a read has timed out. Any bytes from the registry reset it.
     stuck_until: Time,
-    /// What a piece takes in this node's own reads; zero until that is measured.
+    /// The time that a piece takes in this node's own reads, or zero until that is measured.
     piece_time: Duration,
-    /// A peer has read it much faster.
+    /// The time until which this node's route counts as slow, because a peer has read the registry much faster.
     slow_until: Time,
-    /// The registry may refuse this node alone. Each backoff allows one lease to find that out, and each leased piece that arrives another.
+    /// The number of leases that this node may grant to find out whether the registry refuses only this node.
+    ///
+    /// A backoff allows one, and each leased piece that arrives allows two more.
     trial_leases: u32,
 }
 
@@ -84,7 +86,7 @@ pub(crate) fn split_origin(origin: &str) -> (&str, &str) {
     origin.split_once('/').unwrap_or((origin, ""))
 }
 
-/// Returns an origin without the `#` and the hash with which that of a scoped object ends.
+/// Returns an origin without the `#` and the hash that end the origin of a scoped object.
 pub(crate) fn repository(origin: &str) -> &str {
     origin.split_once('#').map_or(origin, |(repository, _)| repository)
 }
@@ -123,13 +125,13 @@ impl Registries {
         self.backoff(origin, now - RECOVERY).is_some()
     }
 
-    /// Whether this node has just begun to fail, as the only one that it knows of.
+    /// Whether this node's reads of a registry have just begun to fail, while no peer reports a failure.
     pub(crate) fn begins_to_fail_alone(&self, origin: &Origin, now: Time) -> bool {
         self.has_trial_lease(origin, now)
             && self.get(origin).is_some_and(|registry| now.since(registry.failing_since) < RECOVERY / 2)
     }
 
-    /// Whether this node is in backoff, knows of no peer that is, and may let one try.
+    /// Whether this node is in backoff, knows of no peer that is, and has a lease left with which a peer can try the registry.
     pub(crate) fn has_trial_lease(&self, origin: &Origin, now: Time) -> bool {
         self.get(origin).is_some_and(|registry| {
             Rule::TrialLeases.holds()
@@ -163,7 +165,7 @@ impl Registries {
         self.get(origin)?.backoff.filter(|until| *until > now)
     }
 
-    /// The same, including what peers reported.
+    /// Returns the end of the latest backoff that this node has met or that peers have reported.
     pub(crate) fn any_backoff(&self, origin: &Origin, now: Time) -> Option<Time> {
         self.get(origin)?.reported.filter(|until| *until > now).max(self.backoff(origin, now))
     }
@@ -184,7 +186,9 @@ impl Registries {
         self.get(origin).map(|registry| registry.piece_time).unwrap_or_default()
     }
 
-    /// A shorter time counts at once: a longer one is mostly due to other transfers on the link.
+    /// Updates the estimate of how long a piece takes from a registry.
+    ///
+    /// A shorter time counts at once. A longer one is smoothed, because it is mostly due to other transfers on the link.
     pub(crate) fn sample_piece(&mut self, origin: &Origin, took: Duration) {
         let estimate = &mut self.entry(origin).piece_time;
         *estimate = if estimate.is_zero() { took } else { took.min((*estimate * 3 + took) / 4) };
@@ -230,7 +234,7 @@ impl Registries {
         registry.trial_leases = 0;
     }
 
-    /// Whether it is out of reach, stuck or slow.
+    /// Whether this node's route to a registry is unreachable, stuck or slow.
     pub(crate) fn has_bad_route(&self, origin: &Origin, now: Time) -> bool {
         self.get(origin).is_some_and(|registry| {
             registry.stuck_until.max(registry.out_of_reach_until).max(registry.slow_until) > now
@@ -246,18 +250,21 @@ impl Registries {
     }
 }
 
-/// Keeps prefetch within `prefetch_rate` on this node and near `prefetch_reads` in the cluster. Home nodes do not see each other's
-/// reads, so after its own each waits as long as the others need for theirs.
+/// Keeps prefetch within `prefetch_rate` on this node and near `prefetch_reads` in the cluster.
+///
+/// Home nodes do not see each other's reads, so after its own read each waits as long as the others need for theirs.
 #[derive(Debug, Default)]
 pub(crate) struct PrefetchBudget {
     next_byte: Time,
     next_turn: Time,
-    /// Smoothed.
+    /// The moving average of the duration of a prefetch read.
     read_time: Duration,
 }
 
 impl PrefetchBudget {
-    /// Returns when to try again if no read may begin now. `homes` nodes may be prefetching, this one with `running` reads.
+    /// Returns when to try again, or `None` if a prefetch read may begin now.
+    ///
+    /// `homes` is the number of nodes that may be prefetching, and `running` the number of this node's prefetch reads.
     pub(crate) fn acquire(&mut self, cx: &mut Context, homes: usize, running: usize) -> Option<Time> {
         let (now, most, pause) = (cx.now, cx.config.prefetch_reads, pause(cx, homes));
         if running >= (most / homes).max(1) {
@@ -272,12 +279,12 @@ impl PrefetchBudget {
         self.rate_limited_until(now)
     }
 
-    /// The same for `prefetch_rate` alone.
+    /// Returns when `prefetch_rate` allows the next read, or `None` if it does now.
     pub(crate) fn rate_limited_until(&self, now: Time) -> Option<Time> {
         Some(self.next_byte).filter(|next| *next > now)
     }
 
-    /// A read of this many pieces begins.
+    /// Charges a read of `pieces` pieces against `prefetch_rate`.
     pub(crate) fn charge(&mut self, cx: &Context, pieces: u32) {
         let Some(cost) = (PIECE * 1_000_000).checked_div(cx.config.prefetch_rate).map(Duration::from_micros) else {
             return;
@@ -293,7 +300,7 @@ impl PrefetchBudget {
     }
 }
 
-/// Returns the pause between two turns, in read times.
+/// Returns the pause between two prefetch reads of this node, as a multiple of the duration of a read.
 fn pause(cx: &mut Context, homes: usize) -> f64 {
     (homes as f64 / cx.config.prefetch_reads as f64 - 1.0).max(0.0) * (0.5 + cx.rng.f64())
 }

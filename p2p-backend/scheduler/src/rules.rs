@@ -1,4 +1,4 @@
-//! Switches that disable one rule each, to show that a simulated cluster fails without it (`tests/swarm/broken.sh`).
+//! Each of these switches disables one rule, to show that a simulated cluster fails without that rule (`tests/swarm/broken.sh`).
 //!
 //! They exist only with the feature `rule-switches`, which no program of a node enables.
 
@@ -13,7 +13,7 @@ pub(crate) enum Rule {
     Silence,
     /// A request to a home node that only sends keepalives has a deadline.
     Promises,
-    /// A slow peer is passed over.
+    /// A slow peer is passed over: its requests are canceled, and it is not asked for a while.
     Clock,
     /// A lease expires.
     Lease,
@@ -47,11 +47,11 @@ pub(crate) enum Rule {
     Pauses,
     /// The only holder of a blob is raced even while other peers are late.
     FirstHolder,
-    /// A peer that loses a race against its read leaves the registry to others.
+    /// A peer whose registry read was beaten by a second read leaves the registry to other nodes.
     Yielding,
-    /// Unused peers are asked beyond the window.
+    /// In a small cluster, a node exceeds its window to ask peers from which it requests nothing else.
     Spreading,
-    /// A node that the registry refuses lets a peer try.
+    /// A node that the registry refuses leases a piece to a peer, to test whether that peer is served.
     TrialLeases,
     /// The requests of a bulk transfer exceed the windows.
     Widening,
@@ -61,9 +61,9 @@ pub(crate) enum Rule {
     WholePieces,
     /// On very fast links a bulk transfer has twice the window.
     DoubleWindow,
-    /// The next piece of a reader is hedged when it waits behind other waiting peers.
+    /// The piece that a reader needs next gets a second source when it waits behind other waiting peers.
     ChainHedge,
-    /// A stalled request is hedged.
+    /// A request that has brought no bytes for about a second gets a second source.
     StallHedge,
     /// The next piece of a reader may exceed the window of the node.
     Overtaking,
@@ -75,7 +75,7 @@ impl Rule {
         true
     }
 
-    /// False for the rule that the environment variable `SHOAL_BROKEN` names.
+    /// Whether the rule is enabled. Only the rule that the environment variable `SHOAL_BROKEN` names is not.
     #[cfg(feature = "rule-switches")]
     pub(crate) fn holds(self) -> bool {
         static BROKEN: std::sync::OnceLock<String> = std::sync::OnceLock::new();
@@ -83,7 +83,7 @@ impl Rule {
         !format!("{self:?}").eq_ignore_ascii_case(broken)
     }
 
-    /// Returns the timeout that enforces this rule.
+    /// Returns `limit`, the timeout that enforces this rule, or an hour if the rule is disabled.
     pub(crate) fn limit(self, limit: std::time::Duration) -> std::time::Duration {
         if self.holds() { limit } else { std::time::Duration::from_secs(3600) }
     }

@@ -1,4 +1,4 @@
-//! The loop: an event changes the components, then downloads get sources and uploads start.
+//! This is the scheduler's main loop: an event changes the components, then downloads get sources and uploads start.
 //!
 //! Four rules hold throughout:
 //!
@@ -53,10 +53,10 @@ use crate::view::{Homes, Peer};
 pub use reading::MAX_READ_PIECES;
 
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
-/// A timer that fires so late shows that the process did not run.
+/// A timer that fires at least this late shows that the process was not running.
 const STALL: Duration = Duration::from_millis(200);
 
-/// The decisions of one node.
+/// The state machine that makes all download and upload decisions of one node.
 #[derive(Debug)]
 pub struct Scheduler {
     cx: Context,
@@ -79,9 +79,9 @@ pub struct Scheduler {
     bulk: BulkBlobs,
     clock: Clock,
     second_reads: SecondReads,
-    /// Until then this node leaves the reads for peers to others, where it can.
+    /// The time until which this node leases its peers' pieces to other nodes where it can, because its disk was full or hung.
     unfit_until: Time,
-    /// So many pieces wait for the disk that local readers get no more.
+    /// Whether so many pieces wait to be written to disk that no more are fetched for local readers.
     is_disk_behind: bool,
 }
 
@@ -198,7 +198,7 @@ impl Scheduler {
         self.catalog.get(*object).size.known()
     }
 
-    /// The same, unless it is a claim that was contradicted.
+    /// Returns the size with which readers are served, unless that size is a peer's claim that was contradicted.
     pub fn undoubted_size(&self, object: &Object) -> Option<u64> {
         self.catalog.get(*object).size.undoubted()
     }
@@ -215,7 +215,7 @@ impl Scheduler {
         }
     }
 
-    /// False once a view has shown that there are none.
+    /// Whether this node may have peers. The result is true until a membership view shows that there are none.
     pub fn has_peers(&self) -> bool {
         !self.peers.is_empty()
     }
@@ -234,7 +234,7 @@ impl Scheduler {
         self.registries.has_any_slow_route(now)
     }
 
-    /// Whether pieces are being fetched for a reader of this node that is no prefetch.
+    /// Whether pieces are being fetched on demand, and not as a prefetch, for a local reader.
     pub fn has_demand(&self) -> bool {
         self.requests.in_use(&self.reads, Urgency::Demand) > 0
     }
@@ -244,7 +244,7 @@ impl Scheduler {
         self.registry_pieces.iter().map(|(cause, count)| (*cause, *count))
     }
 
-    /// For requests that are answered from the cache, and for storing the grants.
+    /// Returns the authorization cache, which the driver needs to answer requests from cached pieces and to store the grants.
     pub fn auth_cache(&mut self) -> &mut AuthCache {
         &mut self.auth
     }
@@ -322,8 +322,9 @@ impl Scheduler {
         }
     }
 
-    /// The process did not run for this long. Responses wait unread, so this silence counts against no peer; and what delays this node
-    /// may delay its peers.
+    /// Adjusts the timeouts after this process has not run for the duration `stall`.
+    ///
+    /// Responses waited unread meanwhile, so the silence counts against no peer. Whatever delays this node may also delay its peers.
     fn compensate_stall(&mut self, stall: Duration) {
         if stall.is_zero() || self.peers.epoch() == 0 {
             return;
@@ -368,7 +369,7 @@ impl Scheduler {
         self.cx.set_timer(now + CLEANUP_INTERVAL, Timer::Tidy);
     }
 
-    /// Whether only upstreams can deliver a blob. A joining peer may send requests before the view has it.
+    /// Whether only mirrors and the registry can deliver a blob. A peer that requests the blob counts even before it is in the view.
     fn is_alone(&self, object: Object) -> bool {
         self.peers.is_empty() && !self.uploads.serves(object)
     }
@@ -381,13 +382,13 @@ impl Scheduler {
         self.directory.homes(&self.peers, object, group)
     }
 
-    /// Begins a download or raises its urgency; none if the piece is cached.
+    /// Begins a download or raises its urgency. Returns `None` if the piece is cached.
     fn begin(&mut self, at: Place, urgency: Urgency, order: Order) -> Option<&mut Download> {
         let jitter = self.cx.config.registry_fallback_jitter.mul_f64(self.cx.rng.f64());
         if self.catalog.has(at) {
             return None;
         }
-        // Peers that were told a lower urgency are asked again.
+        // Requests that were sent with a lower urgency are canceled, so that they are sent again with the new one.
         if self.downloads.is(at, |download| download.urgency() < urgency) {
             self.cancel_where(Backoff::Busy(self.cx.now), |request| {
                 let is_waiting = request.expects(at.piece) && request.receiving() != Some(at.piece);
@@ -398,7 +399,7 @@ impl Scheduler {
         self.downloads.get_mut(at)
     }
 
-    /// Bytes of a piece have arrived: so many more, or its first.
+    /// Updates the throughput estimates. `more` is the number of new bytes, or `None` for the first bytes of a piece.
     fn sample_throughput(&mut self, more: Option<u32>) {
         if let Some(took) = self.cx.timing.received(more, self.cx.now) {
             self.peers.health.sample_piece_time(took);
@@ -407,11 +408,11 @@ impl Scheduler {
         }
     }
 
-    /// A piece has arrived and is good.
+    /// Caches a piece that has passed its checks, ends its download, and queues it for the peers that wait for it.
     fn complete_piece(&mut self, from: Option<OutgoingId>, at: Place) {
         let Place { object, piece } = at;
         self.cx.emit(Command::Keep { from, object, piece });
-        // The read that would have authorized a reader may end here.
+        // Ending this download may stop the registry read that would have authorized a reader, so deferred checks may have to run.
         self.checks.run_deferred(&mut self.cx, object, false);
         let blob = self.catalog.entry(object);
         let is_first = blob.have().is_empty();
@@ -450,7 +451,7 @@ impl Scheduler {
         download.sources().iter().for_each(|source| self.drop_source(*source, at));
     }
 
-    /// A piece is no longer needed from a source, which ends if it has no other piece to deliver.
+    /// Tells a source that a piece is no longer needed. The request or read ends if it has no other piece to deliver.
     fn drop_source(&mut self, source: Source, at: Place) {
         match source {
             Source::Peer(id) => self.drop_from_request(id, at),

@@ -13,15 +13,15 @@ use crate::time::Time;
 use crate::view::Peer;
 pub(crate) use rivals::{LATE, Rival, Rivals};
 
-/// To win, a second read must be this many times faster than all other sources together, for each receiver of its rival.
+/// To win, a second read must be this many times faster than all other sources together, multiplied by the late peer's receivers.
 const LEAD: u32 = 3;
-/// A second read that takes this long has lost.
+/// A second read that takes this long is stopped, and counts as a lost race.
 const TIME_LIMIT: Duration = Duration::from_secs(1);
-/// A node that gets a piece in this time (56 Mbit/s) races no peer.
+/// A node that gets a piece within this time (56 Mbit/s) is fast enough, and starts no second read.
 const GOOD_PIECE: Duration = Duration::from_millis(150);
-/// A node that has lost a race starts no other for this long, because the registry would send each raced piece twice.
+/// After a second read has lost, the node starts no other for this long, because the registry sends each raced piece twice.
 const PAUSE: Duration = Duration::from_secs(128);
-/// A peer that loses twice within this time has not mended its route.
+/// A peer that loses two races within this time is passed over, because it has not stopped using its slow route.
 const RELAPSE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy)]
@@ -31,7 +31,7 @@ pub(crate) struct SecondRead {
     pub(crate) started: Time,
 }
 
-/// The race of a node. At most one is running.
+/// The state of this node's second reads, of which at most one runs at a time.
 #[derive(Debug, Default)]
 pub(crate) struct SecondReads {
     running: Option<SecondRead>,
@@ -61,7 +61,7 @@ impl SecondReads {
         self.receivers > 1
     }
 
-    /// Records bytes from another source. `by_itself` is the time that a piece would take this node without the late peer.
+    /// Records bytes from a source other than the second read. `by_itself` is the time that a piece would take without the late peer.
     pub(crate) fn credit(&mut self, bytes: u32, by_itself: Duration) {
         let allowed = GOOD_PIECE.max(by_itself * self.lead());
         self.other_bytes += u64::from(bytes);

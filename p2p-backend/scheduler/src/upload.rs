@@ -1,4 +1,4 @@
-//! Piece requests from peers. Each accepted piece is *waiting* for its download or *queued* until it is sent.
+//! Tracks the piece requests of peers. Each accepted piece is *waiting* for its download or *queued* until it is sent.
 
 mod queue;
 
@@ -15,11 +15,11 @@ use crate::time::Time;
 use crate::view::{Peer, View};
 use queue::{Upload, UploadQueue};
 
-/// Concurrent requests of one peer.
+/// The most requests that one peer may have open at this node.
 const MAX_REQUESTS: u32 = 24;
-/// Peers that may wait for one piece in a small cluster: with more, the last would wait for the others' uploads.
+/// The number of peers that may wait for one piece in a small cluster. With more, the last would wait long for the others' uploads.
 const MIN_WAITERS: usize = 3;
-/// One more may wait for each this many members, which keeps the tree of waiters shallow.
+/// One more peer may wait for a piece per this many members, which keeps the tree of waiting peers shallow.
 const MEMBERS_PER_WAITER: usize = 1000;
 
 #[derive(Debug)]
@@ -27,17 +27,17 @@ pub(crate) struct IncomingRequest {
     pub(crate) scope: Scope,
     pub(crate) urgency: Urgency,
     pub(crate) offset: u32,
-    /// The peer may wait only for downloads of less depth.
+    /// The exclusive limit on the depth (distance from the registry) of the downloads for which the peer may wait.
     pub(crate) below: u8,
-    /// The peer can take a lease.
+    /// Whether the peer can take a lease, and so read the registry itself.
     pub(crate) can_read: bool,
-    /// Where a reader on the peer waits for authorization.
+    /// The origin for which a reader on the peer awaits authorization, if any.
     pub(crate) unauthorized: Option<Origin>,
-    /// The arrival of the request, or the end of its last piece.
+    /// The time at which the request arrived, or at which the upload of its latest piece ended.
     pub(crate) idle_since: Time,
     pub(crate) acknowledged: bool,
     waiting: Mask,
-    /// Including the piece that is being sent.
+    /// The pieces that are queued for upload, including the one that is being sent.
     queued: Mask,
 }
 
@@ -53,7 +53,7 @@ impl IncomingRequest {
 
 #[derive(Debug, Default)]
 pub(crate) struct Uploads {
-    /// The node is leaving, and accepts no more requests.
+    /// Whether this node is leaving the cluster, and accepts no more requests.
     pub(crate) draining: bool,
     requests: BTreeMap<IncomingId, IncomingRequest>,
     per_peer: BTreeMap<Peer, u32>,
@@ -133,7 +133,7 @@ impl Uploads {
         self.waiters.entry(at).or_default().push(id);
     }
 
-    /// Returns whether this was the piece's last waiter.
+    /// Removes a request from the waiters of a piece, and returns whether it was the last one.
     pub(crate) fn stop_waiting(&mut self, id: IncomingId, at: Place) -> bool {
         self.requests.entry(id).and_modify(|request| request.waiting = request.waiting.without(at.mask()));
         let Some(waiters) = self.waiters.get_mut(&at) else { return false };
@@ -141,13 +141,15 @@ impl Uploads {
         waiters.is_empty() && self.waiters.remove(&at).is_some()
     }
 
-    /// In order of arrival.
+    /// Returns the requests that wait for the download of a piece, in order of arrival.
     pub(crate) fn waiters(&self, at: Place) -> impl Iterator<Item = (IncomingId, &IncomingRequest)> {
         self.waiters.get(&at).into_iter().flatten().filter_map(|id| Some((*id, self.get(*id)?)))
     }
 
-    /// Whether no further peer should wait for a piece; several requests of one peer count once. The waiters of a piece that is
-    /// streamed from the registry are in the queue already.
+    /// Whether so many peers wait for a piece that no further one should.
+    ///
+    /// Several requests of one peer count once. Queued requests count too, because those for a piece that is streamed from the registry are
+    /// in the queue already.
     pub(crate) fn has_most_waiters(&self, at: Place, view: &View, config: &Config) -> bool {
         let most = (MIN_WAITERS + view.members().len() / MEMBERS_PER_WAITER).min(config.waiters_per_piece);
         let waits = |request: &&IncomingRequest| {
@@ -164,7 +166,7 @@ impl Uploads {
         self.queue.push(Upload { incoming, at, to: request.scope.peer }, request.urgency);
     }
 
-    /// A piece can be sent now.
+    /// Moves all requests that wait for a piece into the upload queue, because the piece can be sent now.
     pub(crate) fn enqueue_waiters(&mut self, at: Place) {
         self.waiters.remove(&at).into_iter().flatten().for_each(|id| self.enqueue(id, at));
     }
@@ -180,7 +182,7 @@ impl Uploads {
         queued
     }
 
-    /// The same for one request.
+    /// Takes one request's upload of a piece out of the queue.
     pub(crate) fn dequeue_one(&mut self, id: IncomingId, at: Place) {
         self.queue.remove_queued(id, at);
         self.unqueue(id, at.piece);
@@ -214,7 +216,7 @@ impl Uploads {
         }
     }
 
-    /// Returns the request and the link time of the piece, if it was being sent.
+    /// Ends the upload of a piece. Returns the request's scope and the piece's time on the link, or `None` if it was not being sent.
     pub(crate) fn finish(&mut self, id: IncomingId, piece: u32, now: Time) -> Option<(Scope, Duration)> {
         let took = self.queue.finish(id, piece, now)?;
         self.unqueue(id, piece);
@@ -223,7 +225,7 @@ impl Uploads {
         Some((request.scope, took))
     }
 
-    /// Returns the pieces whose uploads may keep those of a request in the queue.
+    /// Returns the pieces that are being uploaded, if the request `id` has pieces queued that may be waiting behind them.
     pub(crate) fn ahead_of(&self, id: IncomingId) -> impl Iterator<Item = Place> {
         let is_queued = self.get(id).is_some_and(|request| !request.queued.is_empty());
         self.queue.running().filter(move |_| is_queued)

@@ -1,7 +1,7 @@
-//! Tells a missing blob from one that is hidden from an expired password.
+//! Distinguishes a missing blob from one that the registry hides because the password has expired.
 //!
-//! Some registries answer such a password with an anonymous token, and that token with 404. The credential in use may well be good, so
-//! others are tried beside it, and replace it only if they read the blob.
+//! Some registries answer an expired password with an anonymous token, and that token with 404. The credential in use may still be good, so
+//! other credentials are tried beside it, and replace it only if they can read the blob.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -19,21 +19,21 @@ use crate::registry::RegistryError;
 
 /// A blob that no credential has read counts as missing for this long.
 const PAUSE: Duration = Duration::from_secs(10);
-/// Between the lookups of one search.
+/// The pause between two lookups of credentials for the same blob.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// A blob waits for better credentials only once, until its searches have paused for this long.
+/// A search is forgotten after this long without an attempt. Until then, its blob does not wait for better credentials a second time.
 const FORGOTTEN: Duration = Duration::from_secs(30);
 
 /// The credentials to try on a missing blob.
 #[derive(Debug, Default)]
 pub struct Candidates {
-    /// The best first.
+    /// The credentials, with the most promising one first.
     pub credentials: Vec<Credential>,
-    /// For how long a slow, failing or lagging program may yet issue a better one.
+    /// The time for which to keep looking, because a slow, failing or lagging credential program may yet issue a better one.
     pub patience: Duration,
 }
 
-/// The search for each blob that seems missing. Locked while credentials are tried.
+/// The search for a working credential for each blob that seems missing. The lock is held while credentials are tried.
 pub(super) type Missing = tokio::sync::Mutex<HashMap<BlobId, Search>>;
 
 pub(super) struct Search {
@@ -44,14 +44,14 @@ pub(super) struct Search {
 }
 
 impl Source {
-    /// Whether its answer may depend on the credential, although it is no denial.
+    /// Whether `error` is a 404 from a host that has asked for a login, so that another credential might get the blob.
     pub(super) fn may_hide(&self, error: &RegistryError) -> bool {
         self.last && error.status() == Some(StatusCode::NOT_FOUND) && self.client.was_challenged()
     }
 }
 
 impl Sources {
-    /// Looks for a credential to which one of `hosts` shows `blob`. Returns whether the credential has changed since `seen`.
+    /// Looks for a credential with which one of `hosts` serves `blob`. Returns whether the credential has changed since `seen`.
     pub(super) async fn uncover(&self, blob: &BlobId, hosts: &[Arc<str>], seen: u64, deadline: Instant) -> bool {
         let search = async {
             let mut useless = Vec::new();

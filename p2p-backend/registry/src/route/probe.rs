@@ -1,4 +1,4 @@
-//! Finds out in one round whether reads of a blob are bound to fail.
+//! Finds out, by asking each mirror and registry host once, whether reads of a blob are bound to fail.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,26 +15,26 @@ use crate::error::Failure;
 use crate::http::HttpError;
 use crate::registry::RegistryError;
 
-/// The hosts are asked too when the mirrors, which try the same hosts, have not answered for this long.
+/// The registry's hosts are asked too if the mirrors, which try the same hosts, have not answered within this time.
 const HEDGE: Duration = Duration::from_secs(1);
 
 /// What a probe has found out about a blob.
 #[derive(Debug)]
 pub enum Readability {
-    /// A source has it.
+    /// A mirror or a host has the blob.
     Readable,
-    /// A slow or overloaded source may yet serve it.
+    /// No source has confirmed the blob, but a slow or overloaded one may yet serve it.
     Unknown,
-    /// Every source refuses it or cannot be connected to.
+    /// Every source refuses the blob or cannot be connected to.
     Unreadable {
-        /// The cause.
+        /// The error of one of the hosts, preferably a denial.
         error: SourceError,
-        /// The host behind a redirect that demands a login of its own.
+        /// The server to which a host has redirected, if that server demands a login of its own.
         login_at: Option<String>,
     },
 }
 
-/// How all hosts have failed.
+/// The failures of the registry's hosts, when none of them serves a blob.
 #[derive(Default)]
 struct Refusals {
     failures: Vec<Failure>,
@@ -61,14 +61,14 @@ impl Route {
             else {
                 return Readability::Unknown;
             };
-            // No credential of the image follows a redirect.
+            // The image's credential is not sent after a redirect, so a newer one cannot help if the redirect's target demands the login.
             let may_renew = matches!(failure, Failure::Denied(_)) && login_at.is_none();
             if (may_renew && sources.has_newer_credential(credentials, deadline).await)
                 || sources.uncover(blob, &hiding, credentials, deadline).await
             {
                 continue;
             }
-            // A renewal that has run out of time may yet succeed.
+            // A renewal of the credential that has run out of time may yet succeed.
             if Instant::now() >= deadline {
                 return Readability::Unknown;
             }
@@ -79,7 +79,9 @@ impl Route {
 }
 
 impl Sources {
-    /// Ends early, with an error, at a source that has not definitely failed.
+    /// Asks all mirrors and hosts for `blob`, and returns the failures of the hosts.
+    ///
+    /// Returns `Err` with the probe's result as soon as a source has the blob or has not definitely failed.
     async fn refusals(&self, blob: &BlobId, on_failure: &(dyn Fn() + Sync)) -> Result<Refusals, Readability> {
         let mirrors_failed = Notify::new();
         let mirrors = async { self.probe_mirrors(blob).await.inspect(|()| mirrors_failed.notify_one()) };
@@ -117,7 +119,7 @@ impl Sources {
             match source.classify(&error, Urgency::Demand) {
                 RetryAction::Stop(failure) => found.failures.push(failure(error)),
                 _ if is_unreachable(&error) => found.failures.push(Failure::Unavailable(error)),
-                // Behind a site's mirror, a closed network drops the packets for the registry.
+                // A connect timeout is ignored after an earlier host has failed, because a closed network drops packets for the registry.
                 _ if !found.failures.is_empty() && matches!(error, RegistryError::Http(HttpError::Connect { .. })) => {}
                 RetryAction::Retry | RetryAction::RetryBriefly => return Err(Readability::Unknown),
             }

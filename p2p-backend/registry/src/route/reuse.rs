@@ -1,5 +1,7 @@
-//! What a cache asks that shares chunks between the versions of an image: which repository a blob belongs to, and that the mirrors fetch
-//! what was not read through them. Neither changes the health of a source.
+//! These requests serve a cache that shares chunks between the versions of an image.
+//!
+//! The cache asks which repository a blob belongs to, and has the mirrors fetch the ranges that were not read through them. Neither request
+//! changes the health of a source.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -15,15 +17,17 @@ use super::{Avoid, Route};
 use crate::registry::RegistryError;
 use crate::registry::head::{MAX_RANGES, SEED, SEED_PENDING, format_ranges};
 
-/// For one source's word on a blob, and for a new credential.
+/// The longest wait for one source to confirm a blob, and for a new credential.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause between two requests to seed doubles from the first to the second.
+/// The pause between two requests to seed begins at the start of this range, and doubles up to its end.
 const SEED_PAUSE: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(60);
-/// A smaller gap between two ranges contains no whole piece of a mirror.
+/// Ranges that are less than this many bytes apart are merged, because the gap contains no whole piece of a mirror.
 const MIN_GAP: u64 = 1 << 20;
 
 impl Route {
-    /// Returns a name that all versions of the image have, and no image with other rights; `None` unless it is from a registry.
+    /// Returns a name that all versions of the image share, and that no image with other access rights has.
+    ///
+    /// Returns `None` if the image is not from a registry.
     #[doc(hidden)]
     pub fn repository(&self) -> Option<String> {
         let sources = self.registry()?;
@@ -31,7 +35,7 @@ impl Route {
         Some(format!("{} {name}", sources.host))
     }
 
-    /// Returns whether that repository has served `blob` to this route, or confirms it now. Alternatives do not count.
+    /// Whether the image's own repository has served `blob` to this route, or confirms it now. Alternative sources do not count.
     #[doc(hidden)]
     pub async fn serves(&self, blob: &BlobId) -> bool {
         let Some(sources) = self.registry() else { return false };
@@ -49,7 +53,9 @@ impl Route {
         has_served()
     }
 
-    /// Returns when the first mirror's cluster has these ranges of `blob`, or never will. Waits out any failure.
+    /// Asks the first mirror to fetch the `stored` ranges of `blob`, and returns when its cluster has them or never will.
+    ///
+    /// Failures other than a 404 are retried without limit.
     #[doc(hidden)]
     pub async fn seed(&self, blob: &BlobId, stored: Vec<Range<u64>>) {
         let Some(sources) = self.registry() else { return };
@@ -78,7 +84,7 @@ impl Route {
     }
 }
 
-/// Asks the mirror to seed, and returns whether it is still at it. Each request brings it a current token.
+/// Asks the first mirror to fetch `ranges`, and returns whether it is still fetching. Each request gives the mirror a current token.
 async fn is_seeding(sources: &Sources, blob: &BlobId, ranges: &[Range<u64>]) -> Result<bool, RegistryError> {
     let Some(mirror) = sources.all().into_iter().find(|source| source.kind == Kind::Mirror) else { return Ok(false) };
     let ranges = HeaderValue::try_from(format_ranges(ranges.to_vec())).expect("numbers are visible ASCII");
@@ -101,7 +107,7 @@ fn coarsen(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     ranges
 }
 
-/// A mirror names the image of a model `hf/HUB/[KIND/]ORG/NAME[/COMMIT]`.
+/// Removes the commit from a repository name of the form `hf/HUB/[KIND/]ORG/NAME[/COMMIT]`, which a mirror gives to a model's image.
 fn without_commit(repository: &str) -> &str {
     let commit = match repository.split('/').collect::<Vec<_>>()[..] {
         ["hf", _, "datasets" | "spaces" | "kernels", _, _] => return repository,

@@ -1,4 +1,4 @@
-//! What the home node of a group knows: the holders of its pieces, and its leases.
+//! Stores what the home node of a group knows: the holders of the group's pieces, and the leases for them.
 //!
 //! Reports arrive late, so the home node predicts: a peer that requested a piece will hold it soon. Referring the next request to that peer
 //! makes the readers form a tree.
@@ -16,12 +16,14 @@ use crate::rules::Rule;
 use crate::time::Time;
 use crate::view::Peer;
 
-/// Holders that are considered for a referral: enough to find an idle one, however large the cluster.
+/// The most holders that are considered for a referral. They are enough to find an idle one, however large the cluster is.
 const SAMPLE: usize = 48;
-/// A prediction expires after this time and [`STALE_PIECES`].
+/// The prediction that a peer will get a piece expires after this time plus [`STALE_PIECES`] piece times.
 const STALE: Duration = Duration::from_secs(2);
 const STALE_PIECES: u32 = 8;
-/// A lease cannot be renewed beyond the time for which a late registry is waited for. Readers pass a slow holder over sooner.
+/// The longest time for which a lease can be renewed, which is long enough to wait for a late registry.
+///
+/// Readers stop waiting for a slow lease holder sooner.
 const MAX_LEASE: Duration = Duration::from_secs(60);
 /// A peer that still waits for a piece costs as much as one with this many pieces to send first.
 pub(crate) const WAITING_COST: u32 = 2;
@@ -40,7 +42,7 @@ struct Lease {
     mask: Mask,
     until: Time,
     limit: Time,
-    /// Reports before the first that names it may have been sent before it was granted.
+    /// Whether a report of the peer has named a leased piece. Earlier reports may predate the lease, so they cannot end it.
     acknowledged: bool,
 }
 
@@ -64,7 +66,7 @@ impl HolderDirectory {
         (entry.coming, entry.heard) = (entry.coming.or(mask.without(entry.have)), now);
     }
 
-    /// A peer holds these pieces and, with `all`, no others. Returns whether any are new.
+    /// Records that a peer holds the pieces in `mask` and, if `all` is set, no others. Returns whether any of them is new.
     pub(super) fn record(&mut self, peer: Peer, mask: Mask, all: bool, now: Time) -> bool {
         let entry = self.entries.entry(peer).or_default();
         let new = !mask.without(entry.have).is_empty();
@@ -111,7 +113,7 @@ impl HolderDirectory {
         }
     }
 
-    /// Renews what a peer still reads; returns the pieces whose lease has ended.
+    /// Renews the leases for the pieces that a peer still reads, and returns the pieces whose lease has ended.
     pub(super) fn renew(&mut self, peer: Peer, update: &HolderUpdate, until: Time) -> Mask {
         let mut ended = Mask::NONE;
         for lease in self.leases.iter_mut().filter(|lease| lease.to == peer) {
@@ -126,8 +128,10 @@ impl HolderDirectory {
         ended
     }
 
-    /// Returns the pieces of `mask` that can be referred, and the best peers for them. The sample begins at `start`; `complete`
-    /// leaves predictions out; `load` is none for a peer that must not be named.
+    /// Returns the pieces of `mask` that can be referred, and the best peers for them.
+    ///
+    /// The sample of holders begins at `start`. If `complete` is set, pieces that a peer only expects do not count. `load` returns `None`
+    /// for a peer that must not be named.
     pub(crate) fn refer(
         &self,
         mask: Mask,

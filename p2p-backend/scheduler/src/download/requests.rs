@@ -1,4 +1,4 @@
-//! Piece requests to peers: their stages and timeouts.
+//! Tracks this node's piece requests to peers, with their stages and timeouts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,46 +17,46 @@ use crate::rules::Rule;
 use crate::time::Time;
 use crate::view::Peer;
 
-/// A request without bytes for this long, and for [`STALL_PIECES`], is stalled, and takes no room in the window.
+/// A request without bytes for this long plus [`STALL_PIECES`] piece times is stalled, and takes no room in the window.
 const STALL: Duration = Duration::from_secs(1);
 const STALL_PIECES: u32 = 8;
-/// The deadline of a search for replicas, which a holder answers at once.
+/// The deadline of a request that asks only for a cached copy. It is short because a holder answers at once.
 const REPLICA_DEADLINE: Duration = Duration::from_millis(500);
-/// How many deadlines a peer gets that waits for a failing registry.
+/// A peer that waits for a failing registry gets this many deadlines instead of one.
 const MAX_EXTENSIONS: u32 = 3;
-/// The windows protect peers. Without any, only memory limits the reads, which hold a piece each.
+/// The node's window if it has no peers to protect. Only memory limits the reads then, each of which holds a piece.
 const WINDOW_WITHOUT_PEERS: usize = 192;
-/// So many small files take no room in the window while they come from their source: they wait for its latency, not for the link.
+/// Up to this many fetches of small files take no room in the window, because they wait for their source's latency, not for the link.
 const MAX_SMALL_FILES: usize = 96;
-/// Requests and reads of bulk transfers beyond the node's window. Each has a connection.
+/// The most requests and reads that bulk transfers may have beyond the node's window. Each of them needs a connection.
 const MAX_BULK: usize = 192;
-/// How many deadlines a peer gets for one piece while it says that its registry is late.
+/// A peer gets up to this many deadlines for one piece while it says that its registry is late.
 const MAX_EXCUSED: u32 = 10;
-/// Keepalive intervals for which one such message counts.
+/// A peer's message that its registry is late remains valid for this many keepalive intervals.
 const EXCUSE_INTERVALS: u32 = 3;
-/// Pieces that a healthy holder may send before a queued one, besides two for each member.
+/// A healthy holder may send this many pieces, plus two for each member, before a piece that is queued for this node.
 const QUEUE_PIECES: u32 = 8;
-/// Piece times after which a peer that waits itself is pinged.
+/// A peer that is itself waiting for a piece is pinged after this many piece times, in addition to two keepalive intervals.
 const UPSTREAM_PIECES: u32 = 2;
 
-/// What the reader's clock makes of an open request.
+/// The way in which the clock, which times peers, treats the wait for an open request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wait {
     Usual,
     /// The peer owes an answer or bytes.
     Due,
-    /// It is long, but the peer's source or its queue may be the cause.
+    /// The wait is long, but the peer's own source or its queue may be the cause, so the peer is pinged instead of blamed.
     Upstream,
 }
 
-/// What a peer has last said of the pieces that it has yet to begin.
+/// A peer's latest statement about the requested pieces that it has not begun to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Promise {
-    /// It has them.
+    /// The peer has the pieces, and has queued them for upload.
     Queued,
-    /// It reads the registry.
+    /// The peer is reading the pieces from the registry.
     Reading,
-    /// It waits for another peer, or for the end of a backoff.
+    /// The peer waits for another peer, or for the end of a backoff.
     Relaying,
 }
 
@@ -77,25 +77,25 @@ enum Stage {
 #[derive(Debug)]
 pub(crate) struct OutgoingRequest {
     pub(crate) scope: Scope,
-    /// It continues another peer's bytes, so a wrong hash blames neither.
+    /// Whether the request continues a piece that another peer began, in which case a wrong hash blames neither peer.
     pub(crate) resumes: bool,
-    /// The registry is read beside it, because this node is probably the sole reader.
+    /// Whether this node reads the registry at the same time, because it is probably the only node that reads the blob.
     pub(crate) speculative: bool,
-    /// It only times its peer, whose delay must not lengthen the timeouts.
+    /// Whether the request only measures how fast the peer answers. The delay of a ping must not lengthen the timeouts.
     pub(crate) is_ping: bool,
-    /// Its pieces count as its peer's load. Those of a bulk transfer do not once they wait for the registry.
+    /// Whether the pieces count toward the peer's load. Those of a bulk transfer stop counting once they wait for the registry.
     pub(crate) is_load: bool,
-    /// Where a local reader waits for authorization, which the peer may give for a public blob.
+    /// The origin for which a local reader awaits authorization, which the peer may give if the blob is public.
     pub(crate) unauthorized: Option<Origin>,
     /// The pieces that are still to come.
     mask: Mask,
-    /// Those of which bytes have come.
+    /// The pieces of which some bytes have arrived.
     begun: Mask,
     stage: Stage,
     pub(crate) promise: Promise,
     /// The pieces that the peer was still fetching when it began the last one.
     pub(crate) streamed: Mask,
-    /// The urgency of its local readers; none if only peers wait for it.
+    /// The urgency of the local readers that wait for the request, or `None` if only peers wait for it.
     readers: Option<Urgency>,
     pub(crate) urgency: Urgency,
     times: Times,
@@ -105,24 +105,24 @@ pub(crate) struct OutgoingRequest {
 struct Times {
     sent: Time,
     heard: Time,
-    /// The first bytes of its current piece.
+    /// The time at which the first bytes of the latest piece arrived, or at which the request was sent if none have.
     began: Time,
-    /// Since when it has had nothing better than keepalives, or the bytes of one piece.
+    /// The time from which the deadline counts. Keepalives and further bytes of the same piece do not advance it.
     progressed: Time,
-    /// It is reported once.
+    /// Whether the request has been reported as stalled, which happens only once.
     stalled: bool,
-    /// Until when its registry is to blame for the wait.
+    /// The time until which the wait is blamed on the peer's registry, and not on the peer.
     excused_until: Time,
 }
 
-/// What a request is checked against.
+/// The limits and circumstances against which a request is checked for timeouts.
 #[derive(Debug)]
 pub(crate) struct Limits {
     pub(crate) silence: Duration,
-    /// The peer's last byte on any connection.
+    /// The time at which the peer's last byte arrived on any connection.
     pub(crate) peer_heard: Time,
     pub(crate) registry: RegistryHealth,
-    /// The registry ignores ranges, so the last piece comes after all others.
+    /// Whether the registry ignores ranges, so that a piece comes only after all pieces before it.
     pub(crate) unranged: bool,
 }
 
@@ -130,7 +130,7 @@ pub(crate) struct Limits {
 #[derive(Debug)]
 pub(crate) enum Timeout {
     Silent,
-    /// A holder that waits for the piece itself is not to blame.
+    /// The deadline has passed. `unproductive` says whether the peer is to blame, which a holder that still waits for the piece is not.
     Deadline {
         unproductive: bool,
     },
@@ -192,7 +192,7 @@ impl OutgoingRequest {
         if let Stage::Receiving { piece, .. } = self.stage { Some(piece) } else { None }
     }
 
-    /// The peer says that the registry is late. Another node would read no faster.
+    /// Extends the deadline because the peer says that its registry is late. Another node would read no faster.
     pub(crate) fn excuse(&mut self, cx: &Context) {
         if cx.now.since(self.times.began) < cx.config.deadline * MAX_EXCUSED {
             self.renew_deadline(cx.now);
@@ -205,7 +205,7 @@ impl OutgoingRequest {
     }
 
     pub(crate) fn wait(&self, cx: &Context, round_trip: Duration, members: usize) -> Wait {
-        // Uploads go round the waiting peers.
+        // A peer uploads to its waiting peers in turn, so the wait grows with the number of members.
         let queue_time = cx.timing.pace() * (QUEUE_PIECES + 2 * members.min(cx.config.queue) as u32);
         let had_its_turn = cx.now >= self.times.began + round_trip + queue_time;
         let is_silent = cx.now.since(self.times.heard) > cx.config.keepalive_interval * 2 + round_trip;
@@ -216,7 +216,7 @@ impl OutgoingRequest {
             (Stage::Receiving { piece, .. }, _) if self.streamed.has(*piece) || self.is_excused(cx.now) => upstream,
             (Stage::Receiving { .. }, _) => return Wait::Due,
             (Stage::Waiting, _) if is_silent => return Wait::Due,
-            // Prefetch waits for its turn everywhere.
+            // A prefetch has to wait for its turn at every node, so a long wait says nothing about this peer.
             _ if self.urgency == Urgency::Prefetch => return Wait::Usual,
             (Stage::Waiting, Promise::Queued) if had_its_turn && !self.is_excused(cx.now) => return Wait::Due,
             (Stage::Waiting, _) => upstream,
@@ -224,18 +224,18 @@ impl OutgoingRequest {
         if cx.now >= self.times.began + grace { wait } else { Wait::Usual }
     }
 
-    /// Whether its current piece is on its way from the registry to the peer.
+    /// Whether the request's current piece is on its way from the registry to the peer.
     pub(crate) fn is_upstream(&self, now: Time) -> bool {
         match self.receiving() {
             Some(piece) => self.streamed.has(piece),
-            // It may only be queued behind other receivers.
+            // Unless the peer has reported a late registry, the piece may only be queued behind other receivers.
             None if !self.is_excused(now) => false,
-            // A home node that may yet be refused announces a greater depth.
+            // A home node that the registry may yet refuse announces a depth above 0, so it seems to relay although it reads.
             None => self.promise == Promise::Reading || (self.promise == Promise::Relaying && self.scope.is_to_home()),
         }
     }
 
-    /// Whether its peer is itself waiting for the bytes.
+    /// Whether the peer is itself waiting for the requested bytes.
     fn is_relayed(&self) -> bool {
         match self.stage {
             Stage::Requested { .. } => false,
@@ -252,7 +252,7 @@ impl OutgoingRequest {
         self.receiving().is_none() && cx.now > self.stalls_at(cx)
     }
 
-    /// Notes a sign of life, and how late it is. `peer_heard` is the one before it on any connection.
+    /// Records a sign of life on the request, and samples its delay. `peer_heard` is the peer's previous one on any connection.
     pub(crate) fn heard(&mut self, cx: &mut Context, peer_heard: Time) {
         let before = std::mem::replace(&mut self.times.heard, cx.now);
         let silence = cx.now.since(before.max(peer_heard));
@@ -268,7 +268,7 @@ impl OutgoingRequest {
         }
     }
 
-    /// A step of the handshake for its connection is done; as [`Self::heard`].
+    /// Records that a step of the connection's handshake is done, and samples its delay as [`Self::heard`] does.
     pub(crate) fn connecting(&mut self, cx: &mut Context, peer_heard: Time) {
         let before = std::mem::replace(&mut self.times.heard, cx.now);
         let silence = cx.now.since(before.max(peer_heard));
@@ -278,7 +278,7 @@ impl OutgoingRequest {
         cx.timing.sample_round_trip(self.scope.peer, cx.now.since(before));
     }
 
-    /// Returns how many bytes are new; none for the first ones of the piece.
+    /// Records that `got` bytes of a piece have arrived so far. Returns how many are new, or `None` for the first bytes of the piece.
     pub(crate) fn received(&mut self, piece: u32, got: u32, now: Time) -> Option<u32> {
         self.times.excused_until = now;
         if let Stage::Receiving { piece: current, bytes, .. } = &mut self.stage
@@ -287,7 +287,7 @@ impl OutgoingRequest {
             return Some(got.saturating_sub(std::mem::replace(bytes, got)));
         }
         self.stage = Stage::Receiving { piece, bytes: got };
-        // Once per piece, or a peer could restart pieces in turn indefinitely.
+        // The deadline is renewed only once per piece, or a peer could restart pieces in turn indefinitely.
         if !self.begun.has(piece) {
             (self.begun, self.times.began, self.times.progressed) = (self.begun.or(Mask::of(piece)), now, now);
         }
@@ -298,7 +298,7 @@ impl OutgoingRequest {
         self.times.progressed = now;
     }
 
-    /// Returns when keepalives, or the bytes of one piece, no longer suffice.
+    /// Returns the time at which the request times out even if keepalives, or bytes of the same piece, keep arriving.
     fn deadline(&self, cx: &Context) -> Time {
         let limit = match self.scope.mode {
             RequestMode::Holder => cx.adaptive_timeout(cx.config.deadline * 2),
@@ -320,17 +320,18 @@ impl OutgoingRequest {
             return Timeout::Silent;
         }
         let within = |deadlines: u32| waits && now < sent + cx.adaptive_timeout(cx.config.deadline * deadlines);
-        // At every check, so that a whole deadline is left when the keeper begins to send.
+        // The deadline is renewed at every check, so that a whole one is left when the node that reads the whole blob begins to send.
         if limits.unranged && within(UNRANGED_TIMEOUT_FACTOR) {
             self.renew_deadline(now);
         }
-        // Another source would only wait for the same registry. One peer's report prevents the hedge, not the deadline.
+        // If the registry fails, another source would only wait for it too.
+        // One peer's report of that prevents a second source, but only a confirmed failure extends the deadline.
         let registry_health = if within(MAX_EXTENSIONS) { limits.registry } else { RegistryHealth::None };
         let deadline = self.deadline(cx);
         if now >= deadline && registry_health != RegistryHealth::Confirmed {
             return Timeout::Deadline { unproductive: self.scope.is_to_home() || !waits };
         }
-        // The limits shrink when delays are forgotten.
+        // The next check comes soon, because the limits shrink as measured delays are forgotten.
         let mut next = silent_at.min(deadline.max(now + BUSY_RETRY)).min(now + STALL / 4);
         let mut unanswered = false;
         if let Stage::Requested { hedged: hedged @ false } = &mut self.stage
@@ -377,7 +378,7 @@ impl OutgoingRequests {
         self.0.iter().filter(|(_, request)| test(request)).map(|(id, _)| *id).collect()
     }
 
-    /// A peer says that its registry holds up a piece that it streams.
+    /// Extends the deadlines of the pieces that a peer is sending, because the peer says that its registry holds them up.
     pub(crate) fn held_up(&mut self, cx: &Context, peer: Peer) {
         let streams = |request: &&mut OutgoingRequest| request.scope.peer == peer && request.receiving().is_some();
         self.0.values_mut().filter(streams).for_each(|request| request.excuse(cx));
@@ -400,7 +401,9 @@ impl OutgoingRequests {
         Some(peer)
     }
 
-    /// Whether another request for local readers fits beside `reads`. Downloads for peers take no room, nor does prefetch from demand.
+    /// Whether the node's window has room for another request for local readers, counting `reads` too.
+    ///
+    /// Downloads for peers take no room, and prefetch takes no room away from demand.
     pub(crate) fn has_room(
         &self,
         cx: &Context,
@@ -445,13 +448,15 @@ impl OutgoingRequests {
         moving.map(|request| if request.scope.is_to_home() { 1 } else { request.mask().len() as usize }).sum()
     }
 
-    /// Counts the requests and reads for local readers that are at least so urgent.
+    /// Counts the requests and reads for local readers that have at least the given urgency.
     pub(crate) fn in_use(&self, reads: &RegistryReads, urgency: Urgency) -> usize {
         self.0.values().filter(|request| request.readers >= Some(urgency)).count() + reads.for_readers(urgency)
     }
 
-    /// Counts the pieces of a blob that take no room in its window, because they do not load the link: stalled ones, those behind
-    /// another at a home node, and those that home nodes are reading, so that readers in order do not wait for the registry group by group.
+    /// Counts the pieces of a blob that take no room in its window, because they do not load the link.
+    ///
+    /// These are stalled pieces, those behind another in a request to a home node, and one piece for which a home node is waiting. The last
+    /// keeps sequential readers from waiting for the registry group by group.
     pub(crate) fn window_credit(&self, cx: &Context, object: Object) -> usize {
         let (mut stalled, mut behind, mut at_homes) = (0, 0, 0);
         for request in self.0.values().filter(|request| request.scope.object == object) {

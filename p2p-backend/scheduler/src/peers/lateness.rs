@@ -1,4 +1,4 @@
-//! How much longer than necessary each peer has made this node wait, and which peers are passed over for that.
+//! Tracks how much longer than necessary each peer has made this node wait, and which peers are passed over (not asked) for that.
 //!
 //! Waiting for a peer adds to its *debt*, and its bytes pay that off. The debt outlives requests and blobs, so many short delays count
 //! like a long one. Keepalives and other messages do not lower it.
@@ -9,20 +9,20 @@ use std::time::Duration;
 use crate::time::Time;
 use crate::view::Peer;
 
-/// How long a peer is passed over the first time.
+/// A peer that is found slow for the first time is not asked for this long.
 const FIRST_BACKOFF: Duration = Duration::from_secs(10);
-/// A bulk transfer returns to the peer sooner, or one pause of a holder's disk would cost the registry gigabytes.
+/// This shorter time replaces `FIRST_BACKOFF` in a bulk transfer, where one pause of a holder's disk would cost the registry gigabytes.
 const FIRST_BULK_BACKOFF: Duration = Duration::from_secs(2);
 /// Each time that a peer is late again, it is passed over for twice as long, up to this limit.
 const MAX_BACKOFF: Duration = Duration::from_secs(160);
-/// A peer that was not late for this long after its backoff starts anew.
+/// A peer's backoff is remembered for this long after it ends. After that, the next backoff is a first one again.
 const MEMORY: Duration = Duration::from_secs(300);
-/// A bulk transfer forgets sooner, because it lasts long enough to meet several pauses of a healthy peer.
+/// This shorter time replaces `MEMORY` in a bulk transfer, which lasts long enough to meet several pauses of a healthy peer.
 const BULK_MEMORY: Duration = Duration::from_secs(10);
 /// While a peer is not waited for, its debt falls this many times more slowly than it rises.
 const DECAY: u32 = 4;
 const PING_INTERVAL: Duration = Duration::from_millis(500);
-/// These weights make two long pauses a stutter, and also three short ones.
+/// The weights of a long and a short pause. Two long or three short pauses add up to a stutter, for which a peer is passed over.
 const LONG_PAUSE: u32 = 3;
 const SHORT_PAUSE: u32 = 2;
 /// Pauses add up to a stutter only if they follow each other within this time.
@@ -40,7 +40,7 @@ struct Pause {
     began: Time,
     noticed: Time,
     weight: u32,
-    /// The weight of the pauses before it.
+    /// The total weight of the pauses that closely preceded this one.
     earlier: u32,
 }
 
@@ -85,7 +85,7 @@ impl Lateness {
         self.debts.entry(peer).and_modify(|debt| *debt = debt.saturating_sub(time));
     }
 
-    /// Records that a peer has been silent since `began`. A long pause clears its debt, because the timeout for silence deals with that pause.
+    /// Records that a peer has been silent since `began`. A long pause clears its debt, because the timeout for silence covers that.
     pub(crate) fn note_pause(&mut self, peer: Peer, began: Time, is_long: bool, now: Time) {
         self.pauses.retain(|_, pause| now.since(pause.noticed) < STUTTER);
         if is_long {

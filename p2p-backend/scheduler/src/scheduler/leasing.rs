@@ -1,4 +1,4 @@
-//! Leases: a peer reads pieces from the registry in place of their home node, which cannot read, cannot serve well, or would only add a hop.
+//! A lease lets a peer read pieces from the registry in place of a home node that cannot read, cannot serve well, or would only add a hop.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,10 +15,12 @@ use crate::time::Time;
 use crate::upload::IncomingRequest;
 use crate::view::Peer;
 
-/// How long a node counts as unfit after its disk was full or hung.
+/// A node prefers leasing to reading for this long after its disk was full or hung.
 const UNFIT: Duration = Duration::from_secs(5);
 
-/// Returns the depth of a home node for a piece that it has leased out. The home node of a zone is between the cluster's and the reader.
+/// Returns the depth that a home node announces for a piece that it has leased out.
+///
+/// The depth is 1 for a zone's home node that passes a lease on, because it stands between the cluster's home node and the lease holder.
 pub(super) fn lessor_depth(download: &Download) -> u8 {
     if download.lease_from().is_some() { 1 } else { 2 }
 }
@@ -70,7 +72,7 @@ impl Scheduler {
         self.abandon_unless_needed(at);
     }
 
-    /// Sends the other waiters to a lease holder.
+    /// Refers the other peers that wait for leased pieces to the lease holder.
     fn refer_waiters(&mut self, lease: Scope, leased: Mask) {
         for at in lease.places(leased) {
             let follows = |request: &IncomingRequest| {
@@ -104,9 +106,9 @@ impl Scheduler {
         self.uploads.waiters(at).any(|(_, request)| request.can_read) && self.downloads.is(at, may_lease)
     }
 
-    /// Allows more trial leases if a report has leased pieces, which shows that the registry serves other nodes.
+    /// Allows more trial leases if a report shows that leased pieces have arrived, which proves that the registry serves other nodes.
     ///
-    /// It must be called before the report changes the directory.
+    /// This function must be called before the report changes the directory.
     pub(super) fn credit_trial_leases(&mut self, update: &HolderUpdate) {
         let now = self.cx.now;
         let origin = self.catalog.origin(update.object);
@@ -131,7 +133,9 @@ impl Scheduler {
             || self.registries.backoff(origin, now).is_some()
     }
 
-    /// Returns the backlog that a request states. Home nodes give leases to idle peers, so a node that is unfit or has its share seems busy.
+    /// Returns the backlog that this node states in a request.
+    ///
+    /// Home nodes lease to idle peers, so a node pretends to be busy if its disk or registry fails, or if it already fetches its share.
     pub(super) fn stated_backlog(&self, object: Object, mode: RequestMode) -> u8 {
         let least = if self.is_unfit(object) {
             saturate(2 * self.cx.config.backlog)
@@ -141,7 +145,7 @@ impl Scheduler {
         self.uploads.backlog().max(least)
     }
 
-    /// Whether this node is fetching first copies of a blob that has other readers, or of which it cannot know that yet.
+    /// Whether this node is already fetching first copies of a blob that has other readers, or may have some.
     fn has_its_share(&self, object: Object) -> bool {
         let is_new = self.catalog.get(object).have().is_empty()
             && self.directory.neighbours(object).iter().next().is_none()
@@ -166,7 +170,7 @@ impl Scheduler {
         let now = self.cx.now;
         let is_first_home = self.is_first_home(object.at(group * GROUP));
         let is_home = is_first_home || below == PASSES_OVER;
-        // Such a requester has followed a referral to a slow peer, from which this node would get the pieces no faster.
+        // This requester was referred to a holder that it finds slow, from which this node would get the pieces no faster.
         let passes_holder_over = is_first_home && below == PASSES_OVER && mode == RequestMode::NoReferral;
         let would_ask_slow_home = below == PASSES_OVER && !self.has_judged_home(object.at(group * GROUP));
         let slow_home = self.homes(object, group).zone.first().copied().filter(|_| would_ask_slow_home);
@@ -240,7 +244,7 @@ impl Scheduler {
                 self.drop_source(source, at);
             }
         }
-        // The lease of a private blob says nothing about other readers, and those wait for its acknowledgement.
+        // A lease for a private blob says nothing about other readers. It is acknowledged at once, because they may be waiting for that.
         let mut delay = Duration::ZERO;
         if self.seems_public(at.object) {
             self.sole_reader.leased(self.catalog.origin(at.object), now);

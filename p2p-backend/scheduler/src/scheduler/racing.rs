@@ -1,4 +1,4 @@
-//! Starts and ends a [`SecondRead`], and leaves the registry to others when this node has lost a peer's race.
+//! Starts and ends a [`SecondRead`], and leaves the registry to other nodes when a peer's second read has beaten this node.
 
 use crate::clock::TICK;
 use crate::download::{Provenance, ReadCause, RegistryRead};

@@ -1,4 +1,4 @@
-//! The life of a request to a peer: sending it, its responses, its timeouts.
+//! Sends requests to peers, and handles their responses and timeouts.
 
 use std::time::Duration;
 
@@ -23,9 +23,9 @@ use crate::view::Peer;
 
 /// A holder is asked for as many pieces as arrive within this time. They come one after the other, while other holders may be idle.
 const RUN_TIME: Duration = Duration::from_millis(50);
-/// Piece times for which the next piece of a reader waits behind other waiting peers.
+/// The piece that a reader needs next waits this many piece times behind other waiting peers before it gets a second source.
 const CHAIN_PIECES: u32 = 3;
-/// The piece that a ping asks for. It is no load for the peer.
+/// The index of the piece that a ping asks for. It lies beyond the end of the blob, so the peer has nothing to upload.
 const PING: u32 = MAX_PIECES - 1;
 
 impl Scheduler {
@@ -38,7 +38,7 @@ impl Scheduler {
         let Some(first) = self.downloads.get(at) else { return };
         let (object, group) = (at.object, at.group());
         let scope = Scope { peer, object, group, mode };
-        // Peers resume only peers' bytes. The last byte comes again, because the piece may lack nothing but its attestation.
+        // A peer resumes only bytes that came from peers. The last byte is requested again, because only the attestation may be missing.
         let offset = if first.received.from == Provenance::Peers { first.received.bytes.saturating_sub(1) } else { 0 };
         let mask = if offset > 0 { at.mask() } else { self.batch(at, first, scope) };
         let batch = || scope.places(mask).filter_map(|at| self.downloads.get(at));
@@ -68,7 +68,7 @@ impl Scheduler {
         let outgoing = self.requests.insert(&mut self.cx, state);
         for at in scope.places(mask) {
             self.downloads.assign(at, Source::Peer(outgoing));
-            // Beside a search for replicas the registry's bytes are resumed.
+            // Bytes from the registry are discarded when a peer is asked, but kept during a mere search for cached copies.
             self.downloads.update(at, |download| {
                 download.attempts.searched |= is_probe;
                 if !is_probe && download.received.from != Provenance::Peers {
@@ -80,7 +80,9 @@ impl Scheduler {
         self.cx.emit(Command::Request { outgoing, to: peer, request });
     }
 
-    /// Asks for a piece beyond the end of a blob, which every release answers at once. [`PASSES_OVER`] says that the peer has lost a race.
+    /// Times a peer by asking for a piece beyond the end of a blob, which every release answers at once.
+    ///
+    /// If `below` is [`PASSES_OVER`], the ping tells the peer that a second read has beaten it.
     pub(super) fn ping(&mut self, peer: Peer, object: Object, below: u8) {
         let at = object.at(PING);
         if below != PASSES_OVER && self.requests.iter().any(|request| request.scope.peer == peer && request.is_ping) {
@@ -146,7 +148,7 @@ impl Scheduler {
         download.sources().iter().all(|source| self.requests.of(*source).is_some_and(is_probe))
     }
 
-    /// Notes a sign of life on a request, and returns it unless it has ended.
+    /// Records a sign of life on a request, and returns the request unless it has ended.
     pub(super) fn heard(&mut self, id: OutgoingId) -> Option<&OutgoingRequest> {
         let request = self.requests.get_mut(id)?;
         request.heard(&mut self.cx, self.peers.health.last_heard(&request.scope.peer));
@@ -174,7 +176,7 @@ impl Scheduler {
     pub(super) fn framed(&mut self, id: OutgoingId, frame: Frame) {
         let Some(request) = self.heard(id) else { return };
         let (scope, mask, now) = (request.scope, frame.mask().and(request.mask()), self.cx.now);
-        // A notice that the blob is public would have come before these.
+        // A `Public` frame would have come before these frames, so the authorization checks that waited for one must run now.
         if scope.mode != RequestMode::CachedOnly
             && matches!(frame, Frame::Map(_) | Frame::Busy { .. } | Frame::Gone { .. } | Frame::Denied { .. })
         {
@@ -185,7 +187,7 @@ impl Scheduler {
         }
         match frame {
             Frame::Pending { depth, retry_after, .. } => {
-                // A lease holder that may yet be refused announces a greater depth, although it reads the registry.
+                // A lease holder that the registry may yet refuse announces a depth above 0, although it reads the registry.
                 let holds_lease = scope.places(mask).any(|at| self.directory.is_leased_to(at, &scope.peer, now));
                 if let Some(request) = self.requests.get_mut(id) {
                     request.promise = match depth {
@@ -198,7 +200,7 @@ impl Scheduler {
                     }
                     if depth.is_some() && self.bulk.is_wide(scope.object, now) && std::mem::take(&mut request.is_load) {
                         (0..request.mask().len()).for_each(|_| self.peers.health.settled(scope.peer));
-                        // It has left the window.
+                        // The request no longer takes room in the window, so another one may start.
                         self.downloads.wake(scope.object);
                     }
                 }
@@ -222,7 +224,7 @@ impl Scheduler {
         }
     }
 
-    /// This node is not the sole reader: a speculative read leaves these pieces to their home node.
+    /// Records that this node is not the sole reader of a blob, and leaves the pieces of a speculative read to their home node.
     fn has_other_readers(&mut self, id: OutgoingId, scope: Scope, mask: Mask) {
         self.sole_reader.shared(self.catalog.origin(scope.object));
         let speculated = self.requests.get_mut(id).is_some_and(|request| std::mem::take(&mut request.speculative));
@@ -243,7 +245,7 @@ impl Scheduler {
         let now = self.cx.now;
         let Some(download) = self.downloads.get_mut(at) else { return };
         if depth.is_some_and(|depth| depth >= download.ceiling()) {
-            // The peer may be waiting for this node.
+            // The peer is not closer to the registry than this node, so it may be waiting for this node, which would be a cycle.
             download.attempts.back_off(peer, Backoff::Failed(now + RETRY));
             return self.drop_from_request(id, at);
         }
@@ -252,8 +254,8 @@ impl Scheduler {
         if download.accepts() != Accepts::RegistryOnly && download.mandate != Some(Mandate::Fallback) {
             self.drop_unstarted_read(at);
         }
-        // The hedge for a late first frame is over, and a second source would wait for the same failing registry. But the piece that
-        // a reader waits for does not stay at the end of a long chain if a holder turns up.
+        // The peer has answered, so a second source is no longer needed, and during a registry failure one would not help.
+        // The exception is the piece that a reader needs next, which leaves a long chain of waiting peers if a holder turns up.
         let has_trouble = depth.is_some()
             && self.registries.registry_health(self.catalog.origin(at.object), now) != RegistryHealth::None;
         let max_wait = self.cx.timing.pieces(CHAIN_PIECES).max(self.cx.config.peer_timeout);
@@ -353,7 +355,7 @@ impl Scheduler {
         }
     }
 
-    /// What a peer says of a third one only adds pieces, and cannot make it look busy for long.
+    /// Records what one peer says about another. Such hearsay only adds pieces, and cannot make the other peer look busy for long.
     fn note_hearsay(&mut self, object: Object, other: &Other, coming: &Pieces) {
         if self.peers.exists(&other.peer, self.cx.now) {
             let neighbour = self.directory.neighbours_mut(object).entry(&self.cx, other.peer);
@@ -389,7 +391,7 @@ impl Scheduler {
         }
     }
 
-    /// A piece has passed its checks.
+    /// Completes a piece from a peer after the piece has passed its checks.
     pub(super) fn delivered(&mut self, id: OutgoingId, scope: Scope, at: Place) {
         if let Some(request) = self.requests.get_mut(id) {
             request.renew_deadline(self.cx.now);
@@ -401,7 +403,7 @@ impl Scheduler {
         self.has_other_readers(id, scope, at.mask());
         self.settle(id, at);
         self.complete_piece(Some(id), at);
-        // A home node knows what it has sent.
+        // Only a piece from another peer is reported, because a home node knows what it has sent.
         if !scope.is_to_home() {
             self.plan_update(at.object, scope.group, false);
         }
@@ -413,7 +415,7 @@ impl Scheduler {
         let mut backoff = Backoff::Failed(now + RETRY);
         match end {
             End::Finished | End::Declined => {}
-            // A dead peer will refuse the next connection.
+            // A single broken connection is retried soon. If the peer is dead, it will refuse the next connection.
             End::Broken if !self.peers.health.connection_broke(scope.peer, now) => {
                 backoff = Backoff::Busy(now + BUSY_RETRY);
             }
@@ -425,7 +427,7 @@ impl Scheduler {
     pub(super) fn check_request(&mut self, id: OutgoingId) {
         let Some(request) = self.requests.get(id) else { return };
         let (scope, mask, now) = (request.scope, request.mask(), self.cx.now);
-        // Peers that wait here in place of the home node have seen the same silence already.
+        // If this node stands in for the home node, the peers that wait here have already seen the same silence, so one timeout is enough.
         let is_confirmation = scope.is_to_home() && scope.places(mask).any(|at| self.stands_in(at));
         let timeout = self.cx.config.peer_timeout * if is_confirmation { 1 } else { 2 };
         let limits = Limits {
@@ -475,7 +477,7 @@ impl Scheduler {
         stalled.into_iter().for_each(|id| self.cancel(id, Backoff::Failed(now + RETRY)));
     }
 
-    /// Takes a piece off a request; returns the peer if it was expected there.
+    /// Takes a piece off a request, and returns the request's peer if the piece was expected from it.
     fn settle(&mut self, id: OutgoingId, at: Place) -> Option<Peer> {
         let is_load = self.requests.get(id)?.is_load;
         let peer = self.requests.settle(id, at.piece)?;
@@ -490,7 +492,7 @@ impl Scheduler {
         Some(peer)
     }
 
-    /// The peer will not deliver a piece.
+    /// Takes a piece that the peer will not deliver off a request, and keeps the download from asking that peer during `backoff`.
     pub(super) fn give_back(&mut self, id: OutgoingId, at: Place, backoff: Backoff) {
         if let Some(peer) = self.settle(id, at) {
             self.downloads.update(at, |download| download.attempts.back_off(peer, backoff));

@@ -1,4 +1,4 @@
-//! The life of a peer's request: each piece is sent, waits for its download, is referred or is refused.
+//! Serves the requests of peers: each piece is sent, waits for its download, is referred or is refused.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,13 +15,13 @@ use crate::scheduler::Scheduler;
 use crate::upload::IncomingRequest;
 use crate::view::Peer;
 
-/// The latest first keepalive; before the peer hedges.
+/// The longest delay of a request's first keepalive, which must arrive before the peer asks a second source.
 const FIRST_KEEPALIVE: Duration = Duration::from_millis(20);
 /// A registry that sends nothing for this long is late.
 const REGISTRY_LATE: Duration = Duration::from_millis(500);
-/// The backoff with which a keepalive says so.
+/// The value of `retry_after`, in milliseconds, with which a keepalive says that the registry is late.
 pub(super) const HELD_UP: u32 = 1;
-/// A receiver of less than 17 KiB/s is cut off.
+/// The upload of a piece is aborted after this time, which cuts off a receiver that is slower than 17 KiB/s.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Scheduler {
@@ -71,7 +71,7 @@ impl Scheduler {
         }
     }
 
-    /// Whether an honest peer can take this node for the home node; otherwise any peer could make it read anything.
+    /// Whether an honest peer could take this node for the home node. Without this check, any peer could make this node read anything.
     fn may_be_home(&mut self, scope: Scope) -> bool {
         let homes = self.homes(scope.object, scope.group);
         let ranks = || homes.all.iter().chain(&homes.zone);
@@ -96,7 +96,7 @@ impl Scheduler {
         }
     }
 
-    /// A request carries the peer's pieces and backlog; without them only the first holders would be known.
+    /// Records the pieces and the backlog that a request states for its sender. Otherwise only the earliest holders would be known.
     fn note_requester(&mut self, peer: Peer, request: PieceRequest) {
         let (now, is_configured) = (self.cx.now, self.cx.config.reads(&request.origin));
         let blob = self.track(request.object);
@@ -113,7 +113,7 @@ impl Scheduler {
         }
         let neighbour = neighbours.entry(&self.cx, peer);
         (neighbour.have, neighbour.coming) = (have, coming);
-        // A home node that looks for replicas is no reader.
+        // A request for cached copies comes from a node that searches on behalf of others, so it does not mark a reader.
         if request.mode != RequestMode::CachedOnly {
             neighbour.read_at = Some(now);
         }
@@ -149,7 +149,7 @@ impl Scheduler {
             if scope.mode == RequestMode::Holder && self.downloads.is(at, |download| download.urgency() < urgency) {
                 self.begin(at, urgency, Order::InOrder);
             }
-            // The peer's picture of this node is old, so twice the backlog at which it would not ask is accepted.
+            // The peer's knowledge of this node's backlog is old, so this node accepts up to twice the backlog at which peers stop asking.
             if is_cached && (skips_limit || u32::from(self.uploads.backlog()) < 2 * self.cx.config.backlog) {
                 self.uploads.enqueue(id, at);
             } else if self.depth(at).is_some_and(|depth| depth < below) && self.admits_waiter(at, scope.peer) {
@@ -204,8 +204,10 @@ impl Scheduler {
         }
     }
 
-    /// Refers missing pieces to their holders. Peers that are still downloading are named, too, for pieces that are leased, have
-    /// enough waiters, or are cached while this node is busy. Returns the referred pieces.
+    /// Refers the requester to the holders of missing pieces, and returns the referred pieces.
+    ///
+    /// Peers that are still downloading are named too, for pieces that are leased, have enough waiters, or are cached while this node is
+    /// busy.
     fn refer(&mut self, id: IncomingId, scope: Scope, below: u8, cached: Mask, missing: Mask) -> Mask {
         let (now, start) = (self.cx.now, self.random_peer());
         let is_busy = u32::from(self.uploads.backlog()) + cached.len() > self.cx.config.backlog;
@@ -251,7 +253,10 @@ impl Scheduler {
         self.uploads.has_most_waiters(at, self.peers.view(), &self.cx.config)
     }
 
-    /// A peer that is turned away for long reads the registry, and all that ask the home node depend on its copy.
+    /// Whether a peer may wait at this node for a piece.
+    ///
+    /// The limit on waiters is lifted while the registry is late, because a peer that is turned away for long would read it too. The home
+    /// node that leased the piece is always admitted, because all its requesters depend on its copy.
     fn admits_waiter(&self, at: Place, peer: Peer) -> bool {
         !self.has_most_waiters(at)
             || self.is_held_up(at, REGISTRY_LATE)
@@ -279,7 +284,7 @@ impl Scheduler {
         waiters.into_iter().for_each(|id| self.dismiss(id, at));
     }
 
-    /// Tells a peer that its pieces will come, or dismisses it if their depth is unknown or too great.
+    /// Tells a peer that its pieces will come, or answers `Busy` for those whose depth is unknown or not less than the request's `below`.
     pub(super) fn keep_alive(&mut self, id: IncomingId) {
         let (now, sending_since) = (self.cx.now, self.uploads.sending_since(id));
         let Some(request) = self.uploads.get_mut(id) else { return };
@@ -289,7 +294,7 @@ impl Scheduler {
         if sending_since.is_some_and(|since| now.since(since) >= UPLOAD_TIMEOUT) {
             return self.abort(id);
         }
-        // No frame fits into a piece, so one that the registry holds up is kept alive on another connection.
+        // No keepalive can be sent in the middle of a piece, so an empty report on another connection says that the registry is late.
         let is_held_up = |at| self.is_held_up(at, self.cx.config.keepalive_interval);
         if sending_since.is_some() && scope.places(queued).any(is_held_up) {
             self.report(scope.peer, []);
@@ -313,7 +318,7 @@ impl Scheduler {
                 scope.places(waiting).chain(self.uploads.ahead_of(id)).any(|at| self.is_held_up(at, REGISTRY_LATE));
             let held_up = if has_paused { HELD_UP } else { 0 };
             let retry_after = u32::try_from(backoff.as_millis()).unwrap_or(u32::MAX).max(held_up);
-            // Without a depth the wait counts against this node, and not against the registry.
+            // If this node cannot reach the registry, it omits the depth, so that the peer blames the wait on this node.
             let is_cut_off = self.registries.is_out_of_reach(self.catalog.origin(scope.object), now);
             for (depth, mask) in by_depth {
                 let reads = depth == 0
@@ -338,13 +343,13 @@ impl Scheduler {
         }
     }
 
-    /// Whether a registry that can be reached has sent nothing for this long, to this node or to the peer for which it waits.
+    /// Whether a reachable registry has sent nothing of a piece for `time`, to this node or to the peer for which this node waits.
     fn is_held_up(&self, at: Place, time: Duration) -> bool {
         let now = self.cx.now;
         let is_late = |source: &Source| match *source {
             Source::Peer(id) => self.requests.get(id).is_some_and(|request| request.is_excused(now)),
             Source::Upstream(id) => self.reads.get(id).is_some_and(|read| {
-                // The reads of a wide window share the registry's link, so each may be slow without a pause.
+                // The many reads of a bulk transfer share the registry's link, so each may be slow without ever pausing.
                 let is_slow = self.is_bulk(at.object) && now.since(read.began) >= REGISTRY_LATE;
                 (is_slow || now.since(read.heard) >= time)
                     && !self.registries.is_out_of_reach(&read.request.origin, now)
@@ -353,7 +358,10 @@ impl Scheduler {
         self.downloads.is(at, |download| download.sources().iter().any(is_late))
     }
 
-    /// A preheat hangs up when it pauses for a start, so its many reads end with their current pieces.
+    /// Ends the request of a peer that has hung up.
+    ///
+    /// A preheat hangs up when it pauses for a container start, so the prefetched pieces of a bulk transfer that have not begun are
+    /// dropped.
     pub(super) fn disconnected(&mut self, id: IncomingId) {
         let request = self.uploads.get(id).filter(|request| self.is_bulk(request.scope.object));
         let awaited = Vec::from_iter(request.into_iter().flat_map(|request| request.scope.places(request.waiting())));
@@ -394,8 +402,9 @@ impl Scheduler {
         self.hand_over(scope.object.at(piece), scope.peer);
     }
 
-    /// Refers the last peers in the queue for a piece to its new holder, while that has much less to send. The home node of several
-    /// groups would otherwise still be uploading when all other links are idle.
+    /// Refers the last peers in the queue for a piece to its new holder, as long as that holder has much less to send than this node.
+    ///
+    /// The home node of several groups would otherwise still be uploading when all other links are idle.
     fn hand_over(&mut self, at: Place, holder: Peer) {
         let now = self.cx.now;
         for (id, scope) in self.uploads.queued_for(at).into_iter().rev() {
@@ -412,7 +421,7 @@ impl Scheduler {
         }
     }
 
-    /// A read broke off within a piece. Its receivers lose their connections; queued requests wait again.
+    /// Aborts the uploads of a piece whose read broke off. Their receivers lose their connections, and queued requests wait again.
     pub(super) fn abort_uploads(&mut self, at: Place) {
         self.uploads.receivers(at).into_iter().for_each(|id| self.abort(id));
         self.uploads.dequeue(at).into_iter().for_each(|id| self.add_waiter(id, at));
@@ -426,7 +435,7 @@ impl Scheduler {
     pub(super) fn end_incoming(&mut self, id: IncomingId) {
         for at in self.uploads.remove(&mut self.cx, id) {
             self.downloads.update(at, |download| download.for_peers = false);
-            // The bytes of a read are on their way, and the peer may only be asking again with a higher urgency.
+            // A running read is kept, because its bytes are on their way and the peer may ask again with a higher urgency.
             if self.downloads.is(at, |download| download.is_unwanted() && download.read().is_none()) {
                 self.abandon(at);
             }

@@ -1,4 +1,4 @@
-//! Passes over the peers that the [`Clock`](crate::clock::Clock) finds slow, and returns to them when the registry is no alternative.
+//! Stops asking the peers that the [`Clock`](crate::clock::Clock) finds slow, and returns to them when the registry is no alternative.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::view::Peer;
 const MEMBERS_PER_SLOW_PEER: usize = 4;
 
 impl Scheduler {
-    /// The clock runs while a request to a peer is open, or a read in place of a slow peer.
+    /// Starts the clock, which runs while a request to a peer or a read in place of a slow peer is open.
     pub(super) fn start_clock(&mut self) {
         self.clock.start(&mut self.cx, &mut self.peers);
     }
@@ -153,7 +153,7 @@ impl Scheduler {
         self.registries.any_backoff(self.catalog.origin(object), self.cx.now + TICK).is_some()
     }
 
-    /// Whether all holders of a piece that this node knows of are passed over.
+    /// Whether the known holders of a piece are all passed over as slow, or the home node has referred this node to a slow one.
     pub(super) fn passes_holder_over(&self, at: Place) -> bool {
         let is_slow = |holder: &Peer| self.peers.lateness.is_passed_over(holder, self.cx.now);
         let knows_only_slow = || self.directory.holders(at).next().is_some() && self.directory.holders(at).all(is_slow);

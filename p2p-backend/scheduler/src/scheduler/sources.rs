@@ -19,7 +19,7 @@ use crate::sole_reader::RECENT;
 use crate::time::Time;
 use crate::view::{Homes, Peer};
 
-/// A home node asks this many peers for a replica.
+/// A home node asks up to this many peers for a replica (a cached copy that was not reported to it).
 const REPLICA_CANDIDATES: usize = 4;
 /// A node that reads in place of the home node asks more peers, because no holder has reported to it.
 const TAKEOVER_CANDIDATES: usize = 32;
@@ -27,23 +27,23 @@ const TAKEOVER_CANDIDATES: usize = 32;
 const BUSY_UNTIL_STAND_IN: u32 = 2;
 /// The next home node is asked after this many busy replies, once half of the deadline has passed.
 const BUSY_UNTIL_NEXT_HOME: u32 = 8;
-/// It is also asked after this many busy replies that name no holder, which takes two seconds on any link.
+/// The next home node is also asked after this many busy replies that name no holder, which takes two seconds on any link.
 const REFUSALS_UNTIL_NEXT_HOME: u32 = 16;
-/// Prefetch falls back to the registry so many times later, because home nodes take turns.
+/// A prefetch waits this many times longer than demand before it gives up on peers, because home nodes take turns to prefetch.
 const PREFETCH_FALLBACK_FACTOR: u32 = 5;
-/// How long a backoff that peers reported delays a download.
+/// A backoff that only peers have reported delays a download for at most this long.
 const REPORTED_BACKOFF_TTL: Duration = Duration::from_secs(10);
 
-/// What is to be done for a download.
+/// The next action for a download.
 #[derive(Debug)]
 enum Plan {
     /// The peer is asked for the piece.
     Request(Peer, RequestMode),
-    /// The next upstream is read, and the candidates are asked for replicas meanwhile.
+    /// The next mirror or the registry is read, and the candidates are asked for cached copies meanwhile.
     Read(UpstreamRead),
-    /// The next upstream is read because peers have made no progress.
+    /// The next mirror or the registry is read because peers have made no progress.
     FallBack(UpstreamRead),
-    /// These peers are asked for replicas before anything is read.
+    /// These peers are asked for cached copies before a mirror or the registry is read.
     Search(Vec<Peer>),
     /// The registry is read, and the home node is asked meanwhile whether the piece has other readers.
     ReadSpeculatively(Origin, Credential, Peer),
@@ -51,7 +51,7 @@ enum Plan {
     Lease,
     /// A waiting peer reads the piece, to find out whether this registry refuses only this node.
     LeaseOnTrial(Origin),
-    /// This node has no credential, so a waiting peer that has one reads the piece. An overdue download fails then.
+    /// This node has no credential, so a waiting peer that has one reads the piece. If `is_overdue` is set, the download also fails.
     SeekCredential {
         is_overdue: bool,
     },
@@ -66,12 +66,12 @@ enum Plan {
 struct UpstreamRead {
     origin: Origin,
     credential: Credential,
-    /// The peers that may have a replica.
+    /// The peers that may have a cached copy of the piece.
     candidates: Vec<Peer>,
 }
 
 impl Plan {
-    /// Whether it gives the download no source.
+    /// Whether the plan leaves the download waiting without a source.
     fn is_wait(&self) -> bool {
         matches!(self, Self::Wait(_) | Self::WaitForRegistry(_) | Self::SeekCredential { is_overdue: false })
     }
@@ -165,7 +165,7 @@ impl Scheduler {
         }
     }
 
-    /// Plans a download again at that time, unless it has ended.
+    /// Sets a timer to plan a download again at `until`, unless the download has ended.
     fn wait(&mut self, at: Place, until: Time) {
         if self.downloads.get(at).is_some() {
             self.downloads.update(at, Download::wait_for_peers);
@@ -191,14 +191,14 @@ impl Scheduler {
         }
         let has_lease = download.lease_from().is_some() && !self.passes_lease_on(at);
         let must_read = download.accepts() == Accepts::RegistryOnly || self.is_alone(object) || has_lease;
-        // A download that hedges has a request open, and that request has timeouts of its own.
+        // A download that seeks a second source already has a request open, and that request has timeouts of its own.
         let is_overdue = !hedges && self.is_overdue(object, download);
         if must_read {
             let candidates = self.candidates_under_lease(at);
             let plan = self.plan_read(at, candidates)?;
             return Some(if is_overdue { self.mark_fallback(at, plan) } else { plan });
         }
-        // A node falls back with one read at a time, because all nodes may be late together.
+        // A node gives up on its peers for only one registry read at a time, because all nodes may be late together.
         if is_overdue && self.reads.fallbacks() == 0 {
             let plan = self.plan_takeover(at)?;
             if !plan.is_wait() {
@@ -227,7 +227,7 @@ impl Scheduler {
         self.plan_without_holder(at)
     }
 
-    /// Decides for a piece of which no holder can be asked now: the home node supplies it, which may be this node.
+    /// Plans the download of a piece of which no holder can be asked now. The home node, which may be this node, supplies the piece.
     fn plan_without_holder(&mut self, at: Place) -> Option<Plan> {
         let passes_lease_on = self.passes_lease_on(at);
         let home = if passes_lease_on { HomeLookup::ThisNode } else { self.find_home(at)? };
@@ -289,7 +289,7 @@ impl Scheduler {
         self.downloads.is(at, Download::has_readers) && self.accesses(at).all(is_revoked)
     }
 
-    /// Decides for readers that the registry has refused. Only a replica or another credential can help them.
+    /// Plans a download whose readers the registry has refused. Only a peer's cached copy or another credential can help them.
     ///
     /// If there is neither, the readers fail at once, because their callers may have other sources.
     fn plan_refused(&mut self, at: Place) -> Option<Plan> {
@@ -309,14 +309,14 @@ impl Scheduler {
 
     /// Decides for a download that wants a second source and has no holder left to ask.
     ///
-    /// It avoids the registry, because the slow peer has probably read the piece already.
+    /// The plan avoids the registry, because the slow peer has probably read the piece already.
     fn plan_hedge(&mut self, at: Place) -> Option<Plan> {
         let (is_home, homes) = (self.is_first_home(at), self.homes(at.object, at.group()));
         let download = self.downloads.get(at)?;
         if is_home && self.is_searching(download) {
             // A late answer is usual on a new node, whose first request to a peer needs a handshake.
             let is_new = self.peers.awaits_reports(&self.cx);
-            // A read would bring the whole blob a second time. The keeper is asked when the search has ended.
+            // If the registry ignores ranges, a read would bring the whole blob again. The node that reads it is asked after the search.
             let has_keeper = self.is_unranged(at.object) && self.keeper(at.object).is_some();
             return if is_new || has_keeper || self.directory.is_leased(at, self.cx.now) {
                 None
@@ -331,7 +331,7 @@ impl Scheduler {
         (is_doubted && self.is_untried(download, &home)).then_some(Plan::Request(home, RequestMode::NoReferral))
     }
 
-    /// This node reads in place of the home node, but only what no peer has.
+    /// Plans a read in place of the home node. Peers are first asked for a cached copy, so that only what none has is read.
     fn plan_takeover(&mut self, at: Place) -> Option<Plan> {
         let (homes, download) = (self.homes(at.object, at.group()), self.downloads.get(at)?);
         let mut candidates = Vec::new();
@@ -339,7 +339,7 @@ impl Scheduler {
             let neighbours = self.directory.neighbours(at.object).iter().map(|(peer, _)| *peer);
             for peer in self.directory.holders(at).copied().chain(homes.all).chain(neighbours) {
                 let waits = self.uploads.waiters(at).any(|(_, request)| request.scope.peer == peer);
-                // A busy peer still sends a replica, so only a peer that has failed is left out.
+                // A busy peer still answers a request for a cached copy, so being busy does not exclude a peer.
                 let has_failed =
                     matches!(download.attempts.backoff(&peer), Some(Backoff::Failed(until)) if until > self.cx.now);
                 let suits = peer != self.peers.me
@@ -357,7 +357,7 @@ impl Scheduler {
 
     fn plan_home_request(&mut self, at: Place, home: Peer) -> Option<Plan> {
         let (download, now) = (self.downloads.get(at)?, self.cx.now);
-        // A node that the registry fails must not get a lease.
+        // The mode `NoReferral` also keeps a node whose registry reads have failed from getting a lease.
         if download.refuses_referrals() || download.attempts.registry_failures > 0 {
             return Some(Plan::Request(home, RequestMode::NoReferral));
         }
@@ -381,7 +381,7 @@ impl Scheduler {
         Some(Plan::Request(home, RequestMode::Home))
     }
 
-    /// Decides with which credential the registry is read, and whether it may be now.
+    /// Decides with which credential a mirror or the registry is read, and whether the read may begin now.
     fn plan_read(&mut self, at: Place, candidates: Vec<Peer>) -> Option<Plan> {
         let (download, now) = (self.downloads.get(at)?, self.cx.now);
         let (credential, origin) = self.credential_for(at).unzip();
@@ -391,7 +391,7 @@ impl Scheduler {
         }
         let provenance = Provenance::of(download.next_upstream(&self.cx.config), &self.cx.config);
         if !provenance.is_trusted() && self.known_size(&at.object).is_none() {
-            // The reader's check brings the size, and wakes the download.
+            // The reader's authorization check will bring the blob's size, and wake the download.
             return Some(Plan::Wait(now + RETRY));
         } else if let Some(credential) = credential.filter(|_| provenance != Provenance::Registry) {
             return Some(Plan::Read(UpstreamRead { origin, credential, candidates }));
@@ -404,7 +404,7 @@ impl Scheduler {
         if has_trial_lease && self.can_leave_to_waiter(at) {
             return Some(Plan::LeaseOnTrial(origin));
         }
-        // A backoff that only one peer reports may concern that peer alone, so it holds up only the reads in its place.
+        // A backoff that only one peer reports may concern that peer alone, so it delays neither a first home node nor a lease holder.
         let is_unaffected = self.registries.registry_health(&origin, now) == RegistryHealth::Reported
             && (self.is_first_home(at) || self.downloads.is(at, |download| download.lease_from().is_some()));
         let download = self.downloads.get(at)?;
@@ -443,7 +443,7 @@ impl Scheduler {
         })
     }
 
-    /// Whether a peer is neither a source of a download nor backed off from.
+    /// Whether a peer can be tried for a download: it is not already a source, and the download has no backoff for it.
     pub(super) fn is_untried(&self, download: &Download, peer: &Peer) -> bool {
         let is_source = |source: &Source| self.requests.of(*source).is_some_and(|request| request.scope.peer == *peer);
         !download.sources().iter().any(is_source)
@@ -485,7 +485,7 @@ impl Scheduler {
         Some(listed)
     }
 
-    /// Returns when a busy holder or a lease holder can be asked: a home node rather waits than reads a piece twice.
+    /// Returns when a busy holder or a lease holder can be asked. A home node waits for them rather than read a piece twice.
     fn holder_available_at(&mut self, at: Place) -> Option<Time> {
         let soon = self.cx.now + BUSY_RETRY;
         let leased = self.directory.live_leases(at.object, at.group(), self.cx.now).has(at.piece);
@@ -566,7 +566,7 @@ impl Scheduler {
         self.replica_candidates(at).into_iter().filter(|peer| *peer != lessor).collect()
     }
 
-    /// Whether this node brings a piece into its zone.
+    /// Whether this node brings a piece into its zone, because no usable node of the zone ranks before it.
     fn is_zone_home(&mut self, at: Place) -> bool {
         let homes = self.homes(at.object, at.group());
         self.peers.first_usable(&homes.zone, self.cx.now).is_none()
@@ -576,18 +576,20 @@ impl Scheduler {
         self.homes(at.object, at.group()).all.first() == Some(&self.peers.me)
     }
 
-    /// Whether all holders of a piece have had time to report to this node.
+    /// Whether this node is the first home node of a piece, and all holders have had time to report to it.
     pub(super) fn is_settled_home(&mut self, at: Place) -> bool {
         self.is_first_home(at) && !self.peers.is_newcomer(&self.cx)
     }
 
-    /// Whether peers take this node for the home node of a piece although it does not.
+    /// Whether peers ask this node as the home node of a piece, although another node is the home in this node's view.
     pub(super) fn stands_in(&mut self, at: Place) -> bool {
         self.downloads.is(at, |download| download.for_peers)
             && self.homes(at.object, at.group()).zone.first() != Some(&self.peers.me)
     }
 
-    /// Returns the peers that may hold a piece without having reported it: other home nodes, large holders, and claimants.
+    /// Returns the peers that may hold a piece without having reported it.
+    ///
+    /// These are other home nodes, the peers with most of the blob, and peers whose summaries name the blob.
     fn replica_candidates(&mut self, at: Place) -> Vec<Peer> {
         let mut found = Vec::new();
         if self.is_settled_home(at) && self.directory.claimants(at.object).next().is_none() {

@@ -1,6 +1,6 @@
-//! Bulk transfers: a request that waits for the registry loads no link, and so takes no room in the windows.
+//! Lets bulk transfers exceed the windows, because a request that waits for the registry loads no link.
 //!
-//! What bounds them instead is the reader's own window, the connections to a peer, and each home node's share of the cluster's reads.
+//! These requests are bounded instead by the reader's own window, the connections to a peer, and each home node's share of the reads.
 
 use std::time::Duration;
 
@@ -16,13 +16,13 @@ use crate::view::Peer;
 
 /// All home nodes of a cluster together admit this many groups of bulk transfers at once.
 const CLUSTER_READS: usize = 512;
-/// Each home node admits at least this many, or the groups of a single reader would collide by chance in a large cluster.
+/// Each home node admits at least this many groups, or the groups of a single reader would collide by chance in a large cluster.
 const MIN_HOME_READS: usize = 4;
 /// A bulk transfer has at most this many requests at one peer, which leaves two of the eight connections for container starts.
 const MAX_PEER_REQUESTS: usize = 6;
 /// A refused read is repeated for this long after the start of a transfer, because its other reads may have caused the refusal.
 const SERVING: Duration = Duration::from_secs(5);
-/// It is also repeated for this long after the last bytes, because a single download would outlast a time in which new requests fail.
+/// A refused read is also repeated for this long after the registry's last bytes, because one long download would survive such an outage.
 const OUTAGE: Duration = Duration::from_secs(30);
 /// An ordinary caller on a node without peers has this many reads open.
 const USUAL_READS: usize = 2;
@@ -32,13 +32,13 @@ const FAST_PIECE: Duration = Duration::from_millis(4);
 const PAUSE: Duration = Duration::from_millis(250);
 
 impl Scheduler {
-    /// Names the limits that bulk transfers do not exceed.
+    /// Sets which limits bulk transfers must not exceed.
     #[doc(hidden)]
     pub fn fix_limits(&mut self, fixed: FixedLimits) {
         self.bulk.fixed = fixed;
     }
 
-    /// Says whether a local reader of a blob adapts its wants to the link. It repeats that with each of them.
+    /// Sets whether a local reader reads a blob in bulk, adapting how much it wants to the link. The driver repeats this with each want.
     pub fn set_bulk(&mut self, now: Time, object: Object, is_bulk: bool) {
         if is_bulk && Rule::Widening.holds() {
             self.bulk.mark_own(object, now);
@@ -67,8 +67,9 @@ impl Scheduler {
         self.bulk.is_throttled(object, self.cx.now) || self.is_in_backoff(object)
     }
 
-    /// Asks once for each new piece without a known holder, although pieces from holders fill the window. Otherwise the registry and the
-    /// links would take turns.
+    /// Requests each new piece without a known holder once, even if pieces from holders fill the window.
+    ///
+    /// Otherwise the registry would be idle while peers exchange pieces, and then the links between peers would be.
     pub(super) fn advance_frontier(&mut self, object: Object) {
         if !self.bulk.is_wide(object, self.cx.now) || self.is_disk_behind || !Rule::Frontier.holds() {
             return;
@@ -102,7 +103,9 @@ impl Scheduler {
         }
     }
 
-    /// Whether two pieces may come in one response. A bulk reader has chosen the size of its requests: merged, they would be fewer at once.
+    /// Whether two pieces may be fetched with one request.
+    ///
+    /// A bulk reader has chosen the size of its requests, and merging them would leave fewer running at once.
     pub(super) fn may_merge(&self, object: Object, first: &Download, other: &Download) -> bool {
         !self.bulk.is_wide(object, self.cx.now)
             || first.for_peers
@@ -127,13 +130,14 @@ impl Scheduler {
             && self.requests.iter().filter(|request| request.scope.peer == peer).count() >= MAX_PEER_REQUESTS
     }
 
-    /// Whether peers get the pieces of a blob only when they are complete. An upload at the pace of one connection to the registry would
-    /// hold up dozens of others.
+    /// Whether peers get the pieces of a blob only when they are complete.
+    ///
+    /// On a fast link, an upload at the speed of one connection to the registry would hold up dozens of others.
     pub(super) fn sends_only_complete(&self, object: Object) -> bool {
         Rule::WholePieces.holds() && self.is_bulk(object) && self.peers.health.piece_time() < FAST_PIECE
     }
 
-    /// Returns false if a bulk request needs a read beyond this home node's share.
+    /// Admits a bulk request and returns true, unless it needs a read beyond this home node's share of the cluster's reads.
     pub(super) fn admit_bulk(&mut self, scope: Scope, missing: Mask) -> bool {
         let now = self.cx.now;
         let is_coming = |at: Place| self.downloads.get(at).is_some() || self.directory.is_leased(at, now);
@@ -149,7 +153,9 @@ impl Scheduler {
         has_room
     }
 
-    /// Narrows a bulk transfer after a refused read. Returns the pause before it is repeated, unless the registry refuses all reads.
+    /// Reduces the concurrency of a bulk transfer after the registry has refused a read.
+    ///
+    /// Returns the pause before the read is repeated, or `None` if it is to be handled as an ordinary failure.
     pub(super) fn throttle(&mut self, read: &RegistryRead, end: ReadEnd) -> Option<Duration> {
         let now = self.cx.now;
         let object = read.request.object;
@@ -160,14 +166,14 @@ impl Scheduler {
             _ => return None,
         };
         self.bulk.throttle(object, now);
-        // Occasional errors must not leave it with fewer reads than any other transfer has.
+        // Occasional errors must not leave a bulk transfer with fewer reads than an ordinary transfer has.
         let usual = if self.has_peers() { self.cx.config.window } else { USUAL_READS };
         self.bulk.limit_reads(object, self.reads.len().max(usual), now);
         let last_bytes = self.registries.last_bytes(&read.request.origin);
         let (failing, limit) =
             if last_bytes > since { (now.since(last_bytes), OUTAGE) } else { (now.since(since), SERVING) };
         let pause = Some(pause.max(failing / 8)).filter(|pause| failing + *pause < limit)?;
-        // The reader waits meanwhile, and so does not renew the mark of its blob.
+        // The reader waits during the pause and does not renew the blob's bulk mark, so the mark is extended here.
         self.bulk.extend_own(object, now + pause);
         Some(pause)
     }

@@ -15,15 +15,17 @@ use crate::view::Peer;
 
 /// A node requests no more than it can receive within this time.
 const WINDOW_TIME: Duration = Duration::from_millis(150);
-/// With fewer requests the link is idle whenever a source is busy. Prefetch has half, which leaves room for demand.
+/// The smallest window of a blob, in pieces. With fewer, the link is idle whenever a source is busy.
+///
+/// Prefetch gets half of this, which leaves room for demand.
 const MIN_WINDOW: usize = 4;
-/// Unused peers are asked beyond the window while a node has fewer requests.
+/// While a node has fewer than this many requests, it may exceed a blob's window to ask peers that it asks for nothing else.
 const SPREAD_REQUESTS: usize = 7;
-/// In a larger cluster that only adds messages.
+/// The largest cluster in which unused peers are asked beyond the window. In a larger one, doing so only adds messages.
 const SPREAD_MEMBERS: usize = 16;
-/// A faster piece takes hardly longer than its request, so a bulk transfer has twice the window.
+/// If a piece arrives in less than this time, a bulk transfer has twice the window, because the request takes almost as long.
 const ROUND_TRIP_PIECE: Duration = Duration::from_millis(1);
-/// A bulk reader wants hundreds of pieces. After so many without room, the others are not looked at one by one.
+/// Once this many pieces of a bulk transfer have found no room, only the pressing ones among its hundreds of others are examined.
 const MAX_HELD_BACK: usize = 32;
 
 impl Scheduler {
@@ -41,7 +43,7 @@ impl Scheduler {
             let urgency = download.urgency();
             let hedges = download.wants_hedge();
             let is_owed = download.is_owed();
-            // The reader waits for this piece, while those that it needs later fill the window.
+            // The piece that a reader needs next skips the window, which may be full of pieces that the reader needs later.
             let skips_window = hedges || is_owed || self.downloads.is_next(at);
             if is_full != Some(urgency) && !skips_window && self.has_peers() {
                 is_full = self.is_window_full(object, urgency).then_some(urgency);
@@ -53,7 +55,7 @@ impl Scheduler {
                 } else {
                     is_bulk && self.exceeds_bulk_limits(at)
                 };
-            // Other blobs have the connections, and the ends of their requests do not wake this one.
+            // A timer is needed if other blobs occupy the connections, because the ends of their requests do not wake this blob.
             if lacks_room && self.downloads.fetching(object, Urgency::Prefetch) == 0 {
                 self.cx.set_timer(now + BUSY_RETRY, Timer::Retry(object));
             }
@@ -66,7 +68,7 @@ impl Scheduler {
                 is_starved = true;
                 self.downloads.starve(object, urgency);
             }
-            // Pieces that peers wait for pass those that wait for the node's window.
+            // Pieces that peers wait for go ahead even if the node's window is full.
             if waits || (is_starved && !is_owed) {
                 let long = self.cx.adaptive_timeout(2 * self.cx.config.deadline);
                 self.downloads.update(at, |download| download.wait_for_window(long, now));
@@ -82,7 +84,7 @@ impl Scheduler {
         self.advance_frontier(object);
     }
 
-    /// Reports whether too many pieces wait in memory for the disk. Peers cannot be slowed like a registry, so fewer are asked.
+    /// Sets whether too many pieces wait in memory for the disk. Peers cannot be slowed like a registry, so fewer pieces are requested.
     pub fn set_disk_behind(&mut self, is_behind: bool) {
         if std::mem::replace(&mut self.is_disk_behind, is_behind) && !is_behind {
             self.downloads.wake_all();
@@ -101,7 +103,9 @@ impl Scheduler {
         self.downloads.fetching(object, urgency) >= window + credit
     }
 
-    /// A few blobs of a slow origin can fill the node's window. Another blob still gets the piece that its reader waits for.
+    /// Whether a piece may exceed the node's window because a reader needs it next.
+    ///
+    /// A few blobs of a slow origin can fill that window, and must not stop the readers of other blobs.
     fn overtakes(&self, at: Place) -> bool {
         Rule::Overtaking.holds()
             && self.downloads.is_next(at)
@@ -109,8 +113,9 @@ impl Scheduler {
             && self.requests.in_use(&self.reads, Urgency::Demand) < 2 * self.cx.config.node_window
     }
 
-    /// Whether a piece can come from a peer that this node asks for nothing else. A crowd that reads in order fills its windows at the
-    /// same few nodes, while the links of the others are idle.
+    /// Whether a piece can come from a peer that this node asks for nothing else.
+    ///
+    /// Nodes that all read in order fill their windows at the same few peers, while the links of the others are idle.
     fn has_unused_source(&mut self, at: Place, urgency: Urgency) -> bool {
         let now = self.cx.now;
         let spreads = Rule::Spreading.holds() && self.peers.view().members().len() <= SPREAD_MEMBERS

@@ -17,13 +17,13 @@ use crate::view::Peer;
 
 /// A request or a read is late when it has been open for this long.
 pub(crate) const LATE: Duration = Duration::from_millis(200);
-/// A peer that reads the registry is raced once it has caused this much delay.
+/// A peer that reads the registry may cause this much delay before a second read races it.
 const UPSTREAM_PATIENCE: Duration = Duration::from_millis(250);
-/// A holder is allowed more delay, because it spares the registry.
+/// A peer that has the piece may cause this much delay before it is raced. It gets longer because it spares the registry.
 const HOLDER_PATIENCE: Duration = Duration::from_millis(750);
-/// A healthy first holder needs the time of this many pieces, and of two for each reader, until its first copies have spread.
+/// The only peer with a whole blob gets this many piece times, plus two per reader, to spread the first copies before it is raced.
 const SPREAD_PIECES: u32 = 8;
-/// Any number of nodes may wait for a silent registry, so their second reads follow each other at this interval.
+/// The interval between the second reads of successive members, any number of which may be waiting for the same silent registry.
 const TURN: Duration = Duration::from_millis(50);
 
 /// A late peer, and the piece for which it would be raced.
@@ -64,7 +64,7 @@ impl Rivals<'_> {
         let serves_only_this_node = !late.is_upstream(self.cx.now)
             && self.peers.health.stated_backlog(&peer) <= own_pieces + 1
             && self.directory.is_sole_reader(self.peers.me, object, self.cx.now - RECENT);
-        // The receivers of a first holder exchange its pieces, so each of them gains from all that the holder sends.
+        // If one peer alone had the blob, its receivers exchange the pieces, so each of them gains from all that this peer sends.
         if serves_only_this_node || self.is_to_first_holder(late) {
             return 1;
         }
@@ -82,7 +82,7 @@ impl Rivals<'_> {
             _ if self.is_to_first_holder(late) => HOLDER_PATIENCE.max(self.spread_time(object)),
             Some(_) if is_upstream => UPSTREAM_PATIENCE.max(starvation),
             Some(_) => HOLDER_PATIENCE.max(starvation),
-            // The peer has waited for its registry already before it reported that registry as late.
+            // The peer has already waited before it reported its registry as late, so this node waits only for its own turn.
             None => TURN * (1 + self.turn()),
         };
         // The race is for the piece that the peer would deliver last, so that the peer is unlikely to have begun it.
@@ -96,11 +96,11 @@ impl Rivals<'_> {
 
     /// Estimates how long a piece would take this node without the late peer.
     ///
-    /// It is zero for a sole reader that has measured nothing yet, because only a race can give that reader an estimate.
+    /// The estimate is zero for a sole reader that has measured nothing yet, because only a race can give that reader a measurement.
     pub(crate) fn own_piece_time(&self, object: Object) -> Duration {
         let timing = &self.cx.timing;
         match self.registries.piece_time(self.catalog.origin(object)) {
-            // A first holder sets the usual pace itself, so only the best pace shows what the link can do.
+            // If all pieces come from one peer, that peer sets the usual pace, so only the best pace shows what this link can do.
             Duration::ZERO if self.can_compare && self.first_holder(object).is_some() => timing.best_pace(),
             Duration::ZERO if self.can_compare || self.is_in_crowd => timing.pace(),
             // The measured reads may have shared the link with other transfers.
@@ -136,7 +136,7 @@ impl Rivals<'_> {
 
     /// Whether the registry has stopped in the middle of the pieces that a peer streams from it.
     ///
-    /// A slow route keeps sending, and a stuck route never begins. Every reader of this peer would race into the same pause.
+    /// A slow route keeps sending, and a stuck route never begins, so a pause is the registry's. A second read would meet it too.
     fn has_paused(&self, peer: Peer) -> bool {
         let now = self.cx.now;
         let is_streaming = |request: &&OutgoingRequest| {
