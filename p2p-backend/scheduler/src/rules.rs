@@ -49,13 +49,13 @@ pub(crate) enum Rule {
     FirstHolder,
     /// A peer whose registry read was beaten by a second read leaves the registry to other nodes.
     Yielding,
-    /// In a small cluster, a node exceeds its window to ask peers from which it requests nothing else.
+    /// In a cluster of up to 16 nodes, a node may exceed the window of a blob with a request to a peer that has no other request from it.
     Spreading,
     /// A node that the registry refuses leases a piece to a peer, to test whether that peer is served.
     TrialLeases,
-    /// The requests of a bulk transfer exceed the windows.
+    /// The requests of a bulk transfer take no room in the windows while they wait for the registry.
     Widening,
-    /// A bulk transfer asks for new pieces although its window is full.
+    /// A bulk transfer asks the home nodes for pieces that no peer is known to hold, even while its window is full.
     Frontier,
     /// On fast links a bulk transfer sends only complete pieces.
     WholePieces,

@@ -42,8 +42,9 @@ const UPSTREAM_PIECES: u32 = 2;
 /// The way in which the clock, which times peers, treats the wait for an open request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wait {
+    /// The wait is no longer than usual, and does not count against the peer.
     Usual,
-    /// The peer owes an answer or bytes.
+    /// The peer should have answered or sent bytes by now, so the wait adds to its debt.
     Due,
     /// The wait is long, but the peer's own source or its queue may be the cause, so the peer is pinged instead of blamed.
     Upstream,

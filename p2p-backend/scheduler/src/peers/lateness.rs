@@ -25,7 +25,7 @@ const PING_INTERVAL: Duration = Duration::from_millis(500);
 /// The weights of a long and a short pause. Two long or three short pauses add up to a stutter, for which a peer is passed over.
 const LONG_PAUSE: u32 = 3;
 const SHORT_PAUSE: u32 = 2;
-/// Pauses add up to a stutter only if they follow each other within this time.
+/// A pause is a time in which an awaited peer sends nothing. It adds to a stutter only if it comes within this time of the last one.
 const STUTTER: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy)]

@@ -20,7 +20,8 @@ const UNFIT: Duration = Duration::from_secs(5);
 
 /// Returns the depth that a home node announces for a piece that it has leased out.
 ///
-/// The depth is 1 for a zone's home node that passes a lease on, because it stands between the cluster's home node and the lease holder.
+/// A lease can be passed on once: from the cluster's home node to the home node of a zone, and from there to a reader. So the depth is 2,
+/// or 1 for a node that has a lease itself and passes it on.
 pub(super) fn lessor_depth(download: &Download) -> u8 {
     if download.lease_from().is_some() { 1 } else { 2 }
 }
@@ -170,7 +171,7 @@ impl Scheduler {
         let now = self.cx.now;
         let is_first_home = self.is_first_home(object.at(group * GROUP));
         let is_home = is_first_home || below == PASSES_OVER;
-        // This requester was referred to a holder that it finds slow, from which this node would get the pieces no faster.
+        // A requester that finds its holder slow gets a lease, because this node could only fetch the pieces from that same holder.
         let passes_holder_over = is_first_home && below == PASSES_OVER && mode == RequestMode::NoReferral;
         let would_ask_slow_home = below == PASSES_OVER && !self.has_judged_home(object.at(group * GROUP));
         let slow_home = self.homes(object, group).zone.first().copied().filter(|_| would_ask_slow_home);

@@ -403,7 +403,7 @@ impl Scheduler {
         self.has_other_readers(id, scope, at.mask());
         self.settle(id, at);
         self.complete_piece(Some(id), at);
-        // Only a piece from another peer is reported, because a home node knows what it has sent.
+        // The home node is told that this node now holds the piece, unless the home node has sent the piece itself.
         if !scope.is_to_home() {
             self.plan_update(at.object, scope.group, false);
         }

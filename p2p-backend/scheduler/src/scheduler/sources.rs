@@ -51,7 +51,9 @@ enum Plan {
     Lease,
     /// A waiting peer reads the piece, to find out whether this registry refuses only this node.
     LeaseOnTrial(Origin),
-    /// This node has no credential, so a waiting peer that has one reads the piece. If `is_overdue` is set, the download also fails.
+    /// This node has no credential, so it leases the piece to a waiting peer that has one, if there is such a peer.
+    ///
+    /// If `is_overdue` is set, this node's own readers have waited long enough, and get an error in either case.
     SeekCredential {
         is_overdue: bool,
     },
