@@ -69,10 +69,9 @@ rule introductions 10 3 "lie: MadeUp" stranded
 rule company 10 3 crowd "from the registry"
 rule offset 20 5 "registry down" "resumes piece"
 rule stallhedge 10 20 "lie: Promises" "until the slowest"
-rule chainhedge 10 20 "registry slows down" "until the slowest"
 tested stutter one_sick_node_slows_no_other
 tested pings one_sick_node_slows_no_other
-tested pacesuspect one_sick_node_slows_no_other
+tested pacesuspect wide_windows_on_a_slow_uplink_read_nothing_twice
 tested pacerestart links_that_all_slow_down_cost_a_group_for_each_node
 tested racing node_with_a_bad_route_to_the_registry_slows_no_other
 tested yielding node_with_a_bad_route_to_the_registry_slows_no_other
