@@ -179,7 +179,8 @@ impl Scheduler {
     ///
     /// Planning emits no command and changes no download. It needs `&mut self` for cached rankings and for random choices.
     fn plan(&mut self, at: Place) -> Option<Plan> {
-        let (now, object) = (self.cx.now, at.object);
+        let now = self.cx.now;
+        let object = at.object;
         let download = self.downloads.get(at)?;
         let is_relayed = download.mandate == Some(Mandate::Relayed);
         let asks_mirror =
