@@ -394,8 +394,9 @@ impl Repositories {
             }
         }
         if !changed.is_empty() {
+            let has_secret = changed.iter().flat_map(|(_, all)| all).any(|repository| repository.secret.is_some());
             self.blocking(move |meta| meta.set_repositories(&changed)).await?;
-            tracing::debug!("image sources recorded");
+            tracing::debug!(has_secret, "image sources recorded");
         }
         Ok(())
     }

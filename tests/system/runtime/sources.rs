@@ -291,7 +291,8 @@ async fn kubelet_secret_survives_restart_before_mount() -> Result<()> {
     let mut node = fixture.node(&setup, &fixture.proxy(None).await?)?;
     image_service(&node).await?.pull_as(&name(&private, "app:1"), USER, "one").await?;
     let log = node.dir.join("snapshotter.log");
-    node.snapshotter.wait_until(|| fs::read_to_string(&log).is_ok_and(|log| log.contains("sources recorded")))?;
+    // A scan during the pull records the repository without the secret, which is still provisional then.
+    node.snapshotter.wait_until(|| fs::read_to_string(&log).is_ok_and(|log| log.contains("has_secret=true")))?;
     reconfigure(&mut node)?;
     Container::start(&node, &name(&private, "app:1"), "unmounted")?.read_from(&node, 0, &private)
 }
