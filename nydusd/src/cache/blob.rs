@@ -58,6 +58,8 @@ pub(super) struct Conflict;
 pub(crate) enum Stored {
     File,
     Memory,
+    /// The claim was taken over, and its new holder stores the chunk.
+    ByOther,
 }
 
 /// How a chunk is written.
@@ -242,7 +244,9 @@ impl BlobCache {
     }
 
     fn store(&self, claim: Claim, bytes: &Bytes, checked: bool, is_bulk: bool) -> Stored {
-        claim.publish(bytes.clone());
+        if !claim.publish(bytes.clone()) {
+            return Stored::ByOther;
+        }
         let plain = &claim.chunk().plain;
         let size = plain.end.next_multiple_of(BLOCK) - plain.start / BLOCK * BLOCK;
         for _ in 0..2 {
@@ -336,7 +340,9 @@ impl BlobCache {
             claim.mark_absent();
             return Err(claim);
         };
-        claim.publish(bytes.clone());
+        if !claim.publish(bytes.clone()) {
+            return Ok(bytes);
+        }
         let _shared = read_lock(&self.commit_lock);
         if self.invalidations() == invalidations {
             file.record(claim.chunk(), claim.identity(), true);

@@ -1,7 +1,7 @@
 //! Claims: the exclusive right to fill a chunk, and the readers that wait for it.
 //!
 //! Dropping a [`Claim`] (error, panic, cancelled future) restores the chunk's state and wakes the waiters, which then claim it themselves.
-//! Waiters get the verified bytes before the cache file has them.
+//! Waiters get the verified bytes before the cache file has them. This is the only way in which a fetched chunk reaches a waiting reader.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -49,6 +49,7 @@ pub(crate) struct InflightChunk {
 }
 
 impl InflightChunk {
+    /// Tells the claim's holder that a reader waits.
     pub(crate) fn raise(&self) {
         self.signal.awaited.cancel();
         self.raise_priority();
@@ -59,20 +60,51 @@ impl InflightChunk {
         self.signal.priority.raise();
     }
 
-    /// Returns the plain bytes; `None` if the claim was dropped without them.
+    /// Returns the plain bytes, or `None` if the claim was dropped without them.
     pub(crate) async fn wait(mut self) -> Option<Bytes> {
-        match self.outcome.wait_for(Option::is_some).await {
-            Ok(bytes) => bytes.clone(),
-            Err(_) => None,
+        if self.outcome.borrow().is_none() {
+            self.outcome.changed().await.ok()?;
         }
+        self.outcome.borrow().clone()
+    }
+}
+
+/// A waiter's handle to a chunk, whichever claim will fill it. Unlike a claim, it keeps nobody from fetching the chunk.
+#[derive(Debug)]
+pub(crate) struct ExpectedChunk(watch::Receiver<Option<Bytes>>);
+
+impl ExpectedChunk {
+    /// Returns the plain bytes, or `None` if the blob's cache was closed.
+    pub(crate) async fn wait(mut self) -> Option<Bytes> {
+        self.0.wait_for(Option::is_some).await.ok()?.clone()
     }
 }
 
 /// The claims on the chunks of one cache file.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
-    /// By plain offset.
-    inflight: Mutex<HashMap<u64, InflightChunk>>,
+    /// The key is the chunk's plain offset. The entry of a chunk whose waiters have left may stay until its next claim ends.
+    entries: Mutex<HashMap<u64, Entry>>,
+}
+
+/// A chunk that is claimed or expected.
+#[derive(Debug, Default)]
+struct Entry {
+    outcome: watch::Sender<Option<Bytes>>,
+    /// The signal of the claim, if the chunk is claimed.
+    signal: Option<DemandSignal>,
+    /// This identifies the current claim, because one that was taken over still exists.
+    holder: Arc<()>,
+}
+
+impl Entry {
+    fn is_published(&self) -> bool {
+        self.outcome.borrow().is_some()
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.outcome.receiver_count() > 0 && !self.is_published()
+    }
 }
 
 #[derive(Debug)]
@@ -83,45 +115,74 @@ pub(crate) enum ClaimResult {
 }
 
 impl Claims {
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, InflightChunk>> {
-        // Single inserts and removes leave the map consistent after a panic.
-        lock(&self.inflight)
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Entry>> {
+        lock(&self.entries)
     }
 
     pub(super) fn claim(self: &Arc<Self>, layout: &Arc<Layout>, at: usize, signal: &DemandSignal) -> ClaimResult {
         let slot = layout.slot(at);
+        // Most calls end here, without the lock.
         if slot.state() == ChunkState::Ready {
             return ClaimResult::Ready;
         }
-        let key = layout.chunk(at).plain.start;
-        let mut inflight = self.lock();
+        let mut entries = self.lock();
         let before = slot.state();
-        match before {
-            ChunkState::Ready => ClaimResult::Ready,
-            ChunkState::Claimed => match inflight.get(&key) {
-                Some(chunk) => ClaimResult::Inflight(chunk.clone()),
-                // State and map change together under the lock, and a claim keeps its layout alive.
-                None => unreachable!("a claimed chunk is in the map"),
-            },
-            ChunkState::Absent | ChunkState::Unverified => {
-                let (sender, outcome) = watch::channel(None);
-                inflight.insert(key, InflightChunk { outcome, signal: signal.clone() });
-                slot.set(ChunkState::Claimed);
-                drop(inflight);
-                ClaimResult::Claimed(Claim {
-                    claims: self.clone(),
-                    layout: layout.clone(),
-                    at,
-                    sender,
-                    final_state: before,
-                })
-            }
+        if before == ChunkState::Ready {
+            return ClaimResult::Ready;
         }
+        let entry = entries.entry(layout.chunk(at).plain.start).or_default();
+        match entry.signal.clone() {
+            Some(signal) => ClaimResult::Inflight(InflightChunk { outcome: entry.outcome.subscribe(), signal }),
+            None => ClaimResult::Claimed(self.grant(entry, layout, at, signal.clone(), before)),
+        }
+    }
+
+    /// Claims a chunk for a caller that has its bytes at hand, even if a fetch has claimed it. That fetch then stores nothing.
+    ///
+    /// Returns `None` if the chunk is ready or is being stored.
+    pub(super) fn take_over(self: &Arc<Self>, layout: &Arc<Layout>, at: usize) -> Option<Claim> {
+        let mut entries = self.lock();
+        if layout.slot(at).state() == ChunkState::Ready {
+            return None;
+        }
+        let entry = entries.entry(layout.chunk(at).plain.start).or_default();
+        if entry.is_published() {
+            return None;
+        }
+        Some(self.grant(entry, layout, at, DemandSignal::default(), ChunkState::Absent))
+    }
+
+    fn grant(
+        self: &Arc<Self>,
+        entry: &mut Entry,
+        layout: &Arc<Layout>,
+        at: usize,
+        signal: DemandSignal,
+        final_state: ChunkState,
+    ) -> Claim {
+        entry.signal = Some(signal);
+        entry.holder = Arc::default();
+        layout.slot(at).set(ChunkState::Claimed);
+        Claim { claims: self.clone(), layout: layout.clone(), at, holder: entry.holder.clone(), final_state }
+    }
+
+    /// Joins the waiters of a chunk, whether or not it is claimed. Returns `None` if the chunk is ready.
+    pub(super) fn expect(&self, layout: &Layout, at: usize) -> Option<ExpectedChunk> {
+        let mut entries = self.lock();
+        if layout.slot(at).state() == ChunkState::Ready {
+            return None;
+        }
+        Some(ExpectedChunk(entries.entry(layout.chunk(at).plain.start).or_default().outcome.subscribe()))
+    }
+
+    /// Returns whether a reader waits for any chunk.
+    pub(super) fn has_waiters(&self) -> bool {
+        self.lock().values().any(Entry::is_awaited)
     }
 
     /// Sets a cached chunk to `now`; leaves absent and claimed ones alone.
     pub(super) fn mark_lost(&self, slot: &Slot, now: ChunkState) {
-        let _inflight = self.lock();
+        let _entries = self.lock();
         if matches!(slot.state(), ChunkState::Ready | ChunkState::Unverified) {
             slot.set(now);
         }
@@ -129,7 +190,7 @@ impl Claims {
 
     /// Sets an absent chunk to `now`.
     pub(super) fn mark_found(&self, slot: &Slot, now: ChunkState) {
-        let _inflight = self.lock();
+        let _entries = self.lock();
         if slot.state() == ChunkState::Absent {
             slot.set(now);
         }
@@ -137,7 +198,7 @@ impl Claims {
 
     /// Makes a cached, unpinned chunk absent; returns whether it did.
     pub(super) fn evict(&self, slot: &Slot) -> bool {
-        let _inflight = self.lock();
+        let _entries = self.lock();
         slot.evict()
     }
 }
@@ -149,7 +210,7 @@ pub(crate) struct Claim {
     claims: Arc<Claims>,
     layout: Arc<Layout>,
     at: usize,
-    sender: watch::Sender<Option<Bytes>>,
+    holder: Arc<()>,
     final_state: ChunkState,
 }
 
@@ -170,9 +231,14 @@ impl Claim {
         self.layout.slot(self.at)
     }
 
-    /// Returns whether a reader waits for this chunk. One receiver belongs to [`Claims`].
+    /// Returns the chunk's entry, unless this claim has been taken over.
+    fn entry<'e>(&self, entries: &'e mut HashMap<u64, Entry>) -> Option<&'e mut Entry> {
+        entries.get_mut(&self.chunk().plain.start).filter(|entry| Arc::ptr_eq(&entry.holder, &self.holder))
+    }
+
+    /// Returns whether a reader waits for this chunk.
     pub(crate) fn is_awaited(&self) -> bool {
-        self.sender.receiver_count() > 1
+        self.entry(&mut self.claims.lock()).is_some_and(|entry| entry.is_awaited())
     }
 
     /// Returns whether the cache file may hold the chunk already.
@@ -185,9 +251,13 @@ impl Claim {
         self.final_state = ChunkState::Absent;
     }
 
-    /// Hands verified bytes to the waiters.
-    pub(super) fn publish(&self, bytes: Bytes) {
-        self.sender.send_replace(Some(bytes));
+    /// Hands verified bytes to the waiters, after which nobody can take the claim over. Returns `false` if somebody already has.
+    #[must_use = "a claim that was taken over must not write"]
+    pub(super) fn publish(&self, bytes: Bytes) -> bool {
+        let mut entries = self.claims.lock();
+        let Some(entry) = self.entry(&mut entries) else { return false };
+        entry.outcome.send_replace(Some(bytes));
+        true
     }
 
     /// Marks the chunk ready.
@@ -198,15 +268,22 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        let mut inflight = self.claims.lock();
-        inflight.remove(&self.chunk().plain.start);
+        let mut entries = self.claims.lock();
+        let Some(entry) = self.entry(&mut entries) else { return };
         self.layout.slot(self.at).set(self.final_state);
-        // The sender is dropped after the lock, so waiters wake to a chunk that is ready or can be claimed.
+        if entry.is_awaited() {
+            // The waiters of this claim wake and claim the chunk themselves. Those that expect the chunk go on waiting.
+            entry.signal = None;
+            entry.outcome.send_replace(None);
+        } else {
+            entries.remove(&self.chunk().plain.start);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
     use nydus_rafs::{Algorithm, Chunk, ChunkIndex, Codec};
 
     use super::*;
@@ -267,7 +344,7 @@ mod tests {
         let ClaimResult::Inflight(chunk) = claims.claim(&layout, 0, &DemandSignal::default()) else {
             panic!("claimed twice")
         };
-        claim.publish(Bytes::from_static(b"chunk"));
+        assert!(claim.publish(Bytes::from_static(b"chunk")));
         assert_eq!(chunk.clone().wait().await.unwrap(), "chunk");
         assert_eq!(layout.slot(0).state(), ChunkState::Claimed);
         claim.commit();
@@ -282,10 +359,90 @@ mod tests {
         let ClaimResult::Inflight(chunk) = claims.claim(&layout, 0, &DemandSignal::default()) else {
             panic!("claimed twice")
         };
-        claim.publish(Bytes::from_static(b"chunk"));
+        assert!(claim.publish(Bytes::from_static(b"chunk")));
         drop(claim);
         assert_eq!(chunk.wait().await.unwrap(), "chunk");
         assert_eq!(layout.slot(0).state(), ChunkState::Absent);
+    }
+
+    /// Plays every sequence of five steps. The model has only what the module promises.
+    #[test]
+    fn any_order_of_claims_and_takeovers_has_one_writer_and_loses_no_waiter() {
+        const STEPS: u32 = 8;
+        for script in 0..STEPS.pow(5) {
+            let claims = Arc::new(Claims::default());
+            let layout = layout(&[ChunkState::Absent]);
+            // The last one holds the right to fill the chunk, if `is_held`.
+            let mut granted: Vec<Claim> = Vec::new();
+            let mut is_held = false;
+            let mut is_published = false;
+            let mut is_ready = false;
+            // Each waiter is paired with whether it should have woken.
+            let mut joined: Vec<(InflightChunk, bool)> = Vec::new();
+            let mut expecting: Vec<(ExpectedChunk, bool)> = Vec::new();
+            for step in (0..5).map(|place| script / STEPS.pow(place) % STEPS) {
+                match step {
+                    0 => match claims.claim(&layout, 0, &DemandSignal::default()) {
+                        ClaimResult::Ready => assert!(is_ready, "{script:o}"),
+                        ClaimResult::Inflight(chunk) => {
+                            assert!(is_held, "{script:o}");
+                            joined.push((chunk, is_published));
+                        }
+                        ClaimResult::Claimed(claim) => {
+                            assert!(!is_held && !is_ready, "{script:o}");
+                            granted.push(claim);
+                            is_held = true;
+                        }
+                    },
+                    1 => {
+                        let claim = claims.take_over(&layout, 0);
+                        assert_eq!(claim.is_none(), is_ready || is_published, "{script:o}");
+                        is_held |= claim.is_some();
+                        granted.extend(claim);
+                    }
+                    2 => {
+                        let chunk = claims.expect(&layout, 0);
+                        assert_eq!(chunk.is_none(), is_ready, "{script:o}");
+                        expecting.extend(chunk.map(|chunk| (chunk, is_published)));
+                    }
+                    3 if is_held => {
+                        assert!(granted.last().unwrap().publish(Bytes::from_static(b"chunk")), "{script:o}");
+                        is_published = true;
+                        joined.iter_mut().for_each(|(_, wakes)| *wakes = true);
+                        expecting.iter_mut().for_each(|(_, wakes)| *wakes = true);
+                    }
+                    4 | 5 if is_held => {
+                        let claim = granted.pop().unwrap();
+                        if step == 5 && is_published {
+                            claim.commit();
+                            is_ready = true;
+                        }
+                        is_held = false;
+                        is_published = false;
+                        joined.iter_mut().for_each(|(_, wakes)| *wakes = true);
+                    }
+                    6 if granted.len() > usize::from(is_held) => {
+                        assert!(!granted[0].publish(Bytes::from_static(b"late")), "{script:o}");
+                    }
+                    7 if granted.len() > usize::from(is_held) => drop(granted.remove(0)),
+                    _ => {}
+                }
+                let state = layout.slot(0).state();
+                assert_eq!(
+                    [state == ChunkState::Claimed, state == ChunkState::Ready],
+                    [is_held, is_ready],
+                    "{script:o}"
+                );
+            }
+            for (chunk, wakes) in joined {
+                assert_eq!(chunk.wait().now_or_never().is_some(), wakes, "{script:o}");
+            }
+            for (chunk, wakes) in expecting {
+                let expected = wakes.then_some(Some(Bytes::from_static(b"chunk")));
+                assert_eq!(chunk.wait().now_or_never(), expected, "{script:o}");
+            }
+            assert!(!claims.has_waiters(), "{script:o}");
+        }
     }
 
     #[test]

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use nydus_rafs::{Chunk, Verified};
 
 use super::blob::{BlobCache, Fill, Stored};
-use super::claim::{Claim, ClaimResult, DemandSignal};
+use super::claim::{Claim, ClaimResult, DemandSignal, ExpectedChunk};
 use super::file::{self, CacheFile};
 use super::layout::Layout;
 use super::pin::Pin;
@@ -96,6 +96,21 @@ impl CachedBlob {
 
     pub(crate) fn claim(&self, at: usize, signal: &DemandSignal) -> ClaimResult {
         self.cache.claims().claim(&self.layout, at, signal)
+    }
+
+    /// Claims a chunk whose bytes the caller has at hand, even from a fetch. Returns `None` if it is ready or is being stored.
+    pub(crate) fn take_over(&self, at: usize) -> Option<Claim> {
+        self.cache.claims().take_over(&self.layout, at)
+    }
+
+    /// Joins the waiters of a chunk without claiming it. Returns `None` if it is ready.
+    pub(crate) fn expect(&self, at: usize) -> Option<ExpectedChunk> {
+        self.cache.claims().expect(&self.layout, at)
+    }
+
+    /// Returns whether a reader waits for any chunk of the blob.
+    pub(crate) fn has_waiters(&self) -> bool {
+        self.cache.claims().has_waiters()
     }
 
     /// Answers the claim's waiters and stores the chunk. Blocks.

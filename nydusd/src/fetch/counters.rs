@@ -2,6 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::cache::Stored;
+
 /// A monotonic counter.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
@@ -59,6 +61,17 @@ pub struct Counters {
     pub prefetch_began: Stamp,
     /// The end of prefetch.
     pub prefetch_ended: Stamp,
+}
+
+impl Counters {
+    /// Counts a fetched chunk by the place where it was stored.
+    pub(crate) fn count_chunk(&self, place: Stored) {
+        match place {
+            Stored::File => self.chunks.add(1),
+            Stored::Memory => self.unwritten_chunks.add(1),
+            Stored::ByOther => {}
+        }
+    }
 }
 
 /// A Unix time in milliseconds; 0 if unset.

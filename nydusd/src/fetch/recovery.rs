@@ -1,7 +1,7 @@
 //! Gets the chunks of a lost or damaged blob from an equivalent layer, such as the same tar in another gzip stream.
 //!
-//! That layer has no index. So one *pass* streams it, recognizes chunks by their digests, caches them, and hands them to the readers that
-//! wait. A layer that is not what its image claims costs time, and changes no byte.
+//! That layer has no index. So one *pass* streams it, recognizes chunks by their digests, and completes their claims, as a fetch
+//! would. A layer that is not what its image claims costs time, and changes no byte.
 
 use std::collections::HashMap;
 use std::io::{self, BufRead, Read};
@@ -19,52 +19,49 @@ use nydus_rafs::{BlobId, BlobInfo, Digest, Verified};
 use nydus_registry::route::EquivalentSource;
 use nydus_registry::{Avoid, Route, SourceError, Urgency};
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::task::JoinSet;
+use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::error::ReadError;
 use super::fetcher::Fetcher;
 use super::layer::LayerChunks;
 use super::transfer::{FetchContext, blocking};
-use crate::cache::{CachedBlob, ChunkBytes, ChunkState, ClaimResult, DemandSignal, Fill, InflightChunk, Stored};
+use crate::cache::{CachedBlob, ChunkBytes, ChunkState, Fill, Stored};
 
-/// Stored bytes of one request.
+/// One request asks for this many stored bytes.
 const REQUEST: u64 = 4 << 20;
 /// A request that fails midway is halved, down to this: the link may be too slow for its deadline.
 const MIN_REQUEST: u64 = 256 << 10;
-/// The best ratio of deflate.
+/// Deflate cannot compress by more than this factor, which bounds the size of an honest layer.
 const MAX_RATIO: u64 = 1032;
-/// What a tar may have beyond the data of a blob.
+/// A tar may have this many bytes of headers and padding beyond the data of its blob.
 const MAX_OVERHEAD: u64 = 1 << 30;
-/// A stalled route has looked up the equivalents by then.
+/// A fetch that takes this long is checked for a lost blob. Its route has looked up the equivalent layers by then.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Without room in the cache, a pass keeps its position this long for the next read.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a layer that had none of the missing chunks is left alone. Each failing read would stream it otherwise.
 const USELESS_FOR: Duration = Duration::from_secs(60);
 
-/// What is out of reach.
+/// The reason why chunks cannot be fetched, which decides where an equivalent layer may be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Loss {
+    /// The blob is missing or damaged, so any equivalent layer will do.
     Blob,
-    /// A registry that fails or is slow must not be asked for whole layers.
+    /// The registry fails or is slow, so it must not be asked for whole layers as well.
     Host,
 }
 
-/// The pass for one blob of one image, and its readers.
+/// The state of the passes for one blob of one image.
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
-    /// Cancelled when the latest pass has ended.
+    /// This is cancelled when the latest pass has ended.
     ended: Mutex<Option<CancellationToken>>,
-    /// By the position of their chunk.
-    readers: Mutex<HashMap<usize, Vec<oneshot::Sender<Bytes>>>>,
+    /// This wakes a pass that has paused for lack of readers.
     new_reader: Notify,
-    /// Chunks that wait to be stored until a fetch gives up its claim. A reader that comes meanwhile may be the one that has it.
-    postponed: Mutex<HashMap<usize, Bytes>>,
-    /// When a pass last received or decoded bytes.
+    /// The time at which a pass last received or decoded bytes.
     progress: Mutex<Option<Instant>>,
-    /// By place and digest; see [`USELESS_FOR`].
+    /// The layers that are left alone for [`USELESS_FOR`], by their place and digest.
     useless: Mutex<HashMap<(String, BlobId), Instant>>,
 }
 
@@ -75,40 +72,6 @@ impl Recovery {
 
     fn is_running(&self) -> bool {
         lock(&self.ended).as_ref().is_some_and(|ended| !ended.is_cancelled())
-    }
-
-    fn subscribe(&self, at: usize) -> oneshot::Receiver<Bytes> {
-        let (sender, receiver) = oneshot::channel();
-        let mut readers = lock(&self.readers);
-        let senders = readers.entry(at).or_default();
-        senders.retain(|sender| !sender.is_closed());
-        match lock(&self.postponed).get(&at) {
-            Some(bytes) => sender.send(bytes.clone()).expect("the receiver is at hand"),
-            None => senders.push(sender),
-        }
-        self.new_reader.notify_one();
-        receiver
-    }
-
-    fn deliver(&self, at: usize, bytes: &Bytes, is_stored: bool) {
-        if is_stored {
-            lock(&self.postponed).remove(&at);
-        } else {
-            lock(&self.postponed).insert(at, bytes.clone());
-        }
-        for reader in lock(&self.readers).remove(&at).unwrap_or_default() {
-            // The reader may have left.
-            drop(reader.send(bytes.clone()));
-        }
-    }
-
-    async fn has_reader_soon(&self) -> bool {
-        let waits = async {
-            while lock(&self.readers).values().flatten().all(oneshot::Sender::is_closed) {
-                self.new_reader.notified().await;
-            }
-        };
-        tokio::time::timeout(IDLE_TIMEOUT, waits).await.is_ok()
     }
 }
 
@@ -147,7 +110,7 @@ impl Fetcher {
         }
     }
 
-    /// Returns `chunks`, whose fetch has failed with `error`.
+    /// Gets `chunks` from an equivalent layer after their fetch has failed with `error`.
     pub(super) async fn recover_after(
         self: &Arc<Self>,
         error: &ReadError,
@@ -157,7 +120,7 @@ impl Fetcher {
     ) -> Option<ChunkBytes> {
         let last = match error {
             ReadError::Unavailable { last, .. } => last,
-            // It was another chunk of their segment.
+            // The corrupt chunk was another one of the same gzip segment.
             ReadError::Corrupt { .. } if chunks.clone().all(|at| cached.state(at) == ChunkState::Ready) => {
                 return Some(ChunkBytes::new());
             }
@@ -177,7 +140,9 @@ impl Fetcher {
         self.recover_if_lost(cached, chunks).await
     }
 
-    /// A fetch does not always find that out: a damaged blob looks like an outage, and in a closed network one host lacks the blob
+    /// Recovers `chunks` if a test shows that the blob is lost.
+    ///
+    /// A fetch does not always reveal a loss: a damaged blob looks like an outage, and in a closed network one host lacks the blob
     /// and the next never answers.
     async fn recover_if_lost(self: &Arc<Self>, cached: &CachedBlob, chunks: Range<usize>) -> Option<ChunkBytes> {
         if self.source.equivalents(self.id()).is_empty() {
@@ -202,11 +167,19 @@ impl Fetcher {
         }
         // Any layer of an image may be the original of a converted blob.
         sources.sort_by_key(|source| source.layer.size.abs_diff(self.info.stored_size));
-        // In this order, because a pass stores a chunk before it delivers it.
-        let subscribed = chunks.map(|at| (at, self.recovery.subscribe(at)));
-        let missing = Vec::from_iter(subscribed.filter(|(at, _)| cached.state(*at) != ChunkState::Ready));
-        let mut received =
-            try_join_all(missing.into_iter().map(|(at, bytes)| async move { bytes.await.map(|bytes| (at, bytes)) }));
+        let mut expected = Vec::new();
+        for at in chunks {
+            let Some(chunk) = cached.expect(at) else { continue };
+            expected.push(chunk.wait().map(move |bytes| bytes.map(|bytes| (at, bytes)).ok_or(())));
+            // Without room in the cache, a pass that is past this chunk has left it in memory.
+            if cached.is_in_memory(at)
+                && let Some(claim) = cached.take_over(at)
+            {
+                drop(cached.restore(claim));
+            }
+        }
+        self.recovery.new_reader.notify_one();
+        let mut received = try_join_all(expected);
         let passes = async {
             // A running pass may be past these chunks.
             let running = lock(&self.recovery.ended).clone();
@@ -250,7 +223,7 @@ impl Fetcher {
 }
 
 struct Pass {
-    /// The pass ends with its image.
+    /// The pass ends when its image is unmounted and drops the fetcher.
     fetcher: Weak<Fetcher>,
     info: BlobInfo,
     context: FetchContext,
@@ -291,12 +264,7 @@ impl Pass {
         tracing::info!(blob = %self.info.id, %layer, source = route.place(), "reading an equivalent layer in place of a lost blob");
         let download = Download::start(route, layer, source.layer.size, self.recovery.clone());
         let pass = self.clone();
-        let scanned = blocking(move || {
-            let mut postponed = JoinSet::new();
-            (pass.scan(download, &mut postponed), postponed)
-        });
-        let Some((outcome, postponed)) = scanned.await else { return Ok(Outcome::Done) };
-        postponed.join_all().await;
+        let Some(outcome) = blocking(move || pass.scan(download)).await else { return Ok(Outcome::Done) };
         if matches!(outcome, Ok(Outcome::NoChunks)) {
             lock(&self.recovery.useless).insert(key, Instant::now());
         }
@@ -304,13 +272,13 @@ impl Pass {
     }
 
     /// Stores the missing chunks that a layer has. Blocks.
-    fn scan(self: &Arc<Self>, download: Download, postponed: &mut JoinSet<()>) -> io::Result<Outcome> {
+    fn scan(&self, download: Download) -> io::Result<Outcome> {
         let chunks = self.cached.layout.chunks();
         let mut missing: HashMap<Digest, Vec<usize>> = HashMap::new();
         for (at, chunk) in chunks.iter().enumerate() {
-            let is_wanted =
-                self.cached.state(at) != ChunkState::Ready || lock(&self.recovery.readers).contains_key(&at);
-            if let Some(digest) = chunk.digest.filter(|_| is_wanted) {
+            if let Some(digest) = chunk.digest
+                && self.cached.state(at) != ChunkState::Ready
+            {
                 missing.entry(digest).or_default().push(at);
             }
         }
@@ -321,7 +289,7 @@ impl Pass {
         let mut outcome = Outcome::NoChunks;
         while !missing.is_empty() && self.fetcher.strong_count() > 0 {
             let bytes = match layer.next_chunk() {
-                Ok(Some(bytes)) => Bytes::from(bytes),
+                Ok(Some(bytes)) => bytes,
                 Ok(None) => return Ok(outcome),
                 Err(error) if error.get_ref().is_some_and(|cause| cause.is::<SourceError>()) => return Err(error),
                 // A further download would end at the same byte.
@@ -333,48 +301,34 @@ impl Pass {
             self.recovery.note_progress();
             for at in missing.remove(&largest.algorithm.digest(&bytes)).unwrap_or_default() {
                 outcome = Outcome::SomeChunks;
-                match self.store(at, &bytes) {
-                    Ok(Some(Stored::Memory)) if !Handle::current().block_on(self.recovery.has_reader_soon()) => {
-                        return Ok(Outcome::Done);
-                    }
-                    Ok(_) => {}
-                    Err(fetch) => drop(postponed.spawn(self.clone().store_after(fetch, at, bytes.clone()))),
+                // Without room in the cache, reading ahead would only displace chunks from memory.
+                if self.store(at, &bytes) == Some(Stored::Memory) && !self.wait_for_reader() {
+                    return Ok(Outcome::Done);
                 }
             }
         }
         Ok(Outcome::Done)
     }
 
-    /// Caches and delivers a chunk, and returns where it was put. Fails with the fetch that has its claim. Blocks.
-    fn store(&self, at: usize, bytes: &Bytes) -> Result<Option<Stored>, InflightChunk> {
-        let Ok(verified) = Verified::check(self.cached.layout.chunk(at), bytes.to_vec()) else { return Ok(None) };
-        let place = match self.cached.claim(at, &DemandSignal::default()) {
-            ClaimResult::Ready => Ok(None),
-            ClaimResult::Inflight(fetch) => Err(fetch),
-            ClaimResult::Claimed(claim) => {
-                let fill = if bytes.len() < nydus_host::uncached::MIN_SIZE { Fill::Buffered } else { Fill::Background };
-                let (_, place) = self.cached.insert(claim, verified.into_buffer(), fill);
-                match place {
-                    Stored::File => self.context.counters.chunks.add(1),
-                    Stored::Memory => self.context.counters.unwritten_chunks.add(1),
-                }
-                Ok(Some(place))
-            }
-        };
-        self.recovery.deliver(at, bytes, place.is_ok());
-        place
+    /// Caches a chunk, which its waiters get as from a fetch, and returns where it was put. Blocks.
+    fn store(&self, at: usize, bytes: &[u8]) -> Option<Stored> {
+        let verified = Verified::check(self.cached.layout.chunk(at), bytes.to_vec()).ok()?;
+        // A fetch from the lost blob may hold the claim until its deadline.
+        let claim = self.cached.take_over(at)?;
+        let fill = if bytes.len() < nydus_host::uncached::MIN_SIZE { Fill::Buffered } else { Fill::Background };
+        let (_, place) = self.cached.insert(claim, verified.into_buffer(), fill);
+        self.context.counters.count_chunk(place);
+        Some(place)
     }
 
-    /// The pass itself must not wait for `fetch`, whose reader may wait for a later chunk.
-    async fn store_after(self: Arc<Self>, fetch: InflightChunk, at: usize, bytes: Bytes) {
-        let mut next = Some(fetch);
-        while let Some(fetch) = next {
-            fetch.raise();
-            fetch.wait().await;
-            let pass = self.clone();
-            let bytes = bytes.clone();
-            next = blocking(move || pass.store(at, &bytes).err()).await.flatten();
-        }
+    /// Waits up to [`IDLE_TIMEOUT`] for a reader of the blob, and returns whether there is one. Blocks.
+    fn wait_for_reader(&self) -> bool {
+        let waits = async {
+            while !self.cached.has_waiters() {
+                self.recovery.new_reader.notified().await;
+            }
+        };
+        Handle::current().block_on(tokio::time::timeout(IDLE_TIMEOUT, waits)).is_ok()
     }
 }
 
@@ -406,7 +360,7 @@ impl Download {
                         slot.send(Ok(part.bytes));
                         start = end;
                     }
-                    // The route has logged it.
+                    // The route has logged the error.
                     Err(_) if has_begun.load(Ordering::Relaxed) && length > MIN_REQUEST => length /= 2,
                     Err(error) => return slot.send(Err(io::Error::other(error))),
                 }
@@ -434,21 +388,5 @@ impl Read for Download {
         let length = self.fill_buf()?.read(into)?;
         self.consume(length);
         Ok(length)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn late_reader_gets_a_chunk_until_it_is_stored() {
-        let recovery = Recovery::default();
-        let bytes = Bytes::from_static(b"chunk");
-        recovery.deliver(7, &bytes, false);
-        assert_eq!(recovery.subscribe(7).try_recv().unwrap(), bytes);
-        recovery.subscribe(8).try_recv().unwrap_err();
-        recovery.deliver(7, &bytes, true);
-        recovery.subscribe(7).try_recv().unwrap_err();
     }
 }

@@ -10,7 +10,7 @@ use tokio::sync::{Mutex, OnceCell, watch};
 
 use super::source::Source;
 use super::transfer::{FetchContext, blocking};
-use crate::cache::{CachedBlob, ChunkBytes, Claim, Donors, Fill, Provenance, Scope, Stored};
+use crate::cache::{CachedBlob, ChunkBytes, Claim, Donors, Fill, Provenance, Scope};
 
 /// What the blobs of one loaded image have in common.
 #[derive(Debug)]
@@ -147,10 +147,7 @@ impl BlobReuse {
             self.context.dir.history().reused.add(length);
             let fill = if length < uncached::MIN_SIZE as u64 { Fill::Buffered } else { fill(length) };
             let (bytes, place) = cached.insert(claim, verified, fill);
-            match place {
-                Stored::File => self.context.counters.chunks.add(1),
-                Stored::Memory => self.context.counters.unwritten_chunks.add(1),
-            }
+            self.context.counters.count_chunk(place);
             taken.insert(at, bytes);
         }
         (taken, rest)

@@ -23,9 +23,7 @@ use super::queue::{FetchPriority, FetchQueues, Permit};
 use super::reuse::Reuse;
 use super::source::Source;
 use super::stream::{Arrived, ChunkStream};
-use crate::cache::{
-    CacheDir, CachedBlob, ChunkBytes, Claim, DemandSignal, Event, Fill, Scope, Stored, is_verbatim, ranges,
-};
+use crate::cache::{CacheDir, CachedBlob, ChunkBytes, Claim, DemandSignal, Event, Fill, Scope, is_verbatim, ranges};
 use crate::trace::{Activity, TRACE};
 
 /// The largest response whose chunks share its buffer. Each of them keeps all of it in memory.
@@ -211,10 +209,7 @@ impl Transfer<'_> {
                 }
                 let fill = if verified.bytes().len() < uncached::MIN_SIZE { Fill::Buffered } else { fill };
                 let (bytes, place) = cached.insert(claim, verified, fill);
-                match place {
-                    Stored::File => counters.chunks.add(1),
-                    Stored::Memory => counters.unwritten_chunks.add(1),
-                }
+                counters.count_chunk(place);
                 TRACE.record_work(Activity::Decoding, is_demand, &blob, at..at + 1, (began, decoded));
                 TRACE.record_work(Activity::Disk, is_demand, &blob, at..at + 1, (decoded, Instant::now()));
                 if is_demand {
