@@ -10,6 +10,7 @@
 //! A read that fails or stalls falls back to other locations of the same blobs (`alternatives`).
 
 mod alternatives;
+mod ask;
 mod damage;
 mod eviction;
 mod health;

@@ -2,26 +2,23 @@
 //!
 //! Neither question counts as a read, or changes the health of a source.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
 use http::HeaderName;
 use nydus_rafs::BlobId;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::source::{Kind, Source};
+use super::ask::{HEDGE, Proof, any_succeeds};
+use super::source::Source;
 use super::sources::Sources;
 use super::{Avoid, Backend, Route, SourceError};
 use crate::error::Failure;
 use crate::registry::RegistryError;
-use crate::registry::head::{CACHED, CONFIRM, parse_ranges};
+use crate::registry::head::{CACHED, parse_ranges};
 
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
-/// The next source is asked too when one has not answered for this long.
-const HEDGE: Duration = Duration::from_millis(500);
 const MIRRORED_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Route {
@@ -37,14 +34,18 @@ impl Route {
             }
             let routes = self.other_routes(blob, deadline).await;
             let attempts: Vec<_> = routes.iter().map(|route| route.confirm_own(blob, deadline)).collect();
-            first_success(attempts).await.map_err(|_| None)
+            if any_succeeds(attempts, HEDGE, |_| ControlFlow::Continue(())).await { Ok(()) } else { Err(None) }
         };
-        let outcome = timeout_at(deadline + HEDGE / 10, first_success(vec![attempt(true), attempt(false)])).await;
-        let error = match outcome {
-            Ok(Ok(())) => return Ok(()),
-            Ok(Err(errors)) => errors.into_iter().flatten().next(),
-            Err(_) => None,
+        let mut error = None;
+        let keep_own_error = |failure: Option<SourceError>| {
+            error = error.take().or(failure);
+            ControlFlow::Continue(())
         };
+        let attempts = any_succeeds(vec![attempt(true), attempt(false)], HEDGE, keep_own_error);
+        // The margin lets an attempt report the errors that it has collected by the deadline.
+        if timeout_at(deadline + HEDGE / 10, attempts).await == Ok(true) {
+            return Ok(());
+        }
         Err(error.unwrap_or_else(|| {
             Failure::Deadline(None).into_error(self.backend_kind(), self.place(), blob.clone(), CONFIRM_TIMEOUT)
         }))
@@ -84,22 +85,26 @@ impl Route {
 
 impl Sources {
     async fn confirm(&self, blob: &BlobId, deadline: Instant) -> Result<(), Failure> {
-        let (digest, credentials) = (format!("sha256:{blob}"), self.credentials_seen());
+        let credentials = self.credentials_seen();
         let round = || async {
-            // The registry first: its answer is the shortest proof.
-            let sources = self.choose(Avoid::Mirrors);
-            let open = sources.iter().filter(|source| !source.is_paused());
-            let attempts: Vec<_> = open.map(|source| self.confirm_at(source, &digest, deadline)).collect();
-            let errors = match first_success(attempts).await {
-                Ok(()) => return Ok(()),
-                Err(errors) => errors.into_iter().flatten(),
+            // The registry is asked first, because its answer is the shortest proof.
+            let mut sources = self.choose(Avoid::Mirrors);
+            sources.retain(|source| !source.is_paused());
+            let mut errors = Vec::new();
+            let keep_error = |_: &Arc<Source>, error| {
+                errors.push(error);
+                ControlFlow::Continue(())
             };
-            let failures = errors.map(|error| match (&error, error.status().map(|status| status.as_u16())) {
-                (RegistryError::Token { .. }, Some(400..=499)) | (_, Some(401 | 403)) => Failure::Denied(error),
-                _ if crate::store::is_denial(&error) => Failure::Denied(error),
-                (_, Some(404 | 410)) => Failure::Missing(error),
-                _ => Failure::Unavailable(error),
-            });
+            if timeout_at(deadline, self.ask(sources, blob, Proof::Origin, HEDGE, keep_error)).await == Ok(true) {
+                return Ok(());
+            }
+            let failures =
+                errors.into_iter().map(|error| match (&error, error.status().map(|status| status.as_u16())) {
+                    (RegistryError::Token { .. }, Some(400..=499)) | (_, Some(401 | 403)) => Failure::Denied(error),
+                    _ if crate::store::is_denial(&error) => Failure::Denied(error),
+                    (_, Some(404 | 410)) => Failure::Missing(error),
+                    _ => Failure::Unavailable(error),
+                });
             let rank = |failure: &Failure| match failure {
                 Failure::Denied(_) => 0,
                 Failure::Missing(_) => 1,
@@ -110,41 +115,6 @@ impl Sources {
         match round().await {
             Err(Failure::Denied(_)) if self.has_newer_credential(credentials, deadline).await => round().await,
             outcome => outcome,
-        }
-    }
-
-    /// Fails without an error if the source is late, or answers from its cache.
-    async fn confirm_at(&self, source: &Source, digest: &str, deadline: Instant) -> Result<(), Option<RegistryError>> {
-        let asked = async {
-            // A proxy only tunnels TLS.
-            if source.kind == Kind::Origin || (source.kind == Kind::Proxy && source.client.uses_tls().await?) {
-                return source
-                    .ask(|client| async move { client.revalidate_blob(&self.repository, digest).await })
-                    .await
-                    .map(|()| true);
-            }
-            let answer = source.client.ask_mirror(&self.repository, digest, HeaderName::from_static(CONFIRM)).await?;
-            Ok(answer.is_some())
-        };
-        match timeout_at(deadline, asked).await {
-            Ok(Ok(true)) => Ok(()),
-            Ok(Err(error)) => Err(Some(error)),
-            Ok(Ok(false)) | Err(_) => Err(None),
-        }
-    }
-}
-
-/// Starts each attempt when the one before has failed or is slow. Returns all errors if none succeeds.
-pub(super) async fn first_success<E>(attempts: Vec<impl Future<Output = Result<(), E>>>) -> Result<(), Vec<E>> {
-    let mut waiting = attempts.into_iter();
-    let (mut running, mut errors) = (FuturesUnordered::new(), Vec::new());
-    loop {
-        running.extend(waiting.next());
-        match timeout(HEDGE, running.next()).await {
-            Ok(Some(Ok(()))) => return Ok(()),
-            Ok(Some(Err(error))) => errors.push(error),
-            Ok(None) => return Err(errors),
-            Err(_) => {}
         }
     }
 }

@@ -12,6 +12,7 @@ use http::StatusCode;
 use nydus_rafs::BlobId;
 use tokio::time::{Instant, timeout_at};
 
+use super::ask::{IN_TURN, Proof};
 use super::source::Source;
 use super::sources::Sources;
 use crate::credentials::Credential;
@@ -101,14 +102,8 @@ impl Sources {
     }
 
     async fn reads_with(&self, credential: &Credential, blob: &BlobId, hosts: &[Arc<str>]) -> bool {
-        for source in self.open_with(credential) {
-            if source.last && hosts.contains(source.name()) {
-                match source.has_blob(&self.repository, blob).await {
-                    Ok(()) => return true,
-                    Err(error) => tracing::debug!(%blob, %error, "another credential does not read it either"),
-                }
-            }
-        }
-        false
+        let mut sources = self.open_with(credential);
+        sources.retain(|source| source.last && hosts.contains(source.name()));
+        self.ask(sources, blob, Proof::Offer, IN_TURN, |_, _| ControlFlow::Continue(())).await
     }
 }

@@ -1,5 +1,6 @@
 //! Finds out, by asking each mirror and registry host once, whether reads of a blob are bound to fail.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use nydus_rafs::BlobId;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::source::RetryAction;
+use super::ask::{IN_TURN, Proof};
+use super::source::{RetryAction, Source};
 use super::sources::Sources;
 use super::{Backend, Route, SourceError, Urgency};
 use crate::error::Failure;
@@ -93,39 +95,54 @@ impl Sources {
     }
 
     async fn probe_mirrors(&self, blob: &BlobId) -> Result<(), Readability> {
-        for source in self.all() {
-            if source.last {
-                continue;
-            }
-            let Err(error) = source.has_blob(&self.repository, blob).await else { return Err(Readability::Readable) };
-            if !is_unreachable(&error) && error.status().is_none_or(|status| status == StatusCode::TOO_MANY_REQUESTS) {
-                return Err(Readability::Unknown);
-            }
-        }
-        Ok(())
+        self.probe_each(blob, false, |_, error| {
+            is_unreachable(&error) || error.status().is_some_and(|status| status != StatusCode::TOO_MANY_REQUESTS)
+        })
+        .await
     }
 
     async fn probe_hosts(&self, blob: &BlobId, on_failure: &(dyn Fn() + Sync)) -> Result<Refusals, Readability> {
         let mut found = Refusals::default();
-        for source in self.all() {
-            if !source.last {
-                continue;
-            }
-            let Err(error) = source.has_blob(&self.repository, blob).await else { return Err(Readability::Readable) };
+        let is_definite = |source: &Arc<Source>, error| {
             if source.may_hide(&error) {
                 found.hiding.push(Arc::clone(source.name()));
             }
-            found.login_at = found.login_at.or(source.client.denied_elsewhere());
+            found.login_at = found.login_at.take().or(source.client.denied_elsewhere());
             match source.classify(&error, Urgency::Demand) {
                 RetryAction::Stop(failure) => found.failures.push(failure(error)),
                 _ if is_unreachable(&error) => found.failures.push(Failure::Unavailable(error)),
                 // A connect timeout is ignored after an earlier host has failed, because a closed network drops packets for the registry.
                 _ if !found.failures.is_empty() && matches!(error, RegistryError::Http(HttpError::Connect { .. })) => {}
-                RetryAction::Retry | RetryAction::RetryBriefly => return Err(Readability::Unknown),
+                RetryAction::Retry | RetryAction::RetryBriefly => return false,
             }
             on_failure();
-        }
+            true
+        };
+        self.probe_each(blob, true, is_definite).await?;
         Ok(found)
+    }
+
+    /// Asks the registry's hosts if `are_hosts`, or else the mirrors. Succeeds if each of them fails with an error that `is_definite`.
+    async fn probe_each(
+        &self,
+        blob: &BlobId,
+        are_hosts: bool,
+        mut is_definite: impl FnMut(&Arc<Source>, RegistryError) -> bool,
+    ) -> Result<(), Readability> {
+        let mut sources = self.all();
+        sources.retain(|source| source.last == are_hosts);
+        let mut outcome = Ok(());
+        let on_error = |source: &Arc<Source>, error| {
+            if is_definite(source, error) {
+                return ControlFlow::Continue(());
+            }
+            outcome = Err(Readability::Unknown);
+            ControlFlow::Break(())
+        };
+        if self.ask(sources, blob, Proof::Offer, IN_TURN, on_error).await {
+            return Err(Readability::Readable);
+        }
+        outcome
     }
 }
 

@@ -3,7 +3,8 @@
 //! The cache asks which repository a blob belongs to, and has the mirrors fetch the ranges that were not read through them. Neither request
 //! changes the health of a source.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderName, HeaderValue, StatusCode};
@@ -11,7 +12,8 @@ use nydus_host::sync::lock;
 use nydus_rafs::BlobId;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::source::Kind;
+use super::ask::Proof;
+use super::source::{Kind, Source};
 use super::sources::Sources;
 use super::{Avoid, Route};
 use crate::registry::RegistryError;
@@ -40,15 +42,18 @@ impl Route {
     pub async fn serves(&self, blob: &BlobId) -> bool {
         let Some(sources) = self.registry() else { return false };
         let has_served = || lock(&sources.served).contains(blob);
-        for source in sources.choose(Avoid::Nothing) {
-            if has_served() {
-                break;
-            }
-            match timeout(TIMEOUT, source.has_blob(&sources.repository, blob)).await {
-                Ok(Ok(())) => sources.note_served(blob),
-                Ok(Err(error)) => tracing::debug!(source = %source.name(), %blob, %error, "blob not confirmed"),
-                Err(_) => tracing::debug!(source = %source.name(), %blob, "blob not confirmed in time"),
-            }
+        if has_served() {
+            return true;
+        }
+        let chosen = sources.choose(Avoid::Nothing);
+        let limit = chosen.iter().map(|_| TIMEOUT).sum();
+        // A read may get the blob while a source is being asked.
+        let unless_served =
+            |_: &Arc<Source>, _| if has_served() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
+        match timeout(limit, sources.ask(chosen, blob, Proof::Offer, TIMEOUT, unless_served)).await {
+            Ok(true) => sources.note_served(blob),
+            Ok(false) => {}
+            Err(_) => tracing::debug!(%blob, "blob not confirmed in time"),
         }
         has_served()
     }

@@ -183,13 +183,6 @@ impl Source {
         Box::pin(self.ask(move |client| self.send_with(client, repository, blob, request)))
     }
 
-    /// Succeeds if the source has `blob` and accepts the credential. The question leaves the health of the source as it is.
-    pub(super) async fn has_blob(&self, repository: &str, blob: &BlobId) -> Result<(), RegistryError> {
-        // A mirror would fetch a whole piece for a read. At a registry only a read follows the redirect to its storage.
-        let request = if self.is_mirror() { SourceRequest::Size } else { SourceRequest::byte(0) };
-        self.send(repository, blob, &request).await.map(drop)
-    }
-
     async fn send_with(
         &self,
         client: Client,
