@@ -462,7 +462,7 @@ impl Driver {
         if context.is_bulk {
             state.scheduler.set_bulk(self.now(), object, true);
         } else if context.verifies && context.urgency == Urgency::Demand && !context.whole {
-            state.windows.start_waits(self.epoch.elapsed());
+            state.windows.start_waits(self.now());
         }
         state.piece_budget.add(context, claims.iter().map(Claim::inflight));
         // Before the commands: the task that is spawned last runs first.

@@ -69,14 +69,15 @@ rule introductions 10 3 "lie: MadeUp" stranded
 rule company 10 3 crowd "from the registry"
 rule offset 20 5 "registry down" "resumes piece"
 rule stallhedge 10 20 "lie: Promises" "until the slowest"
+rule piecetime 10 43 "registry slows down" "until the slowest"
 tested stutter one_sick_node_slows_no_other
 tested pings one_sick_node_slows_no_other
-tested pacesuspect wide_windows_on_a_slow_uplink_read_nothing_twice
 tested pacerestart links_that_all_slow_down_cost_a_group_for_each_node
 tested racing node_with_a_bad_route_to_the_registry_slows_no_other
 tested yielding node_with_a_bad_route_to_the_registry_slows_no_other
 tested pauses registry_that_pauses_within_responses_sends_each_piece_once
 tested firstholder sole_holder_is_left_only_if_it_is_slow
+tested bestpace sole_holder_is_left_only_if_it_is_slow
 tested trialleases node_that_the_registry_alone_refuses_slows_no_other
 tested spreading small_crowd_is_nearly_as_fast_as_direct_reads
 tested overtaking files_behind_slow_registry_come_once_and_steadily

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use nydus_scheduler::FixedLimits;
+use nydus_swarm::disk::FULL;
 use nydus_swarm::limits::CROWD;
 use nydus_swarm::registry::RegistryMode;
 use nydus_swarm::scenario::{Fault, SECOND};
@@ -132,7 +134,7 @@ fn slow_links_of_32_bound_egress() {
 
 #[test]
 fn one_sick_node_slows_no_other() {
-    // The last two need the rules on short pauses and on the pace.
+    // The last two are cases of a node that pauses again and again.
     for seed in (0..seeds(40, 100)).chain([90, 110]) {
         let case = Case::draw(seed);
         let exceeded = Case::exceeded(&case.scenario(false).run(seed), &case.scenario(true).run(seed));
@@ -297,6 +299,26 @@ fn sole_reader_of_an_object_store_opens_many_ranges() {
         assert!(outcome.open_requests >= 32, "{}", outcome.open_requests);
         assert_eq!(outcome.requests, 256);
     }
+}
+
+#[test]
+fn bulk_transfer_keeps_to_a_window_that_the_operator_has_set() {
+    let fixed_limits = FixedLimits { window: true, node_window: true, ..FixedLimits::default() };
+    let scenario = Scenario { idle: 3, fixed_limits, ..Scenario::cloud(4, 512) };
+    let outcome = scenario.run(0);
+    assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
+    // Without the setting, there are 32 or more.
+    assert!(outcome.open_requests <= scenario.config.node_window, "{}", outcome.open_requests);
+}
+
+#[test]
+fn slow_disks_bound_the_pieces_in_memory() {
+    let scenario = Scenario { disk_rate: Some(200_000_000), ..Scenario::cloud(4, 1024) };
+    let outcome = scenario.run(0);
+    assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
+    // The requests that are open when the disk falls behind still deliver their pieces.
+    assert!((FULL..2 * FULL).contains(&outcome.most_unwritten), "{}", outcome.most_unwritten);
+    assert!(outcome.egress_ratio() <= 1.01, "{}", outcome.egress_ratio());
 }
 
 #[test]

@@ -43,6 +43,10 @@ pub(crate) enum Job {
         call: u64,
         left: u8,
     },
+    /// The driver looks whether this read of the registry keeps peers waiting.
+    WatchRead(u64),
+    /// The registry has taken the connection of a check.
+    CanConnect,
     /// The driver has found the registry out of reach.
     CannotConnect,
     Write(u64),

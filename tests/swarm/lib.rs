@@ -11,6 +11,7 @@ pub mod attack;
 pub mod call;
 mod calls;
 mod check;
+pub mod disk;
 mod event;
 mod faults;
 pub mod host;

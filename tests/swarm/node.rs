@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nydus_host::window::{Bounds, Window};
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::protocol::{PieceAttestation, Sum};
+use nydus_scheduler::read_ahead::Windows;
 use nydus_scheduler::{Peer, Scheduler};
 
 use crate::attack::Attack;
@@ -89,8 +89,14 @@ pub struct Node {
     pub progress: u64,
     /// Its unfinished readers, by object.
     pub readers: BTreeMap<u32, BlobReader>,
-    /// What they may fetch ahead.
-    pub window: Window,
+    /// The windows that limit what its readers fetch ahead.
+    pub windows: Windows,
+    /// The time at which its disk will have written all pieces that it has got.
+    pub written_at: u64,
+    /// Its reads of the registry that have not ended, including those that get no response.
+    pub open_reads: BTreeSet<u64>,
+    /// The earliest time for its next check of whether the registry takes a connection.
+    pub next_connect_check: u64,
     /// Whether the registry accepts its reader's token.
     pub authorized: bool,
     /// The time of its next tick.
@@ -128,7 +134,10 @@ impl Node {
             done: None,
             progress: 0,
             readers: BTreeMap::new(),
-            window: Window::new(Bounds::MIRROR),
+            windows: Windows::default(),
+            written_at: 0,
+            open_reads: BTreeSet::new(),
+            next_connect_check: 0,
             authorized: true,
             tick: u64::MAX,
             requests_received: 0,

@@ -20,6 +20,8 @@ pub struct Outcome {
     pub requests: u64,
     /// The most of them that were open at once.
     pub open_requests: usize,
+    /// The most pieces that waited for the disk of one node.
+    pub most_unwritten: u64,
     /// Requests that the registry rejected.
     pub refused: u64,
     /// Microseconds from the slowest node's start to its last piece.

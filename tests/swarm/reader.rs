@@ -1,25 +1,24 @@
 //! Simulated readers. Like the daemon's, each takes the pieces of a blob in order, holds the next few in memory, and has
 //! further ones fetched into the cache.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
-use std::time::Duration;
 
 use nydus_scheduler::grid::{GROUP, PIECE, Pieces};
 use nydus_scheduler::port::{Caller, Order, OutgoingId, Reader, ReaderId};
 use nydus_scheduler::protocol::Urgency;
+use nydus_scheduler::read_ahead::{Cache, ReadAhead, Reading};
 use nydus_scheduler::{Event, MAX_READ_PIECES, Object, Time};
 
 use crate::attack::{Attack, silent};
 use crate::event::{Job, SimEvent};
-use crate::node::sum;
+use crate::node::{Stored, sum};
 use crate::world::{ORIGIN, World, object, object_number};
 
 /// Pieces that are subscribed at a time; the next ones follow when half are left.
 const WINDOW: u32 = MAX_READ_PIECES;
-/// Pieces that are fetched into the cache ahead of the next, a group at a time.
-const READ_AHEAD: u32 = 32;
-/// For up to so many pieces it stays at that.
-const SHORT_BLOB: u32 = 4 * READ_AHEAD;
+/// A node's cache has room for this many bytes, which is more than any scenario reads ahead.
+const CACHE_SIZE: u64 = 1 << 40;
 
 /// The reader of one blob.
 #[derive(Debug, Default)]
@@ -32,11 +31,8 @@ pub struct BlobReader {
     granted: bool,
     /// Its readers in the scheduler.
     wants: Vec<(ReaderId, Range<u32>)>,
-    /// Its readahead subscriptions, each with its end; and the first piece that they do not cover.
-    ahead: Vec<(ReaderId, u32)>,
-    ahead_end: u32,
-    /// The groups that it has reported to the window.
-    reported: u32,
+    /// The mirror's own read-ahead.
+    ahead: Option<ReadAhead>,
     /// When it reached the middle of the blob.
     halfway: u64,
     /// Pieces that it has read, or holds in memory.
@@ -46,6 +42,29 @@ pub struct BlobReader {
 impl BlobReader {
     fn wants(&self, piece: u32) -> bool {
         self.wants.iter().any(|(_, pieces)| pieces.contains(&piece))
+    }
+}
+
+/// One blob on the disk of a node.
+struct CachedBlob<'n> {
+    disk: &'n BTreeMap<(u32, u32), Stored>,
+    name: u32,
+    /// The pieces that its reader has subscribed to.
+    wants: &'n [(ReaderId, Range<u32>)],
+    is_full: bool,
+}
+
+impl Cache for CachedBlob<'_> {
+    fn is_ready(&self, piece: u64) -> bool {
+        self.disk.contains_key(&(self.name, piece as u32))
+    }
+
+    fn is_absent(&self, piece: u64) -> bool {
+        !self.is_ready(piece) && !self.wants.iter().any(|(_, pieces)| pieces.contains(&(piece as u32)))
+    }
+
+    fn can_store(&self) -> bool {
+        !self.is_full
     }
 }
 
@@ -76,7 +95,17 @@ impl World<'_> {
         let node = &mut self.nodes[number];
         let name = node.opened;
         node.opened += 1;
-        node.readers.insert(name, BlobReader::default());
+        let size = u64::from(self.scenario.pieces) * PIECE;
+        let reading = Reading {
+            object: object(name),
+            registry: ORIGIN.to_owned(),
+            size,
+            bytes: 0..size,
+            reads_all: true,
+            room: CACHE_SIZE,
+        };
+        let ahead = ReadAhead::new(reading, true, &mut node.windows);
+        node.readers.insert(name, BlobReader { ahead, ..BlobReader::default() });
         // Until its caller is authorized, a reader wants only the first group.
         self.want(number, name, 0..GROUP.min(self.scenario.pieces));
     }
@@ -93,30 +122,18 @@ impl World<'_> {
     fn read_ahead(&mut self, number: usize, name: u32) {
         let want = self.reader_id(name);
         let node = &mut self.nodes[number];
-        // On a full disk the pieces would be fetched twice.
-        let Some(reader) = node.readers.get_mut(&name).filter(|_| !node.full) else { return };
-        let next = reader.next;
-        let mut distance = READ_AHEAD;
-        if self.scenario.pieces > SHORT_BLOB {
-            let now = Duration::from_micros(self.now);
-            let groups = next / GROUP - std::mem::replace(&mut reader.reported, next / GROUP);
-            node.window.advance(now, name.into(), u64::from(groups * GROUP) * PIECE, true);
-            if node.scheduler.is_throttled(object(name)) {
-                node.window.narrow(now);
-            }
-            distance = (node.window.share() / PIECE) as u32;
-            let is_bulk = distance.max(reader.ahead_end.saturating_sub(next)) > READ_AHEAD;
-            node.scheduler.set_bulk(Time(self.now), object(name), is_bulk);
+        let Some(BlobReader { ahead: Some(ahead), wants, next, .. }) = node.readers.get_mut(&name) else { return };
+        let cache = CachedBlob { disk: &node.disk, name, wants, is_full: node.full };
+        let changes = ahead.advance(&mut node.scheduler, &mut node.windows, &cache, Time(self.now), (*next).into());
+        if changes.wanted.is_some() {
+            ahead.add_reader(want);
         }
-        let end = self.scenario.pieces.min((next + distance) / GROUP * GROUP).max(reader.ahead_end);
-        let mut new = std::mem::replace(&mut reader.ahead_end, end).max(next + 1)..end;
-        let Some(start) = new.find(|piece| !reader.wants(*piece) && !node.disk.contains_key(&(name, *piece))) else {
-            return;
-        };
-        let passed: Vec<_> = reader.ahead.extract_if(.., |(_, end)| *end <= next).collect();
-        reader.ahead.push((want, end));
-        passed.into_iter().for_each(|(want, _)| self.step(number, Event::Unwant { want }));
-        self.add_reader(number, name, want, start..end);
+        for want in changes.passed {
+            self.step(number, Event::Unwant { want });
+        }
+        if let Some(pieces) = changes.wanted {
+            self.add_reader(number, name, want, pieces.start as u32..pieces.end as u32);
+        }
     }
 
     /// Returns a new ID, whose upper half names the object.
@@ -168,6 +185,8 @@ impl World<'_> {
             node.disk.insert((object, piece), arrived);
         }
         self.outcome.pieces += 1;
+        self.queue_write(number);
+        let node = &mut self.nodes[number];
         if node.full {
             node.scheduler.cannot_store(Time(now));
 
@@ -245,8 +264,8 @@ impl World<'_> {
 
     fn end_blob(&mut self, number: usize, name: u32) {
         let (node, scenario) = (&mut self.nodes[number], self.scenario);
-        node.window.leave(name.into());
-        let ahead = node.readers.remove(&name).into_iter().flat_map(|reader| reader.ahead);
+        let ahead = node.readers.remove(&name).and_then(|reader| reader.ahead);
+        let ahead = ahead.map(|ahead| ahead.finish(&mut node.windows)).unwrap_or_default();
         if scenario.is_urgent(name) {
             self.outcome.urgent = self.outcome.urgent.max(self.now - node.began.unwrap_or(self.now));
         }
@@ -255,7 +274,7 @@ impl World<'_> {
         } else if node.readers.is_empty() {
             self.finish_reader(number);
         }
-        ahead.for_each(|(want, _)| self.step(number, Event::Unwant { want }));
+        ahead.into_iter().for_each(|want| self.step(number, Event::Unwant { want }));
     }
 
     /// Verifies a complete blob against its digest.
@@ -280,7 +299,8 @@ impl World<'_> {
             self.unfinished -= 1;
         }
         for BlobReader { wants, ahead, .. } in std::mem::take(&mut node.readers).into_values() {
-            for want in wants.into_iter().map(|(want, _)| want).chain(ahead.into_iter().map(|(want, _)| want)) {
+            let ahead = ahead.map(|ahead| ahead.finish(&mut self.nodes[number].windows)).unwrap_or_default();
+            for want in wants.into_iter().map(|(want, _)| want).chain(ahead) {
                 self.notify(self.now, number, Event::Unwant { want });
             }
         }

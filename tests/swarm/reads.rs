@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use nydus_scheduler::Event;
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::port::{Credential, End, ReadEnd, ReadRequest, RegistryReadId};
 use nydus_scheduler::protocol::PieceAttestation;
+use nydus_scheduler::{Event, Time};
 
 use crate::attack::Attack;
 use crate::calls::CONNECT_TIMEOUT;
@@ -17,8 +17,12 @@ use crate::sickness::Sickness;
 use crate::stream::{Packet, Part, Source, Stream};
 use crate::world::{World, object_number};
 
-/// Microseconds after which the driver knows that the registry takes no connection.
-const CONNECT_CHECK: u64 = 450_000;
+/// The mirror checks its connection to the registry when a read has kept peers waiting for this many microseconds.
+const QUIET: u64 = 150_000;
+/// A check fails if it has no connection after this many microseconds.
+const PROMPT: u64 = 300_000;
+/// A node's checks are at least this many microseconds apart.
+const CHECK_INTERVAL: u64 = 2_000_000;
 /// Microseconds after which it gives up on a silent body.
 const STALL_TIMEOUT: u64 = 10_000_000;
 
@@ -32,8 +36,9 @@ impl World<'_> {
         let ReadRequest { reading, object, pieces, offset, credential, .. } = request;
         let (object, first, offset) = (object_number(&object), pieces.start, u64::from(offset));
         let sickness = self.nodes[node].sickness;
+        self.nodes[node].open_reads.insert(reading.0);
+        self.schedule(self.now + QUIET, SimEvent::Work(node, Job::WatchRead(reading.0)));
         if sickness == Some(Sickness::NoRoute) {
-            self.schedule(self.now + CONNECT_CHECK, SimEvent::Work(node, Job::CannotConnect));
             return self.notify(self.now + CONNECT_TIMEOUT, node, Event::ReadEnded { reading, end: ReadEnd::Failed });
         }
         if sickness.is_some() {
@@ -78,7 +83,28 @@ impl World<'_> {
         self.schedule(self.now + self.delay(Some(node), None) + self.registry.latency, SimEvent::Open(self.next));
     }
 
+    /// Checks whether the registry takes a connection if a read keeps peers waiting, as the mirror's `transfer/reach.rs` does.
+    pub(crate) fn watch_read(&mut self, number: usize, reading: u64) {
+        let now = self.now;
+        let node = &mut self.nodes[number];
+        if !node.open_reads.contains(&reading) {
+            return;
+        }
+        let is_quiet = node.scheduler.keeps_peers_waiting(RegistryReadId(reading), Time(now - QUIET));
+        if is_quiet && node.next_connect_check <= now {
+            node.next_connect_check = now + CHECK_INTERVAL;
+            if node.sickness == Some(Sickness::NoRoute) {
+                self.schedule(now + PROMPT, SimEvent::Work(number, Job::CannotConnect));
+            } else {
+                let round_trip = self.delay(Some(number), None) + self.delay(None, Some(number));
+                self.schedule(now + round_trip, SimEvent::Work(number, Job::CanConnect));
+            }
+        }
+        self.schedule(now + QUIET, SimEvent::Work(number, Job::WatchRead(reading)));
+    }
+
     pub(crate) fn stop_read(&mut self, node: usize, reading: u64) {
+        self.nodes[node].open_reads.remove(&reading);
         if let Some(stream) = self.nodes[node].readings.remove(&reading) {
             self.streams.remove(&stream);
         }

@@ -1,7 +1,7 @@
 //! Scenarios: nodes, start times and faults.
 
 use nydus_scheduler::protocol::Urgency;
-use nydus_scheduler::{Config, Zone};
+use nydus_scheduler::{Config, FixedLimits, Zone};
 
 use crate::Outcome;
 use crate::attack::Attack;
@@ -86,6 +86,8 @@ pub struct Scenario {
     pub host: Option<Host>,
     /// Bytes per second of each node's link.
     pub rate: u64,
+    /// Bytes per second of each node's disk. Without this, writes take no time.
+    pub disk_rate: Option<u64>,
     /// The number of nodes to which the next five fields apply.
     pub outliers: usize,
     /// Bytes per second of their links.
@@ -132,6 +134,8 @@ pub struct Scenario {
     pub limit: u64,
     /// The nodes' scheduler configuration.
     pub config: Config,
+    /// The limits of `config` that an operator has set, and that bulk transfers must keep to.
+    pub fixed_limits: FixedLimits,
 }
 
 /// A second, in microseconds.
@@ -156,6 +160,7 @@ impl Scenario {
             urgent: 0,
             host: None,
             rate: GIGABIT,
+            disk_rate: None,
             outliers: 0,
             slow: None,
             attack: None,
@@ -178,6 +183,7 @@ impl Scenario {
             epoch,
             limit: epoch + 60 * SECOND,
             config: Config::default(),
+            fixed_limits: FixedLimits::default(),
         }
     }
 

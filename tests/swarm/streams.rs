@@ -49,11 +49,25 @@ impl World<'_> {
         }
     }
 
-    /// Whether a node has yet to write a part of a piece to any peer.
+    /// Returns the calls to which a node has yet to write bytes of a piece that it has begun to send.
+    fn uploads_of(&self, from: usize, object: u32, piece: u32) -> impl Iterator<Item = u64> {
+        let is_piece = move |part: &Part| matches!(part, Part::Piece { piece: other, .. } if *other == piece);
+        let sends = move |stream: &Stream| {
+            (stream.from(), stream.object) == (Some(from), object) && stream.parts.iter().any(is_piece)
+        };
+        self.streams.iter().filter(move |(_, stream)| sends(stream)).map(|(id, _)| *id)
+    }
+
     pub(crate) fn is_being_sent(&self, from: usize, object: u32, piece: u32) -> bool {
-        let is_piece = |part: &Part| matches!(part, Part::Piece { piece: other, .. } if *other == piece);
-        let sends = |stream: &Stream| (stream.from(), stream.object) == (Some(from), object);
-        self.streams.values().any(|stream| sends(stream) && stream.parts.iter().any(is_piece))
+        self.uploads_of(from, object, piece).next().is_some()
+    }
+
+    /// Breaks the connections that carry a discarded piece, as the mirror does when it cannot read the rest of that piece.
+    pub(crate) fn break_uploads(&mut self, from: usize, object: u32, piece: u32) {
+        for id in Vec::from_iter(self.uploads_of(from, object, piece)) {
+            self.abort_call(id);
+            self.notify(self.now, from, Event::Disconnected { incoming: IncomingId(id) });
+        }
     }
 
     /// Resumes the uploads that wait for more bytes of a piece.

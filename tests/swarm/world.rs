@@ -109,7 +109,8 @@ impl<'s> World<'s> {
             let mut config = scenario.config.clone();
             config.registries = vec!["registry.example".to_owned()];
             let began = Time(if number < scenario.settled { 0 } else { start });
-            let scheduler = nydus_scheduler::Scheduler::new(peer(number), 1, config, rng.u64(..), began);
+            let mut scheduler = nydus_scheduler::Scheduler::new(peer(number), 1, config, rng.u64(..), began);
+            scheduler.fix_limits(scenario.fixed_limits);
             nodes.push(Node::new(scheduler));
         }
         let link = |_| Link::new(scenario.rate);
@@ -249,6 +250,11 @@ impl<'s> World<'s> {
         if !matches!(event, Event::View(_)) {
             self.trace(number, "<-", &event);
         }
+        if let Event::ReadEnded { reading, .. } = &event {
+            self.nodes[number].open_reads.remove(&reading.0);
+        }
+        let is_behind = self.is_disk_behind(number);
+        self.nodes[number].scheduler.set_disk_behind(is_behind);
         let commands = self.nodes[number].scheduler.step(Time(self.now), event);
         self.apply_commands(number, commands);
     }
@@ -295,6 +301,7 @@ impl<'s> World<'s> {
             Command::Drop { object, pieces } => {
                 for piece in pieces.iter() {
                     self.nodes[number].disk.remove(&(object_number(&object), piece));
+                    self.break_uploads(number, object_number(&object), piece);
                 }
             }
             Command::Attest { .. } | Command::Trust { .. } | Command::PeerSize { .. } | Command::Drained => {}
@@ -392,6 +399,8 @@ impl<'s> World<'s> {
                 }
                 self.step(number, *event);
             }
+            Job::WatchRead(reading) => self.watch_read(number, reading),
+            Job::CanConnect => self.nodes[number].scheduler.can_connect(&ORIGIN.into()),
             Job::CannotConnect => {
                 let commands = self.nodes[number].scheduler.cannot_connect(Time(self.now), &ORIGIN.into());
                 self.apply_commands(number, commands);

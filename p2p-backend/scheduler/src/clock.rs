@@ -21,8 +21,6 @@ pub(crate) const TICK: Duration = Duration::from_millis(25);
 const MAX_BUSY: Duration = Duration::from_millis(19);
 /// A healthy peer divides its link among up to this many receivers.
 const RECEIVERS: u32 = 8;
-/// A peer may be this many times slower than this node's own reads of the registry.
-const REGISTRY_FACTOR: u32 = 2;
 /// The first source of a node must deliver a piece in this time (10 Mbit/s), because there is no other source to compare it with.
 const UNCOMPARED_PIECE: Duration = Duration::from_millis(800);
 /// A tick that comes later than this shows an outage, which says nothing about the next tick.
@@ -91,35 +89,28 @@ impl Clock {
         self.lag = lag.max(self.lag.mul_f64(LAG_DECAY));
     }
 
-    /// Lowers the debt of a source that has sent bytes. `registry_piece` is the time that a piece takes in this node's own reads.
-    pub(crate) fn credit(
-        &mut self,
-        cx: &Context,
-        peers: &mut Peers,
-        source: Peer,
-        bytes: u32,
-        registry_piece: Duration,
-    ) {
+    /// Lowers the debt of a source that has sent bytes.
+    pub(crate) fn credit(&mut self, cx: &Context, peers: &mut Peers, source: Peer, bytes: u32) {
         if self.can_compare(cx, peers) {
             self.busy += cx.timing.pace() * bytes / PIECE as u32;
         } else if self.sources.len() < 2 {
             self.sources.insert(source);
         }
-        let allowance = self.allowance(cx, peers, source, registry_piece);
+        let allowance = self.allowance(cx, peers, source);
         peers.lateness.credit(source, allowance * bytes / PIECE as u32);
     }
 
     /// Returns how long a piece may take from `source` without adding debt.
     ///
-    /// That is as long as from a healthy peer with many receivers, or somewhat longer than from the registry.
-    fn allowance(&self, cx: &Context, peers: &Peers, source: Peer, registry_piece: Duration) -> Duration {
+    /// That is as long as from a healthy peer with many receivers.
+    fn allowance(&self, cx: &Context, peers: &Peers, source: Peer) -> Duration {
         let queue = peers.health.stated_backlog(&source).min(RECEIVERS);
         let shares = RECEIVERS + queue + 2 * self.transfers.saturating_sub(1);
         let mut in_crowd = cx.timing.pace() * shares;
         if !self.can_compare(cx, peers) {
             in_crowd = in_crowd.min(UNCOMPARED_PIECE);
         }
-        in_crowd.max(registry_piece * REGISTRY_FACTOR) + self.round_trip * ROUND_TRIPS
+        in_crowd + self.round_trip * ROUND_TRIPS
     }
 
     /// Updates the pace, by which peers are judged, with the time that the last piece took.
@@ -129,11 +120,7 @@ impl Clock {
         if has_general_cause && took > cx.timing.pace() * RECEIVERS && Rule::PaceRestart.holds() {
             return cx.timing.restart_pace(took);
         }
-        // If only one peer is late, its slow pieces must not count into the pace, or that peer would set its own limit.
-        let has_suspect = self.can_compare(cx, peers) && peers.lateness.debtors(self.patience(cx) / 4) == 1;
-        if !has_suspect || took < cx.timing.pace() || !Rule::PaceSuspect.holds() {
-            cx.timing.sample_pace(took);
-        }
+        cx.timing.sample_pace(took);
     }
 
     /// Returns the debt (the accumulated waiting time) at which this node stops asking a peer for a while.

@@ -14,6 +14,7 @@
 //! | `timing` | measured delays and throughput, which lengthen the timeouts |
 //! | `registries` | backoff and prefetch budget towards registries |
 //! | `bulk` | the blobs whose requests may exceed the windows |
+//! | `read_ahead` | how far ahead of a caller pieces are wanted; drivers call it beside the scheduler |
 //! | `access`, `readers` | the authorization cache; local readers |
 //! | `announcements`, `tombstones`, `sole_reader` | pending reports; deleted blobs; repositories that only this node reads |
 //!
@@ -61,6 +62,8 @@ mod peers;
 mod place;
 pub mod port;
 pub mod protocol;
+#[doc(hidden)]
+pub mod read_ahead;
 mod readers;
 mod registries;
 mod rules;

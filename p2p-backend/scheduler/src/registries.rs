@@ -64,8 +64,6 @@ struct Registry {
     out_of_reach_until: Time,
     /// The time until which the route counts as stuck after a read has timed out. Any bytes from the registry reset it.
     stuck_until: Time,
-    /// The time that a piece takes in this node's own reads, or zero until that is measured.
-    piece_time: Duration,
     /// The time until which this node's route counts as slow, because a peer has read the registry much faster.
     slow_until: Time,
     /// The number of leases that this node may grant to find out whether the registry refuses only this node.
@@ -180,18 +178,6 @@ impl Registries {
             0 => RegistryHealth::None,
             _ => RegistryHealth::Reported,
         }
-    }
-
-    pub(crate) fn piece_time(&self, origin: &Origin) -> Duration {
-        self.get(origin).map(|registry| registry.piece_time).unwrap_or_default()
-    }
-
-    /// Updates the estimate of how long a piece takes from a registry.
-    ///
-    /// A shorter time counts at once. A longer one is smoothed, because it is mostly due to other transfers on the link.
-    pub(crate) fn sample_piece(&mut self, origin: &Origin, took: Duration) {
-        let estimate = &mut self.entry(origin).piece_time;
-        *estimate = if estimate.is_zero() { took } else { took.min((*estimate * 3 + took) / 4) };
     }
 
     pub(crate) fn mark_slow_route(&mut self, origin: &Origin, now: Time) {

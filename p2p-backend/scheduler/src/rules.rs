@@ -39,8 +39,6 @@ pub(crate) enum Rule {
     Pings,
     /// The pace starts anew when the link of this node has slowed down.
     PaceRestart,
-    /// The only late peer does not slow the pace by which it is judged.
-    PaceSuspect,
     /// A late peer is raced with a second read of the registry.
     Racing,
     /// A peer whose registry has paused in the middle of a piece is not raced.
@@ -61,12 +59,14 @@ pub(crate) enum Rule {
     WholePieces,
     /// On very fast links a bulk transfer has twice the window.
     DoubleWindow,
-    /// The piece that a reader needs next gets a second source when it waits behind other waiting peers.
-    ChainHedge,
     /// A request that has brought no bytes for about a second gets a second source.
     StallHedge,
     /// The next piece of a reader may exceed the window of the node.
     Overtaking,
+    /// Timeouts follow the latest piece times, and not the pace, which changes only when most of its samples have.
+    PieceTime,
+    /// A first holder is compared with the best recent pace, because that holder sets the usual one.
+    BestPace,
 }
 
 impl Rule {

@@ -6,22 +6,23 @@ use std::time::Duration;
 
 use crate::config::Config;
 use crate::grid::PIECE;
+use crate::rules::Rule;
 use crate::time::Time;
 use crate::view::Peer;
 
-/// A longer delay is an outage, and says nothing about the next message.
+/// A delay counts up to this time. A longer one is an outage, and says nothing about the next message.
 const MAX_DELAY: Duration = Duration::from_secs(1);
 /// The longest recent delay is forgotten at this rate.
 const HALF_LIFE: Duration = Duration::from_secs(2);
-/// A piece at 4 Mbit/s; a slower transfer must not lengthen the timeouts without bound.
+/// A sample counts up to this time (4 Mbit/s), so that a slower transfer does not lengthen the timeouts without bound.
 const MAX_PIECE_TIME: Duration = Duration::from_secs(2);
-/// Assumed for deadlines until something was received: 40 Mbit/s.
+/// This pace (40 Mbit/s) is assumed until something was received.
 const UNKNOWN_PIECE_TIME: Duration = Duration::from_millis(200);
-/// Pieces that may pass a link before the one that is waited for: those in a few upload queues, one behind the other.
+/// A deadline allows for this many other pieces, because the awaited piece may pass through several upload queues.
 const PIECES_AHEAD: u32 = 32;
-/// Fewer bytes may be a burst out of a buffer.
+/// An early guess of the piece time needs this many bytes, because fewer may be a burst out of a buffer.
 const MIN_SAMPLE: u64 = PIECE / 4;
-/// Samples of which the median counts.
+/// A median is taken of this many recent samples.
 const SAMPLES: usize = 24;
 
 /// The median of the last samples. Unlike a mean or a peak, it does not follow one slow peer.
@@ -48,38 +49,39 @@ pub(crate) struct Timing {
     /// The longest recent delay, as it was at `peak_at`.
     peak: Duration,
     peak_at: Time,
-    /// Smoothed time to the first frame of a response.
+    /// The smoothed time to the first frame of a response.
     latency: Duration,
-    /// Smoothed time in which a piece's worth of bytes arrives, from all sources together.
+    /// The smoothed time in which a piece's worth of bytes arrives, from all sources together. Timeouts and windows follow it.
     piece_time: Option<Duration>,
-    /// The bytes and the time of the next sample of that.
+    /// The bytes and the time that have been collected for the next sample of `piece_time` and `pace`.
     sample: (u64, Duration),
     received_at: Time,
-    /// Of an answer to a request, or to a step of its handshake.
+    /// The time until a peer answers a request, or a step of its handshake.
     round_trip: Median,
-    /// Of the samples of the piece time.
+    /// The median of the samples of `piece_time`. Peers are judged by it, because one slow peer cannot move it.
     pace: Median,
 }
 
 impl Timing {
-    /// A timer or a message that was due came so late.
+    /// Records that a timer or a message came `late` after it was due.
     pub(crate) fn sample_delay(&mut self, late: Duration, now: Time) {
-        (self.peak, self.peak_at) = (self.delay(now).max(late.min(MAX_DELAY)), now);
+        self.peak = self.delay(now).max(late.min(MAX_DELAY));
+        self.peak_at = now;
     }
 
     pub(crate) fn sample_latency(&mut self, took: Duration) {
         self.latency = if self.latency.is_zero() { took } else { (self.latency * 7 + took) / 8 };
     }
 
-    /// Bytes have arrived: so many more of a piece, or its first ones, before which the link may have been idle. Returns a new sample of
-    /// the piece time.
+    /// Records `more` bytes of a piece, and returns a sample of the piece time if one is complete.
+    ///
+    /// `more` is `None` for the first bytes of a piece, because the link may have been idle before them.
     pub(crate) fn received(&mut self, more: Option<u32>, now: Time) -> Option<Duration> {
         let gap = now.since(std::mem::replace(&mut self.received_at, now)).min(MAX_DELAY);
         self.sample = (self.sample.0 + u64::from(more?), self.sample.1 + gap);
         let took = self.sampled(PIECE)?;
-
-        (self.piece_time, self.sample) =
-            (Some(self.piece_time.map_or(took, |old| (old * 3 + took) / 4)), <_>::default());
+        self.piece_time = Some(self.piece_time.map_or(took, |old| (old * 3 + took) / 4));
+        self.discard_sample();
         Some(took)
     }
 
@@ -93,7 +95,7 @@ impl Timing {
         self.sample_pace(took);
     }
 
-    /// The next sample begins now.
+    /// Discards what was collected for the next sample.
     pub(crate) fn discard_sample(&mut self) {
         self.sample = (0, Duration::ZERO);
     }
@@ -110,12 +112,12 @@ impl Timing {
         self.pace.value.is_some()
     }
 
-    /// Returns the usual piece time, or a guess until it is measured.
+    /// Returns the usual time of a piece, or a guess until it is measured.
     pub(crate) fn pace(&self) -> Duration {
         self.pace.value.unwrap_or(UNKNOWN_PIECE_TIME)
     }
 
-    /// Returns the shortest recent piece time.
+    /// Returns the shortest recent sample of the pace.
     pub(crate) fn best_pace(&self) -> Duration {
         self.pace.samples.iter().map(|(time, _)| *time).min().unwrap_or(UNKNOWN_PIECE_TIME)
     }
@@ -126,14 +128,16 @@ impl Timing {
     }
 
     fn delay(&self, now: Time) -> Duration {
-        // Halved in steps, with a straight line between them.
+        // The peak is halved in steps, with a straight line between them.
         let (age, half_life) = (now.since(self.peak_at).as_micros(), HALF_LIFE.as_micros());
         let step = self.peak.as_micros() >> (age / half_life).min(64);
         Duration::from_micros((step - step * (age % half_life) / (2 * half_life)) as u64)
     }
 
+    /// Returns the smoothed piece time, or what the first part of a piece suggests.
     fn piece_time(&self) -> Option<Duration> {
-        self.piece_time.or_else(|| self.sampled(MIN_SAMPLE))
+        let measured = if Rule::PieceTime.holds() { self.piece_time } else { self.pace.value };
+        measured.or_else(|| self.sampled(MIN_SAMPLE))
     }
 
     /// Returns the time of this many pieces, or zero if nothing was received yet.

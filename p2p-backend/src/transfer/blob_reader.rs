@@ -368,7 +368,7 @@ impl BlobReader {
     async fn look_ahead(&mut self, piece: u64) -> Result<(), Arc<UpstreamError>> {
         self.driver.start_gate.pass(&self.context, &self.pin, piece..self.end.div_ceil(PIECE)).await;
         self.held = self.held.split_off(&piece);
-        let ahead = piece..self.end.div_ceil(PIECE).min(piece + WINDOW.max(self.far.distance));
+        let ahead = piece..self.end.div_ceil(PIECE).min(piece + WINDOW.max(self.far.distance()));
         self.hold.move_to(if self.needs_proof && self.whole { 0..self.pin.pieces() } else { ahead });
         // Ignore failures from before this reader started.
         self.held.retain(|_, subscription| !subscription.failed());

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use nydus_rafs::Digest;
 use nydus_scheduler::grid::Pieces;
 use nydus_scheduler::port::{Failure, IncomingId, OutgoingId, ReaderId, RegistryReadId};
+use nydus_scheduler::read_ahead::Windows;
 use nydus_scheduler::{Access, Event, Object, Scheduler, Time};
 
 use super::context::FetchContext;
 use super::inflight::{InflightPieces, Owner};
 use super::peer_requests::{Arrived, PeerRequest};
 use super::piece_budget::{BUDGET, PieceBudget, WINDOW};
-use super::read_ahead::Windows;
 use super::readers::LocalReader;
 use super::registry_reads::Read;
 use super::uncached::UncachedPieces;

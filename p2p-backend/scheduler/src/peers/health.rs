@@ -14,7 +14,7 @@ use crate::view::Peer;
 const FLAP_WINDOW: Duration = Duration::from_secs(1);
 /// Breaks within this time have one cause: a home node whose registry fails aborts all its uploads.
 const SAME_CAUSE_WINDOW: Duration = Duration::from_millis(100);
-/// A piece at 1 Gbit/s.
+/// This time of a piece (1 Gbit/s) is assumed until one is measured.
 const FIRST_PIECE_TIME: Duration = Duration::from_micros(8500);
 
 /// A time during which a peer is not asked.
@@ -156,7 +156,9 @@ impl PeerHealth {
         self.peers.get(peer).is_some_and(|health| health.quarantined_until > now)
     }
 
-    /// The time that a peer needs to upload a piece, estimated from this node's own transfers.
+    /// Returns the time that a peer needs to upload a piece, estimated from this node's own transfers.
+    ///
+    /// Unlike the pace, this also counts uploads, because a node that only sends pieces measures no pace.
     pub(crate) fn piece_time(&self) -> Duration {
         self.piece_time.unwrap_or(FIRST_PIECE_TIME)
     }

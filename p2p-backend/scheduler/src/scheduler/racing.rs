@@ -20,7 +20,6 @@ impl Scheduler {
             directory: &self.directory,
             requests: &self.requests,
             reads: &self.reads,
-            registries: &self.registries,
             can_compare: self.clock.can_compare(&self.cx, &self.peers),
             is_in_crowd: self.second_reads.is_in_crowd(),
         }

@@ -9,7 +9,7 @@ use crate::catalog::BlobSize;
 use crate::download::{
     Accepts, Download, Mandate, Provenance, RETRY, ReadCause, ReadStage, Received, RegistryRead, Source,
 };
-use crate::grid::{GROUP, Object, PIECE};
+use crate::grid::{GROUP, Object};
 use crate::place::Place;
 use crate::port::{Command, Credential, Event, Failure, ReadEnd, ReadRequest, RegistryReadId, Upstream, Verdict};
 use crate::protocol::{Origin, PieceAttestation, RequestMode, Sum, Urgency};
@@ -241,8 +241,6 @@ impl Scheduler {
         read.heard = self.cx.now;
         if are_first {
             read.began = self.cx.now;
-        } else if u64::from(got) == PIECE && read.request.offset == 0 {
-            self.registries.sample_piece(&read.request.origin, self.cx.now.since(read.began));
         }
         if are_first && read.request.upstream == Upstream::Registry {
             *self.registry_pieces.entry(read.cause).or_default() += 1;

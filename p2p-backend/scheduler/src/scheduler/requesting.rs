@@ -23,8 +23,6 @@ use crate::view::Peer;
 
 /// A holder is asked for as many pieces as arrive within this time. They come one after the other, while other holders may be idle.
 const RUN_TIME: Duration = Duration::from_millis(50);
-/// The piece that a reader needs next waits this many piece times behind other waiting peers before it gets a second source.
-const CHAIN_PIECES: u32 = 3;
 /// The index of the piece that a ping asks for. It lies beyond the end of the blob, so the peer has nothing to upload.
 const PING: u32 = MAX_PIECES - 1;
 
@@ -255,16 +253,9 @@ impl Scheduler {
             self.drop_unstarted_read(at);
         }
         // The peer has answered, so a second source is no longer needed, and during a registry failure one would not help.
-        // The exception is the piece that a reader needs next, which leaves a long chain of waiting peers if a holder turns up.
         let has_trouble = depth.is_some()
             && self.registries.registry_health(self.catalog.origin(at.object), now) != RegistryHealth::None;
-        let max_wait = self.cx.timing.pieces(CHAIN_PIECES).max(self.cx.config.peer_timeout);
-        let is_late =
-            self.downloads.is(at, |download| download.progress.elapsed(now) > max_wait) && self.downloads.is_next(at);
-        if is_late && depth > Some(0) && !has_trouble && Rule::ChainHedge.holds() {
-            self.downloads.set_hedge(at, true);
-            self.downloads.wake(at.object);
-        } else if has_trouble || self.requests.get(id).is_some_and(|request| !request.is_stalled(&self.cx)) {
+        if has_trouble || self.requests.get(id).is_some_and(|request| !request.is_stalled(&self.cx)) {
             self.downloads.set_hedge(at, false);
         }
     }

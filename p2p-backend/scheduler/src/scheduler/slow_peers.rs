@@ -86,8 +86,7 @@ impl Scheduler {
     /// Records bytes from a peer, or from this node's own read.
     pub(super) fn credit(&mut self, source: Peer, object: Object, bytes: u32) {
         self.credit_race(object, bytes);
-        let registry_piece = self.registries.piece_time(self.catalog.origin(object));
-        self.clock.credit(&self.cx, &mut self.peers, source, bytes, registry_piece);
+        self.clock.credit(&self.cx, &mut self.peers, source, bytes);
     }
 
     /// Cancels the requests to a slow peer and stops asking it, unless too many peers are passed over already.

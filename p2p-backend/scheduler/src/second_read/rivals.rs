@@ -10,7 +10,6 @@ use crate::grid::Object;
 use crate::peers::Peers;
 use crate::place::{Place, Scope};
 use crate::protocol::Urgency;
-use crate::registries::Registries;
 use crate::rules::Rule;
 use crate::sole_reader::RECENT;
 use crate::view::Peer;
@@ -46,7 +45,6 @@ pub(crate) struct Rivals<'s> {
     pub(crate) directory: &'s Directory,
     pub(crate) requests: &'s OutgoingRequests,
     pub(crate) reads: &'s RegistryReads,
-    pub(crate) registries: &'s Registries,
     /// Whether the pace has been measured with more than one peer, or with the registry.
     pub(crate) can_compare: bool,
     /// Whether the late peer seemed to have several receivers at the last tick.
@@ -99,12 +97,13 @@ impl Rivals<'_> {
     /// The estimate is zero for a sole reader that has measured nothing yet, because only a race can give that reader a measurement.
     pub(crate) fn own_piece_time(&self, object: Object) -> Duration {
         let timing = &self.cx.timing;
-        match self.registries.piece_time(self.catalog.origin(object)) {
+        if self.can_compare && self.first_holder(object).is_some() && Rule::BestPace.holds() {
             // If all pieces come from one peer, that peer sets the usual pace, so only the best pace shows what this link can do.
-            Duration::ZERO if self.can_compare && self.first_holder(object).is_some() => timing.best_pace(),
-            Duration::ZERO if self.can_compare || self.is_in_crowd => timing.pace(),
-            // The measured reads may have shared the link with other transfers.
-            measured => measured.min(timing.pace()),
+            timing.best_pace()
+        } else if self.can_compare || self.is_in_crowd {
+            timing.pace()
+        } else {
+            Duration::ZERO
         }
     }
 
