@@ -15,13 +15,14 @@ use crate::time::Time;
 use crate::upload::IncomingRequest;
 use crate::view::Peer;
 
-/// A node prefers leasing to reading for this long after its disk was full or hung.
+/// After its disk was full or hung, a node leases pieces to peers for this long rather than read them, because it could not keep them.
 const UNFIT: Duration = Duration::from_secs(5);
 
 /// Returns the depth that a home node announces for a piece that it has leased out.
 ///
-/// A lease can be passed on once: from the cluster's home node to the home node of a zone, and from there to a reader. So the depth is 2,
-/// or 1 for a node that has a lease itself and passes it on.
+/// A lease can be passed on once: from the cluster's home node to the home node of a zone, and from there to the node that reads. The depth must
+/// exceed that of every node further along this chain, so that this node may wait for them. It is therefore 2, or 1 for a node that has a lease
+/// itself and passes it on.
 pub(super) fn lessor_depth(download: &Download) -> u8 {
     if download.lease_from().is_some() { 1 } else { 2 }
 }
@@ -40,7 +41,7 @@ impl Scheduler {
         self.has_credential(at) || (registry_answers && self.seems_public(object) && !self.is_unranged(object))
     }
 
-    /// Leases a piece to the least loaded waiting peer that can read it. If no waiting peer can, all of them are dismissed.
+    /// Leases a piece to the least loaded waiting peer that can read the registry. If no waiting peer can, all of them are answered `Busy`.
     pub(super) fn lease_to_waiter(&mut self, at: Place) {
         let leased = self.directory.live_leases(at.object, at.group(), self.cx.now);
         let able = self.uploads.waiters(at).filter(|(_, request)| request.can_read).min_by_key(|(_, request)| {
@@ -57,8 +58,9 @@ impl Scheduler {
                 }
                 self.grant_lease(id, scope, mask);
                 self.uploads.close_if_done(&mut self.cx, id);
-                // A healthy home node fetches copies, or the first of many readers would hold the only ones.
-                // In a small cluster the copies are not needed, because that one reader can supply all other nodes.
+                // A healthy home node goes on to fetch the leased pieces from the lease holder, which would otherwise have the only copies.
+                // It refers the other waiting peers to the lease holder instead if its own disk or registry fails, or if it has no local reader and
+                // the cluster is so small that the lease holder can supply every node.
                 let is_small = self.peers.view().members().len() <= self.cx.config.uploads;
                 if self.is_unfit(at.object) || (is_small && !self.downloads.is(at, Download::has_readers)) {
                     self.refer_waiters(scope, mask);
@@ -107,21 +109,22 @@ impl Scheduler {
         self.uploads.waiters(at).any(|(_, request)| request.can_read) && self.downloads.is(at, may_lease)
     }
 
-    /// Allows more trial leases if a report shows that leased pieces have arrived, which proves that the registry serves other nodes.
+    /// Allows more trial leases if a peer's report shows that pieces which were leased to peers have arrived. A node in backoff grants trial leases
+    /// to test whether the registry still serves other nodes, and such a report proves that it does.
     ///
-    /// This function must be called before the report changes the directory.
+    /// Call this before the report is applied to the directory, because that ends the leases which are counted here.
     pub(super) fn credit_trial_leases(&mut self, update: &HolderUpdate) {
         let now = self.cx.now;
         let origin = self.catalog.origin(update.object);
         if self.registries.has_failed(origin, now) {
             let read = self.directory.live_leases(update.object, update.group, now).and(update.have);
-            // Each piece earns two leases, or blobs of one piece would be leased one after the other.
+            // Each piece earns two leases, so that their number grows. With one, blobs of a single piece would be leased one after the other.
             self.registries.add_trial_leases(origin, 2 * read.len());
             self.downloads.wake_all();
         }
     }
 
-    /// Reports that pieces do not reach the disk, which is full or hangs.
+    /// Tells the scheduler that the disk is full or hangs, so that this node leaves registry reads to its peers for a while.
     pub fn cannot_store(&mut self, now: Time) {
         self.unfit_until = now + UNFIT;
     }
@@ -134,9 +137,10 @@ impl Scheduler {
             || self.registries.backoff(origin, now).is_some()
     }
 
-    /// Returns the backlog that this node states in a request.
+    /// Returns the upload backlog that this node states in its requests to peers.
     ///
-    /// Home nodes lease to idle peers, so a node pretends to be busy if its disk or registry fails, or if it already fetches its share.
+    /// Home nodes give leases to idle peers. To get none, a node overstates its backlog if its disk or its access to the registry fails, or if it is
+    /// already fetching pieces of the blob that other nodes will want from it.
     pub(super) fn stated_backlog(&self, object: Object, mode: RequestMode) -> u8 {
         let least = if self.is_unfit(object) {
             saturate(2 * self.cx.config.backlog)
@@ -146,7 +150,9 @@ impl Scheduler {
         self.uploads.backlog().max(least)
     }
 
-    /// Whether this node is already fetching first copies of a blob that has other readers, or may have some.
+    /// Whether this node is already bringing pieces of a blob into the cluster that other nodes read too, or may read.
+    ///
+    /// It should then get no further lease, because it would hold the only copies of many pieces, and all peers would queue for them.
     fn has_its_share(&self, object: Object) -> bool {
         let is_new = self.catalog.get(object).have().is_empty()
             && self.directory.neighbours(object).iter().next().is_none()
@@ -171,7 +177,8 @@ impl Scheduler {
         let now = self.cx.now;
         let is_first_home = self.is_first_home(object.at(group * GROUP));
         let is_home = is_first_home || below == PASSES_OVER;
-        // A requester that finds its holder slow gets a lease, because this node could only fetch the pieces from that same holder.
+        // If the requester has passed over the piece's only holder as slow, it gets a lease, because this node
+        // could only fetch from that same holder.
         let passes_holder_over = is_first_home && below == PASSES_OVER && mode == RequestMode::NoReferral;
         let would_ask_slow_home = below == PASSES_OVER && !self.has_judged_home(object.at(group * GROUP));
         let slow_home = self.homes(object, group).zone.first().copied().filter(|_| would_ask_slow_home);
@@ -179,7 +186,8 @@ impl Scheduler {
         let holders = |at: Place| self.directory.holders(at).filter(helps).collect::<BTreeSet<_>>().len();
         let is_held = scope.places(missing).any(|at| holders(at) > usize::from(passes_holder_over));
         if below == PASSES_OVER {
-            // This node may still be asking the slow home node for an earlier request.
+            // The requester has passed over a slow peer, which this node may still be asking for these pieces because of an earlier request.
+            // Such downloads are ended if nobody waits for them, because a piece that is being downloaded is not leased.
             let idle = scope.places(missing).filter(|at| self.downloads.is(*at, |download| download.read().is_none()));
             idle.collect::<Vec<_>>().into_iter().for_each(|at| self.abandon_unless_needed(at));
         }
@@ -189,7 +197,7 @@ impl Scheduler {
         let has_no_source = !is_held
             && !missing.is_empty()
             && scope.places(missing).all(|at| is_free(at) && !self.directory.is_leased(at, now));
-        // During a backoff the registry gets requests from one home node, and not from each reader.
+        // No lease is given during a backoff, so that only this home node retries the failing registry, and not every peer that asks.
         let is_in_backoff = self.registries.backoff(self.catalog.origin(object), now).is_some();
         let may_lease = is_home
             && accepts_lease
@@ -202,7 +210,8 @@ impl Scheduler {
         let is_faster = if self.is_unfit(object) {
             load < 2 * self.cx.config.backlog
         } else {
-            // A peer that took more than its share would hold the only copies, and all others would queue there.
+            // Only an idle peer gets a lease to save the hop. A busy one would collect the only copies of many
+            // pieces, and all others would queue there.
             let only_adds_hop = load == 0 && self.readers.of(object, |_| true).is_empty();
 
             only_adds_hop || would_ask_slow_home || passes_holder_over
@@ -213,7 +222,9 @@ impl Scheduler {
         may_lease && is_faster
     }
 
-    /// Whether this node finds the home node of a piece slow itself, or has just seen it deliver in time.
+    /// Whether this node has its own verdict on the home node of a piece: it avoids that node itself, or has just seen it deliver in time.
+    ///
+    /// Without a verdict, this node believes a requester that says that the home node is slow.
     fn has_judged_home(&mut self, at: Place) -> bool {
         let home = self.homes(at.object, at.group()).zone.first().copied();
         home.is_some_and(|home| {
@@ -224,7 +235,8 @@ impl Scheduler {
     }
 
     fn grant_lease(&mut self, id: IncomingId, scope: Scope, mask: Mask) {
-        // A miss in the search for replicas may have put this peer in backoff, and it is now the only source.
+        // The download may be avoiding this peer, because it had no cached copy when asked. The lease makes it
+        // the only source, so that backoff ends.
         for at in scope.places(mask) {
             self.downloads.update(at, |download| download.attempts.end_backoff(&scope.peer));
         }
@@ -239,13 +251,15 @@ impl Scheduler {
         }
         self.give_back(id, at, Backoff::Busy(now));
         self.downloads.update(at, |download| download.mandate = Some(Mandate::LeaseFrom(scope.peer)));
-        // A peer that was asked beside the home node may be waiting for this lease.
+        // Other requests for the piece are dropped unless they are delivering it. Their peers may be waiting for
+        // the very read that was just leased to this node.
         for source in self.downloads.get(at).map(|download| download.sources().to_vec()).unwrap_or_default() {
             if self.requests.of(source).is_some() && !self.is_receiving(source, at.piece) {
                 self.drop_source(source, at);
             }
         }
-        // A lease for a private blob says nothing about other readers. It is acknowledged at once, because they may be waiting for that.
+        // Leases of a public blob suggest that this node is its sole reader. A private blob may be leased only because the home node lacks a token.
+        // Other peers may then be waiting for the piece, so the lease is acknowledged to the home node without delay.
         let mut delay = Duration::ZERO;
         if self.seems_public(at.object) {
             self.sole_reader.leased(self.catalog.origin(at.object), now);
@@ -260,7 +274,7 @@ impl Scheduler {
         }
     }
 
-    /// Gives a lease back, so that the home node looks for another reader at once.
+    /// Gives a lease back, so that the home node at once looks for another node to read the piece.
     pub(super) fn return_lease(&mut self, at: Place) {
         if let Some(home) = self.downloads.get_mut(at).and_then(Download::end_lease) {
             self.report(home, [((at.object, at.group()), false)]);

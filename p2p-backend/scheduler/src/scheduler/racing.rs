@@ -1,4 +1,5 @@
-//! Starts and ends a [`SecondRead`], and leaves the registry to other nodes when a peer's second read has beaten this node.
+//! Starts and ends a [`SecondRead`], which races a late peer. Also handles the losing side: if a peer reports that its second read was much faster
+//! than this node, this node leaves the registry to its peers.
 
 use crate::clock::TICK;
 use crate::download::{Provenance, ReadCause, RegistryRead};
@@ -72,7 +73,9 @@ impl Scheduler {
         }));
     }
 
-    /// Records bytes from any source but the second read.
+    /// Records bytes from any source other than the second read.
+    ///
+    /// They reduce the delay that is charged to a late peer, which postpones a race, and they count against the second read of a running race.
     pub(super) fn credit_race(&mut self, object: Object, bytes: u32) {
         let by_itself = self.rivals().own_piece_time(object);
         self.second_reads.credit(bytes, by_itself);
@@ -104,9 +107,9 @@ impl Scheduler {
         if !has_won {
             return;
         }
-        // A node of an earlier release ignores the ping, so a peer that loses twice is passed over.
+        // A peer that loses twice in a short time is passed over. It has not acted on the first ping, as nodes of an earlier release do not.
         if rival.is_upstream && Rule::Yielding.holds() && !self.second_reads.note_loser(rival.peer, now) {
-            // The ping makes the peer lease its reads, so that no other reader has to find the same fault.
+            // The ping tells the peer that its route to the registry is slow. It then leases pieces to others, so that no other node has to race it.
             self.ping(rival.peer, rival.at.object, PASSES_OVER);
         } else {
             self.pass_over(rival.peer);
@@ -120,9 +123,9 @@ impl Scheduler {
         }
     }
 
-    /// Gives up this node's reads of a registry, because a peer says that its second read was much faster.
+    /// Gives up this node's reads of a registry, because a peer says that it has read the same registry much faster.
     ///
-    /// The peer may lie, so its word counts only if a read of this node is late indeed.
+    /// The peer may lie, so it is believed only if one of this node's reads of the blob has indeed been running for a long time.
     pub(super) fn concede_race(&mut self, object: Object) {
         let now = self.cx.now;
         let of_registry = || self.reads.iter().filter(|read| read.request.upstream == Upstream::Registry);

@@ -1,4 +1,4 @@
-//! The life of a read of a registry or mirror: which pieces it covers, its bytes, its failures.
+//! Starts reads of a registry or an upstream mirror, and handles their bytes and their failures.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,18 +16,19 @@ use crate::protocol::{Origin, PieceAttestation, RequestMode, Sum, Urgency};
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
 use crate::time::Time;
-/// How long a credential of this node that the registry refused is not tried for a blob.
+/// After the registry has refused this node's own credential for a blob, the credential is not tried for that blob for this long.
 const DENIAL_TTL: Duration = Duration::from_secs(300);
-/// The backoff after a failure, doubled with each further one.
+/// The backoff after the first failed read of a piece. Further failures double it, up to a limit.
 const BACKOFF: Duration = Duration::from_millis(250);
-/// Readers fail after this many failures and so much time; until then a peer may bring the piece.
+/// The readers of a piece get an error once this many reads have failed and the download has run for `MIN_RETRY_TIME`.
+/// Until then the registry may recover, or a peer may bring the piece.
 const MAX_FAILURES: u32 = 5;
 const MIN_RETRY_TIME: Duration = Duration::from_secs(10);
-/// Pieces in one read of a node without peers; with peers a read ends with its group.
+/// A node without peers fetches at most this many pieces in one read. With peers, a read ends at the end of its group.
 pub const MAX_READ_PIECES: u32 = 8;
 
 impl Scheduler {
-    /// Reads a piece, and the following ones that need the same.
+    /// Starts a read of a piece from an upstream mirror or the registry. The read includes the following pieces that are to be read in the same way.
     pub(super) fn read(&mut self, at: Place, origin: Origin, credential: Credential) {
         let Some((cause, first)) = self.read_cause(at).zip(self.downloads.get(at)) else { return };
         let (object, now, config) = (at.object, self.cx.now, &self.cx.config);
@@ -46,7 +47,7 @@ impl Scheduler {
                 && kind(download) == kind(first)
                 && self.may_merge(object, first, download)
         };
-        // A peer may hold one piece of a group and not the others.
+        // The read stops before a piece that a peer holds or has a lease for, because peers may have only some pieces of a group.
         let joins = |piece: &u32| {
             let at = object.at(*piece);
             let is_held =
@@ -65,10 +66,12 @@ impl Scheduler {
         };
         let access @ Access { caller, .. } = Access { caller: credential.caller(), object, origin: origin.clone() };
         let is_authorized = self.auth.is_fresh(&access, now);
-        // A node that may be refused announces the depth that it would have then.
+        // If the registry may still refuse this read, the node may have to lease the piece and wait for the lease holder. A node may wait only for
+        // peers of a smaller depth, so it announces the depth of a leasing home node from the start, and not 0.
         let depth =
             if is_authorized || (first.lease_from().is_some() && caller.is_some()) { 0 } else { lessor_depth(first) };
-        // A blob that a peer is receiving whole is taken a second time only if waiting does not help.
+        // `all` lets the read take the whole blob if the registry ignores the range. That is the task of one node, the keeper.
+        // Another node does it only if no peer is receiving the blob, or if it has waited too long for that peer.
         let is_late = first.progress.elapsed(now) >= self.cx.config.registry_fallback_after;
         let all = self.keeper(object).is_none() || (self.is_unranged(object) && (is_late || !self.is_held(object)));
         let for_readers = self.downloads.within(object, pieces.clone()).any(|(_, download)| download.has_readers());
@@ -99,7 +102,7 @@ impl Scheduler {
             self.downloads.assign(other, Source::Upstream(reading));
             self.downloads.update(other, |download| {
                 download.received = if other == at || !Rule::Offset.holds() { resumed } else { fresh };
-                // Without a depth no peer waits for it.
+                // Bytes of an untrusted mirror cannot be passed to peers. Such a download gets no depth, which keeps peers from waiting for it.
                 if download.received.from.is_trusted() {
                     download.set_depth_if_unknown(depth);
                 }
@@ -142,7 +145,7 @@ impl Scheduler {
         }
     }
 
-    /// Whether peers depend on a read to which the registry has sent nothing after `since`.
+    /// Whether peers wait for a piece of a registry read that has received nothing after `since`.
     pub fn keeps_peers_waiting(&self, reading: RegistryReadId, since: Time) -> bool {
         self.reads.get(reading).is_some_and(|read| {
             read.request.upstream == Upstream::Registry
@@ -151,7 +154,7 @@ impl Scheduler {
         })
     }
 
-    /// Reports that the registry of `origin` takes no prompt connection from this node. Peers then read in its place, if they can.
+    /// Tells the scheduler that this node cannot connect to the registry of `origin` in time. Peers then read in its place, if they can.
     pub fn cannot_connect(&mut self, now: Time, origin: &Origin) -> Vec<Command> {
         self.advance(now);
         self.registries.mark_out_of_reach(origin, now);
@@ -169,7 +172,7 @@ impl Scheduler {
         self.step(now, Event::Tick)
     }
 
-    /// Reports that it has taken one after all.
+    /// Tells the scheduler that this node has connected to the registry of `origin`, which undoes [`Self::cannot_connect`].
     pub fn can_connect(&mut self, origin: &Origin) {
         self.registries.mark_in_reach(origin);
     }
@@ -184,7 +187,9 @@ impl Scheduler {
         }
     }
 
-    /// They ask again, and may have learnt meanwhile that they can read.
+    /// Answers `Busy` to the peers that wait for a piece, if none of them has said that it can read the registry.
+    ///
+    /// They then ask again, and a new request may say that its sender can read by now, so that it can get a lease.
     fn dismiss_unable_waiters(&mut self, at: Place) {
         if !self.uploads.waiters(at).any(|(_, request)| request.can_read) {
             self.dismiss_waiters(at);
@@ -192,7 +197,7 @@ impl Scheduler {
         }
     }
 
-    /// Ends a read that peers can do faster. Its receivers ask again.
+    /// Ends a read because peers reach the registry faster than this node. The peers that waited for its pieces ask again, and can then get a lease.
     pub(super) fn give_up_read(&mut self, id: RegistryReadId) {
         let is_exclusive = |at| self.downloads.is(at, |download| download.accepts() != Accepts::AnyPeer);
         let Some(read) = self.reads.get(id).filter(|read| !read.places().any(is_exclusive)) else { return };
@@ -204,13 +209,14 @@ impl Scheduler {
             self.abandon_unless_needed(at);
             self.downloads.update(at, |download| {
                 download.received = Received::default();
-                // By then its waiters are back, and one of them gets a lease.
+                // This node pauses before it fetches the piece again, so that the dismissed peers have time to
+                // ask again and one of them gets a lease.
                 download.attempts.not_before = self.cx.now + RETRY / 2;
             });
         }
     }
 
-    /// A peer that can read asks for a piece, which this node would get slowly.
+    /// Gives up this node's slow read of a piece, so that the piece can be leased to a requesting peer that can read the registry itself.
     pub(super) fn make_way(&mut self, at: Place) {
         let unleased = self.downloads.get(at).filter(|download| download.lease_from().is_none());
         if let Some(Source::Upstream(id)) = unleased.and_then(Download::read) {
@@ -266,7 +272,7 @@ impl Scheduler {
 
     pub(super) fn read_piece(&mut self, id: RegistryReadId, piece: u32, sum: Sum) {
         let Some(read) = self.reads.get_mut(id).filter(|read| read.request.pieces.contains(&piece)) else { return };
-        // The driver skips pieces that another source has taken over.
+        // The driver skips pieces that another source has taken over, so the read is also done with all pieces before this one.
         let skipped = std::mem::replace(&mut read.request.pieces.start, piece + 1)..piece;
         let provenance =
             std::mem::replace(&mut read.provenance, Provenance::of(read.request.upstream, &self.cx.config));
@@ -284,7 +290,8 @@ impl Scheduler {
 
     pub(super) fn keep_read(&mut self, at @ Place { object, piece }: Place, sum: Sum, provenance: Provenance) {
         if !provenance.is_trusted() {
-            // Local readers get it. It stays out of the catalog, and so away from peers, until the whole has matched its digest.
+            // The piece is from an untrusted mirror, so only local readers get it. It stays out of the catalog,
+            // and so away from peers, until the whole blob has matched its digest.
             self.cx.emit(Command::Keep { from: None, object, piece });
             return self.abandon(at);
         }
@@ -313,7 +320,7 @@ impl Scheduler {
         read.places().for_each(|at| self.downloads.unassign(at, Source::Upstream(id)));
         self.downloads.wake(object);
         if self.is_bulk(object) {
-            // Other blobs may wait for its place.
+            // The number of open reads is limited across blobs, so downloads of other blobs may have been waiting for this read to end.
             self.downloads.wake_all();
         }
         match read.request.upstream {
@@ -332,8 +339,10 @@ impl Scheduler {
         }
     }
 
-    /// Without peers there is nothing to wait for, and callers have retries and other routes of their own. A read is repeated at once
-    /// as long as it makes progress, and once without: a broken connection says little about the next one.
+    /// Handles the end of a registry read on a node without peers: each missing piece is read again at once, or its readers get an error.
+    ///
+    /// There is no backoff, because no peer could bring the piece meanwhile, and callers have their own retries and other routes. A read is repeated
+    /// as long as it brings bytes, and once more if it brings none, because one broken connection says little about the next.
     fn retry_or_fail(&mut self, read: &RegistryRead, end: ReadEnd) {
         if end == ReadEnd::Denied {
             self.checked(&read.request.access(), Verdict::Denied);
@@ -350,7 +359,7 @@ impl Scheduler {
             let retries = match end {
                 ReadEnd::Finished | ReadEnd::Denied | ReadEnd::RangesIgnored => true,
                 ReadEnd::RateLimited(_) => false,
-                // A second timeout would outlast every caller.
+                // A read that timed out without any bytes is not repeated, because no caller would wait through a second timeout.
                 ReadEnd::TimedOut => *failures == 0,
                 ReadEnd::Failed | ReadEnd::Invalid => {
                     *failures < 2 && !(read.request.authorizes && read.stage == ReadStage::Requested)
@@ -367,9 +376,10 @@ impl Scheduler {
         let is_own = credential == Credential::Own && origin == self.catalog.origin(object);
 
         let keeps_leases = match end {
-            // They are passed on to a waiting peer.
+            // Only this node's own credential was refused. The leases are kept, because a reader's token or a
+            // waiting peer can still read the pieces.
             ReadEnd::Denied => is_own && read.places().any(|at| self.has_credential(at)),
-            // The keeper cannot read a private blob.
+            // The keeper, which normally reads the whole blob if ranges are ignored, has no token for a private blob. So this node keeps its leases.
             ReadEnd::RangesIgnored => !self.seems_public(object) && !self.is_held(object),
             _ => false,
         };
@@ -401,7 +411,8 @@ impl Scheduler {
                 // This node's route may be the cause, so a waiting peer has the next try.
                 self.registries.timed_out(origin, now);
             }
-            // That concerns this blob only, and a peer's size may be the cause.
+            // An invalid response concerns only this blob, so only its reads pause. A size that a peer has
+            // claimed may be the cause, and is forgotten.
             ReadEnd::Invalid => {
                 if let BlobSize::Requested(_) = blob.size {
                     blob.size = BlobSize::Unknown;

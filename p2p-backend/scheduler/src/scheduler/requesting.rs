@@ -21,13 +21,14 @@ use crate::scheduler::Scheduler;
 use crate::time::Time;
 use crate::view::Peer;
 
-/// A holder is asked for as many pieces as arrive within this time. They come one after the other, while other holders may be idle.
+/// One request asks a holder for no more pieces than can arrive within this time.
+/// A holder sends them one after the other, so a longer request would delay pieces that idle holders could send.
 const RUN_TIME: Duration = Duration::from_millis(50);
 /// The index of the piece that a ping asks for. It lies beyond the end of the blob, so the peer has nothing to upload.
 const PING: u32 = MAX_PIECES - 1;
 
 impl Scheduler {
-    /// Requests a piece, and those of its group that need the same source.
+    /// Asks a peer for a piece, and in the same request for the other pieces of its group that can come from that peer.
     pub(super) fn request(&mut self, at: Place, peer: Peer, mode: RequestMode, speculative: bool) {
         let passes_holder_over = self.passes_holder_over(at);
         let passes_over = matches!(mode, RequestMode::Home | RequestMode::NoReferral)
@@ -36,7 +37,8 @@ impl Scheduler {
         let Some(first) = self.downloads.get(at) else { return };
         let (object, group) = (at.object, at.group());
         let scope = Scope { peer, object, group, mode };
-        // A peer resumes only bytes that came from peers. The last byte is requested again, because only the attestation may be missing.
+        // A partial piece is resumed at a peer only if its first bytes came from peers too. The last received byte is requested again, so that the
+        // request is not empty when all bytes have arrived and only the attestation is missing.
         let offset = if first.received.from == Provenance::Peers { first.received.bytes.saturating_sub(1) } else { 0 };
         let mask = if offset > 0 { at.mask() } else { self.batch(at, first, scope) };
         let batch = || scope.places(mask).filter_map(|at| self.downloads.get(at));
@@ -66,7 +68,8 @@ impl Scheduler {
         let outgoing = self.requests.insert(&mut self.cx, state);
         for at in scope.places(mask) {
             self.downloads.assign(at, Source::Peer(outgoing));
-            // Bytes from the registry are discarded when a peer is asked, but kept during a mere search for cached copies.
+            // Asking a peer for the piece discards any bytes from the registry, because the peer sends it from the start.
+            // A search for cached copies keeps them, because it may find nothing.
             self.downloads.update(at, |download| {
                 download.attempts.searched |= is_probe;
                 if !is_probe && download.received.from != Provenance::Peers {
@@ -78,7 +81,7 @@ impl Scheduler {
         self.cx.emit(Command::Request { outgoing, to: peer, request });
     }
 
-    /// Times a peer by asking for a piece beyond the end of a blob, which every release answers at once.
+    /// Measures how fast a peer answers, by asking for a piece beyond the end of a blob. Nodes of every release refuse that at once.
     ///
     /// If `below` is [`PASSES_OVER`], the ping tells the peer that a second read has beaten it.
     pub(super) fn ping(&mut self, peer: Peer, object: Object, below: u8) {
@@ -114,7 +117,8 @@ impl Scheduler {
         let (config, load) = (&self.cx.config, self.peers.health.load(&scope.peer, self.cx.now));
         let holder = self.directory.neighbours(at.object).get(&scope.peer);
         let run = self.cx.timing.fitting(RUN_TIME, 1, config.run as usize) as u32;
-        // Otherwise each piece would occupy a connection for as long as the registry takes.
+        // In a bulk transfer, the pieces that the holder is still downloading are requested together.
+        // Otherwise each of them would occupy a connection of its own while the holder waits for the registry.
         let waits_together =
             self.bulk.is_wide(at.object, self.cx.now) && holder.is_some_and(|holder| !holder.have.has(at.piece));
         self.downloads.in_group(at.object, scope.group).fold(at.mask(), |mask, (other, download)| {
@@ -174,7 +178,8 @@ impl Scheduler {
     pub(super) fn framed(&mut self, id: OutgoingId, frame: Frame) {
         let Some(request) = self.heard(id) else { return };
         let (scope, mask, now) = (request.scope, frame.mask().and(request.mask()), self.cx.now);
-        // A `Public` frame would have come before these frames, so the authorization checks that waited for one must run now.
+        // Some authorization checks are deferred in the hope that the peer declares the blob public. Its `Public` frame would have come before any
+        // of these frames, so those checks now ask the registry.
         if scope.mode != RequestMode::CachedOnly
             && matches!(frame, Frame::Map(_) | Frame::Busy { .. } | Frame::Gone { .. } | Frame::Denied { .. })
         {
@@ -185,7 +190,8 @@ impl Scheduler {
         }
         match frame {
             Frame::Pending { depth, retry_after, .. } => {
-                // A lease holder that the registry may yet refuse announces a depth above 0, although it reads the registry.
+                // A lease holder counts as reading the registry whatever its depth, because it announces a depth
+                // above 0 while the registry may still refuse it.
                 let holds_lease = scope.places(mask).any(|at| self.directory.is_leased_to(at, &scope.peer, now));
                 if let Some(request) = self.requests.get_mut(id) {
                     request.promise = match depth {
@@ -198,7 +204,7 @@ impl Scheduler {
                     }
                     if depth.is_some() && self.bulk.is_wide(scope.object, now) && std::mem::take(&mut request.is_load) {
                         (0..request.mask().len()).for_each(|_| self.peers.health.settled(scope.peer));
-                        // The request no longer takes room in the window, so another one may start.
+                        // A bulk request that waits for the peer's own download takes no room in the window, so another request may start.
                         self.downloads.wake(scope.object);
                     }
                 }
@@ -222,7 +228,9 @@ impl Scheduler {
         }
     }
 
-    /// Records that this node is not the sole reader of a blob, and leaves the pieces of a speculative read to their home node.
+    /// Records that this node is not the sole reader of a blob.
+    ///
+    /// If it began to read the registry while it asked the home node, that speculative read is dropped for the pieces of which no byte has arrived.
     fn has_other_readers(&mut self, id: OutgoingId, scope: Scope, mask: Mask) {
         self.sole_reader.shared(self.catalog.origin(scope.object));
         let speculated = self.requests.get_mut(id).is_some_and(|request| std::mem::take(&mut request.speculative));
@@ -252,7 +260,8 @@ impl Scheduler {
         if download.accepts() != Accepts::RegistryOnly && download.mandate != Some(Mandate::Fallback) {
             self.drop_unstarted_read(at);
         }
-        // The peer has answered, so a second source is no longer needed, and during a registry failure one would not help.
+        // The peer has answered, so no second source is sought unless the request has stalled. While the registry
+        // fails, a second source would not help even then.
         let has_trouble = depth.is_some()
             && self.registries.registry_health(self.catalog.origin(at.object), now) != RegistryHealth::None;
         if has_trouble || self.requests.get(id).is_some_and(|request| !request.is_stalled(&self.cx)) {
@@ -265,7 +274,7 @@ impl Scheduler {
         let was_wrong_role =
             scope.mode == RequestMode::Holder && self.homes(at.object, scope.group).zone.first() == Some(&scope.peer);
         let mut backoff = Backoff::Failed(now + RETRY);
-        // A ping has no download.
+        // The piece has no download if the request was a ping, which asks beyond the end of the blob. Such a miss is not recorded.
         if let Some(download) = self.downloads.get_mut(at) {
             self.directory.neighbours_mut(at.object).miss(&scope.peer, at.piece);
             if was_wrong_role && !std::mem::replace(&mut download.attempts.home_missed, true) {
@@ -281,7 +290,8 @@ impl Scheduler {
         if useful {
             self.note_holders(scope, holders);
         }
-        // The home node cannot know which holders this node finds slow.
+        // The home node cannot know which holders this node has passed over as slow. Naming them is therefore no failure of the home node, which is
+        // asked again at once, this time without allowing a referral.
         let names_slow_peer = !useful
             && scope.mode == RequestMode::Home
             && holders.iter().any(|holder| self.peers.lateness.is_passed_over(&holder.peer, now));
@@ -346,7 +356,9 @@ impl Scheduler {
         }
     }
 
-    /// Records what one peer says about another. Such hearsay only adds pieces, and cannot make the other peer look busy for long.
+    /// Records the pieces and the backlog that one peer reports of another.
+    ///
+    /// The report may be old or false, so it can add pieces but not remove any, and the backlog is capped.
     fn note_hearsay(&mut self, object: Object, other: &Other, coming: &Pieces) {
         if self.peers.exists(&other.peer, self.cx.now) {
             let neighbour = self.directory.neighbours_mut(object).entry(&self.cx, other.peer);
@@ -418,7 +430,8 @@ impl Scheduler {
     pub(super) fn check_request(&mut self, id: OutgoingId) {
         let Some(request) = self.requests.get(id) else { return };
         let (scope, mask, now) = (request.scope, request.mask(), self.cx.now);
-        // If this node stands in for the home node, the peers that wait here have already seen the same silence, so one timeout is enough.
+        // A silent peer normally gets two timeouts. If peers ask this node in place of the home node, they have already found that node silent, so
+        // one timeout is enough to confirm it.
         let is_confirmation = scope.is_to_home() && scope.places(mask).any(|at| self.stands_in(at));
         let timeout = self.cx.config.peer_timeout * if is_confirmation { 1 } else { 2 };
         let limits = Limits {
@@ -468,7 +481,7 @@ impl Scheduler {
         stalled.into_iter().for_each(|id| self.cancel(id, Backoff::Failed(now + RETRY)));
     }
 
-    /// Takes a piece off a request, and returns the request's peer if the piece was expected from it.
+    /// Removes a piece from those that a request still expects. Returns the request's peer, or `None` if the piece was not expected.
     fn settle(&mut self, id: OutgoingId, at: Place) -> Option<Peer> {
         let is_load = self.requests.get(id)?.is_load;
         let peer = self.requests.settle(id, at.piece)?;
@@ -483,7 +496,7 @@ impl Scheduler {
         Some(peer)
     }
 
-    /// Takes a piece that the peer will not deliver off a request, and keeps the download from asking that peer during `backoff`.
+    /// Removes a piece from a request because the peer will not deliver it, and keeps the download from asking that peer during `backoff`.
     pub(super) fn give_back(&mut self, id: OutgoingId, at: Place, backoff: Backoff) {
         if let Some(peer) = self.settle(id, at) {
             self.downloads.update(at, |download| download.attempts.back_off(peer, backoff));

@@ -1,4 +1,4 @@
-//! Serves the requests of peers: each piece is sent, waits for its download, is referred or is refused.
+//! Serves the requests of peers. For each piece, this node sends it, lets the peer wait for its download, refers to a holder, or refuses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::view::Peer;
 
 /// The longest delay of a request's first keepalive, which must arrive before the peer asks a second source.
 const FIRST_KEEPALIVE: Duration = Duration::from_millis(20);
-/// A registry that sends nothing for this long is late.
+/// A registry that sends nothing for this long counts as late. Waiting peers are told so, and extend their deadlines.
 const REGISTRY_LATE: Duration = Duration::from_millis(500);
 /// The value of `retry_after`, in milliseconds, with which a keepalive says that the registry is late.
 pub(super) const HELD_UP: u32 = 1;
@@ -46,7 +46,8 @@ impl Scheduler {
         }
         self.uploads.accept(incoming, scope, &request, now);
         if as_home {
-            // A peer that asks for pieces that are leased to it has given them up, and would wait for itself until the lease expires.
+            // A peer that asks for pieces that are leased to it has given up reading them, so its lease ends.
+            // Otherwise this node would wait for that peer, and the peer for this node, until the lease expires.
             self.directory.end_lease(scope, missing);
         }
         self.note_requester(peer, request);
@@ -65,7 +66,8 @@ impl Scheduler {
         }
         self.uploads.close_if_done(&mut self.cx, incoming);
         if let Some(request) = self.uploads.get(incoming) {
-            // A waiting peer can accept waiters itself as soon as it knows its depth.
+            // If the peer has to wait for a download, its first keepalive is sent at once. That tells the peer its depth, which it needs before
+            // other peers can wait at it in turn.
             let delay = if request.waiting().is_empty() { FIRST_KEEPALIVE } else { Duration::ZERO };
             self.cx.set_timer(now + delay, Timer::Incoming(incoming));
         }
@@ -105,7 +107,8 @@ impl Scheduler {
             blob.offer_origin(&request.origin, false);
         }
         let have = blob.bound(request.have);
-        // Older predictions are dropped, but this node must still be able to wait at the peer for what it has leased to it.
+        // The request replaces what this node knew of the peer's pieces. Only pieces leased to the peer still count as coming there, so that this
+        // node can ask the peer for them before they are complete.
         let coming = self.directory.coming_by_lease(request.object, &peer, now);
         let neighbours = self.directory.neighbours_mut(request.object);
         if neighbours.get(&peer).is_some_and(|before| have.len() > before.have.len()) {
@@ -113,7 +116,8 @@ impl Scheduler {
         }
         let neighbour = neighbours.entry(&self.cx, peer);
         (neighbour.have, neighbour.coming) = (have, coming);
-        // A request for cached copies comes from a node that searches on behalf of others, so it does not mark a reader.
+        // A request for cached copies may come from a node that only searches on behalf of others, so its sender
+        // is not recorded as reading the blob.
         if request.mode != RequestMode::CachedOnly {
             neighbour.read_at = Some(now);
         }
@@ -121,7 +125,9 @@ impl Scheduler {
         self.peers.health.set_backlog(peer, request.backlog, now);
     }
 
-    /// Tells a peer that waits for authorization that the blob is public, if this node found that out itself.
+    /// Tells a peer that waits for authorization that the blob is public, which saves the peer a request to the registry.
+    ///
+    /// This node says so only if it has had that answer from the registry itself, and not from another peer.
     fn declare_public(&mut self, id: IncomingId) {
         let Some(request) = self.uploads.get_mut(id) else { return };
         let blob = self.catalog.get(request.scope.object);
@@ -145,11 +151,12 @@ impl Scheduler {
         let skips_limit = scope.mode == RequestMode::CachedOnly;
         for at in scope.places(mask) {
             let is_cached = !missing.has(at.piece);
-            // Demand must not wait behind this node's prefetch.
+            // If the peer needs the piece now and this node is only prefetching it, the download gets the peer's higher urgency.
             if scope.mode == RequestMode::Holder && self.downloads.is(at, |download| download.urgency() < urgency) {
                 self.begin(at, urgency, Order::InOrder);
             }
-            // The peer's knowledge of this node's backlog is old, so this node accepts up to twice the backlog at which peers stop asking.
+            // Peers stop asking a holder whose backlog reaches `config.backlog`. They know only an older value,
+            // so this node accepts up to twice as much.
             if is_cached && (skips_limit || u32::from(self.uploads.backlog()) < 2 * self.cx.config.backlog) {
                 self.uploads.enqueue(id, at);
             } else if self.depth(at).is_some_and(|depth| depth < below) && self.admits_waiter(at, scope.peer) {
@@ -204,10 +211,10 @@ impl Scheduler {
         }
     }
 
-    /// Refers the requester to the holders of missing pieces, and returns the referred pieces.
+    /// Refers the requester to the holders of pieces, and returns the referred pieces.
     ///
-    /// Peers that are still downloading are named too, for pieces that are leased, have enough waiters, or are cached while this node is
-    /// busy.
+    /// A missing piece is normally referred only to peers that have it cached. Peers that are still downloading it are named too if the piece is
+    /// leased, or if no more peers may wait for it here. A piece that this node has cached is referred only while this node is busy.
     fn refer(&mut self, id: IncomingId, scope: Scope, below: u8, cached: Mask, missing: Mask) -> Mask {
         let (now, start) = (self.cx.now, self.random_peer());
         let is_busy = u32::from(self.uploads.backlog()) + cached.len() > self.cx.config.backlog;
@@ -255,8 +262,8 @@ impl Scheduler {
 
     /// Whether a peer may wait at this node for a piece.
     ///
-    /// The limit on waiters is lifted while the registry is late, because a peer that is turned away for long would read it too. The home
-    /// node that leased the piece is always admitted, because all its requesters depend on its copy.
+    /// The limit on waiting peers is lifted while the registry is late, because a peer that is turned away for long would read the registry too.
+    /// The home node that leased the piece to this node is always admitted, because all peers that ask that home node depend on its copy.
     fn admits_waiter(&self, at: Place, peer: Peer) -> bool {
         !self.has_most_waiters(at)
             || self.is_held_up(at, REGISTRY_LATE)
@@ -284,7 +291,10 @@ impl Scheduler {
         waiters.into_iter().for_each(|id| self.dismiss(id, at));
     }
 
-    /// Tells a peer that its pieces will come, or answers `Busy` for those whose depth is unknown or not less than the request's `below`.
+    /// Sends a keepalive, which tells a peer that its pieces will come.
+    ///
+    /// A piece that is still being downloaded gets `Busy` instead if its depth stays unknown or is not less than
+    /// the request's `below`, because waiting for it could form a cycle.
     pub(super) fn keep_alive(&mut self, id: IncomingId) {
         let (now, sending_since) = (self.cx.now, self.uploads.sending_since(id));
         let Some(request) = self.uploads.get_mut(id) else { return };
@@ -313,12 +323,14 @@ impl Scheduler {
                 }
             }
             let backoff = self.registries.backoff(self.catalog.origin(scope.object), now).unwrap_or(now).since(now);
-            // A stalled registry is failing too, and peers wait longer if several home nodes report that.
+            // The keepalive also says if the registry has stalled on these pieces or on those ahead of them, so that the peer waits longer instead
+            // of reading the same registry itself.
             let has_paused =
                 scope.places(waiting).chain(self.uploads.ahead_of(id)).any(|at| self.is_held_up(at, REGISTRY_LATE));
             let held_up = if has_paused { HELD_UP } else { 0 };
             let retry_after = u32::try_from(backoff.as_millis()).unwrap_or(u32::MAX).max(held_up);
-            // If this node cannot reach the registry, it omits the depth, so that the peer blames the wait on this node.
+            // If this node cannot connect to the registry, it omits the depth. The peer then counts the wait against this node instead of the
+            // registry, and turns to another source sooner.
             let is_cut_off = self.registries.is_out_of_reach(self.catalog.origin(scope.object), now);
             for (depth, mask) in by_depth {
                 let reads = depth == 0
@@ -360,8 +372,8 @@ impl Scheduler {
 
     /// Ends the request of a peer that has hung up.
     ///
-    /// A preheat hangs up when it pauses for a container start, so the prefetched pieces of a bulk transfer that have not begun are
-    /// dropped.
+    /// For a bulk transfer, the prefetch downloads that the peer waited for are dropped if no byte has arrived and nobody else needs them.
+    /// A preheat hangs up when it pauses for a container start, and those downloads would compete with that start.
     pub(super) fn disconnected(&mut self, id: IncomingId) {
         let request = self.uploads.get(id).filter(|request| self.is_bulk(request.scope.object));
         let awaited = Vec::from_iter(request.into_iter().flat_map(|request| request.scope.places(request.waiting())));
@@ -402,7 +414,8 @@ impl Scheduler {
         self.hand_over(scope.object.at(piece), scope.peer);
     }
 
-    /// Refers the last peers in the queue for a piece to its new holder, as long as that holder has much less to send than this node.
+    /// After a piece was uploaded to `holder`, refers other peers that are queued for it to that holder, beginning at the end of the queue.
+    /// This goes on as long as the holder has much less to send than this node.
     ///
     /// The home node of several groups would otherwise still be uploading when all other links are idle.
     fn hand_over(&mut self, at: Place, holder: Peer) {
@@ -421,7 +434,9 @@ impl Scheduler {
         }
     }
 
-    /// Aborts the uploads of a piece whose read broke off. Their receivers lose their connections, and queued requests wait again.
+    /// Aborts the uploads of a piece whose read from the registry broke off.
+    ///
+    /// The connections on which it was being sent are closed. Requests that were only queued for it go back to waiting for its download.
     pub(super) fn abort_uploads(&mut self, at: Place) {
         self.uploads.receivers(at).into_iter().for_each(|id| self.abort(id));
         self.uploads.dequeue(at).into_iter().for_each(|id| self.add_waiter(id, at));

@@ -1,4 +1,4 @@
-//! Stops asking the peers that the [`Clock`](crate::clock::Clock) finds slow, and returns to them when the registry is no alternative.
+//! Stops asking the peers that the [`Clock`](crate::clock::Clock) finds slow, and asks them again if the registry cannot supply the pieces either.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,11 +11,11 @@ use crate::rules::Rule;
 use crate::scheduler::Scheduler;
 use crate::view::Peer;
 
-/// At most one member in this many is passed over. If more seem slow, the cause is this node or the registry.
+/// At most one member in this many is passed over. If more seem slow, the likely cause is this node or the registry, and not those peers.
 const MEMBERS_PER_SLOW_PEER: usize = 4;
 
 impl Scheduler {
-    /// Starts the clock, which runs while a request to a peer or a read in place of a slow peer is open.
+    /// Starts the clock that times peers. It ticks while a request to a peer is open, or while this node has a read open and passes over any peer.
     pub(super) fn start_clock(&mut self) {
         self.clock.start(&mut self.cx, &mut self.peers);
     }
@@ -60,7 +60,7 @@ impl Scheduler {
         let object = request.scope.object;
         match request.wait(&self.cx, round_trip, self.peers.view().members().len()) {
             _ if self.is_unranged(object) => Wait::Usual,
-            // During a backoff this node could not read the registry in place of the peer.
+            // A peer that waits for the registry is not timed during a backoff, because this node could not read the registry in its place anyway.
             Wait::Upstream if self.is_in_backoff(object) => Wait::Usual,
             wait => wait,
         }
@@ -83,7 +83,8 @@ impl Scheduler {
         }
     }
 
-    /// Records bytes from a peer, or from this node's own read.
+    /// Records bytes that have arrived from a peer or, if `source` is this node, from its own read. They pay off the debt of their source, and count
+    /// in the decision to race a late peer.
     pub(super) fn credit(&mut self, source: Peer, object: Object, bytes: u32) {
         self.credit_race(object, bytes);
         self.clock.credit(&self.cx, &mut self.peers, source, bytes);
@@ -101,7 +102,8 @@ impl Scheduler {
         self.peers.lateness.pass_over(peer, is_bulk, now);
         self.cx.timing.discard_sample();
         self.directory.revoke_leases(&peer);
-        // Another peer that waits for a piece which only slow peers hold would pass it on no faster.
+        // Requests to other peers are cancelled too if those peers only relay a piece whose holders are all slow,
+        // because it would come no faster through them.
         let waits_behind_slow_peer = |request: &OutgoingRequest| {
             request.promise == Promise::Relaying
                 && request.receiving().is_none()
@@ -113,7 +115,7 @@ impl Scheduler {
         self.downloads.wake_all();
     }
 
-    /// Asks the slow holders of a piece again if the read in their place has got no bytes for about a second.
+    /// Asks the passed-over holders of a piece again if the registry read that replaced them has received no bytes for about a second.
     fn hedge_stuck_reads(&mut self) {
         let limit = RETRY + self.clock.patience(&self.cx);
         let stuck =
@@ -146,9 +148,9 @@ impl Scheduler {
         }
     }
 
-    /// Whether this node or a peer has to wait before it reads the registry of a blob again.
+    /// Whether a backoff from the registry of a blob is in force, be it this node's own or one that a peer has reported.
     pub(super) fn is_in_backoff(&self, object: Object) -> bool {
-        // Peers report a late registry as a backoff of 1 ms. That must not count here, so the backoff has to outlast a tick.
+        // Peers signal a registry that is merely late as a backoff of 1 ms. To exclude those, only a backoff that lasts beyond the next tick counts.
         self.registries.any_backoff(self.catalog.origin(object), self.cx.now + TICK).is_some()
     }
 

@@ -1,6 +1,6 @@
-//! Chooses the source of a piece: a known holder, else its home node, else the mirrors and the registry.
+//! Chooses the source of a piece: a known holder, else its home node, else the upstream mirrors (`[[mirror]]` entries) and the registry.
 //!
-//! Bytes of an untrusted mirror cannot be passed to peers, so each node asks such a mirror itself, before the home node.
+//! Bytes of an untrusted upstream mirror cannot be passed to peers, so each node asks such a mirror itself, before it asks the home node.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,13 +23,16 @@ use crate::view::{Homes, Peer};
 const REPLICA_CANDIDATES: usize = 4;
 /// A node that reads in place of the home node asks more peers, because no holder has reported to it.
 const TAKEOVER_CANDIDATES: usize = 32;
-/// A node that peers take for the home node acts as one after this many busy replies from its own home node.
+/// Peers may ask this node as the home node while it takes another node for the home.
+/// After this many `Busy` replies from that other node, this node acts as the home itself.
 const BUSY_UNTIL_STAND_IN: u32 = 2;
-/// The next home node is asked after this many busy replies, once half of the deadline has passed.
+/// The next home node in rank is asked after this many `Busy` replies from the current one, once half of `config.deadline` has passed.
 const BUSY_UNTIL_NEXT_HOME: u32 = 8;
-/// The next home node is also asked after this many busy replies that name no holder, which takes two seconds on any link.
+/// The next home node in rank is also asked after this many `Busy` replies that name no holder.
+/// Requests are repeated every 125 ms, so this takes about two seconds.
 const REFUSALS_UNTIL_NEXT_HOME: u32 = 16;
-/// A prefetch waits this many times longer than demand before it gives up on peers, because home nodes take turns to prefetch.
+/// A prefetch waits this many times longer than a demand download before it falls back to the registry.
+/// Home nodes take turns to prefetch, so long waits for them are normal.
 const PREFETCH_FALLBACK_FACTOR: u32 = 5;
 /// A backoff that only peers have reported delays a download for at most this long.
 const REPORTED_BACKOFF_TTL: Duration = Duration::from_secs(10);
@@ -39,21 +42,21 @@ const REPORTED_BACKOFF_TTL: Duration = Duration::from_secs(10);
 enum Plan {
     /// The peer is asked for the piece.
     Request(Peer, RequestMode),
-    /// The next mirror or the registry is read, and the candidates are asked for cached copies meanwhile.
+    /// The next upstream mirror or the registry is read, and any peers in `candidates` are asked for cached copies meanwhile.
     Read(UpstreamRead),
-    /// The next mirror or the registry is read because peers have made no progress.
+    /// The next upstream mirror or the registry is read because peers have made no progress.
     FallBack(UpstreamRead),
-    /// These peers are asked for cached copies before a mirror or the registry is read.
+    /// These peers are asked for cached copies before an upstream mirror or the registry is read.
     Search(Vec<Peer>),
     /// The registry is read, and the home node is asked meanwhile whether the piece has other readers.
     ReadSpeculatively(Origin, Credential, Peer),
     /// A waiting peer reads the piece, because this node has a bad route to the registry.
     Lease,
-    /// A waiting peer reads the piece, to find out whether this registry refuses only this node.
+    /// This node is in backoff, so it leases the piece to a waiting peer to find out whether the registry still serves other nodes.
     LeaseOnTrial(Origin),
     /// This node has no credential, so it leases the piece to a waiting peer that has one, if there is such a peer.
     ///
-    /// If `is_overdue` is set, this node's own readers have waited long enough, and get an error in either case.
+    /// If `is_overdue` is set, this node's own readers have waited too long, and get an error whether or not a peer takes the lease.
     SeekCredential {
         is_overdue: bool,
     },
@@ -154,7 +157,8 @@ impl Scheduler {
 
     fn read_beside_search(&mut self, at: Place, read: UpstreamRead, hedges: bool) {
         self.search(at, &read.candidates);
-        // A new home node waits for the answers of the candidates, because a registry that is nearer than they are would always win.
+        // A node that has just become a home node, and still awaits the reports of holders, does not read until the candidates have answered.
+        // Otherwise a nearby registry would always be faster than they are, and pieces that the cluster has would be read again.
         let has_lease = self.downloads.is(at, |download| download.lease_from().is_some());
         if read.candidates.is_empty() || hedges || has_lease || !self.peers.awaits_reports(&self.cx) {
             self.read(at, read.origin, read.credential);
@@ -175,7 +179,7 @@ impl Scheduler {
         }
     }
 
-    /// Decides what is to be done for a download. It returns `None` if the download has ended, or keeps its one source.
+    /// Decides what is to be done for a download. It returns `None` if the download has ended, or if it wants a second source and there is none.
     ///
     /// Planning emits no command and changes no download. It needs `&mut self` for cached rankings and for random choices.
     fn plan(&mut self, at: Place) -> Option<Plan> {
@@ -194,14 +198,14 @@ impl Scheduler {
         }
         let has_lease = download.lease_from().is_some() && !self.passes_lease_on(at);
         let must_read = download.accepts() == Accepts::RegistryOnly || self.is_alone(object) || has_lease;
-        // A download that seeks a second source already has a request open, and that request has timeouts of its own.
+        // A download that seeks a second source never counts as overdue, because its first request is still open and has timeouts of its own.
         let is_overdue = !hedges && self.is_overdue(object, download);
         if must_read {
             let candidates = self.candidates_under_lease(at);
             let plan = self.plan_read(at, candidates)?;
             return Some(if is_overdue { self.mark_fallback(at, plan) } else { plan });
         }
-        // A node gives up on its peers for only one registry read at a time, because all nodes may be late together.
+        // A node runs only one fallback read at a time. All nodes may be overdue at the same moment, and would otherwise flood the registry.
         if is_overdue && self.reads.fallbacks() == 0 {
             let plan = self.plan_takeover(at)?;
             if !plan.is_wait() {
@@ -258,7 +262,9 @@ impl Scheduler {
         }
     }
 
-    /// Whether this node has a lease for a piece that it cannot read itself. The home node of a zone then passes the lease on.
+    /// Whether this node has a lease for a piece but leaves the read to a peer, because it lacks a credential or has leased the piece on already.
+    ///
+    /// This happens to the home node of a zone, which gets the lease from the cluster's home node.
     fn passes_lease_on(&self, at: Place) -> bool {
         self.downloads.is(at, |download| download.lease_from().is_some())
             && (self.directory.is_leased(at, self.cx.now) || self.credential_for(at).is_none())
@@ -274,7 +280,7 @@ impl Scheduler {
         download.progress.is_overdue(self.fallback_after() * factor, self.cx.now)
     }
 
-    /// Marks the read of an overdue download as a fallback, unless this node would have read the piece in any case.
+    /// Marks the read of an overdue download as a fallback, unless reading is this node's task anyway: it has no peers, or is the first home node.
     fn mark_fallback(&mut self, at: Place, plan: Plan) -> Plan {
         match plan {
             Plan::Read(read) if self.has_peers() && !self.is_first_home(at) => Plan::FallBack(read),
@@ -282,7 +288,7 @@ impl Scheduler {
         }
     }
 
-    /// Whether a piece has local readers, and the registry's last word to each was a refusal.
+    /// Whether a piece has local readers, and the registry has refused all of them, so that none has a valid grant or a pending check.
     pub(super) fn are_readers_refused(&self, at: Place) -> bool {
         let is_revoked = |access| {
             self.credential_for(at).is_none()
@@ -292,9 +298,11 @@ impl Scheduler {
         self.downloads.is(at, Download::has_readers) && self.accesses(at).all(is_revoked)
     }
 
-    /// Plans a download whose readers the registry has refused. Only a peer's cached copy or another credential can help them.
+    /// Plans a download for which the registry has refused the credentials of all local readers.
     ///
-    /// If there is neither, the readers fail at once, because their callers may have other sources.
+    /// The piece may still come from a peer's cache, or be read with another credential. That bypasses no access check: a reader gets bytes only if
+    /// it was granted access, as it may have been before the refusal. If there is no such source, the readers fail at once, so that their callers
+    /// can try elsewhere.
     fn plan_refused(&mut self, at: Place) -> Option<Plan> {
         let plan = self.plan_takeover(at)?;
         Some(if plan.is_wait() && !self.can_be_read(at) { Plan::Fail(Failure::Refused) } else { plan })
@@ -305,21 +313,24 @@ impl Scheduler {
         self.credential_for(at).is_some() || self.has_credential(at) || self.directory.is_leased(at, self.cx.now)
     }
 
-    /// Returns how long a download may be without progress.
+    /// Returns how long a download may be without progress before it falls back to the registry.
     fn fallback_after(&self) -> Duration {
         self.cx.config.registry_fallback_after + self.cx.timing.message_slack(self.cx.now)
     }
 
-    /// Decides for a download that wants a second source and has no holder left to ask.
+    /// Plans a download that wants a second source because its first is late, and that has no holder left to ask.
     ///
-    /// The plan avoids the registry, because the slow peer has probably read the piece already.
+    /// The registry is read only if this node is the home node and its search for cached copies is late. In other cases the late peer has probably
+    /// read the piece already, and it would leave the registry twice.
     fn plan_hedge(&mut self, at: Place) -> Option<Plan> {
         let (is_home, homes) = (self.is_first_home(at), self.homes(at.object, at.group()));
         let download = self.downloads.get(at)?;
         if is_home && self.is_searching(download) {
-            // A late answer is usual on a new node, whose first request to a peer needs a handshake.
+            // A new home node goes on waiting for its search. Late answers are usual there, because its first
+            // request to each peer needs a handshake.
             let is_new = self.peers.awaits_reports(&self.cx);
-            // If the registry ignores ranges, a read would bring the whole blob again. The node that reads it is asked after the search.
+            // If the registry ignores ranges, a read would bring the whole blob again. The keeper, the one node
+            // that reads such a blob, is asked instead when the search has ended.
             let has_keeper = self.is_unranged(at.object) && self.keeper(at.object).is_some();
             return if is_new || has_keeper || self.directory.is_leased(at, self.cx.now) {
                 None
@@ -327,14 +338,15 @@ impl Scheduler {
                 self.plan_read(at, Vec::new())
             };
         }
-        // A holder may itself wait without success, and the home node knows others.
+        // If the request to a holder has stalled, that holder may itself be waiting in vain. The home node is
+        // then asked too, because it knows other holders.
         let first = self.requests.of(*download.sources().first()?)?;
         let home = self.peers.first_usable(&homes.zone, self.cx.now)?;
         let is_doubted = first.scope.mode == RequestMode::Holder && first.is_stalled(&self.cx);
         (is_doubted && self.is_untried(download, &home)).then_some(Plan::Request(home, RequestMode::NoReferral))
     }
 
-    /// Plans a read in place of the home node. Peers are first asked for a cached copy, so that only what none has is read.
+    /// Plans a read in place of the home node. Peers are first asked for a cached copy, so that the registry is read only if no peer has one.
     fn plan_takeover(&mut self, at: Place) -> Option<Plan> {
         let (homes, download) = (self.homes(at.object, at.group()), self.downloads.get(at)?);
         let mut candidates = Vec::new();
@@ -360,7 +372,8 @@ impl Scheduler {
 
     fn plan_home_request(&mut self, at: Place, home: Peer) -> Option<Plan> {
         let (download, now) = (self.downloads.get(at)?, self.cx.now);
-        // The mode `NoReferral` also keeps a node whose registry reads have failed from getting a lease.
+        // A node whose own reads of this piece have failed also uses `NoReferral`, so that the home node supplies
+        // the data instead of offering a lease.
         if download.refuses_referrals() || download.attempts.registry_failures > 0 {
             return Some(Plan::Request(home, RequestMode::NoReferral));
         }
@@ -371,9 +384,9 @@ impl Scheduler {
             && is_new
             && download.urgency() == Urgency::Demand
             && !download.for_peers
-            // The reads of a bulk transfer need the permission of the home node.
+            // A bulk transfer does not read before the home node has answered, because home nodes limit the number of such reads in the cluster.
             && !self.bulk.is_wide(at.object, now)
-            // A home node gives no lease to a busy node, and would read the piece too.
+            // This node must be idle. The home node gives no lease to a busy node but reads the piece itself, so the piece would be read twice.
             && self.stated_backlog(at.object, RequestMode::Home) == 0
             && !self.is_unranged(at.object)
             && self.can_take_lease(at)
@@ -384,7 +397,7 @@ impl Scheduler {
         Some(Plan::Request(home, RequestMode::Home))
     }
 
-    /// Decides with which credential a mirror or the registry is read, and whether the read may begin now.
+    /// Decides with which credential an upstream mirror or the registry is read, and whether the read may begin now.
     fn plan_read(&mut self, at: Place, candidates: Vec<Peer>) -> Option<Plan> {
         let (download, now) = (self.downloads.get(at)?, self.cx.now);
         let (credential, origin) = self.credential_for(at).unzip();
@@ -394,7 +407,8 @@ impl Scheduler {
         }
         let provenance = Provenance::of(download.next_upstream(&self.cx.config), &self.cx.config);
         if !provenance.is_trusted() && self.known_size(&at.object).is_none() {
-            // The reader's authorization check will bring the blob's size, and wake the download.
+            // An untrusted mirror is not believed about the blob's size, so the read waits until the size is known.
+            // The reader's authorization check will bring it, and wake the download.
             return Some(Plan::Wait(now + RETRY));
         } else if let Some(credential) = credential.filter(|_| provenance != Provenance::Registry) {
             return Some(Plan::Read(UpstreamRead { origin, credential, candidates }));
@@ -402,7 +416,8 @@ impl Scheduler {
         if self.registries.has_bad_route(&origin, now) && self.can_leave_to_waiter(at) {
             return Some(Plan::Lease);
         }
-        // A limit by address or a broken proxy concerns this node alone, so a peer may succeed during its backoff.
+        // This node's backoff may have a cause that concerns no other node, such as a rate limit for its IP address or a broken proxy.
+        // So a waiting peer gets a lease to try the registry meanwhile.
         let has_trial_lease = self.registries.has_trial_lease(&origin, now) && download.urgency() == Urgency::Demand;
         if has_trial_lease && self.can_leave_to_waiter(at) {
             return Some(Plan::LeaseOnTrial(origin));
@@ -488,7 +503,9 @@ impl Scheduler {
         Some(listed)
     }
 
-    /// Returns when a busy holder or a lease holder can be asked. A home node waits for them rather than read a piece twice.
+    /// Returns when a busy holder or a lease holder can next be asked for a piece, or `None` if there is neither.
+    ///
+    /// A home node waits until then, so that the piece is not read from the registry a second time.
     fn holder_available_at(&mut self, at: Place) -> Option<Time> {
         let soon = self.cx.now + BUSY_RETRY;
         let leased = self.directory.live_leases(at.object, at.group(), self.cx.now).has(at.piece);
@@ -505,7 +522,8 @@ impl Scheduler {
     fn find_home(&mut self, at: Place) -> Option<HomeLookup> {
         let (now, is_unranged) = (self.cx.now, self.is_unranged(at.object));
         let keeper = is_unranged.then(|| self.keeper(at.object)).flatten();
-        // If peers take this node for the home node while its own home node stays busy, their view is as good as this node's.
+        // Peers may ask this node as the home node while the home node in its own view keeps answering `Busy`.
+        // Their member list is as likely to be right as this node's, so it then acts as the home itself.
         let download = self.downloads.get(at)?;
         let stands_in = download.attempts.home_busy >= BUSY_UNTIL_STAND_IN
             && download.progress.elapsed(now) >= self.cx.timing.message_slack(now)
@@ -527,7 +545,8 @@ impl Scheduler {
 
     fn ranked_home(&self, at: Place, download: &Download, homes: &Homes) -> HomeLookup {
         let (now, me) = (self.cx.now, self.peers.me);
-        // A busy home node remains the home node for a limited time, because the next one would read the registry again.
+        // A busy home node is skipped only after many `Busy` replies, because the next one in rank would read the
+        // same pieces from the registry again.
         let skips_busy = download.attempts.home_busy >= BUSY_UNTIL_NEXT_HOME
             && download.progress.elapsed(now) >= self.cx.adaptive_timeout(self.cx.config.deadline / 2);
         let skips_busy = skips_busy || download.attempts.home_refusals >= REFUSALS_UNTIL_NEXT_HOME;
@@ -550,13 +569,15 @@ impl Scheduler {
         above.find(|peer| self.is_untried(download, peer)).map_or(HomeLookup::ThisNode, HomeLookup::Peer)
     }
 
-    /// Whether this node finds the home node of a piece slow.
+    /// Whether this node has passed over the home node of a piece as too slow.
     pub(super) fn passes_home_over(&mut self, at: Place) -> bool {
         let homes = self.homes(at.object, at.group());
         homes.zone.first().is_some_and(|home| self.peers.lateness.is_passed_over(home, self.cx.now))
     }
 
-    /// Returns the peers that a lease holder asks for replicas, because not all holders have reported to the node that gave the lease.
+    /// Returns the peers that this node asks for cached copies while it reads a piece under a lease.
+    ///
+    /// It asks only if the lease came from a new member or from a substitute for a slow home node, because holders may not have reported to those.
     fn candidates_under_lease(&mut self, at: Place) -> Vec<Peer> {
         let unsearched = self
             .downloads
@@ -569,7 +590,8 @@ impl Scheduler {
         self.replica_candidates(at).into_iter().filter(|peer| *peer != lessor).collect()
     }
 
-    /// Whether this node brings a piece into its zone, because no usable node of the zone ranks before it.
+    /// Whether this node is the home node of its zone for a piece, because no usable node of the zone ranks before it.
+    /// Only that node may ask holders in other zones.
     fn is_zone_home(&mut self, at: Place) -> bool {
         let homes = self.homes(at.object, at.group());
         self.peers.first_usable(&homes.zone, self.cx.now).is_none()
@@ -592,7 +614,7 @@ impl Scheduler {
 
     /// Returns the peers that may hold a piece without having reported it.
     ///
-    /// These are other home nodes, the peers with most of the blob, and peers whose summaries name the blob.
+    /// These are other home nodes, the peers that hold the most pieces of the blob, and peers whose broadcast summaries list the blob as cached.
     fn replica_candidates(&mut self, at: Place) -> Vec<Peer> {
         let mut found = Vec::new();
         if self.is_settled_home(at) && self.directory.claimants(at.object).next().is_none() {

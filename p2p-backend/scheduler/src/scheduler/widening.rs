@@ -1,6 +1,7 @@
 //! Lets bulk transfers exceed the windows, because a request that waits for the registry loads no link.
 //!
-//! These requests are bounded instead by the reader's own window, the connections to a peer, and each home node's share of the reads.
+//! Three other limits bound these requests: how many pieces the reader wants at once, the connections to each
+//! peer, and each home node's share of the cluster's registry reads.
 
 use std::time::Duration;
 
@@ -14,31 +15,37 @@ use crate::scheduler::Scheduler;
 use crate::time::Time;
 use crate::view::Peer;
 
-/// All home nodes of a cluster together admit this many groups of bulk transfers at once.
+/// All home nodes of a cluster together fetch at most this many groups of pieces for bulk transfers at once. Each gets an equal share.
 const CLUSTER_READS: usize = 512;
-/// Each home node admits at least this many groups, or the groups of a single reader would collide by chance in a large cluster.
+/// Each home node admits at least this many groups, however small its share of `CLUSTER_READS` is in a large cluster.
+/// Otherwise even a single reader would be refused whenever a few of its groups happen to have the same home node.
 const MIN_HOME_READS: usize = 4;
 /// A bulk transfer has at most this many requests at one peer, which leaves two of the eight connections for container starts.
 const MAX_PEER_REQUESTS: usize = 6;
-/// A refused read is repeated for this long after the start of a transfer, because its other reads may have caused the refusal.
+/// A read that the registry refuses is repeated during this time after the start of a bulk transfer, because the
+/// transfer's many other reads may have caused the refusal.
 const SERVING: Duration = Duration::from_secs(5);
-/// A refused read is also repeated for this long after the registry's last bytes, because one long download would survive such an outage.
+/// A refused read is also repeated for this long after the registry last sent bytes.
+/// A single long download would not notice a short time in which new requests fail, and a transfer in many reads should survive it too.
 const OUTAGE: Duration = Duration::from_secs(30);
-/// An ordinary caller on a node without peers has this many reads open.
+/// An ordinary caller on a node without peers has this many reads open. A bulk transfer is never throttled to fewer.
 const USUAL_READS: usize = 2;
-/// On a link that brings a piece in less than this time (2 Gbit/s), only complete pieces are sent.
+/// If a piece is uploaded in less than this time (2 Gbit/s), a bulk transfer sends pieces only when they are complete, and does not stream them to
+/// peers while they arrive from the registry.
 const FAST_PIECE: Duration = Duration::from_millis(4);
 /// A read waits this long after a refusal without `Retry-After`.
 const PAUSE: Duration = Duration::from_millis(250);
 
 impl Scheduler {
-    /// Sets which limits bulk transfers must not exceed.
+    /// Sets which limits apply to bulk transfers too, because the operator has configured them explicitly.
     #[doc(hidden)]
     pub fn fix_limits(&mut self, fixed: FixedLimits) {
         self.bulk.fixed = fixed;
     }
 
-    /// Sets whether a local reader reads a blob in bulk, adapting how much it wants to the link. The driver repeats this with each want.
+    /// Sets whether a local reader reads a blob in bulk, which means that it adapts the number of pieces that it wants to the speed of the link.
+    ///
+    /// The mark expires, so the driver repeats this call whenever the reader wants more pieces.
     pub fn set_bulk(&mut self, now: Time, object: Object, is_bulk: bool) {
         if is_bulk && Rule::Widening.holds() {
             self.bulk.mark_own(object, now);
@@ -67,9 +74,9 @@ impl Scheduler {
         self.bulk.is_throttled(object, self.cx.now) || self.is_in_backoff(object)
     }
 
-    /// Requests each new piece without a known holder once, even if pieces from holders fill the window.
+    /// In a bulk transfer, requests each newly wanted piece that has no known holder once, even if requests to holders fill the blob's window.
     ///
-    /// Otherwise the registry would be idle while peers exchange pieces, and then the links between peers would be.
+    /// Otherwise the registry would be idle while peers exchange the pieces they have, and the peers' links would be idle while the next are read.
     pub(super) fn advance_frontier(&mut self, object: Object) {
         if !self.bulk.is_wide(object, self.cx.now) || self.is_disk_behind || !Rule::Frontier.holds() {
             return;
@@ -112,7 +119,7 @@ impl Scheduler {
             || first.readers().any(|id| other.readers().any(|theirs| theirs == id))
     }
 
-    /// Whether a piece ahead of a bulk reader has to wait for a read or a connection.
+    /// Whether a piece that a bulk reader wants ahead has to wait, because too many reads are open or too many requests are open at its home node.
     pub(super) fn exceeds_bulk_limits(&mut self, at: Place) -> bool {
         if self.directory.holders(at).next().is_some() {
             return false;
@@ -124,7 +131,7 @@ impl Scheduler {
         home.is_some_and(|home| self.lacks_connection(at.object, home))
     }
 
-    /// Whether no further request of a bulk transfer may wait at a peer.
+    /// Whether a bulk transfer may send no further request to a peer, because `MAX_PEER_REQUESTS` requests are open there already.
     pub(super) fn lacks_connection(&self, object: Object, peer: Peer) -> bool {
         self.bulk.is_wide(object, self.cx.now)
             && self.requests.iter().filter(|request| request.scope.peer == peer).count() >= MAX_PEER_REQUESTS
@@ -132,12 +139,14 @@ impl Scheduler {
 
     /// Whether peers get the pieces of a blob only when they are complete.
     ///
-    /// On a fast link, an upload at the speed of one connection to the registry would hold up dozens of others.
+    /// A piece that is streamed while it is read goes out only as fast as one connection to the registry delivers it.
+    /// On a fast link, dozens of complete pieces could be uploaded in that time.
     pub(super) fn sends_only_complete(&self, object: Object) -> bool {
         Rule::WholePieces.holds() && self.is_bulk(object) && self.peers.health.piece_time() < FAST_PIECE
     }
 
-    /// Admits a bulk request and returns true, unless it needs a read beyond this home node's share of the cluster's reads.
+    /// Decides whether this home node accepts a bulk request. It refuses only one that needs a new registry read
+    /// while this node's share of `CLUSTER_READS` is in use.
     pub(super) fn admit_bulk(&mut self, scope: Scope, missing: Mask) -> bool {
         let now = self.cx.now;
         let is_coming = |at: Place| self.downloads.get(at).is_some() || self.directory.is_leased(at, now);

@@ -13,19 +13,22 @@ use crate::scheduler::Scheduler;
 use crate::sole_reader::RECENT;
 use crate::view::Peer;
 
-/// A node requests no more than it can receive within this time.
+/// A blob's window is no larger than the number of pieces that this node can receive within this time, unless that is below the minimum.
 const WINDOW_TIME: Duration = Duration::from_millis(150);
 /// The smallest window of a blob, in pieces. With fewer, the link is idle whenever a source is busy.
 ///
 /// Prefetch gets half of this, which leaves room for demand.
 const MIN_WINDOW: usize = 4;
-/// While a node has fewer than this many requests, it may exceed a blob's window to ask peers that it asks for nothing else.
+/// While a node has fewer than this many requests open, it may exceed a blob's window to ask a peer at which it has no request open.
 const SPREAD_REQUESTS: usize = 7;
-/// The largest cluster in which unused peers are asked beyond the window. In a larger one, doing so only adds messages.
+/// Only in a cluster of up to this many members does a node exceed a blob's window to ask a peer at which it has no request open.
+/// In a larger cluster, doing so only adds messages.
 const SPREAD_MEMBERS: usize = 16;
-/// If a piece arrives in less than this time, a bulk transfer has twice the window, because the request takes almost as long.
+/// If a piece arrives in less than this time, a bulk transfer gets twice the window.
+/// The round trip of a request then takes almost as long as the piece, so more requests are needed to keep the link busy.
 const ROUND_TRIP_PIECE: Duration = Duration::from_millis(1);
-/// Once this many pieces of a bulk transfer have found no room, only the pressing ones among its hundreds of others are examined.
+/// A bulk transfer may have hundreds of queued pieces. To save time, once this many have found no room in one round of scheduling, the round skips
+/// the other pieces that only wait for the window.
 const MAX_HELD_BACK: usize = 32;
 
 impl Scheduler {
@@ -55,7 +58,8 @@ impl Scheduler {
                 } else {
                     is_bulk && self.exceeds_bulk_limits(at)
                 };
-            // A timer is needed if other blobs occupy the connections, because the ends of their requests do not wake this blob.
+            // A blob with no download in progress needs a timer to try again. Other blobs occupy the connections,
+            // and the end of their requests does not wake this blob.
             if lacks_room && self.downloads.fetching(object, Urgency::Prefetch) == 0 {
                 self.cx.set_timer(now + BUSY_RETRY, Timer::Retry(object));
             }
@@ -84,7 +88,9 @@ impl Scheduler {
         self.advance_frontier(object);
     }
 
-    /// Sets whether too many pieces wait in memory for the disk. Peers cannot be slowed like a registry, so fewer pieces are requested.
+    /// Sets whether too many received pieces wait in memory for the disk.
+    ///
+    /// While they do, only pieces that peers depend on are newly fetched, because a peer's response cannot be slowed down as a registry's can.
     pub fn set_disk_behind(&mut self, is_behind: bool) {
         if std::mem::replace(&mut self.is_disk_behind, is_behind) && !is_behind {
             self.downloads.wake_all();
@@ -105,7 +111,7 @@ impl Scheduler {
 
     /// Whether a piece may exceed the node's window because a reader needs it next.
     ///
-    /// A few blobs of a slow origin can fill that window, and must not stop the readers of other blobs.
+    /// Without this exception, a few blobs of a slow origin could fill the node's window and stop the readers of all other blobs.
     fn overtakes(&self, at: Place) -> bool {
         Rule::Overtaking.holds()
             && self.downloads.is_next(at)
@@ -113,13 +119,13 @@ impl Scheduler {
             && self.requests.in_use(&self.reads, Urgency::Demand) < 2 * self.cx.config.node_window
     }
 
-    /// Whether a piece can come from a peer that this node asks for nothing else.
+    /// Whether a piece may exceed its blob's window because it can come from a peer at which this node has no request open.
     ///
     /// Nodes that all read in order fill their windows at the same few peers, while the links of the others are idle.
     fn has_unused_source(&mut self, at: Place, urgency: Urgency) -> bool {
         let now = self.cx.now;
         let spreads = Rule::Spreading.holds() && self.peers.view().members().len() <= SPREAD_MEMBERS
-            // On faster links the window moves on soon enough.
+            // Only slow links need this. On a faster link, the requests in the window end soon enough to make room for other peers.
             && self.cx.timing.is_measured()
             && self.cx.timing.pace() * SPREAD_REQUESTS as u32 > WINDOW_TIME
             && self.requests.in_use(&self.reads, urgency) < SPREAD_REQUESTS
