@@ -16,7 +16,7 @@ use super::identity::Identity;
 use super::layout::Layout;
 use super::state::{ChunkState, Slot};
 
-/// Tells a prefetch that a reader waits for it.
+/// Tells a prefetch that a reader waits for one of the chunks that it has claimed, so that the prefetch hurries or gives way.
 #[derive(Debug, Clone)]
 pub(crate) struct DemandSignal {
     awaited: CancellationToken,
@@ -30,18 +30,18 @@ impl Default for DemandSignal {
 }
 
 impl DemandSignal {
-    /// `priority` is that of the request at a mirror.
+    /// `priority` is the priority that the fetch's request has at the mirror. A reader that waits for the fetch raises it.
     pub(crate) fn new(priority: Priority) -> Self {
         Self { awaited: CancellationToken::new(), priority }
     }
 
-    /// Completes when a reader waits.
+    /// Completes as soon as a reader has signaled that it waits for one of the fetch's chunks.
     pub(crate) async fn raised(&self) {
         self.awaited.cancelled().await;
     }
 }
 
-/// A waiter's handle to a claimed chunk.
+/// With this handle a reader waits for a chunk that another fetch has claimed. The wait also ends if that fetch fails.
 #[derive(Debug, Clone)]
 pub(crate) struct InflightChunk {
     outcome: watch::Receiver<Option<Bytes>>,
@@ -49,18 +49,18 @@ pub(crate) struct InflightChunk {
 }
 
 impl InflightChunk {
-    /// Tells the claim's holder that a reader waits.
+    /// Tells the fetch that has claimed the chunk that a reader waits. A prefetch then has a short time to finish, or loses its claims to the reader.
     pub(crate) fn raise(&self) {
         self.signal.awaited.cancel();
         self.raise_priority();
     }
 
-    /// Raises the priority at a mirror, without starting the takeover timer.
+    /// Raises the priority of the fetch's request at the mirror. Unlike [`Self::raise`], it sets a prefetch no time limit for giving up its claims.
     pub(crate) fn raise_priority(&self) {
         self.signal.priority.raise();
     }
 
-    /// Returns the plain bytes, or `None` if the claim was dropped without them.
+    /// Waits for the chunk's uncompressed bytes. Returns `None` if the claim was dropped without them, so that the caller can claim the chunk.
     pub(crate) async fn wait(mut self) -> Option<Bytes> {
         if self.outcome.borrow().is_none() {
             self.outcome.changed().await.ok()?;
@@ -69,12 +69,13 @@ impl InflightChunk {
     }
 }
 
-/// A waiter's handle to a chunk, whichever claim will fill it. Unlike a claim, it keeps nobody from fetching the chunk.
+/// With this handle a reader waits until any claim, present or future, delivers a chunk. The wait goes on if a fetch fails.
+/// Unlike a claim, the handle keeps nobody from fetching the chunk.
 #[derive(Debug)]
 pub(crate) struct ExpectedChunk(watch::Receiver<Option<Bytes>>);
 
 impl ExpectedChunk {
-    /// Returns the plain bytes, or `None` if the blob's cache was closed.
+    /// Waits for the chunk's uncompressed bytes. Returns `None` if the blob's cache was dropped before they came.
     pub(crate) async fn wait(mut self) -> Option<Bytes> {
         self.0.wait_for(Option::is_some).await.ok()?.clone()
     }
@@ -83,17 +84,18 @@ impl ExpectedChunk {
 /// The claims on the chunks of one cache file.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
-    /// The key is the chunk's plain offset. The entry of a chunk whose waiters have left may stay until its next claim ends.
+    /// The key is the chunk's offset in the uncompressed blob.
+    /// An entry is removed only when a claim ends, so one whose waiters have left may stay until the chunk has been claimed again.
     entries: Mutex<HashMap<u64, Entry>>,
 }
 
-/// A chunk that is claimed or expected.
+/// The state of a chunk that a fetch has claimed, or for which a reader waits with an [`ExpectedChunk`].
 #[derive(Debug, Default)]
 struct Entry {
     outcome: watch::Sender<Option<Bytes>>,
-    /// The signal of the claim, if the chunk is claimed.
+    /// Waiting readers use this signal to hurry the fetch that has claimed the chunk. It is `None` while the chunk is not claimed.
     signal: Option<DemandSignal>,
-    /// This identifies the current claim, because one that was taken over still exists.
+    /// The current [`Claim`] has a clone of this pointer. A claim that was taken over has an older one, and so learns that it must not write.
     holder: Arc<()>,
 }
 
@@ -121,7 +123,7 @@ impl Claims {
 
     pub(super) fn claim(self: &Arc<Self>, layout: &Arc<Layout>, at: usize, signal: &DemandSignal) -> ClaimResult {
         let slot = layout.slot(at);
-        // Most calls end here, without the lock.
+        // Most chunks are cached already, so this first check avoids the lock. It is repeated under the lock.
         if slot.state() == ChunkState::Ready {
             return ClaimResult::Ready;
         }
@@ -166,7 +168,7 @@ impl Claims {
         Claim { claims: self.clone(), layout: layout.clone(), at, holder: entry.holder.clone(), final_state }
     }
 
-    /// Joins the waiters of a chunk, whether or not it is claimed. Returns `None` if the chunk is ready.
+    /// Returns a handle that waits for a chunk's bytes without claiming the chunk. Returns `None` if the chunk is cached and ready to be read.
     pub(super) fn expect(&self, layout: &Layout, at: usize) -> Option<ExpectedChunk> {
         let mut entries = self.lock();
         if layout.slot(at).state() == ChunkState::Ready {
@@ -180,7 +182,7 @@ impl Claims {
         self.lock().values().any(Entry::is_awaited)
     }
 
-    /// Sets a cached chunk to `now`; leaves absent and claimed ones alone.
+    /// Gives a cached chunk the state `now`, because its bytes in the cache file are gone or in doubt. Absent and claimed chunks keep their state.
     pub(super) fn mark_lost(&self, slot: &Slot, now: ChunkState) {
         let _entries = self.lock();
         if matches!(slot.state(), ChunkState::Ready | ChunkState::Unverified) {
@@ -188,7 +190,7 @@ impl Claims {
         }
     }
 
-    /// Sets an absent chunk to `now`.
+    /// Gives an absent chunk the state `now`, because the cache file turns out to have it. Any other chunk keeps its state.
     pub(super) fn mark_found(&self, slot: &Slot, now: ChunkState) {
         let _entries = self.lock();
         if slot.state() == ChunkState::Absent {
@@ -241,17 +243,18 @@ impl Claim {
         self.entry(&mut self.claims.lock()).is_some_and(|entry| entry.is_awaited())
     }
 
-    /// Returns whether the cache file may hold the chunk already.
+    /// Returns whether the cache file may have the chunk already, so that checking those bytes against the digest may save the fetch.
     pub(crate) fn is_unverified(&self) -> bool {
         self.final_state == ChunkState::Unverified
     }
 
-    /// Records that the cache file's bytes failed verification.
+    /// Records that the cache file's bytes failed verification, so that the chunk becomes absent if this claim is dropped.
     pub(super) fn mark_absent(&mut self) {
         self.final_state = ChunkState::Absent;
     }
 
-    /// Hands verified bytes to the waiters, after which nobody can take the claim over. Returns `false` if somebody already has.
+    /// Hands verified bytes to the waiting readers, after which nobody can take the claim over.
+    /// Returns `false`, and hands over nothing, if the claim has been taken over already.
     #[must_use = "a claim that was taken over must not write"]
     pub(super) fn publish(&self, bytes: Bytes) -> bool {
         let mut entries = self.claims.lock();
@@ -260,7 +263,7 @@ impl Claim {
         true
     }
 
-    /// Marks the chunk ready.
+    /// Ends the claim and marks the chunk as ready, so that reads take it from the cache file.
     pub(super) fn commit(mut self) {
         self.final_state = ChunkState::Ready;
     }
@@ -272,7 +275,8 @@ impl Drop for Claim {
         let Some(entry) = self.entry(&mut entries) else { return };
         self.layout.slot(self.at).set(self.final_state);
         if entry.is_awaited() {
-            // The waiters of this claim wake and claim the chunk themselves. Those that expect the chunk go on waiting.
+            // The claim ends without bytes. Sending `None` wakes the readers in `InflightChunk::wait`, which then claim the chunk themselves.
+            // The entry is kept for the readers in `ExpectedChunk::wait`, which ignore `None` and wait for a later claim.
             entry.signal = None;
             entry.outcome.send_replace(None);
         } else {

@@ -1,7 +1,7 @@
 //! Gets the chunks of a lost or damaged blob from an equivalent layer, such as the same tar in another gzip stream.
 //!
-//! That layer has no index. So one *pass* streams it, recognizes chunks by their digests, and completes their claims, as a fetch
-//! would. A layer that is not what its image claims costs time, and changes no byte.
+//! Where each chunk is in that layer is unknown. So a *pass* streams the layer from its start, recognizes chunks by their digests, and
+//! caches them as a fetch would. A layer with other contents than its image states only wastes time, because no digest matches.
 
 use std::collections::HashMap;
 use std::io::{self, BufRead, Read};
@@ -28,19 +28,20 @@ use super::layer::LayerChunks;
 use super::transfer::{FetchContext, blocking};
 use crate::cache::{CachedBlob, ChunkBytes, ChunkState, Fill, Stored};
 
-/// One request asks for this many stored bytes.
+/// An equivalent layer is downloaded in requests of this many bytes, as the registry stores them.
 const REQUEST: u64 = 4 << 20;
-/// A request that fails midway is halved, down to this: the link may be too slow for its deadline.
+/// A request that fails midway is repeated at half its length, down to this one, because the link may be too slow to finish it by the deadline.
 const MIN_REQUEST: u64 = 256 << 10;
-/// Deflate cannot compress by more than this factor, which bounds the size of an honest layer.
+/// Deflate cannot compress by more than this factor. A pass unpacks no more than the lost blob could expand to, which stops a decompression bomb.
 const MAX_RATIO: u64 = 1032;
-/// A tar may have this many bytes of headers and padding beyond the data of its blob.
+/// A pass unpacks this many bytes beyond the limit of [`MAX_RATIO`], because a tar has headers and padding that the lost blob may lack.
 const MAX_OVERHEAD: u64 = 1 << 30;
-/// A fetch that takes this long is checked for a lost blob. Its route has looked up the equivalent layers by then.
+/// When a fetch has taken this long, nydusd tests whether the registry has lost the blob.
+/// The test needs the list of equivalent layers, which the stalled fetch has looked up by then.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Without room in the cache, a pass keeps its position this long for the next read.
+/// If the cache has no room, a pass over an equivalent layer pauses while no read waits for a chunk. It ends after a pause of this length.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a layer that had none of the missing chunks is left alone. Each failing read would stream it otherwise.
+/// An equivalent layer that had none of the missing chunks is not read again for this long. Each failing read would stream it otherwise.
 const USELESS_FOR: Duration = Duration::from_secs(60);
 
 /// The reason why chunks cannot be fetched, which decides where an equivalent layer may be read.
@@ -48,20 +49,20 @@ const USELESS_FOR: Duration = Duration::from_secs(60);
 enum Loss {
     /// The blob is missing or damaged, so any equivalent layer will do.
     Blob,
-    /// The registry fails or is slow, so it must not be asked for whole layers as well.
+    /// The registry fails or is slow, so it must not be asked for whole layers as well. Only equivalent layers at other hosts are read.
     Host,
 }
 
-/// The state of the passes for one blob of one image.
+/// The state that the readers of one blob of one image share with its passes. A pass streams equivalent layers to find the blob's chunks.
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
-    /// This is cancelled when the latest pass has ended.
+    /// This token is canceled when the latest pass over the equivalent layers has ended. It is `None` before the first pass.
     ended: Mutex<Option<CancellationToken>>,
-    /// This wakes a pass that has paused for lack of readers.
+    /// This wakes a pass that has paused because the cache has no room and no read was waiting for a chunk.
     new_reader: Notify,
-    /// The time at which a pass last received or decoded bytes.
+    /// The time at which a pass last received or decoded bytes of an equivalent layer. Reads do not time out while it advances.
     progress: Mutex<Option<Instant>>,
-    /// The layers that are left alone for [`USELESS_FOR`], by their place and digest.
+    /// When each equivalent layer, named by its location and digest, turned out to have no missing chunk. It is skipped for [`USELESS_FOR`].
     useless: Mutex<HashMap<(String, BlobId), Instant>>,
 }
 
@@ -76,12 +77,13 @@ impl Recovery {
 }
 
 impl Fetcher {
-    /// Returns when a pass last advanced, which restarts the deadlines of the blob's reads.
+    /// Returns when a pass over an equivalent layer last advanced. A pass may take long, so the deadlines of the blob's reads count from then.
     pub(crate) fn recovery_progress(&self) -> Option<Instant> {
         *lock(&self.recovery.progress)
     }
 
-    /// Runs beside a reader's fetch of `chunks`, and returns them if that takes long and an equivalent layer has them.
+    /// Runs beside a reader's fetch of `chunks`. If that fetch takes long, this gets the chunks from an equivalent layer and returns them.
+    /// It never completes if no such layer has them.
     pub(super) async fn recover_if_stalled(self: &Arc<Self>, cached: &CachedBlob, chunks: Range<usize>) -> ChunkBytes {
         if self.recovery.is_running()
             && let Some(recovered) = self.recover(cached, chunks.clone(), Loss::Host).await
@@ -91,7 +93,7 @@ impl Fetcher {
         let halfway = self.context.deadline / 2;
         let if_lost = async {
             let mut pause = STALL_TIMEOUT.min(halfway);
-            // While broken answers keep coming, the route looks up the equivalents late.
+            // The test is repeated, because a fetch that keeps getting broken answers looks up the equivalent layers only later.
             loop {
                 tokio::time::sleep(pause).await;
                 if let Some(recovered) = self.recover_if_lost(cached, chunks.clone()).await {
@@ -120,7 +122,7 @@ impl Fetcher {
     ) -> Option<ChunkBytes> {
         let last = match error {
             ReadError::Unavailable { last, .. } => last,
-            // The corrupt chunk was another one of the same gzip segment.
+            // All wanted chunks are cached, so the corrupt one was another chunk that was fetched with them from the same gzip segment.
             ReadError::Corrupt { .. } if chunks.clone().all(|at| cached.state(at) == ChunkState::Ready) => {
                 return Some(ChunkBytes::new());
             }
@@ -132,7 +134,7 @@ impl Fetcher {
         }
         if urgency == Urgency::Demand {
             let recovered = self.recover(cached, chunks.clone(), Loss::Host).await;
-            // A read that has stalled has tested the blob already.
+            // A fetch that reached its deadline ran long enough for `recover_if_stalled` to test whether the blob is lost. That is not repeated.
             if recovered.is_some() || matches!(**last, SourceError::Deadline { .. }) {
                 return recovered;
             }
@@ -140,10 +142,10 @@ impl Fetcher {
         self.recover_if_lost(cached, chunks).await
     }
 
-    /// Recovers `chunks` if a test shows that the blob is lost.
+    /// Gets `chunks` from an equivalent layer if test requests show that the registry has lost the blob or cannot send it.
     ///
-    /// A fetch does not always reveal a loss: a damaged blob looks like an outage, and in a closed network one host lacks the blob
-    /// and the next never answers.
+    /// The error of a fetch does not always reveal a loss. A damaged blob looks like an outage. And in a network without Internet access,
+    /// the local host may lack the blob while the public registry behind it never answers, which looks like a timeout.
     async fn recover_if_lost(self: &Arc<Self>, cached: &CachedBlob, chunks: Range<usize>) -> Option<ChunkBytes> {
         if self.source.equivalents(self.id()).is_empty() {
             return None;
@@ -158,20 +160,20 @@ impl Fetcher {
         self.recover(cached, chunks, Loss::Blob).await
     }
 
-    /// Returns those of `chunks` that are not ready; `None` if no equivalent layer gives them.
+    /// Gets those of `chunks` that are not cached from an equivalent layer, and returns their bytes. Returns `None` if any of them is not found.
     async fn recover(self: &Arc<Self>, cached: &CachedBlob, chunks: Range<usize>, loss: Loss) -> Option<ChunkBytes> {
         let mut sources = self.source.equivalents(self.id());
         sources.retain(|source| loss == Loss::Blob || source.is_elsewhere);
         if sources.is_empty() && !self.recovery.is_running() {
             return None;
         }
-        // Any layer of an image may be the original of a converted blob.
+        // Any layer of the original image may be the one from which the blob was converted. The closest in size is the likeliest, and is read first.
         sources.sort_by_key(|source| source.layer.size.abs_diff(self.info.stored_size));
         let mut expected = Vec::new();
         for at in chunks {
             let Some(chunk) = cached.expect(at) else { continue };
             expected.push(chunk.wait().map(move |bytes| bytes.map(|bytes| (at, bytes)).ok_or(())));
-            // Without room in the cache, a pass that is past this chunk has left it in memory.
+            // If the cache had no room, a pass may have put this chunk into memory already. Restoring it from there ends the wait that was just begun.
             if cached.is_in_memory(at)
                 && let Some(claim) = cached.take_over(at)
             {
@@ -181,7 +183,7 @@ impl Fetcher {
         self.recovery.new_reader.notify_one();
         let mut received = try_join_all(expected);
         let passes = async {
-            // A running pass may be past these chunks.
+            // A running pass may have gone past these chunks. So if it ends without delivering them, another pass starts from the beginning.
             let running = lock(&self.recovery.ended).clone();
             if let Some(ended) = running {
                 ended.cancelled().await;
@@ -193,13 +195,13 @@ impl Fetcher {
         let received = tokio::select! {
             biased;
             received = &mut received => received,
-            // The last chunk may have come between the two polls.
+            // The passes have ended, but may have delivered the last chunk just after `received` was polled. So it is polled once more.
             () = passes => received.now_or_never()?,
         };
         received.ok().map(ChunkBytes::from_iter)
     }
 
-    /// Starts a pass unless one is running, and returns its end.
+    /// Starts a pass over the layers in `sources` unless one is running. Returns a token that is canceled when the new or running pass ends.
     fn join_pass(self: &Arc<Self>, cached: &CachedBlob, sources: Vec<EquivalentSource>) -> CancellationToken {
         let mut latest = lock(&self.recovery.ended);
         if let Some(ended) = latest.as_ref().filter(|ended| !ended.is_cancelled()) {
@@ -231,10 +233,10 @@ struct Pass {
     cached: CachedBlob,
 }
 
-/// How the reading of one layer has ended.
+/// How the search of one equivalent layer for missing chunks has ended.
 #[derive(PartialEq, Eq)]
 enum Outcome {
-    /// No further chunk is wanted.
+    /// No further layer needs to be read: all missing chunks were found, or nobody wants them any more.
     Done,
     SomeChunks,
     NoChunks,
@@ -271,7 +273,7 @@ impl Pass {
         outcome
     }
 
-    /// Stores the missing chunks that a layer has. Blocks.
+    /// Unpacks an equivalent layer, and caches each chunk in it that the blob's cache lacks. It blocks the thread.
     fn scan(&self, download: Download) -> io::Result<Outcome> {
         let chunks = self.cached.layout.chunks();
         let mut missing: HashMap<Digest, Vec<usize>> = HashMap::new();
@@ -282,7 +284,8 @@ impl Pass {
                 missing.entry(digest).or_default().push(at);
             }
         }
-        // Any file of several chunks begins with one of the full size.
+        // The layer's files must be cut at the image's chunk size for the digests to match. The largest chunk gives that size,
+        // because only the last chunk of a file can be shorter. If no file has several chunks, that size cuts none either.
         let Some(largest) = chunks.iter().max_by_key(|chunk| chunk.plain_len()) else { return Ok(Outcome::Done) };
         let limit = self.info.stored_size.saturating_mul(MAX_RATIO).saturating_add(MAX_OVERHEAD);
         let mut layer = LayerChunks::new(download, largest.plain_len(), limit)?;
@@ -292,7 +295,7 @@ impl Pass {
                 Ok(Some(bytes)) => bytes,
                 Ok(None) => return Ok(outcome),
                 Err(error) if error.get_ref().is_some_and(|cause| cause.is::<SourceError>()) => return Err(error),
-                // A further download would end at the same byte.
+                // The layer itself is damaged, so another download would fail at the same byte. It is treated as if it ended here.
                 Err(error) => {
                     tracing::warn!(blob = %self.info.id, error = text::report(&error), "an equivalent layer is damaged");
                     return Ok(outcome);
@@ -301,7 +304,7 @@ impl Pass {
             self.recovery.note_progress();
             for at in missing.remove(&largest.algorithm.digest(&bytes)).unwrap_or_default() {
                 outcome = Outcome::SomeChunks;
-                // Without room in the cache, reading ahead would only displace chunks from memory.
+                // A chunk goes to memory if the cache has no room. Further chunks would only displace it, so the pass pauses until a read waits.
                 if self.store(at, &bytes) == Some(Stored::Memory) && !self.wait_for_reader() {
                     return Ok(Outcome::Done);
                 }
@@ -310,10 +313,11 @@ impl Pass {
         Ok(Outcome::Done)
     }
 
-    /// Caches a chunk, which its waiters get as from a fetch, and returns where it was put. Blocks.
+    /// Verifies and caches a recovered chunk, which also hands it to the readers that wait for it. It blocks the thread.
+    /// Returns where the chunk was put, or `None` if the bytes are wrong or the chunk is already cached or being stored.
     fn store(&self, at: usize, bytes: &[u8]) -> Option<Stored> {
         let verified = Verified::check(self.cached.layout.chunk(at), bytes.to_vec()).ok()?;
-        // A fetch from the lost blob may hold the claim until its deadline.
+        // The claim is taken over instead of awaited, because a fetch from the lost blob may keep it until its deadline.
         let claim = self.cached.take_over(at)?;
         let fill = if bytes.len() < nydus_host::uncached::MIN_SIZE { Fill::Buffered } else { Fill::Background };
         let (_, place) = self.cached.insert(claim, verified.into_buffer(), fill);
@@ -321,7 +325,7 @@ impl Pass {
         Some(place)
     }
 
-    /// Waits up to [`IDLE_TIMEOUT`] for a reader of the blob, and returns whether there is one. Blocks.
+    /// Blocks for up to [`IDLE_TIMEOUT`] until a read waits for a chunk of the blob, and returns whether one does.
     fn wait_for_reader(&self) -> bool {
         let waits = async {
             while !self.cached.has_waiters() {
@@ -332,14 +336,14 @@ impl Pass {
     }
 }
 
-/// The stored bytes of a layer, for a blocking reader.
+/// Offers the download of a layer, still compressed, as a blocking [`Read`] for the thread that unpacks it.
 struct Download {
     parts: mpsc::Receiver<io::Result<Bytes>>,
     part: Bytes,
 }
 
 impl Download {
-    /// Stays one request ahead of the reader, and ends with it.
+    /// Starts a task that downloads the layer. The task stays one request ahead of what has been read, and ends when the `Download` is dropped.
     fn start(route: Route, layer: BlobId, size: u64, recovery: Arc<Recovery>) -> Self {
         let (sender, parts) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -360,7 +364,7 @@ impl Download {
                         slot.send(Ok(part.bytes));
                         start = end;
                     }
-                    // The route has logged the error.
+                    // The request failed midway, so it is repeated at half the length. The error can be dropped, because `route` has logged it.
                     Err(_) if has_begun.load(Ordering::Relaxed) && length > MIN_REQUEST => length /= 2,
                     Err(error) => return slot.send(Err(io::Error::other(error))),
                 }

@@ -1,11 +1,12 @@
-//! A bounded map for what can be found out again, and whose keys others choose.
+//! A map of limited size, for values that can be looked up again after they were dropped.
+//! Its keys may come from clients or peers, which could make a map without a limit grow forever.
 
 use std::hash::{Hash, RandomState};
 use std::ops::{Deref, DerefMut};
 
 use hashlink::LruCache;
 
-/// Keeps the `CAPACITY` entries that were used last.
+/// This map keeps the `CAPACITY` most recently used entries, and drops the least recently used one to make room.
 #[derive(Debug)]
 pub struct Lru<K, V, const CAPACITY: usize>(LruCache<K, V, RandomState>);
 

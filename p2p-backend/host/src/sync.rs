@@ -4,22 +4,22 @@
 
 use std::sync::{LockResult, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// Locks a mutex.
+/// Locks a mutex, even if a thread has panicked while it held the lock.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     ignore_poison(mutex.lock())
 }
 
-/// Locks for reading.
+/// Locks an `RwLock` for reading, even if a thread has panicked while it held the lock.
 pub fn read_lock<T>(shared: &RwLock<T>) -> RwLockReadGuard<'_, T> {
     ignore_poison(shared.read())
 }
 
-/// Locks for writing.
+/// Locks an `RwLock` for writing, even if a thread has panicked while it held the lock.
 pub fn write_lock<T>(shared: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
     ignore_poison(shared.write())
 }
 
-/// Takes the result of any other call on a lock, such as the wait for a condition.
+/// Unwraps the result of any other call on a lock, such as `Condvar::wait`, even if a panic has poisoned the lock.
 pub fn ignore_poison<T>(result: LockResult<T>) -> T {
     result.unwrap_or_else(PoisonError::into_inner)
 }

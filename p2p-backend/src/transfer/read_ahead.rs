@@ -1,6 +1,6 @@
 //! Fetches the pieces far ahead of a caller into the cache, as [`nydus_scheduler::read_ahead`] decides.
 //!
-//! These pieces have no subscriber, and so take no memory while they wait for the caller.
+//! These pieces go straight to the disk instead of into the caller's response, and so take no memory until the caller reaches them.
 
 use std::sync::Arc;
 
@@ -12,14 +12,15 @@ use super::readers::LocalReader;
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
 
-/// Dropping this ends the downloads that nothing else wants.
+/// The read-ahead for one caller of the mirror. Dropping it cancels the downloads of those pieces that no other caller wants.
 #[derive(Debug)]
 pub(super) struct ReadAhead {
     driver: Arc<Driver>,
     context: Arc<FetchContext>,
     /// This is `None` if nothing is fetched ahead of this caller.
     plan: Option<read_ahead::ReadAhead>,
-    /// The number of pieces that the node had failed to cache when the caller came.
+    /// The node's count of pieces that it failed to cache, as of the start of this request.
+    /// If the count has grown since, the disk takes no new pieces, and fetching ahead would be wasted.
     uncached: u64,
 }
 
@@ -72,7 +73,7 @@ impl ReadAhead {
         self.plan.as_ref().map_or(0, read_ahead::ReadAhead::distance)
     }
 
-    /// Notes that the caller has reached `piece`.
+    /// Notes that the caller has reached `piece`, stops wanting the pieces behind it, and asks the scheduler for further pieces ahead of it.
     pub(super) fn advance(&mut self, pin: &Pin, piece: u64) {
         let Some(plan) = &mut self.plan else { return };
         let driver = &self.driver;

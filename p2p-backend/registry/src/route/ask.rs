@@ -1,6 +1,6 @@
-//! Asks sources whether they have a blob.
+//! Asks the sources of a route (its mirrors, proxy and registry hosts) whether they have a blob.
 //!
-//! Such a question is no read: it is not retried, and leaves the health of a source as it is.
+//! Unlike a read of the blob, such a question is not retried, and its failure does not by itself mark a source as unhealthy.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::registry::head::CONFIRM;
 
 /// A caller with little time asks the next source too when one has not answered for this long.
 pub(super) const HEDGE: Duration = Duration::from_millis(500);
-/// With this patience, the next source is asked only when the one before it has answered.
+/// Passed as `patience`, this asks the sources strictly one after another: the next is asked only when the one before it has failed.
 pub(super) const IN_TURN: Duration = Duration::MAX;
 
 /// What a source must do to show that it has a blob.
@@ -29,7 +29,7 @@ pub(super) enum Proof {
     Offer,
     /// The source sends the byte at this offset.
     Byte(u64),
-    /// The origin offers the blob at this moment, so a mirror has to ask its own upstream.
+    /// The origin confirms at this moment that it has the blob. A mirror's cached copy does not count, so a mirror has to ask its own upstream.
     Origin,
 }
 
@@ -66,12 +66,12 @@ impl Sources {
 }
 
 impl Source {
-    /// Returns `Ok(false)` for a mirror that cannot give the proof, although it may have the blob.
+    /// Asks this source for `proof` of `blob`. Returns `Ok(false)` if a mirror answers without stating that it has asked its upstream.
     async fn prove(&self, repository: &str, blob: &BlobId, proof: Proof) -> Result<bool, RegistryError> {
         let request = match proof {
-            // A mirror would fetch a whole piece for a read.
+            // A mirror is only asked for the size, because a read of one byte would make it fetch a whole piece of 1 MiB.
             Proof::Offer if self.is_mirror() => SourceRequest::Size,
-            // At a registry only a read follows the redirect to its storage.
+            // A registry is asked for one byte, because only a read follows the redirect to its storage and so shows that the storage serves the blob.
             Proof::Offer => SourceRequest::byte(0),
             Proof::Byte(at) => SourceRequest::byte(at),
             Proof::Origin => return self.revalidate(repository, &format!("sha256:{blob}")).await,
@@ -81,7 +81,7 @@ impl Source {
     }
 
     async fn revalidate(&self, repository: &str, digest: &str) -> Result<bool, RegistryError> {
-        // A proxy only tunnels TLS, so the answer is the origin's.
+        // A proxy cannot answer a TLS request from its cache, because it only tunnels the connection. So that answer is the origin's.
         let reaches_origin = self.kind == Kind::Origin || (self.kind == Kind::Proxy && self.client.uses_tls().await?);
         if reaches_origin {
             self.ask(|client| async move { client.revalidate_blob(repository, digest).await }).await?;
@@ -92,7 +92,8 @@ impl Source {
     }
 }
 
-/// Returns whether an attempt succeeds. Each begins when the one before it has failed, or has run for `patience`.
+/// Returns whether any of `attempts` succeeds. They start in order: the next one whenever one fails, or none has ended for `patience`.
+/// Slow attempts keep running meanwhile. `on_failure` sees each error, and may end the search.
 pub(super) async fn any_succeeds<E>(
     attempts: Vec<impl Future<Output = Result<(), E>>>,
     patience: Duration,

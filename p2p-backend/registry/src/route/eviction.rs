@@ -1,6 +1,6 @@
-//! What a cache asks before it evicts: whether a blob can be fetched again, and which bytes of it the mirror has.
+//! Answers two questions that nydusd's cache asks before it evicts a blob: can it be fetched again, and which of its bytes does the mirror have?
 //!
-//! Neither question counts as a read, or changes the health of a source.
+//! Neither question counts as a read of the blob, and a failure does not mark a mirror or registry as unhealthy.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ const MIRRORED_TIMEOUT: Duration = Duration::from_secs(1);
 impl Route {
     /// Succeeds if an origin of `blob` has just been seen to have it and to accept the credential. Takes at most 3 s.
     ///
-    /// A mirror counts only if it states that it has asked its own upstream, since it may evict too.
+    /// A mirror's answer counts only if it states that it has asked its own upstream, because the mirror may evict its cached copy too.
     #[doc(hidden)]
     pub async fn confirm(&self, blob: &BlobId) -> Result<(), SourceError> {
         let deadline = Instant::now() + CONFIRM_TIMEOUT;
@@ -42,7 +42,7 @@ impl Route {
             ControlFlow::Continue(())
         };
         let attempts = any_succeeds(vec![attempt(true), attempt(false)], HEDGE, keep_own_error);
-        // The margin lets an attempt report the errors that it has collected by the deadline.
+        // The attempts end at `deadline` by themselves. Waiting a little longer lets them return their errors, which say more than a timeout.
         if timeout_at(deadline + HEDGE / 10, attempts).await == Ok(true) {
             return Ok(());
         }
@@ -63,7 +63,7 @@ impl Route {
         Err(failure.into_error(self.backend_kind(), self.place(), blob.clone(), CONFIRM_TIMEOUT))
     }
 
-    /// Returns the sorted stored ranges of `blob` that the first healthy mirror has on its disk; none if it does not say within 1 s.
+    /// Returns the sorted byte ranges of `blob` that the first healthy mirror has on its disk. The list is empty if it does not answer within 1 s.
     #[doc(hidden)]
     pub async fn mirrored(&self, blob: &BlobId) -> Vec<Range<u64>> {
         let Backend::Remote(sources) = &self.0.backend else { return Vec::new() };
@@ -87,7 +87,7 @@ impl Sources {
     async fn confirm(&self, blob: &BlobId, deadline: Instant) -> Result<(), Failure> {
         let credentials = self.credentials_seen();
         let round = || async {
-            // The registry is asked first, because its answer is the shortest proof.
+            // `Avoid::Mirrors` puts the registry before the mirrors, because a mirror would only pass the question on to the registry.
             let mut sources = self.choose(Avoid::Mirrors);
             sources.retain(|source| !source.is_paused());
             let mut errors = Vec::new();

@@ -1,7 +1,7 @@
 //! Distinguishes a missing blob from one that the registry hides because the password has expired.
 //!
-//! Some registries answer an expired password with an anonymous token, and that token with 404. The credential in use may still be good, so
-//! other credentials are tried beside it, and replace it only if they can read the blob.
+//! Given an expired password, some registries issue an anonymous token, and then answer requests with that token with 404. But a 404 may also
+//! be true. So other credentials are only tried, and one replaces the credential in use only if it can read the blob.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -18,14 +18,15 @@ use super::sources::Sources;
 use crate::credentials::Credential;
 use crate::registry::RegistryError;
 
-/// A blob that no credential has read counts as missing for this long.
+/// After a search has found no credential that reads a blob, the blob counts as missing for this long, and no new search begins.
 const PAUSE: Duration = Duration::from_secs(10);
 /// The pause between two lookups of credentials for the same blob.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// A search is forgotten after this long without an attempt. Until then, its blob does not wait for better credentials a second time.
+/// The search for a credential that reads a blob is forgotten after this long without an attempt.
+/// Until then it keeps its start time, so that later reads of the blob do not wait out [`Candidates::patience`] again.
 const FORGOTTEN: Duration = Duration::from_secs(30);
 
-/// The credentials to try on a missing blob.
+/// The credentials to try when a registry answers 404 for a blob, in case it only hides the blob from the current credential.
 #[derive(Debug, Default)]
 pub struct Candidates {
     /// The credentials, with the most promising one first.
@@ -52,7 +53,8 @@ impl Source {
 }
 
 impl Sources {
-    /// Looks for a credential with which one of `hosts` serves `blob`. Returns whether the credential has changed since `seen`.
+    /// Looks for a credential with which one of `hosts` serves `blob`, and switches to it.
+    /// Returns whether the credential has been replaced since `credentials_seen` returned `seen`, in which case the request is worth repeating.
     pub(super) async fn uncover(&self, blob: &BlobId, hosts: &[Arc<str>], seen: u64, deadline: Instant) -> bool {
         let search = async {
             let mut useless = Vec::new();
@@ -66,7 +68,7 @@ impl Sources {
         self.credentials_seen() != seen
     }
 
-    /// Takes one step of a search, which all readers of the blob share.
+    /// Tries the other credentials on `blob` once, unless a concurrent read of it has just done so. Returns `Continue` if the search is to go on.
     async fn try_candidates(
         &self,
         blob: &BlobId,

@@ -17,7 +17,8 @@ use crate::error::Failure;
 use crate::http::HttpError;
 use crate::registry::RegistryError;
 
-/// The registry's hosts are asked too if the mirrors, which try the same hosts, have not answered within this time.
+/// The mirrors are asked first, and the registry's hosts when all mirrors have failed or after this time.
+/// A mirror may be silent because it is itself waiting for those hosts.
 const HEDGE: Duration = Duration::from_secs(1);
 
 /// What a probe has found out about a blob.
@@ -31,7 +32,7 @@ pub enum Readability {
     Unreadable {
         /// The error of one of the hosts, preferably a denial.
         error: SourceError,
-        /// The server to which a host has redirected, if that server demands a login of its own.
+        /// The server to which a registry host has redirected the request, if that server demands a login of its own.
         login_at: Option<String>,
     },
 }
@@ -45,7 +46,8 @@ struct Refusals {
 }
 
 impl Route {
-    /// Asks each source for `blob`. `on_failure` is called as soon as one host has definitely failed.
+    /// Asks each mirror and registry host for `blob`, to learn whether reads of it can succeed.
+    /// `on_failure` is called for each registry host that has definitely failed, without waiting for the other hosts.
     #[doc(hidden)]
     pub async fn probe(&self, blob: &BlobId, on_failure: &(dyn Fn() + Sync)) -> Readability {
         let Backend::Remote(sources) = &self.0.backend else { return Readability::Unknown };
@@ -70,7 +72,7 @@ impl Route {
             {
                 continue;
             }
-            // A renewal of the credential that has run out of time may yet succeed.
+            // The deadline may have cut short the search for a newer credential, which could still succeed. So the blob is not declared unreadable.
             if Instant::now() >= deadline {
                 return Readability::Unknown;
             }
@@ -83,7 +85,7 @@ impl Route {
 impl Sources {
     /// Asks all mirrors and hosts for `blob`, and returns the failures of the hosts.
     ///
-    /// Returns `Err` with the probe's result as soon as a source has the blob or has not definitely failed.
+    /// Returns `Err` with the probe's final result as soon as a source has the blob (`Readable`), or fails in a way that may pass (`Unknown`).
     async fn refusals(&self, blob: &BlobId, on_failure: &(dyn Fn() + Sync)) -> Result<Refusals, Readability> {
         let mirrors_failed = Notify::new();
         let mirrors = async { self.probe_mirrors(blob).await.inspect(|()| mirrors_failed.notify_one()) };
@@ -111,7 +113,8 @@ impl Sources {
             match source.classify(&error, Urgency::Demand) {
                 RetryAction::Stop(failure) => found.failures.push(failure(error)),
                 _ if is_unreachable(&error) => found.failures.push(Failure::Unavailable(error)),
-                // A connect timeout is ignored after an earlier host has failed, because a closed network drops packets for the registry.
+                // After an earlier host has definitely failed, a connect timeout does not make the result `Unknown`. A network without
+                // Internet access drops the packets for the public registry, which would otherwise hide the failure of the local host.
                 _ if !found.failures.is_empty() && matches!(error, RegistryError::Http(HttpError::Connect { .. })) => {}
                 RetryAction::Retry | RetryAction::RetryBriefly => return false,
             }
@@ -122,7 +125,8 @@ impl Sources {
         Ok(found)
     }
 
-    /// Asks the registry's hosts if `are_hosts`, or else the mirrors. Succeeds if each of them fails with an error that `is_definite`.
+    /// Asks the registry's hosts in turn if `are_hosts`, or else the mirrors. Returns `Ok` if all fail and `is_definite` accepts each error.
+    /// Otherwise `Err` has the probe's final result.
     async fn probe_each(
         &self,
         blob: &BlobId,

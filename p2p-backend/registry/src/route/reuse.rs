@@ -1,7 +1,7 @@
-//! These requests serve a cache that shares chunks between the versions of an image.
+//! These requests serve nydusd's cache, which copies chunks from one version of an image to another instead of fetching them.
 //!
-//! The cache asks which repository a blob belongs to, and has the mirrors fetch the ranges that were not read through them. Neither request
-//! changes the health of a source.
+//! The cache asks which repository a blob belongs to, and has the mirrors fetch the ranges that it has copied, so that other nodes find them
+//! in the cluster (*seeding*). A failure of either request does not mark a mirror or registry as unhealthy.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -21,9 +21,9 @@ use crate::registry::head::{MAX_RANGES, SEED, SEED_PENDING, format_ranges};
 
 /// The longest wait for one source to confirm a blob, and for a new credential.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause between two requests to seed begins at the start of this range, and doubles up to its end.
+/// The mirror is polled until it has fetched the ranges to seed. The pause between two polls doubles from the start of this range to its end.
 const SEED_PAUSE: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(60);
-/// Ranges that are less than this many bytes apart are merged, because the gap contains no whole piece of a mirror.
+/// Ranges to seed that are less than this many bytes apart are merged. A mirror fetches whole pieces of this size, so it would fetch the gap anyway.
 const MIN_GAP: u64 = 1 << 20;
 
 impl Route {
@@ -37,7 +37,8 @@ impl Route {
         Some(format!("{} {name}", sources.host))
     }
 
-    /// Whether the image's own repository has served `blob` to this route, or confirms it now. Alternative sources do not count.
+    /// Returns whether the image's own repository has served `blob` to this route, or confirms now that it would.
+    /// Other locations of the image do not count.
     #[doc(hidden)]
     pub async fn serves(&self, blob: &BlobId) -> bool {
         let Some(sources) = self.registry() else { return false };
@@ -47,7 +48,7 @@ impl Route {
         }
         let chosen = sources.choose(Avoid::Nothing);
         let limit = chosen.iter().map(|_| TIMEOUT).sum();
-        // A read may get the blob while a source is being asked.
+        // A concurrent read may get the blob from the repository meanwhile. That answers the question, so no further source is asked after an error.
         let unless_served =
             |_: &Arc<Source>, _| if has_served() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
         match timeout(limit, sources.ask(chosen, blob, Proof::Offer, TIMEOUT, unless_served)).await {
@@ -58,7 +59,7 @@ impl Route {
         has_served()
     }
 
-    /// Asks the first mirror to fetch the `stored` ranges of `blob`, and returns when its cluster has them or never will.
+    /// Asks the first mirror to fetch the byte ranges `stored` of `blob` into its cluster. Returns when the cluster has them or never will.
     ///
     /// Failures other than a 404 are retried without limit.
     #[doc(hidden)]
@@ -89,7 +90,8 @@ impl Route {
     }
 }
 
-/// Asks the first mirror to fetch `ranges`, and returns whether it is still fetching. Each request gives the mirror a current token.
+/// Asks the first mirror to fetch `ranges`, and returns whether it is still fetching.
+/// Each call also gives the mirror a current registry token, which it needs if the fetch outlasts the previous one.
 async fn is_seeding(sources: &Sources, blob: &BlobId, ranges: &[Range<u64>]) -> Result<bool, RegistryError> {
     let Some(mirror) = sources.all().into_iter().find(|source| source.kind == Kind::Mirror) else { return Ok(false) };
     let ranges = HeaderValue::try_from(format_ranges(ranges.to_vec())).expect("numbers are visible ASCII");

@@ -1,4 +1,4 @@
-//! One blob source: its requests, the classification of its errors, and its health checks.
+//! A source is one mirror, proxy, registry host or object store. This module sends its requests, classifies its errors and checks its health.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,12 +24,13 @@ use crate::registry::head::{AWAITED, PRIORITY};
 use crate::registry::{BlobRequest, BlobStream, Client, Progress, RegistryError};
 use crate::store;
 
-/// The pause after a 429 without `Retry-After`.
+/// A source that answers 429 without a `Retry-After` header is not asked for this long.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
-/// Caps `Retry-After`: rate limits are lifted early, and credentials change.
+/// A source is paused for at most this long, whatever its `Retry-After` says, because a rate limit may be lifted early or the credential may change.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 
-/// A host may send less of a range than it is asked for, but hardly less than this.
+/// Some hosts limit the length of a response, so a range that arrives short is read again in steps of the length that did arrive.
+/// A response below this length is an error instead, because hardly any host has so low a limit.
 const MIN_STEP: u64 = 16 << 10;
 
 /// A request to a source.
@@ -41,7 +42,7 @@ pub(super) enum SourceRequest<'p> {
         progress: Progress<'p>,
     },
     Size,
-    /// All of it, as it comes.
+    /// Asks for the whole blob, as a stream that the caller reads while the bytes arrive.
     Whole {
         urgency: Urgency,
     },
@@ -59,7 +60,7 @@ impl SourceRequest<'_> {
         }
     }
 
-    /// Returns the bytes and their priority, while a mirror may queue them.
+    /// Returns the range and priority of a request for bytes whose priority is still low, which a mirror may keep in its queue. Otherwise `None`.
     pub(super) fn deferrable(&self) -> Option<(&Range<u64>, &Priority)> {
         match self {
             Self::Bytes { range, priority, .. } if !priority.is_high() => Some((range, priority)),
@@ -98,15 +99,15 @@ impl SourceRequest<'_> {
 pub(super) enum RetryAction {
     /// Try the next source, and all of them again later.
     Retry,
-    /// The same, for a few rounds only: the response is malformed, perhaps permanently.
+    /// Retry like [`Self::Retry`], but for a few rounds only, because the response is malformed and may stay so.
     RetryBriefly,
-    /// No other source can help.
+    /// Do not retry, because the error is final. The function turns it into the failure that the read reports.
     Stop(fn(RegistryError) -> Failure),
 }
 
 /// A source's response.
 pub(super) enum SourceResponse {
-    /// The bytes, and whether the whole blob was sent for them.
+    /// The requested bytes, and whether the source ignored the range and answered with the whole blob.
     Bytes(Bytes, bool),
     Size(u64),
     Whole(Box<BlobStream>),
@@ -125,17 +126,19 @@ pub(super) struct Source {
     pub(super) name: Arc<str>,
     pub(super) client: Client,
     pub(super) ping: Option<Url>,
-    /// One of the last sources: a read ends when all of them have refused it.
+    /// Whether this source's refusals are final, as those of the registry's hosts are, or of a mirror or proxy with nothing behind it.
+    /// A read ends when all such sources have refused it.
     pub(super) last: bool,
     pub(super) pause: Duration,
     pub(super) health: Mutex<Health>,
     pub(super) probing: Mutex<bool>,
     /// Whether this mirror's refusal of the repository was logged.
     pub(super) logged_refusal: AtomicBool,
-    /// Its last response declared that it reads ranges before the rest of their pieces.
+    /// Whether this mirror's last response declared that it fetches a requested range first, and the rest of the 1 MiB piece afterwards.
+    /// A small read then does not have to wait for a whole piece.
     pub(super) exact_ranges: AtomicBool,
     pub(super) common: Arc<Common>,
-    /// Set if it comes from the node's hosts.
+    /// The credentials to try at this source, if it is one of the registry hosts that the node's containerd configuration lists.
     pub(super) host: Option<HostAccess>,
 }
 
@@ -162,7 +165,7 @@ impl Source {
         lock(&self.health).paused(Instant::now()).is_some()
     }
 
-    /// Sends a request with a credential that the source accepts, if there is one.
+    /// Runs `request` with this source's client. For a host from containerd's configuration, it finds the credential that the host accepts.
     pub(super) async fn ask<T, F: Future<Output = Result<T, RegistryError>>>(
         &self,
         request: impl Fn(Client) -> F,
@@ -173,7 +176,8 @@ impl Source {
         }
     }
 
-    /// Boxed, or a caller that spawns a read would exceed the compiler's depth for proving it `Send`.
+    /// Sends `request` for `blob` to this source once.
+    /// The future is boxed, because a caller that spawns a read would otherwise exceed the compiler's recursion limit for proving it `Send`.
     pub(super) fn send<'a>(
         &'a self,
         repository: &'a str,
@@ -208,7 +212,8 @@ impl Source {
                 }
                 let mut stream = match client.blob(repository, &digest, &blob_request).await {
                     Err(short @ RegistryError::Short { have: step @ MIN_STEP.., .. }) if self.last => {
-                        // If that fails too, the blob is short and not the host's ranges.
+                        // The host may limit the length of its responses, so the range is read in steps of the length that it has sent.
+                        // If that fails too, the blob itself is too short, and the first error is reported.
                         let bytes =
                             Box::pin(client.blob_range_in_steps(repository, &digest, range.clone(), step)).await;
                         return Ok(SourceResponse::Bytes(bytes.map_err(|_| short)?, false));
@@ -226,7 +231,8 @@ impl Source {
         }
     }
 
-    /// Raises the priority of a pending request at a mirror. The request continues: a new one would lose the bytes in flight.
+    /// Tells a mirror, with a separate HEAD request, that a reader now waits for `range`, which was requested as a prefetch.
+    /// The prefetch request stays open, because replacing it would lose the bytes in flight.
     pub(super) async fn raise(&self, repository: &str, blob: &BlobId, range: Range<u64>) {
         let mut blob_request =
             BlobRequest { headers: hints(Urgency::Demand, Avoid::Nothing), ..BlobRequest::range(range) };
@@ -261,7 +267,8 @@ impl Source {
             RegistryError::Http(HttpError::Connect { slow: true, .. }) => self.failed(FailureCost::Timeout),
             RegistryError::Http(_) => self.failed(FailureCost::Quick),
             _ if store::is_slow_down(error) => {}
-            // A mirror's 5xx usually concerns its upstream; it costs no time, and the next source is tried anyway.
+            // Only the 5xx of a final source, such as the registry, counts against its health. A mirror's usually concerns its upstream,
+            // and asking that mirror again costs little, because it answers at once and the next source is tried anyway.
             _ if self.last && status.is_some_and(|status| status.is_server_error()) => self.failed(FailureCost::Quick),
             _ => {}
         }
@@ -300,7 +307,8 @@ impl Source {
             (RegistryError::Refused(refusal), Some(502)) => {
                 refusal.by_mirror && String::from_utf8_lossy(&refusal.body).contains("\"UNSUPPORTED\"")
             }
-            // It has no such source, or the object is missing, which the store then reports.
+            // For a bucket, a 404 may mean that the mirror has no `[[source]]` entry for it, which deserves the warning.
+            // If the object is missing instead, the object store reports that when it is asked next.
             (_, Some(404)) => self.client.objects().is_some(),
             _ => false,
         };
@@ -345,7 +353,8 @@ impl Source {
     }
 }
 
-/// Probes a source until it is healthy, idle or dropped. Holds a strong reference only during a probe.
+/// Checks a source's health periodically until it has recovered, its route has had no reads for a while, or it is dropped.
+/// The task holds a strong reference only during a check, so that it does not keep the source alive.
 async fn probe(source: Weak<Source>) {
     loop {
         let Some(wait) = source.upgrade().map(|source| lock(&source.health).probe_after()) else { return };
@@ -358,7 +367,7 @@ async fn probe(source: Weak<Source>) {
             return;
         }
         if source.is_healthy().await {
-            // In this order: a request that fails right after recovery must be able to start a new probe.
+            // `probing` is cleared before the source counts as healthy, so that a request that fails right afterwards can start a new probe task.
             *lock(&source.probing) = false;
             lock(&source.health).revived();
             tracing::info!(source = %source.name, "blob source passed its health check");
@@ -368,11 +377,11 @@ async fn probe(source: Weak<Source>) {
     }
 }
 
-/// Request hints for mirrors; other servers ignore them.
+/// Returns the headers that tell a mirror, Shoal's or Dragonfly's, how urgent a read is and whether it may use peers. Other servers ignore them.
 fn hints(urgency: Urgency, avoid: Avoid) -> HeaderMap {
     let mut map = HeaderMap::new();
     map.insert("x-dragonfly-prefetch", HeaderValue::from_static("true"));
-    // Every chunk is verified against its digest, so attested bytes suffice.
+    // This reader verifies every chunk against its digest, so the mirror may send pieces for which it has only a peer's signed hash.
     map.insert("x-shoal-verifies", HeaderValue::from_static("1"));
     let priority = match urgency {
         Urgency::Prefetch => "3",
@@ -388,7 +397,7 @@ fn hints(urgency: Urgency, avoid: Avoid) -> HeaderMap {
         }
         Avoid::Mirrors => {
             map.insert(http::header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-            // Shoal's mirror drops the corrupt pieces and reads them from the registry.
+            // A read avoids mirrors after it got corrupt bytes. This header makes Shoal's mirror drop its pieces and read them from the registry.
             map.insert("x-shoal-no-peer", HeaderValue::from_static("1"));
         }
     }
