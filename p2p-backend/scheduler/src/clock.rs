@@ -15,21 +15,21 @@ use crate::view::Peer;
 
 /// The clock looks at the open requests at this interval.
 pub(crate) const TICK: Duration = Duration::from_millis(25);
-/// The most time per tick that is kept out of a peer's debt because this node's link was full.
+/// Time in which arriving bytes fill this node's link is not added to a peer's debt. This is the most that is left out per tick.
 ///
-/// It is less than a tick, so that a late peer is noticed on a full link too.
+/// It is less than a tick, so that a late peer still gains debt, and is noticed, on a full link.
 const MAX_BUSY: Duration = Duration::from_millis(19);
-/// A healthy peer divides its link among up to this many receivers.
+/// A healthy peer divides its link among up to this many receivers, so its pieces may take this many times the pace without adding debt.
 const RECEIVERS: u32 = 8;
 /// The first source of a node must deliver a piece in this time (10 Mbit/s), because there is no other source to compare it with.
 const UNCOMPARED_PIECE: Duration = Duration::from_millis(800);
-/// A tick that comes later than this shows an outage, which says nothing about the next tick.
+/// The delay of a tick counts into `Clock::lag` only up to this time. A longer delay is an outage, which says nothing about the next tick.
 const MAX_LAG: Duration = Duration::from_millis(250);
 /// Each tick multiplies `Clock::lag` by this factor, which halves the lag within a second.
 const LAG_DECAY: f64 = 0.98;
-/// A handshake and the slow start of a connection take this many round trips.
+/// A handshake and the slow start of a connection take this many round trips, so a peer is allowed that much extra time.
 const ROUND_TRIPS: u32 = 8;
-/// On a full link, an answer may be queued behind this many pieces.
+/// On a full link, a peer's answer may be queued behind this many pieces, so the peer is allowed their time on top of its timeout.
 const QUEUED_PIECES: u32 = 2;
 
 #[derive(Debug, Default)]
@@ -43,11 +43,11 @@ pub(crate) struct Clock {
     round_trip: Duration,
     /// The longest recent delay of a tick. Whatever delays this process may delay its peers too.
     lag: Duration,
-    /// The first two sources that have sent bytes, one of which may be this node's own read.
+    /// The first two senders from which bytes have arrived, with this node's own ID for its reads. `can_compare` decides by them.
     sources: BTreeSet<Peer>,
 }
 
-/// What the open requests show at a tick.
+/// The state of this node's open requests at one tick, which the scheduler collects for [`Clock::tick`].
 #[derive(Debug)]
 pub(crate) struct Observation<'p> {
     /// The peers that owe this node an answer or bytes.
@@ -79,7 +79,7 @@ impl Clock {
     /// Adds one tick to the debt of each awaited peer.
     pub(crate) fn tick(&mut self, cx: &Context, peers: &mut Peers, seen: &Observation<'_>) {
         // A late tick counts as one tick, because no peer is to blame for what has held up this node.
-        // The time in which other transfers filled the link does not count either, because the link may have caused the wait.
+        // The time in which other transfers filled the link is not added to the debt either, because the full link may have caused the wait.
         peers.lateness.advance(seen.awaited, TICK.saturating_sub(self.busy.min(MAX_BUSY)));
         self.busy = self.busy.saturating_sub(TICK).min(cx.timing.pace());
         self.transfers = seen.transfers;
@@ -89,7 +89,7 @@ impl Clock {
         self.lag = lag.max(self.lag.mul_f64(LAG_DECAY));
     }
 
-    /// Lowers the debt of a source that has sent bytes.
+    /// Lowers the debt of a peer that has sent `bytes`, by the time that they were allowed to take. For its own read, `source` is this node.
     pub(crate) fn credit(&mut self, cx: &Context, peers: &mut Peers, source: Peer, bytes: u32) {
         if self.can_compare(cx, peers) {
             self.busy += cx.timing.pace() * bytes / PIECE as u32;
@@ -102,7 +102,7 @@ impl Clock {
 
     /// Returns how long a piece may take from `source` without adding debt.
     ///
-    /// That is as long as from a healthy peer with many receivers.
+    /// That is the time which a healthy peer would need if it also served many other receivers, and shared this node's link with other senders.
     fn allowance(&self, cx: &Context, peers: &Peers, source: Peer) -> Duration {
         let queue = peers.health.stated_backlog(&source).min(RECEIVERS);
         let shares = RECEIVERS + queue + 2 * self.transfers.saturating_sub(1);
@@ -115,7 +115,8 @@ impl Clock {
 
     /// Updates the pace, by which peers are judged, with the time that the last piece took.
     pub(crate) fn sample_pace(&self, cx: &mut Context, peers: &Peers, took: Duration, is_reading_registry: bool) {
-        // If no single peer can be the cause of a very slow piece, the link of this node has slowed down.
+        // A very slow piece that no single peer can have caused shows that this node's own link has slowed down.
+        // The old pace is then discarded, because every peer would seem slow by it.
         let has_general_cause = peers.lateness.passed_over(cx.now) > 0 || self.transfers > 1 || is_reading_registry;
         if has_general_cause && took > cx.timing.pace() * RECEIVERS && Rule::PaceRestart.holds() {
             return cx.timing.restart_pace(took);
@@ -129,17 +130,17 @@ impl Clock {
         Rule::Clock.limit(cx.config.peer_timeout + measured)
     }
 
-    /// Returns the part of a wait that this node's own delays and the network can explain.
+    /// Returns the part of a wait that this node's own delays and the network can explain. A late peer gets this much longer before it is raced.
     pub(crate) fn slack(&self) -> Duration {
         self.lag * ROUND_TRIPS + self.round_trip * 2
     }
 
-    /// Whether the pace has been measured with more than one peer, or with the registry.
+    /// Whether the pace has been measured with more than one peer, or with the registry. Only then can it show that one peer is slow.
     pub(crate) fn can_compare(&self, cx: &Context, peers: &Peers) -> bool {
         cx.timing.is_measured() && (self.sources.len() > 1 || self.sources.contains(&peers.me))
     }
 
-    /// Records a pause of the peer, if there is one, and returns whether the peer is to be passed over.
+    /// Returns whether a peer is to be passed over, because of its debt or its repeated pauses. If the peer is silent now, that pause is recorded.
     pub(crate) fn judge(&self, cx: &Context, peers: &mut Peers, awaited: AwaitedPeer) -> bool {
         let AwaitedPeer { peer, asked, is_only_source } = awaited;
         let patience = self.patience(cx);
@@ -150,14 +151,15 @@ impl Clock {
         let is_long_pause = silence >= timeout + measured / 2;
         let is_short_pause = silence >= timeout + measured / ROUND_TRIPS + self.lag * 2;
         if is_long_pause || is_short_pause {
-            // A single pause is left to the timeout for silence, whose penalty the peer can end by making contact.
+            // Only repeated pauses get a peer passed over. A single pause is left to the timeout for silence, whose penalty is milder:
+            // it ends as soon as the peer makes contact.
             peers.lateness.note_pause(peer, heard, is_long_pause, cx.now);
             return peers.lateness.stutters(&peer) && Rule::Stutter.holds();
         }
         let may_be_pausing = cx.now.since(heard) >= cx.config.keepalive_interval;
-        // A guessed pace counts only while there is no other transfer that could correct the guess.
+        // Without a comparison, the pace is only a guess. A peer is judged by that guess only if no other transfer is open that could correct it.
         let has_yardstick = self.can_compare(cx, peers) || is_only_source;
-        // Peers that are late together probably have a common cause, so each of them raises the limit for all.
+        // Peers that are late together probably have a common cause, so the debt that each may reach is multiplied by their number.
         let late_peers = peers.lateness.debtors(patience / 2).max(1) as u32;
         !may_be_pausing && has_yardstick && peers.lateness.debt(&peer) >= patience * late_peers
     }

@@ -22,9 +22,9 @@ pub(crate) use group::WAITING_COST;
 
 /// The most groups per blob whose ranking of home nodes is cached.
 const MAX_HOMES: usize = 4096;
-/// The most peers per blob that are remembered because their gossiped summaries name the blob.
+/// Peers gossip summaries that name their cached blobs. For each blob, this node remembers at most this many peers that have named it.
 const MAX_CLAIMS: usize = 8;
-/// The most groups for which this node lists one peer as a holder, which amounts to 256 GiB.
+/// The most groups (256 GiB) for which this node lists one peer as a holder. The limit bounds the memory that one peer's reports can take.
 const MAX_LISTED_GROUPS: u32 = 65_536;
 
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ pub(crate) struct Directory {
 
 #[derive(Debug, Default)]
 struct BlobDirectory {
-    /// The home nodes of each group, with the epoch of the view from which they were computed.
+    /// The cached home nodes of each group, with the epoch (version) of the membership view. They are computed again when the view has changed.
     homes: BTreeMap<u32, (u64, Homes)>,
     groups: BTreeMap<u32, HolderDirectory>,
     neighbours: PeerAvailability,
@@ -112,7 +112,7 @@ impl Directory {
         self.get(object).groups.len()
     }
 
-    /// Returns the holders that reported to this node as the home node.
+    /// Returns the holders of a piece that this node has listed in its role as the home node of the piece's group.
     pub(crate) fn listed_holders(&self, at: Place) -> impl Iterator<Item = &Peer> {
         self.group(at.object, at.group()).into_iter().flat_map(move |group| group.holders(at.piece))
     }
@@ -122,12 +122,12 @@ impl Directory {
         neighbours.map(|(peer, _)| peer).chain(self.listed_holders(at))
     }
 
-    /// Returns peers whose summaries name a blob.
+    /// Returns the peers whose gossiped summaries say that they have cached pieces of a blob.
     pub(crate) fn claimants(&self, object: Object) -> impl Iterator<Item = Peer> {
         self.claims.get(&object).into_iter().flatten().copied()
     }
 
-    /// Whether no peer except `reader` has requested a blob for itself since `since`.
+    /// Whether no peer except `reader` has requested a blob for its own local readers since `since`, as far as this node knows.
     pub(crate) fn is_sole_reader(&self, reader: Peer, object: Object, since: Time) -> bool {
         self.neighbours(object).iter().all(|(peer, other)| *peer == reader || other.read_at <= Some(since))
     }
@@ -147,7 +147,9 @@ impl Directory {
         found.into_iter().take(MAX_HOLDERS).map(holder).collect()
     }
 
-    /// Returns the least loaded holders of a blob near the peer `to`. A `HaveMap` names them, because well-known holders are the busiest.
+    /// Returns the least loaded holders of a blob that are near the peer `to`.
+    ///
+    /// This node names them to that peer in a `HaveMap` to spread the load, because the holders that the peer knows already tend to be the busiest.
     pub(crate) fn idlest(&self, cx: &mut Context, peers: &Peers, object: Object, to: &Peer) -> Vec<Other> {
         let (now, skip) = (cx.now, cx.rng.usize(..cx.config.neighbours.max(1)));
         let holders = self.neighbours(object).iter().map(|(peer, other)| (*peer, &other.have));
@@ -162,7 +164,9 @@ impl Directory {
         idlest.map(|(load, peer, have)| Other { peer, have: have.clone(), backlog: saturate(load) }).collect()
     }
 
-    /// Whether a peer is listed as a holder in a group or, if `add` is set, may be added. An addition counts against the peer's limit.
+    /// Returns whether a peer may be recorded as a holder in a group: it is listed there already, or `add` is set and it is below its limit.
+    ///
+    /// In the second case, the group is counted against that limit, `MAX_LISTED_GROUPS`.
     pub(crate) fn admit(&mut self, peer: Peer, object: Object, group: u32, add: bool) -> bool {
         if self.group(object, group).is_some_and(|group| group.lists(&peer)) {
             return true;
@@ -173,7 +177,7 @@ impl Directory {
         adds
     }
 
-    /// Records that a peer will soon hold the pieces that it has requested from this node as their home node.
+    /// Records that a peer will soon hold the pieces that it has requested from this home node, so that later requesters can be referred to it.
     pub(crate) fn expect(&mut self, scope: Scope, mask: Mask, now: Time) {
         if self.admit(scope.peer, scope.object, scope.group, true) {
             self.entry(scope.object).groups.entry(scope.group).or_default().expect(scope.peer, mask, now);
@@ -198,7 +202,9 @@ impl Directory {
         new
     }
 
-    /// Records the blobs that a peer's summary names. Returns false, and ignores the summary, if it describes an earlier cache of the peer.
+    /// Records the blobs that a peer's gossiped summary names.
+    ///
+    /// Returns false, and ignores the summary, if its generation is outdated, which means that the peer has lost its cache since it was sent.
     pub(crate) fn apply_summary(&mut self, from: Peer, summary: &Summary) -> bool {
         let generation = self.generations.entry(from).or_insert(summary.generation);
         if summary.generation < *generation {
@@ -235,7 +241,7 @@ impl Directory {
         self.group(at.object, at.group()).is_some_and(|group| group.is_leased_to(peer, at.piece, now))
     }
 
-    /// Returns the pieces that a peer is expected to get, and that it reads under a lease from this node.
+    /// Returns the pieces of a blob that a peer does not have yet, and is reading from the registry under a lease from this node.
     pub(crate) fn coming_by_lease(&self, object: Object, peer: &Peer, now: Time) -> Pieces {
         let coming = self.neighbours(object).get(peer).into_iter().flat_map(|other| other.coming.iter());
         coming.filter(|piece| self.is_leased_to(object.at(*piece), peer, now)).collect()
@@ -256,7 +262,7 @@ impl Directory {
         self.blobs.values_mut().flat_map(|blob| blob.groups.values_mut()).for_each(|group| group.revoke_leases(peer));
     }
 
-    /// Drops all pieces that a peer was said to hold.
+    /// Forgets which pieces of any blob a peer holds, and revokes its leases.
     pub(crate) fn forget(&mut self, peer: &Peer) {
         for blob in self.blobs.values_mut() {
             blob.neighbours.forget(peer);

@@ -1,7 +1,7 @@
 //! All nodes divide an object, as it is stored, in the same way: into pieces of 1 MiB, and groups of four pieces.
 //!
-//! A group is the unit of home assignment and of piece requests. Smaller groups spread the start of a mass pull better,
-//! larger ones need fewer registry requests; four balances both (docs/dev/protocol.md).
+//! Each group has one home node, and a piece request covers one group. Smaller groups would spread the start of a mass pull over more
+//! nodes, and larger ones would need fewer registry requests. Four pieces balance both (docs/dev/protocol.md).
 
 use std::fmt;
 use std::ops::Range;
@@ -17,21 +17,22 @@ pub const GROUP: u32 = 4;
 /// The most pieces that an object can have, which amounts to 1 TiB.
 pub const MAX_PIECES: u32 = 1 << 20;
 
-/// A shared object, identified by its digest, or by a hash of its URL and validator if it has none.
+/// The name of a blob or file that nodes share. It is the digest or, for a file without one, a hash of its URL and validator (such as an `ETag`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Object(pub Digest);
 
 /// The way in which the whole content of an object is verified.
 ///
-/// The object's name encodes this for every node and cache. The names of all kinds but `Sha256` begin with a marker, and a sha256 that
-/// begins with a marker is refused.
+/// The kind is encoded in the object's 32-byte name, so that every node and cache can tell it from the name alone. The names of all kinds
+/// but `Sha256` begin with a marker such as `shoal:gitsha`. A real sha256 that begins with a marker is refused, lest it pass for that kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Check {
     /// The name is the sha256 of the content.
     Sha256,
     /// The name ends with git's id of the content.
     Git,
-    /// The name ends with the beginning of the content's sha256. A caller has uploaded the object, so it is no blob of a registry.
+    /// The name ends with the first 20 bytes of the content's sha256.
+    /// The object is a file that a caller has stored in the cluster, not a registry's blob.
     Put,
     /// The name is a hash of the content's location and validator, or the name is [scoped](Object::scoped).
     ///
@@ -44,7 +45,7 @@ impl Object {
     const PUT: &[u8; 12] = b"shoal:putsha";
     const UNCHECKED: &[u8; 12] = b"shoal:nohash";
     const SCOPED: &[u8; 6] = b"shoal/";
-    /// The offset in a scoped name at which its tag ends.
+    /// A scoped name consists of the marker `SCOPED`, a tag and a hash (see [`Object::scoped`]). The tag ends, and the hash begins, at this offset.
     const TAG_END: usize = 18;
 
     /// Names a file by its git blob id.
@@ -57,15 +58,16 @@ impl Object {
         Self::marked(Self::PUT, &sha256)
     }
 
-    /// Names a file by a description that changes with its content.
+    /// Names a file whose hash is unknown. `description`, such as the file's URL and validator, must change whenever the content does.
     pub fn unchecked(description: &[u8]) -> Self {
         Self::marked(Self::UNCHECKED, blake3::hash(description).as_bytes())
     }
 
-    /// Names the copy of some content that one `scope` has delivered. The name still lets any node check the whole.
+    /// Names the content with this `sha256` within one `scope`, a part of the cache that keeps an untrusted origin's data apart from other data.
     ///
-    /// It is a mark, a tag of 12 bytes that hashes scope and sha256, and 14 bytes that hash tag and sha256. To find another scope
-    /// with the name takes 2^96 tries, and other content 2^112. The tag salts the last part, so a collision is no easier.
+    /// The name consists of a marker, a 12-byte tag that hashes the scope and the sha256, and 14 bytes that hash the tag and the sha256.
+    /// With those last bytes, any node can verify the whole content without knowing the scope. An attacker needs 2^96 tries to find another
+    /// scope with the same name, and 2^112 to find other content. The tag salts the last bytes, so searching for a collision is no easier.
     pub fn scoped(scope: &str, sha256: &Digest) -> Self {
         let tag = blake3::Hasher::new_derive_key("shoal objects: a scope")
             .update(&sha256.0)
@@ -133,12 +135,12 @@ impl Mask {
         (bits & !Self::ALL.0 == 0).then_some(Self(bits))
     }
 
-    /// Returns the bits.
+    /// Returns the mask as a byte, in which bit `n` stands for the `n`th piece of the group.
     pub fn bits(self) -> u8 {
         self.0
     }
 
-    /// Returns the mask of one piece of an object in its group.
+    /// Returns the mask that contains only `piece`, which is an index within the whole object.
     pub fn of(piece: u32) -> Self {
         Self(1 << (piece % GROUP))
     }
@@ -209,7 +211,7 @@ impl Pieces {
         Self { words }
     }
 
-    /// Returns the bits, without zeros at the end.
+    /// Returns the bitmap as words of 64 pieces each. The last word is never zero.
     pub fn words(&self) -> &[u64] {
         &self.words
     }

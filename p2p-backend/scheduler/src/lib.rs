@@ -1,7 +1,7 @@
 //! Decides from where each piece of a blob is fetched and to which peer it is sent.
 //!
-//! The [`Scheduler`] has no sockets, disk or clock. A driver passes it [`Event`]s and carries out its [`Command`]s: the daemon's
-//! with real I/O, the simulator's with models of a thousand nodes. The same events and seed give the same commands.
+//! The [`Scheduler`] has no sockets, disk or clock. A *driver* passes it [`Event`]s and carries out its [`Command`]s. The daemon's driver
+//! does so with real I/O, and the simulator's with models of a thousand nodes. The same events and seed give the same commands.
 //!
 //! | component | owns |
 //! | --- | --- |
@@ -27,6 +27,9 @@
 //! | --- | --- |
 //! | reader | A reader is a local caller that waits for pieces; a *sole reader* is the only node that reads a blob. |
 //! | source | A source is a request to a peer, or a *read* of a mirror or the registry, that is to deliver a piece. |
+//! | mirror | In this crate, a mirror is an upstream mirror: a `[[mirror]]` server that is read before the registry. It is not this node. |
+//! | upload | An upload is the sending of a piece to a peer that has requested it. A file that a caller stores in the cluster is a *put*. |
+//! | scope | A request's `Scope` is its peer, blob, group and mode. A *scoped* object is unrelated: it is in a separate part of the cache. |
 //! | home node | The home node of a group of four 1 MiB pieces tracks their holders, and reads them if there is none. |
 //! | holder | A holder is a node that has a piece cached or in flight, and uploads it to peers. |
 //! | first holder | The first holder is the only peer that had a whole blob before other nodes began to read it. |

@@ -1,6 +1,7 @@
-//! Decides which pieces far ahead of a caller are fetched into the cache. The mirror and the simulator both use this.
+//! Decides which pieces far ahead of a caller are fetched into the cache. The daemon `nydus-p2p` and the simulator both use this module.
 //!
-//! An origin is only fast with many requests at once, and nodes that all want the same few pieces have nothing to exchange.
+//! Reading ahead has two purposes. An origin is fast only with many requests at once, and nodes can exchange pieces only if they do not
+//! all want the same few.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
@@ -15,12 +16,12 @@ use crate::time::Time;
 
 /// This many pieces are fetched ahead of a caller at first.
 const DISTANCE: u64 = Bounds::MIRROR.least / PIECE;
-/// In a cluster, a blob of up to this many pieces would end before the trial of a wider window has paid for its messages.
+/// In a cluster, the read-ahead is never widened for a blob of up to this many pieces. The blob would end before the gain outweighs the extra messages.
 const SHORT_BLOB: u64 = 4 * DISTANCE;
-/// Bulk transfers yield for this long when a container's start has waited for a piece, because it is likely to wait again.
+/// After a starting container has waited for a piece, all read-aheads keep to their usual distance for this long, as it is likely to wait again.
 const START_PAUSE: Duration = Duration::from_millis(500);
 
-/// The window of each registry and source, which all of its callers share.
+/// The read-ahead window of each registry or other origin. A window limits the bytes that are fetched ahead, and the origin's callers share it.
 #[derive(Debug, Default)]
 pub struct Windows {
     by_registry: HashMap<String, Window>,
@@ -29,7 +30,7 @@ pub struct Windows {
 }
 
 impl Windows {
-    /// Notes that a container's start waits for a piece.
+    /// Notes that a starting container waits for a piece, which makes bulk transfers leave the link to it for `START_PAUSE`.
     pub fn start_waits(&mut self, now: Time) {
         self.yield_until = now.since(Time(0)) + START_PAUSE;
     }
@@ -46,11 +47,11 @@ pub trait Cache {
     fn is_ready(&self, piece: u64) -> bool;
     /// Whether the piece is neither on the disk nor on its way to it.
     fn is_absent(&self, piece: u64) -> bool;
-    /// Whether the disk takes new pieces. If not, pieces that are fetched ahead would be fetched again.
+    /// Whether the disk takes new pieces. If not, nothing is fetched ahead, because those pieces would be dropped and fetched again.
     fn can_store(&self) -> bool;
 }
 
-/// What a caller reads.
+/// The blob and the range of bytes that one caller reads.
 #[derive(Debug)]
 pub struct Reading {
     pub object: Object,
@@ -58,7 +59,7 @@ pub struct Reading {
     /// The size of the blob in bytes.
     pub size: u64,
     pub bytes: Range<u64>,
-    /// Whether the caller is known to read all of `bytes`. One with an open-ended range hangs up when it has enough.
+    /// Whether the caller is known to read all of `bytes`. A caller with an open-ended range may instead hang up as soon as it has enough.
     pub reads_all: bool,
     /// The free bytes of the cache.
     pub room: u64,
@@ -67,11 +68,12 @@ pub struct Reading {
 /// What the driver has to do after a caller has advanced.
 #[derive(Debug, Default)]
 pub struct Changes {
-    /// These readers of the scheduler are to be removed.
+    /// The readers that the driver is to remove from the scheduler, because the caller has passed their pieces or the disk cannot store them.
     pub passed: Vec<ReaderId>,
-    /// The driver adds a reader for these pieces, and reports it with [`ReadAhead::add_reader`].
+    /// The pieces to fetch ahead next. The driver adds a reader for them to the scheduler, and reports it with [`ReadAhead::add_reader`].
     pub wanted: Option<Range<u64>>,
-    /// The caller is faster than the disk, so this many recent pieces are worth keeping in memory.
+    /// The number of recently fetched pieces that the driver should keep in memory.
+    /// It is set if the caller reads them faster than the disk stores them.
     pub recent: Option<u64>,
 }
 
@@ -79,23 +81,23 @@ pub struct Changes {
 #[derive(Debug)]
 pub struct ReadAhead {
     reading: Reading,
-    /// The scheduler's readers for the pieces ahead, each with the end of its pieces.
+    /// The readers that were added to the scheduler to fetch ahead of this caller, each with the index after its last piece.
     readers: VecDeque<(ReaderId, u64)>,
-    /// The first piece that is not wanted yet.
+    /// The first piece that the read-ahead has not asked for yet.
     next: u64,
-    /// The end of the pieces that may be wanted.
+    /// The index of the piece at which the read-ahead stops, because the caller's range ends there.
     end: u64,
     distance: u64,
-    /// The caller's ID in the window of its registry, unless its range is too short to widen that window.
+    /// The ID under which the caller shares the window of its registry. It is `None` if the caller's range is too short to need a wider window.
     share: Option<u64>,
-    /// The piece at which the caller last caused more pieces to be wanted.
+    /// The piece that the caller had reached when the read-ahead last advanced. It advances again when the caller is a step beyond this piece.
     position: Option<u64>,
-    /// Whether the caller has waited for a piece since then.
+    /// Whether the caller has had to wait for a piece since the read-ahead last advanced.
     has_waited: bool,
 }
 
 impl ReadAhead {
-    /// Returns `None` if the caller would gain nothing from a read-ahead.
+    /// Creates the read-ahead of a caller, or returns `None` if the caller's range is too short to gain from one.
     pub fn new(reading: Reading, is_in_cluster: bool, windows: &mut Windows) -> Option<Self> {
         let Range { start, end } = reading.bytes;
         let is_long = end - start > Bounds::MIRROR.least;
@@ -111,7 +113,8 @@ impl ReadAhead {
             end,
             distance: 0,
             share: is_long.then_some(windows.callers),
-            // A caller with an open-ended range must first show, by reading on, that it resumes a download.
+            // A caller with an open-ended range may hang up early, so nothing is fetched ahead until it has read `DISTANCE` pieces.
+            // By then it is probably resuming a download, and will read to the end.
             position: (!reading.reads_all).then_some(start / PIECE + DISTANCE),
             has_waited: false,
             reading,
@@ -123,7 +126,7 @@ impl ReadAhead {
         self.distance
     }
 
-    /// Notes that the caller has reached `piece`.
+    /// Notes that the caller has reached `piece`, and returns which readers the driver has to add and remove to stay ahead of it.
     pub fn advance(
         &mut self,
         scheduler: &mut Scheduler,
@@ -134,7 +137,7 @@ impl ReadAhead {
     ) -> Changes {
         let mut changes = Changes::default();
         self.has_waited |= !cache.is_ready(piece);
-        // Pieces are wanted in steps of what one read brings.
+        // The read-ahead advances in steps of as many pieces as one read of the registry can bring, so that the reads are not split into small ones.
         let step = u64::from(if scheduler.has_peers() { GROUP } else { MAX_READ_PIECES });
         if self.position.is_some_and(|last| piece / step <= last / step) {
             return changes;
@@ -165,7 +168,7 @@ impl ReadAhead {
         self.readers.push_back((id, self.next));
     }
 
-    /// Leaves the window, and returns the scheduler's readers that are to be removed.
+    /// Ends the read-ahead: gives up the caller's share of its registry's window, and returns the readers to remove from the scheduler.
     pub fn finish(self, windows: &mut Windows) -> Vec<ReaderId> {
         if let Some(id) = self.share
             && let Some(window) = windows.by_registry.get_mut(&self.reading.registry)
@@ -175,7 +178,7 @@ impl ReadAhead {
         self.readers.into_iter().map(|(id, _)| id).collect()
     }
 
-    /// Reports the caller's progress to its window, and takes the distance from that window. Returns [`Changes::recent`].
+    /// Reports the caller's progress to its registry's window, and sets `distance` to the caller's share of it. Returns [`Changes::recent`].
     fn adapt_distance(
         &mut self,
         scheduler: &mut Scheduler,
@@ -188,7 +191,7 @@ impl ReadAhead {
         let usual = if scheduler.has_peers() { DISTANCE } else { 0 };
         let most = self.reading.room / PIECE / 4;
         let has_waited = std::mem::take(&mut self.has_waited);
-        // A caller that only reads cached pieces says nothing about the link.
+        // A caller that only reads cached pieces must not widen the window, because its speed says nothing about the network.
         let fetches = has_waited || !self.readers.is_empty() || !cache.is_ready((piece + DISTANCE).min(self.end - 1));
         let is_short = scheduler.has_peers() && self.reading.size <= SHORT_BLOB * PIECE;
         let may_widen = fetches && !is_short && !scheduler.is_unranged(object);
@@ -210,10 +213,10 @@ impl ReadAhead {
         }
         let room = most * window.share() / window.size();
         let distance = if yields { usual } else { room.min(window.share() / PIECE).max(usual) };
-        // The transfer stays bulk while pieces are outstanding that a wider window has wanted.
+        // The blob is a bulk transfer while the distance is above the usual one, or while pieces are outstanding from a time when it was.
         scheduler.set_bulk(now, object, distance.max(self.next.saturating_sub(piece)) > usual);
         self.distance = distance.min(most);
-        // A caller that never waits is slower than the disk, and can read from there.
+        // Pieces are kept in memory only for a caller that has waited. One that never waits is slower than the disk, and can read them from there.
         (distance > DISTANCE && has_waited).then(|| window.size() / PIECE)
     }
 }

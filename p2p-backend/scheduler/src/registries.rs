@@ -1,4 +1,4 @@
-//! Tracks when each registry may be read: its backoff, this node's route to it, and the budget for prefetch.
+//! Tracks when each registry may be read: its backoff (a pause after an error or a rate limit), this node's route to it, and the prefetch budget.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,25 +15,26 @@ use crate::view::Peer;
 pub(crate) const UNRANGED_TTL: Duration = Duration::from_secs(600);
 /// Timeouts are multiplied by this factor for a registry that ignores ranges, because it sends the whole blob from the start.
 pub(crate) const UNRANGED_TIMEOUT_FACTOR: u32 = 60;
-/// The most registries that are tracked. If the configuration allows any registry (`*`), callers and peers choose the names.
+/// The most registries that are tracked. A limit is needed because callers and peers can name any number of them if the configuration allows `*`.
 const MAX_REGISTRIES: usize = 1024;
-/// A node that could not connect to a registry leaves that registry to its peers for this long.
+/// A node that could not connect to a registry leases its reads of that registry to peers for this long.
 const OUT_OF_REACH: Duration = Duration::from_secs(20);
 /// A node whose read has timed out or lost a race avoids reading for peers for this long, even if it can connect.
 const STUCK: Duration = Duration::from_secs(60);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// A registry still counts as failing for this long after a backoff, because the nodes that read it need time to catch up.
 const RECOVERY: Duration = Duration::from_secs(3);
-/// The number of home nodes that must report a backoff before it counts as confirmed.
+/// The number of home nodes that must report a backoff before this node believes that the registry fails for everyone.
 const BACKOFF_QUORUM: usize = 2;
-/// A backoff earns no trial lease if the registry has sent this node bytes within this time, because peers would fare no better.
+/// A node in backoff may grant a trial lease, to test whether the registry refuses only this node. It does not if the registry has sent it bytes
+/// within this time, because the node is then evidently not blocked, and a peer would fare no better.
 const SERVED: Duration = Duration::from_secs(1);
 /// The most trial leases that a node in backoff can save up. A trial lease tests whether the registry still serves a peer.
 const MAX_TRIAL_LEASES: u32 = 4;
 /// The assumed duration of a prefetch read until one is measured: a group at 1 Gbit/s, plus a round trip.
 const FIRST_READ_TIME: Duration = Duration::from_millis(60);
 
-/// Whether a registry failed or limited its rate a moment ago.
+/// What this node knows about whether a registry has failed or limited its rate within the last few seconds (`RECOVERY`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RegistryHealth {
     None,
@@ -55,25 +56,26 @@ struct Registry {
     failing_since: Time,
     /// The time at which the registry last began to send a piece to this node.
     last_bytes: Time,
-    /// The end of the backoff that home nodes have reported. `witnesses` has some of those nodes, the last of them at `reported_at`.
+    /// The end of the latest backoff that other home nodes have reported.
+    /// `witnesses` has up to `BACKOFF_QUORUM` of those nodes, and `reported_at` is the time of the last report.
     reported: Option<Time>,
     witnesses: BTreeSet<Peer>,
     reported_at: Time,
     unranged_until: Time,
     /// The time until which this node assumes that it cannot connect to the registry, although peers may.
     out_of_reach_until: Time,
-    /// The time until which the route counts as stuck after a read has timed out. Any bytes from the registry reset it.
+    /// The time until which this node avoids reading for peers because one of its reads has timed out. Any bytes from the registry end that early.
     stuck_until: Time,
     /// The time until which this node's route counts as slow, because a peer has read the registry much faster.
     slow_until: Time,
     /// The number of leases that this node may grant to find out whether the registry refuses only this node.
     ///
-    /// A backoff allows one, and each leased piece that arrives allows two more.
+    /// A backoff allows one such lease. Each leased piece that arrives shows that peers are served, and allows two more.
     trial_leases: u32,
 }
 
 impl Registry {
-    /// Counts the peers that have just reported a backoff, up to the quorum.
+    /// Counts the peers that have reported a backoff within the last `RECOVERY`, up to `BACKOFF_QUORUM`.
     fn witnesses(&self, now: Time) -> usize {
         if now.since(self.reported_at) < RECOVERY { self.witnesses.len() } else { 0 }
     }
@@ -84,7 +86,7 @@ pub(crate) fn split_origin(origin: &str) -> (&str, &str) {
     origin.split_once('/').unwrap_or((origin, ""))
 }
 
-/// Returns an origin without the `#` and the hash that end the origin of a scoped object.
+/// Returns an origin without its suffix `#SHA256`, which only the origin of a scoped object (one in a separate part of the cache) has.
 pub(crate) fn repository(origin: &str) -> &str {
     origin.split_once('#').map_or(origin, |(repository, _)| repository)
 }
@@ -118,7 +120,7 @@ impl Registries {
         registry.backoff = registry.backoff.max(Some(now + wait.min(MAX_BACKOFF)));
     }
 
-    /// Whether this node is in backoff, or was a moment ago.
+    /// Whether this node is in backoff from a registry, or its backoff has ended within the last `RECOVERY`.
     pub(crate) fn has_failed(&self, origin: &Origin, now: Time) -> bool {
         self.backoff(origin, now - RECOVERY).is_some()
     }
@@ -129,7 +131,9 @@ impl Registries {
             && self.get(origin).is_some_and(|registry| now.since(registry.failing_since) < RECOVERY / 2)
     }
 
-    /// Whether this node is in backoff, knows of no peer that is, and has a lease left with which a peer can try the registry.
+    /// Whether this node may lease a piece to a peer to test whether the registry refuses only this node.
+    ///
+    /// That requires that this node is in backoff, that no peer has reported a backoff too, and that a trial lease is left.
     pub(crate) fn has_trial_lease(&self, origin: &Origin, now: Time) -> bool {
         self.get(origin).is_some_and(|registry| {
             Rule::TrialLeases.holds()
@@ -158,7 +162,7 @@ impl Registries {
         registry.reported = registry.reported.max(Some(now + wait.min(MAX_BACKOFF)));
     }
 
-    /// Returns the end of a backoff that this node met itself.
+    /// Returns the end of the current backoff if one of this node's own reads has caused it. Backoffs that peers report do not count.
     pub(crate) fn backoff(&self, origin: &Origin, now: Time) -> Option<Time> {
         self.get(origin)?.backoff.filter(|until| *until > now)
     }
@@ -236,9 +240,9 @@ impl Registries {
     }
 }
 
-/// Keeps prefetch within `prefetch_rate` on this node and near `prefetch_reads` in the cluster.
+/// Limits prefetch to `prefetch_rate` bytes per second on this node, and to about `prefetch_reads` concurrent reads in the whole cluster.
 ///
-/// Home nodes do not see each other's reads, so after its own read each waits as long as the others need for theirs.
+/// Home nodes do not see each other's reads. So after each read, a home node pauses for as long as the others need to take their turns.
 #[derive(Debug, Default)]
 pub(crate) struct PrefetchBudget {
     next_byte: Time,
@@ -275,7 +279,7 @@ impl PrefetchBudget {
         let Some(cost) = (PIECE * 1_000_000).checked_div(cx.config.prefetch_rate).map(Duration::from_micros) else {
             return;
         };
-        // Unused budget carries over, up to a group.
+        // A node that has been idle may catch up on the rate that it has not used, but only by the bytes of one group.
         self.next_byte = self.next_byte.max(cx.now - cost * GROUP) + cost * pieces;
     }
 
@@ -287,6 +291,8 @@ impl PrefetchBudget {
 }
 
 /// Returns the pause between two prefetch reads of this node, as a multiple of the duration of a read.
+///
+/// If all `homes` pause this long, about `prefetch_reads` of them read at any time. The random factor keeps them from reading in step.
 fn pause(cx: &mut Context, homes: usize) -> f64 {
     (homes as f64 / cx.config.prefetch_reads as f64 - 1.0).max(0.0) * (0.5 + cx.rng.f64())
 }

@@ -1,6 +1,6 @@
-//! Each of these switches disables one rule, to show that a simulated cluster fails without that rule (`tests/swarm/broken.sh`).
+//! Each [`Rule`] is a switch that disables one rule, to show that a simulated cluster fails without that rule (`tests/swarm/broken.sh`).
 //!
-//! They exist only with the feature `rule-switches`, which no program of a node enables.
+//! The switches work only with the feature `rule-switches`, which no program of a node enables. Without it, every rule always holds.
 
 /// A rule that the simulator can disable.
 #[derive(Debug, Clone, Copy)]
@@ -19,53 +19,53 @@ pub(crate) enum Rule {
     Lease,
     /// A blob is withdrawn from its home nodes before it is evicted.
     Withdraw,
-    /// Quarantine needs this node's own evidence.
+    /// A peer is quarantined only for misbehavior that this node has seen itself, so that a liar cannot get an honest peer banned.
     Evidence,
-    /// A busy home node remains the home node.
+    /// A home node that answers `Busy` is not replaced by the next in rank, because both would then read the registry.
     Busy,
-    /// A node waits only for peers that are closer to the registry.
+    /// A node waits only for peers of a smaller depth (closer to the registry), so that nodes cannot wait for each other in a cycle.
     Depth,
-    /// Prefetch has a budget.
+    /// Prefetch reads of the registry are limited by a budget, so that they do not slow down the reads for which a caller waits.
     Budget,
-    /// A read resumes only the piece that was interrupted.
+    /// A read starts in the middle of a piece only if that very piece was interrupted. Any other piece is read from its first byte.
     Offset,
-    /// A piece with several readers in the cluster is left to its home node.
+    /// A piece that several nodes want is read from the registry by its home node, and not by each of them as if it were the sole reader.
     Company,
-    /// A peer that introduces unreachable peers is ignored.
+    /// If a peer introduces (sends the addresses of) new peers that prove unreachable, its further introductions are ignored.
     Introductions,
     /// A peer that pauses again and again is passed over.
     Stutter,
-    /// A peer that waits for its own source is timed by pings.
+    /// A peer that is itself waiting for a piece is judged by how fast it answers pings, because its late bytes may be the registry's fault.
     Pings,
-    /// The pace starts anew when the link of this node has slowed down.
+    /// When this node's own link has slowed down, the old samples of the pace are discarded, so that healthy peers do not seem slow.
     PaceRestart,
     /// A late peer is raced with a second read of the registry.
     Racing,
-    /// A peer whose registry has paused in the middle of a piece is not raced.
+    /// A peer whose registry has paused in the middle of a piece is not raced, because a second read would meet the same pause.
     Pauses,
-    /// The only holder of a blob is raced even while other peers are late.
+    /// A first holder (the only peer that had the whole blob) is raced even while other peers are late, because they all depend on its link.
     FirstHolder,
-    /// A peer whose registry read was beaten by a second read leaves the registry to other nodes.
+    /// A peer whose read of the registry has lost a race to a second read stops reading, and leases its pieces to other nodes for a while.
     Yielding,
     /// In a cluster of up to 16 nodes, a node may exceed the window of a blob with a request to a peer that has no other request from it.
     Spreading,
-    /// A node that the registry refuses leases a piece to a peer, to test whether that peer is served.
+    /// A node that gets errors or a rate limit from the registry leases a piece to a peer, to test whether the registry still serves that peer.
     TrialLeases,
     /// The requests of a bulk transfer take no room in the windows while they wait for the registry.
     Widening,
     /// A bulk transfer asks the home nodes for pieces that no peer is known to hold, even while its window is full.
     Frontier,
-    /// On fast links a bulk transfer sends only complete pieces.
+    /// On fast links, a node uploads a piece of a bulk transfer only once it has all of it, so that a slow read does not hold up other uploads.
     WholePieces,
-    /// On very fast links a bulk transfer has twice the window.
+    /// On very fast links, the window of a bulk transfer's blob is doubled, because a piece takes hardly longer than its request.
     DoubleWindow,
     /// A request that has brought no bytes for about a second gets a second source.
     StallHedge,
-    /// The next piece of a reader may exceed the window of the node.
+    /// The piece that a local reader needs next may be requested even if the node's window is full, so that other blobs cannot starve that reader.
     Overtaking,
-    /// Timeouts follow the latest piece times, and not the pace, which changes only when most of its samples have.
+    /// Timeouts follow the average of the latest piece times, and not the pace. The pace is a median, which reacts too late to a slowdown.
     PieceTime,
-    /// A first holder is compared with the best recent pace, because that holder sets the usual one.
+    /// A first holder is compared with the best recent pace. All pieces come from that holder, so the usual pace only reflects its own speed.
     BestPace,
 }
 

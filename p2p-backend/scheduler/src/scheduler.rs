@@ -2,10 +2,10 @@
 //!
 //! Four rules hold throughout:
 //!
-//! * No cycle of waits: a node that lets peers wait announces its depth (0 reads the registry), and waits only for peers of less depth than
-//!   it ever announced.
+//! * No cycle of waits: a node that lets peers wait for a download tells them its depth (0 if it reads the registry). It then waits only for
+//!   peers whose depth is smaller than any that it has announced.
 //! * Every wait ends: requests time out, and a download without progress falls back to the registry.
-//! * After two referrals the home node has to send the bytes.
+//! * Referrals end: after a requester has been referred to other holders twice, the home node has to send the bytes itself.
 //! * A peer's piece is not cached, served or forwarded before its hash has matched.
 
 mod announcing;
@@ -79,14 +79,16 @@ pub struct Scheduler {
     bulk: BulkBlobs,
     clock: Clock,
     second_reads: SecondReads,
-    /// The time until which this node leases its peers' pieces to other nodes where it can, because its disk was full or hung.
+    /// The time until which this node, as a home node, prefers leasing pieces to reading them for peers, because its disk was full or hung.
     unfit_until: Time,
     /// Whether so many pieces wait to be written to disk that no more are fetched for local readers.
     is_disk_behind: bool,
 }
 
 impl Scheduler {
-    /// Creates the scheduler of node `me`, without a view. `generation` rises whenever the cache is lost; equal seeds make equal choices.
+    /// Creates the scheduler of node `me`, which knows no members until it gets an [`Event::View`].
+    ///
+    /// `generation` must rise whenever the node's cache is lost, so that peers forget what it held. `seed` determines all random choices.
     pub fn new(me: Peer, generation: u64, config: Config, seed: u64, now: Time) -> Self {
         let mut cx = Context::new(config, seed, now);
         cx.set_timer(now + CLEANUP_INTERVAL, Timer::Tidy);
@@ -132,7 +134,7 @@ impl Scheduler {
         self.cx.take_commands()
     }
 
-    /// Returns when [`Event::Tick`] is due.
+    /// Returns the time at which the driver has to pass the next [`Event::Tick`], which is when the earliest timer is due.
     pub fn wake(&self) -> Option<Time> {
         self.cx.timers().next().map(|(at, _)| *at)
     }
@@ -142,7 +144,9 @@ impl Scheduler {
         self.cx.timers().next().map(|(_, timer)| format!("{timer:?}"))
     }
 
-    /// Returns the first piece that has a source or bytes, of each blob for which no peer has a request open.
+    /// Returns each blob that is being downloaded and that no peer is requesting, with its first piece that has a source or some bytes.
+    ///
+    /// The driver uses this list to give up slow downloads for which nobody waits any more.
     pub fn begun_without_peers(&self) -> Vec<(Object, u32)> {
         let has_begun = |download: &Download| !download.sources().is_empty() || download.received.bytes > 0;
         let first = |object| self.downloads.within(object, 0..).find(|(_, download)| has_begun(download));
@@ -150,7 +154,7 @@ impl Scheduler {
         begun.filter(|(object, _)| !self.uploads.serves(*object)).collect()
     }
 
-    /// Fails all downloads of a blob, without blame for their sources. The next `step` returns the commands.
+    /// Fails all downloads of a blob, without penalizing the peers or the registry that were asked. The next `step` returns the resulting commands.
     pub fn give_up(&mut self, object: Object) {
         let all: Vec<Place> = self.downloads.within(object, 0..).map(|(at, _)| at).collect();
         all.into_iter().for_each(|at| self.fail(at, Failure::Unavailable));
@@ -188,17 +192,17 @@ impl Scheduler {
         Some(format!("{state:?} at {:?}: {download:?}", self.cx.now))
     }
 
-    /// Returns the peers in a frame that its receiver may not know yet.
+    /// Returns the peers named in a frame that have joined so recently that its receiver may not know them. The driver sends their addresses first.
     pub fn new_in(&self, frame: &Frame) -> Vec<Peer> {
         frame.named().filter(|peer| self.peers.is_recent(peer, self.cx.now)).collect()
     }
 
-    /// Returns the size with which readers are served: the registry's, or a peer's claim.
+    /// Returns the size of a blob that local readers are told. It comes from the registry or, failing that, is only a peer's claim.
     pub fn known_size(&self, object: &Object) -> Option<u64> {
         self.catalog.get(*object).size.known()
     }
 
-    /// Returns the size with which readers are served, unless that size is a peer's claim that was contradicted.
+    /// Returns the same size as [`Self::known_size`], but `None` if that size is a peer's claim that has been contradicted.
     pub fn undoubted_size(&self, object: &Object) -> Option<u64> {
         self.catalog.get(*object).size.undoubted()
     }
@@ -208,7 +212,7 @@ impl Scheduler {
         self.catalog.get(*object).size.claim().is_some()
     }
 
-    /// Adds a registry to [`Config::lent`].
+    /// Adds a registry to [`Config::lent`]: this node reads it with its own account, so its blobs must not be declared public to peers.
     pub fn lend(&mut self, registry: &str) {
         if !self.cx.config.lent.iter().any(|name| name == registry) {
             self.cx.config.lent.push(registry.to_owned());
@@ -229,7 +233,7 @@ impl Scheduler {
             .collect()
     }
 
-    /// Whether this node leaves a registry to its peers, because one of them has read it much faster.
+    /// Whether this node currently lets its peers read some registry in its place, because a peer's second read was much faster than its own read.
     pub fn has_slow_route(&self, now: Time) -> bool {
         self.registries.has_any_slow_route(now)
     }
@@ -324,7 +328,8 @@ impl Scheduler {
 
     /// Adjusts the timeouts after this process has not run for the duration `stall`.
     ///
-    /// Responses waited unread meanwhile, so the silence counts against no peer. Whatever delays this node may also delay its peers.
+    /// The peers' responses lay unread meanwhile, so that time does not count as their silence. The stall also lengthens later timeouts,
+    /// because whatever delays this node may delay its peers too.
     fn compensate_stall(&mut self, stall: Duration) {
         if stall.is_zero() || self.peers.epoch() == 0 {
             return;
@@ -369,7 +374,9 @@ impl Scheduler {
         self.cx.set_timer(now + CLEANUP_INTERVAL, Timer::Tidy);
     }
 
-    /// Whether only mirrors and the registry can deliver a blob. A peer that requests the blob counts even before it is in the view.
+    /// Whether no peer can deliver a blob, so that only upstream mirrors and the registry can.
+    ///
+    /// A peer that requests the blob shows that this node is not alone, even before that peer is in the membership view.
     fn is_alone(&self, object: Object) -> bool {
         self.peers.is_empty() && !self.uploads.serves(object)
     }
@@ -412,7 +419,8 @@ impl Scheduler {
     fn complete_piece(&mut self, from: Option<OutgoingId>, at: Place) {
         let Place { object, piece } = at;
         self.cx.emit(Command::Keep { from, object, piece });
-        // Ending this download may stop the registry read that would have authorized a reader, so deferred checks may have to run.
+        // A reader's authorization check may have been deferred because a read of the registry would answer it as well.
+        // Ending this download may stop that read, so the check may have to run now.
         self.checks.run_deferred(&mut self.cx, object, false);
         let blob = self.catalog.entry(object);
         let is_first = blob.have().is_empty();
@@ -431,7 +439,7 @@ impl Scheduler {
         }
     }
 
-    /// Ends a download without its piece.
+    /// Ends a download whose piece has not arrived. Any lease for the piece is returned, and the peers that wait for it are sent away.
     fn abandon(&mut self, at: Place) {
         self.return_lease(at);
         self.end_download(at);

@@ -1,7 +1,7 @@
 //! A second read fetches a piece from the registry although a late peer is delivering it.
 //!
-//! A peer with a slow route, a slow registry and this node's own slow link all look alike, and only a race tells them apart. The race
-//! ends as soon as it cannot be won clearly, so a lost race costs the registry only a fraction of a piece.
+//! This node cannot tell from a peer's bytes whether the peer, the registry or its own link is slow, so it races the peer to find out.
+//! The race ends as soon as the second read cannot win clearly, so a lost race costs the registry only a fraction of a piece.
 
 mod rivals;
 
@@ -13,7 +13,8 @@ use crate::time::Time;
 use crate::view::Peer;
 pub(crate) use rivals::{LATE, Rival, Rivals};
 
-/// To win, a second read must be this many times faster than all other sources together, multiplied by the late peer's receivers.
+/// To win, a second read must be faster than all other sources together by this factor times the number of the late peer's receivers.
+/// The receivers count because even a healthy peer gives each of them only a share of its link.
 const LEAD: u32 = 3;
 /// A second read that takes this long is stopped, and counts as a lost race.
 const TIME_LIMIT: Duration = Duration::from_secs(1);
@@ -38,6 +39,7 @@ pub(crate) struct SecondReads {
     /// The bytes that all other sources have delivered since the race began.
     other_bytes: u64,
     /// The delay that a late peer has caused: the time of the wait, less the time that the arriving bytes were allowed to take.
+    /// A second read starts when this delay reaches the peer's `patience`.
     delay: Duration,
     /// The number of nodes among which the late peer may divide its link. It is zero if no peer is late.
     receivers: u32,
@@ -61,7 +63,9 @@ impl SecondReads {
         self.receivers > 1
     }
 
-    /// Records bytes from a source other than the second read. `by_itself` is the time that a piece would take without the late peer.
+    /// Records bytes from a source other than the second read. They lower `delay`, which postpones a race, and count against a running second read.
+    ///
+    /// `by_itself` is the time that a piece would take without the late peer.
     pub(crate) fn credit(&mut self, bytes: u32, by_itself: Duration) {
         let allowed = GOOD_PIECE.max(by_itself * self.lead());
         self.other_bytes += u64::from(bytes);

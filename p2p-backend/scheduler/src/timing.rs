@@ -1,5 +1,5 @@
-//! How long a node waits for its peers. The configured times are lower bounds, which grow with what the node measures: how late its
-//! timers and its peers' messages are, and how long a piece takes on its link.
+//! Decides how long a node waits for its peers. The configured timeouts are lower bounds, which grow with two measurements: the *delay*
+//! (how late the node's timers and its peers' messages are) and the *piece time* (how long 1 MiB takes to arrive on its link).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,17 +10,17 @@ use crate::rules::Rule;
 use crate::time::Time;
 use crate::view::Peer;
 
-/// A delay counts up to this time. A longer one is an outage, and says nothing about the next message.
+/// A measured delay is capped at this time. A longer one is an outage, and says nothing about how late the next message will be.
 const MAX_DELAY: Duration = Duration::from_secs(1);
-/// The longest recent delay is forgotten at this rate.
+/// The longest recent delay, which lengthens the timeouts, is halved each time that this much time has passed.
 const HALF_LIFE: Duration = Duration::from_secs(2);
-/// A sample counts up to this time (4 Mbit/s), so that a slower transfer does not lengthen the timeouts without bound.
+/// A measured piece time is capped at this time (4 Mbit/s), so that a slower transfer does not lengthen the timeouts without bound.
 const MAX_PIECE_TIME: Duration = Duration::from_secs(2);
 /// This pace (40 Mbit/s) is assumed until something was received.
 const UNKNOWN_PIECE_TIME: Duration = Duration::from_millis(200);
-/// A deadline allows for this many other pieces, because the awaited piece may pass through several upload queues.
+/// The deadline for a piece is extended by the time of this many other pieces, because the piece may wait in the upload queues of several nodes.
 const PIECES_AHEAD: u32 = 32;
-/// An early guess of the piece time needs this many bytes, because fewer may be a burst out of a buffer.
+/// Before a whole piece has arrived, the piece time is guessed from at least this many bytes. Fewer may be a burst out of a buffer, and seem too fast.
 const MIN_SAMPLE: u64 = PIECE / 4;
 /// A median is taken of this many recent samples.
 const SAMPLES: usize = 24;
@@ -33,7 +33,9 @@ struct Median {
 }
 
 impl Median {
-    /// A peer's sample replaces its last one. The only peer cannot raise the median.
+    /// Adds a sample. If it is `of` a peer, it replaces that peer's previous sample, so that each peer counts once.
+    ///
+    /// If no other samples exist, the new one can only lower the median. Otherwise a slow peer would set the value by which it is judged.
     fn add(&mut self, sample: Duration, of: Option<Peer>) {
         self.samples.retain(|(_, other)| of.is_none() || *other != of);
         self.samples.truncate(SAMPLES - 1);
@@ -46,7 +48,7 @@ impl Median {
 
 #[derive(Debug, Default)]
 pub(crate) struct Timing {
-    /// The longest recent delay, as it was at `peak_at`.
+    /// The longest recent delay of a timer or a message, as it was at `peak_at`. `delay` returns what is left of it after its decay.
     peak: Duration,
     peak_at: Time,
     /// The smoothed time to the first frame of a response.
@@ -56,7 +58,7 @@ pub(crate) struct Timing {
     /// The bytes and the time that have been collected for the next sample of `piece_time` and `pace`.
     sample: (u64, Duration),
     received_at: Time,
-    /// The time until a peer answers a request, or a step of its handshake.
+    /// The median time that peers take to answer a request, or a step of a handshake.
     round_trip: Median,
     /// The median of the samples of `piece_time`. Peers are judged by it, because one slow peer cannot move it.
     pace: Median,
@@ -89,13 +91,13 @@ impl Timing {
         self.pace.add(took, None);
     }
 
-    /// The link has changed, so its earlier samples no longer count.
+    /// Discards all samples of the pace and starts again with `took`, because the speed of this node's link has changed.
     pub(crate) fn restart_pace(&mut self, took: Duration) {
         self.pace = Median::default();
         self.sample_pace(took);
     }
 
-    /// Discards what was collected for the next sample.
+    /// Discards the bytes and the time that were collected for the next sample of the piece time, so that a slow peer's bytes do not distort it.
     pub(crate) fn discard_sample(&mut self) {
         self.sample = (0, Duration::ZERO);
     }
@@ -112,7 +114,7 @@ impl Timing {
         self.pace.value.is_some()
     }
 
-    /// Returns the usual time of a piece, or a guess until it is measured.
+    /// Returns the pace, which is the median time in which a piece arrives, or `UNKNOWN_PIECE_TIME` until that is measured.
     pub(crate) fn pace(&self) -> Duration {
         self.pace.value.unwrap_or(UNKNOWN_PIECE_TIME)
     }
@@ -128,40 +130,40 @@ impl Timing {
     }
 
     fn delay(&self, now: Time) -> Duration {
-        // The peak is halved in steps, with a straight line between them.
+        // This approximates an exponential decay: the peak is halved for each full `HALF_LIFE`, and falls linearly in between.
         let (age, half_life) = (now.since(self.peak_at).as_micros(), HALF_LIFE.as_micros());
         let step = self.peak.as_micros() >> (age / half_life).min(64);
         Duration::from_micros((step - step * (age % half_life) / (2 * half_life)) as u64)
     }
 
-    /// Returns the smoothed piece time, or what the first part of a piece suggests.
+    /// Returns the smoothed piece time or, before the first full sample, an estimate from the bytes that have arrived so far.
     fn piece_time(&self) -> Option<Duration> {
         let measured = if Rule::PieceTime.holds() { self.piece_time } else { self.pace.value };
         measured.or_else(|| self.sampled(MIN_SAMPLE))
     }
 
-    /// Returns the time of this many pieces, or zero if nothing was received yet.
+    /// Returns the time in which `count` pieces arrive at this node, or zero if too little has been received to tell.
     pub(crate) fn pieces(&self, count: u32) -> Duration {
         self.piece_time().unwrap_or_default() * count
     }
 
-    /// Returns how many pieces arrive within `time`, from `least` to `most`.
+    /// Returns how many pieces arrive at this node within `time`, but at least `least` and at most `most`.
     pub(crate) fn fitting(&self, time: Duration, least: usize, most: usize) -> usize {
         let fit = time.as_micros() / self.pieces(1).as_micros().max(1);
         usize::try_from(fit).unwrap_or(usize::MAX).clamp(least.min(most), most)
     }
 
-    /// Returns how long a first frame may take before another holder is asked.
+    /// Returns how long this node waits for the first answer to a request before it also asks another holder.
     pub(crate) fn hedge(&self, config: &Config, now: Time) -> Duration {
         config.hedge.max(self.latency * 3).max(self.delay(now) * 2)
     }
 
-    /// Returns what is added to a timeout for a message.
+    /// Returns the time that is added to a configured timeout for a peer's next message, to allow for the measured delays and a full link.
     pub(crate) fn message_slack(&self, now: Time) -> Duration {
         self.delay(now) * 4 + self.pieces(2)
     }
 
-    /// Returns what is added to a timeout for a piece.
+    /// Returns the time that is added to a configured deadline for a piece, to allow for the measured delays and the pieces queued before it.
     pub(crate) fn piece_slack(&self, now: Time) -> Duration {
         self.delay(now) * 4 + self.piece_time().unwrap_or(UNKNOWN_PIECE_TIME) * PIECES_AHEAD
     }

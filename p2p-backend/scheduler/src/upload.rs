@@ -17,7 +17,7 @@ use queue::{Upload, UploadQueue};
 
 /// The most requests that one peer may have open at this node.
 const MAX_REQUESTS: u32 = 24;
-/// The number of peers that may wait for one piece in a small cluster. With more, the last would wait long for the others' uploads.
+/// The number of peers that may wait for one piece in a small cluster. With more, the last would wait long while the piece is sent to the others.
 const MIN_WAITERS: usize = 3;
 /// One more peer may wait for a piece per this many members, which keeps the tree of waiting peers shallow.
 const MEMBERS_PER_WAITER: usize = 1000;
@@ -27,11 +27,11 @@ pub(crate) struct IncomingRequest {
     pub(crate) scope: Scope,
     pub(crate) urgency: Urgency,
     pub(crate) offset: u32,
-    /// The exclusive limit on the depth (distance from the registry) of the downloads for which the peer may wait.
+    /// The peer may wait only for a download whose depth (distance from the registry) is less than this value, which prevents cycles of waits.
     pub(crate) below: u8,
     /// Whether the peer can take a lease, and so read the registry itself.
     pub(crate) can_read: bool,
-    /// The origin for which a reader on the peer awaits authorization, if any.
+    /// The origin for which a local reader of the peer still awaits authorization, if any. This node can give it by saying that the blob is public.
     pub(crate) unauthorized: Option<Origin>,
     /// The time at which the request arrived, or at which the upload of its latest piece ended.
     pub(crate) idle_since: Time,
@@ -93,7 +93,7 @@ impl Uploads {
         self.requests.get_mut(&id)
     }
 
-    /// Ends a request. Returns the pieces that have lost their last waiter.
+    /// Ends a peer's request, and returns the pieces for whose download no other request of a peer waits any more.
     pub(crate) fn remove(&mut self, cx: &mut Context, id: IncomingId) -> Vec<Place> {
         let Some(IncomingRequest { scope, waiting, queued, .. }) = self.requests.remove(&id) else { return Vec::new() };
         match self.per_peer.get_mut(&scope.peer) {
@@ -148,8 +148,8 @@ impl Uploads {
 
     /// Whether so many peers wait for a piece that no further one should.
     ///
-    /// Several requests of one peer count once. Queued requests count too, because those for a piece that is streamed from the registry are
-    /// in the queue already.
+    /// Several requests of one peer count once. Queued requests count too, because a request for a piece that is still arriving from the
+    /// registry is queued at once, although it has to wait for the bytes.
     pub(crate) fn has_most_waiters(&self, at: Place, view: &View, config: &Config) -> bool {
         let most = (MIN_WAITERS + view.members().len() / MEMBERS_PER_WAITER).min(config.waiters_per_piece);
         let waits = |request: &&IncomingRequest| {
@@ -193,7 +193,7 @@ impl Uploads {
         self.queue.queued_for(at).filter_map(|id| Some((id, self.get(id)?.scope))).collect()
     }
 
-    /// Answers that a queued piece is no longer cached.
+    /// Tells a peer with a `Gone` frame that a piece which was queued for it is no longer cached, and closes the request if nothing is left of it.
     pub(crate) fn refuse(&mut self, cx: &mut Context, id: IncomingId, at: Place) {
         self.unqueue(id, at.piece);
         cx.answer(id, Frame::Gone { mask: at.mask() });
@@ -216,7 +216,7 @@ impl Uploads {
         }
     }
 
-    /// Ends the upload of a piece. Returns the request's scope and the piece's time on the link, or `None` if it was not being sent.
+    /// Ends the upload of a piece. Returns the request's `Scope` (peer, blob and group) and how long the upload took, or `None` if none was running.
     pub(crate) fn finish(&mut self, id: IncomingId, piece: u32, now: Time) -> Option<(Scope, Duration)> {
         let took = self.queue.finish(id, piece, now)?;
         self.unqueue(id, piece);
@@ -225,7 +225,9 @@ impl Uploads {
         Some((request.scope, took))
     }
 
-    /// Returns the pieces that are being uploaded, if the request `id` has pieces queued that may be waiting behind them.
+    /// Returns the pieces that this node is sending now, behind which the queued pieces of request `id` may be waiting.
+    ///
+    /// The result is empty if that request has no queued piece.
     pub(crate) fn ahead_of(&self, id: IncomingId) -> impl Iterator<Item = Place> {
         let is_queued = self.get(id).is_some_and(|request| !request.queued.is_empty());
         self.queue.running().filter(move |_| is_queued)
@@ -235,12 +237,12 @@ impl Uploads {
         self.queue.started(id)
     }
 
-    /// Returns the requests to which a piece is being sent.
+    /// Returns the peers' requests on which this node is sending a piece right now.
     pub(crate) fn receivers(&self, at: Place) -> Vec<IncomingId> {
         self.queue.receivers(at)
     }
 
-    /// Returns about how many pieces are sent before one that a new peer requests.
+    /// Returns this node's backlog: about how many pieces it would send before a piece that a further peer requests now.
     pub(crate) fn backlog(&self) -> u8 {
         self.queue.backlog()
     }

@@ -18,14 +18,15 @@ use crate::view::Peer;
 
 /// The most holders that are considered for a referral. They are enough to find an idle one, however large the cluster is.
 const SAMPLE: usize = 48;
-/// The prediction that a peer will get a piece expires after this time plus [`STALE_PIECES`] piece times.
+/// A home node predicts that a peer will get the pieces that it has requested. Without news from that peer, the prediction expires
+/// after this time plus the transfer time of [`STALE_PIECES`] pieces.
 const STALE: Duration = Duration::from_secs(2);
 const STALE_PIECES: u32 = 8;
-/// The longest time for which a lease can be renewed, which is long enough to wait for a late registry.
+/// Renewals can extend a lease to at most this time, which is long enough to wait for a late registry.
 ///
-/// Readers stop waiting for a slow lease holder sooner.
+/// A slow lease holder does not block the pieces for that long, because the requests of the nodes that wait for it time out sooner.
 const MAX_LEASE: Duration = Duration::from_secs(60);
-/// A peer that still waits for a piece costs as much as one with this many pieces to send first.
+/// When holders are ranked by load, a peer that is still waiting for the piece counts as if it had this many more pieces to send first.
 pub(crate) const WAITING_COST: u32 = 2;
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -42,7 +43,8 @@ struct Lease {
     mask: Mask,
     until: Time,
     limit: Time,
-    /// Whether a report of the peer has named a leased piece. Earlier reports may predate the lease, so they cannot end it.
+    /// Whether the lease holder has named a leased piece in a report, which shows that it knows of the lease.
+    /// Until then, a report that omits the pieces does not end the lease, because it may have been sent before the lease arrived.
     acknowledged: bool,
 }
 
@@ -128,10 +130,10 @@ impl HolderDirectory {
         ended
     }
 
-    /// Returns the pieces of `mask` that can be referred, and the best peers for them.
+    /// Chooses the peers to which a requester is referred. Returns the pieces of `mask` that they have or expect, and those peers, best first.
     ///
-    /// The sample of holders begins at `start`. If `complete` is set, pieces that a peer only expects do not count. `load` returns `None`
-    /// for a peer that must not be named.
+    /// Only `SAMPLE` holders are considered, beginning with the ID `start`. If `complete` is set, pieces that a peer only expects do not count.
+    /// `load` returns a peer's load, or `None` for a peer that must not be named.
     pub(crate) fn refer(
         &self,
         mask: Mask,
@@ -163,7 +165,9 @@ impl HolderDirectory {
         }
     }
 
-    /// Drops former members and stale predictions, and counts the rest into `listed`. Returns whether anything is left.
+    /// Drops former members, stale predictions and expired leases, and returns whether any holder or lease is left.
+    ///
+    /// Each remaining holder is counted in `listed`, the number of groups for which each peer is listed.
     pub(super) fn clean_up(&mut self, now: Time, peers: &Peers, listed: &mut BTreeMap<Peer, u32>) -> bool {
         self.entries.retain(|peer, entry| {
             if now.since(entry.heard) > STALE {

@@ -17,26 +17,27 @@ use crate::rules::Rule;
 use crate::time::Time;
 use crate::view::Peer;
 
-/// A request without bytes for this long plus [`STALL_PIECES`] piece times is stalled, and takes no room in the window.
+/// A request is stalled when no piece has begun to arrive for this long plus [`STALL_PIECES`] piece times.
+/// It then takes no room in the window, so that other requests can use the idle link.
 const STALL: Duration = Duration::from_secs(1);
 const STALL_PIECES: u32 = 8;
 /// The deadline of a request that asks only for a cached copy. It is short because a holder answers at once.
 const REPLICA_DEADLINE: Duration = Duration::from_millis(500);
-/// A peer that waits for a failing registry gets this many deadlines instead of one.
+/// While the registry fails, a request to a peer may stay open for this many deadlines instead of one, because any other source would wait too.
 const MAX_EXTENSIONS: u32 = 3;
-/// The node's window if it has no peers to protect. Only memory limits the reads then, each of which holds a piece.
+/// The node's window if it has no peers that it could overload. The limit only bounds memory, because each read buffers a piece.
 const WINDOW_WITHOUT_PEERS: usize = 192;
-/// Up to this many fetches of small files take no room in the window, because they wait for their source's latency, not for the link.
+/// Up to this many fetches of small files take no room in the node's window, because they mostly wait for an answer and hardly load the link.
 const MAX_SMALL_FILES: usize = 96;
 /// The most requests and reads that bulk transfers may have beyond the node's window. Each of them needs a connection.
 const MAX_BULK: usize = 192;
-/// A peer gets up to this many deadlines for one piece while it says that its registry is late.
+/// While a peer says that its registry is late, this node keeps extending the deadline of a piece, for up to this many deadlines in all.
 const MAX_EXCUSED: u32 = 10;
 /// A peer's message that its registry is late remains valid for this many keepalive intervals.
 const EXCUSE_INTERVALS: u32 = 3;
-/// A healthy holder may send this many pieces, plus two for each member, before a piece that is queued for this node.
+/// A healthy holder may send this many pieces, plus two per member, to others before it is this node's turn. Only a longer wait adds to its debt.
 const QUEUE_PIECES: u32 = 8;
-/// A peer that is itself waiting for a piece is pinged after this many piece times, in addition to two keepalive intervals.
+/// A peer that is itself waiting for a piece is pinged after this many piece times plus two keepalive intervals, to test whether the peer is slow.
 const UPSTREAM_PIECES: u32 = 2;
 
 /// The way in which the clock, which times peers, treats the wait for an open request.
@@ -63,7 +64,7 @@ pub(crate) enum Promise {
 
 #[derive(Debug)]
 enum Stage {
-    /// No frame has arrived.
+    /// The peer has not answered the request yet.
     Requested {
         hedged: bool,
     },
@@ -78,15 +79,16 @@ enum Stage {
 #[derive(Debug)]
 pub(crate) struct OutgoingRequest {
     pub(crate) scope: Scope,
-    /// Whether the request continues a piece that another peer began, in which case a wrong hash blames neither peer.
+    /// Whether the request continues a piece that another peer began. If the hash is wrong, either peer may be at fault, so neither is blamed.
     pub(crate) resumes: bool,
-    /// Whether this node reads the registry at the same time, because it is probably the only node that reads the blob.
+    /// Whether this node reads the same pieces from the registry without awaiting the answer, because it is probably the blob's sole reader.
     pub(crate) speculative: bool,
     /// Whether the request only measures how fast the peer answers. The delay of a ping must not lengthen the timeouts.
     pub(crate) is_ping: bool,
-    /// Whether the pieces count toward the peer's load. Those of a bulk transfer stop counting once they wait for the registry.
+    /// Whether the requested pieces count toward this node's estimate of the peer's load.
+    /// Those of a bulk transfer stop counting once the peer waits for the registry, because they do not use its link meanwhile.
     pub(crate) is_load: bool,
-    /// The origin for which a local reader awaits authorization, which the peer may give if the blob is public.
+    /// The origin for which a local reader still awaits authorization, if any. The peer can authorize it by answering that the blob is public.
     pub(crate) unauthorized: Option<Origin>,
     /// The pieces that are still to come.
     mask: Mask,
@@ -94,7 +96,7 @@ pub(crate) struct OutgoingRequest {
     begun: Mask,
     stage: Stage,
     pub(crate) promise: Promise,
-    /// The pieces that the peer was still fetching when it began the last one.
+    /// The pieces that the peer was itself still fetching, according to its latest `Map` frame. It can send them only as fast as it gets them.
     pub(crate) streamed: Mask,
     /// The urgency of the local readers that wait for the request, or `None` if only peers wait for it.
     readers: Option<Urgency>,
@@ -108,7 +110,7 @@ struct Times {
     heard: Time,
     /// The time at which the first bytes of the latest piece arrived, or at which the request was sent if none have.
     began: Time,
-    /// The time from which the deadline counts. Keepalives and further bytes of the same piece do not advance it.
+    /// The time from which the deadline counts. Keepalives and further bytes of the same piece do not advance it, so a trickle still times out.
     progressed: Time,
     /// Whether the request has been reported as stalled, which happens only once.
     stalled: bool,
@@ -123,7 +125,7 @@ pub(crate) struct Limits {
     /// The time at which the peer's last byte arrived on any connection.
     pub(crate) peer_heard: Time,
     pub(crate) registry: RegistryHealth,
-    /// Whether the registry ignores ranges, so that a piece comes only after all pieces before it.
+    /// Whether the registry ignores ranges. A piece then comes only after all pieces before it, so the request may wait much longer.
     pub(crate) unranged: bool,
 }
 
@@ -131,7 +133,7 @@ pub(crate) struct Limits {
 #[derive(Debug)]
 pub(crate) enum Timeout {
     Silent,
-    /// The deadline has passed. `unproductive` says whether the peer is to blame, which a holder that still waits for the piece is not.
+    /// The deadline has passed. `unproductive` says whether the peer is to blame. A holder that is still waiting for the piece itself is not to blame.
     Deadline {
         unproductive: bool,
     },
@@ -193,7 +195,7 @@ impl OutgoingRequest {
         if let Stage::Receiving { piece, .. } = self.stage { Some(piece) } else { None }
     }
 
-    /// Extends the deadline because the peer says that its registry is late. Another node would read no faster.
+    /// Extends the deadline because the peer says that its registry is late. Giving up would not help, since any other node would wait for it too.
     pub(crate) fn excuse(&mut self, cx: &Context) {
         if cx.now.since(self.times.began) < cx.config.deadline * MAX_EXCUSED {
             self.renew_deadline(cx.now);
@@ -217,7 +219,7 @@ impl OutgoingRequest {
             (Stage::Receiving { piece, .. }, _) if self.streamed.has(*piece) || self.is_excused(cx.now) => upstream,
             (Stage::Receiving { .. }, _) => return Wait::Due,
             (Stage::Waiting, _) if is_silent => return Wait::Due,
-            // A prefetch has to wait for its turn at every node, so a long wait says nothing about this peer.
+            // Home nodes take turns to read the registry for a prefetch, so a long wait is normal and says nothing about this peer.
             _ if self.urgency == Urgency::Prefetch => return Wait::Usual,
             (Stage::Waiting, Promise::Queued) if had_its_turn && !self.is_excused(cx.now) => return Wait::Due,
             (Stage::Waiting, _) => upstream,
@@ -225,13 +227,14 @@ impl OutgoingRequest {
         if cx.now >= self.times.began + grace { wait } else { Wait::Usual }
     }
 
-    /// Whether the request's current piece is on its way from the registry to the peer.
+    /// Whether the peer is itself reading the request's current piece from the registry, so that its route to the registry may cause the delay.
     pub(crate) fn is_upstream(&self, now: Time) -> bool {
         match self.receiving() {
             Some(piece) => self.streamed.has(piece),
             // Unless the peer has reported a late registry, the piece may only be queued behind other receivers.
             None if !self.is_excused(now) => false,
-            // A home node that the registry may yet refuse announces a depth above 0, so it seems to relay although it reads.
+            // A home node that does not know yet whether the registry will accept it announces a depth above 0, so that it can still wait for
+            // a lease holder after a refusal. Its promise is then `Relaying`, although it does read the registry.
             None => self.promise == Promise::Reading || (self.promise == Promise::Relaying && self.scope.is_to_home()),
         }
     }
@@ -253,7 +256,9 @@ impl OutgoingRequest {
         self.receiving().is_none() && cx.now > self.stalls_at(cx)
     }
 
-    /// Records a sign of life on the request, and samples its delay. `peer_heard` is the peer's previous one on any connection.
+    /// Records that the peer has sent something on this request, and feeds the time that this took into the measurements that lengthen timeouts.
+    ///
+    /// `peer_heard` is the time at which the peer last sent anything before, on any connection.
     pub(crate) fn heard(&mut self, cx: &mut Context, peer_heard: Time) {
         let before = std::mem::replace(&mut self.times.heard, cx.now);
         let silence = cx.now.since(before.max(peer_heard));
@@ -288,7 +293,8 @@ impl OutgoingRequest {
             return Some(got.saturating_sub(std::mem::replace(bytes, got)));
         }
         self.stage = Stage::Receiving { piece, bytes: got };
-        // The deadline is renewed only once per piece, or a peer could restart pieces in turn indefinitely.
+        // Only the first start of each piece renews the deadline.
+        // Otherwise a peer could keep the request open forever by restarting its pieces in turn.
         if !self.begun.has(piece) {
             (self.begun, self.times.began, self.times.progressed) = (self.begun.or(Mask::of(piece)), now, now);
         }
@@ -321,18 +327,19 @@ impl OutgoingRequest {
             return Timeout::Silent;
         }
         let within = |deadlines: u32| waits && now < sent + cx.adaptive_timeout(cx.config.deadline * deadlines);
-        // The deadline is renewed at every check, so that a whole one is left when the node that reads the whole blob begins to send.
+        // If the registry ignores ranges, one node reads the whole blob from its start, and the piece may take very long to begin.
+        // The deadline is renewed at every check meanwhile, so that a full deadline is left when the peer begins to send.
         if limits.unranged && within(UNRANGED_TIMEOUT_FACTOR) {
             self.renew_deadline(now);
         }
-        // If the registry fails, another source would only wait for it too.
-        // One peer's report of that prevents a second source, but only a confirmed failure extends the deadline.
+        // If the registry fails, another source would only wait for it too. So if even one peer reports a failure, the request is not reported
+        // as stalled, which would start a second source. The deadline is extended only if the failure is confirmed.
         let registry_health = if within(MAX_EXTENSIONS) { limits.registry } else { RegistryHealth::None };
         let deadline = self.deadline(cx);
         if now >= deadline && registry_health != RegistryHealth::Confirmed {
             return Timeout::Deadline { unproductive: self.scope.is_to_home() || !waits };
         }
-        // The next check comes soon, because the limits shrink as measured delays are forgotten.
+        // The next check comes within a quarter of `STALL`, because the timeouts get shorter as the measured delays decay, and may expire earlier.
         let mut next = silent_at.min(deadline.max(now + BUSY_RETRY)).min(now + STALL / 4);
         let mut unanswered = false;
         if let Stage::Requested { hedged: hedged @ false } = &mut self.stage
@@ -389,7 +396,9 @@ impl OutgoingRequests {
         self.0.values()
     }
 
-    /// Takes a piece off a request, which ends with its last one. Returns the peer if the piece was expected.
+    /// Removes a piece that has arrived or is no longer expected from a request, and removes the request if that was its last piece.
+    ///
+    /// Returns the peer, or `None` if the request did not expect the piece.
     pub(crate) fn settle(&mut self, id: OutgoingId, piece: u32) -> Option<Peer> {
         let request = self.0.get_mut(&id).filter(|request| request.expects(piece))?;
         let peer = request.scope.peer;
@@ -402,9 +411,9 @@ impl OutgoingRequests {
         Some(peer)
     }
 
-    /// Whether the node's window has room for another request for local readers, counting `reads` too.
+    /// Whether the node's window has room for another request for local readers. This node's `reads` of the registry take room in it too.
     ///
-    /// Downloads for peers take no room, and prefetch takes no room away from demand.
+    /// Downloads that only peers wait for take no room. Prefetch is not counted when `urgency` is `Demand`, so it cannot hold up a waiting caller.
     pub(crate) fn has_room(
         &self,
         cx: &Context,
@@ -442,7 +451,9 @@ impl OutgoingRequests {
             < window + stalled + waiting.filter(is_wide).count().min(MAX_BULK) + small.count().min(MAX_SMALL_FILES)
     }
 
-    /// Counts the pieces of a bulk transfer that take room in its window.
+    /// Counts the pieces of a bulk transfer that take room in its blob's window, which are those of requests that are neither relayed nor stalled.
+    ///
+    /// A request to a home node counts as one piece, because its pieces come one after the other.
     pub(crate) fn bulk_load(&self, cx: &Context, object: Object, urgency: Urgency) -> usize {
         let own = self.iter().filter(|request| request.scope.object == object && request.urgency >= urgency);
         let moving = own.filter(|request| !request.is_relayed() && !request.is_stalled(cx));
@@ -456,8 +467,8 @@ impl OutgoingRequests {
 
     /// Counts the pieces of a blob that take no room in its window, because they do not load the link.
     ///
-    /// These are stalled pieces, those behind another in a request to a home node, and one piece for which a home node is waiting. The last
-    /// keeps sequential readers from waiting for the registry group by group.
+    /// These are the pieces of stalled requests, all but the first piece of each request to a home node, and at most one piece that a home node
+    /// has not begun to send. That last exception lets a sequential reader ask for the next group while the registry is read for the current one.
     pub(crate) fn window_credit(&self, cx: &Context, object: Object) -> usize {
         let (mut stalled, mut behind, mut at_homes) = (0, 0, 0);
         for request in self.0.values().filter(|request| request.scope.object == object) {

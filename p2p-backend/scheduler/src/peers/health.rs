@@ -1,6 +1,7 @@
-//! Timeouts, backoff, load and quarantine of each peer.
+//! Tracks the health of each peer: whether it is unreachable, unproductive or in quarantine, and how loaded it is.
 //!
-//! Unreachability is this node's own, short-lived guess: the membership protocol needs 15 s, and a read cannot wait for that.
+//! This node marks a peer as unreachable on its own and only briefly, because the membership protocol needs 15 s to detect a failure,
+//! and a reader cannot wait that long.
 //! Quarantine needs evidence that this node saw itself ([`Misbehavior`](crate::port::Misbehavior)).
 
 use std::collections::BTreeMap;
@@ -10,11 +11,11 @@ use crate::grid::Object;
 use crate::time::Time;
 use crate::view::Peer;
 
-/// A peer that breaks connections, or falls silent again, within this time is not worth another try.
+/// If a peer breaks a second connection, or falls silent again, within this time, it is treated as unreachable instead of being tried again.
 const FLAP_WINDOW: Duration = Duration::from_secs(1);
-/// Breaks within this time have one cause: a home node whose registry fails aborts all its uploads.
+/// Connections to a peer that break within this time count as one break, because a home node whose registry fails aborts all its uploads at once.
 const SAME_CAUSE_WINDOW: Duration = Duration::from_millis(100);
-/// This time of a piece (1 Gbit/s) is assumed until one is measured.
+/// A peer is assumed to upload a piece in this time (1 Gbit/s) until a transfer has been measured.
 const FIRST_PIECE_TIME: Duration = Duration::from_micros(8500);
 
 /// A time during which a peer is not asked.
@@ -25,7 +26,7 @@ struct Penalty {
 }
 
 impl Penalty {
-    /// Ends it on the peer's own claim, at most once per `interval`.
+    /// Ends the penalty early because the peer seems to have recovered. That works only once per `interval`, since the peer's signs may mislead.
     fn lift(&mut self, interval: Duration, now: Time) {
         if self.until > now && now.since(self.pardoned_at) >= interval {
             *self = Self { until: Time::default(), pardoned_at: now };
@@ -36,20 +37,21 @@ impl Penalty {
 #[derive(Debug, Default)]
 struct Health {
     unreachable: Penalty,
-    /// It sent only keepalives, or hardly any bytes.
+    /// The penalty for a peer that has answered, but has sent only keepalives or hardly any bytes until a request's deadline.
     unproductive: Penalty,
     quarantined_until: Time,
-    /// The one file of a source for which its attestations do not count, and until when.
+    /// The file, of a model hub or a similar server, for which the peer has attested a wrong hash.
+    /// The peer's attestations of that file are ignored until the given time.
     doubted: Option<(Object, Time)>,
-    /// Its last byte on any connection.
+    /// The time at which the peer's last byte arrived on any connection.
     heard: Time,
     last_break: Option<Time>,
     last_delivery: Time,
-    /// When its upload queue is probably empty.
+    /// The estimated time at which the peer will have sent all pieces in its upload queue.
     idle_at: Time,
-    /// Pieces requested from it.
+    /// The number of pieces that this node has requested from the peer and still expects.
     requested: u32,
-    /// The backlog that it has last stated.
+    /// The number of pieces in the peer's upload queue, as the peer itself last stated it.
     backlog: u8,
 }
 
@@ -74,7 +76,7 @@ impl PeerHealth {
         self.peers.get(peer).is_none_or(|health| until(health) <= now)
     }
 
-    /// The same, including peers that are only unproductive.
+    /// Whether a peer is neither unreachable nor in quarantine. Unlike `usable`, this is also true for a peer that is only unproductive.
     pub(crate) fn is_reachable(&self, peer: &Peer, now: Time) -> bool {
         self.peers.get(peer).is_none_or(|health| health.unreachable.until.max(health.quarantined_until) <= now)
     }
@@ -89,13 +91,15 @@ impl PeerHealth {
         }
     }
 
-    /// A peer has responded.
+    /// Records that a peer has answered a request of this node, which proves that it is reachable.
     pub(crate) fn responded(&mut self, peer: Peer, now: Time) {
         let health = self.of(peer);
         (health.unreachable.until, health.heard) = (Time::default(), now);
     }
 
-    /// A request or report of a peer does not always end its penalty: the link may work in one direction only.
+    /// Records that a peer has sent this node a request or a report.
+    ///
+    /// That makes the peer count as reachable again, but only once per `FLAP_WINDOW`, because the link may work in one direction only.
     pub(crate) fn contacted_by(&mut self, peer: &Peer, now: Time) {
         if let Some(health) = self.peers.get_mut(peer) {
             health.unreachable.lift(FLAP_WINDOW, now);
@@ -107,7 +111,7 @@ impl PeerHealth {
         self.peers.get(peer).map_or(Time::default(), |health| health.heard)
     }
 
-    /// Returns whether its connections break too often.
+    /// Records that a connection to a peer has broken, and returns whether that is the second separate break within `FLAP_WINDOW`.
     pub(crate) fn connection_broke(&mut self, peer: Peer, now: Time) -> bool {
         let last = &mut self.of(peer).last_break;
         if last.is_some_and(|last| now.since(last) < SAME_CAUSE_WINDOW) {
@@ -129,7 +133,9 @@ impl PeerHealth {
         self.of(peer).unproductive.until = Time::default();
     }
 
-    /// A peer claims more pieces than before, so it had only been waiting itself.
+    /// Records that a peer has more pieces than before, and lifts its penalty for being unproductive, at most once per `interval`.
+    ///
+    /// The new pieces suggest that the peer had sent nothing only because it was waiting for them itself.
     pub(crate) fn made_progress(&mut self, peer: &Peer, interval: Duration, now: Time) {
         if let Some(health) = self.peers.get_mut(peer) {
             health.unproductive.lift(interval, now);
@@ -141,7 +147,9 @@ impl PeerHealth {
         std::mem::replace(&mut self.of(peer).quarantined_until, until) <= now
     }
 
-    /// Ends the trust in a peer's attestations of one object. Returns false if another object is in doubt already.
+    /// Stops trusting a peer's attestations of one object until `until`.
+    ///
+    /// Returns false if its attestations of another object are distrusted already, in which case the caller quarantines the peer.
     pub(crate) fn doubt(&mut self, peer: Peer, object: Object, now: Time, until: Time) -> bool {
         let earlier = self.of(peer).doubted.replace((object, until));
         earlier.is_none_or(|(other, end)| other == object || end <= now)
@@ -158,7 +166,7 @@ impl PeerHealth {
 
     /// Returns the time that a peer needs to upload a piece, estimated from this node's own transfers.
     ///
-    /// Unlike the pace, this also counts uploads, because a node that only sends pieces measures no pace.
+    /// Unlike the pace, this estimate also uses this node's uploads, because a node that only sends pieces measures no pace.
     pub(crate) fn piece_time(&self) -> Duration {
         self.piece_time.unwrap_or(FIRST_PIECE_TIME)
     }
@@ -168,7 +176,7 @@ impl PeerHealth {
         self.piece_time = Some(self.piece_time.map_or(took, |old| (old * 7 + took) / 8));
     }
 
-    /// As the peer reports it.
+    /// Records the number of pieces in a peer's upload queue, as that peer itself reports it. This replaces any earlier estimate.
     pub(crate) fn set_backlog(&mut self, peer: Peer, pieces: u8, now: Time) {
         self.of(peer).backlog = pieces;
         self.of(peer).idle_at = now + self.piece_time() * u32::from(pieces);
@@ -178,12 +186,12 @@ impl PeerHealth {
         self.peers.get(peer).map_or(0, |health| health.backlog.into())
     }
 
-    /// As a third peer reports it, which may know less than this node.
+    /// Records a peer's upload queue as another peer reports it. Such a report may be outdated, so it can only raise this node's estimate.
     pub(crate) fn hint_backlog(&mut self, peer: Peer, pieces: u8, now: Time) {
         self.of(peer).idle_at = self.of(peer).idle_at.max(now + self.piece_time() * u32::from(pieces));
     }
 
-    /// A request for this many pieces was referred to the peer.
+    /// Adds `pieces` to the estimate of a peer's upload queue, because this node has just referred a request for them to that peer.
     pub(crate) fn add_backlog(&mut self, peer: Peer, pieces: u32, now: Time) {
         self.of(peer).idle_at = self.of(peer).idle_at.max(now) + self.piece_time() * pieces;
     }
@@ -192,7 +200,7 @@ impl PeerHealth {
         self.of(peer).requested += pieces;
     }
 
-    /// A requested piece arrived, or will not.
+    /// Records that one piece which was requested from a peer has arrived or will not come, so that it no longer counts into the peer's load.
     pub(crate) fn settled(&mut self, peer: Peer) {
         self.of(peer).requested = self.of(peer).requested.saturating_sub(1);
     }

@@ -11,13 +11,15 @@ use crate::view::Peer;
 
 /// A peer that is found slow for the first time is not asked for this long.
 const FIRST_BACKOFF: Duration = Duration::from_secs(10);
-/// This shorter time replaces `FIRST_BACKOFF` in a bulk transfer, where one pause of a holder's disk would cost the registry gigabytes.
+/// This shorter time replaces `FIRST_BACKOFF` in a bulk transfer. There, avoiding a holder for longer after one pause of its disk
+/// would make this node read gigabytes from the registry instead.
 const FIRST_BULK_BACKOFF: Duration = Duration::from_secs(2);
 /// Each time that a peer is late again, it is passed over for twice as long, up to this limit.
 const MAX_BACKOFF: Duration = Duration::from_secs(160);
-/// A peer's backoff is remembered for this long after it ends. After that, the next backoff is a first one again.
+/// A peer's backoff is remembered for this long after it ends. If the peer is slow again later than that, its backoff is not doubled but starts anew.
 const MEMORY: Duration = Duration::from_secs(300);
-/// This shorter time replaces `MEMORY` in a bulk transfer, which lasts long enough to meet several pauses of a healthy peer.
+/// This shorter time replaces `MEMORY` in a bulk transfer. Such a transfer lasts so long that even a healthy peer pauses several times,
+/// and those pauses should not keep doubling its backoff.
 const BULK_MEMORY: Duration = Duration::from_secs(10);
 /// While a peer is not waited for, its debt falls this many times more slowly than it rises.
 const DECAY: u32 = 4;
@@ -25,7 +27,7 @@ const PING_INTERVAL: Duration = Duration::from_millis(500);
 /// The weights of a long and a short pause. Two long or three short pauses add up to a stutter, for which a peer is passed over.
 const LONG_PAUSE: u32 = 3;
 const SHORT_PAUSE: u32 = 2;
-/// A pause is a time in which an awaited peer sends nothing. It adds to a stutter only if it comes within this time of the last one.
+/// A pause is a time in which an awaited peer sends nothing. The weights of its pauses add up only if each comes within this time of the last.
 const STUTTER: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy)]
@@ -40,7 +42,7 @@ struct Pause {
     began: Time,
     noticed: Time,
     weight: u32,
-    /// The total weight of the pauses that closely preceded this one.
+    /// The total weight of the peer's earlier pauses that came in a row with this one, each within `STUTTER` of the next.
     earlier: u32,
 }
 
@@ -85,7 +87,9 @@ impl Lateness {
         self.debts.entry(peer).and_modify(|debt| *debt = debt.saturating_sub(time));
     }
 
-    /// Records that a peer has been silent since `began`. A long pause clears its debt, because the timeout for silence covers that.
+    /// Records that a peer has been silent since `began`.
+    ///
+    /// A long pause clears the peer's debt, because the timeout for silence deals with that wait, and it should not be penalized twice.
     pub(crate) fn note_pause(&mut self, peer: Peer, began: Time, is_long: bool, now: Time) {
         self.pauses.retain(|_, pause| now.since(pause.noticed) < STUTTER);
         if is_long {
@@ -100,7 +104,7 @@ impl Lateness {
         self.pauses.insert(peer, Pause { began, noticed: now, weight, earlier });
     }
 
-    /// Whether the last pause of a peer has closely followed others.
+    /// Whether a peer has paused so often in a row (two long or three short pauses) that it is to be passed over.
     pub(crate) fn stutters(&self, peer: &Peer) -> bool {
         self.pauses.get(peer).is_some_and(|pause| pause.earlier.saturating_add(pause.weight) >= 2 * LONG_PAUSE)
     }
@@ -121,7 +125,9 @@ impl Lateness {
         self.backoffs.keys().filter(|peer| self.is_passed_over(peer, now)).count()
     }
 
-    /// Lets the peers that are passed over be asked again for a while, however slow they are.
+    /// Lets all peers that are passed over be asked again for `FIRST_BACKOFF`, however slow they are.
+    ///
+    /// The scheduler calls this when the registry cannot replace them, because a slow holder is better than none.
     pub(crate) fn recall(&mut self, now: Time) {
         for backoff in self.backoffs.values_mut().filter(|backoff| backoff.until > now) {
             backoff.is_recalled = true;

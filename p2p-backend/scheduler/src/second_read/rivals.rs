@@ -1,4 +1,4 @@
-//! Finds the late peer that a second read would race, and how much delay that peer is allowed first.
+//! Finds the late peer that a second read would race, and decides how much delay that peer may cause before the race starts.
 
 use std::time::Duration;
 
@@ -18,11 +18,12 @@ use crate::view::Peer;
 pub(crate) const LATE: Duration = Duration::from_millis(200);
 /// A peer that reads the registry may cause this much delay before a second read races it.
 const UPSTREAM_PATIENCE: Duration = Duration::from_millis(250);
-/// A peer that has the piece may cause this much delay before it is raced. It gets longer because it spares the registry.
+/// A peer that has the piece may cause this much delay before it is raced. It gets longer than one that reads, as its copy costs the registry nothing.
 const HOLDER_PATIENCE: Duration = Duration::from_millis(750);
-/// The only peer with a whole blob gets this many piece times, plus two per reader, to spread the first copies before it is raced.
+/// A first holder (the only peer with the whole blob) is raced only after this many piece times, plus two for each peer that reads the blob.
+/// Even a healthy one needs that long to send the first copies to all of them.
 const SPREAD_PIECES: u32 = 8;
-/// The interval between the second reads of successive members, any number of which may be waiting for the same silent registry.
+/// If a peer reports a late registry, the members start their second reads this far apart, so that they do not all hit that registry at once.
 const TURN: Duration = Duration::from_millis(50);
 
 /// A late peer, and the piece for which it would be raced.
@@ -36,7 +37,7 @@ pub(crate) struct Rival {
     pub(crate) patience: Duration,
 }
 
-/// A view of the scheduler's components that changes none of them.
+/// The parts of the scheduler's state that are needed to find a rival, borrowed read-only.
 #[derive(Debug)]
 pub(crate) struct Rivals<'s> {
     pub(crate) cx: &'s Context,
@@ -58,11 +59,12 @@ impl Rivals<'_> {
         let Scope { peer, object, .. } = late.scope;
         let to_peer = self.requests.iter().filter(|request| request.scope.peer == peer);
         let own_pieces: u32 = to_peer.map(|request| request.mask().len()).sum();
-        // A peer states no backlog in the middle of a piece, so a peer that streams from the registry may have a crowd.
+        // A peer does not update its backlog in the middle of a piece. While it streams from the registry, it may thus have many receivers
+        // although its stated backlog is small.
         let serves_only_this_node = !late.is_upstream(self.cx.now)
             && self.peers.health.stated_backlog(&peer) <= own_pieces + 1
             && self.directory.is_sole_reader(self.peers.me, object, self.cx.now - RECENT);
-        // If one peer alone had the blob, its receivers exchange the pieces, so each of them gains from all that this peer sends.
+        // A first holder's receivers exchange their pieces, so each of them gains from all that it sends, and its link does not count as divided.
         if serves_only_this_node || self.is_to_first_holder(late) {
             return 1;
         }
@@ -74,13 +76,14 @@ impl Rivals<'_> {
         let late = self.late_request()?;
         let Scope { peer, object, .. } = late.scope;
         let is_upstream = late.is_upstream(self.cx.now);
-        // On a full link, one connection can go without bytes for this long.
+        // On a full link, even a healthy connection can go without bytes for this long, so a peer that is sending is allowed at least that delay.
         let starvation = self.own_piece_time(object) * 2 * receivers;
         let patience = match late.receiving() {
             _ if self.is_to_first_holder(late) => HOLDER_PATIENCE.max(self.spread_time(object)),
             Some(_) if is_upstream => UPSTREAM_PATIENCE.max(starvation),
             Some(_) => HOLDER_PATIENCE.max(starvation),
-            // The peer has already waited before it reported its registry as late, so this node waits only for its own turn.
+            // The peer has sent no byte, and has already waited before it reported its registry as late.
+            // So this node adds no further patience, and only waits for its turn among the members.
             None => TURN * (1 + self.turn()),
         };
         // The race is for the piece that the peer would deliver last, so that the peer is unlikely to have begun it.
@@ -94,7 +97,8 @@ impl Rivals<'_> {
 
     /// Estimates how long a piece would take this node without the late peer.
     ///
-    /// The estimate is zero for a sole reader that has measured nothing yet, because only a race can give that reader a measurement.
+    /// The estimate is zero if this node seems to be the late peer's only receiver and has no other source to compare it with.
+    /// That makes a race more likely, which is the only way to get such a comparison.
     pub(crate) fn own_piece_time(&self, object: Object) -> Duration {
         let timing = &self.cx.timing;
         if self.can_compare && self.first_holder(object).is_some() && Rule::BestPace.holds() {
@@ -107,9 +111,9 @@ impl Rivals<'_> {
         }
     }
 
-    /// Returns the newest late request to a first holder, or else to the only late source.
+    /// Returns the request whose peer is to be raced: the newest late one to a first holder, or else to the only source that is late.
     ///
-    /// Several late sources have a common cause, which a race cannot avoid unless that cause is a first holder.
+    /// If several sources are late, they have a common cause, such as this node's own link. A race helps then only if that cause is a first holder.
     fn late_request(&self) -> Option<&OutgoingRequest> {
         let now = self.cx.now;
         let old = || self.requests.iter().filter(move |request| now.since(request.sent()) >= LATE);
@@ -122,7 +126,7 @@ impl Rivals<'_> {
                 has_reached_source && request.urgency == Urgency::Demand
             })
         };
-        // A peer that only relays may be waiting for the one that reads, so it counts only if no peer is known to read.
+        // A peer that only relays may be late because it waits for another late peer. So relays count as late only if no other peer does.
         let is_relay =
             |request: &OutgoingRequest| request.receiving().is_none() && request.promise == Promise::Relaying;
         let has_only_relays = waits().all(is_relay);
@@ -135,7 +139,8 @@ impl Rivals<'_> {
 
     /// Whether the registry has stopped in the middle of the pieces that a peer streams from it.
     ///
-    /// A slow route keeps sending, and a stuck route never begins, so a pause is the registry's. A second read would meet it too.
+    /// A slow route to the registry keeps delivering, and a stuck route never begins, so a pause within a piece is caused by the registry itself.
+    /// A second read would meet the same pause, so such a peer is not raced.
     fn has_paused(&self, peer: Peer) -> bool {
         let now = self.cx.now;
         let is_streaming = |request: &&OutgoingRequest| {
@@ -145,7 +150,9 @@ impl Rivals<'_> {
         last_bytes.is_some_and(|time| now.since(time) >= LATE) && Rule::Pauses.holds()
     }
 
-    /// Returns the only peer that had all of a blob before its readers came. Every piece that those readers exchange has passed its link.
+    /// Returns the blob's first holder: the only peer that has all of it and has not been seen reading it, so that it had the blob beforehand.
+    ///
+    /// Every piece that the other nodes exchange came from this peer first, so its link limits all of them.
     fn first_holder(&self, object: Object) -> Option<Peer> {
         let pieces = self.catalog.get(object).size.pieces()?;
         let mut holders = self.directory.neighbours(object).iter().filter(|(peer, other)| {
@@ -167,7 +174,7 @@ impl Rivals<'_> {
         self.own_piece_time(object) * (SPREAD_PIECES + 2 * readers as u32)
     }
 
-    /// Returns the position of this node among the members.
+    /// Returns the position of this node in the member list, which decides how many `TURN`s it waits before a second read.
     fn turn(&self) -> u32 {
         self.peers.view().members().iter().take_while(|member| member.peer != self.peers.me).count() as u32
     }
