@@ -39,6 +39,11 @@ impl DemandSignal {
     pub(crate) async fn raised(&self) {
         self.awaited.cancelled().await;
     }
+
+    fn raise(&self) {
+        self.awaited.cancel();
+        self.priority.raise();
+    }
 }
 
 /// With this handle a reader waits for a chunk that another fetch has claimed. The wait also ends if that fetch fails.
@@ -51,8 +56,7 @@ pub(crate) struct InflightChunk {
 impl InflightChunk {
     /// Tells the fetch that has claimed the chunk that a reader waits. A prefetch then has a short time to finish, or loses its claims to the reader.
     pub(crate) fn raise(&self) {
-        self.signal.awaited.cancel();
-        self.raise_priority();
+        self.signal.raise();
     }
 
     /// Raises the priority of the fetch's request at the mirror. Unlike [`Self::raise`], it sets a prefetch no time limit for giving up its claims.
@@ -75,9 +79,15 @@ impl InflightChunk {
 pub(crate) struct ExpectedChunk(watch::Receiver<Option<Bytes>>);
 
 impl ExpectedChunk {
-    /// Waits for the chunk's uncompressed bytes. Returns `None` if the blob's cache was dropped before they came.
-    pub(crate) async fn wait(mut self) -> Option<Bytes> {
-        self.0.wait_for(Option::is_some).await.ok()?.clone()
+    /// Completes when a claim has published the chunk's bytes, or the blob's cache was closed.
+    pub(crate) async fn wait(&mut self) {
+        // The caller finds out from `bytes` which of the two has happened.
+        drop(self.0.wait_for(Option::is_some).await);
+    }
+
+    /// Returns the plain bytes if a claim has published them.
+    pub(crate) fn bytes(&self) -> Option<Bytes> {
+        self.0.borrow().clone()
     }
 }
 
@@ -150,6 +160,10 @@ impl Claims {
         let entry = entries.entry(layout.chunk(at).plain.start).or_default();
         if entry.is_published() {
             return None;
+        }
+        // A prefetch that gets this signal gives up soon, instead of waiting for bytes that are no longer needed.
+        if let Some(signal) = &entry.signal {
+            signal.raise();
         }
         Some(self.grant(entry, layout, at, DemandSignal::default(), ChunkState::Absent))
     }
@@ -441,9 +455,9 @@ mod tests {
             for (chunk, wakes) in joined {
                 assert_eq!(chunk.wait().now_or_never().is_some(), wakes, "{script:o}");
             }
-            for (chunk, wakes) in expecting {
-                let expected = wakes.then_some(Some(Bytes::from_static(b"chunk")));
-                assert_eq!(chunk.wait().now_or_never(), expected, "{script:o}");
+            for (mut chunk, wakes) in expecting {
+                assert_eq!(chunk.wait().now_or_never().is_some(), wakes, "{script:o}");
+                assert_eq!(chunk.bytes().is_some(), wakes, "{script:o}");
             }
             assert!(!claims.has_waiters(), "{script:o}");
         }

@@ -11,8 +11,6 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, Bytes};
-use futures::FutureExt as _;
-use futures::future::try_join_all;
 use nydus_host::sync::lock;
 use nydus_host::text;
 use nydus_rafs::{BlobId, BlobInfo, Digest, Verified};
@@ -172,7 +170,7 @@ impl Fetcher {
         let mut expected = Vec::new();
         for at in chunks {
             let Some(chunk) = cached.expect(at) else { continue };
-            expected.push(chunk.wait().map(move |bytes| bytes.map(|bytes| (at, bytes)).ok_or(())));
+            expected.push((at, chunk));
             // If the cache had no room, a pass may have put this chunk into memory already. Restoring it from there ends the wait that was just begun.
             if cached.is_in_memory(at)
                 && let Some(claim) = cached.take_over(at)
@@ -181,7 +179,11 @@ impl Fetcher {
             }
         }
         self.recovery.new_reader.notify_one();
-        let mut received = try_join_all(expected);
+        let all_arrived = async {
+            for (_, chunk) in &mut expected {
+                chunk.wait().await;
+            }
+        };
         let passes = async {
             // A running pass may have gone past these chunks. So if it ends without delivering them, another pass starts from the beginning.
             let running = lock(&self.recovery.ended).clone();
@@ -192,13 +194,21 @@ impl Fetcher {
                 self.join_pass(cached, sources).cancelled().await;
             }
         };
-        let received = tokio::select! {
+        tokio::select! {
             biased;
-            received = &mut received => received,
-            // The passes have ended, but may have delivered the last chunk just after `received` was polled. So it is polled once more.
-            () = passes => received.now_or_never()?,
-        };
-        received.ok().map(ChunkBytes::from_iter)
+            () = all_arrived => {}
+            () = passes => {}
+        }
+        let mut recovered = ChunkBytes::new();
+        for (at, chunk) in expected {
+            match chunk.bytes() {
+                Some(bytes) => drop(recovered.insert(at, bytes)),
+                // A chunk becomes ready without a claim when the cache file that holds it is opened again.
+                None if cached.state(at) == ChunkState::Ready => {}
+                None => return None,
+            }
+        }
+        Some(recovered)
     }
 
     /// Starts a pass over the layers in `sources` unless one is running. Returns a token that is canceled when the new or running pass ends.
