@@ -147,7 +147,7 @@ impl Directory {
         found.into_iter().take(MAX_HOLDERS).map(holder).collect()
     }
 
-    /// Returns the least loaded holders of a blob that are near the peer `to`.
+    /// Returns the least loaded holders of a blob that are in the zone of the peer `to`, or in its pool of small zones.
     ///
     /// This node names them to that peer in a `HaveMap` to spread the load, because the holders that the peer knows already tend to be the busiest.
     pub(crate) fn idlest(&self, cx: &mut Context, peers: &Peers, object: Object, to: &Peer) -> Vec<Other> {

@@ -41,6 +41,7 @@
 //! | bulk transfer | A bulk transfer is the reading of a large file, whose requests may exceed the windows. |
 //! | hedge | To hedge is to ask a second source for a piece while the first, late request stays open. |
 //! | fall back | To fall back is to read a mirror or the registry because peers have made no progress. |
+//! | piece time | The piece time is a moving average of the time in which 1 MiB arrives at this node. Timeouts and windows follow it. |
 //! | pace | The pace is the median time in which 1 MiB arrives at this node, by which peers are judged. |
 //! | debt | A peer's debt is the time that this node has waited for it, less an allowance for the bytes it has sent. |
 //! | excuse | A request is excused, and its deadline extended, while the peer says that its registry is late. |

@@ -61,6 +61,8 @@ pub(crate) enum Rule {
     DoubleWindow,
     /// A request that has brought no bytes for about a second gets a second source.
     StallHedge,
+    /// The piece that a reader needs next gets a second source when it has long waited for a peer that itself waits for another peer.
+    ChainHedge,
     /// The piece that a local reader needs next may be requested even if the node's window is full, so that other blobs cannot starve that reader.
     Overtaking,
     /// Timeouts follow the average of the latest piece times, and not the pace. The pace is a median, which reacts too late to a slowdown.

@@ -26,6 +26,8 @@ use crate::view::Peer;
 const RUN_TIME: Duration = Duration::from_millis(50);
 /// The index of the piece that a ping asks for. It lies beyond the end of the blob, so the peer has nothing to upload.
 const PING: u32 = MAX_PIECES - 1;
+/// The piece that a reader needs next waits this many piece times behind other waiting peers before it gets a second source.
+const CHAIN_PIECES: u32 = 3;
 
 impl Scheduler {
     /// Asks a peer for a piece, and in the same request for the other pieces of its group that can come from that peer.
@@ -264,7 +266,14 @@ impl Scheduler {
         // fails, a second source would not help even then.
         let has_trouble = depth.is_some()
             && self.registries.registry_health(self.catalog.origin(at.object), now) != RegistryHealth::None;
-        if has_trouble || self.requests.get(id).is_some_and(|request| !request.is_stalled(&self.cx)) {
+        let max_wait = self.cx.timing.pieces(CHAIN_PIECES).max(self.cx.config.peer_timeout);
+        let is_late =
+            self.downloads.is(at, |download| download.progress.elapsed(now) > max_wait) && self.downloads.is_next(at);
+        if is_late && depth > Some(0) && !has_trouble && Rule::ChainHedge.holds() {
+            // A chain of waiting peers may end at a dead one, so the piece that a reader needs next looks for a holder meanwhile.
+            self.downloads.set_hedge(at, true);
+            self.downloads.wake(at.object);
+        } else if has_trouble || self.requests.get(id).is_some_and(|request| !request.is_stalled(&self.cx)) {
             self.downloads.set_hedge(at, false);
         }
     }

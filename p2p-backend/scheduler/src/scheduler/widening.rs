@@ -112,7 +112,7 @@ impl Scheduler {
 
     /// Whether two pieces may be fetched with one request.
     ///
-    /// A bulk reader has chosen the size of its requests, and merging them would leave fewer running at once.
+    /// The caller of a bulk transfer has chosen the size of its ranges. Merging them into one read would leave fewer reads running at once.
     pub(super) fn may_merge(&self, object: Object, first: &Download, other: &Download) -> bool {
         !self.bulk.is_wide(object, self.cx.now)
             || first.for_peers

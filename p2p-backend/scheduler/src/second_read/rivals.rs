@@ -111,7 +111,9 @@ impl Rivals<'_> {
         }
     }
 
-    /// Returns the request whose peer is to be raced: the newest late one to a first holder, or else to the only source that is late.
+    /// Returns the request whose peer is to be raced.
+    ///
+    /// That is the newest late request to a first holder. Without one, it is the newest late request if all late requests go to one peer.
     ///
     /// If several sources are late, they have a common cause, such as this node's own link. A race helps then only if that cause is a first holder.
     fn late_request(&self) -> Option<&OutgoingRequest> {
