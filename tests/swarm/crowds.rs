@@ -339,9 +339,11 @@ fn faults_cost_a_wide_window_no_more_egress() {
 }
 
 #[test]
-fn wide_windows_on_a_slow_uplink_read_nothing_twice() {
+fn wide_windows_on_a_slow_uplink_read_little_twice() {
     let scenario = Scenario { objects: 3, registry_rate: 31_250_000, segment: 64 << 10, ..Scenario::cloud(8, 256) };
-    let outcome = scenario.run(0);
-    assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
-    assert!(outcome.egress_ratio() <= 1.01, "{}", outcome.egress_ratio());
+    for (seed, outcome) in run(&scenario, seeds(1, 4)) {
+        assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
+        // The seed decides how often a home node waits so long for the saturated registry that the next one takes over.
+        assert!(outcome.egress_ratio() <= 1.03, "seed {seed}: {}", outcome.egress_ratio());
+    }
 }
