@@ -62,13 +62,6 @@ async fn false_files_of_removed_key_serve_no_new_container() -> Result<()> {
         node.cri().await?.pull(&image).await?;
         images.push(image);
     }
-    // A thief's index would have made such a bootstrap.
-    let [one, other] = &in_snapshots(&node, "fs/image/image.boot")?[..] else { anyhow::bail!("two images") };
-    let swapped = [std::fs::read(other)?, std::fs::read(one)?];
-    for (path, bytes) in [one, other].into_iter().zip(swapped) {
-        std::fs::remove_file(path)?;
-        std::fs::write(path, bytes)?;
-    }
 
     // An earlier release has recorded no keys. Its layers rest on those that the node has at the upgrade.
     let recorded = in_snapshots(&node, "signed-by")?;
@@ -77,6 +70,14 @@ async fn false_files_of_removed_key_serve_no_new_container() -> Result<()> {
     until(&node, || Ok(in_snapshots(&node, "signed-by")?.len() == recorded.len()))?;
     ensure!(output(&node, &images[0], "echo runs")? == "runs\n" && !node.snapshotter.log().contains(CHECKING));
 
+    // A thief's index would have made such a bootstrap. No container may start after the swap, because nydusd
+    // refuses to load an idle image again if its bootstrap has changed.
+    let [one, other] = &in_snapshots(&node, "fs/image/image.boot")?[..] else { anyhow::bail!("two images") };
+    let swapped = [std::fs::read(other)?, std::fs::read(one)?];
+    for (path, bytes) in [one, other].into_iter().zip(swapped) {
+        std::fs::remove_file(path)?;
+        std::fs::write(path, bytes)?;
+    }
     replace_key(&mut node, &stolen, &new)?;
     let refusal = format!("{:#}", output(&node, &images[0], "true").err().context("it runs on false files")?);
     ensure!(refusal.contains("does not match its diff ID (`/name`"), "{refusal}");
