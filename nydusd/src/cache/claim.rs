@@ -74,7 +74,7 @@ impl InflightChunk {
 }
 
 /// With this handle a reader waits until any claim, present or future, delivers a chunk. The wait goes on if a fetch fails.
-/// Unlike a claim, the handle keeps nobody from fetching the chunk.
+/// Unlike a claim, the handle does not block a fetch of the chunk.
 #[derive(Debug)]
 pub(crate) struct ExpectedChunk(watch::Receiver<Option<Bytes>>);
 
@@ -267,7 +267,7 @@ impl Claim {
         self.final_state = ChunkState::Absent;
     }
 
-    /// Hands verified bytes to the waiting readers, after which nobody can take the claim over.
+    /// Hands verified bytes to the waiting readers, after which the claim cannot be taken over.
     /// Returns `false`, and hands over nothing, if the claim has been taken over already.
     #[must_use = "a claim that was taken over must not write"]
     pub(super) fn publish(&self, bytes: Bytes) -> bool {

@@ -246,7 +246,7 @@ struct Pass {
 /// How the search of one equivalent layer for missing chunks has ended.
 #[derive(PartialEq, Eq)]
 enum Outcome {
-    /// No further layer needs to be read: all missing chunks were found, or nobody wants them any more.
+    /// No further layer needs to be read: all missing chunks were found, or no reader needs them any more.
     Done,
     SomeChunks,
     NoChunks,

@@ -146,7 +146,7 @@ impl Scheduler {
 
     /// Returns each blob that is being downloaded and that no peer is requesting, with its first piece that has a source or some bytes.
     ///
-    /// The driver uses this list to give up slow downloads for which nobody waits any more.
+    /// The driver uses this list to give up slow downloads for which no reader or peer waits any more.
     pub fn begun_without_peers(&self) -> Vec<(Object, u32)> {
         let has_begun = |download: &Download| !download.sources().is_empty() || download.received.bytes > 0;
         let first = |object| self.downloads.within(object, 0..).find(|(_, download)| has_begun(download));

@@ -187,7 +187,7 @@ impl Scheduler {
         let is_held = scope.places(missing).any(|at| holders(at) > usize::from(passes_holder_over));
         if below == PASSES_OVER {
             // The requester has passed over a slow peer, which this node may still be asking for these pieces because of an earlier request.
-            // Such downloads are ended if nobody waits for them, because a piece that is being downloaded is not leased.
+            // Such downloads are ended if no reader or peer waits for them, because a piece that is being downloaded is not leased.
             let idle = scope.places(missing).filter(|at| self.downloads.is(*at, |download| download.read().is_none()));
             idle.collect::<Vec<_>>().into_iter().for_each(|at| self.abandon_unless_needed(at));
         }

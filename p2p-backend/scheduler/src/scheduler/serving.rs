@@ -372,7 +372,7 @@ impl Scheduler {
 
     /// Ends the request of a peer that has hung up.
     ///
-    /// For a bulk transfer, the prefetch downloads that the peer waited for are dropped if no byte has arrived and nobody else needs them.
+    /// For a bulk transfer, the prefetch downloads that the peer waited for are dropped if no byte has arrived and no other reader or peer needs them.
     /// A preheat hangs up when it pauses for a container start, and those downloads would compete with that start.
     pub(super) fn disconnected(&mut self, id: IncomingId) {
         let request = self.uploads.get(id).filter(|request| self.is_bulk(request.scope.object));
