@@ -202,7 +202,7 @@ fn registry_that_pauses_within_responses_sends_each_piece_once() {
     for (seed, outcome) in run(&scenario, 20) {
         assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
         assert!(outcome.slowest_seconds() > 8.0, "seed {seed}: no response has paused");
-        assert!(outcome.egress <= (16 + 1) << 20, "seed {seed}: {} KiB", outcome.egress >> 10);
+        assert!(outcome.egress <= 16 << 20, "seed {seed}: {} KiB", outcome.egress >> 10);
     }
 }
 

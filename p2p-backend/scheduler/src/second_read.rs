@@ -59,6 +59,11 @@ impl SecondReads {
         }
     }
 
+    /// Drops the delay that has been charged so far, because it was not the peer's fault.
+    pub(crate) fn forgive(&mut self) {
+        self.delay = Duration::ZERO;
+    }
+
     pub(crate) fn is_in_crowd(&self) -> bool {
         self.receivers > 1
     }

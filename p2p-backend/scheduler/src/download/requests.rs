@@ -485,7 +485,8 @@ impl OutgoingRequests {
 
     pub(crate) fn compensate_stall(&mut self, stall: Duration) {
         for OutgoingRequest { times, .. } in self.0.values_mut() {
-            for time in [&mut times.sent, &mut times.heard, &mut times.began, &mut times.progressed] {
+            let Times { sent, heard, began, progressed, excused_until, stalled: _ } = times;
+            for time in [sent, heard, began, progressed, excused_until] {
                 *time = *time + stall;
             }
         }

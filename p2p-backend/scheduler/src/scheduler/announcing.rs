@@ -1,5 +1,6 @@
 //! Keeps the cluster informed of what this node caches, and takes in what peers announce. A blob is withdrawn before it is deleted.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -125,6 +126,22 @@ impl Scheduler {
         }
     }
 
+    /// Keeps waiting for a peer that says that its registry holds up the pieces which it is sending.
+    fn excuse(&mut self, peer: Peer) {
+        let now = self.cx.now;
+        self.requests.held_up(&self.cx, peer);
+        let excused = || self.requests.iter().filter(|request| request.is_excused(now));
+        let mut awaited: Vec<Place> = excused().flat_map(|request| request.scope.places(request.mask())).collect();
+        // The held-up requests make the peer seem busy, so it may not have been asked yet for other pieces that it has a lease for.
+        for object in excused().map(|request| request.scope.object).collect::<BTreeSet<_>>() {
+            let wanted = self.downloads.within(object, ..).map(|(at, _)| at);
+            awaited.extend(wanted.filter(|at| self.directory.is_leased_to(*at, &peer, now)));
+        }
+        for at in awaited {
+            self.downloads.update(at, |download| download.progress.last = now);
+        }
+    }
+
     pub(super) fn reported(&mut self, from: Peer, report: &Report) {
         let now = self.cx.now;
         if self.peers.health.quarantined(&from, now) {
@@ -133,13 +150,7 @@ impl Scheduler {
         self.peers.health.contacted_by(&from, now);
         self.peers.health.set_backlog(from, report.backlog, now);
         if report.updates.is_empty() {
-            self.requests.held_up(&self.cx, from);
-            for request in self.requests.iter().filter(|request| request.is_excused(now)) {
-                request
-                    .scope
-                    .places(request.mask())
-                    .for_each(|at| self.downloads.update(at, |download| download.progress.last = now));
-            }
+            self.excuse(from);
         }
         for update @ &HolderUpdate { object, group, have, .. } in &report.updates {
             let exists = !self.catalog.get(object).size.excludes(group.saturating_mul(GROUP));

@@ -32,6 +32,10 @@ impl Scheduler {
         if self.second_reads.is_lost(now) {
             self.stop_second_read();
         }
+        // A pause is only recognized after a while. The delay up to then would otherwise start a race as soon as the bytes flow again.
+        if self.rivals().has_any_paused() {
+            self.second_reads.forgive();
+        }
         let receivers = self.rivals().receivers();
         self.second_reads.advance(TICK, receivers);
         if let Some(rival) = self.rivals().find(receivers)

@@ -152,6 +152,12 @@ impl Rivals<'_> {
         last_bytes.is_some_and(|time| now.since(time) >= LATE) && Rule::Pauses.holds()
     }
 
+    /// Whether an awaited peer has paused in the middle of a piece, and says that its registry is the cause.
+    pub(crate) fn has_any_paused(&self) -> bool {
+        let is_held_up = |request: &&OutgoingRequest| request.receiving().is_some() && request.is_excused(self.cx.now);
+        self.requests.iter().filter(is_held_up).any(|request| self.has_paused(request.scope.peer))
+    }
+
     /// Returns the blob's first holder: the only peer that has all of it and has not been seen reading it, so that it had the blob beforehand.
     ///
     /// Every piece that the other nodes exchange came from this peer first, so its link limits all of them.
