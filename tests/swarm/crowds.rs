@@ -181,6 +181,29 @@ fn sole_holder_is_left_only_if_it_is_slow() {
 }
 
 #[test]
+fn sole_holder_of_a_large_blob_is_kept_when_its_disk_pauses() {
+    let pause = 3 * SECOND / 2;
+    let faults =
+        vec![(0, Fault::Sicken), (3 * SECOND, Fault::HangDisks(true)), (3 * SECOND + pause, Fault::HangDisks(false))];
+    for nodes in [2, 4] {
+        let scenario = Scenario {
+            pieces: 1024,
+            outliers: 1,
+            idle: 1,
+            sickness: Some(Sickness::SlowHolder(1000)),
+            faults: faults.clone(),
+            segment: 256 << 10,
+            ..Scenario::crowd(nodes)
+        };
+        for (seed, outcome) in run(&scenario, seeds(1, 5)) {
+            assert!(outcome.violations.is_empty(), "{nodes} nodes, seed {seed}: {:?}", outcome.violations);
+            assert_eq!(outcome.egress >> 20, 0, "{nodes} nodes, seed {seed}: {:?}", outcome.causes);
+            assert!(outcome.longest_blob_stall >= pause / 2, "{nodes} nodes, seed {seed}: no reader has waited");
+        }
+    }
+}
+
+#[test]
 fn links_that_all_slow_down_cost_a_group_for_each_node() {
     let faults = vec![(4 * SECOND, Fault::LinkRate(5))];
     let scenario =

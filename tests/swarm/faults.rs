@@ -27,6 +27,14 @@ impl World<'_> {
                 self.count_as_lost(|number| sleepers.contains(&number));
                 sleepers.into_iter().for_each(|number| self.nodes[number].asleep = self.now + length);
             }
+            Fault::HangDisks(hangs) => {
+                for node in 0..self.nodes.len() {
+                    self.nodes[node].disk_hangs = *hangs && self.nodes[node].sickness.is_some();
+                    for key in Vec::from_iter(self.nodes[node].blocked.keys().copied()) {
+                        self.unblock(node, key);
+                    }
+                }
+            }
             Fault::Cut { share } => {
                 for number in 0..self.nodes.len() {
                     self.nodes[number].side = u8::from((number as f64) < *share * self.nodes.len() as f64);

@@ -77,6 +77,8 @@ pub struct Node {
     pub opened: u32,
     /// Whether its disk is full.
     pub full: bool,
+    /// Whether reads from its disk hang.
+    pub disk_hangs: bool,
     /// The creation time of its view.
     pub viewed: u64,
     /// Peers known from outside its view.
@@ -125,6 +127,7 @@ impl Node {
             side: 0,
             attack: None,
             full: false,
+            disk_hangs: false,
             sickness: None,
             idle: false,
             opened: 0,

@@ -28,6 +28,8 @@ pub enum Fault {
         /// For how long, in microseconds.
         length: u64,
     },
+    /// All reads from the disks of the sick nodes hang from now on, or go on again. The nodes keep answering meanwhile.
+    HangDisks(bool),
     /// A share of the nodes is cut off from the others.
     Cut {
         /// The share.

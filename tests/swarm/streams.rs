@@ -105,7 +105,8 @@ impl World<'_> {
                 Part::Piece { piece, offset } => (piece, offset),
             };
             let (there, stored) = from.map_or((PIECE, None), |from| self.nodes[from].offers((object, piece)));
-            let end = there.min(offset + self.scenario.segment);
+            let hangs = stored.is_some() && from.is_some_and(|from| self.nodes[from].disk_hangs);
+            let end = if hangs { offset } else { there.min(offset + self.scenario.segment) };
             if end <= offset || !stream.has_room() {
                 if let Some(from) = from.filter(|_| end <= offset) {
                     self.nodes[from].blocked.entry((object, piece)).or_default().insert(id);

@@ -64,6 +64,8 @@ pub(crate) struct AwaitedPeer {
     pub(crate) asked: Time,
     /// Whether this node has no request to another peer, and no read of the registry.
     pub(crate) is_only_source: bool,
+    /// The debt that the peer may have beyond the usual limit.
+    pub(crate) grace: Duration,
 }
 
 impl Clock {
@@ -142,7 +144,7 @@ impl Clock {
 
     /// Returns whether a peer is to be passed over, because of its debt or its repeated pauses. If the peer is silent now, that pause is recorded.
     pub(crate) fn judge(&self, cx: &Context, peers: &mut Peers, awaited: AwaitedPeer) -> bool {
-        let AwaitedPeer { peer, asked, is_only_source } = awaited;
+        let AwaitedPeer { peer, asked, is_only_source, grace } = awaited;
         let patience = self.patience(cx);
         let heard = peers.health.last_heard(&peer);
         let silence = cx.now.since(heard.max(asked));
@@ -161,6 +163,6 @@ impl Clock {
         let has_yardstick = self.can_compare(cx, peers) || is_only_source;
         // Peers that are late together probably have a common cause, so the debt that each may reach is multiplied by their number.
         let late_peers = peers.lateness.debtors(patience / 2).max(1) as u32;
-        !may_be_pausing && has_yardstick && peers.lateness.debt(&peer) >= patience * late_peers
+        !may_be_pausing && has_yardstick && peers.lateness.debt(&peer) >= patience * late_peers + grace
     }
 }

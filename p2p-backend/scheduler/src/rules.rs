@@ -45,6 +45,8 @@ pub(crate) enum Rule {
     Pauses,
     /// A first holder (the only peer that had the whole blob) is raced even while other peers are late, because they all depend on its link.
     FirstHolder,
+    /// The first holder of a large blob may be late for longer than other peers, so that a pause of its disk costs the registry nothing.
+    Grace,
     /// A peer whose read of the registry has lost a race to a second read stops reading, and leases its pieces to other nodes for a while.
     Yielding,
     /// In a cluster of up to 16 nodes, a node may exceed the window of a blob with a request to a peer that has no other request from it.

@@ -111,7 +111,7 @@ impl Lateness {
 
     pub(crate) fn pass_over(&mut self, peer: Peer, is_bulk: bool, now: Time) {
         let first = if is_bulk { FIRST_BULK_BACKOFF } else { FIRST_BACKOFF };
-        let last = self.backoffs.get(&peer).filter(|last| !is_bulk || now.since(last.until) < BULK_MEMORY);
+        let last = self.backoffs.get(&peer).filter(|_| !is_bulk || self.was_just_passed_over(&peer, now));
         let length = last.map_or(first, |last| (last.length * 2).clamp(first, MAX_BACKOFF));
         self.backoffs.insert(peer, Backoff { until: now + length, length, is_recalled: false });
         self.debts.remove(&peer);
@@ -119,6 +119,11 @@ impl Lateness {
 
     pub(crate) fn is_passed_over(&self, peer: &Peer, now: Time) -> bool {
         self.backoffs.get(peer).is_some_and(|backoff| backoff.until > now && !backoff.is_recalled)
+    }
+
+    /// Whether a peer is passed over, or was until less than `BULK_MEMORY` ago.
+    pub(crate) fn was_just_passed_over(&self, peer: &Peer, now: Time) -> bool {
+        self.backoffs.get(peer).is_some_and(|backoff| now.since(backoff.until) < BULK_MEMORY)
     }
 
     pub(crate) fn passed_over(&self, now: Time) -> usize {

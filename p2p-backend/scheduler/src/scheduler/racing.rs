@@ -13,7 +13,7 @@ use crate::scheduler::Scheduler;
 use crate::second_read::{LATE, Rival, Rivals, SecondRead};
 
 impl Scheduler {
-    fn rivals(&self) -> Rivals<'_> {
+    pub(super) fn rivals(&self) -> Rivals<'_> {
         Rivals {
             cx: &self.cx,
             peers: &self.peers,

@@ -439,12 +439,13 @@ impl Scheduler {
     pub(super) fn check_request(&mut self, id: OutgoingId) {
         let Some(request) = self.requests.get(id) else { return };
         let (scope, mask, now) = (request.scope, request.mask(), self.cx.now);
+        let grace = self.rivals().grace(request);
         // A silent peer normally gets two timeouts. If peers ask this node in place of the home node, they have already found that node silent, so
         // one timeout is enough to confirm it.
         let is_confirmation = scope.is_to_home() && scope.places(mask).any(|at| self.stands_in(at));
         let timeout = self.cx.config.peer_timeout * if is_confirmation { 1 } else { 2 };
         let limits = Limits {
-            silence: Rule::Silence.limit(timeout + self.cx.timing.message_slack(now)),
+            silence: Rule::Silence.limit(timeout + self.cx.timing.message_slack(now) + grace),
             peer_heard: self.peers.health.last_heard(&scope.peer),
             registry: self.registries.registry_health(self.catalog.origin(scope.object), now),
             unranged: self.is_slow_to_come(scope.object),

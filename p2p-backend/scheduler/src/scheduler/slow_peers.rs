@@ -75,11 +75,13 @@ impl Scheduler {
 
     fn describe(&self, peer: Peer) -> AwaitedPeer {
         let is_to_peer = |request: &OutgoingRequest| request.scope.peer == peer;
-        let asked = self.requests.iter().filter(|request| is_to_peer(request)).map(OutgoingRequest::sent).min();
+        let requests = || self.requests.iter().filter(|request| is_to_peer(request));
+        let asked = requests().map(OutgoingRequest::sent).min();
         AwaitedPeer {
             peer,
             asked: asked.unwrap_or(self.cx.now),
             is_only_source: self.requests.iter().all(is_to_peer) && self.reads.iter().next().is_none(),
+            grace: requests().map(|request| self.rivals().grace(request)).max().unwrap_or_default(),
         }
     }
 

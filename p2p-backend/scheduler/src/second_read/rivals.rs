@@ -23,6 +23,8 @@ const HOLDER_PATIENCE: Duration = Duration::from_millis(750);
 /// A first holder (the only peer with the whole blob) is raced only after this many piece times, plus two for each peer that reads the blob.
 /// Even a healthy one needs that long to send the first copies to all of them.
 const SPREAD_PIECES: u32 = 8;
+/// The grace of a first holder for each piece of the blob. It is a quarter of the time that a piece takes at 1 Gbit/s.
+const GRACE_PER_PIECE: Duration = Duration::from_millis(2);
 /// If a peer reports a late registry, the members start their second reads this far apart, so that they do not all hit that registry at once.
 const TURN: Duration = Duration::from_millis(50);
 
@@ -79,7 +81,7 @@ impl Rivals<'_> {
         // On a full link, even a healthy connection can go without bytes for this long, so a peer that is sending is allowed at least that delay.
         let starvation = self.own_piece_time(object) * 2 * receivers;
         let patience = match late.receiving() {
-            _ if self.is_to_first_holder(late) => HOLDER_PATIENCE.max(self.spread_time(object)),
+            _ if self.is_to_first_holder(late) => HOLDER_PATIENCE.max(self.spread_time(object)) + self.grace(late),
             Some(_) if is_upstream => UPSTREAM_PATIENCE.max(starvation),
             Some(_) => HOLDER_PATIENCE.max(starvation),
             // The peer has sent no byte, and has already waited before it reported its registry as late.
@@ -156,6 +158,20 @@ impl Rivals<'_> {
     pub(crate) fn has_any_paused(&self) -> bool {
         let is_held_up = |request: &&OutgoingRequest| request.receiving().is_some() && request.is_excused(self.cx.now);
         self.requests.iter().filter(is_held_up).any(|request| self.has_paused(request.scope.peer))
+    }
+
+    /// Returns how much longer than usual the peer of a request may be late or silent, which is zero unless it is the blob's first holder.
+    ///
+    /// Its disk may pause for a second or two, which is little beside the transfer of a large blob. To read the registry in its place even for that
+    /// long would bring hundreds of pieces into the cluster again. A holder that has just been passed over gets no grace, because it is really slow.
+    pub(crate) fn grace(&self, request: &OutgoingRequest) -> Duration {
+        let Scope { peer, object, .. } = request.scope;
+        let has_grace = request.is_answered()
+            && self.first_holder(object) == Some(peer)
+            && !self.peers.lateness.was_just_passed_over(&peer, self.cx.now)
+            && Rule::Grace.holds();
+        let pieces = self.catalog.get(object).size.pieces().filter(|_| has_grace).unwrap_or(0);
+        (GRACE_PER_PIECE * pieces).min(self.cx.config.deadline)
     }
 
     /// Returns the blob's first holder: the only peer that has all of it and has not been seen reading it, so that it had the blob beforehand.
