@@ -246,6 +246,8 @@ async fn finish(node: &Node) -> Result<()> {
     loop {
         let lock = Lock::take()?;
         if !is_under_way() {
+            // Another run has ended the removal. With `--wait`, that is usually the unit.
+            say!("{}", if node.config.exists() { "the removal was canceled" } else { "Shoal is removed" });
             return Ok(());
         }
         let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
