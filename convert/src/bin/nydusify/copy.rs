@@ -1,6 +1,6 @@
 //! The flags of `nydusify copy`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::Args;
@@ -43,7 +43,10 @@ fn parse_endpoint(text: &str, other: &str, insecure: bool) -> anyhow::Result<End
         Some(path) => (other.strip_prefix("file://").map_or(other, |_| "image"), Some(PathBuf::from(path))),
         None => (text, None),
     };
-    let name: Reference = name.parse()?;
+    let name: Reference = match name.parse() {
+        Err(_) if Path::new(name).exists() => anyhow::bail!("`{name}` is a file, not an image: write `file://{name}`"),
+        parsed => parsed?,
+    };
     Ok(Endpoint { name, archive, insecure, plain_http: false })
 }
 

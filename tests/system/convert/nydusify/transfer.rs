@@ -27,6 +27,8 @@ async fn copy_keeps_digest_and_referenced_layers() -> Result<()> {
     let copy = |from: String, to: String| run(&mut nydusify("copy", &from, &to, &work)?);
     copy(format!("{}/ref:nydus", fixture.registry.host), format!("file://{}", archive.display()))?;
     copy(format!("file://{}", archive.display()), format!("{}/far:copied", other.host))?;
+    let refusal = copy(archive.display().to_string(), format!("{}/far:bare", other.host)).err().context("no error")?;
+    ensure!(format!("{refusal:#}").contains(&format!("write `file://{}`", archive.display())), "{refusal:#}");
     let client = image::client(&other.host)?;
     ensure!(client.manifest("far", "copied").await?.digest == made.digest, "the copy has another digest");
     // The copy includes the referenced layers.
