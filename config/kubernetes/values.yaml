@@ -1,6 +1,6 @@
 # docs/reference/chart.md explains these values.
 
-# Required: what `make image` has pushed. It must be an unconverted image.
+# Required: Shoal's image, which you have pushed from a release or with `make image`. It must be an unconverted image.
 image: ""
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []

@@ -50,7 +50,9 @@ index() { echo "{\"schemaVersion\":2,\"mediaType\":\"$type.index.v1+json\",\"man
 
 top=$(for programs in "${directories[@]}"; do add_image "$programs"; done | paste -sd,)
 [ ${#directories[@]} = 1 ] || top="{$(index "$top" | add index.v1+json)}"
-index "$top" >"$work/layout/index.json"
+# Without a name, `ctr images import` would keep no image.
+names="\"io.containerd.image.name\":\"localhost/shoal:$version\",\"org.opencontainers.image.ref.name\":\"$version\""
+index "${top%\}},\"annotations\":{$names}}" >"$work/layout/index.json"
 echo '{"imageLayoutVersion":"1.0.0"}' >"$work/layout/oci-layout"
 pack "$work/layout" oci-layout index.json blobs >"$archive"
 echo "$archive"

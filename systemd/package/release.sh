@@ -23,6 +23,8 @@ trap 'rm -rf "$work"' EXIT
   helm package "$here/../../config/kubernetes" --destination "$work"
 } >/dev/null
 cp "$here/../../CHANGELOG.md" "$work/"
+# That page has no links, so that it can be read by itself.
+cp "$here/../../docs/start/release.md" "$work/README.md"
 sums=$(cd "$work" && sha256sum -- *)
 echo "$sums" >"$work/SHA256SUMS"
 chmod 755 "$work"

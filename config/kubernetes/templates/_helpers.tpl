@@ -39,7 +39,7 @@ resources: {{ $values.resources | default (first .).Values.installer.resources |
 {{- end }}
 
 {{- define "shoal.image" -}}
-image: {{ required "name Shoal's image: --set image=REGISTRY/shoal:TAG (`make image IMAGE=...` pushes it)" .Values.image | quote }}
+image: {{ required "name Shoal's image: --set image=REGISTRY/shoal:TAG (push the release's image there, or run `make image IMAGE=...`)" .Values.image | quote }}
 imagePullPolicy: {{ .Values.imagePullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 {{- end }}

@@ -4,9 +4,15 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use nydus_tests::image;
+use nydus_tests::needs::{Need, met};
 use nydus_tests::node::machine::Machine;
 use nydus_tests::process::{bin, run};
+use nydus_tests::registry::Registry;
+use nydus_tests::scratch::Scratch;
 use tempfile::TempDir;
+
+use super::page::Page;
 
 pub(super) const PROGRAMS: [&str; 8] = [
     "containerd-nydus-grpc",
@@ -80,9 +86,12 @@ fn change_commit(nydusd: &Path) -> Result<()> {
     run(Command::new("sed").env("LC_ALL", "C").args(["-i", &replace]).arg(nydusd)).map(drop)
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "slow: builds every kind of package"]
-fn release_folder_has_all_that_is_published() -> Result<()> {
+async fn release_folder_has_all_that_is_published() -> Result<()> {
+    if !met(&[Need::Program("docker-registry")]) {
+        return Ok(());
+    }
     let programs = stripped_programs()?;
     let output = tempfile::tempdir()?;
     let mut script = packaging_script("release.sh");
@@ -91,10 +100,25 @@ fn release_folder_has_all_that_is_published() -> Result<()> {
     let folder = output.path().join(format!("shoal-{version}"));
     ensure!(Path::new(printed.trim()) == folder.canonicalize()? && output.path().read_dir()?.count() == 1, "{printed}");
 
-    let checked = run(Command::new("sha256sum").args(["--check", "SHA256SUMS"]).current_dir(&folder))?;
-    let endings = [".deb", ".tar.gz", ".tar", ".tgz", "CHANGELOG.md"];
+    let page = Page::read("start/release.md")?;
+    let scratch = Scratch::new("release")?;
+    let registry = Registry::start(scratch.path())?;
+    let sh = |script: &str| {
+        let script = script.replace("registry.example.com", &registry.host);
+        run(Command::new("sh").args(["-ec", &script]).current_dir(&folder))
+    };
+    let files = folder.read_dir()?.count();
+    let checked = sh(page.block("Check and unpack it", 0)?)?;
+    let endings = [".deb", ".tar.gz", ".tar", ".tgz", "CHANGELOG.md", "README.md"];
     ensure!(endings.iter().all(|ending| checked.contains(&format!("{ending}: OK"))), "{checked}");
-    ensure!(folder.read_dir()?.count() == endings.len() + 1, "a file has no checksum: {checked}");
+    ensure!(files == endings.len() + 1, "a file has no checksum: {checked}");
+    sh("cd shoal/share/doc/shoal; test -s docs/README.md; test -s CHANGELOG.md")?;
+    sh(page.block("For Kubernetes", 0)?)?;
+    page.ensure_used_except(&[])?;
+    image::client(&registry.host)?.manifest("shoal", "1").await?;
+    let index = sh("tar -xOf shoal-*-image-*.tar index.json")?;
+    ensure!(index.contains(&format!(r#""io.containerd.image.name":"localhost/shoal:{version}""#)), "{index}");
+
     let chart = folder.join(format!("shoal-{version}.tgz"));
     let rendered =
         run(Command::new("helm").arg("template").arg(chart).arg("--set=image=registry.example.com/shoal:1"))?;
