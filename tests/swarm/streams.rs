@@ -18,7 +18,7 @@ const BATCH: u64 = 256 << 10;
 const PROGRESS: u64 = 64 << 10;
 const PROGRESS_TIME: u64 = 50_000;
 /// A pausing registry is silent for this many microseconds, which is less than the driver waits for a body.
-const REGISTRY_PAUSE: u64 = 8_000_000;
+const REGISTRY_PAUSE: u64 = 9_900_000;
 
 impl World<'_> {
     /// Returns the current latency of a small packet; `None` stands for the registry.

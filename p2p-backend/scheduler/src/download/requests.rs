@@ -86,7 +86,7 @@ pub(crate) struct OutgoingRequest {
     /// Whether the request only measures how fast the peer answers. The delay of a ping must not lengthen the timeouts.
     pub(crate) is_ping: bool,
     /// Whether the requested pieces count toward this node's estimate of the peer's load.
-    /// Those of a bulk transfer stop counting once the peer waits for the registry, because they do not use its link meanwhile.
+    /// They stop counting once the registry has paused within a piece of the peer, and in a bulk transfer as soon as the peer waits for them.
     pub(crate) is_load: bool,
     /// The origin for which a local reader still awaits authorization, if any. The peer can authorize it by answering that the blob is public.
     pub(crate) unauthorized: Option<Origin>,

@@ -1,6 +1,5 @@
 //! Keeps the cluster informed of what this node caches, and takes in what peers announce. A blob is withdrawn before it is deleted.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -130,15 +129,13 @@ impl Scheduler {
     fn excuse(&mut self, peer: Peer) {
         let now = self.cx.now;
         self.requests.held_up(&self.cx, peer);
-        let excused = || self.requests.iter().filter(|request| request.is_excused(now));
-        let mut awaited: Vec<Place> = excused().flat_map(|request| request.scope.places(request.mask())).collect();
-        // The held-up requests make the peer seem busy, so it may not have been asked yet for other pieces that it has a lease for.
-        for object in excused().map(|request| request.scope.object).collect::<BTreeSet<_>>() {
-            let wanted = self.downloads.within(object, ..).map(|(at, _)| at);
-            awaited.extend(wanted.filter(|at| self.directory.is_leased_to(*at, &peer, now)));
+        for id in self.requests.matching(|request| request.is_excused(now) && request.receiving().is_some()) {
+            self.stop_counting_as_load(id);
         }
-        for at in awaited {
-            self.downloads.update(at, |download| download.progress.last = now);
+        for request in self.requests.iter().filter(|request| request.is_excused(now)) {
+            for at in request.scope.places(request.mask()) {
+                self.downloads.update(at, |download| download.progress.last = now);
+            }
         }
     }
 

@@ -204,11 +204,9 @@ impl Scheduler {
                     if retry_after == HELD_UP {
                         request.excuse(&self.cx);
                     }
-                    if depth.is_some() && self.bulk.is_wide(scope.object, now) && std::mem::take(&mut request.is_load) {
-                        (0..request.mask().len()).for_each(|_| self.peers.health.settled(scope.peer));
-                        // A bulk request that waits for the peer's own download takes no room in the window, so another request may start.
-                        self.downloads.wake(scope.object);
-                    }
+                }
+                if depth.is_some() && self.bulk.is_wide(scope.object, now) {
+                    self.stop_counting_as_load(id);
                 }
                 if retry_after > 0 && depth == Some(0) && scope.is_to_home() {
                     let wait = Duration::from_millis(retry_after.into());
@@ -228,6 +226,16 @@ impl Scheduler {
             }
             Frame::Public { size, lasts } => self.declared_public(id, scope, size, Duration::from_secs(lasts.into())),
         }
+    }
+
+    /// Takes the pieces of a request out of the peer's load, because they do not use its link while the peer waits for them itself.
+    ///
+    /// The peer would otherwise seem too busy to be asked for other pieces, which would then fall back to the registry.
+    pub(super) fn stop_counting_as_load(&mut self, id: OutgoingId) {
+        let Some(request) = self.requests.get_mut(id).filter(|request| request.is_load) else { return };
+        request.is_load = false;
+        (0..request.mask().len()).for_each(|_| self.peers.health.settled(request.scope.peer));
+        self.downloads.wake(request.scope.object);
     }
 
     /// Records that this node is not the sole reader of a blob.
