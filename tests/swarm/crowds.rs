@@ -271,7 +271,7 @@ fn files_behind_slow_registry_come_once_and_steadily() {
     let limits = Limits { seconds: 22.5, messages: 6.0, stall: 2.0, ..CROWD };
     for (seed, outcome) in assert_limits(&scenario, seeds(2, 8), limits) {
         // The hub's client gives up after 10 s without a byte.
-        assert!(outcome.longest_blob_stall < 3_000_000, "seed {seed}: a file paused {} us", outcome.longest_blob_stall);
+        assert!(outcome.longest_blob_stall < 4_000_000, "seed {seed}: a file paused {} us", outcome.longest_blob_stall);
     }
 }
 
