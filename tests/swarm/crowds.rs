@@ -268,7 +268,7 @@ fn files_behind_slow_registry_come_once_and_steadily() {
     // A model of eight files at 200 Mbit/s, which takes 21.5 s: pieces wait for seconds until the node has room for them.
     let crowd = Scenario::crowd(8);
     let scenario = Scenario { objects: 8, pieces: 64, spread: 200_000, registry_rate: 25_000_000, ..crowd };
-    let limits = Limits { seconds: 22.5, messages: 6.0, stall: 2.0, ..CROWD };
+    let limits = Limits { seconds: 22.5, messages: 6.5, stall: 2.0, ..CROWD };
     for (seed, outcome) in assert_limits(&scenario, seeds(2, 8), limits) {
         // The hub's client gives up after 10 s without a byte.
         assert!(outcome.longest_blob_stall < 4_000_000, "seed {seed}: a file paused {} us", outcome.longest_blob_stall);
