@@ -250,7 +250,8 @@ scene_broken() {
   before=$(state)
   page start/kubernetes Install 2
   await says 'failed on the node' installer_log n3
-  says 'broken.toml|toml:' installer_log n3
+  # The installer restarts after its failure, and its log is empty meanwhile.
+  await says 'broken.toml|toml:' installer_log n3
   same "$before" "$(state)"
   app plain:1 1; once n3 "$registry/plain:1"
   on n3 'rm /etc/containerd/conf.d/broken.toml; rmdir /etc/containerd/conf.d; sed -i 2d /etc/containerd/config.toml'
