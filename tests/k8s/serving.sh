@@ -4,13 +4,13 @@
 # client NAME NODE: an unprivileged pod with the machine's curl.
 client() {
   rm -rf client; mkdir client; ln -s usr/{lib,lib64} client/; chmod -R a+rX client
-  lab push client:1 "$K8S_STATE/images/busybox" client
+  lab push curl:1 "$K8S_STATE/images/busybox" client
   kubectl create -f - <<EOF
 apiVersion: v1
 kind: Pod
 metadata: {name: $1}
 spec: {nodeName: $2, terminationGracePeriodSeconds: 0,
-  containers: [{name: main, image: '$registry/client:1', command: [sh, -c, '$idle'], workingDir: /tmp, securityContext: {runAsUser: 1000},
+  containers: [{name: main, image: '$registry/curl:1', command: [sh, -c, '$idle'], workingDir: /tmp, securityContext: {runAsUser: 1000},
     env: [{name: PATH, value: '/bin:/usr/bin'}], volumeMounts: [{name: usr, mountPath: /usr, readOnly: true}]}],
   volumes: [{name: usr, hostPath: {path: /usr}}]}
 EOF
