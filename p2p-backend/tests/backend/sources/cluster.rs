@@ -179,9 +179,10 @@ async fn lying_peer_spoils_no_file() {
         hf_download(&user, "current", &node, &["org/model", "--revision", &commit]).unwrap();
         assert_model(&user, &files);
         // A lie that arrives after the origin's bytes is discarded unread, and one wrong file may be the hub's fault.
-        if liar.reported.load(Ordering::SeqCst) > 0 && node.metric("nydus_p2p_refuted_blobs_total") > 1 {
+        if node.metric("nydus_p2p_swarm_quarantines_total") > 0 {
+            assert!(liar.reported.load(Ordering::SeqCst) > 0, "an honest peer was quarantined");
             return node.wait_for_log(&["WARN", "peer quarantined"]);
         }
     }
-    panic!("no second lie was accepted");
+    panic!("the liar was not quarantined");
 }
