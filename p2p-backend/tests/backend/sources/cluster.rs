@@ -172,14 +172,18 @@ async fn lying_peer_spoils_no_file() {
     let node = origins.node();
     let (liar, _member, _dir) = MaliciousPeer::join(&node).await;
     node.wait_for_members(2);
+    let mut spoiled_rounds = 0;
     // The liar is the home node of about every second group, so a round without a lie is rare.
     for seed in 1..=8 {
         let (user, files) = (user(), model(seed, 24 * MIB));
         let commit = origins.hub.push("org/model", &files);
+        let drops = node.metric("nydus_p2p_refuted_blobs_total");
         hf_download(&user, "current", &node, &["org/model", "--revision", &commit]).unwrap();
         assert_model(&user, &files);
+        // One file can be dropped twice, so only drops in two rounds prove that two files were wrong.
+        spoiled_rounds += u32::from(node.metric("nydus_p2p_refuted_blobs_total") > drops);
         // A lie that arrives after the origin's bytes is discarded unread, and one wrong file may be the hub's fault.
-        if node.metric("nydus_p2p_swarm_quarantines_total") > 0 {
+        if spoiled_rounds > 1 || node.metric("nydus_p2p_swarm_quarantines_total") > 0 {
             assert!(liar.reported.load(Ordering::SeqCst) > 0, "an honest peer was quarantined");
             return node.wait_for_log(&["WARN", "peer quarantined"]);
         }
