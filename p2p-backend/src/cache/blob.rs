@@ -106,6 +106,8 @@ pub(crate) struct Blob {
     pub(crate) pins: AtomicUsize,
     /// Set after a digest mismatch that involved mirrors or peers: only the registry is used until the blob has matched.
     pub(crate) registry_only: AtomicBool,
+    /// How often its pieces were dropped after a digest mismatch.
+    pub(crate) mismatches: AtomicU64,
     /// A caller that verifies nothing has read from it.
     pub(crate) is_relied_on: AtomicBool,
     /// Callers that hash all of it as they read.
@@ -216,6 +218,7 @@ impl Blob {
             verifying: Mutex::default(),
             pins: AtomicUsize::new(0),
             registry_only: AtomicBool::new(false),
+            mismatches: AtomicU64::new(0),
             is_relied_on: AtomicBool::new(false),
             hashers: AtomicUsize::new(0),
         }

@@ -65,6 +65,8 @@ pub(crate) struct BlobReader {
     direct: bool,
     verification: Verification,
     hasher: Option<Hasher>,
+    /// The blob's count of mismatches when this reader began.
+    mismatches: u64,
     /// Its range is long enough to bypass the page cache.
     is_long: bool,
     /// For the current piece, unless that was cached. It pauses while the caller takes bytes.
@@ -94,6 +96,7 @@ impl BlobReader {
         let far = ReadAhead::new(&driver, &pin, &context, at, end);
         Self {
             expiry: Expiry::watch(&driver, &context),
+            mismatches: pin.mismatches.load(Ordering::SeqCst),
             driver,
             pin,
             context,
@@ -261,7 +264,7 @@ impl BlobReader {
             },
             Some(Rejection::Object) => {
                 tracing::warn!(upstream = by, path = self.context.path, "wrong bytes from the upstream or a peer");
-                self.driver.checker().refute(&self.pin);
+                self.driver.checker().refute(&self.pin, self.mismatches);
                 UpstreamError::Mismatch { by: by.into() }
             }
         };

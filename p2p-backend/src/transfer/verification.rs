@@ -105,7 +105,9 @@ pub(crate) struct Checker {
 
 impl Checker {
     /// A reader got wrong bytes. The cache's own check decides about a complete copy; an incomplete one is dropped.
-    pub(super) fn refute(&self, pin: &Pin) {
+    ///
+    /// `mismatches` is the blob's count of them when the reader began.
+    pub(super) fn refute(&self, pin: &Pin, mismatches: u64) {
         let own = self.clone();
         let pin = pin.clone();
         let done = CancellationToken::new();
@@ -123,23 +125,30 @@ impl Checker {
             let checker = own.clone();
             let digest = pin.digest();
             // It fails only when the runtime shuts down.
-            drop(own.driver.tasks.spawn_blocking(move || checker.drop_unless_proved(&pin)).await);
+            drop(own.driver.tasks.spawn_blocking(move || checker.drop_unless_proved(&pin, mismatches)).await);
             lock(&own.driver.refuting).remove(&digest);
             done.cancel();
         });
     }
 
-    /// Blocks.
-    fn drop_unless_proved(&self, pin: &Pin) {
+    /// Drops a blob of which a reader got wrong bytes, unless the cached copy matches its hash. It blocks while it hashes that copy.
+    fn drop_unless_proved(&self, pin: &Pin, mismatches: u64) {
         let is_gone = || pin.is_empty() && !self.driver.state().uncached.has(Object(pin.digest()));
         let is_dropped = !self.verify_now(pin) || (is_gone() && self.driver.store.fits(pin.size()));
-        if !is_dropped && !pin.proved() {
+        // If the blob was dropped while the reader ran, its wrong bytes are gone already, and the cached pieces are their replacements.
+        let is_replaced = pin.mismatches.load(Ordering::SeqCst) != mismatches;
+        if !is_dropped && !is_replaced && !pin.proved() {
             pin.registry_only.store(true, Ordering::Relaxed);
             let pieces = (0..pin.pieces()).filter_map(narrow).collect();
             self.driver.discard(&mut self.driver.state(), &pin.digest(), &pieces);
             self.driver.feed(Event::Corrupt { object: Object(pin.digest()), pieces });
-            self.driver.metrics.digest_mismatches.inc();
+            self.count_mismatch(pin);
         }
+    }
+
+    fn count_mismatch(&self, pin: &Pin) {
+        pin.mismatches.fetch_add(1, Ordering::SeqCst);
+        self.driver.metrics.digest_mismatches.inc();
     }
 
     /// Waits for the end of [`Checker::refute`]: a caller that tries again at once would get the same bytes.
@@ -207,7 +216,7 @@ impl Checker {
                 };
                 let from = sources.iter().map(name).collect::<Vec<_>>().join(", ");
                 tracing::error!(%digest, size, %from, "digest mismatch: blob dropped, to be read from its origin; check its sources");
-                self.driver.metrics.digest_mismatches.inc();
+                self.count_mismatch(pin);
                 return false;
             }
         }

@@ -85,6 +85,28 @@ async fn corrupt_mirror_fails_digest_check() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn wrong_blob_is_dropped_once_for_all_its_readers() {
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
+    let liar = MockRegistry::start();
+    // The blob is larger than the sockets' buffers, so that the slow reader stops in the middle.
+    let content = random_bytes(30 * MIB, 66);
+    let path = origin.blob("open", &content);
+    liar.blob("open", &content);
+    liar.set(Mode::Corrupt);
+    let node = Node::start(dir.path(), &origin, &behind(&liar.host, false)).await;
+    let mut slow = node.get(&path).send().await.unwrap();
+    slow.chunk().await.unwrap();
+    assert!(node.get(&path).send().await.unwrap().bytes().await.is_err());
+    node.until("nydus_p2p_refuted_blobs_total", 1).await;
+
+    assert!(slow.bytes().await.is_err(), "its first bytes were wrong");
+    assert!(node.whole(&path).await == content);
+    assert_eq!(node.metric("nydus_p2p_refuted_blobs_total").await, 1);
+    assert_eq!(origin.sent(), content.len(), "the pieces that replaced the wrong ones are kept");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn large_blob_is_checked_when_a_caller_relies_on_it() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();

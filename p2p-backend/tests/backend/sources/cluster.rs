@@ -180,7 +180,6 @@ async fn lying_peer_spoils_no_file() {
         let drops = node.metric("nydus_p2p_refuted_blobs_total");
         hf_download(&user, "current", &node, &["org/model", "--revision", &commit]).unwrap();
         assert_model(&user, &files);
-        // One file can be dropped twice, so only drops in two rounds prove that two files were wrong.
         spoiled_rounds += u32::from(node.metric("nydus_p2p_refuted_blobs_total") > drops);
         // A lie that arrives after the origin's bytes is discarded unread, and one wrong file may be the hub's fault.
         if spoiled_rounds > 1 || node.metric("nydus_p2p_swarm_quarantines_total") > 0 {
