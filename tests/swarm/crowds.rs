@@ -216,19 +216,22 @@ fn links_that_all_slow_down_cost_a_group_for_each_node() {
 
 #[test]
 fn registry_that_pauses_within_responses_sends_each_piece_once() {
-    // The first blob comes without a pause, so that the nodes have measured their links.
-    let faults = vec![
-        (SECOND / 2, Fault::Registry(RegistryMode::Pausing)),
-        (6 * SECOND, Fault::Registry(RegistryMode::Healthy)),
-    ];
-    let scenario = Scenario { objects: 2, at_once: 1, pieces: 8, faults, ..Scenario::bench(4, 100, 0) };
-    // In the last two, a node needs further pieces of a peer whose registry holds up as many as make it seem busy.
-    for seed in (0..20).chain([88, 126]) {
-        let outcome = scenario.run(seed);
-        assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
-        assert!(outcome.slowest_seconds() > 8.0, "seed {seed}: no response has paused");
-        // A lost race costs a fraction of a piece.
-        assert!(outcome.egress < (16 << 20) + (1 << 19), "seed {seed}: {} KiB", outcome.egress >> 10);
+    // Of two blobs, the first comes without a pause, so that the nodes have measured their links. Among eight nodes, some wait behind other
+    // peers, and get no byte of the paused response.
+    for (nodes, objects, failed_seeds) in [(4, 2, &[41, 88, 126, 297][..]), (8, 1, &[57]), (8, 2, &[60])] {
+        let begin = if objects == 1 { 0 } else { SECOND / 2 };
+        let faults =
+            vec![(begin, Fault::Registry(RegistryMode::Pausing)), (6 * SECOND, Fault::Registry(RegistryMode::Healthy))];
+        let scenario = Scenario { objects, at_once: 1, pieces: 8, faults, ..Scenario::bench(nodes, 100, 0) };
+        for seed in (0..20).chain(failed_seeds.iter().copied()) {
+            let outcome = scenario.run(seed);
+            let what = format!("{nodes} nodes, {objects} blobs, seed {seed}");
+            assert!(outcome.violations.is_empty(), "{what}: {:?}", outcome.violations);
+            assert!(outcome.slowest_seconds() > 8.0, "{what}: no response has paused");
+            // A lost race costs a fraction of a piece.
+            let limit = (u64::from(objects * scenario.pieces) << 20) + (1 << 19);
+            assert!(outcome.egress < limit, "{what}: {} KiB", outcome.egress >> 10);
+        }
     }
 }
 

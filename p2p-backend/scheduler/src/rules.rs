@@ -41,7 +41,7 @@ pub(crate) enum Rule {
     PaceRestart,
     /// A late peer is raced with a second read of the registry.
     Racing,
-    /// A peer whose registry has paused in the middle of a piece is not raced, because a second read would meet the same pause.
+    /// A peer whose registry has paused within a response is not raced, because a second read would meet the same pause.
     Pauses,
     /// A first holder (the only peer that had the whole blob) is raced even while other peers are late, because they all depend on its link.
     FirstHolder,

@@ -7,6 +7,7 @@ use crate::grid::Object;
 use crate::place::Place;
 use crate::port::{ReadRequest, RegistryReadId};
 use crate::protocol::Urgency;
+use crate::second_read::LATE;
 use crate::time::Time;
 
 /// Why a node reads a piece from the registry.
@@ -55,6 +56,11 @@ pub(crate) enum ReadStage {
 }
 
 impl RegistryRead {
+    /// Whether the response has brought bytes and then stopped.
+    pub(crate) fn has_paused(&self, now: Time) -> bool {
+        matches!(self.stage, ReadStage::Receiving(_) | ReadStage::BetweenPieces) && now.since(self.heard) >= LATE
+    }
+
     pub(crate) fn receiving(&self) -> Option<u32> {
         if let ReadStage::Receiving(piece) = self.stage { Some(piece) } else { None }
     }

@@ -14,6 +14,7 @@ use crate::port::OutgoingId;
 use crate::protocol::{Origin, PieceRequest, RequestMode, Urgency};
 use crate::registries::{RegistryHealth, UNRANGED_TIMEOUT_FACTOR};
 use crate::rules::Rule;
+use crate::second_read::LATE;
 use crate::time::Time;
 use crate::view::Peer;
 
@@ -86,7 +87,7 @@ pub(crate) struct OutgoingRequest {
     /// Whether the request only measures how fast the peer answers. The delay of a ping must not lengthen the timeouts.
     pub(crate) is_ping: bool,
     /// Whether the requested pieces count toward this node's estimate of the peer's load.
-    /// They stop counting once the registry has paused within a piece of the peer, and in a bulk transfer as soon as the peer waits for them.
+    /// In a bulk transfer, they stop counting as soon as the peer waits for them itself.
     pub(crate) is_load: bool,
     /// The origin for which a local reader still awaits authorization, if any. The peer can authorize it by answering that the blob is public.
     pub(crate) unauthorized: Option<Origin>,
@@ -116,6 +117,8 @@ struct Times {
     stalled: bool,
     /// The time until which the wait is blamed on the peer's registry, and not on the peer.
     excused_until: Time,
+    /// The time until which the peer's registry counts as paused in the middle of a response.
+    paused_until: Time,
 }
 
 /// The limits and circumstances against which a request is checked for timeouts.
@@ -167,6 +170,7 @@ impl OutgoingRequest {
                 progressed: cx.now,
                 stalled: false,
                 excused_until: cx.now,
+                paused_until: cx.now,
             },
         }
     }
@@ -205,6 +209,16 @@ impl OutgoingRequest {
 
     pub(crate) fn is_excused(&self, now: Time) -> bool {
         now < self.times.excused_until
+    }
+
+    /// Whether the request waits for a response of the registry that has begun and then paused.
+    ///
+    /// A slow route to the registry keeps delivering, and a stuck route never begins. So the registry itself causes such a pause, and a read by
+    /// this node would meet it too.
+    pub(crate) fn is_paused(&self, now: Time) -> bool {
+        // The report of a pause names no piece. If it counted for every request, two relays that wait for each other would repeat it forever.
+        let waits_for_registry = self.is_excused(now) && self.is_upstream(now);
+        waits_for_registry && now < self.times.paused_until && Rule::Pauses.holds()
     }
 
     pub(crate) fn wait(&self, cx: &Context, round_trip: Duration, members: usize) -> Wait {
@@ -386,10 +400,26 @@ impl OutgoingRequests {
         self.0.iter().filter(|(_, request)| test(request)).map(|(id, _)| *id).collect()
     }
 
-    /// Extends the deadlines of the pieces that a peer is sending, because the peer says that its registry holds them up.
-    pub(crate) fn held_up(&mut self, cx: &Context, peer: Peer) {
-        let streams = |request: &&mut OutgoingRequest| request.scope.peer == peer && request.receiving().is_some();
-        self.0.values_mut().filter(streams).for_each(|request| request.excuse(cx));
+    /// Records a peer's report that a response of its registry has stopped, and extends the deadlines of the pieces that the peer is sending.
+    pub(crate) fn note_pause(&mut self, cx: &Context, peer: Peer) {
+        // A peer with a slow route says the same between two packets, so it counts as paused only if no recent bytes have come from it.
+        let has_paused = self.last_streamed(peer).is_none_or(|time| cx.now.since(time) >= LATE);
+        for request in self.0.values_mut().filter(|request| request.scope.peer == peer) {
+            if has_paused {
+                request.times.paused_until = cx.now + cx.config.keepalive_interval * EXCUSE_INTERVALS;
+            }
+            if request.receiving().is_some() {
+                request.excuse(cx);
+            }
+        }
+    }
+
+    /// Returns when the last bytes arrived of the pieces that a peer is sending while it reads them from the registry.
+    pub(crate) fn last_streamed(&self, peer: Peer) -> Option<Time> {
+        let is_streaming = |request: &&OutgoingRequest| {
+            request.scope.peer == peer && request.receiving().is_some() && request.is_relayed()
+        };
+        self.iter().filter(is_streaming).map(OutgoingRequest::last_heard).max()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &OutgoingRequest> {
@@ -485,8 +515,8 @@ impl OutgoingRequests {
 
     pub(crate) fn compensate_stall(&mut self, stall: Duration) {
         for OutgoingRequest { times, .. } in self.0.values_mut() {
-            let Times { sent, heard, began, progressed, excused_until, stalled: _ } = times;
-            for time in [sent, heard, began, progressed, excused_until] {
+            let Times { sent, heard, began, progressed, excused_until, paused_until, stalled: _ } = times;
+            for time in [sent, heard, began, progressed, excused_until, paused_until] {
                 *time = *time + stall;
             }
         }

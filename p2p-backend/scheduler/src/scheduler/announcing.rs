@@ -125,13 +125,10 @@ impl Scheduler {
         }
     }
 
-    /// Keeps waiting for a peer that says that its registry holds up the pieces which it is sending.
+    /// Keeps waiting for a peer that says that its registry holds up the requested pieces.
     fn excuse(&mut self, peer: Peer) {
         let now = self.cx.now;
-        self.requests.held_up(&self.cx, peer);
-        for id in self.requests.matching(|request| request.is_excused(now) && request.receiving().is_some()) {
-            self.stop_counting_as_load(id);
-        }
+        self.requests.note_pause(&self.cx, peer);
         for request in self.requests.iter().filter(|request| request.is_excused(now)) {
             for at in request.scope.places(request.mask()) {
                 self.downloads.update(at, |download| download.progress.last = now);

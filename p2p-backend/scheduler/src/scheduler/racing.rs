@@ -32,8 +32,8 @@ impl Scheduler {
         if self.second_reads.is_lost(now) {
             self.stop_second_read();
         }
-        // A pause is only recognized after a while. The delay up to then would otherwise start a race as soon as the bytes flow again.
-        if self.rivals().has_any_paused() {
+        // No peer is to blame for a pause of the registry, nor for the delay that was charged to it before the pause was recognized.
+        if self.requests.iter().any(|request| request.is_paused(now)) {
             self.second_reads.forgive();
         }
         let receivers = self.rivals().receivers();

@@ -231,7 +231,7 @@ impl Scheduler {
     /// Takes the pieces of a request out of the peer's load, because they do not use its link while the peer waits for them itself.
     ///
     /// The peer would otherwise seem too busy to be asked for other pieces, which would then fall back to the registry.
-    pub(super) fn stop_counting_as_load(&mut self, id: OutgoingId) {
+    fn stop_counting_as_load(&mut self, id: OutgoingId) {
         let Some(request) = self.requests.get_mut(id).filter(|request| request.is_load) else { return };
         request.is_load = false;
         (0..request.mask().len()).for_each(|_| self.peers.health.settled(request.scope.peer));

@@ -304,9 +304,14 @@ impl Scheduler {
         if sending_since.is_some_and(|since| now.since(since) >= UPLOAD_TIMEOUT) {
             return self.abort(id);
         }
-        // No keepalive can be sent in the middle of a piece, so an empty report on another connection says that the registry is late.
-        let is_held_up = |at| self.is_held_up(at, self.cx.config.keepalive_interval);
-        if sending_since.is_some() && scope.places(queued).any(is_held_up) {
+        // An empty report on another connection says that a response of the registry has stopped. A keepalive cannot say so: none fits into the
+        // middle of a piece, and it does not tell a paused registry from a stuck route, which the peer would race.
+        let has_stopped = if sending_since.is_some() {
+            scope.places(queued).any(|at| self.is_held_up(at, self.cx.config.keepalive_interval))
+        } else {
+            scope.places(waiting).chain(self.uploads.ahead_of(id)).any(|at| self.has_paused(at))
+        };
+        if has_stopped {
             self.report(scope.peer, []);
         }
         let mut next = now + self.cx.config.keepalive_interval;
@@ -325,9 +330,9 @@ impl Scheduler {
             let backoff = self.registries.backoff(self.catalog.origin(scope.object), now).unwrap_or(now).since(now);
             // The keepalive also says if the registry has stalled on these pieces or on those ahead of them, so that the peer waits longer instead
             // of reading the same registry itself.
-            let has_paused =
+            let is_late =
                 scope.places(waiting).chain(self.uploads.ahead_of(id)).any(|at| self.is_held_up(at, REGISTRY_LATE));
-            let held_up = if has_paused { HELD_UP } else { 0 };
+            let held_up = if is_late { HELD_UP } else { 0 };
             let retry_after = u32::try_from(backoff.as_millis()).unwrap_or(u32::MAX).max(held_up);
             // If this node cannot connect to the registry, it omits the depth. The peer then counts the wait against this node instead of the
             // registry, and turns to another source sooner.
@@ -368,6 +373,17 @@ impl Scheduler {
             }),
         };
         self.downloads.is(at, |download| download.sources().iter().any(is_late))
+    }
+
+    /// Whether a piece waits for a response of the registry that has begun and then paused, at this node or at the peer for which it waits.
+    fn has_paused(&self, at: Place) -> bool {
+        let is_paused = |source: &Source| match *source {
+            Source::Peer(id) => self.requests.get(id).is_some_and(|request| request.is_paused(self.cx.now)),
+            Source::Upstream(id) => self.reads.get(id).is_some_and(|read| {
+                read.has_paused(self.cx.now) && !self.registries.is_out_of_reach(&read.request.origin, self.cx.now)
+            }),
+        };
+        self.downloads.is(at, |download| download.sources().iter().any(is_paused))
     }
 
     /// Ends the request of a peer that has hung up.

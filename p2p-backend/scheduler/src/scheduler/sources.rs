@@ -106,6 +106,13 @@ impl Scheduler {
         }
         self.downloads.start(at, now);
         self.recall_if_needed(at);
+        // All sources of this piece may be busy with pieces that a late registry holds up. Falling back to that registry would not help.
+        let has_waited = self.downloads.is(at, |download| now.since(download.progress.last) >= RETRY);
+        if has_waited
+            && self.requests.iter().any(|request| request.scope.object == at.object && request.is_excused(now))
+        {
+            self.downloads.update(at, |download| download.progress.last = now);
+        }
         if self.uploads.waiters(at).next().is_none() {
             self.downloads.update(at, Download::release_depth);
         }

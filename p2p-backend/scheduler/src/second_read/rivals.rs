@@ -138,26 +138,9 @@ impl Rivals<'_> {
         let newest = waits().filter(is_late).last()?;
         let has_late_read = self.reads.iter().any(|read| now.since(read.started) >= LATE);
         let has_other_late_peer = waits().filter(is_late).any(|request| request.scope.peer != newest.scope.peer);
-        if has_late_read || has_other_late_peer || self.has_paused(newest.scope.peer) { None } else { Some(newest) }
-    }
-
-    /// Whether the registry has stopped in the middle of the pieces that a peer streams from it.
-    ///
-    /// A slow route to the registry keeps delivering, and a stuck route never begins, so a pause within a piece is caused by the registry itself.
-    /// A second read would meet the same pause, so such a peer is not raced.
-    fn has_paused(&self, peer: Peer) -> bool {
-        let now = self.cx.now;
-        let is_streaming = |request: &&OutgoingRequest| {
-            request.scope.peer == peer && request.receiving().is_some() && request.is_upstream(now)
-        };
-        let last_bytes = self.requests.iter().filter(is_streaming).map(OutgoingRequest::last_heard).max();
-        last_bytes.is_some_and(|time| now.since(time) >= LATE) && Rule::Pauses.holds()
-    }
-
-    /// Whether an awaited peer has paused in the middle of a piece, and says that its registry is the cause.
-    pub(crate) fn has_any_paused(&self) -> bool {
-        let is_held_up = |request: &&OutgoingRequest| request.receiving().is_some() && request.is_excused(self.cx.now);
-        self.requests.iter().filter(is_held_up).any(|request| self.has_paused(request.scope.peer))
+        // A peer that has stopped in the middle of a piece is about to report a pause of its registry, or else it times out as silent.
+        let has_stopped = self.requests.last_streamed(newest.scope.peer).is_some_and(|time| now.since(time) >= LATE);
+        if has_late_read || has_other_late_peer || has_stopped { None } else { Some(newest) }
     }
 
     /// Returns how much longer than usual the peer of a request may be late or silent, which is zero unless it is the blob's first holder.
