@@ -157,7 +157,7 @@ fn node_with_a_bad_route_to_the_registry_slows_no_other() {
 
 #[test]
 fn node_that_the_registry_alone_refuses_slows_no_other() {
-    // In the last two, readers ask it before they know that they can read.
+    // With the last two seeds, readers ask the refused node before they know that the registry accepts their own requests.
     for seed in (0..seeds(4, 30)).chain([12, 17]) {
         for case in [Sickness::RateLimited, Sickness::ServerErrors].map(|sickness| Case::draw(seed).with(sickness)) {
             let exceeded = Case::exceeded(&case.scenario(false).run(seed), &case.scenario(true).run(seed));
@@ -280,7 +280,7 @@ fn files_behind_slow_registry_come_once_and_steadily() {
 
 #[test]
 fn full_window_keeps_fallback_timer() {
-    // These seeds strand readers if a full window restarts the fallback timer of such pieces.
+    // These seeds strand readers if a full window restarts the timer after which a piece with a failed request is read from the registry.
     for (name, seed) in [("partition", 4), ("lie: Busy", 18)] {
         let scenario = named(10, name);
         let outcome = scenario.run(seed);

@@ -17,7 +17,7 @@ pub(crate) enum Rule {
     Clock,
     /// A lease expires.
     Lease,
-    /// A blob is withdrawn from its home nodes before it is evicted.
+    /// Before a node evicts a blob, it tells the home nodes to stop referring peers to it.
     Withdraw,
     /// A peer is quarantined only for misbehavior that this node has seen itself, so that a liar cannot get an honest peer banned.
     Evidence,

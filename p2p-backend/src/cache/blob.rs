@@ -1,6 +1,6 @@
 //! A blob in the cache: its pieces on the disk.
 //!
-//! A ready piece is not yet verified: that takes all pieces, and a hash of the whole that matches the digest. On a
+//! A piece is *ready* once it is stored with its *sum* (checksum). It is verified only when all pieces together match the digest. On a
 //! mismatch all pieces are dropped; until the check, only readers that verify for themselves are safe.
 //!
 //! Eviction makes a piece absent, syncs its erased record, and only then punches its hole. A read that overlaps a punch is repeated.
@@ -46,15 +46,15 @@ const DEMAND_WINDOW: Stamp = 60_000_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
     Buffered,
-    /// The whole piece, past the page cache.
+    /// The whole piece is read, bypassing the page cache.
     Bulk,
-    /// The same, and it is compared with its sum even if it has matched before.
+    /// The piece is read as with `Bulk`, and is compared with its checksum even if it has matched before.
     Check,
 }
 
 /// A blob is offloaded when neither a caller nor a peer has read it for this long. nydusd is asked about it at the same interval.
 const QUIET: Stamp = 20_000_000;
-/// Unanswered questions in a row after which nydusd counts as gone: more than a restart or a boot takes.
+/// nydusd counts as gone after this many unanswered requests in a row, which take longer than a restart or a boot.
 const MAX_FAILURES: u32 = 15;
 
 const _: () = assert!(PIECE == nydus_control::offload::PIECE);
@@ -62,11 +62,11 @@ const _: () = assert!(PIECE == nydus_control::offload::PIECE);
 #[derive(Debug, Default)]
 struct Offload {
     saved: Saved,
-    /// By which nydusd, containerd and the operator know a scoped blob.
+    /// The digest by which nydusd, containerd and the operator know a scoped blob. The cache stores such a blob under another name.
     sha256: Option<Digest>,
-    /// The file is out of date.
+    /// Whether this state has changed since it was written to `<digest>.offload`.
     is_dirty: bool,
-    /// That of the last listing, unless the blob has gained pieces since.
+    /// The version of nydusd's last list of its cached data. It is `None` if the blob has gained pieces since.
     version: Option<u64>,
     asked: Stamp,
     failures: u32,
@@ -79,7 +79,7 @@ struct Saved {
 }
 
 impl Offload {
-    /// The piece has become absent, or has been written.
+    /// Stops treating a piece as offloaded, because it has become absent or was written to this cache.
     fn forget(&mut self, piece: u64) {
         self.is_dirty |= self.saved.pieces.remove(&piece);
         self.version = None;
@@ -92,15 +92,15 @@ pub(crate) struct Blob {
     digest: Digest,
     table: Arc<Table>,
     files: BlobFiles,
-    /// Shared by the writers of pieces, and exclusive for an eviction: a hole must not hit a new copy.
+    /// Writers of pieces share this lock, and an eviction takes it exclusively, so that it punches no hole into a newly written piece.
     writing: RwLock<()>,
-    /// Rises after pieces have become absent and before their blocks go.
+    /// This counter rises just before disk blocks are freed, so that a concurrent read can notice that and start again.
     punches: AtomicU64,
     usage: Box<[Usage]>,
     offload: Mutex<Offload>,
     /// The pieces that readers are about to read, by [`Hold`].
     holds: Mutex<HashMap<u64, Range<u64>>>,
-    /// Held during a check of the whole, and until its consequences are drawn.
+    /// This lock is held while the whole blob is hashed, and until the result has been acted on.
     pub(crate) verifying: Mutex<()>,
     /// Active readers and fetches.
     pub(crate) pins: AtomicUsize,
@@ -108,9 +108,9 @@ pub(crate) struct Blob {
     pub(crate) registry_only: AtomicBool,
     /// How often its pieces were dropped after a digest mismatch.
     pub(crate) mismatches: AtomicU64,
-    /// A caller that verifies nothing has read from it.
+    /// Whether a caller that verifies nothing has read from the blob.
     pub(crate) is_relied_on: AtomicBool,
-    /// Callers that hash all of it as they read.
+    /// The number of callers that hash the whole blob as they read it.
     pub(crate) hashers: AtomicUsize,
 }
 
@@ -154,9 +154,9 @@ impl Drop for Hold {
 pub(crate) enum Verdict {
     /// Pieces are missing, or verification is done or in progress.
     NotNow,
-    /// The digest matches; bytes per source.
+    /// The digest matches. The list says how many bytes came from each source.
     Proved(Vec<(PieceSource, u64)>),
-    /// Digest mismatch, all pieces dropped; bytes per source.
+    /// The digest does not match, and all pieces were dropped. The list says how many bytes came from each source.
     Mismatch(Vec<(PieceSource, u64)>),
 }
 
@@ -175,7 +175,7 @@ impl Blob {
         Self::with(dir, digest, &map, None, dir.now())
     }
 
-    /// Loads a blob from disk, and counts it into `dir`; none if its files are inconsistent. Blocks.
+    /// Loads a blob with blocking I/O, and adds it to the totals of `dir`. Returns `None` if its files are inconsistent.
     pub(super) fn reopen(dir: &Arc<BlobDir>, digest: Digest, found: Summary) -> Option<Self> {
         let map = Map::parse(&digest, &input::read(&dir.file(&digest, "pieces"), input::MAX_STATE).ok()?)?;
         if found.size != map.size || map.sums.iter().all(Option::is_none) {
@@ -186,7 +186,7 @@ impl Blob {
         let stored = blob.on_disk();
         dir.cached.fetch_add(blob.stored(), Ordering::Relaxed);
         dir.allocated.fetch_add(found.allocated, Ordering::Relaxed);
-        // A crash has left blocks without a record.
+        // The file takes more space than its recorded pieces, so a crash has left unrecorded data in it.
         if found.allocated >= stored + PIECE / 2 + stored / 1024 {
             let absent: Vec<u64> = (0..blob.pieces()).filter(|piece| blob.ready(*piece).is_none()).collect();
             if let Err(error) = blob.punch(&absent).and_then(|()| blob.free_blocks(&blob.offloaded())) {
@@ -197,7 +197,7 @@ impl Blob {
         Some(blob)
     }
 
-    /// Makes a blob of a sleeping one whose bytes have just matched its digest, and have this `sum`.
+    /// Loads a small blob of which only a summary was in memory. Its bytes have just matched its digest, and `sum` is their checksum.
     pub(super) fn awaken(dir: &Arc<BlobDir>, digest: Digest, asleep: Summary, sum: Sum) -> Self {
         let map = Map { size: asleep.size, sums: vec![Some(sum)], sealed: true };
         let blob = Self::with(dir, digest, &map, Some(asleep.allocated), asleep.last_read);
@@ -238,7 +238,7 @@ impl Blob {
         Summary { size: self.size(), allocated: self.files.allocated(), last_read }
     }
 
-    /// Whether it has no file but its data.
+    /// Whether the blob is so small that it is stored as one data file, without a map of its pieces.
     pub(crate) fn is_small(&self) -> bool {
         is_small(self.digest, self.size())
     }
@@ -247,12 +247,12 @@ impl Blob {
         self.size() >= LARGE
     }
 
-    /// Returns the bytes of the ready pieces that its own file has.
+    /// Returns the size of the pieces in this cache's own file, which leaves out the offloaded ones.
     fn on_disk(&self) -> u64 {
         self.stored().saturating_sub(self.offloaded_bytes())
     }
 
-    /// Whether its name states a hash of the whole.
+    /// Whether the blob's name contains a hash against which the whole blob can be verified.
     pub(crate) fn has_check(&self) -> bool {
         Object(self.digest).has_hash()
     }
@@ -261,7 +261,7 @@ impl Blob {
         self.pins.load(Ordering::Acquire) > 0
     }
 
-    /// Whether it has neither pins nor claims.
+    /// Whether no reader or fetch uses the blob, and no piece of it is being filled.
     pub(super) fn is_idle(&self) -> bool {
         !self.is_pinned() && Arc::strong_count(&self.table) == 1
     }
@@ -278,7 +278,7 @@ impl Blob {
         self.files.last_read.store(now, Ordering::Relaxed);
     }
 
-    /// Marks a ready piece absent; returns its source. Its blocks stay for the next copy.
+    /// Marks a stored piece as absent, and returns its source. Its disk space stays allocated for the next copy.
     pub(crate) fn drop_piece(&self, piece: u64) -> Option<PieceSource> {
         self.table.drop_piece(piece, || {
             self.files.dir.cached.fetch_sub(self.length(piece), Ordering::Relaxed);
@@ -294,7 +294,7 @@ impl Blob {
         if self.is_small() { Ok(()) } else { self.files.open(false)?.map.as_ref().map_or(Ok(()), write) }
     }
 
-    /// Stores a fully received piece, and what `also` writes for it; blocks. Returns the claim if that fails.
+    /// Stores a fully received piece with blocking I/O, together with what `also` writes for it. Returns the claim if that fails.
     pub(super) fn commit(
         &self,
         claim: Claim,
@@ -327,7 +327,7 @@ impl Blob {
         free.map(|piece| (piece, self.usage[piece as usize].read_at.load(Ordering::Relaxed))).collect()
     }
 
-    /// Frees the blocks of `pieces`, which are sorted, and returns their bytes; blocks. `gone` gets those that were ready.
+    /// Frees the disk space of the sorted `pieces` with blocking I/O, and returns their size. `gone` is told which of them were stored.
     pub(super) fn evict(&self, pieces: &[u64], gone: impl Fn(&[u64])) -> u64 {
         let _alone = write_lock(&self.writing);
         let before = self.files.allocated();
@@ -380,7 +380,7 @@ impl Blob {
         let mut same = Some(self.pieces() > 0 || hash.update(&[]));
         let access = if self.is_large() { Access::Bulk } else { Access::Buffered };
         for piece in (0..self.pieces()).filter(|_| !proving.has_matched) {
-            // Through `read`, so that disk corruption is not blamed on the piece's source.
+            // `read` compares each piece with its checksum, so that disk corruption is not blamed on the piece's source.
             same = self.read(piece, self.extent(piece), access).filter(|_| !stopped()).map(|bytes| hash.update(&bytes));
             if same.is_none() {
                 break;
@@ -414,7 +414,7 @@ impl Blob {
         let files = self.files.open(true)?;
         let whole = match bytes {
             [whole] if !self.is_large() || whole.len() as u64 == PIECE => whole.clone(),
-            // A segment would keep the whole buffer of its connection in memory.
+            // The segments are copied, because each would keep the whole receive buffer of its connection in memory.
             segments => buffers::filled(segments.iter().map(Bytes::len).sum(), |mut whole| {
                 segments.iter().try_for_each(|segment| whole.write_all(segment))
             })?,
@@ -428,7 +428,7 @@ impl Blob {
         files.map.iter().try_for_each(|map| Map::record(map, piece, Some(sum)))
     }
 
-    /// Records a read of a piece from `offset` on, which `is_long` if the caller wants much; returns how it is to be done.
+    /// Records a read of a piece from `offset` on, and decides whether it bypasses the page cache. `is_long` says that the caller wants a long range.
     pub(super) fn begin_read(&self, piece: u64, offset: u64, is_long: bool) -> Access {
         let Some(usage) = self.usage.get(piece as usize) else { return Access::Buffered };
         let is_recent = usage.read_at.load(Ordering::Relaxed) + DEMAND_WINDOW > self.files.dir.now();
@@ -455,7 +455,7 @@ impl Blob {
 
     /// Reads `within` (offsets in the blob, inside `piece`); blocks.
     ///
-    /// None if the piece is absent, unreadable or corrupt. It is absent afterwards, unless only descriptors were lacking.
+    /// Returns `None` if the piece is absent, unreadable or corrupt. It is then marked absent, unless the process only ran out of file descriptors.
     pub(crate) fn read(&self, piece: u64, within: Range<u64>, access: Access) -> Option<Bytes> {
         match self.read_checked(piece, &within, access)? {
             Ok(Some(bytes)) => return Some(bytes),
@@ -469,7 +469,7 @@ impl Blob {
             Err(error) if self.is_offloaded(piece) => {
                 tracing::debug!(blob = %self.digest, piece, %error, "nydusd did not supply a piece; it is fetched again");
             }
-            // The store reports deleted files, all at once.
+            // A deleted file is not logged here, because the store reports all deleted files in one message.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
                 tracing::warn!(blob = %self.digest, piece, %error, "could not read a cached piece; it is fetched again");
@@ -490,7 +490,7 @@ impl Blob {
         }
     }
 
-    /// None if the piece is absent, and no bytes if it does not match its sum.
+    /// Returns `None` if the piece is absent, and `Some(Ok(None))` if it does not match its checksum.
     fn read_checked(&self, piece: u64, within: &Range<u64>, access: Access) -> Option<io::Result<Option<Bytes>>> {
         loop {
             let punches = self.punches.load(Ordering::SeqCst);
@@ -525,7 +525,7 @@ impl Blob {
         })
     }
 
-    /// Records that a nydusd reads the blob. One that holds pieces is not replaced.
+    /// Records which nydusd reads the blob. An earlier one stays recorded if pieces are offloaded to it.
     pub(crate) fn note_daemon(&self, name: Name) {
         let offload = &mut *lock(&self.offload);
         if self.is_large() && offload.saved.pieces.is_empty() {
@@ -541,7 +541,7 @@ impl Blob {
         }
     }
 
-    /// Returns that digest, or else its name.
+    /// Returns the digest by which callers have asked for the blob, or else the blob's name in the cache.
     pub(crate) fn stated(&self) -> Digest {
         lock(&self.offload).sha256.unwrap_or(self.digest)
     }
@@ -580,7 +580,7 @@ impl Blob {
         if bytes.len() as u64 == self.length(piece) { Ok(bytes.into()) } else { Err(io::ErrorKind::NotFound.into()) }
     }
 
-    /// Follows nydusd's cache if the blob is quiet at `now`. `gone` gets the pieces that became absent. Blocks.
+    /// Updates which pieces are offloaded to nydusd, unless the blob was read lately. `gone` is told which became absent. It uses blocking I/O.
     pub(super) fn follow_daemon(&self, now: Stamp, gone: impl Fn(&[u64])) {
         let blob = self.stated().to_string();
         let is_quiet = self.summary().last_read + QUIET <= now;
@@ -619,7 +619,7 @@ impl Blob {
         Ok(())
     }
 
-    /// Makes `daemon`, which has all pieces with these sums, their holder. Those that are in flight or differ stay as they are.
+    /// Records the pieces as offloaded to `daemon`, which has all of them with these checksums. Pieces that are in flight or differ are left alone.
     pub(crate) fn adopt(&self, daemon: Name, sums: &[Sum]) -> io::Result<()> {
         let alone = write_lock(&self.writing);
         let files = self.files.open(true)?;
@@ -670,7 +670,7 @@ impl Blob {
     }
 
     fn save_offload(&self) -> io::Result<()> {
-        // The blob's files are not removed meanwhile.
+        // The lock keeps the blob's files from being removed meanwhile.
         let _writing = read_lock(&self.writing);
         if self.is_empty() { Ok(()) } else { self.write_offload() }
     }
@@ -687,7 +687,7 @@ impl Blob {
         written.inspect_err(|_| lock(&self.offload).is_dirty = true)
     }
 
-    /// Reads that overlap it are repeated.
+    /// Frees the disk space of pieces. A read that runs at the same time notices that, and starts again.
     fn free_blocks(&self, pieces: &[u64]) -> io::Result<()> {
         let files = self.files.open(false)?;
         self.punches.fetch_add(1, Ordering::SeqCst);
@@ -700,7 +700,7 @@ fn contains(sorted: &[Range<u64>], piece: u64) -> bool {
     sorted.get(sorted.partition_point(|range| range.end <= piece)).is_some_and(|range| range.contains(&piece))
 }
 
-/// `bytes` begin at the offset `start`.
+/// Cuts the range `within` out of `bytes`, which begin at the offset `start` of the blob.
 fn part(bytes: &Bytes, start: u64, within: &Range<u64>) -> Bytes {
     buffers::part(bytes, (within.start - start) as usize..(within.end - start) as usize)
 }

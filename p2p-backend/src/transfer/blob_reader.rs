@@ -33,7 +33,7 @@ use crate::origin::error::UpstreamError;
 
 /// Bytes of one read from the disk.
 const READ: u64 = 256 << 10;
-/// A request behind so many present pieces continues a stream.
+/// A request counts as part of a sequential read if this many pieces before it are present.
 const STREAM: u64 = 8;
 /// Attempts per piece before the read fails.
 const MAX_ATTEMPTS: u32 = 8;
@@ -54,7 +54,7 @@ pub(crate) struct BlobReader {
     hold: Hold,
     /// The piece at which read-ahead last ran.
     looked: Option<u64>,
-    /// Pieces below it were dropped already for a caller that wants the registry's own bytes.
+    /// If the caller wants the registry's own bytes, the cached pieces below this index have already been dropped for it.
     refetched: u64,
     tries: u32,
     /// Set if this reader may only get verified pieces.
@@ -69,7 +69,7 @@ pub(crate) struct BlobReader {
     mismatches: u64,
     /// Its range is long enough to bypass the page cache.
     is_long: bool,
-    /// For the current piece, unless that was cached. It pauses while the caller takes bytes.
+    /// Times the wait for the current piece, unless that was cached. It pauses while the caller takes bytes.
     wait: Option<Stopwatch>,
 }
 
@@ -120,7 +120,7 @@ impl BlobReader {
 
     pub(crate) fn with(self, verification: Verification) -> Self {
         let hashes = matches!(verification, Verification::Stream(_)) && self.pin.is_large();
-        // A piece that it got before, and that was not stored, may be cached with other bytes.
+        // The reader's hash counts for the cache only if both have the same bytes, which is not sure of a held piece that was never stored.
         let is_current = |(piece, held): (&u64, &PieceSubscription)| {
             matches!(self.pin.look(*piece), PieceLookup::Inflight(now) if Arc::ptr_eq(&now.piece, &held.piece))
                 || held.piece.is_stored()
@@ -323,7 +323,7 @@ impl BlobReader {
             if driver.is_proved(&self.pin, piece) {
                 return Ok(true);
             }
-            // A piece that this reader has passed would not come back.
+            // The blob cannot become complete for a digest check if an earlier piece is missing, because this reader does not fetch it again.
             if self.pin.next_absent(0).is_some_and(|absent| absent < piece) || !driver.store.fits(self.pin.size()) {
                 self.go_direct();
             }
@@ -377,7 +377,7 @@ impl BlobReader {
         self.held.retain(|_, subscription| !subscription.failed());
         let end = (piece + WINDOW).min((self.end - 1) / PIECE + 1);
         for piece in (piece..end).filter(|piece| self.must_refetch(*piece)) {
-            // All of them first, so that they are asked for in one request.
+            // All pieces that must be fetched again are dropped first, so that one request can ask for them.
             if let PieceLookup::Ready = self.pin.look(piece)
                 && let Some(source) = self.pin.drop_piece(piece)
             {
@@ -409,7 +409,7 @@ impl BlobReader {
                     }
                     return Err(Arc::new(UpstreamError::Entangled));
                 }
-                // It may hold the very bytes that did not verify, and is dropped once it is stored.
+                // The piece in flight may have the very bytes that the caller found wrong, so it is dropped once it is stored.
                 PieceLookup::Inflight(mut subscription)
                     if self.must_refetch(next) && !subscription.piece.group.registry_only =>
                 {
@@ -450,9 +450,9 @@ impl BlobReader {
         Ok(())
     }
 
-    /// Starts to fetch an absent piece, with the following ones that are wanted whole, `most` in all.
+    /// Starts to fetch an absent piece and the following ones that the range covers completely, up to `most` pieces in all.
     fn launch(&self, piece: u64, most: u64) -> Held {
-        // The next request of a stream wants the rest of the piece.
+        // A sequential caller will ask for the rest of the piece next, so the whole piece is fetched for it.
         let is_stream = self.is_long
             && piece >= STREAM
             && self.pin.next_absent(piece - STREAM).is_none_or(|absent| absent >= piece);

@@ -1,4 +1,4 @@
-//! Keeps a caller that checks nothing from receiving all of a wrong object.
+//! Withholds the end of a blob that does not match its hash, so that even a caller that checks nothing sees a failure.
 
 use std::collections::HashSet;
 use std::collections::hash_map::Entry;
@@ -22,7 +22,7 @@ use crate::cache::narrow;
 use crate::cache::pieces::{PieceLookup, PieceSource};
 use crate::cache::store::{Inspector, Pin};
 
-/// How long a new caller waits for the check of a refuted blob; less than any client waits for headers.
+/// A new caller waits this long for the check of a blob that a reader has found wrong. Every client waits longer for headers.
 const MAX_WAIT: Duration = Duration::from_secs(3);
 
 /// What a reader checks before it hands bytes on.
@@ -55,13 +55,13 @@ impl Verifier for WholeHash {
 }
 
 impl Verification {
-    /// For any range of an object that has matched its hash.
+    /// Returns the check for any range of a blob, if that blob has matched its hash.
     pub(crate) fn of_proved(pin: &Pin) -> Option<Self> {
         let (sums, is_proved) = pin.inventory();
         is_proved.then(|| Self::Sums(sums.into_iter().map(|(_, sum)| sum).collect()))
     }
 
-    /// For a read of all of an object.
+    /// Returns the check for a read of a whole blob.
     pub(crate) fn of_whole(pin: &Pin) -> Self {
         let hash = || WholeHash::new(pin.digest(), pin.size()).map_or(Self::None, |hash| Self::Stream(Box::new(hash)));
         Self::of_proved(pin).unwrap_or_else(hash)
@@ -106,7 +106,7 @@ pub(crate) struct Checker {
 impl Checker {
     /// A reader got wrong bytes. The cache's own check decides about a complete copy; an incomplete one is dropped.
     ///
-    /// `mismatches` is the blob's count of them when the reader began.
+    /// `mismatches` says how often the blob had been dropped as wrong when the reader began.
     pub(super) fn refute(&self, pin: &Pin, mismatches: u64) {
         let own = self.clone();
         let pin = pin.clone();
@@ -115,7 +115,7 @@ impl Checker {
             Entry::Occupied(_) => return,
             Entry::Vacant(entry) => _ = entry.insert(done.clone()),
         }
-        // A stop does not cancel it, or the next start would serve the same bytes.
+        // A shutdown does not cancel this task, or the next start would serve the same bytes.
         self.driver.tasks.spawn_to_end(async move {
             for piece in 0..pin.pieces() {
                 if let PieceLookup::Inflight(mut being_stored) = pin.look(piece) {
@@ -177,7 +177,7 @@ impl Checker {
         }
     }
 
-    /// Returns false after a mismatch. Blocks.
+    /// Hashes a complete blob with blocking I/O, and returns false if it was wrong and has been dropped.
     pub(crate) fn verify_now(&self, pin: &Pin) -> bool {
         let _alone = lock(&pin.verifying);
         let object = Object(pin.digest());

@@ -245,7 +245,7 @@ impl OutgoingRequest {
     pub(crate) fn is_upstream(&self, now: Time) -> bool {
         match self.receiving() {
             Some(piece) => self.streamed.has(piece),
-            // Unless the peer has reported a late registry, the piece may only be queued behind other receivers.
+            // Unless the peer has reported a late registry, the wait says nothing about its route: it may just be serving others first.
             None if !self.is_excused(now) => false,
             // A home node that does not know yet whether the registry will accept it announces a depth above 0, so that it can still wait for
             // a lease holder after a refusal. Its promise is then `Relaying`, although it does read the registry.

@@ -27,7 +27,7 @@ async fn second_node_reads_from_first() {
     second.until("nydus_p2p_finished_blobs_total", 1).await;
     assert_eq!(send(second.get(&path)).await.0, 401, "and refuses as the registry does");
 
-    // Without trust it never sees the token, so it cannot help with what is private.
+    // An untrusted upstream mirror never gets the token, so it cannot supply a private blob.
     assert!(get(&third).await.2 == content);
     assert_eq!(third.metric("nydus_p2p_source_bytes_total{source=\"registry\"}").await, content.len() as u64);
     assert_eq!(third.metric("nydus_p2p_source_bytes_total{source=\"mirror\"}").await, 0);
@@ -139,7 +139,7 @@ async fn no_peer_request_reads_registry() {
     assert!(node.part(&path, range).await.2 != content[2_097_000..=3_145_800]);
     let again = send(node.get(&path).header("Range", range).header("X-Shoal-No-Peer", "1")).await;
     assert!(again.2 == content[2_097_000..=3_145_800]);
-    // Two requests where the last piece of the first answer was still being stored; no piece twice either way.
+    // The registry gets two requests instead of one if a piece from the upstream mirror was still being stored. They never overlap.
     let mut asked = origin.gets();
     asked.sort_unstable();
     assert_eq!((asked[0].0, asked[asked.len() - 1].1), (1 << 20, (4 << 20) - 1), "the pieces concerned: {asked:?}");
@@ -245,7 +245,7 @@ async fn refused_head_falls_back_to_get() {
 
 #[test]
 fn metadata_redirect_is_blocked() {
-    // In a network of its own, so that a broken guard reaches nothing. Threads and processes inherit that of their parent thread.
+    // The test has its own network namespace, so that a broken guard reaches nothing. Threads and processes inherit it.
     let isolated = || {
         if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
             return nydus_test_support::needs::skip("a network namespace");
@@ -273,12 +273,12 @@ async fn mutual_mirrors_do_not_deadlock() {
     let origin = MockRegistry::start();
     let content = Arc::new(random_bytes(6 * MIB, 68));
     let path = origin.blob("open", &content);
-    // Two ports that are free now: each must know the other's before it starts.
+    // The ports are chosen first, because each mirror must know the other's before it starts.
     let free = async || TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let ports = [free().await, free().await];
     let mut nodes = Vec::new();
     for number in 0..2 {
-        // No timeout that would resolve a deadlock.
+        // The timeouts are long, so that none of them can hide a deadlock.
         let long_timeouts = "[timeouts]\nfirst_byte_mirror = \"600s\"\nheaders = \"600s\"\nstall = \"600s\"";
         let more = format!("{}\n{long_timeouts}", behind(&ports[1 - number].to_string(), true));
         let mut config = config(dirs[number].path(), &[&origin], &more);
@@ -325,7 +325,7 @@ async fn stalled_caller_is_disconnected_and_unpinned() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
-    // More than the buffers of two sockets hold.
+    // Each blob is larger than the buffers of two sockets.
     let contents: Vec<Vec<u8>> = (0..2).map(|seed| random_bytes(40 * MIB, 70 + seed)).collect();
     let paths: Vec<String> = contents.iter().map(|content| origin.blob("open", content)).collect();
     let node = Node::start(dir.path(), &origin, &format!("quota = \"46MiB\"\n{QUICK}")).await;
