@@ -17,6 +17,7 @@ diagnose() {
   kubectl get events -A --field-selector type=Warning --sort-by lastTimestamp | tail -5
   kubectl -n shoal logs -l app.kubernetes.io/name=shoal --prefix --tail 4 --ignore-errors
   on_all 'journalctl -q -n 4 -u shoal-retire'
+  on_all 'journalctl -q | { grep -E "command failed|Failed with result" || true; } | tail -4'
 }
 
 # The manual

@@ -101,6 +101,14 @@ def k0s(socket: str) -> tuple[list[str], list[str]]:
     return ["--root=/var/lib/k0s/containerd", "--state=/run/k0s/containerd", f"--address={socket}", f"--config={config}"], [f"--config={own}"]
 
 
+def is_cri_ready(socket: str) -> bool:
+    """containerd answers its own API before CRI is initialized, and a kubelet that starts in between exits. k3s and RKE2 wait for CRI too."""
+    command = ["curl", "--silent", "--http2-prior-knowledge", "--unix-socket", socket, "--header", "content-type: application/grpc"]
+    command += ["--data-binary", "@-", "--dump-header", "-", "--output", "/dev/null", "http://localhost/runtime.v1.RuntimeService/Version"]
+    empty_message = bytes(5)
+    return b"grpc-status: 0" in subprocess.run(command, input=empty_message, capture_output=True).stdout
+
+
 def run() -> None:
     if sys.argv[1:] == ["version", "--json"]:
         return print(json.dumps({"containerd": VERSION}))
@@ -118,7 +126,7 @@ def run() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     children = [subprocess.Popen(["containerd", *containerd])]
     try:
-        while children[0].poll() is None and subprocess.run(["ctr", "-a", socket, "version"], capture_output=True).returncode:
+        while children[0].poll() is None and not is_cri_ready(socket):
             time.sleep(0.2)
         if children[0].returncode is None:
             children.append(subprocess.Popen([shutil.which("kubelet") or "k3s-agent", *kubelet, *options.kubelet_extra_args.split()]))
