@@ -58,7 +58,9 @@ pub(crate) enum ReadStage {
 impl RegistryRead {
     /// Whether the response has brought bytes and then stopped.
     pub(crate) fn has_paused(&self, now: Time) -> bool {
-        matches!(self.stage, ReadStage::Receiving(_) | ReadStage::BetweenPieces) && now.since(self.heard) >= LATE
+        let has_begun = matches!(self.stage, ReadStage::Receiving(_) | ReadStage::BetweenPieces);
+        // A slow route has gaps between its bursts too, but they are shorter than the time that the piece has already taken.
+        has_begun && now.since(self.heard) >= LATE.max(self.heard.since(self.began))
     }
 
     pub(crate) fn receiving(&self) -> Option<u32> {
