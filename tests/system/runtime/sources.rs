@@ -74,14 +74,22 @@ impl Fixture {
         Ok(archive)
     }
 
-    /// Deletes the data blobs of `app:1` from containerd's content store.
+    /// Deletes the data blobs of `app:1` from containerd's content store, and the snapshotter's hard links to them.
     async fn drop_blobs(&self, node: &Node, namespace: &str) -> Result<()> {
         let manifest: Value = serde_json::from_slice(&self.client.manifest("app", "1").await?.bytes)?;
         let (_, blobs) = manifest["layers"].as_array().and_then(|layers| layers.split_last()).context("layers")?;
         let digests = blobs.iter().filter_map(|blob| blob["digest"].as_str());
         run(node.containerd.ctr().args(["-n", namespace, "content", "rm"]).args(digests))?;
         // Garbage collection deletes their files.
-        ctr(node, &["leases", "rm", "--sync", ctr(node, &["leases", "create"])?.trim()]).map(drop)
+        ctr(node, &["leases", "rm", "--sync", ctr(node, &["leases", "create"])?.trim()])?;
+        // nydusd asks for the other locations of an image soon after a container has started, and the snapshotter then links what the store has.
+        for snapshot in fs::read_dir(node.dir.join("snap/snapshots"))? {
+            let links = snapshot?.path().join("blobs");
+            if links.is_dir() {
+                fs::remove_dir_all(links)?;
+            }
+        }
+        Ok(())
     }
 
     async fn proxy(&self, password: Option<&str>) -> Result<BasicAuthProxy> {
