@@ -127,3 +127,61 @@ impl RegistryReads {
         reads.any(|read| read.receiving() == Some(at.piece) && read.provenance.is_trusted())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::port::{Credential, Upstream};
+
+    fn at(milliseconds: u64) -> Time {
+        Time(0) + Duration::from_millis(milliseconds)
+    }
+
+    /// Returns a read whose piece began at the time zero.
+    fn read(stage: ReadStage, heard: Time) -> RegistryRead {
+        let request = ReadRequest {
+            reading: RegistryReadId(0),
+            upstream: Upstream::Registry,
+            object: Object(nydus_rafs::Digest([0; 32])),
+            size: None,
+            origin: "a.example/r".into(),
+            credential: Credential::Own,
+            pieces: 0..2,
+            offset: 0,
+            all: false,
+            authorizes: false,
+        };
+        RegistryRead {
+            request,
+            stage,
+            provenance: Provenance::Registry,
+            urgency: Urgency::Demand,
+            for_readers: true,
+            started: at(0),
+            heard,
+            began: at(0),
+            cause: ReadCause::Home,
+        }
+    }
+
+    #[test]
+    fn only_a_response_that_has_begun_can_pause() {
+        for stage in [ReadStage::Receiving(0), ReadStage::BetweenPieces] {
+            assert!(!read(stage, at(10)).has_paused(at(100)), "{stage:?}");
+            assert!(read(stage, at(10)).has_paused(at(300)), "{stage:?}");
+        }
+        for stage in [ReadStage::Requested, ReadStage::Accepted] {
+            assert!(!read(stage, at(0)).has_paused(at(5000)), "{stage:?}");
+        }
+    }
+
+    #[test]
+    fn gap_of_a_slow_route_is_no_pause() {
+        // At 1 Mbit/s, bursts of 64 KiB are half a second apart.
+        let slow = read(ReadStage::Receiving(0), at(1000));
+        assert!(!slow.has_paused(at(1500)));
+        assert!(slow.has_paused(at(2500)));
+    }
+}
