@@ -43,6 +43,8 @@ pub(crate) enum Rule {
     Racing,
     /// A peer whose registry has paused within a response is not raced, because a second read would meet the same pause.
     Pauses,
+    /// A piece does not fall back to the registry while that registry holds up another piece of the blob at a peer.
+    HeldUp,
     /// A first holder (the only peer that had the whole blob) is raced even while other peers are late, because they all depend on its link.
     FirstHolder,
     /// The first holder of a large blob may be late for longer than other peers, so that a pause of its disk costs the registry nothing.

@@ -108,9 +108,9 @@ impl Scheduler {
         self.recall_if_needed(at);
         // All sources of this piece may be busy with pieces that a late registry holds up. Falling back to that registry would not help.
         let has_waited = self.downloads.is(at, |download| now.since(download.progress.last) >= RETRY);
-        if has_waited
-            && self.requests.iter().any(|request| request.scope.object == at.object && request.is_excused(now))
-        {
+        let is_blob_held_up =
+            || self.requests.iter().any(|request| request.scope.object == at.object && request.is_excused(now));
+        if has_waited && is_blob_held_up() && Rule::HeldUp.holds() {
             self.downloads.update(at, |download| download.progress.last = now);
         }
         if self.uploads.waiters(at).next().is_none() {
