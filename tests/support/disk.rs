@@ -65,17 +65,28 @@ impl Disk {
         Ok(Frozen(self))
     }
 
+    fn device(&self) -> Result<PathBuf> {
+        Ok(run(Command::new("findmnt").args(["-n", "-o", "SOURCE", "-M"]).arg(&self.at))?.trim().into())
+    }
+
     /// Triggers a file system error, which makes the disk read-only.
     pub fn find_error(&self) -> Result<()> {
-        let source = run(Command::new("findmnt").args(["-n", "-o", "SOURCE", "-M"]).arg(&self.at))?;
-        let device = source.trim().rsplit('/').next().context("a device has a name")?;
-        std::fs::write(Path::new("/sys/fs/ext4").join(device).join("trigger_fs_error"), "for a test")?;
+        let device = self.device()?;
+        let name = device.file_name().context("a device has a name")?;
+        std::fs::write(Path::new("/sys/fs/ext4").join(name).join("trigger_fs_error"), "for a test")?;
         Ok(())
     }
 
     /// Truncates the device to `mib` MiB, so that uncached data beyond that cannot be read.
     pub fn lose_all_behind(&self, mib: u64) -> Result<()> {
-        Ok(self.image.as_file().set_len(mib << 20)?)
+        let device = self.device()?;
+        // Until the device has shrunk too, a write to the journal makes the file grow again, and the lost part then reads as zeros.
+        crate::wait::until_ok("the truncation of the device", || {
+            self.image.as_file().set_len(mib << 20)?;
+            run(Command::new("losetup").arg("--set-capacity").arg(&device))?;
+            ensure!(self.image.as_file().metadata()?.len() == mib << 20, "its file has grown again");
+            Ok(())
+        })
     }
 
     /// Truncates the device until [`Disk::start_again`], which restores all of its current state: later writes to the remaining part would
