@@ -196,7 +196,10 @@ impl FaultyNode {
         self.read_cold("snapshotter's disk unreadable").await?;
         self.probe.node.snapshotter.crash()?;
         let refusal = format!("{:#}", self.probe.node.restart_snapshotter().expect_err("the disk is unreadable"));
-        ensure!(refusal.contains("Input/output error") && refusal.contains("metadata.redb"), "{refusal}");
+        // ext4 becomes read-only if it has tried to write its journal meanwhile. Earlier lines of the log are about earlier faults.
+        let last_line = refusal.lines().last().unwrap_or_default();
+        let names_cause = ["Input/output error", "Read-only file system"].iter().any(|cause| last_line.contains(cause));
+        ensure!(names_cause && last_line.contains("metadata.redb"), "{refusal}");
         println!("snapshotter's disk unreadable: the start fails with the cause");
         self.reboot("unreadable").await?;
 
