@@ -1,6 +1,5 @@
 //! Preheat and `doctor` at a cloud's registry, whose passwords come from kubelet's credential providers and expire.
 
-use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering;
 
@@ -9,6 +8,8 @@ use nydus_tests::node::Private;
 use nydus_tests::node::cri::Cri;
 use nydus_tests::process::bin;
 use nydus_tests::registry::auth_proxy::{AuthProxy, PASSWORD, USER};
+use nydus_tests::registry::fault_injector::ResponseFault;
+use nydus_tests::registry::throttling_proxy::Disconnect;
 
 use super::*;
 use crate::runtime::doctor::doctor;
@@ -19,9 +20,7 @@ async fn preheat_and_doctor_use_providers_and_no_secret_of_a_pod() -> Result<()>
     site.push("small", &[Layer::of(&[file("data", "small")])?]).await?;
     site.push("large", &[noise("data", 1, 48 * MIB)?]).await?;
     let authority = Authority::generate(&site.scratch.dir("authority")?)?;
-    // The large image takes some seconds.
-    let speed = LinkSpeed { bits_per_second: 100_000_000, ..LinkSpeed::default() };
-    let cloud = AuthProxy::start_at(Ipv4Addr::LOCALHOST, &site.registry.host, &authority, speed).await?;
+    let cloud = AuthProxy::start(&site.registry.host, &authority).await?;
     let private = Private { ca: authority.ca(), lazy_ca: authority.ca(), docker_config: site.scratch.dir("none")? };
     let setup = Setup { registry: cloud.host.clone(), private: Some(private), image_service: true, ..site.setup(&[]) };
     let mut node = Node::start(&site.scratch.dir("n")?, &setup)?;
@@ -62,14 +61,18 @@ async fn preheat_and_doctor_use_providers_and_no_secret_of_a_pod() -> Result<()>
     std::fs::write(dir.join("own"), format!("{USER}:wrong"))?;
     ensure!(refusal(preheat("small")?.args(["--credential-file", "own"])).contains("401"), "the caller's own must win");
 
+    // The store is slow until the password has changed, so that most of the image needs the new one.
+    cloud.store_faults().set(ResponseFault::Slow(64 << 10));
     let before = cloud.traffic();
     let running = preheat("large")?.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    until(&node, || Ok((cloud.traffic() - before).bytes > 2 * MIB))?;
-    let bad_logins = cloud.counters.bad_logins.load(Ordering::Relaxed);
+    until(&node, || Ok((cloud.traffic() - before).bytes > MIB / 4))?;
+    let tokens = cloud.counters.tokens.load(Ordering::Relaxed);
     issue("third")?;
+    cloud.break_connections(Disconnect::Closed)?;
+    cloud.store_faults().set(ResponseFault::None);
     let ended = tokio::task::block_in_place(|| running.wait_with_output())?;
     ensure!(ended.status.success(), "{ended:?}\n{}", node.mirror.log());
-    ensure!(cloud.counters.bad_logins.load(Ordering::Relaxed) > bad_logins, "the password has not expired in time");
+    ensure!(cloud.counters.tokens.load(Ordering::Relaxed) > tokens, "the new password was not used");
     ensure!(!(node.mirror.log() + &node.snapshotter.log()).contains("third"), "the password was logged");
 
     // A cloud's provider is slower than a mount waits.
