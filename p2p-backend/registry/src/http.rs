@@ -38,6 +38,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use nydus_host::sync::lock;
+use reqwest::header::{HeaderMap, HeaderValue};
 use reqwest::{Method, Request, Response, Url};
 use rustls::{ClientConfig, RootCertStore};
 
@@ -327,6 +328,7 @@ impl Http {
         let (mut response, lane) = outcome?;
         bulk.inspect(|bulk| bulk.note(response.status()));
         response.extensions_mut().insert(lane.answered());
+        detach(response.headers_mut());
         Ok(response)
     }
 
@@ -458,6 +460,17 @@ pub fn authority(url: &Url) -> String {
 /// Returns `url` without query and user info, which hold signatures and passwords.
 pub(crate) fn loggable(url: &Url) -> String {
     format!("{}://{}{}", url.scheme(), authority(url), url.path())
+}
+
+/// Copies the values out of the connection's read buffer. A cached media type or `ETag` would otherwise keep up to 408 KiB allocated.
+fn detach(headers: &mut HeaderMap) {
+    for value in headers.values_mut() {
+        // The bytes of a header value are valid as another one.
+        if let Ok(mut copy) = HeaderValue::from_bytes(value.as_bytes()) {
+            copy.set_sensitive(value.is_sensitive());
+            *value = copy;
+        }
+    }
 }
 
 /// Returns whether `url` has a loopback host.
