@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser};
@@ -14,6 +15,10 @@ use nydus_host::space::Size;
 use nydus_host::text::{self, OneLine};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
+
+/// How long an idle thread for disk work is kept. Such threads take the periodic jobs in turn, so with tokio's ten seconds, about twenty
+/// would never end.
+const THREAD_KEEP_ALIVE: Duration = Duration::from_millis(1500);
 
 /// Caching registry mirror that shares blobs between nodes peer to peer.
 #[derive(Debug, Parser)]
@@ -113,7 +118,11 @@ fn run() -> anyhow::Result<()> {
     raise_limit();
     // Each further one would retain a piece or two.
     nydus_host::heap::limit_arenas(2);
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .thread_keep_alive(THREAD_KEEP_ALIVE)
+        .enable_all()
+        .build()
+        .context("starting the runtime")?;
     runtime.block_on(serve(config, extra)).context("could not run the mirror")
 }
 

@@ -63,3 +63,23 @@ fn cached_manifests_keep_no_read_buffers() {
     let is_back = daemon.until("the release", || kib() < before + (12 << 10)).is_ok();
     assert!(is_back, "{before} KiB before and {} after", kib());
 }
+
+#[test]
+fn threads_end_after_load() {
+    let (dir, registry) = (tempfile::tempdir().unwrap(), MockRegistry::start());
+    let daemon = standalone(dir.path(), &registry);
+    let threads = || status(&daemon, "Threads:");
+    let before = threads();
+    std::thread::scope(|scope| {
+        for number in 0..64 {
+            let layer = vec![number; 1 << 20];
+            registry.blob("some/repo", &layer);
+            let (daemon, path) = (&daemon, blob_path("some/repo", &layer));
+            scope.spawn(move || assert_eq!(daemon.get(&path, &[]).unwrap().status, 200));
+        }
+    });
+    let during = threads();
+    // The periodic jobs keep a few of them busy.
+    let is_back = daemon.until("the end of the threads", || threads() <= before + 6).is_ok();
+    assert!(is_back, "{before} threads before, {during} during and {} after", threads());
+}
