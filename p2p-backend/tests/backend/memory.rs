@@ -44,7 +44,8 @@ fn memory_is_released_after_load() {
 #[cfg(target_env = "gnu")]
 #[test]
 fn cached_manifests_keep_no_read_buffers() {
-    let (dir, registry) = (tempfile::tempdir().unwrap(), MockRegistry::start());
+    let dir = tempfile::tempdir().unwrap();
+    let registry = MockRegistry::start();
     let daemon = standalone(dir.path(), &registry);
     let mut layer = random_bytes(1 << 20).to_vec();
     // The layer makes the read buffer of the connection grow, and the manifest then arrives in it.
@@ -66,7 +67,8 @@ fn cached_manifests_keep_no_read_buffers() {
 
 #[test]
 fn threads_end_after_load() {
-    let (dir, registry) = (tempfile::tempdir().unwrap(), MockRegistry::start());
+    let dir = tempfile::tempdir().unwrap();
+    let registry = MockRegistry::start();
     let daemon = standalone(dir.path(), &registry);
     let threads = || status(&daemon, "Threads:");
     let before = threads();
@@ -74,7 +76,8 @@ fn threads_end_after_load() {
         for number in 0..64 {
             let layer = vec![number; 1 << 20];
             registry.blob("some/repo", &layer);
-            let (daemon, path) = (&daemon, blob_path("some/repo", &layer));
+            let path = blob_path("some/repo", &layer);
+            let daemon = &daemon;
             scope.spawn(move || assert_eq!(daemon.get(&path, &[]).unwrap().status, 200));
         }
     });
