@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -217,12 +217,7 @@ impl Crowd {
 
     /// Returns whether a piece is on a node's disk.
     pub fn has_stored(&self, node: usize, blob: &Blob, piece: usize) -> bool {
-        let name = blob.digest.trim_start_matches("sha256:");
-        let (end, mut tail) = (((piece + 1) * PIECE).min(blob.bytes.len()), [0; 16]);
-        let start = end.saturating_sub(tail.len()) as u64;
-        std::fs::File::open(self.dir(node).join(format!("data/blobs/{name}.data")))
-            .and_then(|file| file.read_exact_at(&mut tail, start))
-            .is_ok_and(|()| blob.bytes[..end].ends_with(&tail))
+        is_on_disk(&self.dir(node), &blob.digest, &blob.bytes, piece)
     }
 
     /// Returns the sums over `nodes` of a counter with one label, by the label's value.
@@ -270,4 +265,15 @@ pub fn in_parallel<T: Send>(nodes: &[usize], work: impl Fn(usize) -> Result<T> +
         let threads: Vec<_> = nodes.iter().map(|node| scope.spawn(move || work(*node))).collect();
         threads.into_iter().map(|thread| thread.join().expect("a worker does not panic")).collect()
     })
+}
+
+/// Returns whether the mirror in `dir`, which need not run, has written a piece of the blob with these `bytes`.
+pub fn is_on_disk(dir: &Path, digest: &str, bytes: &[u8], piece: usize) -> bool {
+    let name = digest.trim_start_matches("sha256:");
+    let end = ((piece + 1) * PIECE).min(bytes.len());
+    let mut tail = [0; 16];
+    let start = end.saturating_sub(tail.len()) as u64;
+    std::fs::File::open(dir.join(format!("data/blobs/{name}.data")))
+        .and_then(|file| file.read_exact_at(&mut tail, start))
+        .is_ok_and(|()| bytes[..end].ends_with(&tail))
 }

@@ -1,11 +1,13 @@
 //! Registry egress of a P2P cluster in network namespaces, with a real registry and with faults.
 #![expect(clippy::print_stdout, reason = "prints measurements")]
 
+use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nydus_test_support::wait;
+use nydus_tests::cluster::crowd::{PIECE, is_on_disk};
 use nydus_tests::cluster::network::NETNS;
 use nydus_tests::cluster::{Cluster, ClusterOptions, DEBUG_LOG, Endpoint, REPOSITORY, Seeds, noise};
 use nydus_tests::image::converted::Converted;
@@ -64,13 +66,24 @@ fn check_egress(
     percent: u64,
     work: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
+    check_egress_with_loss(cluster, what, size, percent, || work().map(|()| 0))
+}
+
+/// Like [`check_egress`], but `work` returns how many bytes the cluster has lost. They may leave the registry once more.
+fn check_egress_with_loss(
+    cluster: &Cluster,
+    what: &str,
+    size: u64,
+    percent: u64,
+    work: impl FnOnce() -> Result<u64>,
+) -> Result<()> {
     let (before, begin) = (cluster.traffic(), Instant::now());
-    work()?;
+    let lost = work()?;
     let (traffic, took) = (cluster.traffic() - before, begin.elapsed());
     let times = traffic.bytes as f64 / size as f64;
     println!("{what}: {times:.3}x of {size} bytes in {} requests, {:.1} s", traffic.requests, took.as_secs_f64());
     ensure!(
-        traffic.bytes * 100 <= size * percent,
+        traffic.bytes <= size * percent / 100 + lost,
         "{what}: {times:.3}x of {size} bytes left the registry\n{}",
         cluster.decisions()
     );
@@ -146,20 +159,39 @@ fn check_nydusctl(cluster: &Cluster) -> Result<()> {
     wait::until("the blob to be forgotten", || show("blobs").map(|blobs| !blobs.contains(digest)))
 }
 
+/// Returns the pieces of a blob that a mirror has requested from the registry, according to its log.
+fn requested_pieces(log: &str, digest: &str) -> Result<BTreeSet<usize>> {
+    let mut pieces = BTreeSet::new();
+    for line in log.lines().filter(|line| line.contains("reading upstream") && line.contains(digest)) {
+        let range = line.split(' ').find_map(|field| field.strip_prefix("pieces=")?.split_once(".."));
+        let (start, end) = range.with_context(|| format!("no range of pieces in {line}"))?;
+        pieces.extend(start.parse::<usize>()?..end.parse()?);
+    }
+    Ok(pieces)
+}
+
 async fn kill_node_during_read(cluster: &mut Cluster, endpoint: Endpoint, seed: u64) -> Result<()> {
-    // The two or three groups of 4 MiB in flight to the killed node are read again, regardless of the blob size.
     let (path, bytes) = cluster.push(seed, 160 << 20).await?;
+    let (_, digest) = path.rsplit_once(':').context("a digest")?;
     let mut victim = cluster.take(3)?;
+    let survivors = [0, 1, 2];
+    let is_saved = |piece: usize| survivors.iter().any(|&node| is_on_disk(&cluster.dir(node), digest, &bytes, piece));
     let (size, before) = (bytes.len() as u64, cluster.traffic());
-    check_egress(cluster, &format!("one of four dies, {endpoint:?} endpoint"), size, 110, || {
+    check_egress_with_loss(cluster, &format!("one of four dies, {endpoint:?} endpoint"), size, 105, || {
+        let mut lost = 0;
         // Reads on the killed node may fail; the others must not.
         std::thread::scope(|scope| {
             scope.spawn(|| drop(cluster.get(3, 4001, &path, &cluster.auth_headers(endpoint))));
-            cluster.read_while(&[0, 1, 2], endpoint, &path, &bytes, || {
+            cluster.read_while(&survivors, endpoint, &path, &bytes, || {
                 wait::promptly("a third of the blob", || (cluster.traffic() - before).bytes >= size / 3)?;
-                victim.crash()
+                victim.crash()?;
+                // The nodes read ahead, so one of them may die with several groups that no peer has fetched yet.
+                lost = requested_pieces(&victim.log(), digest)?.into_iter().filter(|&piece| !is_saved(piece)).count();
+                Ok(())
             })
-        })
+        })?;
+        println!("pieces lost with the killed node: {lost}");
+        Ok((lost * PIECE) as u64)
     })?;
     cluster.start_node(3)?;
     cluster.wait_converged()
