@@ -37,7 +37,7 @@ impl Images {
             run(&mut match std::env::var("IMAGE") {
                 Ok(image) => nydusify("copy", &image, &plain, work)?,
                 Err(_) => {
-                    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("bench/inference/image.sh");
+                    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("inference/image.sh");
                     run(Command::new(script).arg(work).envs(debian::mirror().map(|mirror| ("MIRROR", mirror))))?;
                     nydusify("copy", &format!("file://{}/image", work.display()), &plain, work)?
                 }
