@@ -91,13 +91,16 @@ scene_serving() {
   # The third node has never seen the model. Its mirror is stopped as the server opens the file, so that nydusd dies in a read.
   kill "$(<hub.pid)"
   kubectl uncordon n3; kubectl cordon n1 n2
+  # At full speed the server has the file open for less than a second, which the loop below may miss on a busy machine.
+  lab exec cp tc qdisc add dev n3 root tbf rate 100mbit burst 256kb latency 50ms
   on n3 'until ls -l /proc/$(pidof llama-server)/fd 2>/dev/null | grep -q gguf; do sleep 0.01; done
     mirror=$(pidof nydus-p2p); kill -STOP $mirror; sleep 1
     pkill -KILL -n -x nydusd && echo "killed nydusd"; kill -CONT $mirror' >killer.log &
   kubectl scale deployment/llama --replicas=4
+  await says 'killed nydusd' cat killer.log
+  lab exec cp tc qdisc del dev n3 root
   kubectl rollout status --timeout=300s deployment/llama
   kubectl uncordon n1 n2
-  says 'killed nydusd' cat killer.log
   same 0 "$(replica_on n3 'status.containerStatuses[0].restartCount')"
   same "$expected" "$(ask "curl() { command curl --connect-to ::$(replica_on n3 status.podIP):8080 \"\$@\"; }")"
   answers
