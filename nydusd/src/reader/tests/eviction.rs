@@ -149,11 +149,13 @@ fn mirrored_chunks_go_first_among_oldest() {
 
 #[test]
 fn chunks_without_source_stay() {
-    let ((_dir, fixture), stranded, other) = (start(), sample(1, 8), sample(2, 8));
+    let ((dir, fixture), stranded, other) = (start(), sample(1, 8), sample(2, 8));
     let mounts = Mounts::default().with(&stranded, true).with(&other, true).failing(&stranded);
     let (old, new) = (fixture.fill(&stranded), fixture.fill(&other));
     fixture.limit(quota(4 * CHUNK), &mounts);
     wait::until("the other blob is evicted", || ready(&new).is_empty()).unwrap();
+    // A chunk that is read again before its hole is punched keeps its blocks, which the prune below would free.
+    wait::until("its blocks are free", || allocated(dir.path()) < 9 * CHUNK).unwrap();
     read(&other, &new, 0..8);
     assert_eq!((ready(&old).len(), ready(&new).len()), (8, 0), "nothing more is cached");
     assert_eq!(fixture.dir().history().uncached.get(), 8 * CHUNK);
