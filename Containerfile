@@ -1,10 +1,9 @@
 # The image of `make image`, for those who have a container engine: podman build -t IMAGE . (Docker needs -f Containerfile)
 FROM docker.io/library/rust:1.90-bookworm AS build
-RUN apt-get update && apt-get install -y --no-install-recommends cmake libprotobuf-dev protobuf-compiler python3-venv
 WORKDIR /src
 # With .git: the snapshotter tells a new nydusd from the running one by its commit.
 COPY . .
-RUN make --assume-old=setup portable && systemd/package/image-root.sh "target/$(uname -m)-unknown-linux-gnu/release" /image
+RUN make portable && systemd/package/image-root.sh "target/$(uname -m)-unknown-linux-gnu/release" /image
 
 FROM scratch
 COPY --from=build /image /

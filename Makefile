@@ -1,21 +1,23 @@
-# `make demo` and `make test` need only Rust and root on Debian 12: they install the rest.
+# `make demo` and `make test` need only Rust and root on Debian 12. tests/setup/system.sh provides the rest, and says how.
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
+export PATH := $(PATH):$(abspath $(TARGET))/servers/usr/bin
 PROGRAMS := containerd-nydus-grpc nydus-overlayfs nydusd nydusctl nydus-image nydusify nydus-p2p shoal-node
 # Packages are for this machine, or for ARCHITECTURES="amd64 arm64". The programs for this one are always built: they write the man pages.
 MACHINE := $(shell uname -m)
 PACKAGED := $(subst amd64,x86_64,$(subst arm64,aarch64,$(or $(ARCHITECTURES),$(MACHINE))))
 PORTABLE := $(PACKAGED:%=$(TARGET)/%-unknown-linux-gnu/release)
-deb dist image release: export NATIVE := $(abspath $(TARGET))/$(MACHINE)-unknown-linux-gnu/release
+deb dist image release publish: export NATIVE := $(abspath $(TARGET))/$(MACHINE)-unknown-linux-gnu/release
+VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 # The last release. Its nodes can be upgraded, and programs written against these crates of it must keep compiling.
 RELEASED := 6626c7d
 LIBRARIES := nydus-rafs nydus-registry nydus-scheduler nydus-backend nydusd nydus-snapshotter nydus-convert
 DEMONSTRATED := containerd-nydus-grpc nydusd nydusctl nydus-image nydusify nydus-p2p shoal-demo
 
-.PHONY: help setup clients build portable deb dist image release demo quick test test-runner test-k8s test-vm test-all test-table soak bench check check-code check-spelling clean
+.PHONY: help setup clients helm build portable deb dist image release publish tag demo quick test test-runner test-k8s test-vm test-all test-table soak bench check check-code check-spelling clean
 
 help:
-	@echo 'make demo      convert a real image, run it lazily on nodes alone, in pairs and in a swarm, print what came from where'
+	@echo 'make demo      convert a real image, run it lazily, and compare six kinds of start; CROWD=1 adds an update and a cluster'
 	@echo 'make quick     lints and tests of the crates that differ from the last commit, or from SINCE=COMMIT'
 	@echo 'make test      lints, and all tests but the long ones (installs what they need)'
 	@echo 'make test-k8s  the Helm chart on a real Kubernetes in namespaces; SCENES="install upgrade" selects'
@@ -30,6 +32,7 @@ help:
 	@echo 'make image     container image for the Helm chart, in $(TARGET)/dist; IMAGE=REGISTRY/shoal:TAG pushes it'
 	@echo 'make release   these three, the packaged chart, the change log and checksums, in $(TARGET)/dist/shoal-VERSION'
 	@echo '               the last four take ARCHITECTURES="amd64 arm64"'
+	@echo 'make publish   push the image and the chart of that folder, or of FOLDER=DIR, to REGISTRY=HOST/PATH'
 
 setup:
 	@tests/setup.sh
@@ -37,10 +40,16 @@ setup:
 clients:
 	@tests/setup.sh clients
 
-build: setup
+helm:
+	@tests/setup.sh helm
+	@command -v helm >/dev/null || { echo 'setup: helm is not on PATH: install Helm 3.14 or newer (https://helm.sh)' >&2; exit 1; }
+
+build:
+	@tests/setup.sh build
 	cargo build --release --locked $(PROGRAMS:%=--bin %)
 
-portable: setup
+portable:
+	@tests/setup.sh packages
 	for machine in $(sort $(MACHINE) $(PACKAGED)); do MACHINE=$$machine systemd/package/portable.sh $(PROGRAMS) || exit; done
 
 deb: portable
@@ -52,18 +61,26 @@ dist: portable
 image: portable
 	systemd/package/image.sh $(subst $() ,:,$(PORTABLE)) $(TARGET)/dist $(IMAGE)
 
-release: clients portable
+release: tag helm portable
 	systemd/package/release.sh $(subst $() ,:,$(PORTABLE)) $(TARGET)/dist
 
+# Before the build, which takes long.
+tag:
+	@[ "$${TAG:-v$(VERSION)}" = v$(VERSION) ] || { echo "the tag is $$TAG, but Cargo.toml has the version $(VERSION)" >&2; exit 1; }
+
+publish: helm
+	@systemd/package/publish.sh "$${FOLDER:-$(TARGET)/dist/shoal-$(VERSION)}" "$$REGISTRY"
+
 demo:
-	@echo 'demo: installs the Debian packages that are missing, builds seven programs (on two cores some ten minutes the first time),'
-	@echo 'demo: makes an image, converts it and runs it on eleven nodes of this machine (four minutes), and prints what came from where'
-	@tests/setup.sh
+	@echo 'demo: the first build takes 10 to 15 minutes on two cores. The demo itself then takes less than two.'
+	@tests/setup.sh demo
+	@[ "$$(id -u)" = 0 ] || { echo 'demo: it mounts file systems and runs containers, so run it as root' >&2; exit 1; }
+	@[ -n "$$IMAGE" ] || tests/harness/image/python.sh $(TARGET)/demo/image/system.tar
 	cargo build --profile demo --locked $(DEMONSTRATED:%=--bin %)
-	$(TARGET)/demo/shoal-demo
+	@$(TARGET)/demo/shoal-demo
 
 CLIENTS := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/shoal-clients
-quick test release check-code check-spelling: export PATH := $(PATH):$(CLIENTS)/helm/bin:$(CLIENTS)/checkers/bin
+quick test helm release publish check-code check-spelling: export PATH := $(PATH):$(CLIENTS)/helm/bin:$(CLIENTS)/checkers/bin
 
 quick: clients
 	cargo fmt --all -- --check
@@ -108,6 +125,7 @@ with = @if command -v $(1) >/dev/null; then $(2); else echo 'skipped: make check
 
 check-spelling:
 	$(call with,typos,typos)
+	$(call with,actionlint,actionlint)
 
 # cargo-semver-checks would otherwise compile the dependencies anew for each crate.
 check-code: SEMVER := RUSTC_WORKSPACE_WRAPPER= CARGO_BUILD_BUILD_DIR=$(abspath $(TARGET))/semver-checks/build cargo semver-checks

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Installs the missing Debian 12 packages for building, testing and the demo. Needs root only if some are missing.
+# setup.sh [PURPOSE]: provides what is missing for `build`, `packages`, `demo` or `tests`, which is the default. `viewers` adds Chromium
+# and Prometheus to the last, `vm` the emulators, and `bench` nginx. setup/system.sh says what that changes on the machine.
 #
-# `setup.sh clients` then installs the Python clients that tests of sources run, from the machine's index into
-# $XDG_CACHE_HOME/shoal-clients (~/.cache/shoal-clients), and conda-forge's Helm. `setup.sh s3` installs conda-forge's SeaweedFS there instead,
-# unless `weed` is on PATH, and prints the program's directory. `setup.sh viewers` adds Chromium and Prometheus to the packages,
-# `setup.sh vm` the emulators, and `setup.sh bench` nginx. `setup.sh checkers` installs the tools of `make check`.
-# `setup.sh llama` installs conda-forge's llama.cpp beside the clients, and prints its directory.
+# `setup.sh clients` also installs the Python clients that tests of sources run, from the machine's index into
+# $XDG_CACHE_HOME/shoal-clients (~/.cache/shoal-clients), and conda-forge's Helm. `setup.sh helm` installs only that.
+# `setup.sh s3` installs conda-forge's SeaweedFS there, unless `weed` is on PATH, and prints the program's directory.
+# `setup.sh checkers` installs the tools of `make check`. `setup.sh llama` installs conda-forge's llama.cpp, and prints its directory.
 #
 # `setup.sh containerds` only installs the missing ones of containerd 1.7, 2.1 and 2.4 into $K8S_TOOLS/roots/VERSION/usr/bin
 # (k8s-tools in the target directory), and prints the paths of the three programs with colons between them.
@@ -41,8 +41,8 @@ fi
 if [ "${1:-}" = checkers ]; then
   checkers=${XDG_CACHE_HOME:-$HOME/.cache}/shoal-clients/checkers
   # Without micromamba, `make check` says what it skips.
-  if [ ! -x "$checkers/bin/typos" ] && command -v micromamba >/dev/null; then
-    micromamba create -y -q -p "$checkers" --override-channels -c conda-forge cargo-deny cargo-machete typos
+  if [ ! -x "$checkers/bin/actionlint" ] && command -v micromamba >/dev/null; then
+    micromamba create -y -q -p "$checkers" --override-channels -c conda-forge actionlint cargo-deny cargo-machete typos
   fi
   # conda-forge lacks this one.
   if ! PATH=$PATH:$checkers/bin command -v cargo-semver-checks >/dev/null; then
@@ -72,6 +72,16 @@ if [ "${1:-}" = llama ]; then
   exit 0
 fi
 
+if [ "${1:-}" = helm ]; then
+  helm=${XDG_CACHE_HOME:-$HOME/.cache}/shoal-clients/helm
+  # Debian 12 has no Helm. Without micromamba, the tests of the chart say that they are skipped.
+  if ! command -v helm >/dev/null && [ ! -x "$helm/bin/helm" ] && command -v micromamba >/dev/null; then
+    echo "setup: installing Helm into $helm"
+    micromamba create -y -q -p "$helm" --override-channels -c conda-forge kubernetes-helm
+  fi
+  exit 0
+fi
+
 if [ "${1:-}" = clients ]; then
   "$0"
   current=(pip==26.3.1 uv==0.13.15 huggingface_hub==2.8.0 transformers==5.27.1)
@@ -80,11 +90,7 @@ if [ "${1:-}" = clients ]; then
   mkdir -p "$clients"
   exec 9>"$clients/lock"
   flock 9
-  # Debian 12 has no Helm. Without micromamba, the tests of the chart say that they are skipped.
-  if ! command -v helm >/dev/null && [ ! -x "$clients/helm/bin/helm" ] && command -v micromamba >/dev/null; then
-    echo "setup: installing Helm"
-    micromamba create -y -q -p "$clients/helm" --override-channels -c conda-forge kubernetes-helm
-  fi
+  "$0" helm
   [ "$(cat "$clients/versions" 2>/dev/null)" = "${current[*]} ${old[*]}" ] && exit 0
   echo "setup: installing ${current[*]} and ${old[*]}"
   rm -rf "$clients"/{versions,current,old}
@@ -100,33 +106,4 @@ if [ "${1:-}" = clients ]; then
   exit 0
 fi
 
-packages=(containerd runc docker-registry protobuf-compiler libprotobuf-dev fuse3 mmdebstrap erofs-utils strace faketime e2fsprogs iproute2
-  ca-certificates curl openssl busybox-static gcc g++ libc6-dev make cmake pkg-config python3 python3-venv python3-cryptography liblz4-1 libzstd1 systemd
-  procps util-linux-extra xz-utils git rsync sqlite3 jq skopeo nodejs containernetworking-plugins iptables)
-[ "${1:-}" != viewers ] || packages+=(chromium prometheus)
-[ "${1:-}" != bench ] || packages+=(nginx-light)
-[ "${1:-}" != vm ] || packages+=(qemu-system-x86 qemu-system-arm kmod cpio attr)
-
-missing=()
-for package in "${packages[@]}"; do
-  dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q 'ok installed' || missing+=("$package")
-done
-[ ${#missing[@]} -eq 0 ] && exit 0
-
-if [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null; then
-  echo "setup: these Debian packages are needed; install them, or run this as root on Debian: ${missing[*]}" >&2
-  exit 1
-fi
-echo "setup: installing ${missing[*]}"
-export DEBIAN_FRONTEND=noninteractive
-# Another apt may hold the lock on a machine that has just booted.
-apt_get() { apt-get -o DPkg::Lock::Timeout=600 -qq "$@"; }
-apt_get update
-# The tests start containerd and the registry themselves, so their services must not start.
-policy=/usr/sbin/policy-rc.d
-if [ ! -e $policy ]; then
-  printf '#!/bin/sh\nexit 101\n' > $policy
-  chmod +x $policy
-  trap 'rm -f $policy' EXIT
-fi
-apt_get install -y --no-install-recommends "${missing[@]}" >/dev/null
+exec "$(dirname "$0")/setup/system.sh" "${1:-tests}"

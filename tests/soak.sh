@@ -16,6 +16,7 @@ only=${SOAK_ONLY:-fault_matrix large large_model simulator_10 simulator_100 fuzz
 mkdir -p "$logs"
 summary=$logs/summary.txt
 bin=${CARGO_TARGET_DIR:-target}/release
+PATH=$PATH:$(realpath -m "$bin/../servers/usr/bin")
 
 {
   echo "commit   $(git rev-parse HEAD)$([ -z "$(git status --porcelain)" ] || echo ', with changes that are not committed')"

@@ -33,7 +33,11 @@ done
 for file in /usr/share/doc/{libc6,libgcc-s1,ca-certificates}/copyright; do
   [ ! -e "$file" ] || install -D "$file" "$root$file"
 done
-install -D -m 644 /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/ca-certificates.crt"
+# As on Debian, Fedora and SUSE.
+for bundle in /etc/ssl/certs/ca-certificates.crt /etc/pki/tls/certs/ca-bundle.crt /etc/ssl/ca-bundle.pem; do
+  [ ! -s $bundle ] || break
+done
+install -D -m 644 $bundle "$root/etc/ssl/certs/ca-certificates.crt"
 echo 'hosts: files dns' >"$root/etc/nsswitch.conf"
 printf '%s\n' root:x:0:0::/root: shoal:x:65532:65532::/: >"$root/etc/passwd"
 printf '%s\n' root:x:0: shoal:x:65532: >"$root/etc/group"

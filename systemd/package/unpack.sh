@@ -7,6 +7,7 @@ suite=$1 architecture=$2 root=$3
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
+command -v apt-get >/dev/null || { echo "apt-get is missing: ${*:4} for $architecture can be fetched only on Debian" >&2; exit 1; }
 mirror() { apt-get indextargets --format '$(REPO_URI)' "Label: $1" | sed -n 1p; }
 main=$(mirror Debian) security=$(mirror Debian-Security)
 [ -n "$main" ] || { echo "apt knows no Debian mirror: run apt-get update" >&2; exit 1; }

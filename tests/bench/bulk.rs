@@ -131,8 +131,10 @@ impl Fixture {
         std::fs::remove_dir_all(root)?;
         let id = std::fs::read_dir(&blobs)?.next().context("nydus-image made no blob")??.file_name();
         let (host, dir) = (format!("127.0.0.1:{}", free_port()?), scratch.path().display());
+        let kinds = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
+        let temporary = kinds.map(|kind| format!("{kind}_temp_path {dir}/tmp;")).concat();
         let config = format!(
-            "daemon off; master_process off; pid {dir}/nginx.pid; events {{}} http {{ access_log off; sendfile on; \
+            "daemon off; master_process off; pid {dir}/nginx.pid; events {{}} http {{ access_log off; sendfile on; {temporary} \
              keepalive_requests 100000; default_type application/octet-stream; server {{ listen {host}; \
              location ~ sha256:(.*)$ {{ alias {dir}/blobs/$1; }} }} }}"
         );

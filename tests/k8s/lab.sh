@@ -17,7 +17,8 @@ HERE=$(dirname "$(readlink -f "$0")")
 K8S_TOOLS=$(realpath -m "${K8S_TOOLS:-${CARGO_TARGET_DIR:-$HERE/../../target}/k8s-tools}")
 STATE=${K8S_STATE:-/tmp/shoal-k8s}; LAB=${STATE##*/}; CP=10.88.0.1
 KUBE=$K8S_TOOLS/kube; CTD_BIN=$K8S_TOOLS/roots/${CTD:-2.4}/usr/bin
-export K8S_TOOLS CTD_BIN KUBE STATE CP PATH=/usr/sbin:/usr/bin:$PATH:$KUBE/bin KUBECONFIG=$STATE/admin.conf
+SERVERS=$(realpath -m "${SERVERS:-${CARGO_TARGET_DIR:-$HERE/../../target}/servers}")
+export K8S_TOOLS SERVERS CTD_BIN KUBE STATE CP PATH=/usr/sbin:/usr/bin:$PATH:$KUBE/bin:$SERVERS/usr/bin KUBECONFIG=$STATE/admin.conf
 # Kubernetes's programs have small heaps, and would collect them all the time.
 export GOGC=400
 [ "${1:-}" = tools ] || unset HTTP_PROXY HTTPS_PROXY ALL_PROXY http_proxy https_proxy all_proxy
@@ -87,8 +88,8 @@ base_images() { # pause:1 and busybox:1
   local dir=$STATE/images; mkdir -p "$dir"/{pause,busybox/{bin,etc,tmp}}; chmod 1777 "$dir/busybox/tmp"
   echo 'void _exit(int); int pause(void); void *signal(int, void *); int main(void) { signal(15, _exit); for (;;) pause(); }' |
     gcc -Os -static -s -xc -o "$dir/pause/pause" -
-  cp /bin/busybox "$dir/busybox/bin/"; echo root:x:0:0:root:/:/bin/sh >"$dir/busybox/etc/passwd"
-  busybox --list | grep -vx busybox | xargs -I{} ln -s busybox "$dir/busybox/bin/{}"
+  cp "$(command -v busybox-static || command -v busybox)" "$dir/busybox/bin/busybox"; echo root:x:0:0:root:/:/bin/sh >"$dir/busybox/etc/passwd"
+  "$dir/busybox/bin/busybox" --list | grep -vx busybox | xargs -I{} ln -s busybox "$dir/busybox/bin/{}"
   chmod -R a+rX "$dir"; push pause:1 "$dir/pause" -- /pause; push busybox:1 "$dir/busybox"
 }
 

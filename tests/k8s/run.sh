@@ -12,6 +12,8 @@ cd "$(dirname "$0")/../.."
 repository=$PWD
 export K8S_STATE=${K8S_STATE:-/tmp/shoal-k8s} DISCARD=true
 K8S_TOOLS=$(realpath -m "${K8S_TOOLS:-${CARGO_TARGET_DIR:-target}/k8s-tools}")
+SERVERS=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers")
+export K8S_TOOLS SERVERS
 source tests/k8s/checks.sh
 source tests/k8s/fixtures.sh
 source tests/k8s/scenes.sh

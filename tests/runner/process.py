@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import IO
 
 ROOT = Path(__file__).resolve().parents[2]
+# What tests/setup/system.sh has unpacked, because the machine lacks it.
+SERVERS = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "servers/usr/bin"
 # For a command to end by itself after SIGTERM. A lab is taken down in this time.
 GRACE_SECONDS = 60
 POLL_SECONDS = 0.5
@@ -22,7 +24,7 @@ _is_interrupted = threading.Event()
 
 
 def run_main(main: Callable[[], int]) -> None:
-    """Makes the usual signals end the commands of all threads. A second signal does not disturb that."""
+    """Puts the servers on PATH, and makes the usual signals end the commands of all threads. A second signal does not disturb that."""
 
     def interrupt(*_: object) -> None:
         if not _is_interrupted.is_set():
@@ -32,6 +34,7 @@ def run_main(main: Callable[[], int]) -> None:
                 os.write(2, f"tests: waiting up to {GRACE_SECONDS} s for the tests to end\n".encode())
             raise KeyboardInterrupt
 
+    os.environ["PATH"] += f":{SERVERS}"
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
         # As under nohup.
         if signal.getsignal(number) != signal.SIG_IGN:

@@ -11,4 +11,5 @@ mod reboot;
 mod retirement;
 mod samples;
 mod settings;
+mod setup;
 mod testbed;

@@ -10,8 +10,8 @@
 set -euo pipefail
 here=$(dirname "$(realpath "$0")") repository=$(realpath "$(dirname "$0")/../..")
 cd "$repository"
-PATH=$PATH:/usr/sbin
 built=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+PATH=$PATH:/usr/sbin:$built/servers/usr/bin
 tools=${VM_TOOLS:-$built/vm-tools}
 logs=$tools/logs
 source "$here/machine.sh"
@@ -43,7 +43,7 @@ push_images() {
   ip link set lo up
   REGISTRY_STORAGE_FILESYSTEM_ROOTDIRECTORY=$PWD/lab/registry docker-registry serve lab/registry.yml 2>registry.log &
   await curl -f --noproxy '*' "$registry/v2/"
-  for name in app small; do skopeo copy --quiet --dest-tls-verify=false "tarball:$name.tar.gz" "docker://$registry/$name:1"; done
+  for name in app small; do skopeo --insecure-policy copy --quiet --dest-tls-verify=false "tarball:$name.tar.gz" "docker://$registry/$name:1"; done
   "$programs/nydusify" convert --source "$registry/app:1" --target "$registry/app:1-nydus"
 }
 
@@ -86,7 +86,7 @@ play_arm64() {
   [ -n "${SHOAL_ARM64_PROGRAMS:-}" ] || make portable ARCHITECTURES=arm64
   kernel arm64 trixie arm64 linux-image-arm64-16k
   archive=$(GZIP_LEVEL=1 NATIVE=$programs systemd/package/image.sh "$programs:${SHOAL_ARM64_PROGRAMS:-$built/aarch64-unknown-linux-gnu/release}" "$work")
-  skopeo --override-arch arm64 copy --quiet "oci-archive:$archive" "dir:$work/image"
+  skopeo --insecure-policy --override-arch arm64 copy --quiet "oci-archive:$archive" "dir:$work/image"
   mkdir -p "$root"/{dev,proc,sys,run,lab,usr/lib/modules}
   tar -C "$root" -xf "$work/image/$(jq -r '.layers[0].digest[7:]' "$work/image/manifest.json")"
   unpack bookworm arm64 "$root" busybox-static docker-registry

@@ -32,9 +32,15 @@ pub fn random() -> Vec<u8> {
     bytes
 }
 
+/// Reads a statically linked busybox.
+pub fn busybox() -> Result<Vec<u8>> {
+    let path = program("busybox-static").or_else(|| program("busybox"));
+    Ok(std::fs::read(path.context("busybox-static is not installed")?)?)
+}
+
 /// Builds the three layers as uncompressed tars.
 pub fn tars() -> Result<Vec<Vec<u8>>> {
-    let busybox = std::fs::read(program("busybox").context("busybox-static is not installed")?)?;
+    let busybox = busybox()?;
 
     let mut one = Tar::default();
     for dir in ["bin", "etc", "proc", "sys", "dev", "opaque", "usr", "usr/bin"] {

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Boots systemd as PID 1 of a machine in namespaces, and returns when that machine powers off.
 #
-# boot.sh DIR [--net]: the root is the host's, read-only, overlaid with DIR/files. The state of containerd and its snapshotter is
+# boot.sh DIR [--net]: the root is the host's, read-only, overlaid with $SERVERS and DIR/files. The state of containerd and its snapshotter is
 # in DIR/disk and survives a reboot. DIR is visible under the same path. The network is the host's, or with --net a new namespace.
 set -euo pipefail
 dir=$1
@@ -27,6 +27,8 @@ mkdir "$dir"/changes/{upper,work}
 mount -t overlay -o "lowerdir=/,upperdir=$dir/changes/upper,workdir=$dir/changes/work" machine "$root"
 # Do not start the host's services.
 rm -rf "$root/etc/systemd/system"
+# What tests/setup/system.sh has only unpacked is installed here.
+[ ! -d "$SERVERS/usr" ] || tar -C "$SERVERS" -c usr | tar -C "$root" -x --skip-old-files
 cp -a "$dir/files/." "$root/"
 mount -t proc proc "$root/proc"
 mount -t sysfs sysfs "$root/sys"

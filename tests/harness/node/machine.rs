@@ -11,7 +11,7 @@ use nydus_test_support::metrics::Metrics;
 use nydus_test_support::wait;
 
 use crate::node::cri::Cri;
-use crate::process::run;
+use crate::process::{programs, run};
 
 /// How long to wait for an event before a test fails.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
@@ -39,6 +39,7 @@ impl Machine {
         let log = std::fs::File::options().create(true).append(true).open(dir.join("console"))?;
         let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("harness/node/boot.sh"));
         command.arg(dir).args((network == Network::Private).then_some("--net"));
+        command.env("SERVERS", programs()?.with_file_name("servers"));
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let mut boot = command.spawn()?;
         let children = format!("/proc/{0}/task/{0}/children", boot.id());

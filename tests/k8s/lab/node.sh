@@ -15,7 +15,8 @@ if [ $$ != 1 ]; then
 fi
 
 mount -o loop,noinit_itable "$STATE/$name.disk" "$root"; cd "$root"
-mount -t overlay -o "lowerdir=/usr,upperdir=$root/.usr/upper,workdir=$root/.usr/scratch" usr usr
+mkdir -p "$SERVERS/usr"
+mount -t overlay -o "lowerdir=/usr:$SERVERS/usr,upperdir=$root/.usr/upper,workdir=$root/.usr/scratch" usr usr
 mount --bind usr.local usr/local
 mount -t tmpfs -o mode=755 run run; mount -t tmpfs -o mode=1777 tmp tmp
 # Under the same path, where runc looks for its libraries.

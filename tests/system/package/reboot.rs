@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nydus_test_support::wait;
 use nydus_tests::image::{self, debian, smoke};
-use nydus_tests::needs::{CONTAINERD, Need, met, program};
+use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::machine::{Machine, Network};
 use nydus_tests::process::{bin, nydusify, run};
 use nydus_tests::registry::Registry;
@@ -55,13 +55,9 @@ fn install(files: &Path, registry: &str) -> Result<()> {
     for name in ["nydus-snapshotter.service", "nydus-snapshotter.socket", "nydus-p2p.service", "nydus.slice"] {
         unit(name, &read(&format!("systemd/{name}"))?)?;
     }
-    let binary = program("containerd").context("containerd is not installed")?;
     unit(
         "containerd.service",
-        &format!(
-            "[Service]\nType=notify\nExecStart={}\nDelegate=yes\nKillMode=process\nRestart=always\n",
-            binary.display()
-        ),
+        "[Service]\nType=notify\nExecStart=containerd\nDelegate=yes\nKillMode=process\nRestart=always\n",
     )?;
     // Equivalent to `systemctl enable` of these units only.
     unit(

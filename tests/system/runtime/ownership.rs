@@ -3,8 +3,8 @@
 use anyhow::{Context, Result, ensure};
 use nydus_test_support::wait;
 use nydus_tests::image::rawtar::{dir, file, symlink};
-use nydus_tests::image::{self, Layer};
-use nydus_tests::needs::{CONTAINERD, Need, met, program};
+use nydus_tests::image::{self, Layer, smoke};
+use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::containerd::container_output;
 use nydus_tests::node::containerd::custom_binaries;
 use nydus_tests::node::stack::Stack;
@@ -26,7 +26,7 @@ fn acl() -> Vec<u8> {
 }
 
 fn layers() -> Result<Vec<Layer>> {
-    let busybox = std::fs::read(program("busybox").context("busybox is not installed")?)?;
+    let busybox = smoke::busybox()?;
     let mut system = vec![dir("bin"), file("bin/busybox", busybox).mode(0o755), dir("proc"), dir("etc"), dir("app")];
     system.extend(["sh", "cat", "stat", "su", "chown"].map(|applet| symlink(format!("bin/{applet}"), "busybox")));
     system
