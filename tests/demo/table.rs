@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use nydus_tests::node::Node;
 use nydus_tests::node::runner::Runner;
-use nydus_tests::process::profile;
-use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy, Traffic};
+use nydus_tests::registry::throttling_proxy::{ThrottlingProxy, Traffic};
 
 /// Bytes that a node fetched, by cause and source.
 #[derive(Debug, Clone, Copy, Default)]
@@ -132,27 +131,14 @@ fn lazy(node: &Node) -> Result<Lazy> {
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     rows: Vec<Row>,
-    client: String,
 }
 
 impl Table {
-    pub(crate) fn client(&mut self, name: &str, version: &str) {
-        self.client = format!("{name}, containerd {version}");
+    pub(crate) fn extend(&mut self, rows: Vec<Row>) {
+        self.rows.extend(rows);
     }
 
-    pub(crate) fn push(&mut self, row: Row) {
-        self.rows.push(row);
-    }
-
-    pub(crate) fn print(&self, speed: LinkSpeed) -> Result<()> {
-        println!("programs: built with cargo's profile `{}`", profile()?);
-        println!("client: {}", self.client);
-        if speed.bits_per_second == 0 {
-            println!("link to the registry: loopback");
-        } else {
-            let (rate, trip) = (speed.bits_per_second / 1_000_000, speed.round_trip.as_millis());
-            println!("link to the registry: {rate} Mbit/s, {trip} ms");
-        }
+    pub(crate) fn print(&self) {
         println!(
             "{}",
             line("", ["pull", "answer", "at pull", "registry", "requests", "demand", "prefetch", "other node"])
@@ -174,7 +160,6 @@ impl Table {
              for a waiting read, or in advance; other node: what this node's mirror got from other nodes;\n\
              swarm: per node what its mirror read from the registry, together the total egress."
         );
-        Ok(())
     }
 }
 

@@ -55,7 +55,8 @@ pub fn skip_optional(need: impl Display) {
 }
 
 impl Need {
-    fn is_met(self) -> bool {
+    /// Returns whether this machine meets it.
+    pub fn is_met(self) -> bool {
         match self {
             Self::Root => nix::unistd::geteuid().is_root(),
             Self::Fuse => Path::new("/dev/fuse").exists(),

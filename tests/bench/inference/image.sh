@@ -29,6 +29,7 @@ add_layer() {
 }
 
 mkdir -p "$blobs"
+MIRROR=${MIRROR:-$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)}
 mmdebstrap --quiet --mode=root --variant=minbase --include=python3,ca-certificates bookworm "$root" ${MIRROR:+"$MIRROR"}
 add_layer --exclude='./dev/*' .
 

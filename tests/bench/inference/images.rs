@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Result;
+use nydus_tests::image;
 use nydus_tests::image::signed::Key;
-use nydus_tests::image::{self, debian};
 use nydus_tests::process::{bin, nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
@@ -38,7 +38,7 @@ impl Images {
                 Ok(image) => nydusify("copy", &image, &plain, work)?,
                 Err(_) => {
                     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("inference/image.sh");
-                    run(Command::new(script).arg(work).envs(debian::mirror().map(|mirror| ("MIRROR", mirror))))?;
+                    run(Command::new(script).arg(work))?;
                     nydusify("copy", &format!("file://{}/image", work.display()), &plain, work)?
                 }
             })?;

@@ -18,17 +18,13 @@ pub const SCRIPT: &str = "import json, ssl, decimal, asyncio, numpy\n\
 a = numpy.arange(1_000_000, dtype=float).reshape(1000, 1000)\n\
 print('answer', json.dumps({'sum': float((a @ a.T).trace())}))\n";
 
-/// Builds the layers: the minimal system, Python with numpy, and an application that also deletes the man pages. `work` needs about 1 GB.
+/// Builds the layers: the minimal system, Python with numpy, and an application that also deletes the man pages.
+///
+/// The system is kept in `work`, which needs about 1 GB.
 pub fn python(work: &Path) -> Result<Vec<Layer>> {
-    fs::create_dir_all(work)?;
     let tar = work.join("system.tar");
-    let mut bootstrap = Command::new("mmdebstrap");
-    bootstrap.env("SOURCE_DATE_EPOCH", "1735689600").args(["--quiet", "--mode=root", "--variant=minbase"]);
-    bootstrap.args(["--include=python3,python3-numpy,ca-certificates", "--format=tar", "bookworm"]).arg(&tar);
-    if let Some(mirror) = mirror() {
-        bootstrap.arg(mirror);
-    }
-    run(&mut bootstrap).context("making a Debian system")?;
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("harness/image/python.sh");
+    run(Command::new(script).arg(&tar)).context("making a Debian system")?;
 
     let owned = python_files(&tar)?;
     let (mut base, mut python) = (tar::Builder::new(Vec::new()), tar::Builder::new(Vec::new()));
@@ -43,11 +39,10 @@ pub fn python(work: &Path) -> Result<Vec<Layer>> {
         let target = if owned.contains(&clean) { &mut python } else { &mut base };
         append(target, &mut entry, &clean)?;
     }
-    Ok(vec![
-        Layer::seekable(&base.into_inner()?)?,
-        Layer::seekable(&python.into_inner()?)?,
-        Layer::seekable(&application()?)?,
-    ])
+    let base = base.into_inner()?;
+    let base = std::thread::spawn(move || Layer::seekable(&base));
+    let python = Layer::seekable(&python.into_inner()?)?;
+    Ok(vec![base.join().expect("compressing does not panic")?, python, Layer::seekable(&application()?)?])
 }
 
 /// Returns the next version of [`python`]'s layers: that of Python is built again, with one more module.
@@ -125,18 +120,6 @@ fn application() -> Result<Vec<u8>> {
         tar.append_data(&mut header, path, body.as_bytes())?;
     }
     Ok(tar.into_inner()?)
-}
-
-/// Returns the Debian mirror that this machine's apt uses.
-pub fn mirror() -> Option<String> {
-    let mut files = vec![PathBuf::from("/etc/apt/sources.list")];
-    files.extend(fs::read_dir("/etc/apt/sources.list.d").into_iter().flatten().flatten().map(|entry| entry.path()));
-    let words: Vec<String> = files
-        .iter()
-        .filter_map(|file| fs::read_to_string(file).ok())
-        .flat_map(|text| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
-        .collect();
-    words.into_iter().find(|word| word.starts_with("http") && word.trim_end_matches('/').ends_with("/debian"))
 }
 
 /// Compiles the pause process of pods into a one-file layer.
