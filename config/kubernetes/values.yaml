@@ -1,6 +1,7 @@
 # docs/reference/chart.md explains these values.
 
-# Required: Shoal's image, which you have pushed from a release or with `make image`. It must be an unconverted image.
+# Shoal's image, which you have pushed from a release or with `make image`. It must be an unconverted image.
+# Required, except with a chart from `make publish`, which knows its own.
 image: ""
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []

@@ -221,3 +221,23 @@ scene_last_release() {
   same "$before" "$(state)"
   uninstalled
 }
+
+# The chart of `make publish` installs without a value, and an upgrade to the next one brings that one's image.
+scene_published() {
+  local image
+  uninstalled
+  FOLDER=$(GZIP_LEVEL=1 PATH=$PATH:$K8S_TOOLS/kube/bin "$repository/systemd/package/release.sh" "$K8S_STATE/programs" dist --fast --compress-type=gz)
+  export FOLDER
+  page reference/kubernetes 'Publish the image and the chart' 1
+  rolled_out; await is_one_cluster
+  image=$(kubectl -n shoal get daemonset shoal-mirror -o jsonpath='{.spec.template.spec.containers[0].image}')
+  says "^$registry/team/shoal:[0-9.]+@sha256:" echo "$image"
+  lazy published 4; once n1 "$registry/published:1-nydus"
+  [ "$(metric n1 served_bytes_total)" -ge $((4 << 20)) ]
+
+  make publish "REGISTRY=$registry/next"
+  helm upgrade shoal "oci://$registry/next/charts/shoal" -n shoal --reuse-values >/dev/null
+  rolled_out
+  same "${image/team/next}" "$(kubectl -n shoal get pods -l app.kubernetes.io/component=mirror -o jsonpath='{.items[0].spec.containers[0].image}')"
+  uninstalled
+}

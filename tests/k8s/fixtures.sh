@@ -44,8 +44,9 @@ all_blocks_have_a_scene() {
   needed=$(comm -23 <(echo "$needed") <(echo "$called"))
   [ -z "$needed" ] || fail "no scene runs these blocks of the manual:"$'\n'"$needed"
 }
-# The manual's `make image`, with the programs under test instead of a release build.
+# The manual's `make image`, with the programs under test instead of a release build. `make publish` is the real one.
 make() {
+  [ "$1" != publish ] || { lab exec cp make -C "$repository" "$@"; return; }
   same image "$1"
   GZIP_LEVEL=1 lab exec cp "$repository/systemd/package/image.sh" "$K8S_STATE/programs" dist "${2#IMAGE=}"
 }

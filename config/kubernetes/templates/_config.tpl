@@ -5,7 +5,7 @@
 {{- $all := dict "docker.io" (dict "url" "https://registry-1.docker.io") }}
 {{- $hub := list "docker.io" "index.docker.io" "registry-1.docker.io" "registry.hub.docker.com" }}
 {{- $implied := .Values.publicRegistries | default list }}
-{{- with regexFind "^[^/]*[.:][^/]*/" .Values.image }}{{ $implied = append $implied (trimSuffix "/" . | lower) }}{{ end }}
+{{- with regexFind "^[^/]*[.:][^/]*/" (include "shoal.imageName" .) }}{{ $implied = append $implied (trimSuffix "/" . | lower) }}{{ end }}
 {{- range $implied }}
   {{- if not (has . $hub) }}{{ $_ := set $all . (dict "url" (printf "https://%s" .)) }}{{ end }}
 {{- end }}

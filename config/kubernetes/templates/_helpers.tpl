@@ -38,8 +38,13 @@ resources: {{ $values.resources | default (first .).Values.installer.resources |
 {{ merge (last .) ((first .).Values.podAnnotations | default dict) | toJson }}
 {{- end }}
 
+{{/* `make publish` adds the annotation. */}}
+{{- define "shoal.imageName" -}}
+{{ .Values.image | default (index (.Chart.Annotations | default dict) "shoal/image") | default "" }}
+{{- end }}
+
 {{- define "shoal.image" -}}
-image: {{ required "name Shoal's image: --set image=REGISTRY/shoal:TAG (push the release's image there, or run `make image IMAGE=...`)" .Values.image | quote }}
+image: {{ required "name Shoal's image: --set image=REGISTRY/shoal:TAG (push the release's image there, or run `make image IMAGE=...`)" (include "shoal.imageName" .) | quote }}
 imagePullPolicy: {{ .Values.imagePullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 {{- end }}

@@ -1,9 +1,11 @@
 //! Packs the programs of this build, or those in the directory `SHOAL_PROGRAMS`.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use nydus_rafs::Algorithm;
 use nydus_tests::image;
 use nydus_tests::needs::{Need, met};
 use nydus_tests::node::machine::Machine;
@@ -123,5 +125,32 @@ async fn release_folder_has_all_that_is_published() -> Result<()> {
     let rendered =
         run(Command::new("helm").arg("template").arg(chart).arg("--set=image=registry.example.com/shoal:1"))?;
     ensure!(rendered.contains("registry.example.com/shoal:1"), "{rendered}");
+    publishes(&folder, &registry).await
+}
+
+async fn publishes(folder: &Path, registry: &Registry) -> Result<()> {
+    let version = env!("CARGO_PKG_VERSION");
+    let publish = |target: &str| {
+        let mut make = Command::new("make");
+        make.arg("-C").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
+        run(make.arg("publish").env("FOLDER", folder).env("REGISTRY", target))
+    };
+    let target = format!("{}/team", registry.host);
+    publish(&target)?;
+
+    let manifest = image::client(&registry.host)?.manifest("team/shoal", version).await?;
+    let pinned = format!("{target}/shoal:{version}@sha256:{}", Algorithm::Sha256.digest(&manifest.bytes));
+    let chart = format!("oci://{target}/charts/shoal");
+    let rendered = run(Command::new("helm").args(["template", &chart, "--plain-http"]))?;
+    let images: BTreeSet<&str> = rendered.lines().filter_map(|line| line.trim().strip_prefix("image: ")).collect();
+    ensure!(images == BTreeSet::from([format!("{pinned:?}").as_str()]), "{images:?}");
+
+    for wrong in ["", "team", "https://registry.example.com", "registry.example.com/Team"] {
+        let error = publish(wrong).err().with_context(|| format!("REGISTRY={wrong} was accepted"))?;
+        ensure!(format!("{error:#}").contains("write a host and a path"), "{error:#}");
+    }
+    std::fs::write(folder.join("CHANGELOG.md"), "changed")?;
+    let error = publish(&target).err().context("a changed folder was published")?;
+    ensure!(format!("{error:#}").contains("does not match its checksums"), "{error:#}");
     Ok(())
 }
