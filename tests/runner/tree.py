@@ -68,7 +68,7 @@ class Tree:
                 self._files[name] = path.stat()
                 content = path.read_bytes()
                 self._add(part_of(name), name, bytes([path.stat().st_mode & 0o100]) + content)
-                if name.startswith("docs/") and name.endswith(".md"):
+                if name == "README.md" or (name.startswith("docs/") and name.endswith(".md")):
                     for block in commands_of(content):
                         self._add(Part.COMMANDS, name, block)
 

@@ -25,13 +25,14 @@ async fn manual_commands_work() -> Result<()> {
     nodes[2].sh(page.block("Install the tarball", 0)?)?;
     on_all(nodes, "cd $(dirname $(command -v nydusd))/../share/doc/shoal; test -s docs/reference/commands/nydusd.md")?;
     nodes[2].sh(start.block("Configure containerd", 0)?)?;
+    first.sh(start.block("Add your registry", 0)?)?;
     on_all(nodes, start.block("Configure containerd", 1)?)?;
     first.sh(page.block("Kubernetes without the chart", 0)?)?;
 
     first.sh(start.block("Convert an image", 0)?)?;
     conversion(first).await?;
     nerdctl(first, start.block("Run it", 0)?)?;
-    prints(first, start.block("Check that it works", 0)?, "app:1-nydus loads lazily (Nydus)")?;
+    is_lazy_and_mirrored(first, start.block("Check that it works", 0)?)?;
     cluster(nodes).await?;
 
     let app = App::start(first, 1).await?;
@@ -57,6 +58,50 @@ async fn manual_commands_work() -> Result<()> {
     // The first two need a release build and the network; `lifecycle` runs the third.
     start.ensure_used_except(&["Build the package"])?;
     page.ensure_used_except(&["Install with Cargo", "Remove only the package"])
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: builds a package and boots a machine"]
+async fn readme_runs_a_lazy_container_through_the_mirror() -> Result<()> {
+    let Some(nerdctl) = program("nerdctl") else {
+        skip_optional("nerdctl");
+        return Ok(());
+    };
+    let Some(testbed) = Testbed::boot(1).await? else { return Ok(()) };
+    let node = &testbed.nodes[0];
+    std::fs::copy(nerdctl, node.path("/usr/local/bin/nerdctl"))?;
+    deliver(Format::Deb, Release::Current, &testbed.nodes)?;
+    node.sh("mkdir -p target/dist; mv shoal_*.deb target/dist/")?;
+
+    let readme = Page::read("../README.md")?;
+    prints(node, readme.block("On one host", 0)?, "\nhello\n")?;
+    readme.ensure_used_except(&[])?;
+    ensure!(served_bytes(node)? > 0, "nydusd bypasses the mirror");
+    is_lazy_and_mirrored(node, &format!("shoal-node doctor {APP}:1-nydus"))?;
+
+    // README's JSON is enough for a whole template.
+    let text = include_str!("../../../README.md");
+    let json = text.split("```json").nth(1).and_then(|rest| rest.split("```").next()).context("README has no JSON")?;
+    std::fs::write(node.path("/etc/nydus/config.json"), json)?;
+    node.sh("systemctl restart nydus-snapshotter")?;
+    convert(node, 2)?;
+    let before = served_bytes(node)?;
+    node.sh(&format!("nerdctl --snapshotter nydus run --rm --net host {APP}:2-nydus sh -c 'cat /noise/* >/dev/null'"))?;
+    ensure!(served_bytes(node)? > before, "with README's JSON, nydusd bypasses the mirror");
+    Ok(())
+}
+
+fn is_lazy_and_mirrored(node: &Machine, doctor: &str) -> Result<()> {
+    let output = node.sh(doctor)?;
+    ensure!(
+        output.contains("app:1-nydus loads lazily (Nydus)") && !output.contains("not through the mirror"),
+        "{output}"
+    );
+    Ok(())
+}
+
+fn served_bytes(node: &Machine) -> Result<u64> {
+    Ok(node.mirror_metrics()?.count("nydus_p2p_served_bytes_total"))
 }
 
 async fn conversion(node: &Machine) -> Result<()> {
@@ -119,11 +164,12 @@ fn nerdctl(node: &Machine, script: &str) -> Result<()> {
 
 async fn cluster(nodes: &[Machine]) -> Result<()> {
     let (page, first) = (Page::read("guides/cluster.md")?, &nodes[0]);
-    on_all(nodes, page.block("Registries", 0)?)?;
+    on_all(&nodes[1..], page.block("Registries", 0)?)?;
     first.sh(page.block("Registries", 1)?)?;
     first.until("curl -fsS 127.0.0.1:4003/healthy")?;
+    let before = served_bytes(first)?;
     first.sh(&format!("ctr images pull --hosts-dir /etc/containerd/certs.d {APP}:4"))?;
-    ensure!(first.mirror_metrics()?.count("nydus_p2p_served_bytes_total") > 0, "containerd bypasses the mirror");
+    ensure!(served_bytes(first)? > before, "containerd bypasses the mirror");
 
     let key = "/etc/nydus/cluster.key";
     first.sh(page.block("Set up a cluster", 0)?)?;
