@@ -108,8 +108,12 @@ hooks:
 mirror:
   # Share ordinary images: containerd pulls from the listed registries through the mirror. Always on without the snapshotter.
   plainImages: true
-  # Give the mirror the client certificates and headers of the node's hosts.toml. All who reach 127.0.0.1:4001 then read with them.
+  # Give the mirror containerd's own logins, and the client certificates and headers of hosts.toml. Every program of a node then reads with them.
   lendHosts: false
+  # While a registry is down, answer a tag with its last known digest. false: such a pull fails, as it does without Shoal.
+  staleTags: true
+  # The mirror takes this port and the next three on each node.
+  firstPort: 4001
   # A Secret whose cluster.key has 64 hex digits. Empty: the chart makes one.
   existingSecret: ""
   # The node label that names the zone, such as topology.kubernetes.io/zone.

@@ -136,6 +136,8 @@ pub(crate) struct Metrics {
     pub(crate) quarantines: Counter,
     pub(crate) to_peers: Counter,
     pub(crate) bypasses: Counter,
+    /// Tags that were answered with their last known digest.
+    pub(crate) stale_tags: Counter,
     pub(crate) fetched: Family<NameLabel, Counter>,
     pub(crate) served_by_source: Family<NameLabel, Counter>,
     pub(crate) documents: Family<DocumentLabels, Counter>,
@@ -202,6 +204,8 @@ impl Metrics {
             "Repositories whose callers were told to bring a token and did not come back: they read past the mirror",
             made.bypasses.clone(),
         );
+        let help = "Tags that were answered with their last known digest, because their registry was down";
+        registry.register("stale_tags", help, made.stale_tags.clone());
         registry.register_with_unit(
             "sources_fetched",
             "Bytes received from each source",

@@ -45,6 +45,8 @@ mod puts;
 #[cfg(feature = "node")]
 mod quantity;
 #[cfg(feature = "mirror")]
+mod questions;
+#[cfg(feature = "mirror")]
 mod scope;
 #[cfg(feature = "mirror")]
 mod serve;

@@ -136,7 +136,22 @@ fn raise_limit() {
     }
 }
 
+/// Tells systemd's watchdog that the runtime still runs tasks. Returns at once without one.
+async fn feed_watchdog() {
+    const SIGNS_PER_TIMEOUT: u32 = 10;
+    let timeout = std::env::var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok()).map(Duration::from_micros);
+    let Some((address, timeout)) = std::env::var_os("NOTIFY_SOCKET").zip(timeout) else { return };
+    loop {
+        if let Err(error) = nydus_host::notify::send(&address, "WATCHDOG=1") {
+            tracing::warn!(%error, "cannot reach systemd's watchdog, which will restart the mirror");
+        }
+        tokio::time::sleep(timeout / SIGNS_PER_TIMEOUT).await;
+    }
+}
+
 async fn serve(config: Config, extra: ExtraConfig) -> anyhow::Result<()> {
+    // Before the cache is opened, which may take longer than the watchdog waits.
+    tokio::spawn(feed_watchdog());
     let mut term = signal(SignalKind::terminate())?;
     let mut int = signal(SignalKind::interrupt())?;
     let registries: Vec<String> = config.registries.iter().map(|registry| registry.name.clone()).collect();

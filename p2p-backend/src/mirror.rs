@@ -18,6 +18,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use axum::extract::RawQuery;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Json, Router};
@@ -300,9 +301,9 @@ impl Mirror {
         let health = self.health.clone();
         let health = Router::new().route(
             "/healthy",
-            get(move || {
+            get(move |RawQuery(query)| {
                 let health = health.clone();
-                async move { health.check().await }
+                async move { health.answer(query.as_deref()).await }
             }),
         );
         let metrics = Router::new().route(

@@ -3,6 +3,7 @@
 mod admission;
 pub(crate) mod blob;
 mod challenged;
+pub(crate) mod containerd;
 pub(crate) mod failure;
 pub(crate) mod listener;
 pub(crate) mod logins;
@@ -14,9 +15,12 @@ pub(crate) mod own_realm;
 pub(crate) mod prefixed;
 mod profile;
 mod public;
+pub(crate) mod pulls;
+mod reachability;
 mod realms;
 mod renewal;
 pub(crate) mod request;
+mod stale;
 mod tags;
 mod tunnel;
 mod unread;
@@ -46,18 +50,21 @@ use crate::scope::Scopes;
 use crate::serve::conditional::Precondition;
 use crate::serve::{prefetch, range};
 use crate::services::Services;
-use crate::settings::Settings;
+use crate::settings::{Settings, canonical};
 use crate::transfer::context::FetchContext;
 use crate::upstream::{Call, Upstreams};
 use admission::{Admission, ContentRequest};
 use blob::Blobs;
 use challenged::Challenged;
+use containerd::Containerd;
 use failure::{Failure, Resource};
 use manifest::Manifests;
 use naming::Naming;
 use outage::Outages;
 use profile::Profiles;
 use public::PublicRecords;
+use pulls::Pulls;
+use reachability::Reachability;
 use realms::{Realm, Realms};
 use request::{ParsedRequest, RequestParser, Target};
 use tunnel::Tunnels;
@@ -82,6 +89,8 @@ pub(crate) struct Proxy {
     pub(crate) naming: Arc<Naming>,
     pub(crate) records: Arc<PublicRecords>,
     pub(crate) realms: Realms,
+    pub(crate) reachability: Arc<Reachability>,
+    pub(crate) pulls: Pulls,
     manifests: Arc<Manifests>,
     outages: Arc<Outages>,
     profiles: Arc<Profiles>,
@@ -102,8 +111,9 @@ impl Proxy {
         let requests = Arc::new(Semaphore::new(MAX_REQUESTS));
         let records = PublicRecords::new(services, &parser);
         let outages = Outages::new(services, &records);
-        let admission = Admission::new(services, settings, &outages, &records);
-        let manifests = Manifests::new(services, &admission, &outages, &records);
+        let reachability = Reachability::new(services);
+        let admission = Admission::new(services, settings, &outages, &records, &reachability);
+        let manifests = Manifests::new(services, settings, &admission, &outages, &records, &reachability);
         Arc::new(Self {
             blobs: Blobs::new(services, settings, &admission, &requests),
             naming: Naming::new(services, &parser, &manifests),
@@ -114,6 +124,8 @@ impl Proxy {
             records,
             manifests,
             outages,
+            reachability,
+            pulls: Pulls::new(),
             upstreams: services.upstreams.clone(),
             scopes: services.scopes.clone(),
             metrics: services.metrics.clone(),
@@ -128,22 +140,18 @@ impl Proxy {
         let head = request.method() == Method::HEAD;
         let method = request.method().clone();
         let path = request.uri().path().to_owned();
-        let namespace = namespace(request.uri());
+        let namespace = containerd::namespace(request.uri()).and_then(|name| HeaderValue::try_from(name).ok());
         let resumes = renewal::resumes_with_token(request.headers());
-        let about = match &path {
-            path if path.contains("/blobs/") => Resource::Blob,
-            path if path.contains("/manifests/") => Resource::Manifest,
-            _ => Resource::Repository,
-        };
         let (kind, outcome, challenger) = if request.method() == Method::CONNECT {
             ("other", self.tunnels.tunnel(request).await, None)
         } else {
             let (request, body) = request.into_parts();
-            self.respond(&request, body).await
+            let (kind, outcome, challenger) = self.respond(&request, body).await;
+            (kind, self.adapt_to_containerd(&request, outcome), challenger)
         };
         let mut answer = outcome.unwrap_or_else(|failure| {
             tracing::debug!(%method, path, status = %failure.status(), %failure, "refused");
-            failure.answer(head, about)
+            failure.answer(head, resource(&path))
         });
         if resumes {
             renewal::blame_token(answer.headers_mut());
@@ -154,6 +162,40 @@ impl Proxy {
         }
         self.metrics.requests.get_or_create(&ResponseLabels { kind, code: answer.status().as_u16() }).inc();
         answer
+    }
+
+    /// Takes a request that containerd sends after its own attempt has failed. Returns the answer unless the mirror's had failed too.
+    pub(crate) fn admit_return(&self, request: &mut Request) -> Option<Response> {
+        if !containerd::take_outage_route(request) {
+            return None;
+        }
+        let parsed = self.parser.read(request.method(), request.uri(), request.headers()).ok();
+        let tag = parsed.filter(|parsed| parsed.containerd.is_some() && matches!(parsed.target, Target::Tag { .. }));
+        let error = tag.and_then(|parsed| self.reachability.last_error(&parsed.registry?));
+        error.is_none().then(|| containerd::pass(request))
+    }
+
+    /// Whether containerd's configuration has an account for a registry that the mirror is not given.
+    pub(crate) fn lacks_account(&self, registry: &str) -> bool {
+        self.upstreams.links().way(registry).has_unlent_account
+    }
+
+    /// Makes containerd's pull end as it would without the mirror. The outcome for other callers stays as it is.
+    fn adapt_to_containerd(&self, request: &Parts, outcome: Result<Response, Failure>) -> Result<Response, Failure> {
+        let caller = Containerd::of(&request.uri, &request.headers);
+        let Some((caller, registry)) = caller.zip(containerd::namespace(&request.uri)) else { return outcome };
+        match outcome {
+            Ok(mut answer) => {
+                containerd::keep_on_one_request(&request.headers, &mut answer);
+                Ok(answer)
+            }
+            Err(failure) => {
+                let way = self.upstreams.links().way(&canonical(&registry));
+                let answer = caller.step_aside(request, &failure, &way);
+                tracing::debug!(path = request.uri.path(), %failure, "containerd is left to its next host");
+                answer.ok_or(failure)
+            }
+        }
     }
 
     /// Answers a request for a token with what the registry says.
@@ -197,25 +239,57 @@ impl Proxy {
                         let body = (request.method == Method::PUT).then_some(body);
                         let answer = self.execute(&parsed, &request.headers, body, permit).await;
                         let answer = match answer {
-                            Err(failure) if failure.is_outage() => {
-                                self.manifests.recorded_manifest(&parsed, &failure).await.ok_or(failure)
-                            }
-                            Err(failure) => {
-                                self.outages.note_failure(&parsed, &failure).await;
-                                Err(failure)
-                            }
-                            answer => answer,
+                            Ok(answer) => Ok(answer),
+                            Err(failure) => self.recover(&parsed, failure).await,
                         };
-                        let answer = answer.map_err(|failure| self.outages.challenge_in_outage(&parsed, failure));
                         answer.and_then(|answer| apply_preconditions(&request.headers, answer))
                     }
                     Err(_) => Err(Failure::Overloaded),
                 };
                 self.watch_for_tokens(&parsed, outcome.as_ref().err());
+                self.note_pull(&parsed, &outcome);
                 outcome.iter().for_each(|answer| self.naming.note_names(&parsed, answer.headers()));
                 let is_challenge = outcome.as_ref().is_err_and(|failure| failure.status() == StatusCode::UNAUTHORIZED);
                 (kind, outcome, if is_challenge { self.challenger(&parsed) } else { None })
             }
+        }
+    }
+
+    /// Turns an outage into what the mirror has learned before it, where that helps the caller.
+    async fn recover(&self, parsed: &ParsedRequest, failure: Failure) -> Result<Response, Failure> {
+        if !failure.is_outage() {
+            self.outages.note_failure(parsed, &failure).await;
+        } else if let Target::Manifest { .. } = parsed.target
+            && let Some(answer) = self.manifests.recorded_manifest(parsed, &failure).await
+        {
+            return Ok(answer);
+        } else if self.is_challenge_useless(parsed, &failure) {
+            return Err(failure);
+        }
+        Err(self.outages.challenge_in_outage(parsed, failure))
+    }
+
+    /// Whether containerd's credential would lead to no record of a tag. A failure to log in would then only hide the outage.
+    fn is_challenge_useless(&self, parsed: &ParsedRequest, failure: &Failure) -> bool {
+        let (Some(registry), Target::Tag { repo, tag }) = (&parsed.registry, &parsed.target) else { return false };
+        let Some(error) = failure.upstream_error().filter(|_| parsed.containerd.is_some()) else { return false };
+        let way = self.upstreams.links().way(registry);
+        stale::awaits_detour(error, parsed.containerd, &way)
+            || !stale::is_shared_outage(error, parsed.containerd, &way)
+            || !self.manifests.may_know(registry, repo, tag)
+    }
+
+    fn note_pull(&self, parsed: &ParsedRequest, outcome: &Result<Response, Failure>) {
+        let Some((registry, repo)) = parsed.registry.as_deref().zip(parsed.target.repo()) else { return };
+        let is_blob = matches!(parsed.target, Target::Blob { .. });
+        // containerd also asks for referrers, which many registries lack.
+        if parsed.containerd.is_none() || matches!(parsed.target, Target::Other { .. }) {
+            return;
+        }
+        let place = format!("{registry}/{repo}");
+        match outcome {
+            Ok(answer) => self.pulls.note_served(&place, manifest::digest_of(answer.headers()).filter(|_| !is_blob)),
+            Err(failure) => self.pulls.note_failed(place, failure, is_blob),
         }
     }
 
@@ -282,6 +356,7 @@ impl Proxy {
                 daemon: parsed.daemon,
                 admitted: None,
                 prefetches: prefetch::is_wanted(headers, self.prefetch),
+                has_own_way: parsed.has_own_way(),
             }
         };
         match &parsed.target {
@@ -348,10 +423,12 @@ fn apply_preconditions(request: &HeaderMap, answer: Response) -> Result<Response
     }
 }
 
-/// Returns the registry named in containerd's `?ns=`, which the response acknowledges.
-fn namespace(uri: &Uri) -> Option<HeaderValue> {
-    let (_, namespace) = url::form_urlencoded::parse(uri.query()?.as_bytes()).find(|(key, _)| key == "ns")?;
-    HeaderValue::from_str(&namespace).ok()
+fn resource(path: &str) -> Resource {
+    match path {
+        path if path.contains("/blobs/") => Resource::Blob,
+        path if path.contains("/manifests/") => Resource::Manifest,
+        _ => Resource::Repository,
+    }
 }
 
 /// Returns a GET on behalf of a caller, still without its target.

@@ -65,6 +65,8 @@ pub(crate) struct Settings {
     pub(crate) trust_peer_sums: bool,
     /// Pulls through `hosts.toml` get their registry's challenge, although the mirror has a hub.
     pub(crate) relay_challenges: bool,
+    /// In an outage, a tag is answered with its last known digest.
+    pub(crate) stale_tags: bool,
     /// The address for callers that may use only the sources and handoffs.
     pub(crate) pod_listen: Option<SocketAddr>,
     /// On the status page.
@@ -111,6 +113,7 @@ impl Default for Settings {
             min_free: None,
             trust_peer_sums: false,
             relay_challenges: false,
+            stale_tags: true,
             pod_listen: None,
             show_private_names: false,
             allowed_hosts: Vec::new(),

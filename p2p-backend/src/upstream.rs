@@ -21,6 +21,7 @@ pub(crate) mod source;
 mod spool;
 mod stream;
 mod unlisted;
+pub(crate) mod way;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

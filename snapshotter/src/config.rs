@@ -171,6 +171,12 @@ impl From<Config> for Settings {
 }
 
 impl Settings {
+    /// Whether the mirror gets containerd's accounts, client certificates and headers.
+    #[doc(hidden)]
+    pub fn lends_hosts(&self) -> bool {
+        self.hosts.lends
+    }
+
     /// Whether plain images are read lazily by the cluster's index, and whether by a Nydus image in their own.
     #[doc(hidden)]
     pub fn lazy_plain_images(&self) -> (bool, bool) {
@@ -348,6 +354,8 @@ impl Config {
         let hosts = hosts::Options {
             directories: keys.text("remote.mirrors_config.dir").unwrap_or_default().to_owned(),
             lends: keys.flag("mirror.lend_hosts").unwrap_or(false),
+            // A snapshotter at another address may belong to another containerd.
+            containerd: (config.address == Path::new(ADDRESS)).then(|| IMAGE_SERVICE.into()),
         };
         let shares_content = keys.flag("mirror.share_content").unwrap_or(true);
         let helper = path(&cli.nydus_overlayfs_path, "snapshot.nydus_overlayfs_path", "nydus-overlayfs");

@@ -51,6 +51,16 @@ impl Target {
     pub(crate) fn content(&self) -> (&str, &str) {
         (&self.namespace, &self.digest)
     }
+
+    pub(crate) fn updated(&self) -> Option<SystemTime> {
+        time_of(&self.updated_at)
+    }
+}
+
+/// Decodes one of protobuf's timestamps.
+pub(crate) fn time_of(encoded: &[u8]) -> Option<SystemTime> {
+    let messages::Timestamp { seconds, nanos } = Message::decode(encoded).ok()?;
+    SystemTime::UNIX_EPOCH.checked_add(Duration::new(seconds, nanos))
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -124,9 +134,13 @@ impl Containerd {
 
     /// Returns the labels of a blob; none if it is absent.
     pub(crate) async fn labels(&self, namespace: &str, digest: &str) -> Result<HashMap<String, String>, Status> {
+        Ok(self.blob(namespace, digest).await?.map(|blob| blob.labels).unwrap_or_default())
+    }
+
+    pub(crate) async fn blob(&self, namespace: &str, digest: &str) -> Result<Option<Blob>, Status> {
         let found: Option<Blobs> =
             unless_absent(self.0.call(&service("content.v1.Content/Info"), Some(namespace), named(digest))).await?;
-        Ok(found.into_iter().flat_map(|found| found.all).flat_map(|blob| blob.labels).collect())
+        Ok(found.and_then(|mut found| found.all.pop()))
     }
 
     pub(crate) async fn has_container(&self, namespace: &str, id: &str) -> Result<bool, Status> {

@@ -5,7 +5,9 @@ mod local_pulls;
 mod runtime;
 mod section;
 mod survey;
+pub mod witness;
 
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -13,6 +15,8 @@ use std::time::Duration;
 
 use axum::body::Bytes;
 use axum::http::Method;
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::PeerCredentials;
 use nydus_control::client::{Client, Error};
 use nydus_host::sync::lock;
 use nydus_host::{input, text};
@@ -28,6 +32,7 @@ pub(crate) use runtime::Runtime;
 pub use survey::{Survey, registry_of};
 
 use crate::blocking;
+use crate::containerd::sockets::is_containerd;
 use crate::layout;
 
 /// How often the files and the mirror are checked. Each pull checks the files too.
@@ -39,8 +44,10 @@ const MIRROR_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Options {
     /// Directories, separated by colons, that are searched before containerd's.
     pub(crate) directories: String,
-    /// Whether the mirror gets client certificates and headers.
+    /// Whether the mirror gets accounts, client certificates and headers.
     pub(crate) lends: bool,
+    /// The socket of the containerd to follow until one connects. One that uses only the mirror never does.
+    pub(crate) containerd: Option<PathBuf>,
 }
 
 /// The file. It has CRI's settings too, because containerd may be down when the snapshotter starts.
@@ -151,6 +158,7 @@ impl Watcher {
     fn update(&self) -> bool {
         let state = &mut *lock(&self.state);
         let caller = *self.caller.borrow();
+        let caller = caller.or_else(|| find_containerd(self.options.containerd.as_deref()?, state.inspected));
         let mut is_outdated = state.survey.is_outdated();
         if let Some(pid) = caller.filter(|pid| state.inspected.replace(*pid) != Some(*pid)) {
             match Cri::of_process(pid) {
@@ -194,6 +202,15 @@ impl Watcher {
     }
 }
 
+/// Returns the process behind containerd's socket. `known` saves the connection while that process lives.
+fn find_containerd(socket: &Path, known: Option<i32>) -> Option<i32> {
+    known.filter(|pid| is_containerd(*pid)).or_else(|| {
+        let stream = UnixStream::connect(socket).ok()?;
+        let peer = getsockopt(&stream, PeerCredentials).ok()?;
+        Some(peer.pid()).filter(|pid| is_containerd(*pid))
+    })
+}
+
 /// The hosts as the mirror gets them.
 #[derive(Clone)]
 #[expect(missing_debug_implementations, reason = "it may hold keys")]
@@ -203,12 +220,12 @@ pub struct Handover {
 }
 
 impl Handover {
-    /// Leaves out the accounts, and without `lends` the other secrets.
+    /// Without `lends`, the mirror learns only that there are accounts and other secrets. It always gets the proxy's.
     pub fn of(hosts: &Hosts, lends: bool) -> Self {
-        let mut hosts =
-            Hosts { registries: hosts.registries.clone(), bundles: hosts.bundles.clone(), ..Hosts::default() };
+        let mut hosts = Hosts { problems: Vec::new(), ..hosts.clone() };
         if !lends {
             hosts.registries.values_mut().flatten().for_each(Host::strip);
+            hosts.accounts.values_mut().for_each(String::clear);
         }
         let body = serde_json::to_vec(&hosts).expect("all keys are text");
         Self { sha256: Algorithm::Sha256.digest(&body).to_string(), body: body.into() }

@@ -28,7 +28,6 @@ pub mod labels;
 pub mod layout;
 pub mod meta;
 mod names;
-pub mod notify;
 #[doc(hidden)]
 pub mod processes;
 mod repositories;
@@ -39,3 +38,8 @@ mod turns;
 pub mod usage;
 
 pub use compat::*;
+
+/// Notifies systemd of readiness.
+pub mod notify {
+    pub use nydus_host::notify::send;
+}

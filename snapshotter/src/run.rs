@@ -25,7 +25,7 @@ use crate::auth::keychain::Keychain;
 use crate::auth::providers::Providers;
 use crate::config::{self, Config, Settings, find_program};
 use crate::daemons::{self, Daemons, template};
-use crate::hosts::Watcher;
+use crate::hosts::{Watcher, witness};
 use crate::layout::Layout;
 use crate::meta::Meta;
 use crate::repositories::Address;
@@ -123,6 +123,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         None => None,
     };
     let hosts = Watcher::start(hosts, layout.hosts(), mirror.clone(), daemons.repositories().caller());
+    tokio::spawn(witness::serve(mirror.clone(), || nydus_registry::hosts::of_node().unwrap_or_default()));
     tokio::spawn(trim_heap_periodically());
     if let Some(providers) = lent {
         tokio::spawn(crate::auth::lending::serve(mirror.clone(), move |image| {
@@ -203,7 +204,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     let service = containerd_snapshots::server(Arc::new(Service::new(snapshots.clone(), metrics)));
     tracing::info!(address = %config.address.display(), root = %config.root.display(), "snapshotter is ready");
     if let Some(address) = std::env::var_os("NOTIFY_SOCKET").filter(|address| !address.is_empty())
-        && let Err(error) = crate::notify::send(&address, "READY=1")
+        && let Err(error) = nydus_host::notify::send(&address, "READY=1")
     {
         // Keep serving containers; systemd reports the missing notification.
         tracing::warn!(%error, "cannot notify systemd of readiness");

@@ -94,7 +94,7 @@ scene_mirror_trouble() {
   pod hung n1 "$registry/$name:2" 'restartPolicy: Never'
   await on n1 "test ! -e /proc/$pid"
   echo "the hung mirror was ended after $((SECONDS - began)) s"
-  [ $((SECONDS - began)) -le 75 ]
+  [ $((SECONDS - began)) -le 45 ]
   started hung; intact hung
   echo "its pod ran after $((SECONDS - began)) s"
   rolled_out
@@ -103,6 +103,27 @@ scene_mirror_trouble() {
   once n1 "$registry/$name:3" 'restartPolicy: Never'
   kubectl delete pod replaced hung
   chart
+}
+
+# Another program has the mirror's port, as kOps's etcd does.
+scene_taken_port() {
+  uninstalled
+  on n1 'systemd-run --unit web python3 -m http.server --bind 127.0.0.1 4001'
+  await on n1 'curl -fs 127.0.0.1:4001'
+  helm install shoal config/kubernetes -n shoal --create-namespace --set "image=$registry/shoal:1" >/dev/null
+  await says 'does not answer as the mirror.*mirror.firstPort' installer_log n1
+  kubectl -n shoal rollout status --timeout=400s daemonset/shoal-node
+  app taken:1 4; once n1 "$registry/taken:1"
+
+  helm upgrade shoal config/kubernetes -n shoal --reset-then-reuse-values --set mirror.firstPort=4101 >/dev/null
+  rolled_out
+  app taken:2 4; once n1 "$registry/taken:2"
+  lazy moved 4; once n1 "$registry/moved:1-nydus"
+  [ "$(on n1 'curl -fsS 127.0.0.1:4102/metrics' | sed -n 's/^nydus_p2p_served_bytes_total //p')" -ge $((8 << 20)) ]
+  says 'ok +sharing' is_healthy n1
+  helm test shoal -n shoal --logs
+  on n1 'systemctl stop web'
+  uninstalled
 }
 
 # A node on which CRI cannot read hosts.toml gets the rest, and says why.

@@ -49,6 +49,7 @@ BY_CONTAINERD = [
     "package::pulls",
     "package::samples",
     "plain::parity",
+    "plain::pulls",
     "runtime::claims",
     "archives::imported_",
     "containerd::tests",

@@ -5,6 +5,7 @@ mod equivalents;
 mod index;
 mod parity;
 mod providers;
+mod pulls;
 mod sharing;
 mod signed;
 mod unshared;

@@ -35,7 +35,12 @@ data_dir: {{ include "shoal.mirrorDirectory" . }}/data
 quota: {{ toJson .Values.cache.mirrorQuota }}
 {{- end }}
 keep_free: {{ quote .Values.cache.keepFree }}
-metrics_listen: {{ include "shoal.metrics" . | empty | ternary "127.0.0.1" "0.0.0.0" }}:4002
+metrics_listen: {{ include "shoal.metrics" . | empty | ternary "127.0.0.1" "0.0.0.0" }}:{{ include "shoal.port" (list . 1) }}
+listen: 127.0.0.1:{{ include "shoal.port" (list . 0) }}
+health_listen: 127.0.0.1:{{ include "shoal.port" (list . 2) }}
+{{- if eq (toString .Values.mirror.staleTags) "false" }}
+stale_tags: false
+{{- end }}
 {{- if .Values.trustPeerSums }}
 trust_peer_sums: true
 {{- end }}
@@ -55,7 +60,7 @@ registry:
   - name: "*"
 {{- end }}
 {{- if include "shoal.servesPods" . }}
-pod_listen: 0.0.0.0:4004
+pod_listen: 0.0.0.0:{{ include "shoal.port" (list . 3) }}
 {{- end }}
 {{- if include "shoal.handoffSecret" . }}
 handoff:
@@ -144,7 +149,7 @@ device:
     type: registry
     config:
       scheme: https
-      mirrors: [{host: "http://127.0.0.1:4001", ping_url: "http://127.0.0.1:4003/healthy"}]
+      mirrors: [{host: "http://127.0.0.1:{{ include "shoal.port" (list . 0) }}", ping_url: "http://127.0.0.1:{{ include "shoal.port" (list . 2) }}/healthy"}]
       {{- if include "shoal.authorities" . }}
       ca_cert_files: [/etc/nydus/registry-ca.crt]
       {{- end }}
@@ -174,6 +179,7 @@ mirrorDirectory: {{ include "shoal.mirrorDirectory" . }}
   {{- /* Without a URL, containerd reaches the registry as it did before, also one on localhost without TLS. */}}
   {{- range $name, $registry := $registries }}{{ $_ := set $pulls $name (empty $registry.hasUrl | ternary "" $registry.url) }}{{ end }}
 {{- end }}
+firstPort: {{ include "shoal.port" (list . 0) }}
 lendsHosts: {{ .Values.mirror.lendHosts | default false }}
 mirroredPulls: {{ toJson $pulls }}
 mirrorsAllPulls: {{ and .Values.anyRegistry $pulls | empty | not }}
@@ -195,6 +201,7 @@ snapshotter:
     # Only what `nydusctl cache` and `shoal-node doctor` need to know of the mirror's pod.
     nydus-p2p.toml:
       data_dir: {{ include "shoal.mirrorDirectory" . }}/data
+      metrics_listen: 127.0.0.1:{{ include "shoal.port" (list . 1) }}
       registry:
       {{- range $name, $registry := $registries }}
         - {name: {{ quote $name }}, url: {{ quote $registry.url }}}

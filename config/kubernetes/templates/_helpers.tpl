@@ -38,6 +38,9 @@ resources: {{ $values.resources | default (first .).Values.installer.resources |
 {{ merge (last .) ((first .).Values.podAnnotations | default dict) | toJson }}
 {{- end }}
 
+{{/* Takes a list: the root, and 0 for the mirror's `listen`, 1 for its metrics, 2 for its health or 3 for its sources. */}}
+{{- define "shoal.port" }}{{ add ((first .).Values.mirror.firstPort | default 4001) (last .) }}{{ end }}
+
 {{/* `make publish` adds the annotation. */}}
 {{- define "shoal.imageName" -}}
 {{ .Values.image | default (index (.Chart.Annotations | default dict) "shoal/image") | default "" }}

@@ -115,26 +115,26 @@ spec:
             - {name: peers, containerPort: 4011}
             - {name: gossip, containerPort: 4012}
             {{- if include "shoal.servesPods" . }}
-            - {name: sources, containerPort: 4004}
+            - {name: sources, containerPort: {{ include "shoal.port" (list . 3) }}}
             {{- end }}
             {{- if include "shoal.metrics" . }}
-            - {name: metrics, containerPort: 4002}
+            - {name: metrics, containerPort: {{ include "shoal.port" (list . 1) }}}
             {{- end }}
           # A large cache takes a while to open.
           startupProbe:
-            httpGet: {host: 127.0.0.1, port: 4003, path: /healthy}
+            httpGet: {host: 127.0.0.1, port: {{ include "shoal.port" (list . 2) }}, path: /healthy}
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 300
           readinessProbe:
-            httpGet: {host: 127.0.0.1, port: 4003, path: /healthy}
+            httpGet: {host: 127.0.0.1, port: {{ include "shoal.port" (list . 2) }}, path: /healthy}
             timeoutSeconds: 5
           # Pulls wait for a mirror that hangs, and pass one by that has ended. A hung one would ignore SIGTERM.
           livenessProbe:
-            httpGet: {host: 127.0.0.1, port: 4003, path: /healthy}
-            periodSeconds: 10
+            httpGet: {host: 127.0.0.1, port: {{ include "shoal.port" (list . 2) }}, path: "/healthy?alive"}
+            periodSeconds: 5
             timeoutSeconds: 5
-            failureThreshold: 5
+            failureThreshold: 6
             terminationGracePeriodSeconds: 2
           resources: {{ toJson .Values.mirror.resources }}
           volumeMounts:

@@ -12,6 +12,7 @@ pub mod preheat;
 pub mod providers;
 pub mod status;
 pub mod unshared;
+pub mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

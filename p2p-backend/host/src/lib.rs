@@ -6,6 +6,7 @@ pub mod heap;
 pub mod input;
 pub mod lru;
 pub mod mounts;
+pub mod notify;
 pub mod private;
 pub mod space;
 pub mod sync;

@@ -14,11 +14,13 @@ use url::Url;
 pub(crate) use followed::recent;
 pub use followed::{FILE, follow, of_node};
 
-use crate::http::{Certificates, is_loopback};
+use crate::http::{Certificates, ProxyVariables, authority, is_loopback};
 use crate::registry::host_of;
 
 /// The entry of every registry that has none of its own.
 pub const DEFAULT: &str = "_default";
+/// The path of the mirror's second entry in a `hosts.toml`. containerd comes there after its own attempt at the registry has failed.
+pub const OUTAGE_ROUTE: &str = "/v2/_outage";
 const DOCKER_HUB: &str = "docker.io";
 
 /// The hosts of all registries.
@@ -27,10 +29,12 @@ const DOCKER_HUB: &str = "docker.io";
 pub struct Hosts {
     /// By `host[:port]` in lower case.
     pub registries: BTreeMap<String, Vec<Host>>,
-    /// The accounts in containerd's configuration by `host[:port]`, as base64 of `user:password`.
+    /// The accounts in containerd's configuration by `host[:port]`, as base64 of `user:password`. One that is not lent is empty.
     pub accounts: BTreeMap<String, String>,
     /// The CAs of each file, by a name that stands for them in `registries`. Hundreds of hosts may share one large file.
     pub bundles: BTreeMap<String, Vec<String>>,
+    /// containerd's proxy.
+    pub proxy: ProxyVariables,
     /// What was passed over in containerd's files.
     pub problems: Vec<String>,
 }
@@ -54,6 +58,11 @@ pub struct Host {
     pub is_stripped: bool,
     /// Only nerdctl uses it, which does not show it the image's credential.
     pub is_ignored_by_cri: bool,
+    /// k3s asks it for repositories under other names.
+    pub rewrites: bool,
+    /// That of the table, which [`Hosts::of`] fills in.
+    #[serde(skip)]
+    pub proxy: ProxyVariables,
 }
 
 impl Default for Host {
@@ -68,6 +77,8 @@ impl Default for Host {
             headers: Vec::new(),
             is_stripped: false,
             is_ignored_by_cri: false,
+            rewrites: false,
+            proxy: ProxyVariables::default(),
         }
     }
 }
@@ -91,6 +102,7 @@ impl Hosts {
         for Certificates { authorities, .. } in hosts.iter_mut().map(|host| &mut host.certificates) {
             *authorities = authorities.iter().filter_map(|name| self.bundles.get(name)).flatten().cloned().collect();
         }
+        hosts.iter_mut().for_each(|host| host.proxy.clone_from(&self.proxy));
         // containerd needs no settings for a registry on this machine.
         if Url::parse(&format!("https://{registry}")).is_ok_and(|url| is_loopback(&url)) {
             for own in hosts.iter_mut().filter(|host| host.root.is_none()) {
@@ -105,6 +117,11 @@ impl Hosts {
 impl Host {
     pub fn url(&self) -> Option<Url> {
         self.root.as_ref()?.parse().ok()
+    }
+
+    /// Returns the `host[:port]` under which containerd looks up its account.
+    pub fn authority(&self, registry: &str) -> String {
+        self.url().map_or_else(|| host_of(registry).to_owned(), |url| authority(&url))
     }
 
     /// Whether it is another server than the registry, and so has to be told the registry's name.

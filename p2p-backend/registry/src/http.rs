@@ -49,6 +49,8 @@ pub use bulk::{BULK, Bulk};
 pub use certificates::{CertificateFile, Certificates};
 #[doc(hidden)]
 pub use contact::Contact;
+#[doc(hidden)]
+pub use environment::ProxyVariables;
 pub use error::HttpError;
 pub use lookup::add_fallback_resolver;
 pub use pools::Pools;
@@ -191,6 +193,7 @@ impl Http {
         options: HttpOptions,
         contents: &[Vec<u8>],
         certificates: &Certificates,
+        inherited: &ProxyVariables,
         is_public_only: bool,
         socket: Option<PathBuf>,
     ) -> Result<Self, HttpError> {
@@ -209,7 +212,7 @@ impl Http {
         let mut tls = config(options.tls.skip_verify)?;
         tls.client_auth_cert_resolver = certificates.resolver().map_err(HttpError::Client)?;
         let proxied = matches!(options.proxy, Proxy::Url(_));
-        let environment = Environment::of_process();
+        let environment = Environment::of_process().inheriting(inherited);
         let http = Self(Arc::new(Inner {
             options,
             tls,
@@ -229,7 +232,7 @@ impl Http {
     /// Returns a pool whose connections all go to a unix socket.
     pub(crate) fn of_socket(socket: PathBuf, timeouts: Timeouts) -> Result<Self, HttpError> {
         let options = HttpOptions { timeouts, proxy: Proxy::Direct, ..HttpOptions::default() };
-        Self::new(options, &[], &Certificates::default(), false, Some(socket))
+        Self::new(options, &[], &Certificates::default(), &ProxyVariables::default(), false, Some(socket))
     }
 
     /// Returns the timeouts.

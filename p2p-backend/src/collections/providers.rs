@@ -2,42 +2,28 @@
 //!
 //! The password stays in the memory of one request. [`nydus_control::socket::providers`] has the protocol.
 
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http::HeaderValue;
-use nydus_control::socket::providers::{Answer, POLL_LIMIT, Question, RETRY_PAUSE};
+use nydus_control::socket::providers::{Answer, Question};
 use nydus_host::sync::lock;
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use super::address::{Address, Addresses};
 use super::{Caller, Error};
+use crate::questions::Questions;
 
-/// A program that runs providers takes a question within this time, also if it has just lost its connection.
-const TAKE_TIMEOUT: Duration = RETRY_PAUSE.saturating_mul(2);
-/// It ends a provider after a minute.
+/// The program that runs providers ends one after a minute.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(70);
 /// A borrowed password is replaced at most this often. Many reads fail at once when it expires.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
-type Reply = oneshot::Receiver<Option<String>>;
-/// An image, and where to send the receiver of its answer.
-type Waiting = (String, oneshot::Sender<Reply>);
-
 #[derive(Debug)]
 pub(crate) struct Providers {
     addresses: Arc<Addresses>,
-    started: Instant,
-    /// Whether any program has offered to run providers.
-    are_offered: AtomicBool,
-    outbox: mpsc::UnboundedSender<Waiting>,
-    waiting: tokio::sync::Mutex<mpsc::UnboundedReceiver<Waiting>>,
-    /// The questions that were taken, by their IDs.
-    taken: Mutex<HashMap<u64, oneshot::Sender<Option<String>>>>,
-    next_id: AtomicU64,
+    /// For an image, its `Authorization`.
+    questions: Questions<String, Option<String>>,
 }
 
 /// The password that one request has borrowed, if any.
@@ -52,49 +38,21 @@ pub(crate) struct Loan {
 
 impl Providers {
     pub(super) fn new(addresses: &Arc<Addresses>) -> Arc<Self> {
-        let (outbox, waiting) = mpsc::unbounded_channel();
-        Arc::new(Self {
-            addresses: addresses.clone(),
-            started: Instant::now(),
-            are_offered: false.into(),
-            outbox,
-            waiting: waiting.into(),
-            taken: Mutex::default(),
-            next_id: AtomicU64::default(),
-        })
+        Arc::new(Self { addresses: addresses.clone(), questions: Questions::default() })
     }
 
     /// Waits for a question, for the program that runs the providers.
     pub(crate) async fn next_question(&self) -> Option<Question> {
-        self.are_offered.store(true, Ordering::Relaxed);
-        let take = async {
-            loop {
-                let (image, asker) = self.waiting.lock().await.recv().await?;
-                let (sender, reply) = oneshot::channel();
-                if asker.send(reply).is_ok() {
-                    let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-                    let mut taken = lock(&self.taken);
-                    taken.retain(|_, sender| !sender.is_closed());
-                    taken.insert(id, sender);
-                    return Some(Question { id, image });
-                }
-            }
-        };
-        timeout(POLL_LIMIT, take).await.ok()?
+        self.questions.next().await.map(|(id, image)| Question { id, image })
     }
 
     pub(crate) fn answer(&self, Answer { id, authorization }: Answer) {
-        // Its request may have ended.
-        drop(lock(&self.taken).remove(&id).map(|sender| sender.send(authorization)));
+        self.questions.answer(id, authorization);
     }
 
     /// Returns a new `Authorization` for `REGISTRY/REPOSITORY`, if a provider issues one.
     async fn ask(&self, image: &str) -> Option<HeaderValue> {
-        let since = if self.are_offered.load(Ordering::Relaxed) { Instant::now() } else { self.started };
-        let deadline = Some(since + TAKE_TIMEOUT).filter(|deadline| *deadline > Instant::now())?;
-        let (asker, taken) = oneshot::channel();
-        self.outbox.send((image.to_owned(), asker)).ok()?;
-        let reply = timeout_at(deadline, taken).await.ok()?.ok()?;
+        let reply = self.questions.ask(image.to_owned()).await?;
         let Ok(Ok(authorization)) = timeout(ANSWER_TIMEOUT, reply).await else {
             tracing::warn!(image, "the node's credential providers have not answered; see the snapshotter's log");
             return None;
@@ -126,7 +84,7 @@ impl Providers {
                 issued = Some((image, Instant::now()));
                 outcome = attempt(caller.clone()).await;
             } else if let Err(Error::Unauthorized(text) | Error::Forbidden(text)) = &mut outcome
-                && self.are_offered.load(Ordering::Relaxed)
+                && self.questions.is_polled()
             {
                 *text += "; no credential provider of the node has issued a password, and the snapshotter's log says why if one has failed";
             }

@@ -108,6 +108,12 @@ impl Front {
         if !is_proxied && !is_tunnel && Handoffs::serves(request.uri()) {
             return Box::pin(self.handoffs.answer(request)).await;
         }
+        if listener == Listener::Node
+            && !is_proxied
+            && let Some(answer) = self.proxy.admit_return(&mut request)
+        {
+            return answer;
+        }
         let has_login = own_realm::take_login(request.headers_mut());
         if is_proxied && !is_tunnel {
             if listener == Listener::Node {

@@ -17,6 +17,11 @@ pub(crate) struct Health {
 }
 
 impl Health {
+    /// With the query `alive`, any answer will do: a restart helps against a hang, but not against a slow disk or many callers.
+    pub(crate) async fn answer(&self, query: Option<&str>) -> (StatusCode, String) {
+        if query == Some("alive") { (StatusCode::OK, "ok\n".into()) } else { self.check().await }
+    }
+
     /// Checks listener and disk; the response names the failure.
     pub(crate) async fn check(&self) -> (StatusCode, String) {
         let mut to = self.listen;

@@ -78,6 +78,8 @@ impl UpstreamError {
             RegistryError::Token { .. } if error.status() == Some(StatusCode::TOO_MANY_REQUESTS) => {
                 Self::Busy { by, retry_after: error.retry_after(), body: Bytes::new() }
             }
+            // An outage of the token service is one of the registry.
+            RegistryError::Token { source, .. } if source.is_transient() => Self::of(&by, *source),
             // Tokens are requested with the lent account, or anonymously after a redirect, so a failure is not the caller's.
             error @ RegistryError::Token { .. } => Self::Invalid {
                 by,
@@ -105,6 +107,11 @@ impl UpstreamError {
     /// Whether it concerns the caller or the resource rather than the upstream's health.
     pub(crate) fn is_refusal(&self) -> bool {
         matches!(self, Self::Refused { .. })
+    }
+
+    /// Whether the upstream has failed, and so has said nothing about the request.
+    pub(crate) fn says_nothing(&self) -> bool {
+        matches!(self, Self::Busy { .. } | Self::Broken { .. } | Self::Unreachable { .. } | Self::Silent { .. })
     }
 
     /// Whether another credential may fare better.

@@ -16,6 +16,7 @@ use nydus_scheduler::protocol::Urgency;
 use super::failure::Failure;
 use super::outage::{ANONYMOUS_TOKEN, Outages};
 use super::public::PublicRecords;
+use super::reachability::Reachability;
 use crate::cache::store::Store;
 use crate::counters::{CheckLabel, Metrics};
 use crate::origin::error::UpstreamError;
@@ -51,6 +52,8 @@ pub(super) struct ContentRequest {
     pub(super) admitted: Option<u64>,
     /// A range has the rest of the blob fetched.
     pub(super) prefetches: bool,
+    /// The caller asks the registry itself if the mirror fails.
+    pub(super) has_own_way: bool,
 }
 
 /// Authorizes requests for blobs and manifests.
@@ -63,6 +66,7 @@ pub(super) struct Admission {
     tasks: Tasks,
     outages: Arc<Outages>,
     records: Arc<PublicRecords>,
+    reachability: Arc<Reachability>,
     headers_within: Duration,
     checks: Mutex<Checks>,
     /// Registries whose last request timed out, and when.
@@ -75,6 +79,7 @@ impl Admission {
         settings: &Settings,
         outages: &Arc<Outages>,
         records: &Arc<PublicRecords>,
+        reachability: &Arc<Reachability>,
     ) -> Arc<Self> {
         Arc::new(Self {
             driver: services.driver.clone(),
@@ -84,6 +89,7 @@ impl Admission {
             tasks: services.tasks.clone(),
             outages: outages.clone(),
             records: records.clone(),
+            reachability: reachability.clone(),
             headers_within: settings.timeouts.headers,
             checks: Mutex::default(),
             silent: Mutex::default(),
@@ -178,6 +184,9 @@ impl Admission {
         first: Option<Range<u64>>,
         waits_for_whole: bool,
     ) -> <Check as Future>::Output {
+        if content.has_own_way {
+            self.reachability.check(content.context.registry())?;
+        }
         let begun = Instant::now();
         let limit = self.headers_within;
         let check = self.check(content, first.clone());
@@ -226,6 +235,10 @@ impl Admission {
         let own_key = key.clone();
         let check = async move {
             let answer = this.driver.authorizer().authorize(&context, first).await;
+            // A peer may have vouched for a public blob, so success says nothing of the registry.
+            if let Err(error) = &answer {
+                this.reachability.note(context.registry(), Some(error));
+            }
             if answer.as_ref().err().is_none_or(|error| error.is_refusal()) {
                 lock(&this.silent).remove(context.registry());
             }

@@ -79,8 +79,15 @@ impl Blobs {
     pub(crate) async fn admit_blob(&self, context: &FetchContext) -> Result<u64, Failure> {
         self.driver.wake(context.digest()).await;
         let context = Arc::new(context.clone());
-        let content =
-            ContentRequest { context, head: true, mark: None, daemon: None, admitted: None, prefetches: false };
+        let content = ContentRequest {
+            context,
+            head: true,
+            mark: None,
+            daemon: None,
+            admitted: None,
+            prefetches: false,
+            has_own_way: false,
+        };
         Ok(self.admission.admit(&content, None).await?.0)
     }
 
@@ -96,7 +103,8 @@ impl Blobs {
         let daemon = daemon(&request.headers);
         let context = Arc::new(context);
         let prefetches = prefetch::is_wanted(&request.headers, self.prefetch);
-        let content = ContentRequest { context, head, mark: None, daemon, admitted: Some(size), prefetches };
+        let content =
+            ContentRequest { context, head, mark: None, daemon, admitted: Some(size), prefetches, has_own_way: false };
         self.blob(&content, &request.headers, permit).await
     }
 

@@ -69,9 +69,14 @@ impl From<UpstreamError> for Failure {
 impl Failure {
     /// Whether the upstreams have failed, and so have said nothing about the request.
     pub(super) fn is_outage(&self) -> bool {
-        use UpstreamError::{Broken, Busy, Silent, Unreachable};
-        let (Self::Upstream(error) | Self::Unchecked(error)) = self else { return false };
-        matches!(**error, Busy { .. } | Broken { .. } | Unreachable { .. } | Silent { .. })
+        self.upstream_error().is_some_and(UpstreamError::says_nothing)
+    }
+
+    pub(super) fn upstream_error(&self) -> Option<&UpstreamError> {
+        match self {
+            Self::Upstream(error) | Self::Unchecked(error) => Some(error),
+            _ => None,
+        }
     }
 
     pub(crate) fn status(&self) -> StatusCode {

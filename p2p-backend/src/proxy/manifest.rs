@@ -21,12 +21,16 @@ use super::failure::Failure;
 use super::manifest_cache::{MAX_MANIFEST, Manifest, ManifestCache};
 use super::outage::{ANONYMOUS_TOKEN, Outages, is_bearer};
 use super::public::{MEDIA_TYPE, PublicRecords};
+use super::reachability::Reachability;
 use super::request::{ParsedRequest, Target};
+use super::stale;
 use super::tags::{Descriptor, Resolution, TagKey, Tags, accepts};
 use super::{CONTENT_DIGEST, copy_headers, etag, relayed, text};
+use crate::counters::Metrics;
 use crate::origin::error::UpstreamError;
 use crate::scope::Scopes;
 use crate::services::Services;
+use crate::settings::Settings;
 use crate::transfer::Driver;
 use crate::upstream::consent::may_be_message;
 use crate::upstream::refusal::Ends;
@@ -56,6 +60,11 @@ impl<'r> TagRequest<'r> {
         let access = Access { caller, object, origin: format!("{}/{}", call.registry, call.repo).into() };
         Self { call, head, key, accept, access }
     }
+
+    /// Returns the same request by an anonymous token.
+    fn anonymous(&self) -> Self {
+        Self::new(self.call.clone(), self.head, ANONYMOUS_TOKEN)
+    }
 }
 
 /// Answers requests for manifests and tags.
@@ -67,6 +76,9 @@ pub(super) struct Manifests {
     admission: Arc<Admission>,
     outages: Arc<Outages>,
     records: Arc<PublicRecords>,
+    reachability: Arc<Reachability>,
+    metrics: Arc<Metrics>,
+    serves_stale_tags: bool,
     cache: Mutex<ManifestCache>,
     tags: Mutex<Tags>,
 }
@@ -74,9 +86,11 @@ pub(super) struct Manifests {
 impl Manifests {
     pub(super) fn new(
         services: &Services,
+        settings: &Settings,
         admission: &Arc<Admission>,
         outages: &Arc<Outages>,
         records: &Arc<PublicRecords>,
+        reachability: &Arc<Reachability>,
     ) -> Arc<Self> {
         Arc::new(Self {
             driver: services.driver.clone(),
@@ -85,6 +99,9 @@ impl Manifests {
             admission: admission.clone(),
             outages: outages.clone(),
             records: records.clone(),
+            reachability: reachability.clone(),
+            metrics: services.metrics.clone(),
+            serves_stale_tags: settings.stale_tags,
             cache: Mutex::default(),
             tags: Mutex::default(),
         })
@@ -118,13 +135,20 @@ impl Manifests {
         }
         let accept = accepted(headers);
         let call = Call { accept: accept.as_ref(), ..content.context.call() };
-        let note = |error: &UpstreamError| self.admission.note_refusal(&content.context, content.mark, error);
+        if content.has_own_way {
+            self.reachability.check(call.registry)?;
+        }
+        let note = |error: &UpstreamError| {
+            self.reachability.note(call.registry, Some(error));
+            self.admission.note_refusal(&content.context, content.mark, error);
+        };
         if content.head
             && let Some(answer) = self.look(&call).await.inspect_err(note)?
         {
             return Ok(relay(&answer));
         }
         let (manifest, answer) = self.fetch_manifest(&call, Some(&content.context.stated())).await.inspect_err(note)?;
+        self.reachability.note(call.registry, None);
         let size = manifest.body.len() as u64;
         self.driver.auth_cache(|cache, now| cache.grant(&content.context.access, Some(size), now));
         self.outages.probe_content(&content.context, size);
@@ -144,42 +168,127 @@ impl Manifests {
         let accept = accepted(headers);
         let call = Call { registry, repo, path: &path, accept: accept.as_ref(), ..relayed(parsed) };
         let request = TagRequest::new(call, parsed.head, caller);
-        let anonymous = TagRequest::new(request.call.clone(), parsed.head, ANONYMOUS_TOKEN);
+        let begun = Instant::now();
+        let known = match parsed.containerd {
+            Some(containerd) if containerd.came_back => self.reachability.last_error(registry),
+            Some(_) => self.reachability.check(registry).err(),
+            None => None,
+        };
+        let outcome = match known {
+            Some(error) => Err(error),
+            None => self.ask(&request, mark).await,
+        };
+        match outcome {
+            Ok(answer) => Ok(answer),
+            Err(error) => Ok(Box::pin(self.fall_back(parsed, &request, mark, error, begun)).await?),
+        }
+    }
+
+    /// Resolves a tag at the upstreams, and keeps the grants and records in line with their answer.
+    async fn ask(self: &Arc<Self>, request: &TagRequest<'_>, mark: Caller) -> Result<Response, UpstreamError> {
+        let anonymous = request.anonymous();
         let asked = Instant::now();
-        let error = match self.resolve(&request).await {
+        let outcome = self.resolve(request).await;
+        self.reachability.note(request.call.registry, outcome.as_ref().err());
+        match &outcome {
             Ok(answer) => {
                 if let Some(digest) = digest_of(answer.headers())
                     && !(self.outages.is_fresh(&anonymous.access)
                         && self.outages.is_fresh(&self.access_to(&anonymous, digest)))
                 {
-                    self.probe_tag(&request);
+                    self.probe_tag(request);
                 }
-                return Ok(answer);
             }
-            Err(error) => error,
-        };
-        if let UpstreamError::Refused { status, .. } = error {
-            // Some registries return 404 to callers without access, so other callers keep the tag. Only its public record ends.
-            if matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE) && self.is_granted(&request.access) {
-                let gone = Resolution { descriptor: None, accept: request.accept, asked };
-                lock(&self.tags).note(gone_key(&request.key), gone);
+            Err(error @ UpstreamError::Refused { status, .. }) => {
+                // Some registries return 404 to callers without access, so other callers keep the tag. Only its public record ends.
+                if matches!(*status, StatusCode::NOT_FOUND | StatusCode::GONE) && self.is_granted(&request.access) {
+                    let gone = Resolution { descriptor: None, accept: request.accept, asked };
+                    lock(&self.tags).note(gone_key(&request.key), gone);
+                }
+                let ends = Ends::of(error, request.call.authorization);
+                self.driver.auth_cache(|cache, now| ends.apply(cache, &request.access, mark, now));
+                // The tag may be gone or private by now.
+                if self.is_granted(&anonymous.access) {
+                    self.probe_tag(request);
+                }
             }
-            let ends = Ends::of(&error, request.call.authorization);
-            self.driver.auth_cache(|cache, now| ends.apply(cache, &request.access, mark, now));
-            // The tag may be gone or private by now.
-            if self.is_granted(&anonymous.access) {
-                self.probe_tag(&request);
-            }
-        } else if let Some((digest, answer)) = self.last_answer(&request).or_else(|| self.last_answer(&anonymous)) {
-            // The caller then gets the record.
-            let recorded = tokio::time::timeout(RECORD_TIMEOUT, self.public_manifest(parsed)).await;
-            if recorded.ok().flatten().is_some_and(|(newer, _)| newer.digest != digest) {
-                return Err(error.into());
-            }
-            tracing::warn!(%error, path, %digest, "could not resolve the tag at the registry; serving its cached digest");
-            return Ok(answer);
+            Err(_) => {}
         }
-        Err(error.into())
+        outcome
+    }
+
+    /// Answers with the tag's last known digest, if there is one and repeated attempts meet an outage that the caller would meet too.
+    async fn fall_back(
+        self: &Arc<Self>,
+        parsed: &ParsedRequest,
+        request: &TagRequest<'_>,
+        mark: Caller,
+        mut error: UpstreamError,
+        begun: Instant,
+    ) -> Result<Response, UpstreamError> {
+        let registry = request.call.registry;
+        let way = self.upstreams.links().way(registry);
+        let is_outage = |error: &UpstreamError| {
+            let awaits_detour = stale::awaits_detour(error, parsed.containerd, &way);
+            stale::is_shared_outage(error, parsed.containerd, &way) && !awaits_detour
+        };
+        if !self.serves_stale_tags || !is_outage(&error) || self.last_known(parsed, request, &error).await.is_none() {
+            // The status of a single failure would hide that containerd's login is refused.
+            let is_status = matches!(error, UpstreamError::Busy { .. } | UpstreamError::Broken { .. });
+            return if is_status && parsed.containerd.is_some() { self.ask(request, mark).await } else { Err(error) };
+        }
+        for pause in stale::PAUSES {
+            tokio::time::sleep(pause).await;
+            error = match self.ask(request, mark).await {
+                Err(error) if is_outage(&error) => error,
+                outcome => return outcome,
+            };
+            if begun.elapsed() > stale::REPEAT_FOR {
+                break;
+            }
+        }
+        if parsed.containerd.is_some()
+            && matches!(error, UpstreamError::Unreachable { .. })
+            && self.reachability.is_reached_by_node(registry, request.call.path).await
+        {
+            return Err(error);
+        }
+        // containerd's own account would help unless its first request fails too, which has no credential.
+        if way.has_unlent_account && parsed.containerd.is_some() && request.call.authorization.is_some() {
+            let first = Call { authorization: None, ..request.call.clone() };
+            if !self.look(&first).await.is_err_and(|error| is_outage(&error)) {
+                return Err(error);
+            }
+        }
+        let Some((digest, answer)) = self.last_known(parsed, request, &error).await else { return Err(error) };
+        if error.is_timeout() {
+            // The blobs of this pull then need not wait for the registry too.
+            self.admission.note_silence(registry);
+        }
+        self.metrics.stale_tags.inc();
+        tracing::warn!(%error, path = request.call.path, %digest, "could not resolve the tag at the registry; serving its cached digest");
+        Ok(answer)
+    }
+
+    /// Answers with the newer of this node's last answer and the cluster's record.
+    async fn last_known(
+        &self,
+        parsed: &ParsedRequest,
+        request: &TagRequest<'_>,
+        error: &UpstreamError,
+    ) -> Option<(Digest, Response)> {
+        let own = self.last_answer(request).or_else(|| self.last_answer(&request.anonymous()));
+        let recorded = match &own {
+            Some(_) => tokio::time::timeout(RECORD_TIMEOUT, self.public_manifest(parsed)).await.ok().flatten(),
+            None => self.public_manifest(parsed).await,
+        };
+        match recorded {
+            Some((manifest, age)) if own.as_ref().is_none_or(|(digest, _)| *digest != manifest.digest) => {
+                let answer = manifest_response(&manifest, parsed.head, &stale_headers(age));
+                error.says_nothing().then_some((manifest.digest, answer))
+            }
+            _ => own,
+        }
     }
 
     /// Checks whether an anonymous token may resolve a tag that a caller with a token has requested.
@@ -263,8 +372,7 @@ impl Manifests {
                 && self.is_granted(&request.access)
                 && self.is_granted(&self.access_to(request, descriptor.digest))
         })?;
-        let age = u64::try_from(asked.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let stale = HeaderMap::from_iter([(STALE, age.into())]);
+        let stale = stale_headers(asked.elapsed());
         let kept = self.kept_manifest(&request.access.origin, descriptor.digest);
         let answer = match kept.filter(|kept| descriptor.size.is_none_or(|size| size == kept.body.len() as u64)) {
             Some(manifest) => manifest_response(&manifest, request.head, &stale),
@@ -274,7 +382,7 @@ impl Manifests {
         Some((descriptor.digest, answer))
     }
 
-    /// Answers from the cluster's record of a public image.
+    /// Answers a request by digest from the cluster's record of a public image.
     pub(super) async fn recorded_manifest(&self, parsed: &ParsedRequest, failure: &Failure) -> Option<Response> {
         let (manifest, age) = self.public_manifest(parsed).await?;
         if let Failure::Upstream(error) | Failure::Unchecked(error) = failure
@@ -284,8 +392,7 @@ impl Manifests {
             self.admission.note_silence(parsed.registry.as_deref()?);
         }
         tracing::warn!(%failure, repository = parsed.target.repo(), digest = %manifest.digest, "registry unavailable; serving the manifest that a node has");
-        let stale = HeaderMap::from_iter([(STALE, u64::try_from(age.as_millis()).unwrap_or(u64::MAX).into())]);
-        Some(manifest_response(&manifest, parsed.head, &stale))
+        Some(manifest_response(&manifest, parsed.head, &stale_headers(age)))
     }
 
     /// Returns the recorded manifest that a request is for, and the record's age.
@@ -307,9 +414,14 @@ impl Manifests {
         is_current.then_some((Manifest { digest, media_type, body: record.body }, age))
     }
 
+    /// Whether a credential could open this node's last answer for a tag.
+    pub(super) fn may_know(&self, registry: &str, repo: &str, tag: &str) -> bool {
+        self.serves_stale_tags && lock(&self.tags).get(&tag_key(registry, repo, tag)).is_some()
+    }
+
     /// Whether this node has seen a tag name something else, or nothing, since a record of this age was made.
     fn knows_better(&self, [registry, repo, tag]: [&str; 3], digest: &Digest, age: Duration) -> bool {
-        let key = hash(&[registry.as_bytes(), format!("/v2/{repo}/manifests/{tag}").as_bytes()]);
+        let key = tag_key(registry, repo, tag);
         let tags = lock(&self.tags);
         let newest = [key, gone_key(&key)].iter().filter_map(|key| tags.get(key)).max_by_key(|known| known.asked);
         newest.is_some_and(|known| {
@@ -401,9 +513,17 @@ impl Manifests {
 
 type Fetched = (Manifest, HeaderMap);
 
+fn stale_headers(age: Duration) -> HeaderMap {
+    HeaderMap::from_iter([(STALE, u64::try_from(age.as_millis()).unwrap_or(u64::MAX).into())])
+}
+
 fn is_manifest(body: &[u8]) -> bool {
     let fields = nydus_host::text::from_json::<HashMap<String, IgnoredAny>>(body);
     fields.is_ok_and(|fields| fields.contains_key("schemaVersion"))
+}
+
+fn tag_key(registry: &str, repo: &str, tag: &str) -> TagKey {
+    hash(&[registry.as_bytes(), format!("/v2/{repo}/manifests/{tag}").as_bytes()])
 }
 
 /// Returns where it is noted that the registry has told a caller that a tag is gone.

@@ -14,6 +14,7 @@ use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;
 use nydus_scheduler::protocol::Urgency;
 
+use super::containerd::{self, Containerd};
 use crate::origin::{is_repo, may_be_public};
 use crate::serve::prefetch::VERIFIES;
 use crate::settings::{ANY_REGISTRY, canonical};
@@ -81,6 +82,14 @@ pub(crate) struct ParsedRequest {
     pub(crate) urgency: Urgency,
     /// Ids of the mirrors that it came through.
     pub(crate) hops: Vec<String>,
+    pub(crate) containerd: Option<Containerd>,
+}
+
+impl ParsedRequest {
+    /// Whether the caller asks the registry itself if the mirror fails, as containerd and nydusd do.
+    pub(super) fn has_own_way(&self) -> bool {
+        self.containerd.is_some() || self.verifies
+    }
 }
 
 /// A request that is refused, with the reason for its caller.
@@ -178,16 +187,13 @@ impl RequestParser {
             daemon: daemon(headers),
             urgency: urgency(headers),
             hops,
+            containerd: Containerd::of(uri, headers),
         })
     }
 
     /// Determines the target registry. The host of a proxy-style absolute URI takes precedence.
     pub(crate) fn registry(&self, uri: &Uri, headers: &HeaderMap) -> Result<Option<String>, Refused> {
-        let from_query = uri.query().and_then(|query| {
-            url::form_urlencoded::parse(query.as_bytes())
-                .find(|(key, _)| key == "ns")
-                .map(|(_, value)| value.into_owned())
-        });
+        let from_query = containerd::namespace(uri);
         let of_proxy = uri.host().map(|host| match uri.port_u16() {
             Some(port) if !matches!((uri.scheme_str(), port), (Some("http"), 80) | (Some("https"), 443)) => {
                 format!("{host}:{port}")

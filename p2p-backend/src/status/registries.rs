@@ -1,15 +1,16 @@
-//! Judges whether containerd pulls through this mirror, for each registry of its images.
+//! Judges whether containerd pulls through this mirror: by its settings for each registry of its images, and by its recent pulls.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
-use nydus_control::socket::unshared::Unshared;
+use nydus_control::socket::unshared::{Pull, Unshared};
 use nydus_host::sync::lock;
 use nydus_registry::hosts::{Host, Hosts};
 
 use crate::names::shortened;
-use crate::proxy::request::RequestParser;
+use crate::proxy::Proxy;
+use crate::proxy::pulls::Cause;
 use crate::settings::canonical;
 use crate::upstream::hosts::is_own_host;
 
@@ -18,22 +19,29 @@ const MAX_REGISTRIES: usize = 64;
 
 #[derive(Debug)]
 pub(crate) struct Registries {
-    parser: Arc<RequestParser>,
+    proxy: Arc<Proxy>,
     listen: SocketAddr,
     /// Those of containerd's images.
     pulled: Mutex<Vec<String>>,
+    /// The registries whose recent pulls went past the mirror.
+    passed: Mutex<Vec<(String, Cause)>>,
     /// Without their certificates.
     hosts: Mutex<Hosts>,
 }
 
 impl Registries {
-    pub(crate) fn new(parser: Arc<RequestParser>, listen: SocketAddr) -> Self {
-        Self { parser, listen, pulled: Mutex::default(), hosts: Mutex::default() }
+    pub(crate) fn new(proxy: Arc<Proxy>, listen: SocketAddr) -> Self {
+        Self { proxy, listen, pulled: Mutex::default(), passed: Mutex::default(), hosts: Mutex::default() }
     }
 
     pub(crate) fn set_pulled(&self, mut registries: Vec<String>) {
         registries.truncate(MAX_REGISTRIES);
         *lock(&self.pulled) = registries;
+    }
+
+    pub(crate) fn set_pulls(&self, pulls: &[Pull]) {
+        let passed = pulls.iter().filter_map(|pull| Some((canonical(&pull.registry), self.proxy.pulls.judge(pull)?)));
+        *lock(&self.passed) = passed.collect();
     }
 
     pub(crate) fn set_hosts(&self, hosts: &Hosts) {
@@ -51,15 +59,30 @@ impl Registries {
             }
             let hosts = lock(&self.hosts).of(&registry);
             let is_own = |host: &Host| host.url().is_some_and(|url| is_own_host(&url, self.listen));
-            if !self.parser.admits(&registry) {
+            if !self.proxy.parser.admits(&registry) {
                 unshared.unlisted.insert(registry);
             } else if !hosts.iter().any(|host| !host.is_ignored_by_cri && is_own(host)) {
-                unshared.bypassed.insert(registry);
+                let rewrites = hosts.iter().any(|host| host.rewrites);
+                let reason = if rewrites { &mut unshared.rewritten } else { &mut unshared.bypassed };
+                reason.insert(registry);
             } else if hosts.iter().find(|host| !is_own(host)).is_some_and(|first| first.is_stripped) {
                 unshared.unlent.insert(registry);
+            } else {
+                self.add_passes(&registry, &mut unshared);
             }
         }
         unshared
+    }
+
+    fn add_passes(&self, registry: &str, unshared: &mut Unshared) {
+        for (name, cause) in lock(&self.passed).iter().filter(|(name, _)| name == registry).cloned() {
+            match cause {
+                Cause::Login if self.proxy.lacks_account(registry) => unshared.with_account.extend([name]),
+                Cause::Login => unshared.with_login.extend([name]),
+                Cause::Unasked => unshared.unasked.extend([name]),
+                Cause::Failed(error) => unshared.failed.extend([(name, error)]),
+            }
+        }
     }
 }
 
@@ -72,4 +95,10 @@ pub(super) fn merge(all: &mut Unshared, of_node: &Unshared) {
     add(&mut all.unlisted, &of_node.unlisted);
     add(&mut all.bypassed, &of_node.bypassed);
     add(&mut all.unlent, &of_node.unlent);
+    add(&mut all.rewritten, &of_node.rewritten);
+    add(&mut all.with_account, &of_node.with_account);
+    add(&mut all.with_login, &of_node.with_login);
+    add(&mut all.unasked, &of_node.unasked);
+    let room = MAX_REGISTRIES.saturating_sub(all.failed.len());
+    all.failed.extend(of_node.failed.iter().take(room).map(|(name, cause)| (shortened(name), shortened(cause))));
 }

@@ -63,11 +63,15 @@ impl Summary {
 }
 
 type Symptom = (fn(&Metrics) -> u64, &'static str);
-/// Counters that stay still on a healthy node.
-const SYMPTOMS: [Symptom; 3] = [
+/// Counters that stay still on a healthy node. `COUNT` stands for the value.
+const SYMPTOMS: [Symptom; 4] = [
     (|all| all.quarantines.get(), "has quarantined a peer for wrong data; its log names that peer"),
     (|all| all.digest_mismatches.get(), "has dropped a blob that did not match its digest; its log names the sources"),
     (|all| all.uncached.get(), "could not cache what it served; check its quota, free space and disk"),
+    (
+        |all| all.stale_tags.get(),
+        "has answered tags with their last known digest in an outage (COUNT since its start), so pods may run older images; its log names them",
+    ),
 ];
 
 /// The last value of each, and when it has last risen.
@@ -81,7 +85,7 @@ impl Symptoms {
             if std::mem::replace(last, count(metrics)) < *last {
                 *risen = Some(Instant::now());
             }
-            risen.filter(|risen| risen.elapsed() < RECENT).map(|_| (*text).to_owned())
+            risen.filter(|risen| risen.elapsed() < RECENT).map(|_| text.replace("COUNT", &last.to_string()))
         });
         recent.collect()
     }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use nydus_host::sync::lock;
 use nydus_registry::Credential;
 use nydus_registry::hosts::{Host, Hosts, is_same_host};
-use nydus_registry::http::{HttpError, Pools, Reach};
+use nydus_registry::http::{HttpError, Pools, ProxyVariables, Reach};
 use nydus_registry::registry::{Client, ClientOptions, RegistryError};
 use url::Url;
 
@@ -26,8 +26,11 @@ const SILENT_FOR: Duration = Duration::from_secs(60);
 
 /// Whether a URL is that of the mirror that listens at `listen`.
 pub(crate) fn is_own_host(url: &Url, listen: SocketAddr) -> bool {
-    let own = if listen.ip().is_unspecified() { format!("localhost:{}", listen.port()) } else { listen.to_string() };
-    is_same_host(url, &own)
+    is_same_host(url, &own_address(listen))
+}
+
+pub(super) fn own_address(listen: SocketAddr) -> String {
+    if listen.ip().is_unspecified() { format!("localhost:{}", listen.port()) } else { listen.to_string() }
 }
 
 /// The node's hosts, as this mirror may use them.
@@ -43,12 +46,38 @@ impl Table {
     pub(super) fn of(&self, registry: &str) -> Vec<Host> {
         let mut hosts = self.hosts.of(registry);
         hosts.retain(|host| !host.url().is_some_and(|url| is_own_host(&url, self.listen)));
-        if hosts.is_empty() { vec![Host::default()] } else { hosts }
+        if hosts.is_empty() { vec![self.bare_host(None)] } else { hosts }
+    }
+
+    /// Returns the host for a registry that has this `url` in the mirror's configuration, if it gains containerd's proxy or account.
+    pub(super) fn at(&self, registry: &str, url: &Url) -> Option<Host> {
+        let host = self.bare_host(Some(format!("{}/v2", url.origin().ascii_serialization())));
+        let is_registry = url.path() == "/" && !host.is_foreign_to(registry);
+        let gains = host.proxy != ProxyVariables::default() || self.account(registry, &host).is_some();
+        (is_registry && gains).then_some(host)
+    }
+
+    fn bare_host(&self, root: Option<String>) -> Host {
+        Host { root, proxy: self.hosts.proxy.clone(), ..Host::default() }
+    }
+
+    /// Returns the account in containerd's configuration for a host, if that is lent.
+    pub(super) fn account(&self, registry: &str, host: &Host) -> Option<Credential> {
+        let name = host.authority(registry);
+        let account = Credential::from_auth(self.hosts.accounts.get(&name)?);
+        let account =
+            account.inspect_err(|error| tracing::warn!(host = name, %error, "containerd's account is invalid"));
+        account.ok().filter(|account| *account != Credential::Anonymous)
+    }
+
+    /// Whether a host is read with something of the node's that may open private content.
+    pub(super) fn lends(&self, registry: &str, host: &Host) -> bool {
+        host.has_secrets() || self.account(registry, host).is_some()
     }
 
     /// Returns the link of a registry with these hosts. `options` are those of the registry itself.
     pub(super) fn link(&self, registry: &str, hosts: &[Host], options: &ClientOptions) -> Result<Link, RegistryError> {
-        let lends = options.credential != Credential::Anonymous || hosts.iter().any(Host::has_secrets);
+        let lends = options.credential != Credential::Anonymous || hosts.iter().any(|host| self.lends(registry, host));
         let mut links = Vec::new();
         for host in hosts {
             let mut options = options.clone();
@@ -62,6 +91,9 @@ impl Table {
                 options.credential = Credential::Anonymous;
                 options.tls.skip_verify = false;
             }
+            if options.credential == Credential::Anonymous {
+                options.credential = self.account(registry, host).unwrap_or(Credential::Anonymous);
+            }
             let has_account = options.credential != Credential::Anonymous;
             let client = Client::for_host(registry, host, options)?;
             let mut link = Link::new(client.host().to_owned(), client, true, has_account);
@@ -73,7 +105,8 @@ impl Table {
             }
         }
         // For tunnels and the registry's token service.
-        let own = hosts.iter().rfind(|host| !host.is_foreign_to(registry)).cloned().unwrap_or_default();
+        let own = hosts.iter().rfind(|host| !host.is_foreign_to(registry)).cloned();
+        let own = own.unwrap_or_else(|| self.bare_host(None));
         let client = Client::for_host(registry, &own, options.clone())?;
         let mut link = Link::new(registry.to_owned(), client, true, lends);
         link.hosts = links;

@@ -12,9 +12,10 @@ use nydus_registry::http::{Http, Pools, Proxy, Reach, Timeouts, Tls, authority};
 use nydus_registry::registry::{Client, ClientOptions, Scheme, Traffic};
 use nydus_scheduler::port::Upstream;
 
-use super::hosts::Table;
+use super::hosts::{self, Table};
 use super::link::Link;
 use super::unlisted::Unlisted;
+use super::way::Way;
 use crate::counters::{Metrics, NameLabel};
 use crate::origin::Origin;
 use crate::origin::error::UpstreamError;
@@ -31,10 +32,11 @@ pub(crate) struct Links {
     /// Registries and sources, by their names in an origin.
     registries: BTreeMap<String, Arc<Link>>,
     unlisted: Option<Unlisted>,
-    /// The options of the registries that have no `url` of their own.
-    followers: BTreeMap<String, ClientOptions>,
-    /// Those of them that the node has hosts for. These links replace the ones in `registries`.
+    followers: BTreeMap<String, Follower>,
+    /// Those of them that the node has hosts, a proxy or an account for. These links replace the ones in `registries`.
     followed: Mutex<BTreeMap<String, Arc<Link>>>,
+    /// None until a program has handed it over.
+    table: Mutex<Option<Table>>,
     listen: SocketAddr,
     pools: Pools,
     /// URL scheme by registry name.
@@ -45,6 +47,14 @@ pub(crate) struct Links {
     places: BTreeMap<(String, u16), String>,
     /// How long the first byte of a whole blob may take.
     pub(super) whole_blob: Duration,
+}
+
+/// A listed registry, before the node's hosts are applied to it.
+#[derive(Debug)]
+struct Follower {
+    options: ClientOptions,
+    /// Its `url` in the configuration, which takes the place of those hosts.
+    own_url: Option<url::Url>,
 }
 
 impl Links {
@@ -103,12 +113,11 @@ impl Links {
                 continue;
             }
             let Some(url) = &registry.url else { continue };
-            if settings.follows_hosts(registry) {
-                followers.insert(
-                    name.clone(),
-                    ClientOptions { reach: Reach::NotLinkLocal, pools: pools.clone(), ..options.clone() },
-                );
-            }
+            let follower = Follower {
+                options: ClientOptions { reach: Reach::NotLinkLocal, pools: pools.clone(), ..options.clone() },
+                own_url: (!settings.follows_hosts(registry)).then(|| url.clone()),
+            };
+            followers.insert(name.clone(), follower);
             let link = Link::new(name.clone(), client(&name, url, options)?.below(url), true, registry.lend.is_some());
             schemes.insert(name.clone(), if url.scheme() == "https" { "https" } else { "http" });
             let place = url.host_str().map(str::to_owned).zip(url.port_or_known_default());
@@ -141,6 +150,7 @@ impl Links {
             registries,
             followers,
             followed: Mutex::default(),
+            table: Mutex::default(),
             listen: settings.listen,
             pools,
             unlisted,
@@ -151,22 +161,24 @@ impl Links {
         })
     }
 
-    /// Reads registries at these hosts from now on. `lend` is called before a registry is read with a certificate or header.
+    /// Reads registries at these hosts from now on. `lend` is called before a registry is read with an account, a certificate or a header.
     /// Returns whether a registry has lost those.
     pub(crate) fn follow(&self, hosts: Hosts, lend: impl Fn(&str)) -> bool {
         let table = Table { hosts: Arc::new(hosts), listen: self.listen, pools: self.pools.clone() };
         let mut followed = BTreeMap::new();
-        for (registry, options) in &self.followers {
-            let hosts = table.of(registry);
-            if hosts == [Host::default()] {
-                continue;
-            }
-            if hosts.iter().any(Host::has_secrets) {
+        for (registry, Follower { options, own_url }) in &self.followers {
+            let hosts = match own_url {
+                None => table.of(registry),
+                Some(url) => Vec::from_iter(table.at(registry, url)),
+            };
+            if hosts.iter().any(|host| table.lends(registry, host)) {
                 lend(registry);
                 tracing::warn!(
                     registry,
-                    "every caller of `listen` reads with the node's client certificate or headers (mirror.lend_hosts)"
+                    "every caller of `listen` reads with the node's account, client certificate or headers (mirror.lend_hosts)"
                 );
+            } else if hosts.is_empty() || hosts == [Host::default()] {
+                continue;
             }
             match table.link(registry, &hosts, options) {
                 Ok(link) => {
@@ -177,9 +189,23 @@ impl Links {
         }
         let before = std::mem::replace(&mut *lock(&self.followed), followed);
         if let Some(unlisted) = &self.unlisted {
-            unlisted.follow(table);
+            unlisted.follow(table.clone());
         }
+        *lock(&self.table) = Some(table);
         before.iter().any(|(name, link)| link.lends && !self.registry_client(name).is_some_and(|(_, lends)| lends))
+    }
+
+    /// Compares containerd's way to a registry with the mirror's. Without a table they are taken to be the same.
+    pub(crate) fn way(&self, registry: &str) -> Way {
+        let Some(table) = lock(&self.table).clone() else { return Way::default() };
+        let own_url = self.followers.get(registry).and_then(|follower| follower.own_url.as_ref());
+        let lends = lock(&self.followed).get(registry).is_some_and(|link| link.lends);
+        Way::of(&table, registry, own_url, lends)
+    }
+
+    /// Returns the `host:port` by which programs of the node reach this mirror.
+    pub(crate) fn own_address(&self) -> String {
+        hosts::own_address(self.listen)
     }
 
     /// Returns the mirrors not known to be unhealthy, in order: all, or only the trusted ones.

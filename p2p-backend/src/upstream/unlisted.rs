@@ -30,7 +30,9 @@ impl Unlisted {
         Ok(Self { options, links: Mutex::new([Arc::new(placeholder)].into()), table: Mutex::default() })
     }
 
-    pub(super) fn follow(&self, table: Table) {
+    pub(super) fn follow(&self, mut table: Table) {
+        // Nothing is lent to a registry that a caller chooses.
+        Arc::make_mut(&mut table.hosts).accounts.clear();
         *lock(&self.table) = Some(table);
         lock(&self.links).retain(|link| !link.trusted);
     }
@@ -40,7 +42,6 @@ impl Unlisted {
             return Ok(Link::new(name.to_owned(), Client::new(name, self.options.clone())?, true, false));
         };
         let mut hosts = table.of(name);
-        // Nothing is lent to a registry that a caller chooses.
         hosts.iter_mut().for_each(Host::strip);
         table.link(name, &hosts, &self.options)
     }

@@ -9,6 +9,7 @@ mod any_registry;
 mod auth;
 mod blobs;
 mod child;
+mod containerd;
 mod credentials;
 mod damage;
 mod deadlines;

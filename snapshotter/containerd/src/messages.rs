@@ -19,6 +19,7 @@ macro_rules! messages {
 messages! {
     Named { #[prost(string, tag = "1")] name: String }
     Names { #[prost(message, repeated, tag = "1")] all: Vec<Named> }
+    Timestamp { #[prost(uint64, tag = "1")] seconds: u64, #[prost(uint32, tag = "2")] nanos: u32 }
     Mask { #[prost(string, repeated, tag = "1")] paths: Vec<String> }
     Filters { #[prost(string, repeated, tag = "1")] filters: Vec<String> }
     Delete { #[prost(string, tag = "1")] name: String, #[prost(bool, tag = "2")] sync: bool }
@@ -41,7 +42,11 @@ messages! {
     Target { #[prost(string, tag = "2")] digest: String }
 
     Blobs { #[prost(message, repeated, tag = "1")] all: Vec<Blob> }
-    Blob { #[prost(string, tag = "1")] digest: String, #[prost(map = "string, string", tag = "5")] labels: Labels }
+    Blob {
+        #[prost(string, tag = "1")] digest: String,
+        #[prost(bytes, tag = "3")] created_at: Vec<u8>,
+        #[prost(map = "string, string", tag = "5")] labels: Labels,
+    }
     UpdateBlob {
         #[prost(message, optional, tag = "1")] blob: Option<Blob>,
         #[prost(message, optional, tag = "2")] mask: Option<Mask>,

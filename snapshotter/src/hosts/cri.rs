@@ -12,6 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nydus_host::{input, text};
 use nydus_registry::credentials::IDENTITY;
+use nydus_registry::http::ProxyVariables;
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
@@ -40,6 +41,7 @@ pub struct Cri {
     /// CRI pulls through the transfer service, which reads no file if `config_path` is empty or a list.
     pub(super) ignores_files: bool,
     pub(super) runtime: Runtime,
+    pub(super) proxy: ProxyVariables,
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -104,6 +106,13 @@ impl Cri {
         })
     }
 
+    /// Adds the proxy variables of containerd's process, if that runs. Blocks.
+    pub fn with_proxy_of(self, pid: Option<i32>) -> Result<Self> {
+        let environ = pid.map(|pid| fs::read(format!("/proc/{pid}/environ"))).transpose();
+        let environ = environ.context("reading containerd's proxy variables")?.unwrap_or_default();
+        Ok(Self { proxy: ProxyVariables::of_environ(&environ), ..self })
+    }
+
     /// Returns a runtime handler that has a snapshotter of its own. On such a node only Nydus images are lazy.
     pub fn foreign_handler(&self) -> Option<&str> {
         self.runtime.foreign_handler.as_deref()
@@ -125,7 +134,7 @@ impl Cri {
         command.arg0("containerd").current_dir(directory).arg("--config").arg(&config).args(["config", "dump"]);
         let output = input::run(&mut command, &[], DUMP_TIMEOUT).context("running `containerd config dump`")?;
         ensure!(output.status.success(), "`containerd config dump` fails for {}", config.display());
-        Self::of_dump(&String::from_utf8_lossy(&output.stdout))
+        Self::of_dump(&String::from_utf8_lossy(&output.stdout))?.with_proxy_of(Some(pid))
     }
 }
 

@@ -48,6 +48,7 @@ fn section(address: &str, table: &dyn TableLike, folder: &Path) -> Result<Sectio
     let skip_verify = flag("skip_verify").transpose()?;
     let files = files(table, folder)?;
     let mut host = Host { skip_verify: skip_verify == Some(true), headers: headers(table)?, ..Host::default() };
+    host.rewrites = get(table, "rewrite").is_some();
     if address.is_empty() {
         return Ok(Section { host, files });
     }

@@ -11,8 +11,7 @@ use axum::http::{HeaderName, HeaderValue};
 use nydus_host::{input, text};
 use nydus_rafs::Algorithm;
 use nydus_registry::hosts::{DEFAULT, Host, Hosts};
-use nydus_registry::http::{CertificateFile, Certificates, HttpError, authority, is_loopback};
-use nydus_registry::registry::host_of;
+use nydus_registry::http::{CertificateFile, Certificates, HttpError, is_loopback};
 
 use super::Cri;
 use super::section::{self, Section};
@@ -61,6 +60,7 @@ impl Survey {
         let accounts =
             cri.configs.iter().filter_map(|(host, config)| Some((host.to_ascii_lowercase(), config.auth.encoded()?)));
         survey.hosts.accounts = accounts.collect();
+        survey.hosts.proxy.clone_from(&cri.proxy);
         survey
     }
 
@@ -244,7 +244,7 @@ fn endpoint(address: &str) -> anyhow::Result<Host> {
 }
 
 fn with_older_tls(host: Host, registry: &str, cri: &Cri) -> Section {
-    let name = host.url().map_or_else(|| host_of(registry).to_owned(), |url| authority(&url));
+    let name = host.authority(registry);
     let config = cri.configs.get(&name).or(cri.configs.get(&format!("{name}:443")));
     let tls = config.and_then(|config| config.tls.clone()).unwrap_or_default();
     let mut files = vec![

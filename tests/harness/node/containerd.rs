@@ -42,6 +42,10 @@ pub struct Options {
     pub network: Option<PathBuf>,
     /// Whether it downloads ranges and unpacks layers in parallel, with pigz if that is installed. This needs version 2.2.
     pub is_tuned: bool,
+    /// Further variables of its process.
+    pub environment: Vec<(String, String)>,
+    /// Further tables of its configuration.
+    pub more_config: String,
 }
 
 impl Options {
@@ -57,6 +61,8 @@ impl Options {
             binary: None,
             network: None,
             is_tuned: false,
+            environment: Vec::new(),
+            more_config: String::new(),
         }
     }
 }
@@ -74,6 +80,7 @@ pub struct Containerd {
     /// The directory of a custom binary.
     custom_dir: Option<PathBuf>,
     network: Option<PathBuf>,
+    environment: Vec<(String, String)>,
 }
 
 impl Containerd {
@@ -100,17 +107,24 @@ impl Containerd {
             );
             std::fs::write(certs.join("hosts.toml"), text)?;
         }
-        std::fs::write(dir.join("config.toml"), toml(dir, &socket, options))?;
+        std::fs::write(dir.join("config.toml"), toml(dir, &socket, options) + &options.more_config)?;
         let custom_dir = options.binary.as_ref().and_then(|binary| binary.parent()).map(Path::to_owned);
         let network = options.network.clone();
-        let process = launch(dir, &binary, &socket, custom_dir.as_deref(), network.as_deref())?;
-        Ok(Self { process, socket, dir: dir.to_owned(), binary, custom_dir, network })
+        let environment = options.environment.clone();
+        let process = launch(dir, &binary, &socket, custom_dir.as_deref(), network.as_deref(), &environment)?;
+        Ok(Self { process, socket, dir: dir.to_owned(), binary, custom_dir, network, environment })
     }
 
     /// Restarts it after a stop or kill. Its containers keep running.
     pub fn restart(&mut self) -> Result<()> {
-        self.process =
-            launch(&self.dir, &self.binary, &self.socket, self.custom_dir.as_deref(), self.network.as_deref())?;
+        self.process = launch(
+            &self.dir,
+            &self.binary,
+            &self.socket,
+            self.custom_dir.as_deref(),
+            self.network.as_deref(),
+            &self.environment,
+        )?;
         Ok(())
     }
 
@@ -204,6 +218,7 @@ fn launch(
     socket: &Path,
     custom_dir: Option<&Path>,
     network: Option<&Path>,
+    environment: &[(String, String)],
 ) -> Result<Process> {
     let mut command = within(network, binary);
     command.arg("-c").arg(dir.join("config.toml"));
@@ -216,7 +231,7 @@ fn launch(
         first.push(&path);
         path = first;
     }
-    command.env("PATH", path);
+    command.env("PATH", path).envs(environment.iter().cloned());
     // The result for a corrupt layer must not depend on the installed gunzip.
     if !std::fs::read_to_string(dir.join("config.toml"))?.contains(TUNING) {
         command.env("CONTAINERD_DISABLE_PIGZ", "1");

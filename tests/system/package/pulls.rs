@@ -5,6 +5,7 @@ use nydus_tests::node::containerd::custom_binaries;
 use nydus_tests::node::machine::Machine;
 use nydus_tests::process::bin;
 
+use super::artifacts::{Format, Release, deliver};
 use super::lifecycle::ensure_fails;
 use super::testbed::{APP, Testbed, replace_containerd};
 
@@ -48,6 +49,10 @@ async fn pulls_use_the_mirror_until_it_stops() -> Result<()> {
     node.until("curl -fsS 127.0.0.1:4003/healthy")?;
 
     let files = node.sh(FILES)?;
+    node.sh("systemd-run --unit web python3 -m http.server --bind 127.0.0.1 4101")?;
+    node.until("curl -fsS 127.0.0.1:4101")?;
+    ensure_fails(node, "shoal-node mirror --all --address 127.0.0.1:4101", "does not answer as the mirror")?;
+    ensure!(node.sh(FILES)? == files);
     node.sh("echo config_path >rejects")?;
     ensure_fails(node, "shoal-node mirror --all", "configuration was restored")?;
     ensure!(node.sh(FILES)? == files);
@@ -76,6 +81,26 @@ async fn pulls_use_the_mirror_until_it_stops() -> Result<()> {
     ensure_mirrored(node, 4).await?;
     node.sh("shoal-node mirror --off")?;
     ensure!(node.sh(FILES)? == files);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: builds a package, and waits for systemd's watchdog"]
+async fn systemd_replaces_only_a_hung_mirror() -> Result<()> {
+    let Some(testbed) = Testbed::boot(1).await? else { return Ok(()) };
+    let node = &testbed.nodes[0];
+    deliver(Format::Deb, Release::Current, &testbed.nodes)?;
+    node.sh("apt-get install -y ./shoal_*.deb")?;
+    node.until("curl -fsS 127.0.0.1:4003/healthy")?;
+    let property = |name: &str| node.sh(&format!("systemctl show --value -p {name} nydus-p2p"));
+    let pid = property("MainPID")?;
+    let fed = property("WatchdogTimestampMonotonic")?;
+    node.until(&format!("[ $(systemctl show --value -p WatchdogTimestampMonotonic nydus-p2p) -gt {} ]", fed.trim()))?;
+    ensure!(property("MainPID")? == pid && property("WatchdogUSec")?.trim() == "35s");
+
+    node.sh(&format!("kill -STOP {pid}"))?;
+    node.until("curl -fsS --max-time 1 127.0.0.1:4003/healthy")?;
+    ensure!(property("MainPID")? != pid && property("NRestarts")?.trim() == "1");
     Ok(())
 }
 

@@ -2,12 +2,58 @@
 //!
 //! Unlike in Go, `ALL_PROXY` replaces a missing variable, and names under `localhost` are loopback.
 
+use std::collections::BTreeMap;
+use std::fmt;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
 use url::{Host, Url};
 
 use super::is_loopback;
+
+/// The proxy variables of another process: containerd's.
+#[derive(Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ProxyVariables(BTreeMap<String, String>);
+
+impl ProxyVariables {
+    /// Takes those that Go reads from the content of `/proc/PID/environ`.
+    pub fn of_environ(environ: &[u8]) -> Self {
+        let is_read = |name: &str| ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"].contains(&&*name.to_uppercase());
+        let pairs = environ.split(|byte| *byte == 0).filter_map(|pair| str::from_utf8(pair).ok()?.split_once('='));
+        let pairs = pairs.filter(|(name, _)| is_read(name));
+        let found = Self(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect());
+        if found.environment().has_proxy() { found } else { Self::default() }
+    }
+
+    /// Whether they name a proxy for this URL.
+    pub fn applies_to(&self, url: &Url) -> bool {
+        self.environment().proxy_for(url).is_some()
+    }
+
+    /// Whether this process, having inherited them, takes the same way to `url` as their owner.
+    pub fn is_in_force_for(&self, url: &str) -> bool {
+        let ours = Environment::of_process().inheriting(self);
+        url.parse().is_ok_and(|url| ours.proxy_for(&url) == self.environment().proxy_for(&url))
+    }
+
+    /// Whether they name a kind of proxy that cannot be inherited, such as SOCKS.
+    pub fn has_foreign_kind(&self) -> bool {
+        let Environment { http, https, .. } = self.environment();
+        http.iter().chain(&https).any(|proxy| !is_http(proxy))
+    }
+
+    fn environment(&self) -> Environment {
+        Environment::read(|name| self.0.get(name).cloned())
+    }
+}
+
+/// The values may hold a password.
+impl fmt::Debug for ProxyVariables {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.0.keys()).finish()
+    }
+}
 
 #[derive(Clone, Default)]
 pub(super) struct Environment {
@@ -39,6 +85,21 @@ impl Environment {
         Self::read(|name| std::env::var(name).ok())
     }
 
+    /// Takes the proxies of `other`, unless this has one itself. The exemptions of both apply.
+    pub(super) fn inheriting(mut self, other: &ProxyVariables) -> Self {
+        if !self.has_proxy() {
+            let other = other.environment();
+            self.http = other.http.filter(is_http);
+            self.https = other.https.filter(is_http);
+            self.exemptions.extend(other.exemptions);
+        }
+        self
+    }
+
+    fn has_proxy(&self) -> bool {
+        self.http.is_some() || self.https.is_some()
+    }
+
     fn read(variable: impl Fn(&str) -> Option<String>) -> Self {
         let value = |name: &str| {
             [name.to_owned(), name.to_lowercase()]
@@ -58,6 +119,10 @@ impl Environment {
         let proxy = if url.scheme() == "https" { &self.https } else { &self.http };
         proxy.as_ref().filter(|_| !is_loopback(url) && !self.exemptions.iter().any(|exemption| exemption.covers(url)))
     }
+}
+
+fn is_http(proxy: &Url) -> bool {
+    matches!(proxy.scheme(), "http" | "https")
 }
 
 fn proxy_url(text: &str) -> Option<Url> {
@@ -155,6 +220,21 @@ mod tests {
             let variables = [("HTTP_PROXY", "proxy"), ("HTTPS_PROXY", "proxy"), ("NO_PROXY", no_proxy)];
             assert_eq!(proxy(&variables, url).is_none(), is_direct, "{url} with `{no_proxy}`");
         }
+    }
+
+    #[test]
+    fn own_proxy_wins_over_an_inherited_one() {
+        let theirs = ProxyVariables::of_environ(b"PATH=/bin\0https_proxy=http://u:secret@theirs\0NO_PROXY=near.test\0");
+        let host = |own: Option<(&str, &str)>, url: &str| {
+            let own = Environment::read(|name| own.filter(|own| own.0 == name).map(|own| own.1.to_owned()));
+            own.inheriting(&theirs).proxy_for(&url.parse().unwrap()).map(|proxy| proxy.host().unwrap().to_string())
+        };
+        assert_eq!(host(None, "https://far.test").unwrap(), "theirs");
+        assert_eq!(host(None, "https://near.test"), None);
+        assert_eq!(host(Some(("NO_PROXY", "far.test")), "https://far.test"), None);
+        assert_eq!(host(Some(("HTTPS_PROXY", "ours")), "https://near.test").unwrap(), "ours");
+        assert!(!format!("{theirs:?}").contains("secret"));
+        assert_eq!(ProxyVariables::of_environ(b"NO_PROXY=near.test\0ALL_PROXY=x\0"), ProxyVariables::default());
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, Weak};
 use nydus_host::input;
 use nydus_host::sync::lock;
 
-use super::{Certificates, Http, HttpError, HttpOptions, Inner};
+use super::{Certificates, Http, HttpError, HttpOptions, Inner, ProxyVariables};
 
 /// A process's connection pools, one for each set of options in use. Cheap to clone.
 #[derive(Clone, Default)]
@@ -15,10 +15,11 @@ pub struct Pools {
     all: Arc<Mutex<HashMap<PoolKey, Weak<Inner>>>>,
     is_public_only: bool,
     certificates: Arc<Certificates>,
+    inherited: Arc<ProxyVariables>,
 }
 
 /// Includes the contents of the certificate files, so that a renewed file gets a new pool.
-type PoolKey = (HttpOptions, Vec<Vec<u8>>, Arc<Certificates>);
+type PoolKey = (HttpOptions, Vec<Vec<u8>>, Arc<Certificates>, Arc<ProxyVariables>);
 
 impl fmt::Debug for Pools {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -40,6 +41,12 @@ impl Pools {
         Self { certificates: Arc::new(certificates), ..self.clone() }
     }
 
+    /// Returns a handle whose pools use this proxy, unless the process has its own.
+    #[must_use]
+    pub(crate) fn inheriting(&self, proxy: ProxyVariables) -> Self {
+        Self { inherited: Arc::new(proxy), ..self.clone() }
+    }
+
     /// Returns the pool with these options, creating it if none is in use. Reads certificate files, but opens no connection. Fails for an
     /// unreadable or empty certificate file, or an invalid proxy URL.
     pub fn get(&self, options: HttpOptions) -> Result<Http, HttpError> {
@@ -49,13 +56,13 @@ impl Pools {
                 |error: std::io::Error| HttpError::Certificates { path: path.clone(), reason: error.to_string() };
             contents.push(input::read_named(path, input::MAX_LIST).map_err(unread)?);
         }
-        let key = (options, contents, self.certificates.clone());
+        let key = (options, contents, self.certificates.clone(), self.inherited.clone());
         let mut all = lock(&self.all);
         if let Some(pool) = all.get(&key).and_then(Weak::upgrade) {
             return Ok(Http(pool));
         }
-        let (options, contents, certificates) = key.clone();
-        let http = Http::new(options, &contents, &certificates, self.is_public_only, None)?;
+        let (options, contents, certificates, inherited) = key.clone();
+        let http = Http::new(options, &contents, &certificates, &inherited, self.is_public_only, None)?;
         all.retain(|_, pool| pool.strong_count() > 0);
         all.insert(key, Arc::downgrade(&http.0));
         Ok(http)

@@ -87,7 +87,7 @@ impl Client {
             None => {}
         }
         options.tls.skip_verify |= host.skip_verify;
-        options.pools = options.pools.with(host.certificates.clone());
+        options.pools = options.pools.with(host.certificates.clone()).inheriting(host.proxy.clone());
         for (name, value) in &host.headers {
             let (Ok(name), Ok(mut value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) else {
                 return Err(HttpError::Client(format!("the header {name:?} of hosts.toml cannot be sent")).into());

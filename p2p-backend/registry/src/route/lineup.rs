@@ -119,7 +119,7 @@ impl Setup {
             [own] if !own.is_foreign_to(registry) => all[0].client.clone(),
             // A mirror relays the challenge of any host.
             _ => {
-                let mut any = Host::default();
+                let mut any = Host { proxy: table.proxy.clone(), ..Host::default() };
                 any.certificates.authorities =
                     hosts.iter().flat_map(|host| host.certificates.authorities.clone()).collect();
                 let origin = Client::for_host(registry, &any, options.clone())?;

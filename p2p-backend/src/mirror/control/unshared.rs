@@ -8,6 +8,7 @@ use axum::routing::{get, put};
 use axum::{Json, Router};
 use bytes::Bytes;
 use http::StatusCode;
+use nydus_control::socket::unshared::Pull;
 
 use super::collections::{Reply, parse};
 use crate::status::Status;
@@ -15,12 +16,18 @@ use crate::status::Status;
 pub(super) fn routes(status: Arc<Status>) -> Router {
     Router::new()
         .route("/status/registries", put(set_pulled))
+        .route("/status/pulls", put(set_pulls))
         .route("/status/unshared", get(of_cluster).post(of_node))
         .with_state(status)
 }
 
 async fn set_pulled(State(status): State<Arc<Status>>, body: Bytes) -> Reply {
     status.registries.set_pulled(parse(&body)?);
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+async fn set_pulls(State(status): State<Arc<Status>>, body: Bytes) -> Reply {
+    status.registries.set_pulls(&parse::<Vec<Pull>>(&body)?);
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 

@@ -117,7 +117,8 @@ impl Client {
 
     /// Sets a label of a blob, if that still exists. An empty value removes the label.
     pub(crate) async fn label(&self, digest: &str, key: &str, value: &str) -> Result<()> {
-        let blob = Blob { digest: digest.to_owned(), labels: [(key.to_owned(), value.to_owned())].into() };
+        let blob =
+            Blob { digest: digest.to_owned(), labels: [(key.to_owned(), value.to_owned())].into(), ..Blob::default() };
         let request = UpdateBlob { blob: Some(blob), mask: Some(Mask { paths: vec![format!("labels.{key}")] }) };
         found(self.own::<()>("content.v1.Content/Update", request).await).map(drop)
     }

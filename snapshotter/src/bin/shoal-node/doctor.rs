@@ -14,6 +14,7 @@ use nydus_control::socket::unshared::has_chart;
 use nydus_host::text;
 use nydus_snapshotter::layout::Layout;
 
+pub(crate) use self::services::MirrorConfig;
 use crate::kubelet::Kubelet;
 use crate::{Node, retire};
 
@@ -100,7 +101,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     count += found.print("nydusd");
 
     let path = options.mirror_config.clone().unwrap_or(node.config.with_file_name("nydus-p2p.toml"));
-    let mirror = found.check(services::MirrorConfig::load(&path), format!("correct {}", path.display())).flatten();
+    let mirror = found.check(MirrorConfig::load(&path), format!("correct {}", path.display())).flatten();
     let has_mirror = services::mirror(found, template.as_ref(), config).await;
     count += found.print("mirror");
     let is_in_cluster = services::cluster(found, mirror.as_ref().filter(|_| has_mirror)).await;

@@ -2,7 +2,9 @@
 
 pub(crate) mod config_path;
 pub(crate) mod folders;
+mod handover;
 mod hosts_file;
+mod port;
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -82,13 +84,18 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     containerd.check_version()?;
     let named = options.registries.iter().map(|name| (name.clone(), None)).collect();
     let selection = Selection { all: options.all, named, mirror: options.address };
-    let plan = Plan::new(&selection, Some((&containerd, &containerd.dump()?)), &journal)?;
+    let mut plan = Plan::new(&selection, Some((&containerd, &containerd.dump()?)), &journal)?;
+    plan.port.take().map_or(Ok(()), Err)?;
     if options.dry_run {
         let diffs: String = plan.config.changes.iter().chain(&plan.hosts).map(Change::diff).collect();
         say!("{}", if diffs.is_empty() { NO_CHANGE } else { diffs.trim_end() });
         return Ok(());
     }
-    match plan.apply(&mut journal, !options.no_containerd).await? {
+    let step = plan.apply(&mut journal, !options.no_containerd).await?;
+    if !options.off {
+        handover::send(node, &containerd).await?;
+    }
+    match step {
         Some(step) => {
             say!("{step}");
             ensure!(options.no_containerd, "containerd is not configured yet");
@@ -108,6 +115,8 @@ pub(crate) struct Plan<'a> {
     /// Apart from the main journal, which releases without [`Reader::Hosts`] must still read after a rollback.
     hosts_journal: Journal,
     config: Edits,
+    /// Set if another program has the mirror's address. No `hosts.toml` then names it.
+    port: Option<anyhow::Error>,
 }
 
 impl<'a> Plan<'a> {
@@ -132,13 +141,16 @@ impl<'a> Plan<'a> {
             }
         }
         let mut hosts_journal = Journal::open(&Path::new(journal::DIRECTORY).join("hosts"))?;
-        let hosts = folders::changes(&setting.directories(), selection, &mut hosts_journal)?;
+        let port = if selection.is_empty() { None } else { port::ensure_not_taken(selection.mirror).err() };
+        let routed = if port.is_some() { &Selection::default() } else { selection };
+        let hosts = folders::changes(&setting.directories(), routed, &mut hosts_journal)?;
         Ok(Self {
             containerd: containerd.map(|found| found.0),
             selection: selection.clone(),
             hosts,
             hosts_journal,
             config,
+            port,
         })
     }
 
@@ -162,7 +174,7 @@ impl<'a> Plan<'a> {
             }
             journal.save()?;
         }
-        outcome
+        outcome.and_then(|step| self.port.map_or(Ok(step), Err))
     }
 
     async fn configure(&self, journal: &mut Journal, may_configure: bool) -> Result<Option<String>> {

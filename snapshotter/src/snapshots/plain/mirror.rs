@@ -9,6 +9,7 @@ use axum::body::Bytes;
 use axum::http::Method;
 use nydus_control::client::{Client, Error};
 use nydus_control::socket::plain::{Claim, Layers, StoredBlob, StoredImage};
+use nydus_control::socket::unshared::Pull;
 use nydus_rafs::{Algorithm, Sha256};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -52,6 +53,10 @@ impl Mirror {
 
     pub(super) async fn set_registries(&self, registries: &BTreeSet<String>) -> Result<()> {
         self.call(Method::PUT, "/status/registries", json(registries)?).await.map(drop)
+    }
+
+    pub(super) async fn set_pulls(&self, pulls: &[&Pull]) -> Result<()> {
+        self.call(Method::PUT, "/status/pulls", json(&pulls)?).await.map(drop)
     }
 
     /// Returns what the cluster knows of each layer.

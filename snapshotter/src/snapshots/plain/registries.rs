@@ -1,23 +1,45 @@
-//! Tells the mirror from which registries containerd has pulled, so that `nydusctl top` and `shoal-node doctor` can name those that are
+//! Tells the mirror from which registries containerd has pulled, and what recently, so that `nydusctl top` and `shoal-node doctor` can name those that are
 //! not shared.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
+use nydus_control::socket::unshared::Pull;
 use nydus_host::text;
 use nydus_registry::registry::Reference;
 use tokio::sync::watch;
 
 use super::mirror::Mirror;
-use crate::containerd::{Containerd, Image};
+use crate::containerd::{Containerd, Image, time_of};
 use crate::repositories::was_pulled;
 
 /// After a change of containerd's images, so that the container starts first.
 const DELAY: Duration = Duration::from_secs(2);
 /// A mirror that has restarted is told again after this long.
 const REPEAT: Duration = Duration::from_secs(30);
+/// For this long a pull is compared with what the mirror has served.
+const RECENT: Duration = Duration::from_secs(3600);
+
+/// What the mirror is told.
+#[derive(Debug, Default)]
+struct Pulled {
+    registries: BTreeSet<String>,
+    /// The newest of each repository.
+    recent: BTreeMap<String, Pull>,
+}
+
+impl Pulled {
+    async fn send(&self, mirror: &Mirror) -> Result<()> {
+        mirror.set_registries(&self.registries).await?;
+        mirror.set_pulls(&Vec::from_iter(self.recent.values().filter(|pull| is_recent(pull.time)))).await
+    }
+}
+
+fn is_recent(time: SystemTime) -> bool {
+    time + RECENT > SystemTime::now()
+}
 
 /// Never returns. `changes` has containerd after each change of its images.
 pub(crate) async fn keep_reporting(mirror: Mirror, mut changes: watch::Receiver<Option<Containerd>>) {
@@ -34,11 +56,11 @@ pub(crate) async fn keep_reporting(mirror: Mirror, mut changes: watch::Receiver<
         let report = async {
             // Nothing is listed on a node without a mirror.
             mirror.epoch().await?;
-            let registries = match known.take() {
-                Some(registries) => registries,
+            let pulled = match known.take() {
+                Some(pulled) => pulled,
                 None => pulled_from(&containerd).await?,
             };
-            mirror.set_registries(known.insert(registries)).await
+            known.insert(pulled).send(&mirror).await
         };
         if let Err(error) = report.await {
             tracing::debug!(error = text::report(&*error), "cannot tell the mirror containerd's registries yet");
@@ -48,23 +70,34 @@ pub(crate) async fn keep_reporting(mirror: Mirror, mut changes: watch::Receiver<
 
 /// Does that once, for a node without a snapshotter. A mirror that is down is no error.
 pub async fn report(containerd: &Path, data_dir: &Path) -> Result<()> {
-    let registries = pulled_from(&Containerd::at(containerd)).await?;
-    match Mirror::at(data_dir).set_registries(&registries).await {
+    let pulled = pulled_from(&Containerd::at(containerd)).await?;
+    match pulled.send(&Mirror::at(data_dir)).await {
         Err(error) if Mirror::is_absent(&error) => Ok(()),
         outcome => outcome,
     }
 }
 
-async fn pulled_from(containerd: &Containerd) -> Result<BTreeSet<String>> {
-    let mut registries = BTreeSet::new();
+async fn pulled_from(containerd: &Containerd) -> Result<Pulled> {
+    let mut pulled = Pulled::default();
     for Image { name, target } in containerd.images().await? {
-        if let Ok(reference) = name.parse::<Reference>()
-            && !name.starts_with("sha256:")
-            && !registries.contains(reference.registry())
-            && was_pulled(&name, &reference, &containerd.labels(&target.namespace, &target.digest).await?)
-        {
-            registries.insert(reference.registry().to_owned());
+        let Some(reference) = name.parse::<Reference>().ok().filter(|_| !name.starts_with("sha256:")) else { continue };
+        let registry = reference.registry().to_owned();
+        if pulled.registries.contains(&registry) && !target.updated().is_some_and(is_recent) {
+            continue;
+        }
+        let Some(manifest) = containerd.blob(&target.namespace, &target.digest).await? else { continue };
+        if !was_pulled(&name, &reference, &manifest.labels) {
+            continue;
+        }
+        pulled.registries.insert(registry.clone());
+
+        // The record also changes without a download.
+        let Some(time) = time_of(&manifest.created_at).filter(|time| is_recent(*time)) else { continue };
+        let repository = reference.repository().to_owned();
+        let place = format!("{registry}/{repository}");
+        if pulled.recent.get(&place).is_none_or(|other| other.time < time) {
+            pulled.recent.insert(place, Pull { registry, repository, digest: target.digest, time });
         }
     }
-    Ok(registries)
+    Ok(pulled)
 }

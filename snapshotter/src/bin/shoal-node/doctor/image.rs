@@ -205,10 +205,19 @@ async fn format(
         }
         NotLazy::Off if is_estargz => ("eStargz is turned off", &*estargz),
         NotLazy::Off if manifest.layers.iter().any(has_toc) => ("its lowest layer is not eStargz", &*convert),
-        NotLazy::Off => (&*text, &*or_index),
+        // An ordinary image is as it should be.
+        NotLazy::Off | NotLazy::Unsigned | NotLazy::NotGzip(_) => {
+            let advice = match reason {
+                NotLazy::Off => &or_index,
+                NotLazy::Unsigned => &sign_again,
+                _ => &or_sign,
+            };
+            found.notes.insert(0, format!("{image} {verdict}: {text}"));
+            found.note(format!("to make it lazy, {advice}"));
+            return None;
+        }
         NotLazy::ForeignHandler(_) => (&*text, &*convert),
-        NotLazy::NotGzip(_) => (&*text, &*or_sign),
-        NotLazy::Unsigned | NotLazy::OtherKey(_) | NotLazy::BadSignature(_) => (&*text, &*sign_again),
+        NotLazy::OtherKey(_) | NotLazy::BadSignature(_) => (&*text, &*sign_again),
         _ => (&*text, "correct that; an image that the node has is lazy only after you remove it and pull it again"),
     };
     found.problem(format!("{image} {verdict}: {why}"), fix);

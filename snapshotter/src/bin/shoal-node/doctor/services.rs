@@ -126,9 +126,9 @@ pub(super) async fn mirror(found: &mut Findings, template: Option<&Template>, co
 /// The keys of the mirror's configuration that the checks need.
 #[derive(Debug, Deserialize)]
 #[serde(default)]
-pub(super) struct MirrorConfig {
+pub(crate) struct MirrorConfig {
     metrics_listen: SocketAddr,
-    pub(super) data_dir: PathBuf,
+    pub(crate) data_dir: PathBuf,
     swarm: Option<toml::Table>,
 }
 
@@ -139,7 +139,7 @@ impl Default for MirrorConfig {
 }
 
 impl MirrorConfig {
-    pub(super) fn load(path: &Path) -> Result<Option<Self>> {
+    pub(crate) fn load(path: &Path) -> Result<Option<Self>> {
         let parsed = journal::read(path)?.map(|file| text::from_toml(&file)).transpose();
         parsed.with_context(|| format!("{} is invalid", path.display()))
     }

@@ -1,10 +1,13 @@
 //! Tells the mirror containerd's hosts and the registries of its images, on a node that has no snapshotter to do it.
 
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use nydus_host::sync::lock;
 use nydus_registry::hosts::Hosts;
-use nydus_snapshotter::hosts::{Cri, Handover, Survey};
+use nydus_snapshotter::hosts::{Cri, Handover, Survey, witness};
 use nydus_snapshotter::snapshots::plain::registries;
 
 use super::settings::Settings;
@@ -16,11 +19,17 @@ const INSPECTION_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct Courier {
     cri: Cri,
-    hosts: Hosts,
+    hosts: Arc<Mutex<Arc<Hosts>>>,
     inspected: Option<Instant>,
 }
 
 impl Courier {
+    /// Tries registries for the mirror from now on.
+    pub(super) fn start_witness(&self, data_dir: PathBuf) {
+        let hosts = self.hosts.clone();
+        tokio::spawn(witness::serve(data_dir, move || lock(&hosts).clone()));
+    }
+
     /// Also fails for a file that was passed over.
     pub(super) async fn deliver(&mut self, settings: &Settings) -> Result<()> {
         if settings.snapshotter.is_some() {
@@ -33,7 +42,8 @@ impl Courier {
             let containerd = settings.containerd.clone();
             let inspect = move || {
                 let Some((found, dump)) = containerd.inspect() else { return Ok(None) };
-                Ok(Some((Cri::of_dump(&dump.0.text())?, host::from_pod(&found.socket)?)))
+                let cri = Cri::of_dump(&dump.0.text())?.with_proxy_of(found.service.pid)?;
+                Ok(Some((cri, host::from_pod(&found.socket)?)))
             };
             if let Some((cri, path)) = host::enter(inspect).await? {
                 self.cri = cri;
@@ -41,14 +51,15 @@ impl Courier {
             }
         }
         let cri = self.cri.clone();
-        let earlier = self.hosts.clone();
-        self.hosts = host::enter(move || Ok(Survey::take("", &cri, &earlier))).await?.hosts;
-        let handover = Handover::of(&self.hosts, settings.lends_hosts);
+        let earlier = lock(&self.hosts).clone();
+        let hosts = Arc::new(host::enter(move || Ok(Survey::take("", &cri, &earlier))).await?.hosts);
+        *lock(&self.hosts) = hosts.clone();
+        let handover = Handover::of(&hosts, settings.lends_hosts);
         handover.send(&data_dir).await.context("handing containerd's hosts to the mirror")?;
         if let Some(socket) = socket {
             registries::report(&socket, &data_dir).await.context("telling the mirror containerd's registries")?;
         }
-        anyhow::ensure!(self.hosts.problems.is_empty(), self.hosts.problems.join("; "));
+        anyhow::ensure!(hosts.problems.is_empty(), hosts.problems.join("; "));
         Ok(())
     }
 }

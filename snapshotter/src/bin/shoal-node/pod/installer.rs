@@ -40,8 +40,11 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
     let (wanted, name) = (settings.clone(), node.to_owned());
     host::enter(move || set_up(&wanted, &name)).await?;
     say!("the node is set up");
+    let mut courier = Courier::default();
     if settings.snapshotter.is_none() {
-        tokio::spawn(mirror::lend_providers(mirror::data_dir(&settings).await?));
+        let data_dir = mirror::data_dir(&settings).await?;
+        courier.start_witness(data_dir.clone());
+        tokio::spawn(mirror::lend_providers(data_dir));
     }
 
     let started = Instant::now();
@@ -50,7 +53,6 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
     let mut compared = started;
     let mut unshared = share_pulls(&settings).await;
     let mut drift = find_drift(&settings).await;
-    let mut courier = Courier::default();
     let mut stage = if settings.containerd.configure { Stage::Selected } else { Stage::Absent };
     loop {
         if let Some(snapshotter) = settings.snapshotter.clone().filter(|_| stage < Stage::Selected) {

@@ -23,7 +23,6 @@ use crate::providers::ProviderPaths;
 
 /// The user and group of the mirror's pod.
 const USER: u32 = 65532;
-const METRICS: &str = "127.0.0.1:4002";
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 const DIRECTORIES: Directories = Directories("mirror-directories");
 const MOUNTED_KEY: &str = "/etc/shoal-key/cluster.key";
@@ -131,8 +130,8 @@ fn complete(config: &mut Value, address: IpAddr, zone: Option<String>) -> Result
     }
     if address.is_ipv6() {
         swarm.entry("listen").or_insert("[::]:4011".into());
-        for (key, port) in [("metrics_listen", 4002), ("pod_listen", 4004)] {
-            if config[key] == format!("0.0.0.0:{port}") {
+        for key in ["metrics_listen", "pod_listen"] {
+            if let Some(port) = config[key].as_str().and_then(|address| address.strip_prefix("0.0.0.0:")) {
                 config[key] = format!("[::]:{port}").into();
             }
         }
@@ -142,12 +141,13 @@ fn complete(config: &mut Value, address: IpAddr, zone: Option<String>) -> Result
 
 /// Returns the number of ready members that this node's mirror knows.
 pub(super) async fn members() -> Result<i32> {
+    let metrics = format!("127.0.0.1:{}", Settings::load()?.first_port + 1);
     let ask = async {
-        let response = Client::tcp(METRICS).with_timeout(METRICS_TIMEOUT).get("/metrics").await?;
+        let response = Client::tcp(&metrics).with_timeout(METRICS_TIMEOUT).get("/metrics").await?;
         let count = response.lines().find_map(|line| line.strip_prefix("nydus_p2p_swarm_members "));
         anyhow::Ok(count.context("it reports no members")?.parse()?)
     };
-    ask.await.with_context(|| format!("asking the mirror at {METRICS}"))
+    ask.await.with_context(|| format!("asking the mirror at {metrics}"))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -34,7 +35,10 @@ pub(super) struct Settings {
     /// It pulls from all others through the mirror too.
     #[serde(default)]
     pub(super) mirrors_all_pulls: bool,
-    /// The mirror gets the client certificates and headers of `hosts.toml`.
+    /// The mirror's `listen` on loopback. Its metrics have the next port.
+    #[serde(default = "first_port")]
+    pub(super) first_port: u16,
+    /// The mirror gets containerd's accounts, client certificates and headers.
     #[serde(default)]
     pub(super) lends_hosts: bool,
     /// The key of the taint to lift.
@@ -75,8 +79,12 @@ impl Settings {
             .iter()
             .map(|(name, url)| (name.clone(), Some(url.clone()).filter(|url| !url.is_empty())))
             .collect();
-        Selection { all: self.mirrors_all_pulls, named, ..Selection::default() }
+        Selection { all: self.mirrors_all_pulls, named, mirror: (Ipv4Addr::LOCALHOST, self.first_port).into() }
     }
+}
+
+fn first_port() -> u16 {
+    Selection::default().mirror.port()
 }
 
 impl Containerd {

@@ -47,6 +47,9 @@ pub(super) fn changes(directories: &[PathBuf], selection: &Selection, journal: &
         let path = real(&own.cloned().unwrap_or_else(|| directories[0].join(name)).join(FILE));
         let mut defaults = source.as_deref().map(certificates).transpose()?.unwrap_or_default();
         let text = source.as_deref().map(|source| operators.text(source)).transpose()?.flatten();
+        if text.as_deref().is_some_and(hosts_file::rewrites) {
+            continue;
+        }
         defaults.extend(server.clone().filter(|_| text.is_none()).map(|url| ("server".to_owned(), url.into())));
         let edit = || {
             let text = match text.zip(source.as_ref()) {

@@ -5,11 +5,21 @@ use std::path::Path;
 
 use anyhow::Result;
 use nydus_host::text;
+use nydus_registry::hosts::OUTAGE_ROUTE;
 use toml::{Table, Value};
 use toml_edit::{DocumentMut, Item, TableLike};
 
 pub(super) const BEGIN: &str = "# Begin of Shoal's mirror. shoal-node rewrites these lines.";
 const END: &str = "# End of Shoal's mirror.";
+/// Also limits the connection to a registry to which the mirror redirects. containerd 2.0 and older ignore it, and wait 30 s.
+const DIAL_TIMEOUT: &str = "dial_timeout = \"5s\"\n";
+
+/// Whether k3s asks a host of this file for repositories under other names, which the mirror cannot.
+pub(super) fn rewrites(text: &str) -> bool {
+    let Ok(file) = text::from_toml::<Table>(text) else { return false };
+    let hosts = file.get("host").and_then(Value::as_table).into_iter().flat_map(Table::values);
+    hosts.filter_map(Value::as_table).chain([&file]).any(|section| section.contains_key("rewrite"))
+}
 
 /// Returns `text` with the mirror as its first host. `defaults` are keys for the registry itself, for a file without hosts.
 pub(super) fn with_mirror(text: &str, mirror: SocketAddr, mut defaults: Table) -> Result<String> {
@@ -24,8 +34,8 @@ pub(super) fn with_mirror(text: &str, mirror: SocketAddr, mut defaults: Table) -
     // An operator's own mirror may be the only one that reaches the registry, or has the tag.
     let server = file.get("server").and_then(Value::as_str).map(|server| server.trim_end_matches('/'));
     let has_mirrors = hosts.into_iter().flat_map(Table::keys).any(|host| Some(host.trim_end_matches('/')) != server);
-    block +=
-        &format!("[host.\"{url}\"]\ncapabilities = [\"pull\"{}]\n", if has_mirrors { "" } else { ", \"resolve\"" });
+    let capabilities = if has_mirrors { r#"["pull"]"# } else { r#"["pull", "resolve"]"# };
+    block += &format!("[host.\"{url}\"]\ncapabilities = {capabilities}\n{DIAL_TIMEOUT}");
 
     // The mirror relays challenges, and containerd asks the token service with the CAs of the mirror's section.
     let sections = hosts.into_iter().flat_map(Table::values).filter_map(Value::as_table).chain([&file, &defaults]);
@@ -33,6 +43,10 @@ pub(super) fn with_mirror(text: &str, mirror: SocketAddr, mut defaults: Table) -
     let authorities: Vec<_> = authorities.flat_map(|ca| ca.as_array().cloned().unwrap_or(vec![ca.clone()])).collect();
     if !authorities.is_empty() {
         block += &format!("ca = {}\n", Value::Array(authorities));
+    } else if !has_mirrors {
+        // The first entry redirects containerd to a registry that the mirror cannot reach. If that fails too, this one has the record.
+        // It serves nothing else, but containerd resolves only at hosts that may also pull.
+        block += &format!("[host.\"{url}{OUTAGE_ROUTE}\"]\ncapabilities = {capabilities}\noverride_path = true\n");
     }
 
     let (keys, tables) = text.split_at(first_table(text));
@@ -109,6 +123,8 @@ mod tests {
             assert!(edited.find("4001").unwrap() < edited.find("m.example").unwrap_or(usize::MAX), "{edited}");
             let (mut new, mut old) = (edited.parse::<Table>().unwrap(), text.parse::<Table>().unwrap());
             let mirror = new["host"].as_table_mut().unwrap().remove("http://127.0.0.1:4001").unwrap();
+            let outage = new["host"].as_table_mut().unwrap().remove("http://127.0.0.1:4001/v2/_outage");
+            assert_eq!(outage.is_none(), text.contains("m.example"));
             assert_eq!(mirror.get("ca").is_some(), text.contains("m.crt"));
             old.entry("host").or_insert(Table::new().into());
             assert_eq!(new, old);

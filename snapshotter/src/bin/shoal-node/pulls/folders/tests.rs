@@ -129,3 +129,14 @@ fn files_of_a_chart_without_journal_are_removed() {
     node.select(&[]);
     assert_eq!(node.tree(), BTreeMap::new());
 }
+
+#[test]
+fn file_with_rewrite_is_left_alone() {
+    let text = "[host.'https://harbor.example'.rewrite]\n'(.*)' = 'proxy/$1'\n";
+    let fixture = Fixture::with(&[("first/docker.io/hosts.toml", text), ("first/_default/hosts.toml", text)]);
+    let before = fixture.tree();
+    for names in [&["docker.io", "quay.io"][..], &["*"]] {
+        fixture.select(names);
+        assert_eq!(fixture.tree(), before);
+    }
+}

@@ -1,6 +1,4 @@
-//! Notifies systemd of readiness.
-//!
-//! systemd passes the address of a datagram socket in `NOTIFY_SOCKET`, and starts containerd only after the notification.
+//! Tells systemd that a service is ready, or still alive. systemd passes the address of a datagram socket in `NOTIFY_SOCKET`.
 
 use std::ffi::OsStr;
 use std::io;

@@ -1,0 +1,30 @@
+//! The control socket's routes for the program that tries registries; see [`nydus_control::socket::witness`].
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::response::IntoResponse as _;
+use axum::routing::post;
+use axum::{Json, Router};
+use bytes::Bytes;
+use http::StatusCode;
+
+use super::collections::{Reply, parse};
+use crate::proxy::Proxy;
+
+pub(super) fn routes(proxy: Arc<Proxy>) -> Router {
+    Router::new()
+        .route("/witness/question", post(next_question))
+        .route("/witness/answer", post(answer))
+        .with_state(proxy)
+}
+
+async fn next_question(State(proxy): State<Arc<Proxy>>) -> Reply {
+    Ok(Json(proxy.reachability.witness.next().await).into_response())
+}
+
+async fn answer(State(proxy): State<Arc<Proxy>>, body: Bytes) -> Reply {
+    let (id, is_reached) = parse(&body)?;
+    proxy.reachability.witness.answer(id, is_reached);
+    Ok(StatusCode::NO_CONTENT.into_response())
+}

@@ -1,0 +1,157 @@
+//! Answers containerd so that a pull ends as it would without the mirror.
+//!
+//! containerd goes on to its next host after any failure, but reports only one of them. Version 1 reports the first that is no 404.
+//! Version 2 reports the first status other than 404, or else a 404, or else the first failed request. For a download, both report
+//! the first failure of any kind. So a 502 of the mirror would hide whatever the registry says afterwards.
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::{IntoResponse as _, Response};
+use http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, LOCATION, RANGE, USER_AGENT};
+use http::request::Parts;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
+use nydus_registry::hosts::OUTAGE_ROUTE;
+use nydus_registry::http::HttpError;
+
+use super::failure::Failure;
+use super::outage::is_bearer;
+use super::request::Refused;
+use crate::origin::error::UpstreamError;
+use crate::serve::range;
+use crate::upstream::way::Way;
+
+/// Marks a request that has come on [`OUTAGE_ROUTE`].
+const CAME_BACK: HeaderName = HeaderName::from_static("x-shoal-came-back");
+
+/// A caller that uses containerd's resolver, as nerdctl and Docker do too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Containerd {
+    is_version_1: bool,
+    /// Its own attempt at the registry has just failed.
+    pub(super) came_back: bool,
+}
+
+impl Containerd {
+    pub(super) fn of(uri: &Uri, headers: &HeaderMap) -> Option<Self> {
+        namespace(uri)?;
+        let agent = headers.get(USER_AGENT)?.to_str().ok()?;
+        let (_, version) = agent.split_once("containerd/").or(agent.split_once("containerd-client/"))?;
+        let is_version_1 = version.trim_start_matches('v').starts_with("1.");
+        Some(Self { is_version_1, came_back: headers.contains_key(CAME_BACK) })
+    }
+
+    /// Returns what takes the place of a failure's usual answer, if anything does.
+    pub(super) fn step_aside(self, request: &Parts, failure: &Failure, way: &Way) -> Option<Response> {
+        let resolves = request.method == Method::HEAD && request.uri.path().contains("/manifests/");
+        let error = match failure {
+            Failure::Upstream(error) | Failure::Unchecked(error) => Some(&**error),
+            Failure::Request(Refused::Registry(_)) | Failure::Size | Failure::Overloaded => None,
+            Failure::Request(_) | Failure::Range { .. } | Failure::Precondition => return None,
+        };
+        match error {
+            Some(UpstreamError::Refused { status, challenges, .. }) => {
+                let has_tried = request.headers.contains_key(AUTHORIZATION);
+                let gives_tokens = challenges.iter().any(|challenge| is_bearer(Some(challenge)));
+                let is_denial = matches!(*status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
+                let account_may_help = way.has_unlent_account && is_denial && (has_tried || !gives_tokens);
+                if !(resolves && account_may_help) {
+                    let mut answer =
+                        failure.answer(request.method == Method::HEAD, super::resource(request.uri.path()));
+                    *answer.status_mut() = *status;
+                    return Some(answer);
+                }
+            }
+            // The next host gets the same status, and containerd retries there.
+            Some(UpstreamError::Busy { .. } | UpstreamError::Broken { .. } | UpstreamError::Silent { .. }) => {}
+            // The further ranges of a parallel download would come back here.
+            _ if self.came_back || request.headers.contains_key(RANGE) => {}
+            _ => {
+                if let Some(redirect) = detour(&request.uri, way) {
+                    return Some(redirect);
+                }
+            }
+        }
+        if resolves && self.is_version_1 {
+            return Some(StatusCode::NOT_FOUND.into_response());
+        }
+        Some(failed_request(&error.map_or_else(|| failure.to_string(), describe)))
+    }
+}
+
+/// Returns the registry that containerd names in `?ns=`.
+pub(super) fn namespace(uri: &Uri) -> Option<String> {
+    let mut pairs = url::form_urlencoded::parse(uri.query()?.as_bytes());
+    pairs.find(|(key, _)| key == "ns").map(|(_, name)| name.into_owned())
+}
+
+/// Gives a request of [`OUTAGE_ROUTE`] its ordinary path. Returns whether it was one.
+pub(super) fn take_outage_route(request: &mut Request) -> bool {
+    request.headers_mut().remove(CAME_BACK);
+    let target = request.uri().path_and_query().map_or("", |target| target.as_str());
+    let ordinary = target.strip_prefix(OUTAGE_ROUTE).and_then(|rest| format!("/v2{rest}").parse().ok());
+    let Some(uri) = ordinary else { return false };
+    *request.uri_mut() = uri;
+    request.headers_mut().insert(CAME_BACK, HeaderValue::from_static("1"));
+    true
+}
+
+/// Answers a request of [`OUTAGE_ROUTE`] outside of an outage, so that no client reports the answer.
+pub(super) fn pass(request: &Request) -> Response {
+    match Containerd::of(request.uri(), request.headers()) {
+        Some(Containerd { is_version_1: false, .. }) => failed_request("this host answers only in an outage"),
+        _ => StatusCode::NOT_FOUND.into_response(),
+    }
+}
+
+/// Has containerd ask the registry itself, so that the first failure is in its own words.
+fn detour(uri: &Uri, way: &Way) -> Option<Response> {
+    let detour = way.detour.as_ref()?;
+    let path = uri.path().strip_prefix("/v2")?;
+    let query = uri.query().filter(|_| detour.is_foreign).map(|query| format!("?{query}")).unwrap_or_default();
+    let location = HeaderValue::try_from(format!("{}{path}{query}", detour.root)).ok()?;
+    Some((StatusCode::TEMPORARY_REDIRECT, [(LOCATION, location)]).into_response())
+}
+
+/// Returns an answer that counts as a failed request, which ranks lowest, and whose message quotes `cause`.
+fn failed_request(cause: &str) -> Response {
+    // Go refuses a location that begins with a colon.
+    let printable = cause.chars().filter(|letter| *letter == ' ' || letter.is_ascii_graphic());
+    let location: String = ": ".chars().chain(printable).collect();
+    (StatusCode::TEMPORARY_REDIRECT, [(LOCATION, location)], Body::empty()).into_response()
+}
+
+/// Adds Go's words for a cause, which are those that operators search for.
+fn describe(error: &UpstreamError) -> String {
+    let UpstreamError::Unreachable { source, .. } = error else { return error.to_string() };
+    let reason = source.to_string().to_lowercase();
+    let has = |word| reason.contains(word);
+    let words = match source {
+        HttpError::Untrusted { .. } if has("notvalidforname") => "x509: certificate is not valid for this name",
+        HttpError::Untrusted { .. } if has("expired") || has("notvalidyet") => {
+            "x509: certificate has expired or is not yet valid"
+        }
+        HttpError::Untrusted { .. } => "x509: certificate signed by unknown authority",
+        HttpError::Connect { slow: true, .. } => "i/o timeout",
+        _ if source.is_without_tls() => "server gave HTTP response to HTTPS client",
+        _ if has("connection refused") => "connection refused",
+        _ if has("lookup address") => "no such host",
+        HttpError::Broken { .. } => "EOF",
+        _ => return error.to_string(),
+    };
+    format!("{words} ({source})")
+}
+
+/// Keeps a download on one request. containerd resumes that at another host, but sends all parts of a parallel download to the first.
+pub(super) fn keep_on_one_request(request: &HeaderMap, answer: &mut Response) {
+    let asked = request.get(RANGE).and_then(|range| range.to_str().ok());
+    if answer.status() != StatusCode::PARTIAL_CONTENT || !range::is_open_ended(asked) {
+        return;
+    }
+    if range::is_all(asked) {
+        *answer.status_mut() = StatusCode::OK;
+        answer.headers_mut().remove(CONTENT_RANGE);
+    } else {
+        // It divides only a body whose length it is told.
+        answer.headers_mut().remove(CONTENT_LENGTH);
+    }
+}

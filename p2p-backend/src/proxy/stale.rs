@@ -1,0 +1,38 @@
+//! Decides whether a failure to resolve a tag may be answered with the tag's last known digest.
+
+use std::time::Duration;
+
+use nydus_registry::http::HttpError;
+
+use super::containerd::Containerd;
+use crate::origin::error::UpstreamError;
+use crate::upstream::way::Way;
+
+/// Before each further attempt. containerd makes up to six in all, without a pause.
+pub(super) const PAUSES: [Duration; 5] = [millis(50), millis(100), millis(200), millis(400), millis(800)];
+/// No attempt but the second begins later than this. containerd waits 30 s for an answer.
+pub(super) const REPEAT_FOR: Duration = Duration::from_secs(3);
+
+const fn millis(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+/// Whether the caller would meet this error as an outage too.
+pub(super) fn is_shared_outage(error: &UpstreamError, containerd: Option<Containerd>, way: &Way) -> bool {
+    match (error, containerd) {
+        (UpstreamError::Refused { .. }, _) => false,
+        // The registry is there, and it is the mirror's settings that do not fit.
+        (UpstreamError::Unreachable { source: HttpError::Untrusted { .. } | HttpError::Client(_), .. }, _) => false,
+        (_, None) => true,
+        (_, Some(_)) if way.differs => false,
+        (UpstreamError::Unreachable { source, .. }, Some(_)) => !source.is_without_tls(),
+        (UpstreamError::Busy { .. } | UpstreamError::Broken { .. } | UpstreamError::Silent { .. }, Some(_)) => true,
+        (_, Some(_)) => false,
+    }
+}
+
+/// Whether containerd is to try the registry itself first. Only that shows whether the missing route is the mirror's alone.
+pub(super) fn awaits_detour(error: &UpstreamError, containerd: Option<Containerd>, way: &Way) -> bool {
+    let is_first_visit = containerd.is_some_and(|containerd| !containerd.came_back);
+    is_first_visit && way.comes_back && matches!(error, UpstreamError::Unreachable { .. })
+}

@@ -1,0 +1,31 @@
+//! Tells the mirror containerd's hosts and proxy once, on a host where no snapshotter does that.
+
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use nydus_registry::hosts::Hosts;
+use nydus_snapshotter::config::ADDRESS;
+use nydus_snapshotter::hosts::{Cri, Handover, Survey};
+
+use crate::Node;
+use crate::containerd::Containerd;
+use crate::doctor::MirrorConfig;
+
+pub(super) async fn send(node: &Node, containerd: &Containerd) -> Result<()> {
+    let settings = node.config.exists().then(|| node.settings()).transpose()?;
+    let snapshotter = settings.as_ref().map_or(Path::new(ADDRESS), |settings| &settings.config.address);
+    if UnixStream::connect(snapshotter).is_ok() {
+        return Ok(());
+    }
+    let mirror = MirrorConfig::load(&node.config.with_file_name("nydus-p2p.toml"))?.unwrap_or_default();
+    let cri = Cri::of_dump(&containerd.dump()?.0.text())?.with_proxy_of(containerd.service.pid)?;
+    let hosts = Survey::take("", &cri, &Hosts::default()).hosts;
+    let lends = settings.is_some_and(|settings| settings.lends_hosts());
+    if !mirror.data_dir.join(nydus_control::socket::SOCKET).exists() {
+        say!(
+            "the mirror is not running: start it, and run this command again, so that it learns containerd's hosts and proxy"
+        );
+    }
+    Handover::of(&hosts, lends).send(&mirror.data_dir).await.context("handing containerd's hosts to the mirror")
+}

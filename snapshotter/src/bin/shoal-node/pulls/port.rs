@@ -1,0 +1,43 @@
+//! Finds out what listens at the mirror's address, before containerd is sent there.
+
+use std::io::{self, Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use nydus_control::socket::unshared::has_chart;
+
+/// The request needs neither the disk nor a registry, so even a busy mirror answers long before.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// The mirror of every release begins its refusal of an unknown path with this.
+const SIGNATURE: &str = "\r\n\r\nnydus-p2p: ";
+const MAX_ANSWER: u64 = 16 << 10;
+
+/// Fails if another program has the address. A free one passes, because containerd goes on at once after a refused connection.
+pub(super) fn ensure_not_taken(address: SocketAddr) -> Result<()> {
+    let Ok(stream) = TcpStream::connect_timeout(&address, TIMEOUT) else { return Ok(()) };
+    let mut answer = Vec::new();
+    let outcome = ask(stream, address, &mut answer);
+    if String::from_utf8_lossy(&answer).contains(SIGNATURE) {
+        return Ok(());
+    }
+    // A mirror that has just ended drops the connections that it had not accepted.
+    if outcome.is_err() && TcpStream::connect_timeout(&address, TIMEOUT).is_err() {
+        return Ok(());
+    }
+    let fix = if has_chart() {
+        "set the chart's value `mirror.firstPort` to the first of four free ports"
+    } else {
+        "set `listen` in nydus-p2p.toml to a free port, and pass that to `shoal-node mirror --address`"
+    };
+    let port = address.port();
+    bail!(
+        "what listens at {address} does not answer as the mirror, so containerd is not sent there: `ss -ltnp sport = {port}` names it; {fix}"
+    )
+}
+
+fn ask(mut stream: TcpStream, address: SocketAddr, answer: &mut Vec<u8>) -> io::Result<()> {
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.write_all(format!("GET /shoal-node HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").as_bytes())?;
+    stream.take(MAX_ANSWER).read_to_end(answer).map(drop)
+}

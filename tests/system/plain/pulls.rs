@@ -1,0 +1,236 @@
+//! A pull through the mirror ends as it does without it. Two containerds live the same seeded history, each with a registry of its own.
+
+mod registry;
+mod side;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use nydus_test_support::authority::Authority;
+use nydus_tests::needs::{CONTAINERD, Need, met};
+use nydus_tests::node::containerd::custom_binaries;
+use nydus_tests::scratch::Scratch;
+
+use self::registry::{Fault, PASSWORD, REPOSITORIES, Repository};
+use self::side::{Kind, Side};
+
+const STATUSES: [u16; 12] = [400, 401, 403, 404, 405, 408, 412, 429, 500, 502, 503, 504];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Tag {
+    Stays,
+    Moves,
+    Goes,
+}
+
+/// What happens before and during one pull.
+#[derive(Debug, Clone, Copy)]
+struct Step {
+    repository: Repository,
+    tag: Tag,
+    secret: Option<&'static str>,
+    fault: Fault,
+    mirror: Mirror,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Mirror {
+    Runs,
+    Replaced,
+    Stopped,
+}
+
+impl Step {
+    fn new(repository: Repository, tag: Tag, fault: Fault) -> Self {
+        let secret = repository.is_private.then_some(PASSWORD);
+        Self { repository, tag, secret, fault, mirror: Mirror::Runs }
+    }
+
+    fn random(rng: &mut fastrand::Rng, kind: Kind) -> Self {
+        let repository = REPOSITORIES[rng.usize(..REPOSITORIES.len())];
+        let status = STATUSES[rng.usize(..STATUSES.len())];
+        let fault = match rng.u8(..14) {
+            0..3 => Fault::Once(Some(status)),
+            3 => Fault::Once(None),
+            4..6 => Fault::Lasting(Some(status)),
+            6 => Fault::Lasting(None),
+            7 => Fault::Blobs(status),
+            8 => Fault::Refused,
+            9 => Fault::BadCertificate,
+            10 => Fault::DropsMirror,
+            _ => Fault::None,
+        };
+        let tag = [Tag::Stays, Tag::Moves, Tag::Moves, Tag::Moves, Tag::Goes][rng.usize(..5)];
+        let mut step = Self::new(repository, tag, fault);
+        if repository.is_private {
+            step.secret = [Some(PASSWORD), Some(PASSWORD), Some("wrong"), None][rng.usize(..4)];
+        }
+        // A lent account serves a caller before it has shown its own.
+        step.secret = step.secret.filter(|secret| kind != Kind::LentAccount || *secret == PASSWORD);
+        step.mirror = match rng.u8(..8) {
+            0 => Mirror::Replaced,
+            1 => Mirror::Stopped,
+            _ => Mirror::Runs,
+        };
+        step
+    }
+}
+
+/// The cause that an operator reads in containerd's message.
+fn cause(message: &str) -> String {
+    let words = [
+        ("x509", "certificate"),
+        ("connection refused", "refused"),
+        ("EOF", "dropped"),
+        ("connection reset", "dropped"),
+        ("access denied", "401"),
+        ("no basic auth", "401"),
+        (": not found", "404"),
+    ];
+    let named = words.iter().find(|(word, _)| message.contains(word)).map(|(_, cause)| (*cause).to_owned());
+    let status = || STATUSES.iter().find(|status| message.contains(&format!(" {status} "))).map(u16::to_string);
+    named.or_else(status).unwrap_or_else(|| message.to_owned())
+}
+
+/// The node without Shoal, and the one with it.
+struct Pair {
+    control: Side,
+    shoal: Side,
+    kind: Kind,
+    _scratch: Scratch,
+}
+
+impl Pair {
+    async fn start(kind: Kind, containerd: Option<std::path::PathBuf>) -> Result<Option<Self>> {
+        if !met(CONTAINERD) || !met(&["openssl", "unshare"].map(Need::Program)) {
+            return Ok(None);
+        }
+        let scratch = Scratch::new("pulls")?;
+        let authorities = [Authority::generate(&scratch.dir("good")?)?, Authority::generate(&scratch.dir("bad")?)?];
+        let control = Side::start(&scratch.dir("a")?, kind, containerd.clone(), &authorities).await?;
+        let mut shoal = Side::start(&scratch.dir("b")?, kind, containerd, &authorities).await?;
+        shoal.share().await?;
+        Ok(Some(Self { control, shoal, kind, _scratch: scratch }))
+    }
+
+    /// Returns whether the pull with Shoal has succeeded.
+    async fn play(&mut self, step: Step) -> Result<bool> {
+        let stale_before = self.shoal.prepare_mirror(step.mirror)?;
+        let (expected, found) = tokio::try_join!(self.control.pull(step), self.shoal.pull(step))?;
+        let current = self.shoal.registry.digest(step.repository);
+        let is_outage = matches!(step.fault, Fault::Refused | Fault::Lasting(None | Some(429 | 500..)));
+        let has_login = step.secret.map_or(self.kind.has_account(), |secret| secret == PASSWORD);
+        let may_read = !step.repository.is_private || has_login;
+        let check = || match (&expected.outcome, &found.outcome) {
+            (Ok(_), Ok(digest)) => {
+                ensure!(Some(digest) == current.as_ref(), "it has another digest");
+                ensure!(found.counted <= expected.counted, "it costs more counted pulls");
+                Ok(())
+            }
+            (Ok(_), Err(_)) => bail!("it fails"),
+            (Err(_), Ok(digest)) if is_outage || Some(digest) != current.as_ref() => {
+                ensure!(is_outage, "it has an older digest without an outage");
+                ensure!(self.shoal.stale_tags()? > stale_before, "the record's answer was not counted");
+                Ok(())
+            }
+            (Err(_), Ok(_)) => {
+                ensure!(may_read, "it opens a private image");
+                Ok(())
+            }
+            // containerd reports its first failure, and a stopped mirror cannot take that back.
+            (Err(_), Err(_)) if step.mirror == Mirror::Stopped => Ok(()),
+            (Err(expected), Err(found)) => {
+                // The mirror may get past a failure, and then the next cause shows.
+                let is_next_cause = match &*cause(found) {
+                    "401" => !may_read,
+                    "404" => current.is_none() && matches!(step.fault, Fault::Once(_)),
+                    _ => false,
+                };
+                // Without a redirect, a missing login ranks no higher than the mirror's own failure.
+                let is_mirrors_cause =
+                    self.kind == Kind::OwnCa && step.fault == Fault::DropsMirror && cause(expected) == "401";
+                ensure!(cause(expected) == cause(found) || is_next_cause || is_mirrors_cause, "it names another cause");
+                Ok(())
+            }
+        };
+        check()
+            .with_context(|| format!("{:?}, {step:?}\nwithout Shoal: {expected:?}\nwith it: {found:?}", self.kind))?;
+        Ok(found.outcome.is_ok())
+    }
+}
+
+fn number(name: &str, default: u64) -> Result<u64> {
+    std::env::var(name).map_or(Ok(default), |text| text.parse().with_context(|| format!("{name} is no number")))
+}
+
+async fn live_histories(kinds: &[Kind], steps: u64) -> Result<()> {
+    let seed = number("SHOAL_SEED", 1)?;
+    let mut differences = String::new();
+    let binaries = custom_binaries().into_iter().map(Some).collect::<Vec<_>>();
+    for containerd in if binaries.is_empty() { vec![None] } else { binaries } {
+        for (index, kind) in (0..).zip(kinds) {
+            let Some(mut pair) = Pair::start(*kind, containerd.clone()).await? else { return Ok(()) };
+            let mut rng = fastrand::Rng::with_seed(seed * 100 + index);
+            // Each repository begins with a record.
+            let first = REPOSITORIES.map(|repository| Step::new(repository, Tag::Moves, Fault::None));
+            let others: Vec<_> = (0..number("SHOAL_CASES", steps)?).map(|_| Step::random(&mut rng, *kind)).collect();
+            for (number, step) in first.into_iter().chain(others).enumerate() {
+                if let Err(error) = pair.play(step).await {
+                    differences += &format!("step {number} of seed {seed} with {containerd:?}: {error:#}\n");
+                }
+            }
+        }
+    }
+    ensure!(differences.is_empty(), "{differences}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn short_history_ends_as_without_the_mirror() -> Result<()> {
+    live_histories(&[Kind::Plain], 12).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: two hundred pulls on two containerds"]
+async fn long_histories_end_as_without_the_mirror() -> Result<()> {
+    live_histories(&[Kind::Plain, Kind::OwnCa, Kind::Proxy, Kind::Account, Kind::LentAccount], 36).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn record_answers_only_in_an_outage() -> Result<()> {
+    let Some(mut pair) = Pair::start(Kind::Plain, custom_binaries().pop()).await? else { return Ok(()) };
+    let step = |tag, fault| Step::new(REPOSITORIES[0], tag, fault);
+    for fault in [Fault::None, Fault::Once(Some(503)), Fault::Once(Some(429)), Fault::DropsMirror, Fault::None] {
+        ensure!(pair.play(step(Tag::Moves, fault)).await?, "{fault:?}");
+    }
+    ensure!(!pair.play(step(Tag::Moves, Fault::BadCertificate)).await?);
+    ensure!(!pair.play(step(Tag::Goes, Fault::DropsMirror)).await?);
+    ensure!(pair.shoal.stale_tags()? == 0);
+
+    for fault in [Fault::Lasting(Some(503)), Fault::Refused] {
+        ensure!(pair.play(step(Tag::Moves, fault)).await?, "no pull in the outage {fault:?}");
+    }
+    let top = pair.shoal.top()?;
+    ensure!(top.contains("last known digest in an outage (2 since"), "{top}");
+
+    pair.shoal.turn_records_off()?;
+    ensure!(pair.play(step(Tag::Moves, Fault::None)).await?);
+    ensure!(!pair.play(step(Tag::Moves, Fault::Refused)).await?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mirror_takes_the_proxy_and_the_lent_account() -> Result<()> {
+    for kind in [Kind::Proxy, Kind::LentAccount, Kind::Account] {
+        let Some(mut pair) = Pair::start(kind, custom_binaries().pop()).await? else { return Ok(()) };
+        for repository in REPOSITORIES.into_iter().filter(|repository| repository.is_private) {
+            let mut step = Step::new(repository, Tag::Moves, Fault::None);
+            step.secret = step.secret.filter(|_| !kind.has_account());
+            ensure!(pair.play(step).await?, "{kind:?}");
+        }
+        let direct = pair.shoal.registry.blobs_of_containerd();
+        ensure!((direct == 0) == (kind != Kind::Account), "{kind:?}: containerd has read {direct} blobs itself");
+        let named = pair.shoal.unshared_once_reported(kind == Kind::Account).await?;
+        ensure!(named.contains("registry.configs") == (kind == Kind::Account), "{kind:?}: {named}");
+        ensure!(!pair.shoal.logs().contains(side::PROXY_PASSWORD), "a log has the proxy's password");
+    }
+    Ok(())
+}
