@@ -45,6 +45,7 @@ use nydus_scheduler::{AuthKeys, Object};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::counters::{Metrics, ResponseLabels};
+use crate::origin::error::UpstreamError;
 use crate::origin::{Credential, Origin};
 use crate::scope::Scopes;
 use crate::serve::conditional::Precondition;
@@ -147,7 +148,7 @@ impl Proxy {
         } else {
             let (request, body) = request.into_parts();
             let (kind, outcome, challenger) = self.respond(&request, body).await;
-            (kind, self.adapt_to_containerd(&request, outcome), challenger)
+            (kind, self.adapt_to_containerd(&request, outcome).await, challenger)
         };
         let mut answer = outcome.unwrap_or_else(|failure| {
             tracing::debug!(%method, path, status = %failure.status(), %failure, "refused");
@@ -181,7 +182,11 @@ impl Proxy {
     }
 
     /// Makes containerd's pull end as it would without the mirror. The outcome for other callers stays as it is.
-    fn adapt_to_containerd(&self, request: &Parts, outcome: Result<Response, Failure>) -> Result<Response, Failure> {
+    async fn adapt_to_containerd(
+        &self,
+        request: &Parts,
+        outcome: Result<Response, Failure>,
+    ) -> Result<Response, Failure> {
         let caller = Containerd::of(&request.uri, &request.headers);
         let Some((caller, registry)) = caller.zip(containerd::namespace(&request.uri)) else { return outcome };
         match outcome {
@@ -191,7 +196,13 @@ impl Proxy {
             }
             Err(failure) => {
                 let way = self.upstreams.links().way(&canonical(&registry));
-                let answer = caller.step_aside(request, &failure, &way);
+                let has_record = match self.parser.read(&request.method, &request.uri, &request.headers) {
+                    Ok(parsed) if failure.upstream_error().is_some_and(UpstreamError::is_timeout) => {
+                        Box::pin(self.manifests.has_record(&parsed)).await
+                    }
+                    _ => false,
+                };
+                let answer = caller.step_aside(request, &failure, &way, has_record);
                 tracing::debug!(path = request.uri.path(), %failure, "containerd is left to its next host");
                 answer.ok_or(failure)
             }

@@ -86,6 +86,8 @@ pub(crate) struct Call<'a> {
     pub(crate) credential: Option<&'a origin::Credential>,
     /// Whether the caller wants the whole blob, which has a longer first-byte timeout.
     pub(crate) whole: bool,
+    /// Replaces the registry's first-byte timeout.
+    pub(crate) patience: Option<Duration>,
     /// Whether to accept the whole blob from a registry that ignores the range.
     pub(crate) takes_all: bool,
     /// The blob's size, if known.

@@ -30,9 +30,10 @@ pub use cri::Cri;
 pub use local_pulls::local_pull_causes;
 pub(crate) use runtime::Runtime;
 pub use survey::{Survey, registry_of};
+use witness::View;
 
 use crate::blocking;
-use crate::containerd::sockets::is_containerd;
+use crate::containerd::sockets::{self, is_containerd};
 use crate::layout;
 
 /// How often the files and the mirror are checked. Each pull checks the files too.
@@ -83,6 +84,8 @@ pub(crate) struct Watcher {
     /// A copy from the state, for callers that must not wait for files.
     runtime: Mutex<Runtime>,
     handover: Mutex<Option<Handover>>,
+    /// That of the inspected containerd.
+    socket: Mutex<Option<PathBuf>>,
     is_mirror_failing: AtomicBool,
 }
 
@@ -121,10 +124,14 @@ impl Watcher {
             state,
             runtime,
             handover: Mutex::default(),
+            socket: Mutex::default(),
             is_mirror_failing: AtomicBool::new(false),
         });
         watcher.update();
         tokio::spawn(watcher.clone().run());
+        let own = watcher.clone();
+        let view = move || View { hosts: hosts::of_node().unwrap_or_default(), socket: lock(&own.socket).clone() };
+        tokio::spawn(witness::serve(watcher.mirror.clone(), view));
         watcher
     }
 
@@ -163,6 +170,7 @@ impl Watcher {
         if let Some(pid) = caller.filter(|pid| state.inspected.replace(*pid) != Some(*pid)) {
             match Cri::of_process(pid) {
                 Ok(cri) => {
+                    *lock(&self.socket) = sockets::of_process(pid).ok().and_then(|mut found| found.pop());
                     lock(&self.runtime).clone_from(&cri.runtime);
                     is_outdated |= std::mem::replace(&mut state.cri, cri) != state.cri;
                 }

@@ -25,7 +25,7 @@ use crate::auth::keychain::Keychain;
 use crate::auth::providers::Providers;
 use crate::config::{self, Config, Settings, find_program};
 use crate::daemons::{self, Daemons, template};
-use crate::hosts::{Watcher, witness};
+use crate::hosts::Watcher;
 use crate::layout::Layout;
 use crate::meta::Meta;
 use crate::repositories::Address;
@@ -123,7 +123,6 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         None => None,
     };
     let hosts = Watcher::start(hosts, layout.hosts(), mirror.clone(), daemons.repositories().caller());
-    tokio::spawn(witness::serve(mirror.clone(), || nydus_registry::hosts::of_node().unwrap_or_default()));
     tokio::spawn(trim_heap_periodically());
     if let Some(providers) = lent {
         tokio::spawn(crate::auth::lending::serve(mirror.clone(), move |image| {

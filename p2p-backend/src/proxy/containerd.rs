@@ -41,7 +41,13 @@ impl Containerd {
     }
 
     /// Returns what takes the place of a failure's usual answer, if anything does.
-    pub(super) fn step_aside(self, request: &Parts, failure: &Failure, way: &Way) -> Option<Response> {
+    pub(super) fn step_aside(
+        self,
+        request: &Parts,
+        failure: &Failure,
+        way: &Way,
+        has_record: bool,
+    ) -> Option<Response> {
         let resolves = request.method == Method::HEAD && request.uri.path().contains("/manifests/");
         let error = match failure {
             Failure::Upstream(error) | Failure::Unchecked(error) => Some(&**error),
@@ -55,14 +61,17 @@ impl Containerd {
                 let is_denial = matches!(*status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
                 let account_may_help = way.has_unlent_account && is_denial && (has_tried || !gives_tokens);
                 if !(resolves && account_may_help) {
-                    let mut answer =
-                        failure.answer(request.method == Method::HEAD, super::resource(request.uri.path()));
-                    *answer.status_mut() = *status;
-                    return Some(answer);
+                    return Some(relay(request, failure, *status));
                 }
             }
+            Some(UpstreamError::Busy { .. }) if !resolves => {
+                return Some(relay(request, failure, StatusCode::TOO_MANY_REQUESTS));
+            }
+            Some(UpstreamError::Broken { status, .. }) if !resolves => return Some(relay(request, failure, *status)),
             // The next host gets the same status, and containerd retries there.
             Some(UpstreamError::Busy { .. } | UpstreamError::Broken { .. } | UpstreamError::Silent { .. }) => {}
+            // containerd would wait once more, which only a tag's record is worth, unless `dial_timeout` keeps that short.
+            Some(error) if error.is_timeout() && !has_record && (self.is_version_1 || !resolves) => {}
             // The further ranges of a parallel download would come back here.
             _ if self.came_back || request.headers.contains_key(RANGE) => {}
             _ => {
@@ -103,6 +112,13 @@ pub(super) fn pass(request: &Request) -> Response {
     }
 }
 
+/// Answers with the registry's own status and message.
+fn relay(request: &Parts, failure: &Failure, status: StatusCode) -> Response {
+    let mut answer = failure.answer(request.method == Method::HEAD, super::resource(request.uri.path()));
+    *answer.status_mut() = status;
+    answer
+}
+
 /// Has containerd ask the registry itself, so that the first failure is in its own words.
 fn detour(uri: &Uri, way: &Way) -> Option<Response> {
     let detour = way.detour.as_ref()?;
@@ -135,6 +151,7 @@ fn describe(error: &UpstreamError) -> String {
         _ if source.is_without_tls() => "server gave HTTP response to HTTPS client",
         _ if has("connection refused") => "connection refused",
         _ if has("lookup address") => "no such host",
+        _ if source.is_refused_by_proxy() => "Proxy Authentication Required",
         HttpError::Broken { .. } => "EOF",
         _ => return error.to_string(),
     };

@@ -1,14 +1,16 @@
 //! Serves manifests: by digest from memory, by tag as the registry currently resolves it.
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use axum::body::Body;
 use axum::response::Response;
 use bytes::BytesMut;
 use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, ETAG, WARNING};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use nydus_control::socket::witness::Question;
 use nydus_host::sync::lock;
 use nydus_rafs::{Algorithm, Digest};
 use nydus_registry::registry::head::{is_page, length};
@@ -79,6 +81,8 @@ pub(super) struct Manifests {
     reachability: Arc<Reachability>,
     metrics: Arc<Metrics>,
     serves_stale_tags: bool,
+    /// The usual timeout for a registry's answer.
+    first_byte: Duration,
     cache: Mutex<ManifestCache>,
     tags: Mutex<Tags>,
 }
@@ -102,6 +106,7 @@ impl Manifests {
             reachability: reachability.clone(),
             metrics: services.metrics.clone(),
             serves_stale_tags: settings.stale_tags,
+            first_byte: settings.timeouts.first_byte_registry,
             cache: Mutex::default(),
             tags: Mutex::default(),
         })
@@ -127,21 +132,28 @@ impl Manifests {
         content: &ContentRequest,
         headers: &HeaderMap,
     ) -> Result<Response, Failure> {
-        let kept = lock(&self.cache).get(&content.context.digest());
-        if let Some(manifest) = kept.filter(|_| !content.context.no_peer)
-            && self.admission.admit(content, None).await?.0 == manifest.body.len() as u64
-        {
-            return Ok(manifest_response(&manifest, content.head, &HeaderMap::new()));
-        }
         let accept = accepted(headers);
         let call = Call { accept: accept.as_ref(), ..content.context.call() };
-        if content.has_own_way {
-            self.reachability.check(call.registry)?;
-        }
         let note = |error: &UpstreamError| {
             self.reachability.note(call.registry, Some(error));
             self.admission.note_refusal(&content.context, content.mark, error);
         };
+        let reachable = if content.has_own_way { self.reachability.check(call.registry) } else { Ok(()) };
+        let kept = lock(&self.cache).get(&content.context.digest());
+        if let Some(manifest) = kept.filter(|_| !content.context.no_peer) {
+            // A pull by digest begins with HEAD, and must fail if the image is deleted or forbidden by now.
+            if content.head && content.has_own_way && reachable.is_ok() {
+                let outcome = tokio::time::timeout(RECORD_TIMEOUT, self.look(&call)).await;
+                if let Some(refusal) = outcome.ok().and_then(Result::err).filter(UpstreamError::is_refusal) {
+                    note(&refusal);
+                    return Err(refusal.into());
+                }
+            }
+            if self.admission.admit(content, None).await?.0 == manifest.body.len() as u64 {
+                return Ok(manifest_response(&manifest, content.head, &HeaderMap::new()));
+            }
+        }
+        reachable?;
         if content.head
             && let Some(answer) = self.look(&call).await.inspect_err(note)?
         {
@@ -176,11 +188,40 @@ impl Manifests {
         };
         let outcome = match known {
             Some(error) => Err(error),
+            None if parsed.containerd.is_some() => Box::pin(self.ask_patiently(parsed, &request, mark)).await,
             None => self.ask(&request, mark).await,
         };
         match outcome {
             Ok(answer) => Ok(answer),
             Err(error) => Ok(Box::pin(self.fall_back(parsed, &request, mark, error, begun)).await?),
+        }
+    }
+
+    /// Waits nearly as long as containerd would, if the tag has a record: a slow registry is not down.
+    async fn ask_patiently(
+        self: &Arc<Self>,
+        parsed: &ParsedRequest,
+        request: &TagRequest<'_>,
+        mark: Caller,
+    ) -> Result<Response, UpstreamError> {
+        let waiting = |patience| {
+            let call = Call { patience: Some(patience), ..request.call.clone() };
+            TagRequest::new(call, request.head, request.access.caller)
+        };
+        let patience = self.first_byte.max(stale::PATIENCE);
+        let first = waiting(patience);
+        let mut first = pin!(self.ask(&first, mark));
+        if let Ok(outcome) = tokio::time::timeout(self.first_byte, &mut first).await {
+            return outcome;
+        }
+        if !self.has_record(parsed).await {
+            return Err(UpstreamError::Silent { by: request.call.registry.to_owned(), limit: self.first_byte });
+        }
+        // Only the first request may be stuck.
+        let second = waiting(patience);
+        tokio::select! {
+            outcome = first => outcome,
+            outcome = self.ask(&second, mark) => outcome,
         }
     }
 
@@ -237,7 +278,9 @@ impl Manifests {
             let is_status = matches!(error, UpstreamError::Busy { .. } | UpstreamError::Broken { .. });
             return if is_status && parsed.containerd.is_some() { self.ask(request, mark).await } else { Err(error) };
         }
-        for pause in stale::PAUSES {
+        // Its second attempt has run beside the first.
+        let has_repeated = parsed.containerd.is_some() && matches!(error, UpstreamError::Silent { .. });
+        for pause in stale::PAUSES.into_iter().filter(|_| !has_repeated) {
             tokio::time::sleep(pause).await;
             error = match self.ask(request, mark).await {
                 Err(error) if is_outage(&error) => error,
@@ -247,12 +290,6 @@ impl Manifests {
                 break;
             }
         }
-        if parsed.containerd.is_some()
-            && matches!(error, UpstreamError::Unreachable { .. })
-            && self.reachability.is_reached_by_node(registry, request.call.path).await
-        {
-            return Err(error);
-        }
         // containerd's own account would help unless its first request fails too, which has no credential.
         if way.has_unlent_account && parsed.containerd.is_some() && request.call.authorization.is_some() {
             let first = Call { authorization: None, ..request.call.clone() };
@@ -261,6 +298,20 @@ impl Manifests {
             }
         }
         let Some((digest, answer)) = self.last_known(parsed, request, &error).await else { return Err(error) };
+        if let (Some(_), Target::Tag { repo, tag }) = (parsed.containerd, &parsed.target) {
+            let question = Question {
+                registry: registry.to_owned(),
+                repository: repo.clone(),
+                tag: tag.clone(),
+                digest: format!("sha256:{digest}"),
+                recorded: SystemTime::now() - age_of(answer.headers()).unwrap_or_default(),
+                is_unreachable: matches!(error, UpstreamError::Unreachable { .. }),
+                mirror: self.upstreams.links().own_address(),
+            };
+            if self.reachability.node_objects(question).await {
+                return Err(error);
+            }
+        }
         if error.is_timeout() {
             // The blobs of this pull then need not wait for the registry too.
             self.admission.note_silence(registry);
@@ -347,7 +398,7 @@ impl Manifests {
         answer: &HeaderMap,
         asked: Instant,
     ) -> Result<(), UpstreamError> {
-        let age = answer.get(STALE).and_then(|age| age.to_str().ok()?.parse().ok()).map(Duration::from_millis);
+        let age = age_of(answer);
         let asked = asked.checked_sub(age.unwrap_or_default());
         let resolution =
             asked.map(|asked| Resolution { descriptor: descriptor.clone(), accept: request.accept, asked });
@@ -412,6 +463,12 @@ impl Manifests {
         let media_type = record.header_value(MEDIA_TYPE)?;
         let age = record.age()?;
         is_current.then_some((Manifest { digest, media_type, body: record.body }, age))
+    }
+
+    /// Whether this node or the cluster knows a digest of the tag that a request is for.
+    pub(super) async fn has_record(&self, parsed: &ParsedRequest) -> bool {
+        let (Some(registry), Target::Tag { repo, tag }) = (&parsed.registry, &parsed.target) else { return false };
+        self.may_know(registry, repo, tag) || (self.serves_stale_tags && self.public_manifest(parsed).await.is_some())
     }
 
     /// Whether a credential could open this node's last answer for a tag.
@@ -512,6 +569,10 @@ impl Manifests {
 }
 
 type Fetched = (Manifest, HeaderMap);
+
+fn age_of(headers: &HeaderMap) -> Option<Duration> {
+    headers.get(STALE)?.to_str().ok()?.parse().ok().map(Duration::from_millis)
+}
 
 fn stale_headers(age: Duration) -> HeaderMap {
     HeaderMap::from_iter([(STALE, u64::try_from(age.as_millis()).unwrap_or(u64::MAX).into())])

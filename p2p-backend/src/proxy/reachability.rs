@@ -93,10 +93,8 @@ impl Reachability {
         }
     }
 
-    /// Whether the node gets an answer to a request that the mirror could not send. False if no program tries it.
-    pub(super) async fn is_reached_by_node(&self, registry: &str, path: &str) -> bool {
-        let path = path.trim_start_matches("/v2/").to_owned();
-        let question = Question { registry: registry.to_owned(), path, mirror: self.upstreams.links().own_address() };
+    /// Whether the node knows better than the last known digest of a tag. False if no program answers for it.
+    pub(super) async fn node_objects(&self, question: Question) -> bool {
         let Some(reply) = self.witness.ask(question).await else { return false };
         matches!(tokio::time::timeout(WITNESS_TIMEOUT, reply).await, Ok(Ok(true)))
     }

@@ -10,8 +10,10 @@ use crate::upstream::way::Way;
 
 /// Before each further attempt. containerd makes up to six in all, without a pause.
 pub(super) const PAUSES: [Duration; 5] = [millis(50), millis(100), millis(200), millis(400), millis(800)];
-/// No attempt but the second begins later than this. containerd waits 30 s for an answer.
+/// No attempt but the second begins later than this.
 pub(super) const REPEAT_FOR: Duration = Duration::from_secs(3);
+/// For a registry's answer to containerd, which waits 30 s for the mirror's.
+pub(super) const PATIENCE: Duration = Duration::from_secs(27);
 
 const fn millis(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -23,6 +25,7 @@ pub(super) fn is_shared_outage(error: &UpstreamError, containerd: Option<Contain
         (UpstreamError::Refused { .. }, _) => false,
         // The registry is there, and it is the mirror's settings that do not fit.
         (UpstreamError::Unreachable { source: HttpError::Untrusted { .. } | HttpError::Client(_), .. }, _) => false,
+        (UpstreamError::Unreachable { source, .. }, _) if source.is_refused_by_proxy() => false,
         (_, None) => true,
         (_, Some(_)) if way.differs => false,
         (UpstreamError::Unreachable { source, .. }, Some(_)) => !source.is_without_tls(),

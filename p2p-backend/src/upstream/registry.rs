@@ -91,7 +91,8 @@ impl Registry<'_> {
         if let Some(accept) = call.accept {
             request.headers.insert(ACCEPT, accept.clone());
         }
-        request.patience = (call.whole && self.via == Upstream::Registry).then_some(self.links.whole_blob);
+        let patience = call.whole.then_some(self.links.whole_blob).or(call.patience);
+        request.patience = patience.filter(|_| self.via == Upstream::Registry);
         request.revalidate = call.authorizes;
         request.who = match call.authorization {
             None if self.link.lends || call.as_mirror => AuthIdentity::Ours,

@@ -95,7 +95,7 @@ fn mirror_gets_secrets_only_if_they_are_lent() {
     };
     for lends in [false, true] {
         let body = String::from_utf8(Handover::of(&hosts, lends).body.into()).unwrap();
-        assert_eq!(["HEADER", "KEY", "ACCOUNT"].map(|secret| body.contains(secret)), [lends, lends, false]);
+        assert_eq!(["HEADER", "KEY", "ACCOUNT"].map(|secret| body.contains(secret)), [lends; 3]);
     }
 }
 

@@ -23,6 +23,8 @@ pub enum State {
     Up,
     /// Responds with 403.
     Refuses,
+    /// Responds with 407.
+    WantsLogin,
     /// Closes the connection without a response.
     Down,
 }
@@ -69,6 +71,9 @@ fn tunnel(mut client: TcpStream, target: &str, hosts: &Mutex<Vec<String>>, state
     match state {
         State::Up => {}
         State::Refuses => return client.write_all(b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n"),
+        State::WantsLogin => {
+            return client.write_all(b"HTTP/1.1 407 Proxy Authentication Required\r\nContent-Length: 0\r\n\r\n");
+        }
         State::Down => return client.shutdown(Shutdown::Both),
     }
     // A client sends nothing before the tunnel is established, so the buffer is empty.

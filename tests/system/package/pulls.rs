@@ -79,6 +79,10 @@ async fn pulls_use_the_mirror_until_it_stops() -> Result<()> {
     node.sh("systemctl reset-failed; systemd-run --unit second nydus-p2p --config /srv/mirror.toml; shoal-node mirror --all")?;
     node.until("curl -fsS 127.0.0.1:4003/healthy")?;
     ensure_mirrored(node, 4).await?;
+    node.sh("systemctl stop second; systemd-run --unit squatter python3 -m http.server --bind 127.0.0.1 4001")?;
+    node.until("curl -fsS 127.0.0.1:4001")?;
+    ensure_fails(node, "shoal-node mirror --all", "does not answer as the mirror")?;
+    ensure!(node.sh(FILES)? == files, "containerd is still sent to the other program");
     node.sh("shoal-node mirror --off")?;
     ensure!(node.sh(FILES)? == files);
     Ok(())

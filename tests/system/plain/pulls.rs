@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use nydus_test_support::authority::Authority;
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::containerd::custom_binaries;
+use nydus_tests::registry::connect_proxy::State;
 use nydus_tests::scratch::Scratch;
 
 use self::registry::{Fault, PASSWORD, REPOSITORIES, Repository};
@@ -211,6 +212,10 @@ async fn record_answers_only_in_an_outage() -> Result<()> {
     let top = pair.shoal.top()?;
     ensure!(top.contains("last known digest in an outage (2 since"), "{top}");
 
+    // The mirror has missed the last move of the tag.
+    ensure!(pair.play(Step { mirror: Mirror::Stopped, ..step(Tag::Moves, Fault::None) }).await?);
+    ensure!(!pair.play(step(Tag::Stays, Fault::Lasting(Some(503)))).await?, "an older image has replaced the node's");
+
     pair.shoal.turn_records_off()?;
     ensure!(pair.play(step(Tag::Moves, Fault::None)).await?);
     ensure!(!pair.play(step(Tag::Moves, Fault::Refused)).await?);
@@ -231,6 +236,37 @@ async fn mirror_takes_the_proxy_and_the_lent_account() -> Result<()> {
         let named = pair.shoal.unshared_once_reported(kind == Kind::Account).await?;
         ensure!(named.contains("registry.configs") == (kind == Kind::Account), "{kind:?}: {named}");
         ensure!(!pair.shoal.logs().contains(side::PROXY_PASSWORD), "a log has the proxy's password");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refusals_are_no_outage() -> Result<()> {
+    let Some(mut pair) = Pair::start(Kind::Proxy, custom_binaries().pop()).await? else { return Ok(()) };
+    let repository = REPOSITORIES[0];
+    ensure!(pair.play(Step::new(repository, Tag::Moves, Fault::None)).await?);
+
+    let pinned = format!("@{}", pair.shoal.registry.digest(repository).context("the tag exists")?);
+    for status in [403, 404] {
+        let step = Step::new(repository, Tag::Stays, Fault::Lasting(Some(status)));
+        let found = pair.shoal.pull_reference(step, &pinned).await?.outcome;
+        ensure!(found.as_ref().is_err_and(|message| cause(message) == status.to_string()), "{status}: {found:?}");
+    }
+
+    let step = Step::new(repository, Tag::Moves, Fault::None);
+    ensure!(pair.shoal.pull(step).await?.outcome.is_ok());
+    pair.shoal.proxy.iter().for_each(|proxy| proxy.set(State::WantsLogin));
+    let found = pair.shoal.pull(step).await?.outcome;
+    ensure!(found.as_ref().is_err_and(|message| message.contains("Proxy Authentication Required")), "{found:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: waits for a slow registry"]
+async fn slow_registry_is_no_outage() -> Result<()> {
+    let Some(mut pair) = Pair::start(Kind::Plain, custom_binaries().pop()).await? else { return Ok(()) };
+    for fault in [Fault::None, Fault::Slow] {
+        ensure!(pair.play(Step::new(REPOSITORIES[0], Tag::Moves, fault)).await?);
     }
     Ok(())
 }

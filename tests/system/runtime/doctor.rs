@@ -126,8 +126,10 @@ async fn images(node: &Node, registry: &Registry, scratch: &Scratch) -> Result<(
     let report = doctor(node, Some(&format!("{}/app:nydus", open.host)))?;
     ensure!(report.contains("loads lazily") && report.contains("not through the mirror"), "{report}");
     ensure!(!report.contains("Bad Gateway"), "{report}");
+    let report = doctor(node, Some(&name("plain")))?;
+    ensure!(report.contains("neither a Nydus nor") && report.contains("nydusify convert"), "{report}");
+    ensure!(!report.contains("PROBLEM"), "{report}");
     for (image, problem, fix) in [
-        (name("plain"), "neither a Nydus nor", "nydusify convert"),
         (name("both"), "takes the original", "--merge-platform"),
         (name("absent"), "404", "the tag"),
         (format!("{}/app:nydus", private.host), "401", "docker login"),

@@ -87,6 +87,13 @@ impl HttpError {
         matches!(self, Self::Connect { reason, .. } if reason == PLAIN)
     }
 
+    /// Returns whether the proxy has refused the login.
+    #[doc(hidden)]
+    pub fn is_refused_by_proxy(&self) -> bool {
+        // hyper-util has no public type for it.
+        matches!(self, Self::Connect { proxy: Some(_), reason, .. } if reason.contains("proxy authorization required"))
+    }
+
     /// Returns whether [`Pools::public_only`](super::Pools::public_only) has refused the host.
     #[doc(hidden)]
     pub fn is_not_public(&self) -> bool {

@@ -107,6 +107,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let is_in_cluster = services::cluster(found, mirror.as_ref().filter(|_| has_mirror)).await;
     count += found.print("cluster");
     if let Some(mirror) = mirror.as_ref().filter(|_| is_in_cluster) {
+        sharing::report_pulls(node, &mirror.data_dir).await;
         sharing::print(&mirror.data_dir, options.image.as_deref()).await;
     }
     host::credentials(found, &settings, template.as_ref());

@@ -4,7 +4,7 @@ pub(crate) mod config_path;
 pub(crate) mod folders;
 mod handover;
 mod hosts_file;
-mod port;
+pub(crate) mod port;
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -85,7 +85,10 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let named = options.registries.iter().map(|name| (name.clone(), None)).collect();
     let selection = Selection { all: options.all, named, mirror: options.address };
     let mut plan = Plan::new(&selection, Some((&containerd, &containerd.dump()?)), &journal)?;
-    plan.port.take().map_or(Ok(()), Err)?;
+    // Otherwise an earlier run has sent containerd there, which this one takes back.
+    if options.dry_run || plan.hosts.is_empty() {
+        plan.port.take().map_or(Ok(()), Err)?;
+    }
     if options.dry_run {
         let diffs: String = plan.config.changes.iter().chain(&plan.hosts).map(Change::diff).collect();
         say!("{}", if diffs.is_empty() { NO_CHANGE } else { diffs.trim_end() });
@@ -93,7 +96,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     }
     let step = plan.apply(&mut journal, !options.no_containerd).await?;
     if !options.off {
-        handover::send(node, &containerd).await?;
+        handover::send(node).await?;
     }
     match step {
         Some(step) => {

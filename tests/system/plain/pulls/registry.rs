@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use base64::Engine as _;
@@ -51,6 +52,8 @@ pub(super) enum Fault {
     BadCertificate,
     /// As behind a firewall that lets only root out.
     DropsMirror,
+    /// A tag takes longer than the mirror usually waits.
+    Slow,
 }
 
 #[derive(Default)]
@@ -178,6 +181,9 @@ async fn serve(stream: TcpStream, acceptor: TlsAcceptor, state: Arc<Mutex<State>
         body: String::from_utf8(body)?,
     };
 
+    if lock(&state).fault == Fault::Slow && request.path.ends_with("/latest") {
+        tokio::time::sleep(Duration::from_secs(12)).await;
+    }
     let answer = lock(&state).answer(&request);
     if let Some((status, lines, body)) = answer {
         let head =

@@ -49,6 +49,7 @@ pub(super) struct Pulled {
 
 pub(super) struct Side {
     pub(super) registry: Registry,
+    pub(super) proxy: Option<ConnectProxy>,
     name: String,
     kind: Kind,
     dir: PathBuf,
@@ -88,8 +89,8 @@ impl Side {
             environment: environment.clone(),
             ..Options::plain("")
         };
-        if kind == Kind::Proxy {
-            let proxy = ConnectProxy::start(&address)?;
+        let proxy = (kind == Kind::Proxy).then(|| ConnectProxy::start(&address)).transpose()?;
+        if let Some(proxy) = &proxy {
             options
                 .environment
                 .push(("HTTPS_PROXY".to_owned(), format!("http://node:{PROXY_PASSWORD}@{}", proxy.host)));
@@ -100,7 +101,17 @@ impl Side {
             );
         }
         let containerd = Containerd::start(&dir.join("ctd"), &options)?;
-        Ok(Self { registry, name, kind, dir: dir.to_owned(), environment, containerd, mirror: None, snapshotter: None })
+        Ok(Self {
+            registry,
+            proxy,
+            name,
+            kind,
+            dir: dir.to_owned(),
+            environment,
+            containerd,
+            mirror: None,
+            snapshotter: None,
+        })
     }
 
     /// Starts the mirror and the snapshotter, and sends containerd's pulls through the mirror.
@@ -172,13 +183,17 @@ impl Side {
     }
 
     pub(super) async fn pull(&mut self, step: Step) -> Result<Pulled> {
+        self.pull_reference(step, ":latest").await
+    }
+
+    pub(super) async fn pull_reference(&mut self, step: Step, reference: &str) -> Result<Pulled> {
         match step.tag {
             Tag::Stays => {}
             Tag::Moves => self.registry.push(step.repository)?,
             Tag::Goes => self.registry.delete(step.repository),
         }
         self.registry.set(step.fault).await?;
-        let image = format!("{}/{}:latest", self.name, step.repository.name);
+        let image = format!("{}/{}{reference}", self.name, step.repository.name);
         let cri = Cri::connect(&self.containerd.socket, &self.dir.join("pods")).await?;
         let outcome = match step.secret {
             Some(password) => cri.pull_as(&image, USER, password).await,

@@ -36,6 +36,10 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
             "that ends when the snapshotter runs; if not, read `journalctl -u shoal-fallback`",
         );
     }
+    if let Some(selection) = &journal.kept.pulls {
+        let fix = "on a host, repeat `shoal-node mirror`, which takes the address out of hosts.toml meanwhile";
+        found.check(crate::pulls::port::ensure_not_taken(selection.mirror), fix);
+    }
     if let Some((what, fix)) = found.check(proxy::missing(&containerd.service), "run this command again").flatten() {
         found.problem(what, fix);
     }

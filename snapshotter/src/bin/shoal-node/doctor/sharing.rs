@@ -9,8 +9,20 @@ use nydus_control::client::Client;
 use nydus_control::socket::unshared::{Unshared, has_chart};
 use nydus_host::text;
 use nydus_registry::registry::Reference;
+use nydus_snapshotter::snapshots::plain::registries;
+
+use crate::Node;
+use crate::containerd::Containerd;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Tells the mirror containerd's pulls up to now. A snapshotter that containerd does not use reports none.
+pub(super) async fn report_pulls(node: &Node, data_dir: &Path) {
+    let report = async { registries::report(&Containerd::find(node).await?.socket, data_dir).await };
+    if let Err(error) = report.await {
+        say!("note     sharing      the latest pulls were not compared: {}", text::report(&*error));
+    }
+}
 
 /// Prints what the mirror in `data_dir` finds for the registries of the node's images, and for that of `image`.
 pub(crate) async fn print(data_dir: &Path, image: Option<&str>) {

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use nydus_host::sync::lock;
-use nydus_registry::hosts::Hosts;
-use nydus_snapshotter::hosts::{Cri, Handover, Survey, witness};
+use nydus_snapshotter::hosts::witness::{self, View};
+use nydus_snapshotter::hosts::{Cri, Handover, Survey};
 use nydus_snapshotter::snapshots::plain::registries;
 
 use super::settings::Settings;
@@ -19,15 +19,15 @@ const INSPECTION_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct Courier {
     cri: Cri,
-    hosts: Arc<Mutex<Arc<Hosts>>>,
+    view: Arc<Mutex<View>>,
     inspected: Option<Instant>,
 }
 
 impl Courier {
-    /// Tries registries for the mirror from now on.
+    /// Answers the mirror's questions about tags from now on.
     pub(super) fn start_witness(&self, data_dir: PathBuf) {
-        let hosts = self.hosts.clone();
-        tokio::spawn(witness::serve(data_dir, move || lock(&hosts).clone()));
+        let view = self.view.clone();
+        tokio::spawn(witness::serve(data_dir, move || lock(&view).clone()));
     }
 
     /// Also fails for a file that was passed over.
@@ -48,12 +48,13 @@ impl Courier {
             if let Some((cri, path)) = host::enter(inspect).await? {
                 self.cri = cri;
                 socket = Some(path);
+                lock(&self.view).socket.clone_from(&socket);
             }
         }
         let cri = self.cri.clone();
-        let earlier = lock(&self.hosts).clone();
+        let earlier = lock(&self.view).hosts.clone();
         let hosts = Arc::new(host::enter(move || Ok(Survey::take("", &cri, &earlier))).await?.hosts);
-        *lock(&self.hosts) = hosts.clone();
+        lock(&self.view).hosts = hosts.clone();
         let handover = Handover::of(&hosts, settings.lends_hosts);
         handover.send(&data_dir).await.context("handing containerd's hosts to the mirror")?;
         if let Some(socket) = socket {

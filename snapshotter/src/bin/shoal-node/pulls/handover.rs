@@ -12,13 +12,15 @@ use crate::Node;
 use crate::containerd::Containerd;
 use crate::doctor::MirrorConfig;
 
-pub(super) async fn send(node: &Node, containerd: &Containerd) -> Result<()> {
+pub(super) async fn send(node: &Node) -> Result<()> {
     let settings = node.config.exists().then(|| node.settings()).transpose()?;
     let snapshotter = settings.as_ref().map_or(Path::new(ADDRESS), |settings| &settings.config.address);
     if UnixStream::connect(snapshotter).is_ok() {
         return Ok(());
     }
     let mirror = MirrorConfig::load(&node.config.with_file_name("nydus-p2p.toml"))?.unwrap_or_default();
+    // It may have been restarted just now.
+    let containerd = Containerd::find(node).await?;
     let cri = Cri::of_dump(&containerd.dump()?.0.text())?.with_proxy_of(containerd.service.pid)?;
     let hosts = Survey::take("", &cri, &Hosts::default()).hosts;
     let lends = settings.is_some_and(|settings| settings.lends_hosts());

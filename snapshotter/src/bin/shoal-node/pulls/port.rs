@@ -14,7 +14,7 @@ const SIGNATURE: &str = "\r\n\r\nnydus-p2p: ";
 const MAX_ANSWER: u64 = 16 << 10;
 
 /// Fails if another program has the address. A free one passes, because containerd goes on at once after a refused connection.
-pub(super) fn ensure_not_taken(address: SocketAddr) -> Result<()> {
+pub(crate) fn ensure_not_taken(address: SocketAddr) -> Result<()> {
     let Ok(stream) = TcpStream::connect_timeout(&address, TIMEOUT) else { return Ok(()) };
     let mut answer = Vec::new();
     let outcome = ask(stream, address, &mut answer);
@@ -32,7 +32,7 @@ pub(super) fn ensure_not_taken(address: SocketAddr) -> Result<()> {
     };
     let port = address.port();
     bail!(
-        "what listens at {address} does not answer as the mirror, so containerd is not sent there: `ss -ltnp sport = {port}` names it; {fix}"
+        "what listens at {address} does not answer as the mirror, so containerd must not pull there: `ss -ltnp sport = {port}` names it; {fix}"
     )
 }
 
