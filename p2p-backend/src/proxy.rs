@@ -165,8 +165,11 @@ impl Proxy {
         answer
     }
 
-    /// Takes a request that containerd sends after its own attempt has failed. Returns the answer unless the mirror's had failed too.
-    pub(crate) fn admit_return(&self, request: &mut Request) -> Option<Response> {
+    /// Answers the requests of containerd that are for its next host. Those of the second entry are, unless the mirror has failed too.
+    pub(crate) fn turn_away(&self, request: &mut Request) -> Option<Response> {
+        if containerd::resolves_at_blobs(request) {
+            return Some(containerd::pass(request));
+        }
         if !containerd::take_outage_route(request) {
             return None;
         }

@@ -110,7 +110,7 @@ impl Front {
         }
         if listener == Listener::Node
             && !is_proxied
-            && let Some(answer) = self.proxy.admit_return(&mut request)
+            && let Some(answer) = self.proxy.turn_away(&mut request)
         {
             return answer;
         }

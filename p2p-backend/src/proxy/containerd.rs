@@ -7,7 +7,7 @@
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse as _, Response};
-use http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, LOCATION, RANGE, USER_AGENT};
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, LOCATION, RANGE, USER_AGENT};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use nydus_registry::hosts::OUTAGE_ROUTE;
@@ -104,10 +104,19 @@ pub(super) fn take_outage_route(request: &mut Request) -> bool {
     true
 }
 
-/// Answers a request of [`OUTAGE_ROUTE`] outside of an outage, so that no client reports the answer.
+/// Whether containerd looks among the blobs for a manifest that no host had. A grant for that digest would make it seem to be one.
+pub(super) fn resolves_at_blobs(request: &Request) -> bool {
+    let wants_manifest = |accept: &HeaderValue| accept.to_str().is_ok_and(|types| types.contains(".manifest."));
+    request.method() == Method::HEAD
+        && request.uri().path().contains("/blobs/")
+        && request.headers().get_all(ACCEPT).iter().any(wants_manifest)
+        && Containerd::of(request.uri(), request.headers()).is_some()
+}
+
+/// Sends a client on with an answer that it does not report, provided that an earlier request has failed too.
 pub(super) fn pass(request: &Request) -> Response {
     match Containerd::of(request.uri(), request.headers()) {
-        Some(Containerd { is_version_1: false, .. }) => failed_request("this host answers only in an outage"),
+        Some(Containerd { is_version_1: false, .. }) => failed_request("this request is for the next host"),
         _ => StatusCode::NOT_FOUND.into_response(),
     }
 }

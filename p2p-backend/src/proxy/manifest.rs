@@ -139,19 +139,23 @@ impl Manifests {
             self.admission.note_refusal(&content.context, content.mark, error);
         };
         let reachable = if content.has_own_way { self.reachability.check(call.registry) } else { Ok(()) };
-        let kept = lock(&self.cache).get(&content.context.digest());
-        if let Some(manifest) = kept.filter(|_| !content.context.no_peer) {
-            // A pull by digest begins with HEAD, and must fail if the image is deleted or forbidden by now.
-            if content.head && content.has_own_way && reachable.is_ok() {
-                let outcome = tokio::time::timeout(RECORD_TIMEOUT, self.look(&call)).await;
-                if let Some(refusal) = outcome.ok().and_then(Result::err).filter(UpstreamError::is_refusal) {
+        let mut kept = lock(&self.cache).get(&content.context.digest()).filter(|_| !content.context.no_peer);
+        // A pull by digest begins with HEAD, and must fail if the image is deleted or forbidden by now.
+        if kept.is_some() && content.head && content.has_own_way && reachable.is_ok() {
+            match tokio::time::timeout(RECORD_TIMEOUT, self.look(&call)).await {
+                Ok(Err(refusal)) if refusal.is_refusal() => {
                     note(&refusal);
                     return Err(refusal.into());
                 }
+                // Only GET tells.
+                Ok(Ok(None)) => kept = None,
+                _ => {}
             }
-            if self.admission.admit(content, None).await?.0 == manifest.body.len() as u64 {
-                return Ok(manifest_response(&manifest, content.head, &HeaderMap::new()));
-            }
+        }
+        if let Some(manifest) = kept
+            && self.admission.admit(content, None).await?.0 == manifest.body.len() as u64
+        {
+            return Ok(manifest_response(&manifest, content.head, &HeaderMap::new()));
         }
         reachable?;
         if content.head

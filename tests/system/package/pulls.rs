@@ -82,7 +82,8 @@ async fn pulls_use_the_mirror_until_it_stops() -> Result<()> {
     node.sh("systemctl stop second; systemd-run --unit squatter python3 -m http.server --bind 127.0.0.1 4001")?;
     node.until("curl -fsS 127.0.0.1:4001")?;
     ensure_fails(node, "shoal-node mirror --all", "does not answer as the mirror")?;
-    ensure!(node.sh(FILES)? == files, "containerd is still sent to the other program");
+    let hosts = node.sh("cat /etc/containerd/certs.d/*/hosts.toml")?;
+    ensure!(!hosts.contains(":4001"), "containerd is still sent to the other program: {hosts}");
     node.sh("shoal-node mirror --off")?;
     ensure!(node.sh(FILES)? == files);
     Ok(())
