@@ -72,9 +72,9 @@ publish: helm
 	@systemd/package/publish.sh "$${FOLDER:-$(TARGET)/dist/shoal-$(VERSION)}" "$$REGISTRY"
 
 demo:
-	@echo 'demo: the first build takes 10 to 15 minutes on two cores. The demo itself then takes less than two.'
-	@tests/setup.sh demo
+	@echo 'demo: the first build takes about 15 minutes on two cores. The demo itself then takes less than two.'
 	@[ "$$(id -u)" = 0 ] || { echo 'demo: it mounts file systems and runs containers, so run it as root' >&2; exit 1; }
+	@tests/setup.sh demo
 	@[ -n "$$IMAGE" ] || tests/harness/image/python.sh $(TARGET)/demo/image/system.tar
 	cargo build --profile demo --locked $(DEMONSTRATED:%=--bin %)
 	@$(TARGET)/demo/shoal-demo

@@ -40,6 +40,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: azure/setup-helm@v4
       - uses: actions/download-artifact@v4
         with:
           name: release
@@ -60,4 +61,6 @@ jobs:
       - name: Create the release
         env:
           GH_TOKEN: ${{ github.token }}
-        run: gh release create "$GITHUB_REF_NAME" target/dist/shoal-*/* --repo "$GITHUB_REPOSITORY" --verify-tag --notes-file CHANGELOG.md
+        run: |
+          awk -v heading="## ${GITHUB_REF_NAME#v}" '/^## / { inside = $0 == heading; next } inside' CHANGELOG.md >notes.md
+          gh release create "$GITHUB_REF_NAME" target/dist/shoal-*/* --repo "$GITHUB_REPOSITORY" --verify-tag --notes-file notes.md

@@ -13,7 +13,7 @@ tools=$target/tools/zig
 library=$(rustc --print target-libdir --target "$triple" 2>/dev/null) ||
   { echo "Rust has no target $triple: ARCHITECTURES takes amd64 and arm64, with a space between them" >&2; exit 1; }
 [ -d "$library" ] || rustup target add "$triple" || { echo "install Rust's standard library for $triple into $library" >&2; exit 1; }
-[ -x "$tools/bin/pip" ] || python3 -m venv "$tools"
+[ -x "$tools/bin/pip" ] || { echo "setup: downloading Zig and cargo-zigbuild into $tools (400 MB)"; python3 -m venv "$tools"; }
 "$tools/bin/pip" install --quiet --disable-pip-version-check cargo-zigbuild==0.24.1 ziglang==0.15.2
 PATH=$tools/bin:$PATH cargo-zigbuild zigbuild --release --locked --target "$triple.$glibc" "${@/#/--bin=}"
 

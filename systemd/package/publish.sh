@@ -29,21 +29,33 @@ tarball=$folder/shoal-$version-linux-$(uname -m).tar.gz
 PATH=$work/bin:$PATH:${NATIVE:-/nonexistent}
 command -v nydusify >/dev/null || fail "$folder has no programs for $(uname -m), and nydusify is not on PATH"
 
-# The image goes first, so that no chart names a missing one.
+[ -z "${DOCKER_AUTH_CONFIG:-}" ] || { export HELM_REGISTRY_CONFIG=$work/auth.json; echo "$DOCKER_AUTH_CONFIG" >"$HELM_REGISTRY_CONFIG"; }
+# remote WORD...: runs Helm with the rules for TLS that nydusify has, and leaves its errors in the log.
+remote() {
+  if [[ ${TARGET_INSECURE:-} = true || $host =~ ^(localhost|127\.[0-9.]+|\[::1\])(:[0-9]+)?$ ]]; then
+    helm "$@" --insecure-skip-tls-verify || helm "$@" --plain-http
+  else
+    helm "$@"
+  fi 2>"$work/log"
+}
+
 image=$registry/shoal:$version
 digest=$(tar -xOf "${archives[0]}" index.json | grep -oE 'sha256:[0-9a-f]{64}')
-nydusify copy --all-platforms --source "file://${archives[0]}" --target "$image" --work-dir "$work/copy"
+# Any failure but a missing chart shows again in the push.
+published=$(remote show chart "oci://$registry/charts/shoal" --version "$version") || published=
+[[ -z $published || $published = *"$digest"* ]] || fail "$registry has version $version with another image: raise the version, or delete that chart"
 
-# Not as a default value, which `helm upgrade --reuse-values` would carry into the next version.
-printf 'annotations:\n  shoal/image: "%s"\n' "$image@$digest" >>"$work/shoal/Chart.yaml"
-helm package "$work/shoal" --destination "$work" >/dev/null
-push() { helm push "$work/shoal-$version.tgz" "oci://$registry/charts" ${SSL_CERT_FILE:+--ca-file "$SSL_CERT_FILE"} "$@" 2>>"$work/log" >&2; }
-# As nydusify does.
-if [[ ${TARGET_INSECURE:-} = true || $host =~ ^(localhost|127\.[0-9.]+|\[::1\])(:[0-9]+)?$ ]]; then
-  push --insecure-skip-tls-verify || push --plain-http
-else
-  push
-fi || fail "the image is pushed, but the chart is not: $(<"$work/log")"
+# The image goes first, so that no chart names a missing one.
+nydusify copy --all-platforms --source "file://${archives[0]}" --target "$image" --work-dir "$work/copy" ||
+  fail "the image is not pushed. For a private CA set SSL_CERT_FILE, and for plain HTTP set TARGET_INSECURE=true"
+
+# Each packing gives another digest, which users may have pinned.
+if [ -z "$published" ]; then
+  # Not as a default value, which `helm upgrade --reuse-values` would carry into the next version.
+  printf 'annotations:\n  shoal/image: "%s"\n' "$image@$digest" >>"$work/shoal/Chart.yaml"
+  helm package "$work/shoal" --destination "$work" >/dev/null
+  remote push "$work/shoal-$version.tgz" "oci://$registry/charts" >&2 || fail "the image is pushed, but the chart is not: $(<"$work/log")"
+fi
 
 echo "pushed $image@$digest and its chart. To install them:"
 echo "helm install shoal oci://$registry/charts/shoal --version $version -n shoal --create-namespace"

@@ -9,6 +9,7 @@ source "$here/programs.sh"
 version=$(version_of "${directories[0]}")
 folder=$(realpath -m "$2/shoal-$version")
 
+command -v helm >/dev/null || { echo "helm is not on PATH: install it first" >&2; exit 1; }
 grep -qx "## $version" "$here/../../CHANGELOG.md" || { echo "CHANGELOG.md has no section for $version: write it first" >&2; exit 1; }
 # The folder gets its name last, so that an interrupted run leaves nothing that looks complete.
 mkdir -p "$2"

@@ -29,7 +29,12 @@ impl Swarm {
             let member = SwarmSettings::new(scratch.path(), &seeds)?;
             seeds.push(member.listen.clone());
             let setup = Setup { upstream_mirrors: Vec::new(), member: Some(member), ..setup.clone() };
-            let setup = Setup { shares_content: true, experimental: vec!["enable_cluster_index"], ..setup };
+            let setup = Setup {
+                shares_content: true,
+                idle_indexing: false,
+                experimental: vec!["enable_cluster_index"],
+                ..setup
+            };
             let node = Node::start(&scratch.dir(&name)?, &setup)?;
             let runner =
                 Runner::new(&node.containerd, "nydus", &scratch.dir(&format!("{name}/logs"))?, interrupted).await?;

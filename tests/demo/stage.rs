@@ -137,7 +137,8 @@ impl Stage {
     fn nydusify(&self, verb: &str, source: &str, target_tag: &str) -> Result<()> {
         let target = format!("{}/{REPOSITORY}:{target_tag}", self.registry.host);
         self.step(&format!("nydusify {verb} --source {source} --target {target}"))?;
-        let command = nydusify(verb, source, &target, &self.scratch.path().join("work"))?;
+        let mut command = nydusify(verb, source, &target, &self.scratch.path().join("work"))?;
+        command.env("LOG_LEVEL", "warn");
         runner::run_visibly(command, &self.interrupted)
     }
 }

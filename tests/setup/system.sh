@@ -72,11 +72,11 @@ for_tests() {
   for_containers
   server busybox-static 'a static busybox' has_static_busybox
   server containernetworking-plugins 'CNI plugins in /usr/lib/cni' has_one_file {,"$servers"}/usr/lib/cni/bridge
+  server 'e2fsprogs libext2fs2 libcom-err2 libss2' 'mkfs.ext4 lsattr'
   server 'fuse3 libfuse3-3' mount.fuse3
   server 'rsync libpopt0' rsync
   server 'skopeo libdevmapper1.02.1 libgpgme11 gpg' skopeo
   tool binutils 'readelf strip'
-  tool e2fsprogs 'mkfs.ext4 lsattr'
   tool erofs-utils fsck.erofs
   tool faketime faketime
   tool git git
@@ -124,6 +124,8 @@ fail() { printf 'setup: %s\n' "$@" >&2; exit 1; }
 # Another apt may hold the lock on a machine that has just booted. needrestart would restart the machine's services.
 apt_get() { DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 LC_ALL=C apt-get -o DPkg::Lock::Timeout=600 -qq "$@"; }
 
+enabled_units() { [ ! -d /etc/systemd/system ] || find /etc/systemd/system -type l -path '*.wants/*' | sort; }
+
 install_tools() {
   local command=(install --yes --no-remove --no-upgrade --no-install-recommends "${to_install[@]}") plan updated
   plan=$(apt_get --simulate "${command[@]}" 2>&1) ||
@@ -131,7 +133,10 @@ install_tools() {
   # apt writes the installed version in brackets.
   updated=$(awk '$1 == "Inst" && $3 ~ /^\[/ { printf " %s", $2 }' <<<"$plan")
   [ -z "$updated" ] || echo "setup: these need newer versions of:$updated"
+  enabled_units >"$work/enabled"
   apt_get "${command[@]}" >"$work/log" 2>&1 || fail "$(tail -n 20 "$work/log")" "apt could not install ${to_install[*]}"
+  # systemd's package enables some of its own units.
+  [[ " ${to_install[*]} " != *' systemd '* ]] || enabled_units | comm -13 "$work/enabled" - | xargs -r -d '\n' rm
 }
 
 unpack_servers() {

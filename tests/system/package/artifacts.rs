@@ -145,6 +145,11 @@ async fn publishes(folder: &Path, registry: &Registry) -> Result<()> {
     let images: BTreeSet<&str> = rendered.lines().filter_map(|line| line.trim().strip_prefix("image: ")).collect();
     ensure!(images == BTreeSet::from([format!("{pinned:?}").as_str()]), "{images:?}");
 
+    let client = image::client(&registry.host)?;
+    let first = client.manifest("team/charts/shoal", version).await?;
+    publish(&target)?;
+    ensure!(client.manifest("team/charts/shoal", version).await?.bytes == first.bytes, "the chart was replaced");
+
     for wrong in ["", "team", "https://registry.example.com", "registry.example.com/Team"] {
         let error = publish(wrong).err().with_context(|| format!("REGISTRY={wrong} was accepted"))?;
         ensure!(format!("{error:#}").contains("write a host and a path"), "{error:#}");

@@ -56,5 +56,12 @@ harmless tests/setup.sh tests
 for program in containerd ctr runc docker-registry skopeo rsync fusermount3; do "target/servers/usr/bin/$program" --version >/dev/null; done
 if ldd target/servers/usr/bin/busybox-static >/dev/null 2>&1; then fail "busybox is not static"; fi
 
+# As in a container.
+dpkg --purge --force-all systemd e2fsprogs >/dev/null 2>&1
+services() { find /etc/systemd -type l -path '*.wants/*' | sort; }
+harmless tests/setup.sh tests
+truncate -s 8M /tmp/disk
+target/servers/usr/bin/mkfs.ext4 -q /tmp/disk
+
 harmless tests/setup.sh tests
 [ ! -s /tmp/log ] || fail "a second run had work to do: $(cat /tmp/log)"
