@@ -143,11 +143,13 @@ impl Proxy {
         let path = request.uri().path().to_owned();
         let namespace = containerd::namespace(request.uri()).and_then(|name| HeaderValue::try_from(name).ok());
         let resumes = renewal::resumes_with_token(request.headers());
+        let mut failed = None;
         let (kind, outcome, challenger) = if request.method() == Method::CONNECT {
             ("other", self.tunnels.tunnel(request).await, None)
         } else {
             let (request, body) = request.into_parts();
             let (kind, outcome, challenger) = self.respond(&request, body).await;
+            failed = outcome.as_ref().err().map(Failure::status);
             (kind, self.adapt_to_containerd(&request, outcome).await, challenger)
         };
         let mut answer = outcome.unwrap_or_else(|failure| {
@@ -161,7 +163,9 @@ impl Proxy {
         if let Some(namespace) = namespace {
             answer.headers_mut().insert(NAMESPACE, namespace);
         }
-        self.metrics.requests.get_or_create(&ResponseLabels { kind, code: answer.status().as_u16() }).inc();
+        // Alerts count failures, whatever containerd is told instead.
+        let code = failed.unwrap_or(answer.status()).as_u16();
+        self.metrics.requests.get_or_create(&ResponseLabels { kind, code }).inc();
         answer
     }
 

@@ -53,4 +53,5 @@ fn unreachable_registry_costs_one_timeout() {
         ask(&format!("manifests/tag{layer}"));
     }
     assert_eq!(requests(), first);
+    assert_eq!(mirror.metric(r#"nydus_p2p_requests_total{kind="manifest",code="502"}"#).unwrap(), 21);
 }

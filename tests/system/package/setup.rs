@@ -20,7 +20,8 @@ fn setup_removes_no_package_and_enables_no_unit() -> Result<()> {
     }
     let scratch = Scratch::new("setup")?;
     let source = scratch.dir("src")?;
-    let scripts = ["Makefile", "systemd", "tests/setup.sh", "tests/setup", "tests/system/package/setup.sh"];
+    let scripts =
+        ["Makefile", "Cargo.toml", "systemd", "tests/setup.sh", "tests/setup", "tests/system/package/setup.sh"];
     run(Command::new("cp").current_dir(top()).args(["-r", "--parents"]).args(scripts).arg(&source))?;
     let mirrors = run(Command::new("apt-get").args(["indextargets", "--format", "$(REPO_URI)", "Label: Debian"]))?;
 
