@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # setup.sh [PURPOSE]: provides what is missing for `build`, `packages`, `demo` or `tests`, which is the default. `viewers` adds Chromium
-# and Prometheus to the last, `vm` the emulators, and `bench` nginx. setup/system.sh says what that changes on the machine.
+# and Prometheus to the last, `vm` the emulators, `machines` what the package depends on, and `bench` nginx.
+# setup/system.sh says what that changes on the machine.
 #
 # `setup.sh clients` also installs the Python clients that tests of sources run, from the machine's index into
 # $XDG_CACHE_HOME/shoal-clients (~/.cache/shoal-clients), and conda-forge's Helm. `setup.sh helm` installs only that.

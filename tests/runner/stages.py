@@ -106,12 +106,12 @@ def all_stages() -> list[Stage]:
         Stage("system-slow", system, [f"{slow} {without(PACKAGE + SOAK)}"], BUILD),
         Stage("quiet", system | own, [f"{RUN} --marks quiet"], BUILD),
         Stage("life", system, [f"{CONTAINERDS} {life}"], [*BUILD, LAB_TOOLS]),
-        Stage("packages", manual, [f"{SHIPPED} {slow} {only(PACKAGE)}"], [*BUILD, RELEASE_BUILD]),
+        Stage("packages", manual, [f"{SHIPPED} {slow} {only(PACKAGE)}"], [*BUILD, "tests/setup.sh machines", RELEASE_BUILD]),
         Stage(
             "containerds",
             system,
             [f"{SHIPPED} {CONTAINERDS} {RUN} --marks all {only(BY_CONTAINERD)}"],
-            [*BUILD, RELEASE_BUILD, LAB_TOOLS],
+            [*BUILD, "tests/setup.sh machines", RELEASE_BUILD, LAB_TOOLS],
         ),
         Stage(
             "tools",

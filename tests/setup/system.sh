@@ -74,6 +74,7 @@ for_tests() {
   server containernetworking-plugins 'CNI plugins in /usr/lib/cni' has_one_file {,"$servers"}/usr/lib/cni/bridge
   server 'e2fsprogs libext2fs2 libcom-err2 libss2' 'mkfs.ext4 lsattr'
   server 'fuse3 libfuse3-3' mount.fuse3
+  server 'procps libproc2-0 libncursesw6' 'pgrep ps sysctl'
   server 'rsync libpopt0' rsync
   server 'skopeo libdevmapper1.02.1 libgpgme11 gpg' skopeo
   tool binutils 'readelf strip'
@@ -88,7 +89,6 @@ for_tests() {
   tool mmdebstrap mmdebstrap
   tool nodejs node
   tool openssl openssl
-  tool procps 'pgrep ps'
   tool python3-cryptography "Python's cryptography" /usr/bin/python3 -c 'import cryptography'
   tool python3-venv 'python3 with venv' /usr/bin/python3 -c 'import ensurepip, venv'
   tool sqlite3 sqlite3
@@ -97,6 +97,12 @@ for_tests() {
   tool systemd 'systemctl systemd-analyze'
   tool util-linux-extra fincore
   tool xz-utils xz
+}
+
+# The machines that install Shoal's package have this one's package database.
+for_machines() {
+  for_tests
+  tool procps "the package procps, on which Shoal's depends" is_installed procps
 }
 
 for_viewers() {
@@ -157,7 +163,7 @@ unpack_servers() {
   cp -al --remove-destination "$root/usr" "$servers/"
 }
 
-declare -F "for_${1:-}" >/dev/null || fail "name a purpose: build, packages, demo, tests, viewers, bench or vm"
+declare -F "for_${1:-}" >/dev/null || fail "name a purpose: build, packages, demo, tests, machines, viewers, bench or vm"
 "for_$1"
 [ ${#missing[@]} -gt 0 ] || exit 0
 
