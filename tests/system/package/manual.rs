@@ -25,13 +25,15 @@ async fn manual_commands_work() -> Result<()> {
     nodes[2].sh(page.block("Install the tarball", 0)?)?;
     on_all(nodes, "cd $(dirname $(command -v nydusd))/../share/doc/shoal; test -s docs/reference/commands/nydusd.md")?;
     nodes[2].sh(start.block("Configure containerd", 0)?)?;
-    first.sh(start.block("Add your registry", 0)?)?;
     on_all(nodes, start.block("Configure containerd", 1)?)?;
     first.sh(page.block("Kubernetes without the chart", 0)?)?;
 
     first.sh(start.block("Convert an image", 0)?)?;
     conversion(first).await?;
     nerdctl(first, start.block("Run it", 0)?)?;
+    // Only now, so that the log has a refusal to look for. The test of README has the page's order.
+    first.sh(start.block("Add your registry", 0)?)?;
+    first.until("curl -fsS 127.0.0.1:4003/healthy")?;
     is_lazy_and_mirrored(first, start.block("Check that it works", 0)?)?;
     cluster(nodes).await?;
 
