@@ -86,7 +86,7 @@ impl Rule {
     pub(crate) fn holds(self) -> bool {
         static BROKEN: std::sync::OnceLock<String> = std::sync::OnceLock::new();
         let broken = BROKEN.get_or_init(|| std::env::var("SHOAL_BROKEN").unwrap_or_default());
-        !format!("{self:?}").eq_ignore_ascii_case(broken)
+        broken.is_empty() || !format!("{self:?}").eq_ignore_ascii_case(broken)
     }
 
     /// Returns `limit`, the timeout that enforces this rule, or an hour if the rule is disabled.
