@@ -39,6 +39,8 @@ impl Limits {
                 Self { crossings: 1.25 * 2.0 * (scenario.nodes / 3).div_ceil(256) as f64, ..CROWD }
             }
             name if name.starts_with("bench") => Self::of_bench(scenario),
+            // The real benchmark allows sixteen nodes this time.
+            name if name.starts_with("uneven") => Self { seconds: 6.95, ..Self::of_bench(scenario) },
             // Larger clusters need more steps until every node has a source.
             _ if scenario.nodes > 1000 && scenario.name.starts_with("crowd") => Self { seconds: 3.0, ..CROWD },
             // The window takes about a second to grow.

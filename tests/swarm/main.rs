@@ -65,6 +65,7 @@ fn main() -> ExitCode {
             .chain((!name.is_empty() || options.nodes <= 10).then(|| Scenario::many_objects(options.nodes)))
             .chain(Scenario::benches(options.nodes).into_iter().filter(|_| !name.is_empty()))
             .chain((!name.is_empty()).then(|| Scenario::cloud(options.nodes, 4096)))
+            .chain((!name.is_empty()).then(|| Scenario::uneven(options.nodes, 100, Sickness::Slow(5))))
             .filter(|scenario| scenario.name.contains(name.as_str()))
             .collect();
     }

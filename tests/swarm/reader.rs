@@ -270,7 +270,10 @@ impl World<'_> {
             self.outcome.urgent = self.outcome.urgent.max(self.now - node.began.unwrap_or(self.now));
         }
         if node.opened < scenario.objects {
-            self.begin_blob(number);
+            match scenario.interval.map(|interval| node.began.unwrap_or(self.now) + interval) {
+                Some(start) => self.schedule(start, SimEvent::Work(number, Job::Begin)),
+                None => self.begin_blob(number),
+            }
         } else if node.readers.is_empty() {
             self.finish_reader(number);
         }

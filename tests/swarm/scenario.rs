@@ -76,6 +76,8 @@ pub struct Scenario {
     pub objects: u32,
     /// Objects that a node reads at a time.
     pub at_once: u32,
+    /// Microseconds between the starts of objects that are read one at a time. With this, a node's time is that of its last object.
+    pub interval: Option<u64>,
     /// Nodes that read nothing, the outliers first.
     pub idle: usize,
     /// Pieces per object.
@@ -156,6 +158,7 @@ impl Scenario {
             objects: 1,
             pieces: 100,
             at_once: u32::MAX,
+            interval: None,
             idle: 0,
             sickness: None,
             urgency: Urgency::Demand,
@@ -205,6 +208,27 @@ impl Scenario {
             segment: if megabits < 1000 { 16 << 10 } else { 64 << 10 },
             limit: crowd.epoch + 120 * SECOND,
             ..crowd
+        }
+    }
+
+    /// Returns a row of the benchmark with a sick node, which reads nothing. The others read one blob before the fault, and one with it.
+    pub fn uneven(nodes: usize, megabits: u64, sickness: Sickness) -> Self {
+        let bench = Self::bench(nodes, megabits, 0);
+        // The first blob has arrived by then, and its connections are still open.
+        let interval = 2 * SECOND * u64::from(bench.pieces << 20) / bench.rate;
+        Self {
+            name: format!("uneven {megabits} Mbit/s, {sickness:?}"),
+            objects: 2,
+            at_once: 1,
+            interval: Some(interval),
+            outliers: 1,
+            idle: 1,
+            sickness: Some(sickness),
+            faults: vec![(interval, Fault::Sicken)],
+            registry_rate: bench.rate,
+            // The benchmark's cluster has just formed.
+            epoch: 3 * SECOND,
+            ..bench
         }
     }
 
