@@ -73,9 +73,9 @@ impl Limits {
             },
             // For the first five seconds only the settled nodes are homes.
             "join storm" => Self { egress: 1.01, seconds: by_size(2.6, 3.0), ..CROWD },
-            // The slow node itself needs 17 s for 100 MiB, and is the home of some of it.
+            // The slow node itself needs 17 s for 100 MiB, and is the home of some of it. Those groups may be read twice.
             "slow nodes" => Self {
-                egress: 1.10,
+                egress: by_size(1.05, 1.10),
                 seconds: by_size(23.5, 21.5),
                 messages: by_size(10.0, 6.0),
                 stall: by_size(7.5, 6.0),
