@@ -97,8 +97,8 @@ impl Limits {
             "429" => Self { egress: 1.02, seconds: 5.5, messages: by_size(5.0, 4.8), stall: 3.5, ..CROWD },
             // The outage lasts two seconds, and bytes in flight are lost.
             "registry down" => Self { egress: 1.15, seconds: 6.0, messages: by_size(5.0, 5.8), stall: 4.0, ..CROWD },
-            "tokens" => Self { egress: 1.05, seconds: 3.0, messages: 3.5, ..CROWD },
-            "strangers" => Self { egress: 1.05, seconds: 3.0, ..CROWD },
+            // Most pieces are leased, and their readers are referred to the lease holders.
+            "tokens" | "strangers" => Self { egress: 1.05, seconds: 3.0, messages: 3.5, ..CROWD },
             // A fifth of the nodes dies; half in a cluster of ten.
             "tokens, kill" => Self {
                 egress: 1.10,
