@@ -146,7 +146,7 @@ impl Clock {
     pub(crate) fn judge(&self, cx: &Context, peers: &mut Peers, awaited: AwaitedPeer) -> bool {
         let AwaitedPeer { peer, asked, is_only_source, grace } = awaited;
         let patience = self.patience(cx);
-        let heard = peers.health.last_heard(&peer);
+        let heard = peers.health.last_ran(&peer);
         let silence = cx.now.since(heard.max(asked));
         let timeout = cx.config.peer_timeout;
         let measured = patience.saturating_sub(timeout);

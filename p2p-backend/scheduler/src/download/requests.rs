@@ -91,6 +91,8 @@ pub(crate) struct OutgoingRequest {
     pub(crate) is_load: bool,
     /// The origin for which a local reader still awaits authorization, if any. The peer can authorize it by answering that the blob is public.
     pub(crate) unauthorized: Option<Origin>,
+    /// Whether the peer's kernel has accepted a new connection for the request.
+    pub(crate) is_accepted: bool,
     /// The pieces that are still to come.
     mask: Mask,
     /// The pieces of which some bytes have arrived.
@@ -156,6 +158,7 @@ impl OutgoingRequest {
             is_ping: false,
             is_load: true,
             unauthorized: request.unauthorized.then(|| request.origin.clone()),
+            is_accepted: false,
             mask: request.mask,
             begun: Mask::NONE,
             streamed: Mask::NONE,

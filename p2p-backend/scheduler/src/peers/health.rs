@@ -45,6 +45,8 @@ struct Health {
     doubted: Option<(Object, Time)>,
     /// The time at which the peer's last byte arrived on any connection.
     heard: Time,
+    /// The same without accepted connections, because a kernel accepts them for a stopped process too.
+    ran: Time,
     last_break: Option<Time>,
     last_delivery: Time,
     /// The estimated time at which the peer will have sent all pieces in its upload queue.
@@ -93,6 +95,12 @@ impl PeerHealth {
 
     /// Records that a peer has answered a request of this node, which proves that it is reachable.
     pub(crate) fn responded(&mut self, peer: Peer, now: Time) {
+        self.accepted(peer, now);
+        self.of(peer).ran = now;
+    }
+
+    /// Records that a peer's kernel has accepted a connection, which proves that the peer is reachable, but not that it runs.
+    pub(crate) fn accepted(&mut self, peer: Peer, now: Time) {
         let health = self.of(peer);
         (health.unreachable.until, health.heard) = (Time::default(), now);
     }
@@ -104,7 +112,12 @@ impl PeerHealth {
         if let Some(health) = self.peers.get_mut(peer) {
             health.unreachable.lift(FLAP_WINDOW, now);
             health.heard = now;
+            health.ran = now;
         }
+    }
+
+    pub(crate) fn last_ran(&self, peer: &Peer) -> Time {
+        self.peers.get(peer).map_or(Time::default(), |health| health.ran)
     }
 
     pub(crate) fn last_heard(&self, peer: &Peer) -> Time {
@@ -213,7 +226,10 @@ impl PeerHealth {
     }
 
     pub(crate) fn compensate_stall(&mut self, stall: Duration, now: Time) {
-        self.peers.values_mut().for_each(|health| health.heard = now.min(health.heard + stall));
+        for health in self.peers.values_mut() {
+            health.heard = now.min(health.heard + stall);
+            health.ran = now.min(health.ran + stall);
+        }
     }
 
     pub(super) fn clean_up(&mut self, now: Time, member: impl Fn(&Peer) -> bool) {

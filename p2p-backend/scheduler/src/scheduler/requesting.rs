@@ -166,7 +166,11 @@ impl Scheduler {
         self.advance(now);
         if let Some(request) = self.requests.get_mut(outgoing) {
             request.connecting(&mut self.cx, self.peers.health.last_heard(&request.scope.peer));
-            self.peers.health.responded(request.scope.peer, self.cx.now);
+            if std::mem::replace(&mut request.is_accepted, true) {
+                self.peers.health.responded(request.scope.peer, self.cx.now);
+            } else {
+                self.peers.health.accepted(request.scope.peer, self.cx.now);
+            }
         }
         self.step(now, Event::Tick)
     }

@@ -59,6 +59,15 @@ fn any_message_resets_peer_timeout() {
 }
 
 #[test]
+fn accepted_connection_does_not_show_that_a_peer_runs() {
+    let (mut scheduler, outgoing, home, _) = asking();
+    scheduler.connecting(at(START + 1), outgoing);
+    assert!(scheduler.peers.health.last_ran(&home) < at(START));
+    scheduler.connecting(at(START + 2), outgoing);
+    assert_eq!(scheduler.peers.health.last_ran(&home), at(START + 2));
+}
+
+#[test]
 fn home_with_stalled_registry_is_awaited() {
     let (mut scheduler, outgoing, home, piece) = asking();
     scheduler.step(at(START + 1), Event::Bytes { outgoing, piece, got: 1000 });
