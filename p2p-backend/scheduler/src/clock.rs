@@ -40,6 +40,8 @@ pub(crate) struct Clock {
     busy: Duration,
     /// The number of transfers that shared this node's link at the last tick.
     transfers: u32,
+    /// The lowest value of `transfers` since the last sample of the pace.
+    fewest_transfers: u32,
     round_trip: Duration,
     /// The longest recent delay of a tick. Whatever delays this process may delay its peers too.
     lag: Duration,
@@ -85,6 +87,7 @@ impl Clock {
         peers.lateness.advance(seen.awaited, TICK.saturating_sub(self.busy.min(MAX_BUSY)));
         self.busy = self.busy.saturating_sub(TICK).min(cx.timing.pace());
         self.transfers = seen.transfers;
+        self.fewest_transfers = self.fewest_transfers.min(seen.transfers);
         self.round_trip = seen.round_trip;
         self.last_tick = cx.now;
         let lag = cx.now.since(self.next_tick.take().unwrap_or(cx.now)).min(MAX_LAG);
@@ -116,10 +119,12 @@ impl Clock {
     }
 
     /// Updates the pace, by which peers are judged, with the time that the last piece took.
-    pub(crate) fn sample_pace(&self, cx: &mut Context, peers: &Peers, took: Duration, is_reading_registry: bool) {
+    pub(crate) fn sample_pace(&mut self, cx: &mut Context, peers: &Peers, took: Duration, is_reading_registry: bool) {
+        // The senders must have shared the whole sample. A fast one that joins a slow one completes the sample at once, and has not caused its length.
+        let was_shared = std::mem::replace(&mut self.fewest_transfers, self.transfers) > 1;
         // A very slow piece that no single peer can have caused shows that this node's own link has slowed down.
         // The old pace is then discarded, because every peer would seem slow by it.
-        let has_general_cause = peers.lateness.passed_over(cx.now) > 0 || self.transfers > 1 || is_reading_registry;
+        let has_general_cause = peers.lateness.passed_over(cx.now) > 0 || was_shared || is_reading_registry;
         if has_general_cause && took > cx.timing.pace() * RECEIVERS && Rule::PaceRestart.holds() {
             return cx.timing.restart_pace(took);
         }
@@ -164,5 +169,29 @@ impl Clock {
         // Peers that are late together probably have a common cause, so the debt that each may reach is multiplied by their number.
         let late_peers = peers.lateness.debtors(patience / 2).max(1) as u32;
         !may_be_pausing && has_yardstick && peers.lateness.debt(&peer) >= patience * late_peers + grace
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+
+    #[test]
+    fn pace_restarts_only_if_several_senders_were_slow_throughout() {
+        let fast = Duration::from_millis(100);
+        let slow = Duration::from_secs(1);
+        for (senders, pace) in [([2, 2], slow), ([1, 2], fast)] {
+            let mut cx = Context::new(Config::default(), 0, Time(0));
+            let mut peers = Peers::new(Peer([1; 32]), cx.now);
+            let mut clock = Clock { transfers: 2, ..Clock::default() };
+            clock.sample_pace(&mut cx, &peers, fast, false);
+            for transfers in senders {
+                let seen = Observation { awaited: &BTreeSet::new(), transfers, round_trip: Duration::ZERO };
+                clock.tick(&cx, &mut peers, &seen);
+            }
+            clock.sample_pace(&mut cx, &peers, slow, false);
+            assert_eq!(cx.timing.pace(), pace, "{senders:?}");
+        }
     }
 }
