@@ -54,6 +54,8 @@ pub(crate) struct Clock {
 pub(crate) struct Observation<'p> {
     /// The peers that owe this node an answer or bytes.
     pub(crate) awaited: &'p BTreeSet<Peer>,
+    /// Those of them whose first answer to a request is late.
+    pub(crate) unanswered: &'p BTreeSet<Peer>,
     pub(crate) transfers: u32,
     pub(crate) round_trip: Duration,
 }
@@ -84,7 +86,10 @@ impl Clock {
     pub(crate) fn tick(&mut self, cx: &Context, peers: &mut Peers, seen: &Observation<'_>) {
         // A late tick counts as one tick, because no peer is to blame for what has held up this node.
         // The time in which other transfers filled the link is not added to the debt either, because the full link may have caused the wait.
-        peers.lateness.advance(seen.awaited, TICK.saturating_sub(self.busy.min(MAX_BUSY)));
+        let busy = self.busy.min(MAX_BUSY);
+        peers.lateness.advance(seen.awaited, TICK.saturating_sub(busy));
+        // That is no excuse for a late answer, which needs no share of the link. The round trip already includes its wait in the link's queue.
+        peers.lateness.charge(seen.unanswered, busy);
         self.busy = self.busy.saturating_sub(TICK).min(cx.timing.pace());
         self.transfers = seen.transfers;
         self.fewest_transfers = self.fewest_transfers.min(seen.transfers);
@@ -187,7 +192,8 @@ mod tests {
             let mut clock = Clock { transfers: 2, ..Clock::default() };
             clock.sample_pace(&mut cx, &peers, fast, false);
             for transfers in senders {
-                let seen = Observation { awaited: &BTreeSet::new(), transfers, round_trip: Duration::ZERO };
+                let none = BTreeSet::new();
+                let seen = Observation { awaited: &none, unanswered: &none, transfers, round_trip: Duration::ZERO };
                 clock.tick(&cx, &mut peers, &seen);
             }
             clock.sample_pace(&mut cx, &peers, slow, false);

@@ -63,7 +63,12 @@ impl Lateness {
             }
             !debt.is_zero()
         });
-        for peer in awaited {
+        self.charge(awaited, time);
+    }
+
+    /// Adds `time` to the debt of these peers.
+    pub(crate) fn charge(&mut self, peers: &BTreeSet<Peer>, time: Duration) {
+        for peer in peers {
             *self.debts.entry(*peer).or_default() += time;
         }
     }

@@ -23,16 +23,22 @@ impl Scheduler {
     pub(super) fn run_clock(&mut self) {
         let round_trip = self.cx.timing.round_trip().unwrap_or(self.cx.config.peer_timeout);
         let mut awaited = BTreeSet::new();
+        let mut unanswered = BTreeSet::new();
         let mut to_ping = BTreeMap::new();
         for request in self.requests.iter().filter(|request| self.usable(&request.scope.peer)) {
             let Scope { peer, object, .. } = request.scope;
             match self.wait_of(request, round_trip) {
                 Wait::Usual => {}
-                Wait::Due => _ = awaited.insert(peer),
+                Wait::Due => {
+                    awaited.insert(peer);
+                    if self.is_answer_late(request) {
+                        unanswered.insert(peer);
+                    }
+                }
                 Wait::Upstream => _ = to_ping.insert(peer, object),
             }
         }
-        let seen = Observation { awaited: &awaited, transfers: self.transfers(), round_trip };
+        let seen = Observation { awaited: &awaited, unanswered: &unanswered, transfers: self.transfers(), round_trip };
         self.clock.tick(&self.cx, &mut self.peers, &seen);
 
         for peer in awaited {
@@ -64,6 +70,15 @@ impl Scheduler {
             Wait::Upstream if self.is_in_backoff(object) => Wait::Usual,
             wait => wait,
         }
+    }
+
+    /// Whether a request has waited for its first answer, or for one step of its handshake, for longer than a busy link explains.
+    ///
+    /// That is unknown in a bulk transfer, whose requests may be waiting for a free connection.
+    fn is_answer_late(&self, request: &OutgoingRequest) -> bool {
+        !request.is_answered()
+            && self.cx.now.since(request.last_heard()) >= self.cx.config.keepalive_interval
+            && !self.is_bulk(request.scope.object)
     }
 
     /// Counts the peers and the reads that are sending bytes to this node.
