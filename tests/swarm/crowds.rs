@@ -143,6 +143,20 @@ fn one_sick_node_slows_no_other() {
 }
 
 #[test]
+fn slow_home_is_left_and_paused_home_is_kept() {
+    // With these seeds, either all readers stay with a slow home node, or some leave a paused one, so that its groups are read twice.
+    let uneven = Scenario::uneven(16, 100, Sickness::Slow(5));
+    for (scenario, seeds) in [(uneven, [0, 6]), (named(10, "naps"), [16, 19])] {
+        for seed in seeds {
+            let outcome = scenario.run(seed);
+            assert!(outcome.violations.is_empty(), "{}, seed {seed}: {:?}", scenario.name, outcome.violations);
+            let exceeded = Limits::of(&scenario).exceeded(&outcome);
+            assert!(exceeded.is_empty(), "{}, seed {seed}: {exceeded:?}", scenario.name);
+        }
+    }
+}
+
+#[test]
 fn node_with_a_bad_route_to_the_registry_slows_no_other() {
     // In the last five, readers meet the sick node. Those of 21 have no prompt read to compare it with.
     for (seed, sickness) in (0..seeds(6, 40))

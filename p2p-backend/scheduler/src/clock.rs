@@ -99,13 +99,17 @@ impl Clock {
         self.lag = lag.max(self.lag.mul_f64(LAG_DECAY));
     }
 
-    /// Lowers the debt of a peer that has sent `bytes`, by the time that they were allowed to take. For its own read, `source` is this node.
-    pub(crate) fn credit(&mut self, cx: &Context, peers: &mut Peers, source: Peer, bytes: u32) {
+    /// Records that `bytes` have arrived. For its own read, `source` is this node.
+    pub(crate) fn note_bytes(&mut self, cx: &Context, peers: &Peers, source: Peer, bytes: u32) {
         if self.can_compare(cx, peers) {
             self.busy += cx.timing.pace() * bytes / PIECE as u32;
         } else if self.sources.len() < 2 {
             self.sources.insert(source);
         }
+    }
+
+    /// Lowers the debt of a peer that has sent `bytes`, by the time that they were allowed to take.
+    pub(crate) fn credit(&self, cx: &Context, peers: &mut Peers, source: Peer, bytes: u32) {
         let allowance = self.allowance(cx, peers, source);
         peers.lateness.credit(source, allowance * bytes / PIECE as u32);
     }

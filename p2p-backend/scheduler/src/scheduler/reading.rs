@@ -257,7 +257,7 @@ impl Scheduler {
         (download.progress.last, download.received) = (self.cx.now, Received { bytes: got, from });
         let others = if are_first { download.sources().to_vec() } else { Vec::new() };
         self.sample_throughput(more);
-        self.credit(self.peers.me, at.object, more.unwrap_or(got));
+        self.note_bytes(self.peers.me, at.object, more.unwrap_or(got));
         if are_first && from.is_trusted() {
             for source in others {
                 if source != Source::Upstream(id) {

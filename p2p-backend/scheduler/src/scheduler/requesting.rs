@@ -395,6 +395,7 @@ impl Scheduler {
         let Some(request) = self.requests.get_mut(id).filter(|request| request.expects(piece)) else { return };
         let (at, more) = (request.scope.object.at(piece), request.received(piece, got, self.cx.now));
         let scope = request.scope;
+        let is_streamed = request.streamed.has(piece);
         for at in scope.places(request.mask()) {
             self.downloads.update(at, |download| download.progress.last = self.cx.now);
         }
@@ -404,7 +405,13 @@ impl Scheduler {
         download.received = Received { bytes: before.max(got), from: Provenance::Peers };
         download.set_depth_if_unknown(1);
         let sources = if more.is_none() { download.sources().to_vec() } else { Vec::new() };
-        self.credit(scope.peer, at.object, more.unwrap_or(got.saturating_sub(before)));
+        let bytes = more.unwrap_or(got.saturating_sub(before));
+        self.note_bytes(scope.peer, at.object, bytes);
+        // The wait for a streamed piece adds no debt, so its bytes pay none off. They would cancel the late pings by which its sender is timed.
+        // A bulk transfer needs that payment, because it occupies all connections to a peer, so that pings to a healthy one are late too.
+        if !is_streamed || self.is_bulk(at.object) {
+            self.clock.credit(&self.cx, &mut self.peers, scope.peer, bytes);
+        }
         if more.is_none() {
             for source in sources {
                 if !self.is_receiving(source, piece) {

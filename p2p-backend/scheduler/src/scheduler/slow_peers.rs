@@ -100,11 +100,10 @@ impl Scheduler {
         }
     }
 
-    /// Records bytes that have arrived from a peer or, if `source` is this node, from its own read. They pay off the debt of their source, and count
-    /// in the decision to race a late peer.
-    pub(super) fn credit(&mut self, source: Peer, object: Object, bytes: u32) {
+    /// Records bytes that have arrived from a peer or, if `source` is this node, from its own read. They count in the decision to race a late peer.
+    pub(super) fn note_bytes(&mut self, source: Peer, object: Object, bytes: u32) {
         self.credit_race(object, bytes);
-        self.clock.credit(&self.cx, &mut self.peers, source, bytes);
+        self.clock.note_bytes(&self.cx, &self.peers, source, bytes);
     }
 
     /// Cancels the requests to a slow peer and stops asking it, unless too many peers are passed over already.
