@@ -4,6 +4,7 @@
 
 pub mod address;
 pub mod client;
+pub mod jobs;
 pub mod launch;
 pub mod listener;
 pub mod offload;
