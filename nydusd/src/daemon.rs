@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, Once, OnceLock};
 use std::time::Duration;
 
+use nydus_control::jobs::Jobs;
 use nydus_host::space::Limits;
 use nydus_host::sync::lock;
 use nydus_registry::http::Pools;
@@ -135,6 +136,7 @@ pub struct Daemon(Arc<Inner>);
 struct Inner {
     settings: Settings,
     runtime: Handle,
+    jobs: Jobs,
     namespace: Namespace,
     events: Arc<EventLog>,
     /// Connections and certificates, shared by all images.
@@ -178,6 +180,7 @@ impl Daemon {
         let inner = Arc::new(Inner {
             settings,
             runtime,
+            jobs: Jobs::default(),
             namespace: Namespace::default(),
             events: Arc::new(EventLog::default()),
             pools: Pools::default(),
@@ -305,6 +308,10 @@ impl Daemon {
     pub fn inflight(&self) -> Vec<crate::api::types::Inflight> {
         let session = self.state().session.clone();
         session.map(|session| session.slots().inflight()).unwrap_or_default()
+    }
+
+    pub(crate) fn jobs(&self) -> &Jobs {
+        &self.0.jobs
     }
 
     /// Returns the log of recent errors.

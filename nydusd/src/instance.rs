@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::time::{Instant, SystemTime};
 
+use nydus_control::jobs::Jobs;
 use nydus_host::sync::lock;
 use nydus_rafs::{BlobId, Bootstrap, ChunkTable, Ino, Stat, Tree, write};
 use nydus_registry::http::Pools;
@@ -245,6 +246,7 @@ impl Instance {
             files: self.spec.prefetch_files.clone(),
             attached_profile: self.spec.source.with_file_name(nydus_rafs::profile::FILE_NAME),
             stop: loaded.stop.clone(),
+            jobs: self.jobs().clone(),
         }
     }
 
@@ -288,15 +290,16 @@ impl Instance {
                 return;
             }
             loaded.prefetcher.follow_files(instance.image(&loaded), &handle);
-            let (stages, instance) =
-                (loaded.prefetcher.stages(instance.image(&loaded), scope), Arc::downgrade(instance));
-            handle.spawn(async move {
+            let stages = loaded.prefetcher.stages(instance.image(&loaded), scope);
+            let jobs = instance.jobs();
+            let instance = Arc::downgrade(instance);
+            handle.spawn(jobs.track(async move {
                 stages.await;
                 // `loaded` has kept the image in memory until here.
                 if let Some(instance) = instance.upgrade().filter(|_| !loaded.stop.is_cancelled()) {
                     lock(&instance.progress).prefetched |= scope == Scope::Mount;
                 }
-            });
+            }));
         });
     }
 
@@ -308,11 +311,16 @@ impl Instance {
             return then(self, loaded);
         }
         let instance = self.clone();
-        runtime.spawn(self.stop.clone().run_until_cancelled_owned(async move {
+        let load = self.stop.clone().run_until_cancelled_owned(async move {
             let _permit = BACKGROUND_LOADS.acquire().await;
             // A failure is logged, and the next request tries again.
             blocking(move || instance.load().map(|loaded| then(&instance, loaded))).await
-        }));
+        });
+        runtime.spawn(self.jobs().track(load));
+    }
+
+    fn jobs(&self) -> &Jobs {
+        self.store.context.dir.jobs()
     }
 
     /// Returns the state that a successor continues from.
@@ -459,7 +467,7 @@ impl Instance {
             // The new container may be the first of an image from another repository.
             self.when_loaded(&self.store.context.runtime, |instance, loaded| {
                 let blobs = loaded.fetchers().map(Arc::downgrade).collect();
-                instance.store.context.runtime.spawn(crate::prefetch::reuse::offer_to_others(blobs));
+                instance.store.context.spawn(crate::prefetch::reuse::offer_to_others(blobs));
             });
         }
         self.store.prefetcher.recorder.set_unused(containers == 0);

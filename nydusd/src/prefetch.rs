@@ -83,7 +83,8 @@ impl Prefetcher {
             // The first read may come before the task runs.
             self.recorder.begin();
             let (repository, shared) = (image.route.place(), SharedProfile::of(image));
-            runtime.spawn(self.recorder.clone().record_into(profiles, repository, shared, unmounted));
+            let recording = self.recorder.clone().record_into(profiles, repository, shared, unmounted);
+            runtime.spawn(image.jobs.track(recording));
         }
     }
 
@@ -97,8 +98,9 @@ impl Prefetcher {
         let (sender, opened) = mpsc::channel(related::MAX_FILES);
         if image.prefetches_startup() && self.amplify > 0 && self.opened.set(sender).is_ok() {
             self.forecast.allow_guesses();
-            let (stop, forecast) = (image.stop.clone(), self.forecast.clone());
-            runtime.spawn(stop.run_until_cancelled_owned(related::run(Arc::new(image), forecast, opened)));
+            let image = Arc::new(image);
+            let following = image.jobs.track(related::run(image.clone(), self.forecast.clone(), opened));
+            runtime.spawn(image.stop.clone().run_until_cancelled_owned(following));
         }
     }
 

@@ -102,6 +102,8 @@ impl BlobReader {
 
     /// Counts a hit or miss, reports it to the prefetcher, and returns the chunks that were not ready.
     pub(crate) async fn fetch(&self, cached: &CachedBlob, chunks: Range<usize>) -> Result<ChunkBytes, ReadError> {
+        // The kernel's read-ahead goes on after the system call that has caused it.
+        let _job = self.fetcher.context.dir.jobs().begin();
         let missing = chunks.clone().filter(|&at| cached.state(at) != ChunkState::Ready).count();
         match missing {
             0 => self.counters().whole_hits.add(1),

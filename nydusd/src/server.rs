@@ -15,6 +15,7 @@ use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
+use nydus_control::jobs;
 use nydus_host::{private, text};
 use serde::Serialize;
 use tokio::net::UnixListener;
@@ -159,6 +160,7 @@ enum Call {
     CacheMetrics(Option<String>),
     Inflight,
     Failures,
+    Jobs,
     Config(Option<String>),
     SetConfig(Option<String>, BTreeMap<String, String>),
     PutBlob,
@@ -207,6 +209,7 @@ impl Call {
             "/api/v1/metrics/blobcache" if get => without_body(Self::CacheMetrics(id())),
             "/api/v1/metrics/inflight" if get => without_body(Self::Inflight),
             "/api/v1/metrics/failures" if get => without_body(Self::Failures),
+            jobs::ROUTE if get => without_body(Self::Jobs),
             "/api/v1/config" if get => without_body(Self::Config(id())),
             "/api/v1/config" if put => Ok(Self::SetConfig(id(), parse_body(body)?)),
             "/api/v1/metrics/prefetch" if get => without_body(Self::PrefetchMetrics(id())),
@@ -238,6 +241,7 @@ impl Call {
             | "/api/v1/metrics/blobcache"
             | "/api/v1/metrics/inflight"
             | "/api/v1/metrics/failures"
+            | jobs::ROUTE
             | "/api/v1/config"
             | "/api/v1/metrics/prefetch"
             | "/api/v1/profile"
@@ -330,8 +334,8 @@ async fn blocking<T: Send + 'static>(
     daemon: &Daemon,
     work: impl FnOnce(&Daemon) -> Result<T, DaemonError> + Send + 'static,
 ) -> Result<Result<T, DaemonError>, ApiError> {
-    let daemon = daemon.clone();
-    let task = tokio::task::spawn_blocking(move || work(&daemon));
+    let own = daemon.clone();
+    let task = tokio::task::spawn_blocking(daemon.jobs().track_blocking(move || work(&own)));
     let joined = tokio::time::timeout(OPERATION_TIMEOUT, task).await.map_err(|_| {
         // The operation continues, and a retry waits for it.
         let text = format!("Busy(\"still in progress after {} s: retry\")", OPERATION_TIMEOUT.as_secs());
@@ -367,6 +371,7 @@ async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
         Call::TakeOver => event("Upgrade", blocking(&daemon, Daemon::take_over).await?),
         Call::Events => Reply::json(&daemon.events().snapshot()),
         Call::Failures => Reply::json(&daemon.events().failures()),
+        Call::Jobs => Reply::json(&daemon.jobs().report()),
         Call::Backend(mountpoint) => metrics::superblock(&daemon, &mountpoint),
         Call::Mount(at, request) => mounted(blocking(&daemon, move |it| it.mount_request(&at, &request)).await?),
         Call::Remount(at, request) => mounted(blocking(&daemon, move |it| it.remount_request(&at, &request)).await?),

@@ -199,12 +199,12 @@ impl Handoffs {
         let incoming = self.receive(body, &mut claim).await?;
         let lifetime = config.lifetime;
         // A caller that hangs up now must not leave a put that the quota does not count.
-        let keeping = tokio::spawn(async move {
+        let keeping = self.tasks.jobs().track(async move {
             let name = claim.handoffs.keep(incoming, lifetime).await;
             drop(claim);
             name
         });
-        keeping.await.map_err(std::io::Error::other)?
+        tokio::spawn(keeping).await.map_err(std::io::Error::other)?
     }
 
     async fn keep(&self, incoming: Incoming, lifetime: Duration) -> Result<String, Error> {

@@ -24,6 +24,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
+use nydus_control::jobs;
 use nydus_control::listener::HttpServer;
 use nydus_host::space;
 use nydus_rafs::Digest;
@@ -284,12 +285,12 @@ impl Mirror {
         driver.start(node).await;
         let Services { peers, documents, .. } = services.clone();
         services.tasks.spawn(async move {
-            peers.await_joining(JOIN_LIMIT).await;
+            jobs::idle(peers.await_joining(JOIN_LIMIT)).await;
             deliveries::offer(&documents, self.inferred).await;
         });
         let upkeep = Upkeep::new(services);
         upkeep.start();
-        services.tasks.spawn(heap::trim_periodically());
+        services.tasks.spawn_service(heap::trim_periodically());
         let front = self.front;
         self.features.start(&services.tasks);
         let control = tokio::spawn(self.control.run(services.clone(), self.features.clone()));
@@ -315,6 +316,8 @@ impl Mirror {
                 ([(CONTENT_TYPE, kind)], measured.metrics.text())
             }),
         );
+        let tracker = services.tasks.jobs().clone();
+        let metrics = metrics.route(jobs::ROUTE, get(async move || Json(tracker.report())));
         let metrics = metrics.merge(status::page::routes(self.features.status.clone(), self.shows_private_names));
         let metrics = if in_cluster { metrics.merge(overview(&Overview::new(services))) } else { metrics };
         let mut serving = JoinSet::new();

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use nydus_control::jobs::idle;
 use nydus_control::socket::collections as api;
 use nydus_host::space::Size;
 use nydus_host::sync::lock;
@@ -282,7 +283,7 @@ impl Models {
             }
             task.outcome.send_replace(Some(outcome.map_err(|error| error.about(&listing.address))));
             if is_kept {
-                abandoned().await;
+                idle(abandoned()).await;
                 lock(&own.running).remove(&id);
             }
         });

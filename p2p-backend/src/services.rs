@@ -65,7 +65,7 @@ impl Services {
         };
         let source = |entry| Source::new(entry, settings, &links, &shared);
         let sources = settings.sources.iter().map(source).collect::<Result<Vec<_>, _>>()?;
-        let upstreams = Upstreams::new(settings, links, &sources, metrics.clone(), store.clone());
+        let upstreams = Upstreams::new(settings, links, &sources, metrics.clone(), store.clone(), tasks.jobs().clone());
         let driver = Driver::new(
             settings,
             store.clone(),

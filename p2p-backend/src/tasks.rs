@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use futures::FutureExt as _;
+use nydus_control::jobs::Jobs;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -11,19 +13,34 @@ use tokio_util::task::TaskTracker;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Tasks {
     tracker: TaskTracker,
+    jobs: Jobs,
     stop: CancellationToken,
 }
 
 impl Tasks {
-    /// Runs a task until it ends or the daemon stops.
+    /// Runs a job until it ends or the daemon stops.
+    #[track_caller]
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
-        // Boxed, so that it is not copied into each future around it.
-        self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(Box::pin(task))).abort_handle()
+        // Boxed, so that it is not copied into each future around it, and tokio's tasks are compiled only once.
+        self.until_stopped(self.jobs.track(task.boxed()))
+    }
+
+    /// Like [`Self::spawn`], for a timer or a connection. The daemon can settle while it runs.
+    pub(crate) fn spawn_service(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.until_stopped(task.boxed());
+    }
+
+    fn until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
+        self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(task)).abort_handle()
+    }
+
+    pub(crate) fn jobs(&self) -> &Jobs {
+        &self.jobs
     }
 
     /// Runs blocking work, which a stop waits for.
     pub(crate) async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        match self.tracker.spawn_blocking(work).await {
+        match self.spawn_blocking(work).await {
             Ok(done) => done,
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             // The runtime is shutting down.
@@ -32,13 +49,15 @@ impl Tasks {
     }
 
     /// Starts blocking work without waiting for it. A stop does.
+    #[track_caller]
     pub(crate) fn spawn_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-        self.tracker.spawn_blocking(work)
+        self.tracker.spawn_blocking(self.jobs.track_blocking(work))
     }
 
     /// Runs a task that a stop waits for, and does not cancel.
+    #[track_caller]
     pub(crate) fn spawn_to_end(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tracker.spawn(task);
+        self.tracker.spawn(self.jobs.track(task));
     }
 
     /// None if the daemon stops first.

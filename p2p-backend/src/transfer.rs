@@ -38,6 +38,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
+use nydus_control::jobs::idle;
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 use nydus_scheduler::grid::Pieces;
@@ -168,15 +169,15 @@ impl Driver {
             if let Err(error) = tokio::task::spawn_blocking(restore).await {
                 tracing::error!(%error, "cache not advertised; peers fetch its blobs elsewhere");
             }
-            self.tasks.spawn(view::watch_members(self.clone(), self.peers.join(node).watch()));
+            self.tasks.spawn_service(view::watch_members(self.clone(), self.peers.join(node).watch()));
             let own = self.clone();
             self.tasks.spawn_blocking(move || own.advertise_recent());
         } else {
             self.feed(Event::View(Arc::default()));
         }
-        self.tasks.spawn(self.clone().run_timers());
+        self.tasks.spawn_service(self.clone().run_timers());
 
-        self.tasks.spawn(abandonment::end_abandoned_downloads(self.clone()));
+        self.tasks.spawn_service(abandonment::end_abandoned_downloads(self.clone()));
     }
 
     pub(crate) fn authorizer(self: &Arc<Self>) -> Authorizer {
@@ -511,7 +512,7 @@ impl Driver {
         let own = self.clone();
         self.tasks.spawn(async move {
             while let Some(piece) = pieces.iter().find(|piece| piece.wanted() && !piece.ended()) {
-                piece.group.left.notified().await;
+                idle(piece.group.left.notified()).await;
             }
             own.unwant(&mut own.state(), id);
         });
@@ -599,7 +600,7 @@ impl Driver {
 
     /// Withdraws lost pieces from the cluster. A peer that asks meanwhile is told that they are gone.
     async fn report_losses(self: Arc<Self>, mut losses: mpsc::UnboundedReceiver<Loss>) {
-        while let Some(Loss { digest, pieces }) = losses.recv().await {
+        while let Some(Loss { digest, pieces }) = idle(losses.recv()).await {
             let mut state = self.state();
             let object = Object(digest);
             let pin = self.store.held(&digest);

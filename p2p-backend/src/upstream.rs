@@ -31,6 +31,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Method, StatusCode};
+use nydus_control::jobs::Jobs;
 use nydus_rafs::Digest;
 use nydus_registry::http::authority;
 use nydus_registry::registry::Client;
@@ -125,6 +126,7 @@ pub(crate) struct Upstreams {
     streams: Streams,
     /// How long a transfer goes on without a caller or peer.
     pub(crate) abandon_after: Duration,
+    jobs: Jobs,
 }
 
 impl Upstreams {
@@ -134,8 +136,10 @@ impl Upstreams {
         sources: &[Arc<Source>],
         metrics: Arc<Metrics>,
         store: Arc<Store>,
+        jobs: Jobs,
     ) -> Arc<Self> {
         Arc::new(Self {
+            jobs,
             links,
             challengers: Challengers::open(&settings.data_dir),
             sources: sources.iter().map(|source| (Origin::upstream_of(&source.client.name), source.clone())).collect(),
@@ -302,7 +306,9 @@ impl Upstreams {
         }
         tracing::debug!(upstream = link.name, path = call.path, ?size, "range ignored; spooling the whole blob");
         let kept = whole.clone();
+        let job = self.jobs.begin();
         tokio::spawn(async move {
+            let _job = job;
             let why = loop {
                 let Some(next) = kept.abandoned.run_until_cancelled(body.next()).await else {
                     break Some("ignored the range, and no caller waited for the whole blob".to_owned());

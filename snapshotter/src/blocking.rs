@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::sync::Arc;
 
+use nydus_control::jobs::inherit;
 use tokio::task::JoinError;
 
 use crate::status::SnapshotError;
@@ -12,7 +13,7 @@ pub(crate) fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, JoinError>> {
     let erased: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(work()));
-    let task = tokio::task::spawn_blocking(erased);
+    let task = tokio::task::spawn_blocking(inherit(erased));
     async { Ok(*task.await?.downcast().expect("the work has returned this type")) }
 }
 

@@ -30,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::auth::keychain::Keychain;
 use crate::blocking;
+use crate::jobs;
 use crate::labels::IdMap;
 use crate::layout::Layout;
 use crate::meta::{Instance, Meta, Record, Stage};
@@ -347,7 +348,7 @@ impl Daemons {
     pub fn start_ahead(&self) {
         if self.inner.premounts() && !self.inner.daemon(SHARED).alive() {
             let inner = self.inner.clone();
-            tokio::spawn(async move {
+            jobs::spawn(async move {
                 if let Err(error) = inner.start_if_dead(&inner.daemon(SHARED)).await {
                     tracing::warn!(%error, "cannot start nydusd; lazy images will not run");
                 }
@@ -359,7 +360,7 @@ impl Daemons {
     pub fn mount_ahead(&self, record: &Record) {
         if self.inner.premounts() {
             let (image, attempt) = (record.id, self.inner.attempt(record));
-            tokio::spawn(async move {
+            jobs::spawn(async move {
                 if let Err(error) = attempt.await {
                     tracing::info!(image, %error, "cannot mount the pulled image; retrying when a container needs it");
                 }
@@ -489,7 +490,7 @@ impl Inner {
         let inner = self.clone();
         let record = record.clone();
         // A separate task, so that it outlives the call that started it.
-        let task = tokio::spawn(async move {
+        let task = jobs::spawn(async move {
             let result = inner.mount(&record).await.map_err(Arc::new);
             lock(&inner.attempts).remove(&record.id);
             result
@@ -572,7 +573,7 @@ impl Inner {
         if !daemon.alive() {
             self.start(daemon).await?;
             if daemon.serves == Scope::All {
-                tokio::spawn(self.clone().mount_recorded(daemon.clone()));
+                jobs::spawn(self.clone().mount_recorded(daemon.clone()));
             }
         }
         Ok(exclusive.downgrade())
@@ -874,12 +875,15 @@ impl Inner {
             state.watched = true;
         }
         let (inner, daemon) = (self.clone(), daemon.clone());
+        let reporter = inner.clone();
+        let reported = daemon.clone();
+        let reporting = jobs::JOBS.track(async move { reporter.caches.keep_reporting(&reported).await });
         tokio::spawn(async move {
             let closing = inner.closing.clone();
             tokio::select! {
                 () = closing.cancelled() => {}
                 () = inner.supervise(&daemon) => {}
-                () = inner.caches.keep_reporting(&daemon) => {}
+                () = reporting => {}
             }
             daemon.lock().watched = false;
         });
@@ -893,6 +897,7 @@ impl Inner {
                 delay = POLL_INTERVAL;
                 continue;
             }
+            let _job = jobs::JOBS.begin();
             let op_lock = daemon.op_lock.clone().write_owned().await;
             // A dedicated daemon is stopped after its snapshot is removed, but before its image is forgotten.
             let removed = matches!(daemon.serves, Scope::One(image) if matches!(self.meta.by_id(image), Ok(None)));

@@ -23,6 +23,7 @@ mod containerd;
 pub mod daemons;
 #[doc(hidden)]
 pub mod hosts;
+mod jobs;
 mod kubernetes;
 pub mod labels;
 pub mod layout;

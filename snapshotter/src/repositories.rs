@@ -25,6 +25,7 @@ use tokio::task::JoinHandle;
 use crate::auth::keychain::Keychain;
 use crate::blocking;
 use crate::containerd::{Containerd, Image, Target, sockets};
+use crate::jobs;
 use crate::labels;
 use crate::meta::{Kind, Location, Meta, Record, Repository, Sharers};
 use crate::names::name_of;
@@ -168,9 +169,9 @@ impl Repositories {
                     let Err(error) = self.follow_events().await;
                     tracing::debug!(error = full_text(&*error), "not following containerd's image records");
                     if matches!(*error, ScanError::NoSocket) && self.caller.borrow().is_none() {
-                        std::future::pending::<()>().await;
+                        jobs::idle(std::future::pending::<()>()).await;
                     }
-                    tokio::time::sleep(delay).await;
+                    jobs::idle(tokio::time::sleep(delay)).await;
                 };
                 tokio::select! {
                     () = session => delay = (delay * 2).min(RETRY_DELAYS.1),
@@ -188,7 +189,7 @@ impl Repositories {
         note_change();
         let scans = async {
             loop {
-                changed.notified().await;
+                jobs::idle(changed.notified()).await;
                 self.changes.send_replace(Some(self.scan().await?));
             }
         };
@@ -220,7 +221,7 @@ impl Repositories {
     /// Updates the records in the background.
     pub(crate) fn rescan(self: &Arc<Self>) -> JoinHandle<()> {
         let this = self.clone();
-        tokio::spawn(async move {
+        jobs::spawn(async move {
             if let Err(error) = this.scan().await {
                 this.warn_once(&error);
             }
@@ -394,9 +395,8 @@ impl Repositories {
             }
         }
         if !changed.is_empty() {
-            let has_secret = changed.iter().flat_map(|(_, all)| all).any(|repository| repository.secret.is_some());
             self.blocking(move |meta| meta.set_repositories(&changed)).await?;
-            tracing::debug!(has_secret, "image sources recorded");
+            tracing::debug!("image sources recorded");
         }
         Ok(())
     }

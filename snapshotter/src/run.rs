@@ -26,6 +26,7 @@ use crate::auth::providers::Providers;
 use crate::config::{self, Config, Settings, find_program};
 use crate::daemons::{self, Daemons, template};
 use crate::hosts::Watcher;
+use crate::jobs;
 use crate::layout::Layout;
 use crate::meta::Meta;
 use crate::repositories::Address;
@@ -135,12 +136,12 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     let is_indexing = plain.cluster_index;
     let plain =
         PlainImages::start(plain, indexer.clone(), mirror.clone(), layout.clone(), meta.clone(), daemons.clone());
-    tokio::spawn(registries::keep_reporting(mirror.clone(), repositories.changes()));
+    jobs::spawn(registries::keep_reporting(mirror.clone(), repositories.changes()));
     if shares_content || is_indexing {
         let name = shares_content.then(|| Name::of(layout.root()));
-        tokio::spawn(Sharing { mirror, meta: meta.clone(), plain: plain.clone(), name }.run(repositories.changes()));
+        jobs::spawn(Sharing { mirror, meta: meta.clone(), plain: plain.clone(), name }.run(repositories.changes()));
     }
-    tokio::spawn(
+    jobs::spawn(
         repositories.clone().follow(Address { configured: containerd, fallback: config.image_service.clone() }),
     );
 
@@ -169,8 +170,8 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         },
     );
     snapshots.wait_for_removals(sync_remove);
-    tokio::spawn(snapshots.placeholders().clone().keep_filling());
-    tokio::spawn(snapshots.backfill().run(repositories.changes()));
+    jobs::spawn(snapshots.placeholders().clone().keep_filling());
+    jobs::spawn(snapshots.backfill().run(repositories.changes()));
 
     let sources = Sources { daemons: daemons.clone(), meta, layout, metrics: metrics.clone(), cache };
     let sizes = Arc::new(ImageSizes::new(sources.clone(), snapshots.clone()));
@@ -194,7 +195,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     // need no nydusd.
     let recovering = daemons.begin_recovery().await;
     let cleaner = snapshots.clone();
-    tokio::spawn(async move {
+    jobs::spawn(async move {
         recovering.await;
         if let Err(error) = cleaner.cleanup().await {
             tracing::warn!(error = error.full_text(), "cleanup after the previous run failed");

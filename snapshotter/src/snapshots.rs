@@ -42,6 +42,7 @@ use crate::blocking;
 use crate::containerd::namespace_of;
 use crate::daemons::{Daemons, Lower};
 use crate::hosts::Watcher;
+use crate::jobs;
 use crate::labels::{self, Content, IdMap, Labels, Layer};
 use crate::layout::Layout;
 use crate::meta::{HIDDEN, Kind, Meta, Record};
@@ -427,7 +428,7 @@ impl Snapshots {
             plain.index_unpacked(&record).await;
         }
         let snapshots = self.clone();
-        tokio::spawn(async move {
+        jobs::spawn(async move {
             if let Err(error) = snapshots.measured(record.id).await {
                 tracing::debug!(
                     id = record.id,
@@ -463,7 +464,7 @@ impl Snapshots {
         })
         .await?;
         let snapshots = self.clone();
-        let freed = tokio::spawn(async move {
+        let freed = jobs::spawn(async move {
             let Inner { removal_lock, cache, meta, .. } = &*snapshots.inner;
             let guard = removal_lock.lock().await;
             let mut freed = snapshots
@@ -687,7 +688,7 @@ impl Inner {
 /// Waits briefly for an unmount, so that a starting or unresponsive nydusd does not block containerd. A later cleanup removes what stays
 /// mounted.
 async fn wait_for_release(release: impl Future<Output = ()> + Send + 'static) {
-    if tokio::time::timeout(RELEASE_TIMEOUT, tokio::spawn(release)).await.is_err() {
+    if tokio::time::timeout(RELEASE_TIMEOUT, jobs::spawn(release)).await.is_err() {
         tracing::warn!("unmounting unused images is slow; continuing in the background");
     }
 }

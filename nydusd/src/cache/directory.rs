@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
+use nydus_control::jobs::Jobs;
 use nydus_host::space::Limits;
 use nydus_host::sync::lock;
 use nydus_host::{input, private};
@@ -69,6 +70,7 @@ pub(super) struct Shared {
 #[derive(Debug)]
 pub(crate) struct CacheDir {
     pub(super) shared: Arc<Shared>,
+    jobs: Jobs,
     /// Images whose chunk tables conflict have separate caches for one blob.
     blobs: Mutex<HashMap<BlobId, Vec<Weak<BlobCache>>>>,
     /// Set when the evictor starts.
@@ -81,7 +83,7 @@ pub(crate) struct CacheDir {
 
 impl CacheDir {
     /// Creates `path` if needed. A full, read-only or failing disk is no error: blobs are then read through memory.
-    pub(crate) fn open(path: PathBuf, verify: bool) -> Result<Self, CacheError> {
+    pub(crate) fn open(path: PathBuf, verify: bool, jobs: Jobs) -> Result<Self, CacheError> {
         match private::create_dir(&path).and_then(|()| std::fs::read_dir(&path).map(drop)) {
             Err(error) if is_disk_fault(&error) => {
                 tracing::warn!(dir = %path.display(), %error, "cache directory unusable; caching is disabled");
@@ -89,17 +91,27 @@ impl CacheDir {
             other => other.map_err(|source| CacheError::Directory { dir: path.clone(), source })?,
         }
         private::check_dir(&path);
-        Ok(Self::new(Some(path), verify))
+        Ok(Self::new(Some(path), verify, jobs))
     }
 
-    pub(crate) fn in_memory(verify: bool) -> Self {
-        Self::new(None, verify)
+    pub(crate) fn in_memory(verify: bool, jobs: Jobs) -> Self {
+        Self::new(None, verify, jobs)
     }
 
-    fn new(path: Option<PathBuf>, verify: bool) -> Self {
-        let (shared, (blobs, images, checks)) =
-            (Arc::new(Shared { path, verify, ..Shared::default() }), Default::default());
-        Self { shared, blobs, images, checks, lock_wait: Mutex::new(LOCK_WAIT) }
+    fn new(path: Option<PathBuf>, verify: bool, jobs: Jobs) -> Self {
+        Self {
+            shared: Arc::new(Shared { path, verify, ..Shared::default() }),
+            jobs,
+            blobs: Mutex::default(),
+            images: OnceLock::new(),
+            checks: Mutex::default(),
+            lock_wait: Mutex::new(LOCK_WAIT),
+        }
+    }
+
+    /// Returns the daemon's tracker of background work.
+    pub(crate) fn jobs(&self) -> &Jobs {
+        &self.jobs
     }
 
     pub(crate) fn path(&self) -> Option<&Path> {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
+use nydus_control::jobs::Job;
 use nydus_host::space::{Disk, Size};
 
 use super::directory::{CacheDir, Shared};
@@ -50,6 +51,8 @@ struct Evictor {
     pressure: Pressure,
     backoff: Duration,
     due: Option<Instant>,
+    /// An eviction that the next round continues.
+    unfinished: Option<Job>,
     woken: Option<Instant>,
     /// Since when other daemons are asked without enough effect.
     waiting_since: Option<Instant>,
@@ -89,6 +92,7 @@ struct Survey {
 /// Starts the thread, which ends when the directory is closed or dropped.
 pub(super) fn spawn(dir: &Arc<CacheDir>, path: &Path) -> io::Result<()> {
     let evictor = Evictor { path: path.to_owned(), ..Evictor::default() };
+    dir.shared.room.track_requests(dir.jobs());
     let (shared, dir) = (dir.shared.clone(), Arc::downgrade(dir));
     std::thread::Builder::new().name("evictor".to_owned()).spawn(move || evictor.run(&shared, &dir)).map(drop)
 }
@@ -104,7 +108,7 @@ impl Evictor {
         loop {
             let is_busy = self.woken.is_some_and(|at| at.elapsed() < 100 * QUICK_TICK) || self.waiting_since.is_some();
             let tick = if self.has_peers { SHARED_TICK } else { TICK };
-            let request = shared.room.next_request(if is_busy { QUICK_TICK } else { tick });
+            let (request, _job) = shared.room.next_request(if is_busy { QUICK_TICK } else { tick }).unzip();
             let Some(dir) = dir.upgrade().filter(|_| !shared.room.is_closed()) else { return };
             if ticked.elapsed() >= TICK {
                 ticked = Instant::now();
@@ -148,6 +152,7 @@ impl Evictor {
 
     /// Returns `false` if the writers got less credit than they should.
     fn round(&mut self, dir: &CacheDir, request: Request) -> bool {
+        let job = dir.jobs().begin();
         let (pressure, survey) = (self.pressure(dir), self.survey(dir, request));
         let (mut plan, mut freed) = (survey.plan, 0);
         if plan.unused > 0 {
@@ -169,6 +174,7 @@ impl Evictor {
             _ if freed > 0 => QUICK_TICK,
             _ => (self.backoff * 2).clamp(TICK, MAX_BACKOFF),
         };
+        self.unfinished = (self.backoff == QUICK_TICK).then_some(job);
         let pause = Some(self.backoff).filter(|backoff| !backoff.is_zero());
         self.due = pause.or(dir.shared.room.limits().quota.map(|_| MAX_BACKOFF)).map(|pause| Instant::now() + pause);
         if !peers_may_help {

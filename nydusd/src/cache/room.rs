@@ -7,6 +7,7 @@
 use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use nydus_control::jobs::{Job, Jobs};
 use nydus_host::space::{Budget, Disk, Limits};
 use nydus_host::sync::{ignore_poison, lock};
 
@@ -15,7 +16,7 @@ const CREDIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The portion of credit and of eviction is the smallest of these bytes, a twentieth of the budget and 0.5 % of the disk.
 const MAX_PORTION: u64 = 256 << 20;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Room {
     state: Mutex<State>,
     /// Wakes the evictor.
@@ -41,6 +42,10 @@ struct State {
     /// The evictor cannot make room, so writers do not wait.
     is_stuck: bool,
     request: Option<Request>,
+    /// The round that `request` asks for, until the evictor takes it.
+    round: Option<Job>,
+    /// Set when the evictor starts.
+    jobs: Option<Jobs>,
     is_closed: bool,
     /// Replaces [`CREDIT_TIMEOUT`].
     timeout: Option<Duration>,
@@ -82,12 +87,6 @@ pub(super) struct Plan {
 /// Credit for one write, until it is done.
 #[derive(Debug)]
 pub(super) struct Reservation<'r>(&'r Room, u64);
-
-impl Default for Room {
-    fn default() -> Self {
-        Self { state: Mutex::default(), requested: Condvar::new(), granted: Condvar::new() }
-    }
-}
 
 impl Room {
     fn state(&self) -> MutexGuard<'_, State> {
@@ -196,14 +195,25 @@ impl Room {
     fn request(&self, state: &mut State, new: Request) {
         let old = state.request.unwrap_or_default();
         state.request = Some(Request { write: old.write.max(new.write), no_space: old.no_space || new.no_space });
+        if let Some(jobs) = state.jobs.as_ref().filter(|_| !state.is_closed) {
+            state.round = Some(jobs.begin());
+        }
         self.requested.notify_one();
     }
 
-    /// Takes the pending request, or the next within `timeout`.
-    pub(super) fn next_request(&self, timeout: Duration) -> Option<Request> {
+    /// Makes the pending request and each later one a job. The evictor must answer them from now on.
+    pub(super) fn track_requests(&self, jobs: &Jobs) {
+        let mut state = self.state();
+        state.round = state.request.map(|_| jobs.begin());
+        state.jobs = Some(jobs.clone());
+    }
+
+    /// Takes the pending request, or the next within `timeout`, and the job that answers it.
+    pub(super) fn next_request(&self, timeout: Duration) -> Option<(Request, Job)> {
         let is_idle = |state: &mut State| state.request.is_none() && !state.is_closed;
         let waited = self.requested.wait_timeout_while(self.state(), timeout, is_idle);
-        ignore_poison(waited).0.request.take()
+        let (mut state, _) = ignore_poison(waited);
+        state.request.take().zip(state.round.take())
     }
 
     /// Returns the bytes that this process has written so far.

@@ -124,9 +124,8 @@ impl Daemon {
     pub(super) fn store(&self, config: &AnyConfig) -> Result<Store, DaemonError> {
         let (dir, verify) = (&config.cache.work_dir, !config.cache.skip_verification);
         if config.cache.kind == CacheKind::None {
-            return Ok(Store::without_files(verify, self.0.runtime.clone()));
+            return Ok(Store::in_memory(verify, self.0.runtime.clone(), self.0.jobs.clone()));
         }
-        let open = if verify { Store::open } else { Store::unverified };
         let mut stores = self.stores();
         if let Some(store) = canonical(dir).and_then(|dir| stores.get(&dir)) {
             if store.verifies() != verify {
@@ -134,7 +133,8 @@ impl Daemon {
             }
             return Ok(store.clone());
         }
-        let store = open(dir, self.0.runtime.clone()).map_err(InstanceError::from)?;
+        let store = Store::on_disk(dir.clone(), verify, self.0.runtime.clone(), self.0.jobs.clone())
+            .map_err(InstanceError::from)?;
         let key = canonical(dir).unwrap_or_else(|| dir.clone());
         self.limit_new_store(&key, &store);
         stores.insert(key, store.clone());

@@ -116,7 +116,7 @@ impl Daemon {
                 });
             }
         };
-        std::thread::Builder::new().name("reopen".to_owned()).spawn(retry).map(drop)
+        std::thread::Builder::new().name("reopen".to_owned()).spawn(self.0.jobs.track_blocking(retry)).map(drop)
     }
 
     /// Returns whether the image needs another attempt.
@@ -161,7 +161,7 @@ impl Daemon {
         let store = self.store(&spec.config).unwrap_or_else(|error| {
             tracing::warn!(mountpoint, %error, "serving the image without a cache until its directory is usable");
             complete = false;
-            Store::without_files(!spec.config.cache.skip_verification, self.0.runtime.clone())
+            Store::in_memory(!spec.config.cache.skip_verification, self.0.runtime.clone(), self.0.jobs.clone())
         });
         let error = match self.open_in(spec.clone(), summary.clone(), &store) {
             Ok(instance) => return Ok((inherited(instance), complete)),

@@ -126,7 +126,7 @@ impl Fetcher {
         let cached = self.cached.get_or_try_init(load).await?;
         // If another image has cached all that this one reads, no fetch would offer the blob.
         if is_new && self.has_chunks() {
-            self.context.runtime.spawn(self.offer());
+            self.context.spawn(self.offer());
         }
         Ok(cached)
     }
@@ -442,7 +442,7 @@ impl Fetcher {
         let transfer = Transfer { context, source, blob: self.id(), cached, urgency, priority, permit, signal, fill };
         let fetched = transfer.run(claims, || self.fetch_whole(cached)).await?;
         if !self.has_fetched.swap(true, Ordering::Relaxed) {
-            self.context.runtime.spawn(self.offer());
+            self.context.spawn(self.offer());
         }
         Ok(fetched)
     }
@@ -476,7 +476,7 @@ impl Fetcher {
         }
         tracing::warn!(blob = %self.id(), "source ignores range requests; fetching the whole blob");
         let (fetcher, cached) = (self.clone(), cached.clone());
-        self.context.runtime.spawn(async move {
+        self.context.spawn(async move {
             for group in cached.missing_groups(cached.all(), WHOLE_BLOB_REQUEST) {
                 if let Err(error) = fetcher.prefetch_group(group, None).await {
                     tracing::debug!(blob = %fetcher.id(), %error, "cannot fetch the whole blob");
@@ -491,7 +491,7 @@ impl Drop for Fetcher {
     fn drop(&mut self) {
         // The image is unmounted and its last fetch has ended.
         if let Some(cached) = self.cached.take() {
-            self.context.runtime.spawn_blocking(move || cached.seal());
+            self.context.spawn_blocking(move || cached.seal());
         }
     }
 }

@@ -226,7 +226,7 @@ impl Fetcher {
         });
         let ended = CancellationToken::new();
         let guard = ended.clone().drop_guard();
-        self.context.runtime.spawn(async move {
+        self.context.spawn(async move {
             pass.run(sources).await;
             drop(guard);
         });

@@ -108,7 +108,9 @@ impl Loader {
         }
         let table = table.map_err(|source| ReadError::TableFormat { blob: blob(), source })?;
         // The reader does not wait for the disk.
+        let job = self.dir.jobs().begin();
         tokio::task::spawn_blocking(move || {
+            let _job = job;
             if let Err(error) = self.dir.save_table(&self.info.id, self.scope, &stored) {
                 tracing::warn!(blob = %self.info.id, %error, "cannot cache the chunk table; it is fetched again after a restart");
             }

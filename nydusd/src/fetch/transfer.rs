@@ -9,6 +9,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use nydus_control::jobs;
 use nydus_host::uncached;
 use nydus_rafs::verified::{ChunkError, Decoder, Verified};
 use nydus_rafs::{BlobId, Chunk};
@@ -16,6 +17,7 @@ use nydus_registry::http::Steps;
 use nydus_registry::{Avoid, Priority, Served, SourceError, Urgency};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
 
 use super::counters::{Counter, Counters};
 use super::error::ReadError;
@@ -52,6 +54,18 @@ pub(crate) struct FetchContext {
 }
 
 impl FetchContext {
+    /// Starts background work as a job of the daemon.
+    #[track_caller]
+    pub(crate) fn spawn<F: Future<Output: Send> + Send + 'static>(&self, work: F) -> JoinHandle<F::Output> {
+        self.runtime.spawn(self.dir.jobs().track(work))
+    }
+
+    /// Starts blocking background work as a job of the daemon.
+    #[track_caller]
+    pub(crate) fn spawn_blocking(&self, work: impl FnOnce() + Send + 'static) {
+        self.runtime.spawn_blocking(self.dir.jobs().track_blocking(work));
+    }
+
     pub(super) fn scope(&self, source: &dyn Source) -> Scope {
         self.own_scope.unwrap_or_else(|| source.scope())
     }
@@ -242,7 +256,7 @@ fn can_share(claims: &[Claim], length: u64) -> bool {
 
 /// Runs `work` on a blocking thread; `None` if the runtime shuts down.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    match tokio::task::spawn_blocking(work).await {
+    match tokio::task::spawn_blocking(jobs::inherit(work)).await {
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         done => done.ok(),
     }

@@ -60,10 +60,10 @@ impl UseTimer {
 impl Instance {
     /// Starts the completion when it is due. `has_overlay` tells running containers from stopped ones, which the snapshotter counts too.
     pub(crate) fn complete_when_due(self: &Arc<Self>, now: Instant, has_overlay: impl FnOnce() -> bool) {
-        let runtime = &self.store.context.runtime;
+        let context = &self.store.context;
         let is_completed = lock(&self.progress).completed;
         if is_completed && !std::mem::replace(&mut lock(&self.use_timer).seeds, true) {
-            runtime.spawn(self.stop.clone().run_until_cancelled_owned(seeding::run(self.clone())));
+            context.spawn(self.stop.clone().run_until_cancelled_owned(seeding::run(self.clone())));
         }
         let after = lock(&self.use_timer).changed_after.unwrap_or(self.extensions.complete_after);
         let Some(after) = after.filter(|_| !is_completed || self.has_room_for_losses()) else { return };
@@ -73,7 +73,7 @@ impl Instance {
         }
         let is_used = || self.containers().is_none_or(|containers| containers > 0 && (after == 0 || has_overlay()));
         if self.store.context.dir.keeps_files() && lock(&self.use_timer).is_due(now, wait, is_used) {
-            runtime.spawn(self.stop.clone().run_until_cancelled_owned(self.clone().complete()));
+            context.spawn(self.stop.clone().run_until_cancelled_owned(self.clone().complete()));
         }
     }
 

@@ -27,6 +27,7 @@ impl Instance {
             Some(Ok(loaded)) if loaded.is_complete() => loaded,
             _ => return ErofsState::Incomplete,
         };
+        let context = self.store.context.clone();
         let work = self.stop.clone().run_until_cancelled_owned(async move {
             let _alone = self.erofs_lock.lock().await;
             // Hashes the chunks that an unclean stop has left unverified.
@@ -37,7 +38,7 @@ impl Instance {
             let instance = self.clone();
             blocking(move || instance.attach(&loaded, &target)).await.ok_or(io::ErrorKind::Interrupted)?
         });
-        match tokio::time::timeout(PATIENCE, tokio::spawn(work)).await {
+        match tokio::time::timeout(PATIENCE, context.spawn(work)).await {
             Ok(Ok(Some(Ok(())))) => ErofsState::Mounted,
             Ok(Ok(Some(Err(error)))) if error.kind() == io::ErrorKind::WouldBlock => ErofsState::Incomplete,
             Ok(Ok(Some(Err(error)))) => ErofsState::Refused(error.to_string()),

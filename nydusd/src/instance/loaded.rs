@@ -60,7 +60,7 @@ impl Loaded {
         if store.context.reuse.is_some() {
             let bootstrap = loaded.bootstrap.clone();
             let fetchers = Vec::from_iter(loaded.fetchers().cloned());
-            store.context.runtime.spawn_blocking(move || reuse::scan(&bootstrap, &fetchers));
+            store.context.spawn_blocking(move || reuse::scan(&bootstrap, &fetchers));
         }
         Ok(loaded)
     }

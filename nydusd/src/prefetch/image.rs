@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use nydus_control::jobs::Jobs;
 use nydus_rafs::{Bootstrap, FormatError, Ino, Kind};
 use nydus_registry::Route;
 use tokio_util::sync::CancellationToken;
@@ -30,6 +31,7 @@ pub(crate) struct Image {
     /// Where the image has a profile, if it brings one along.
     pub(crate) attached_profile: PathBuf,
     pub(crate) stop: CancellationToken,
+    pub(crate) jobs: Jobs,
 }
 
 /// Plain bytes of a blob. Those outside its chunks are ignored.

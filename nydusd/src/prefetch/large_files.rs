@@ -177,7 +177,7 @@ impl Reader {
             }
             cached.layout.slot(start).mark();
             if (start..self.until).any(|at| cached.is_missing(at)) {
-                blob.context.runtime.spawn(fetch(blob.clone(), start..self.until, self.has_failed.clone()));
+                blob.context.spawn(fetch(blob.clone(), start..self.until, self.has_failed.clone()));
             }
         }
     }

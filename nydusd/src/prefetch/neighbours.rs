@@ -49,8 +49,9 @@ impl Neighbours {
     /// Called when a reader has to request the chunk `at` itself. Returns whether its neighbours are taken care of.
     pub(super) fn on_miss(&self, blob: &Arc<Fetcher>, cached: &CachedBlob, at: usize) -> bool {
         let Some(chunks) = self.choose(cached, at, blob.worth()) else { return false };
+        let context = &blob.context;
         let blob = blob.clone();
-        blob.context.runtime.clone().spawn(async move {
+        context.spawn(async move {
             if let Err(error) = fetch(&blob, chunks, at).await {
                 // A demand read retries, and reports the error.
                 tracing::debug!(blob = %blob.id(), %error, "read-ahead failed");

@@ -121,7 +121,7 @@ impl ReadAhead {
             cached.layout.slot(window.chunks.start).mark();
         }
         let blob = self.blob.clone();
-        self.blob.context.runtime.spawn(async move {
+        self.blob.context.spawn(async move {
             if let Err(error) = blob.prefetch(window.chunks, blob.context.max_request, priority).await {
                 // A demand read retries, and reports the error.
                 tracing::debug!(blob = %blob.id(), %error, "read-ahead failed");

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use nydus_control::jobs::idle;
 use nydus_host::sync::lock;
 use nydus_rafs::Chunk;
 use nydus_rafs::profile::MAX_CHUNKS;
@@ -27,7 +28,8 @@ pub(super) const MAX_DURATION: Duration = Duration::from_secs(900);
 #[derive(Debug, Default)]
 pub(crate) struct Recorder {
     on: AtomicBool,
-    began: Notify,
+    /// Signals each new chunk.
+    noted: Notify,
     log: Mutex<Log>,
 }
 
@@ -68,14 +70,9 @@ impl Recorder {
             }
             if log.seen.insert(name) {
                 log.run.push(name);
-                let first = match log.times {
-                    Some((first, _)) => first,
-                    None => {
-                        self.began.notify_one();
-                        now
-                    }
-                };
+                let first = log.times.map_or(now, |(first, _)| first);
                 log.times = Some((first, now));
+                self.noted.notify_one();
             }
         }
     }
@@ -123,7 +120,7 @@ impl Recorder {
     /// Waits for a pause after more than `saved` chunks, or for the end. Returns whether the recording goes on.
     async fn next_pause(&self, saved: usize) -> bool {
         if saved == 0 {
-            self.began.notified().await;
+            idle(self.noted.notified()).await;
         }
         loop {
             {
@@ -135,7 +132,16 @@ impl Recorder {
                     return true;
                 }
             }
-            tokio::time::sleep(PAUSE / 5).await;
+            let next_look = tokio::time::sleep(PAUSE / 5);
+            let has_unsaved = self.log().run.len() > saved;
+            if has_unsaved {
+                next_look.await;
+            } else {
+                tokio::select! {
+                    () = next_look => {}
+                    () = idle(self.noted.notified()) => {}
+                }
+            }
         }
     }
 }

@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, TryFutureExt, try_join};
 use futures::stream::{FuturesUnordered, StreamExt};
+use nydus_control::jobs::idle;
 use nydus_rafs::{FormatError, Ino, Kind, elf};
 use tokio::sync::mpsc;
 
@@ -84,10 +85,10 @@ pub(super) enum Access {
 
 /// Follows the opened files, from the first unexpected miss on.
 pub(super) async fn run(image: Arc<Image>, forecast: Arc<Forecast>, mut opened: mpsc::Receiver<Access>) {
-    forecast.first_unexpected_miss().await;
+    idle(forecast.first_unexpected_miss()).await;
     let (mut seen, mut spent) = (Seen::default(), 0);
     while !has_ended(&image, &seen, spent)
-        && let Some(first) = opened.recv().await
+        && let Some(first) = idle(opened.recv()).await
     {
         let catalog = match image.compute(Catalog::of).await {
             Ok(catalog) => catalog,
@@ -187,11 +188,14 @@ impl Follower<'_> {
                 tracing::debug!(%error, "read-ahead of related files failed");
                 steps.clear();
             }
-            let is_idle = steps.is_empty();
+            if steps.is_empty() {
+                let Ok(Some(access)) = idle(tokio::time::timeout(IDLE, opened.recv())).await else { return };
+                followed = self.on_access(access, seen, &steps);
+                continue;
+            }
             followed = tokio::select! {
                 Some(access) = opened.recv() => self.on_access(access, seen, &steps),
                 Some(files) = steps.next() => files.and_then(|files| files.into_iter().try_for_each(|file| self.follow(file, seen, &steps))),
-                () = tokio::time::sleep(IDLE), if is_idle => return,
             };
         }
     }

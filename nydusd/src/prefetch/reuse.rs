@@ -151,8 +151,9 @@ async fn copy_blobs(blobs: &[Arc<Fetcher>]) -> bool {
 
 /// Makes donors of the blobs that have chunks without a fetch.
 fn offer_all(blobs: &[Arc<Fetcher>]) {
+    let Some(first) = blobs.first() else { return };
     let offers = Vec::from_iter(blobs.iter().filter(|blob| blob.has_chunks()).map(|blob| blob.offer()));
-    tokio::spawn(stream::iter(offers).buffer_unordered(MAX_OFFERS).count());
+    first.context.spawn(stream::iter(offers).buffer_unordered(MAX_OFFERS).count());
 }
 
 /// Makes the cached blobs donors for the image's other repositories, once a new container has started.

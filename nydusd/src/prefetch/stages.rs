@@ -149,7 +149,7 @@ impl Stages<'_> {
             |blob: &&Arc<Fetcher>| is_incomplete(blob) && !streamed.iter().any(|(other, _)| Arc::ptr_eq(blob, other));
         let cold = self.image.blobs.iter().filter(is_cold).map(|blob| (blob.id().clone(), blob.info.stored_size));
         let (cold, route, stop) = (cold.collect(), self.image.route.clone(), self.image.stop.clone());
-        tokio::spawn(async move { stop.run_until_cancelled(route.warm_up(cold)).await });
+        tokio::spawn(self.image.jobs.track(async move { stop.run_until_cancelled(route.warm_up(cold)).await }));
     }
 }
 

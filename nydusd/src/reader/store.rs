@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nydus_control::jobs::Jobs;
 use nydus_rafs::BlobInfo;
 use nydus_registry::Route;
 use tokio::runtime::Handle;
@@ -43,23 +44,32 @@ pub struct Store {
 impl Store {
     /// Opens or creates a cache directory; requests run on `runtime`. On a full, read-only or failing disk, blobs are read through memory.
     pub fn open(dir: impl Into<PathBuf>, runtime: Handle) -> Result<Self, CacheError> {
-        Ok(Self::new(CacheDir::open(dir.into(), true)?, runtime))
+        Self::on_disk(dir.into(), true, runtime, Jobs::default())
     }
 
     /// Like [`Store::open`], but chunks are not checked against their digests: any source can change an image.
     pub fn unverified(dir: impl Into<PathBuf>, runtime: Handle) -> Result<Self, CacheError> {
-        let dir = dir.into();
-        tracing::warn!(dir = %dir.display(), "{UNVERIFIED}");
-        Ok(Self::new(CacheDir::open(dir, false)?, runtime))
+        Self::on_disk(dir.into(), false, runtime, Jobs::default())
     }
 
     /// Creates a store that keeps only the last few chunks, in memory.
     pub fn without_files(verify: bool, runtime: Handle) -> Self {
+        Self::in_memory(verify, runtime, Jobs::default())
+    }
+
+    pub(crate) fn on_disk(dir: PathBuf, verify: bool, runtime: Handle, jobs: Jobs) -> Result<Self, CacheError> {
+        if !verify {
+            tracing::warn!(dir = %dir.display(), "{UNVERIFIED}");
+        }
+        Ok(Self::new(CacheDir::open(dir, verify, jobs)?, runtime))
+    }
+
+    pub(crate) fn in_memory(verify: bool, runtime: Handle, jobs: Jobs) -> Self {
         tracing::info!("no cache configured; every read fetches its chunks");
         if !verify {
             tracing::warn!("{UNVERIFIED}");
         }
-        Self::new(CacheDir::in_memory(verify), runtime)
+        Self::new(CacheDir::in_memory(verify, jobs), runtime)
     }
 
     fn new(dir: CacheDir, runtime: Handle) -> Self {

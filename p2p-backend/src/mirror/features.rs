@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nydus_control::jobs::idle;
+
 use super::hosts::HostsFile;
 use crate::cluster::PeerRoutes;
 use crate::collections::Collections;
@@ -126,14 +128,14 @@ impl Features {
         for duty in [Duty::Expire, Duty::Repair, Duty::Refill] {
             tasks.spawn(self.clone().repeat(duty, tasks.clone()));
         }
-        tasks.spawn(self.status.clone().tend());
-        tasks.spawn(self.replicas.clone().follow_removals());
+        tasks.spawn_service(self.status.clone().tend());
+        tasks.spawn_service(self.replicas.clone().follow_removals());
     }
 
     async fn repeat(self: Arc<Self>, duty: Duty, tasks: Tasks) {
         let mut failing = HashSet::new();
         loop {
-            tokio::time::sleep(duty.interval()).await;
+            idle(tokio::time::sleep(duty.interval())).await;
             for record in self.collections.ledger.records() {
                 let done = match duty {
                     Duty::Expire => self.pins.expire(&record).await,

@@ -42,8 +42,8 @@ impl Upkeep {
     }
 
     pub(super) fn start(self: &Arc<Self>) {
-        self.tasks.spawn(self.clone().tend_store());
-        self.tasks.spawn(self.clone().follow_daemons());
+        self.tasks.spawn_service(self.clone().tend_store());
+        self.tasks.spawn_service(self.clone().follow_daemons());
     }
 
     /// Waits until the data directory is gone and cannot be made again.

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use nydus_control::jobs::idle;
 use nydus_host::sync::lock;
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::{GROUP, PIECE};
@@ -85,7 +86,7 @@ impl Seeder {
         match self.fetch(&request.1, &context, size).await {
             Ok(()) => {
                 lock(&self.requests).insert(request.clone(), State::Done);
-                tokio::time::sleep(REMEMBERED).await;
+                idle(tokio::time::sleep(REMEMBERED)).await;
             }
             Err(why) => tracing::debug!(digest = %context.stated(), why, "a blob is not seeded yet"),
         }

@@ -55,7 +55,7 @@ impl Tunnels {
                 Err(error) => tracing::debug!(%error, "caller disconnected before the tunnel was ready"),
             }
         };
-        self.tasks.spawn(async move {
+        self.tasks.spawn_service(async move {
             tokio::select! {
                 () = relay => {}
                 () = connection.expired() => tracing::debug!(place, "CONNECT tunnel timed out or displaced"),

@@ -107,7 +107,7 @@ impl Storer {
             self.report_lost(state, &oldest);
         }
         let own = self.clone();
-        self.driver.tasks.spawn(async move {
+        self.driver.tasks.spawn_service(async move {
             tokio::time::sleep(uncached::LIFETIME).await;
             let state = &mut *own.driver.state();
             if let Some(expired) = bytes.upgrade().and_then(|bytes| state.uncached.take(&bytes)) {

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::api::metrics::{Metrics, Operation};
+use crate::jobs;
 use crate::meta::{Kind, Record};
 use crate::snapshots::Snapshots;
 use crate::snapshots::mounts::Mount;
@@ -54,7 +55,7 @@ impl Service {
             log_result(&result, started);
             result
         };
-        match tokio::spawn(task.instrument(span.clone())).await {
+        match jobs::spawn(task.instrument(span.clone())).await {
             Ok(result) => result,
             Err(error) => {
                 let result = Err(SnapshotError::Task(error.to_string()));

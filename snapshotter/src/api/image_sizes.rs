@@ -13,6 +13,7 @@ use prost::encoding::{self, DecodeContext, WireType};
 
 use super::system_api::Sources;
 use crate::blocking;
+use crate::jobs;
 use crate::labels;
 use crate::repositories::chain_id;
 use crate::snapshots::{Snapshots, downloaded_usage};
@@ -52,7 +53,7 @@ impl ImageSizes {
 
     pub(super) async fn refresh(self: &Arc<Self>) {
         let this = self.clone();
-        let measure = tokio::spawn(async move {
+        let measure = jobs::spawn(async move {
             match this.measure().await {
                 Ok(table) => *lock(&this.last) = Arc::new(table),
                 Err(error) => tracing::warn!(error = error.full_text(), "cannot measure the lazy images for kubelet"),

@@ -17,6 +17,7 @@ use crate::api::images;
 use crate::api::metrics::{CONTENT_TYPE, Metrics, Usage};
 use crate::blocking;
 use crate::daemons::{Daemons, cache, failures};
+use crate::jobs;
 use crate::layout::Layout;
 use crate::meta::Meta;
 use crate::snapshots::cache::Cache;
@@ -64,12 +65,13 @@ pub fn private(daemons: Daemons) -> Router {
         .with_state(daemons)
 }
 
-/// Serves the routes of [`private`], the daemons and the images: `nydusctl` and `doctor` need them also where the system API is disabled.
+/// Serves the routes of [`private`], the jobs, the daemons and the images: `nydusctl` and `doctor` need them also where the system API is disabled.
 pub(crate) fn own(sources: Sources) -> Router {
     let private = private(sources.daemons.clone());
     Router::new()
         .route("/api/v1/daemons", get(show_daemons))
         .route("/api/v1/images", get(show_images))
+        .route(nydus_control::jobs::ROUTE, get(async || axum::Json(jobs::JOBS.report())))
         .with_state(sources)
         .merge(private)
 }

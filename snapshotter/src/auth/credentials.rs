@@ -13,6 +13,7 @@ use nydus_host::sync::lock;
 use nydus_registry::credentials::{Credential, IDENTITY, docker_config};
 
 use super::lookups::{Answer, Outlook};
+use crate::jobs;
 use crate::labels::PullSecret;
 use crate::processes::find_program;
 
@@ -82,7 +83,9 @@ pub(super) fn lookup_with_timeout(
     let (sender, receiver) = mpsc::channel();
     let (name, done) = (registry.to_owned(), Arc::new(AtomicBool::new(false)));
     let done_flag = done.clone();
+    let job = jobs::JOBS.begin();
     std::thread::spawn(move || {
+        let _job = job;
         let found = lookup(&name);
         let mut overdue = overdue();
         done_flag.store(true, Ordering::Relaxed);

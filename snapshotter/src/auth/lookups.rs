@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use nydus_host::sync::{ignore_poison, lock};
 
 use super::credentials::ResolvedCredential;
+use crate::jobs;
 
 /// How long an answer counts as current. A read that is still rejected asks again after a second.
 const CURRENT: Duration = Duration::from_secs(3);
@@ -128,7 +129,9 @@ impl Lookups {
 
     fn start(self: &Arc<Self>, Lookup { key, run }: Lookup) {
         let own = self.clone();
+        let job = jobs::JOBS.begin();
         std::thread::spawn(move || {
+            let _job = job;
             let began = Instant::now();
             let answer = run();
             lock(&own.runs).insert(key, Run::Ended { began, ended: Instant::now(), answer });

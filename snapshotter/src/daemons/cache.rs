@@ -16,6 +16,7 @@ use tokio::sync::watch;
 
 use super::Report;
 use super::daemon::{Daemon, State, image_at};
+use crate::jobs;
 use crate::meta::Meta;
 use crate::repositories::Repositories;
 use crate::status::SnapshotError;
@@ -116,11 +117,13 @@ impl CacheReports {
             match self.report_changes(daemon).await {
                 Ok(()) => {
                     (delay, warned) = (RETRY_DELAYS.0, false);
-                    let changed = tokio::select! {
-                        changed = unreported.changed() => changed,
-                        changed = images.changed() => changed,
+                    let change = async {
+                        tokio::select! {
+                            changed = unreported.changed() => changed,
+                            changed = images.changed() => changed,
+                        }
                     };
-                    changed.expect("`self` has the senders");
+                    jobs::idle(change).await.expect("`self` has the senders");
                 }
                 Err(error) => {
                     daemon.lock().reported = Reported::default();

@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Daemons, Lower, Owner};
 use crate::blocking;
+use crate::jobs;
 use crate::labels::{self, IdMap};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
@@ -156,7 +157,7 @@ impl ErofsMounts {
             return;
         }
         while closing.run_until_cancelled(tokio::time::sleep(SWEEP_INTERVAL)).await.is_some() {
-            self.sweep().await;
+            jobs::JOBS.track(self.sweep()).await;
         }
     }
 

@@ -20,6 +20,7 @@ use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, 
 use nydusd::config::Template;
 
 use crate::daemons::template::MIRROR_HEADER;
+use crate::jobs;
 use crate::labels::{self, Labels};
 
 /// How long a container waits for the probe. A later result applies to the next container.
@@ -71,7 +72,7 @@ impl TlsProbe {
         if let Some(result) = results.get(&host) {
             return Some((host, result.clone()));
         }
-        let task = tokio::spawn(is_unreadable(host.clone(), self.mirrors.clone(), self.pools.clone()));
+        let task = jobs::spawn(is_unreadable(host.clone(), self.mirrors.clone(), self.pools.clone()));
         let result = task.map(|ended| ended.unwrap_or(false)).boxed().shared();
         results.insert(host.clone(), result.clone());
         Some((host, result))

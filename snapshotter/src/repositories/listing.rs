@@ -12,6 +12,7 @@ use tokio::task::JoinHandle;
 use super::descriptions::Described;
 use super::{Description, Outcome, Repositories, ScanError, descriptions};
 use crate::containerd::{Image, Target};
+use crate::jobs;
 use crate::names::name_of;
 use crate::status::{SnapshotError, full_text};
 
@@ -92,7 +93,7 @@ impl Repositories {
     /// The work goes on if the caller leaves.
     fn spawn_listing(self: &Arc<Self>, since: Instant) -> JoinHandle<Listed> {
         let this = self.clone();
-        tokio::spawn(async move {
+        jobs::spawn(async move {
             match this.list(since).await.inspect_err(|error| this.warn_once(error)).as_deref().map_err(Arc::as_ref) {
                 Ok(listing) => Ok(listing.images.clone()),
                 Err(ScanError::NoSocket | ScanError::Process(_) | ScanError::Connect { .. }) => Err(Unlisted::Absent),

@@ -17,6 +17,7 @@ use super::whole_blob::fetch;
 use crate::blocking;
 use crate::containerd::{CRI_NAMESPACE, Containerd};
 use crate::daemons::Daemons;
+use crate::jobs;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
@@ -49,7 +50,7 @@ impl Backfill {
                     Ok(()) = changes.changed() => {}
                     () = tokio::time::sleep(delay) => delay = (delay * 2).min(RETRY_DELAYS.1),
                 }
-            } else if changes.changed().await.is_ok() {
+            } else if jobs::idle(changes.changed()).await.is_ok() {
                 delay = RETRY_DELAYS.0;
             } else {
                 return;

@@ -17,6 +17,7 @@ use nydusd::cache::{self, CacheError};
 use tokio::task::AbortHandle;
 
 use crate::blocking;
+use crate::jobs;
 use crate::labels;
 use crate::meta::{Frozen, Meta};
 use crate::status::SnapshotError;
@@ -107,7 +108,7 @@ impl Cache {
             async { task.await.map_err(|error| SnapshotError::Task(error.to_string()))? }
         };
         let Some(open_since) = attempt().await? else { return Ok(()) };
-        let retries = tokio::spawn(async move {
+        let retries = jobs::spawn(async move {
             for retry in 0..RECLAIM_RETRIES {
                 tokio::time::sleep(Duration::from_millis(10 << retry)).await;
                 match attempt().await {

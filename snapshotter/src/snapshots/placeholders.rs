@@ -33,6 +33,7 @@ use super::lower::LazyImages;
 use crate::blocking;
 use crate::containerd::{CRI_NAMESPACE, Containerd, Target};
 use crate::daemons::Daemons;
+use crate::jobs;
 use crate::labels::{self, Content, Labels};
 use crate::meta::Meta;
 use crate::names::record_name;
@@ -144,7 +145,7 @@ impl Placeholders {
     /// Starts to fill from the `first` manifest, with the labels of its pull. If that fails, another image may have the layer.
     fn start(self: &Arc<Self>, need: Need, first: Option<(Origin, Labels)>) -> Fill {
         let this = self.clone();
-        let task = tokio::spawn(async move {
+        let task = jobs::spawn(async move {
             let mut failures = Vec::new();
             let tried = first.as_ref().map(|(origin, _)| origin.identity());
             let own = first.as_ref().and_then(|(origin, _)| origin.image.clone());
@@ -192,7 +193,7 @@ impl Placeholders {
             let name = origin.name();
             let source =
                 Source { containerd: need.containerd.clone(), namespace: need.namespace.clone(), origin, pull };
-            let task = tokio::spawn(self.filler.clone().fill(need.top.key.clone(), source, need.reads_data));
+            let task = jobs::spawn(self.filler.clone().fill(need.top.key.clone(), source, need.reads_data));
             task.map(move |ended| ended.unwrap_or_else(|error| Err(error.into())).map_err(|error| (name, error)))
         };
         let mut tasks: FuturesUnordered<_> = manifests.into_iter().map(spawn).collect();
@@ -264,7 +265,7 @@ impl Placeholders {
     pub(crate) async fn keep_filling(self: Arc<Self>) {
         let mut changes = self.daemons.repositories().changes();
         let mut tried = HashSet::new();
-        while changes.changed().await.is_ok() {
+        while jobs::idle(changes.changed()).await.is_ok() {
             let Some(containerd) = changes.borrow_and_update().clone() else { continue };
             if let Err(error) = self.fill_new_images(&containerd, &mut tried).await {
                 tracing::warn!(error = error.full_text(), "cannot look for images that end in a skipped data layer");
@@ -293,7 +294,7 @@ impl Placeholders {
                 origins::of_image(containerd, &namespace, name, &target.digest, layers).await.map_err(unanswered)?;
             let this = self.clone();
             let containerd = containerd.clone();
-            tokio::spawn(async move {
+            jobs::spawn(async move {
                 if let Err(error) = this.fill_image(&containerd, &namespace, origins).await {
                     tracing::warn!(error = error.full_text(), "an image is incomplete; its next container tries again");
                 }

@@ -53,6 +53,7 @@ use nydus_registry::{Route, RouteOptions, SourceError};
 use super::estargz::Indexer;
 use crate::blocking;
 use crate::daemons::Daemons;
+use crate::jobs;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
@@ -140,10 +141,10 @@ impl PlainImages {
             queue,
             unproved: proof::Unproved::default(),
         });
-        tokio::spawn(own.clone().keep_indexing(layers));
-        tokio::spawn(own.clone().keep_proving());
+        jobs::spawn(own.clone().keep_indexing(layers));
+        jobs::spawn(own.clone().keep_proving());
         let adopter = own.clone();
-        tokio::spawn(async move {
+        jobs::spawn(async move {
             if let Err(error) = blocking(move || signers::adopt(&adopter.meta, &adopter.layout, &adopter.options)).await
             {
                 tracing::warn!(

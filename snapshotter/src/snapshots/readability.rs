@@ -26,6 +26,7 @@ use super::Result;
 use super::cache::Cache;
 use crate::blocking;
 use crate::daemons::{Routes, bootstrap};
+use crate::jobs;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
@@ -185,7 +186,7 @@ impl Probes {
             lock(&self.history).note(&probe.image, findings.has_readable && refusals.is_empty());
         } else if !findings.is_settled() {
             drop(findings);
-            tokio::spawn(probe.note_late_refusal(self.history.clone()));
+            jobs::spawn(probe.note_late_refusal(self.history.clone()));
         }
         refusals
     }
@@ -216,6 +217,7 @@ impl Probes {
         let probing = self.clone().probe_blobs(labels.clone(), blobs, findings.clone());
         let name = image.to_string();
         let ended = findings.clone();
+        // Only the probes are jobs, because the next layer of an abandoned pull never comes.
         let task = tokio::spawn(async move {
             match probing.await {
                 Ok(()) => tracing::debug!(image = name, "blobs probed"),
@@ -254,7 +256,7 @@ impl Probes {
             findings.send_modify(|findings| findings.add(blob, found));
             Ok(())
         };
-        blobs.map(Ok).try_for_each_concurrent(CONCURRENT, probe).await
+        blobs.map(Ok).try_for_each_concurrent(CONCURRENT, |digest| jobs::JOBS.track(probe(digest))).await
     }
 
     /// Returns those of `blobs` that neither nydusd's cache nor containerd's content store has. Blocks.

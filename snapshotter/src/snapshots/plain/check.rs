@@ -16,6 +16,7 @@ use super::manifest::hex;
 use super::stack::{READ_TIMEOUT, layers_of};
 use super::{PlainImages, blocking, within};
 use crate::daemons::bootstrap;
+use crate::jobs;
 use crate::labels;
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
@@ -53,7 +54,7 @@ impl Verdict {
 impl PlainImages {
     /// Checks a snapshot once. The work goes on if the caller leaves, and its next call joins it.
     pub(crate) async fn check(self: &Arc<Self>, record: &Record, why: String) -> Result<Verdict> {
-        let task = tokio::spawn(self.clone().check_in_turn(record.clone(), why));
+        let task = jobs::spawn(self.clone().check_in_turn(record.clone(), why));
         tokio::time::timeout(PATIENCE, task).await.context("it is still being read")??
     }
 

@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 
 use super::builder::{Built, Input};
 use super::{PlainImages, blocking};
+use crate::jobs;
 use crate::labels::{self, Content};
 use crate::meta::Record;
 use crate::snapshots::estargz::TempBootstrap;
@@ -91,7 +92,7 @@ impl PlainImages {
     }
 
     pub(super) async fn keep_indexing(self: Arc<Self>, mut layers: mpsc::Receiver<Waiting>) {
-        while let Some((layer, file)) = layers.recv().await {
+        while let Some((layer, file)) = jobs::idle(layers.recv()).await {
             match self.index(&layer, file).await {
                 Ok(false) => continue,
                 Ok(true) => {}

@@ -16,6 +16,7 @@ use nydus_registry::Urgency;
 use super::copies::IndexJob;
 use super::stack::{Layer, READ_TIMEOUT, index_in, layers_of};
 use super::{PlainImages, blocking, within};
+use crate::jobs;
 use crate::labels;
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
@@ -93,7 +94,7 @@ impl PlainImages {
         }
         let after = self.tools.template.extensions().complete_after.map(|seconds| Duration::from_secs(seconds.into()));
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            jobs::idle(tokio::time::sleep(POLL_INTERVAL)).await;
             self.forget_old();
             let waiting: Vec<(u64, Option<Instant>)> =
                 lock(&self.unproved).iter().map(|(id, due)| (*id, *due)).collect();

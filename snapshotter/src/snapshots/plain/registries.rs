@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use super::mirror::Mirror;
 use crate::containerd::{Containerd, Image, time_of};
+use crate::jobs;
 use crate::repositories::was_pulled;
 
 /// After a change of containerd's images, so that the container starts first.
@@ -46,7 +47,7 @@ pub(crate) async fn keep_reporting(mirror: Mirror, mut changes: watch::Receiver<
     // None until containerd's images are listed.
     let mut known = None;
     loop {
-        match tokio::time::timeout(REPEAT, changes.changed()).await {
+        match tokio::time::timeout(REPEAT, jobs::idle(changes.changed())).await {
             Ok(Ok(())) => known = None,
             Ok(Err(_)) => return,
             Err(_) => {}

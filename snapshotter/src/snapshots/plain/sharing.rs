@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use super::mirror::Mirror;
 use crate::blocking;
 use crate::containerd::{Containerd, Image};
+use crate::jobs;
 use crate::meta::Meta;
 use crate::repositories::was_pulled;
 use crate::snapshots::plain::PlainImages;
@@ -67,7 +68,7 @@ impl Sharing {
         }
         let (mut done, mut is_complete) = (Done::since(0), true);
         loop {
-            match tokio::time::timeout(RETRY, changes.changed()).await {
+            match tokio::time::timeout(RETRY, jobs::idle(changes.changed())).await {
                 Ok(Ok(())) => is_complete = false,
                 Ok(Err(_)) => return,
                 Err(_) => {}

@@ -26,6 +26,7 @@ use super::copies::{IndexJob, LayerCopy};
 use super::signers::{self, SIGNED_BY, Signers};
 use super::{PlainImages, blocking, within};
 use crate::daemons::bootstrap;
+use crate::jobs;
 use crate::labels::{self, Labels};
 use crate::layout::Layout;
 use crate::meta::Record;
@@ -198,7 +199,7 @@ impl PlainImages {
         }
         let (own, record) = (self.clone(), record.clone());
         let pull = above.filter(|labels| labels.contains_key(labels::MANIFEST_DIGEST)).cloned();
-        let task = tokio::spawn(async move {
+        let task = jobs::spawn(async move {
             let _turn = own.merges.take(record.id).await;
             if tokio::fs::try_exists(&path).await? { Ok(()) } else { own.make_bootstrap(record, pull).await }
         });

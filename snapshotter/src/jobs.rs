@@ -1,0 +1,16 @@
+//! The tracker of the snapshotter's background work.
+
+use std::sync::LazyLock;
+
+use nydus_control::jobs::Jobs;
+pub(crate) use nydus_control::jobs::idle;
+use tokio::task::JoinHandle;
+
+/// There is one for the process, because the released constructors of the components cannot take it.
+pub(crate) static JOBS: LazyLock<Jobs> = LazyLock::new(Jobs::default);
+
+/// Starts work that may outlive its request. A loop must wait for its next work through [`idle`].
+#[track_caller]
+pub(crate) fn spawn<F: Future<Output: Send> + Send + 'static>(work: F) -> JoinHandle<F::Output> {
+    tokio::spawn(JOBS.track(work))
+}
