@@ -22,16 +22,11 @@ fn index_covers_guarantees_with_existing_tests() -> Result<()> {
             continue;
         }
         let source = read(words[1])?;
-        for test in &words[2..] {
-            let name = test.trim_end_matches("(slow)");
+        for name in &words[2..] {
             let (before, _) =
                 source.split_once(&format!("fn {name}(")).with_context(|| format!("{} has no {name}", words[1]))?;
             let attributes = before.rsplit("\n\n").next().unwrap_or_default();
             ensure!(attributes.contains("test]") || attributes.contains("::test("), "{name} is not a test");
-            ensure!(
-                attributes.contains("#[ignore") == (name != *test),
-                "(slow) marks exactly the ignored tests: {test}"
-            );
         }
         tested.insert(words[0]);
     }

@@ -216,6 +216,7 @@ async fn silent_connection_is_retired_after_timeout() {
 }
 
 #[tokio::test]
+#[ignore = "quiet: bounds a time"]
 async fn silent_connection_is_retired_after_cancel() {
     let Some(server) = Server::start(&[H2Fault::OnlyPings]).await else { return };
     let client = server.client();

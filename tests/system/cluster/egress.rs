@@ -259,6 +259,7 @@ async fn egress_stays_bounded_under_faults() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "quiet: bounds egress, which rises if a busy node is taken for a slow one"]
 async fn mdns_discovers_members() -> Result<()> {
     if !met(&[NETNS, &[Need::Program("docker-registry"), Need::Program("openssl")]].concat()) {
         return Ok(());

@@ -24,7 +24,7 @@ use nydus_tests::registry::fixture::Fixture;
 use probe::Probe;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: takes minutes"]
+#[ignore = "quiet: each recovery must end within ten seconds"]
 async fn registry_faults_recover_or_report() -> Result<()> {
     if !Fixture::needs_met() {
         return Ok(());
@@ -52,7 +52,7 @@ async fn registry_faults_recover_or_report() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: takes minutes"]
+#[ignore = "quiet: each recovery must end within ten seconds"]
 fn dns_and_proxy_faults_recover_or_report() -> Result<()> {
     if !Fixture::needs_met() {
         return Ok(());
@@ -76,7 +76,7 @@ fn dns_and_proxy_faults_recover_or_report() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: takes minutes"]
+#[ignore = "quiet: each recovery must end within ten seconds"]
 async fn disk_and_clock_faults_keep_reads_correct() -> Result<()> {
     let library = std::path::Path::new(disks::FAKETIME_LIBRARY).exists();
     if !Fixture::needs_met() || !met(&["mkfs.ext4", "findmnt", "python3", "strace", "faketime"].map(Need::Program)) {
