@@ -10,7 +10,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::image::Layer;
+use crate::image::{Layer, once};
 use crate::process::run;
 
 /// A typical Python startup: imports, a computation and one line of output.
@@ -124,6 +124,10 @@ fn application() -> Result<Vec<u8>> {
 
 /// Compiles the pause process of pods into a one-file layer.
 pub fn pause(work: &Path) -> Result<Layer> {
+    once::layers("pause", || Ok(vec![compile_pause(work)?]))?.pop().context("it has a layer")
+}
+
+fn compile_pause(work: &Path) -> Result<Layer> {
     fs::create_dir_all(work)?;
     let source = work.join("pause.c");
     fs::write(

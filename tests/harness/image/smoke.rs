@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use crate::image::Layer;
+use crate::image::{Layer, once};
 use crate::needs::program;
 
 /// Size of `/data/random`, which spans several chunks of 1 MiB.
@@ -94,7 +94,7 @@ pub fn tars() -> Result<Vec<Vec<u8>>> {
 
 /// Builds the three layers.
 pub fn layers() -> Result<Vec<Layer>> {
-    tars()?.iter().map(|tar| Layer::new(tar)).collect()
+    once::layers("smoke", || tars()?.iter().map(|tar| Layer::new(tar)).collect())
 }
 
 /// Builds a layer that splits `bytes` into files of `file` bytes below `/noise`.
