@@ -24,7 +24,7 @@ use base64::engine::general_purpose::STANDARD;
 use nydus_rafs::Algorithm;
 use nydus_test_support::authority::Authority;
 use nydus_test_support::mirror::{Config, Mirror};
-use nydus_test_support::wait;
+use nydus_test_support::{jobs, wait};
 use serde_json::json;
 
 use crate::cluster::network::VirtualNet;
@@ -221,6 +221,11 @@ impl Cluster {
             anyhow::Ok(since.elapsed() >= STABLE_FOR)
         });
         stable.with_context(|| format!("the nodes count {counts:?}"))
+    }
+
+    /// Waits for a moment at which no running mirror has background work.
+    pub fn settle(&self) -> Result<()> {
+        jobs::settle(|| self.nodes.iter().flatten().map(Mirror::jobs).collect())
     }
 
     /// Returns the mirror of a running node.

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use nix::unistd::Pid;
+use nydus_test_support::jobs;
 use nydus_test_support::mirror::{Config, Mirror};
 use nydus_test_support::wait;
 use serde_json::{Value, json};
@@ -373,6 +374,15 @@ impl Node {
             read("comm") == b"nydus-holder\n" && String::from_utf8_lossy(&read("environ")).contains(&prefix)
         });
         holders.filter_map(|entry| Some(Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))).collect()
+    }
+
+    /// Waits for a moment at which neither the snapshotter, nor nydusd, nor the mirror has background work.
+    pub fn settle(&self) -> Result<()> {
+        jobs::settle(|| {
+            let mut reports = jobs::of_snapshotter(&self.dir.join("snap"))?;
+            reports.push(self.mirror.jobs()?);
+            Ok(reports)
+        })
     }
 
     /// Waits until the mirror has completed the pieces of which it has served ranges.

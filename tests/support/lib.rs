@@ -2,6 +2,7 @@
 
 pub mod authority;
 pub mod disk;
+pub mod jobs;
 pub mod layers;
 pub mod metrics;
 pub mod mirror;

@@ -10,8 +10,10 @@ use anyhow::{Context as _, Result, ensure};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
+use serde_json::Value;
 
 pub use self::config::Config;
+use crate::jobs;
 use crate::metrics::Metrics;
 use crate::process::Process;
 use crate::sources::answer::Answer;
@@ -165,6 +167,16 @@ impl Mirror {
     /// Scrapes it for one [count](Metrics::count).
     pub fn metric(&self, selector: &str) -> Result<u64> {
         Ok(self.metrics()?.count(selector))
+    }
+
+    /// Returns its report for [`jobs::settle`].
+    pub fn jobs(&self) -> Result<Value> {
+        jobs::parse(&self.ask(&self.metrics_listen, "GET", jobs::ROUTE, &[])?)
+    }
+
+    /// Waits until it has no background work.
+    pub fn settle(&self) -> Result<()> {
+        jobs::settle(|| Ok(vec![self.jobs()?]))
     }
 
     /// Like [`wait::until`], with the end of the log in its error.

@@ -143,7 +143,10 @@ pub fn free_port() -> io::Result<u16> {
     const BLOCK: u16 = 64;
     static RESERVED: Mutex<(Vec<UnixListener>, Range<u16>)> = Mutex::new((Vec::new(), 0..0));
     let (locks, ports) = &mut *lock(&RESERVED);
-    let mut blocks = (12_000..32_000).step_by(BLOCK.into());
+    let all = (12_000..32_000).step_by(BLOCK.into());
+    // Processes begin at different blocks, so that a test does not get the ports of the one that has just ended.
+    let offset = std::process::id() as usize % all.len();
+    let mut blocks = all.clone().skip(offset).chain(all.take(offset));
     loop {
         // Probe by connecting: a listener could leak into a child that another thread is forking, and block the port briefly.
         if let Some(port) = ports.find(|port| TcpStream::connect(("127.0.0.1", *port)).is_err()) {

@@ -148,6 +148,7 @@ async fn daemons_of_one_directory_share_changed_and_unchanged_blobs() -> Result<
     wait_for_reuse(&second, "new", update.unchanged()).await?;
     update.old.check(&same)?;
     update.new.check(&new)?;
+    second.settle()?;
     ensure!(update.sent() < 3 * FILE, "{} bytes", update.sent());
     Ok(())
 }

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nydus_rafs::{Algorithm, BlobId, BlobInfo, Chunk, ChunkIndex, ChunkTable, Compressor, Digest, codec};
-use nydus_test_support::wait;
+use nydus_test_support::{jobs, wait};
 use tokio::runtime::{Builder, Handle, Runtime};
 
 use super::{BlobReader, Options, Store};
@@ -189,6 +189,15 @@ impl Fixture {
 
     fn runtime(&self) -> &Runtime {
         self.runtime.as_ref().unwrap()
+    }
+
+    /// Waits for the end of read-ahead and evictions.
+    fn settle(&self) {
+        jobs::settle(|| Ok(vec![self.jobs()])).unwrap();
+    }
+
+    fn jobs(&self) -> serde_json::Value {
+        serde_json::json!(self.store.context.dir.jobs().report())
     }
 
     fn requests(&self) -> usize {

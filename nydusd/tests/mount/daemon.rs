@@ -7,7 +7,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_test_support::needs::{self, Need};
-use nydus_test_support::wait;
+use nydus_test_support::{jobs, wait};
 use nydusd::api::Client;
 use serde_json::{Value, json};
 
@@ -41,6 +41,11 @@ impl Sandbox {
 
     pub(crate) fn mnt(&self) -> PathBuf {
         self.path("mnt")
+    }
+
+    /// Waits until the nydusd that serves this directory has no background work.
+    pub(crate) fn settle(&self) {
+        jobs::settle(|| Ok(vec![jobs::of_socket(&self.path("api.sock"))?])).unwrap();
     }
 
     pub(crate) fn log(&self) -> String {

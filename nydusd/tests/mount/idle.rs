@@ -161,7 +161,8 @@ fn containers_load_image_and_prefetch_start() {
     assert!(block_on(client.prune_cache(&Prune::default())).unwrap().freed > 0);
     let before = prefetched();
     report(1);
-    wait::until("the prefetch of the start", || prefetched() > before).unwrap();
+    sandbox.settle();
+    assert!(prefetched() > before);
 
     block_on(client.remount("/1", &MountRequest::rafs(bootstrap.to_str().unwrap(), config.to_string()))).unwrap();
     kill_and_wait(&holder);

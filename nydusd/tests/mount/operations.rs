@@ -82,7 +82,8 @@ fn successor_survives_removed_files() {
     );
     std::fs::remove_file(sandbox.path("nydusd.log")).unwrap();
     std::fs::remove_file(sandbox.path("cache")).unwrap();
-    wait::until("the image to be reopened", || sandbox.log().contains("image reopened")).unwrap();
+    sandbox.settle();
+    assert!(sandbox.log().contains("image reopened"));
     std::fs::read(sandbox.mnt().join("1/sizes/m3_5")).unwrap();
     assert!(std::fs::read_dir(sandbox.path("cache")).unwrap().next().is_some());
     first.wait();

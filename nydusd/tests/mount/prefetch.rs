@@ -70,7 +70,8 @@ fn first_start_prefetches_image_table() {
         config[key] = value;
         let daemon = sandbox.start_with(&file("v6-prefetch", "bootstrap"), &config);
         if is_fetched {
-            wait::until("chunks that no reader asked for", || metrics(&daemon).unused_chunks > 0).unwrap();
+            sandbox.settle();
+            assert!(metrics(&daemon).unused_chunks > 0);
         } else {
             assert!(sandbox.mnt().join("small").is_dir() && metrics(&daemon) == PrefetchMetrics::default());
             assert_eq!(registry.requests().len(), 0, "{key}");
@@ -90,10 +91,12 @@ fn root_prefetch_table_needs_enabled_prefetch() {
         config["fs_prefetch"] = prefetch.clone();
         let daemon = sandbox.start_with(&file("v6-prefetch-root", "bootstrap"), &config);
         if prefetch.is_null() {
-            wait::until("the warm-up", || !registry.lengths().is_empty()).unwrap();
+            sandbox.settle();
+            assert!(!registry.lengths().is_empty());
             assert_eq!((metrics(&daemon).unused_chunks, registry.lengths()), (0, vec![1]));
         } else {
-            wait::until("chunks that no reader asked for", || metrics(&daemon).unused_chunks > 0).unwrap();
+            sandbox.settle();
+            assert!(metrics(&daemon).unused_chunks > 0);
         }
     }
 }
@@ -121,7 +124,8 @@ fn warm_up_runs_and_bad_profile_is_ignored() {
         wait::until("its answer", || !registry.lengths().is_empty()).unwrap();
         assert_eq!(registry.lengths(), [1]);
         assert_tree(&sandbox.mnt());
-        wait::until("a valid profile", || path.metadata().unwrap().len() != profile.len() as u64).unwrap();
+        sandbox.settle();
+        assert!(path.metadata().unwrap().len() != profile.len() as u64);
         drop(daemon);
     }
 }

@@ -64,6 +64,7 @@ struct Node {
     registry: String,
     quit: CancellationToken,
     running: JoinHandle<()>,
+    jobs: jobs::Jobs,
     client: reqwest::Client,
 }
 
@@ -96,6 +97,7 @@ impl Node {
         let mirror = wait::until_async("the lock of the data directory", open).await.unwrap();
         let [at, health, metrics] = mirror.addresses().map(Option::unwrap);
         let quit = CancellationToken::new();
+        let jobs = mirror.services.tasks.jobs().clone();
         let running = tokio::spawn(mirror.run(quit.clone()));
         Self {
             at,
@@ -104,6 +106,7 @@ impl Node {
             registry,
             quit,
             running,
+            jobs,
             client: reqwest::Client::builder().no_proxy().build().unwrap(),
         }
     }
@@ -140,6 +143,18 @@ impl Node {
         let text =
             self.client.get(format!("http://{}/metrics", self.metrics)).send().await.unwrap().text().await.unwrap();
         Scrape::parse(&text).unwrap().count(name)
+    }
+
+    /// Waits until it has no background work.
+    async fn settle(&self) {
+        let waited = wait::until_async("its jobs", async || self.jobs.report().running.is_empty()).await;
+        assert!(waited.is_ok(), "it has not settled: {:?}", self.jobs.report());
+    }
+
+    /// Returns a metric once the mirror has settled.
+    async fn total(&self, name: &str) -> u64 {
+        self.settle().await;
+        self.metric(name).await
     }
 
     /// Waits until a metric has a value.
@@ -195,7 +210,7 @@ async fn concurrent_callers_fetch_each_piece_once() {
     }
     assert_eq!(next, content.len() as u64);
     assert_eq!(origin.count("HEAD"), 0, "the first request for bytes is the question about the right as well");
-    node.until("nydus_p2p_finished_blobs_total", 1).await;
+    assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
     assert!(node.metric("nydus_p2p_joins_total").await > 0);
 }
 
@@ -242,7 +257,7 @@ async fn abandoned_pieces_are_not_fetched() {
     assert!(node.metric("nydus_p2p_disk_usage_bytes").await <= 8 * MIB as u64);
     // The next caller uses the fetched pieces.
     assert!(node.whole(&path).await == content);
-    node.until("nydus_p2p_finished_blobs_total", 1).await;
+    assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -254,7 +269,7 @@ async fn prefetch_option_fetches_whole_blob() {
     let node = Node::start(dir.path(), &origin, "prefetch = true").await;
     let (status, _, bytes) = node.part(&path, "bytes=9000000-9000009").await;
     assert_eq!((status, &bytes[..]), (206, &content[9_000_000..9_000_010]));
-    node.until("nydus_p2p_finished_blobs_total", 1).await;
+    assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
     assert_eq!(node.metric("nydus_p2p_source_bytes_total{source=\"registry\"}").await, content.len() as u64);
 }
 

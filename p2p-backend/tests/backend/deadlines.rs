@@ -16,7 +16,7 @@ const SHORT_DEADLINE: Duration = Duration::from_secs(3);
 
 #[tokio::test]
 async fn short_outage_is_invisible() {
-    let address = Server::unused_address().await;
+    let address = Server::unused_address();
     let route = route(&address.to_string(), json!([]), options());
     let reading = tokio::spawn({
         let route = route.clone();
@@ -63,7 +63,7 @@ async fn long_outage_shortens_deadline_until_recovery() {
     let behind = Arc::clone(&back);
     let mirror = Server::start(move |seen| if behind.load(SeqCst) { good(seen) } else { Reply::new(502) }).await;
     for mirrors in [json!([]), json!([{"host": format!("http://{}", mirror.host()), "failure_limit": 200}])] {
-        let address = Server::unused_address().await;
+        let address = Server::unused_address();
         let outage = Duration::from_millis(300);
         let options = RouteOptions { outage, outage_wait: SHORT_DEADLINE, ..options() };
         let route = route(&address.to_string(), mirrors, options);

@@ -31,7 +31,7 @@ impl Drop for Registry {
 /// Starts a registry with additional configuration, or skips the test.
 async fn start(tls: &str, more: &str) -> Option<Registry> {
     let data = tempfile::tempdir().unwrap();
-    let host = Server::unused_address().await.to_string();
+    let host = Server::unused_address().to_string();
     let config = data.path().join("config.yml");
     let text = format!(
         "version: 0.1\nlog: {{level: error, accesslog: {{disabled: true}}}}\nstorage:\n  filesystem: {{rootdirectory: {}}}\nhttp:\n  addr: \"{host}\"\n{tls}{more}",

@@ -88,7 +88,7 @@ fn small_blob_is_one_file_and_reaches_peers() {
     holder.run();
     holder.wait_for_members(1);
     assert!(holder.get(&path) == (200, content.to_vec()));
-    holder.wait_for_log(&["blob finished"]);
+    holder.settle();
     holder.kill(Signal::SIGTERM);
     // Beside it is the cache's id.
     assert_eq!(std::fs::read_dir(holder.dir.path().join("data/blobs")).unwrap().count(), 2);

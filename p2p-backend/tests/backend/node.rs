@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use nix::sys::signal::Signal;
+use nydus_test_support::jobs;
 use nydus_test_support::mirror::{Config, Mirror};
 use nydus_test_support::registry::MockRegistry;
 use tempfile::TempDir;
@@ -81,6 +82,11 @@ impl Node {
         self.metric("nydus_p2p_source_bytes_total{source=\"peer\"}")
     }
 
+    /// Waits until it has no background work.
+    pub(crate) fn settle(&self) {
+        self.mirror.settle().unwrap();
+    }
+
     /// Waits for a log line that contains all `words`.
     pub(crate) fn wait_for_log(&self, words: &[&str]) {
         self.mirror.wait_for_log(words).unwrap();
@@ -134,6 +140,11 @@ pub(crate) fn ask(address: &str, method: &str, path: &str, headers: &str) -> std
     let head = answer.windows(4).position(|window| window == b"\r\n\r\n").ok_or(std::io::ErrorKind::UnexpectedEof)?;
     let status = std::str::from_utf8(&answer[9..12]).unwrap().parse().unwrap();
     Ok((status, answer.split_off(head + 4)))
+}
+
+/// Waits for a moment at which none of the nodes has background work.
+pub(crate) fn settle(nodes: &[Node]) {
+    jobs::settle(|| nodes.iter().map(|node| node.jobs()).collect()).unwrap();
 }
 
 /// Starts a cluster of `count` nodes.

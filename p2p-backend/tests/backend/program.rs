@@ -91,7 +91,7 @@ fn sigterm_exits_cleanly_and_kill_keeps_pieces() {
     let mut daemon = standalone(dir.path(), &registry);
     assert!(whole(&daemon, &path) == *content);
     // A reader has its bytes before they are stored.
-    daemon.wait_for_log(&["blob finished"]).unwrap();
+    daemon.settle().unwrap();
     let second = program().arg("--config").arg(daemon.config_file()).output().unwrap();
     assert!(!second.status.success());
     assert!(String::from_utf8_lossy(&second.stderr).contains("in use by another nydus-p2p"));
@@ -238,7 +238,7 @@ fn data_dir_entries_are_made_private() {
         let mut daemon = standalone(dir.path(), &registry);
         assert!(whole(&daemon, &blob_path("some/repo", &content)) == *content);
         if first {
-            daemon.wait_for_log(&["blob finished"]).unwrap();
+            daemon.settle().unwrap();
         }
         daemon.crash().unwrap();
         assert_eq!(mode(&data), 0o755, "the directory may be shared");

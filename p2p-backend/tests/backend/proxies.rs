@@ -113,7 +113,7 @@ async fn connect_proxy_is_used_and_failures_name_it() {
     let logged = ask(&format!("http://me:secret@{strict}"), ".registry.test").await;
     assert!(logged.contains("came:") && tunnels.load(SeqCst) == 2, "{logged}");
 
-    let dead = Server::unused_address().await.to_string();
+    let dead = Server::unused_address().to_string();
     let mut failures = vec![(strict, "authorization required"), (dead, "refused")];
     for (fault, reason) in [(ProxyFault::Refuses, "unsuccessful"), (ProxyFault::Dies, ""), (ProxyFault::Silent, "")] {
         failures.push((proxy(fault, target.clone()).await.0, reason));
@@ -129,7 +129,7 @@ async fn connect_proxy_is_used_and_failures_name_it() {
 #[tokio::test]
 async fn loopback_bypasses_environment_proxy() {
     if !child::is_child() {
-        let dead = format!("http://{}", Server::unused_address().await);
+        let dead = format!("http://{}", Server::unused_address());
         let variables = [("HTTP_PROXY", &*dead), ("http_proxy", &dead), ("HTTPS_PROXY", &dead), ("ALL_PROXY", &dead)];
         let name = "proxies::loopback_bypasses_environment_proxy";
         child::succeeded(&child::run(name, &variables).await);
@@ -147,7 +147,7 @@ async fn loopback_bypasses_environment_proxy() {
 async fn mirror_tunnels_use_proxy_unless_exempt() {
     let inner = Server::start(|_| Reply::new(200).body("hello")).await;
     let (strict, tunnels) = proxy(ProxyFault::Strict, inner.host()).await;
-    let (proxy, own) = (format!("http://me:secret@{strict}"), Server::unused_address().await.to_string());
+    let (proxy, own) = (format!("http://me:secret@{strict}"), Server::unused_address().to_string());
     // `.test` never resolves, so only the proxy can reach it.
     for (proxy, exempt, is_proxied) in
         [(&proxy, "registry.test:5000", true), (&proxy, "registry.test:443", false), (&own, "", false)]

@@ -88,7 +88,7 @@ async fn silent_mirror_is_skipped_until_healthy() {
 #[tokio::test]
 async fn refusing_mirror_is_skipped_after_limit() {
     let origin = Server::start(good).await;
-    let unused_address = Server::unused_address().await;
+    let unused_address = Server::unused_address();
     let mirrors = json!([{"host": format!("http://{unused_address}"), "failure_limit": 2, "health_check_interval": 1}]);
     let route = route(&origin.host(), mirrors, options());
     for _ in 0..4 {
@@ -151,7 +151,7 @@ async fn mirror_challenge_goes_directly_to_token_service() {
         _ => Reply::new(401).header("WWW-Authenticate", challenge.clone()),
     })
     .await;
-    let unused_address = Server::unused_address().await.to_string();
+    let unused_address = Server::unused_address().to_string();
     let table = json!({"scheme": "http", "host": unused_address, "repo": "a/b", "auth": "dTpw",
         "mirrors": [{"host": mirror.url(""), "auth_through": false}]});
     let route = Route::open(&Config::from_parts("registry", table).unwrap(), options()).unwrap();

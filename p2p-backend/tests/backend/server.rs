@@ -9,6 +9,7 @@ use bytes::Bytes;
 use nydus_backend::http::{Timeouts, Tls};
 use nydus_backend::registry::{Client, ClientOptions, Scheme};
 use nydus_test_support::authority::Authority;
+use nydus_test_support::process::free_port;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufStream};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -155,14 +156,8 @@ impl Server {
     }
 
     /// A port without a listener, below those that the kernel hands out to the servers of other tests.
-    pub(crate) async fn unused_address() -> SocketAddr {
-        static NEXT: std::sync::atomic::AtomicU16 = std::sync::atomic::AtomicU16::new(11_000);
-        loop {
-            let address = SocketAddr::from(([127, 0, 0, 1], NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed)));
-            if TcpStream::connect(address).await.is_err() {
-                return address;
-            }
-        }
+    pub(crate) fn unused_address() -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], free_port().unwrap()))
     }
 
     pub(crate) fn host(&self) -> String {

@@ -9,7 +9,7 @@ use nydus_backend::overview::{Blob, Peer, Status};
 use nydus_test_support::registry::{ANY, MockRegistry, Mode, blob_path};
 use nydus_test_support::wait;
 
-use crate::node::{Node, ask, cluster, cluster_with};
+use crate::node::{Node, ask, cluster, cluster_with, settle};
 use crate::server::random_bytes;
 
 /// The `Authorization` that a private registry requires.
@@ -44,13 +44,14 @@ fn simultaneous_nodes_fetch_blob_once() {
             });
         }
     });
+    settle(&nodes);
     let sent = registry.sent();
     assert!(sent <= content.len() * 105 / 100, "the registry sent {sent} bytes of {}", content.len());
     let from_peers: u64 = nodes.iter().map(Node::peer_bytes).sum();
     assert!(from_peers as usize >= content.len() * 19 / 10, "{from_peers} bytes came from peers");
     // Each node verifies the whole blob, and reports that in its log and its status.
     for node in &nodes {
-        node.wait_for_log(&["blob finished"]);
+        assert!(node.log().contains("blob finished"));
         let (code, status) = ask(&node.metrics_listen, "GET", "/swarm/status", "").unwrap();
         let status: Status = serde_json::from_slice(&status).unwrap();
         assert_eq!((code, status.members, status.standing.as_str()), (200, 3, "ready"));
@@ -105,6 +106,7 @@ fn unranged_blob_leaves_registry_once() {
         assert!(!private || nodes.iter().all(|node| node.get(&path).0 == 401));
         assert_eq!(registry.finished_bodies(), 1, "says a size: {says_size}, private: {private}");
         // Responses that were dropped at once have sent some bytes too.
+        settle(&nodes);
         let sent = registry.sent();
         assert!(sent <= content.len() * 3 / 2, "the registry sent {sent} bytes of {}", content.len());
     }
@@ -126,6 +128,7 @@ fn killed_node_fails_no_other_read() {
             scope.spawn(|| assert!(ask(&node.listen, "GET", &path, &range).unwrap().1 == content[..third]));
         }
     });
+    settle(&nodes);
     registry.set(Mode::Gated);
     let registry_bytes = |node: &Node| node.metric("nydus_p2p_source_bytes_total{source=\"registry\"}");
     let before: Vec<u64> = nodes.iter().map(registry_bytes).collect();
@@ -204,6 +207,7 @@ fn caller_token_authorizes_only_its_caller() {
             scope.spawn(|| assert!(node.get_as(&path, TOKEN) == (200, content.to_vec())));
         }
     });
+    settle(&nodes);
     let sent = registry.sent();
     assert!(sent <= content.len() * 105 / 100, "the registry sent {sent} bytes of {}", content.len());
     // The blob is cached now, for authorized callers only.
@@ -521,7 +525,7 @@ fn restarted_node_serves_cache_to_peers() {
     let mut holder = Node::start(&registry.host, 7, &[]);
     holder.wait_for_members(1);
     assert!(holder.get(&path) == (200, content.to_vec()));
-    holder.wait_for_log(&["blob finished"]);
+    holder.settle();
     holder.kill(Signal::SIGTERM);
     holder.run();
     let reader = Node::start(&registry.host, 7, &[&holder]);

@@ -48,7 +48,7 @@ async fn plain_loopback_registry_is_detected() {
     let plain = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
     read(&plain.host(), options(Scheme::Auto, Tls::default())).await.unwrap();
     // A registry that is down is probed again.
-    let unused_address = Server::unused_address().await;
+    let unused_address = Server::unused_address();
     let client = Client::new(&unused_address.to_string(), options(Scheme::Auto, Tls::default())).unwrap();
     assert!(client.blob_range("r", &digest(b"x"), 0..5).await.is_err());
     let _server = Server::start_at(unused_address, |seen| Reply::ranged(seen, &sample(100))).await;

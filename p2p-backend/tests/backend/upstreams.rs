@@ -47,7 +47,7 @@ fn untrusted_mirror_bytes_need_digest_match() {
         let range = format!("Range: bytes=0-{}\r\n", end - 1);
         assert!(ask(&nodes[1].listen, "GET", &path, &range).unwrap().1 == served[..end]);
         if !lies {
-            nodes[1].wait_for_log(&["blob finished"]);
+            nodes[1].settle();
             // Only HEAD works from here on.
             registry.set(Mode::CutAfter(0));
         }

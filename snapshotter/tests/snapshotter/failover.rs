@@ -265,7 +265,7 @@ async fn shutdown_stops_only_unused_nydusd() {
     for key in ["v", &image] {
         fixture.remove(key).await.expect("removed");
     }
-    fixture.wait_for_log("image unmounted").await;
+    fixture.settle().await;
     fixture.stop().await;
     assert!(fixture.nydusds().is_empty(), "{}", fixture.log());
 }

@@ -15,7 +15,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_test_support::needs::{self, Need};
-use nydus_test_support::wait;
+use nydus_test_support::{jobs, wait};
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Status};
 
@@ -116,6 +116,13 @@ impl Fixture {
             self.list(&[]).await.is_ok()
         };
         wait::until_async("the snapshotter", serves).await.unwrap_or_else(|error| panic!("{error}:\n{}", self.log()));
+    }
+
+    /// Waits until the snapshotter and its nydusd daemons have no background work.
+    pub(crate) async fn settle(&self) {
+        let root = self.root();
+        let settled = tokio::task::spawn_blocking(move || jobs::settle(|| jobs::of_snapshotter(&root))).await;
+        settled.expect("no panic").unwrap_or_else(|error| panic!("{error:#}:\n{}", self.log()));
     }
 
     pub(crate) async fn wait_for_log(&self, text: &str) {

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_test_support::mirror::Mirror;
-use nydus_test_support::wait;
+use nydus_test_support::{jobs, wait};
 use nydusd::api::{Client, MountRequest};
 use nydusd::failover::{HolderClient, ON, VARIABLE};
 use serde_json::{Value, json};
@@ -66,6 +66,11 @@ impl SharedNydusd {
     pub async fn wait_until_cached(&self, name: &str) -> Result<()> {
         let is_complete = async || anyhow::Ok(self.client.cache().await?.directories[0].complete[&format!("/{name}")]);
         wait::until_async(&format!("all of {name} in the cache"), is_complete).await
+    }
+
+    /// Waits until nydusd has no background work.
+    pub fn settle(&self) -> Result<()> {
+        jobs::settle(|| Ok(vec![jobs::of_socket(self.client.socket())?]))
     }
 
     /// Kills nydusd, and waits for its successor.

@@ -1,7 +1,7 @@
 //! An HTTP client that sends a path as it is, and keeps a body that breaks off.
 
 use std::collections::HashMap;
-use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{self, BufRead as _, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
@@ -23,10 +23,20 @@ impl Answer {
     /// Sends a request to an `http://` URL. Each of `headers` is a line without its end.
     pub fn to(method: &str, url: &str, headers: &[&str]) -> io::Result<Self> {
         let (host, path) = url.trim_start_matches("http://").split_once('/').ok_or(io::ErrorKind::InvalidInput)?;
-        let mut stream = TcpStream::connect(host)?;
+        let stream = TcpStream::connect(host)?;
         stream.set_read_timeout(Some(Duration::from_secs(120)))?;
+        Self::over(stream, method, host, &format!("/{path}"), headers)
+    }
+
+    pub(crate) fn over(
+        mut stream: impl Read + Write,
+        method: &str,
+        host: &str,
+        path: &str,
+        headers: &[&str],
+    ) -> io::Result<Self> {
         let lines: String = headers.iter().map(|line| format!("{line}\r\n")).collect();
-        let request = format!("{method} /{path} HTTP/1.1\r\nHost: {host}\r\n{lines}Connection: close\r\n\r\n");
+        let request = format!("{method} {path} HTTP/1.1\r\nHost: {host}\r\n{lines}Connection: close\r\n\r\n");
         stream.write_all(request.as_bytes())?;
         let (mut stream, mut line, mut body) = (BufReader::new(stream), String::new(), Vec::new());
         stream.read_line(&mut line)?;

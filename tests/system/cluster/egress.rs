@@ -55,9 +55,6 @@ impl Image {
     }
 }
 
-/// Two clusters on two cores would cause timeouts in each other.
-static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-
 /// Runs `work`, which reads `size` distinct bytes, and checks that the egress is at most `percent` of that.
 fn check_egress(
     cluster: &Cluster,
@@ -79,7 +76,9 @@ fn check_egress_with_loss(
 ) -> Result<()> {
     let (before, begin) = (cluster.traffic(), Instant::now());
     let lost = work()?;
-    let (traffic, took) = (cluster.traffic() - before, begin.elapsed());
+    let took = begin.elapsed();
+    cluster.settle()?;
+    let traffic = cluster.traffic() - before;
     let times = traffic.bytes as f64 / size as f64;
     println!("{what}: {times:.3}x of {size} bytes in {} requests, {:.1} s", traffic.requests, took.as_secs_f64());
     ensure!(
@@ -238,7 +237,6 @@ async fn egress_stays_bounded_under_faults() -> Result<()> {
     if !met(&[NETNS, CONTAINERD, &needs].concat()) {
         return Ok(());
     }
-    let _alone = ONE_AT_A_TIME.lock().await;
     let mut cluster = Cluster::start(4, KEYS).await?;
     for node in cluster.all_nodes() {
         cluster.net.shape(node, "1gbit")?;
@@ -267,7 +265,6 @@ async fn mdns_discovers_members() -> Result<()> {
     let speed = LinkSpeed { bits_per_second: 0, round_trip: Duration::from_millis(20) };
     let keys = format!("mdns = true\n{KEYS}");
     let options = ClusterOptions { keys: Some(&keys), speed, seeds: Seeds::None, log: DEBUG_LOG };
-    let _alone = ONE_AT_A_TIME.lock().await;
     // Returns when all nodes know each other.
     let cluster = Cluster::start_with(3, options).await?;
     // Large enough that one piece of 1 MiB, read twice because of a slow peer, stays within 5%.
@@ -285,7 +282,6 @@ async fn dns_seeds_rejoin_after_partition() -> Result<()> {
     }
     let speed = LinkSpeed { bits_per_second: 0, round_trip: Duration::from_millis(20) };
     let options = ClusterOptions { keys: Some(""), speed, seeds: Seeds::Names, log: DEBUG_LOG };
-    let _alone = ONE_AT_A_TIME.lock().await;
     let begin = Instant::now();
     let cluster = Cluster::start_with(4, options).await?;
     let named = begin.elapsed();

@@ -230,7 +230,7 @@ async fn mirror_serves_private_image_during_outage() -> Result<()> {
     for number in [0, 6, 12] {
         check(&cri, &container, number, &node).await?;
     }
-    node.wait_for_backfill()?;
+    node.settle()?;
     // All tokens expire, and none can be renewed.
     fixture.proxy.block();
     // Time is the subject: a token's lifetime passes.

@@ -13,7 +13,6 @@ use super::*;
 use crate::runtime::doctor::doctor;
 
 pub(super) const KEY: &str = "enable_cluster_index";
-const INDEXED: &str = "layer indexed for the cluster";
 pub(super) const PROVED: &str = "the index of an image matches its layers";
 
 /// Waits until a node's mirror has a copy of a document about each layer: a busy machine may take longer than a pull waits.
@@ -72,6 +71,7 @@ async fn second_node_is_lazy_and_proves_index() -> Result<()> {
         until(&second, || output(&second, &image, "true").and_then(|_| is_on_erofs(&second)))?;
     }
     ensure!(output(&second, &image, smoke::CHECK)?.ends_with("checked\n"));
+    second.settle()?;
     let size: u64 = layers.iter().map(|layer| layer.gzip.len() as u64).sum();
     ensure!(site.link.traffic().bytes < size + size / 20, "{:?} for {size}", site.link.traffic());
 
@@ -199,7 +199,7 @@ async fn private_image_is_lazy_only_where_nydusd_may_read_it() -> Result<()> {
     let (entitled, other, image) = (setup("login"), setup("none"), format!("{}/team/app:1", proxy.host));
     let [first, second, third] = site.cluster([&entitled, &entitled, &other])?;
     first.cri().await?.pull_as(&image, USER, PASSWORD).await?;
-    await_log(&first, INDEXED, layers.len())?;
+    first.settle()?;
     await_claims(&second, &layers)?;
     pull_lazily(&second, &image, &layers[layers.len() - 1]).await?;
     ensure!(output(&second, &image, smoke::CHECK)?.ends_with("checked\n"));
@@ -260,6 +260,7 @@ async fn preheat_makes_the_first_start_lazy() -> Result<()> {
     let before = site.link.traffic();
     pull_lazily(&second, &image, &layers[layers.len() - 1]).await?;
     ensure!(output(&second, &image, smoke::CHECK)?.ends_with("checked\n"));
+    second.settle()?;
     ensure!((site.link.traffic() - before).bytes < MIB / 4, "layers left the registry again");
     Ok(())
 }

@@ -204,6 +204,7 @@ async fn stored_layers_are_not_downloaded() -> Result<()> {
         let before = lab.site.link.traffic();
         cri.pull(&image).await?;
         lab.read_seed(&cri, &image).await?;
+        lab.node.settle()?;
         let sent = lab.site.link.traffic() - before;
         ensure!(sent.bytes < 16 << 10, "{form:?}: {sent:?}\n{}", lab.node.nydusd_log());
     }
@@ -221,6 +222,7 @@ async fn stored_base_of_lazy_image_is_not_downloaded() -> Result<()> {
     let before = lab.site.link.traffic();
     cri.pull(&image).await?;
     lab.pod(&cri, &image, "sha256sum /base").await?;
+    lab.node.settle()?;
     let sent = lab.site.link.traffic() - before;
     ensure!(sent.bytes < MIB, "{sent:?}\n{}", lab.node.nydusd_log());
     lab.pod(&cri, &image, "sha256sum /top").await.map(drop)

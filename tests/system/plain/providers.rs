@@ -61,11 +61,10 @@ async fn preheat_and_doctor_use_providers_and_no_secret_of_a_pod() -> Result<()>
     std::fs::write(dir.join("own"), format!("{USER}:wrong"))?;
     ensure!(refusal(preheat("small")?.args(["--credential-file", "own"])).contains("401"), "the caller's own must win");
 
-    // The store is slow until the password has changed, so that most of the image needs the new one.
-    cloud.store_faults().set(ResponseFault::Slow(64 << 10));
-    let before = cloud.traffic();
+    // The store holds the preheat until the password has changed.
+    cloud.store_faults().set(ResponseFault::Hang);
     let running = preheat("large")?.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    until(&node, || Ok((cloud.traffic() - before).bytes > MIB / 4))?;
+    until(&node, || Ok(cloud.store_faults().mirror_hits() > 0))?;
     let tokens = cloud.counters.tokens.load(Ordering::Relaxed);
     issue("third")?;
     cloud.break_connections(Disconnect::Closed)?;

@@ -4,8 +4,6 @@ use nydus_tests::node::containerd::Containerd;
 
 use super::*;
 
-const SHARED: &str = "image of the content store shared";
-
 /// Makes containerd's pulls go through its mirror, tags too, or past it.
 fn set_hosts(containerd: &Containerd, registry: &str, mirror: Option<&str>) -> Result<()> {
     let mirror = mirror.map(|url| format!("[host.\"{url}\"]\ncapabilities = [\"pull\", \"resolve\"]\n"));
@@ -27,14 +25,13 @@ async fn existing_image_is_pulled_while_registry_is_down() -> Result<()> {
     set_hosts(&first.containerd, &site.link.host, None)?;
     first.cri().await?.pull(&image).await?;
     run(first.containerd.ctr().args(["-n", "k8s.io", "images", "tag", &image, &image.replace("app", "tagged")]))?;
-    await_log(&first, SHARED, 2)?;
+    first.settle()?;
     ensure!(allocated(&first)? < 2 * MIB, "the mirror has a copy of {} bytes", allocated(&first)?);
 
     // A prune loses nothing for long.
     control(&first, "/cache/prune", &["-d", r#"{"to": 0}"#])?;
-    let shared = first.snapshotter.log().matches(SHARED).count();
     run(first.containerd.ctr().args(["-n", "k8s.io", "images", "tag", &image, &image.replace("app", "again")]))?;
-    await_log(&first, SHARED, shared + 2)?;
+    first.settle()?;
 
     site.link.block();
     first.mirror.crash()?;
@@ -79,7 +76,7 @@ async fn damaged_and_private_content_is_not_served() -> Result<()> {
     first.mirror.restart()?;
     first.restart_snapshotter()?;
     await_log(&first, "does not match its digest", 1)?;
-    await_log(&first, SHARED, 1)?;
+    first.settle()?;
     [&first, &second].iter().try_for_each(|node| node.mirror.wait_for_members(2))?;
 
     proxy.block();
@@ -100,12 +97,11 @@ async fn outage_gives_newest_tag_and_no_lazy_image() -> Result<()> {
     set_hosts(&first.containerd, &site.link.host, Some(&first.mirror_url))?;
     let image = site.push("app", &[noise("old", 5, 1000)?]).await?;
     first.cri().await?.pull(&image).await?;
-    await_log(&first, SHARED, 2)?;
+    first.settle()?;
     let new = noise("new", 6, 9 * MIB)?;
     site.push("app", std::slice::from_ref(&new)).await?;
     second.cri().await?.pull(&image).await?;
-    await_log(&second, SHARED, 2)?;
-    await_log(&second, "layer indexed for the cluster", 1)?;
+    second.settle()?;
 
     site.link.block();
     first.cri().await?.pull(&image).await.with_context(|| first.mirror.log())?;

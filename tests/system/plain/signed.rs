@@ -150,6 +150,7 @@ async fn next_version_costs_only_its_changes() -> Result<()> {
         let before = site.link.traffic();
         pull_lazily(&node, &image, &layers[1]).await?;
         ensure!(read(&node, &start(&node, &image)?)? == data);
+        node.settle()?;
         ensure!((site.link.traffic() - before).bytes < most, "{version}: {:?}", site.link.traffic() - before);
     }
     Ok(())
@@ -291,6 +292,7 @@ async fn small_files_of_a_gzip_layer_are_downloaded_once() -> Result<()> {
     for at in (0..FILES).map(|at| at * 37 % FILES) {
         ensure!(read(&node, &format!("{data}{at}"))? == Content::noise(at, SIZE).bytes());
     }
+    node.settle()?;
     let sent = (site.link.traffic() - before).bytes;
     ensure!(sent < FILES * SIZE * 3 / 2, "{sent} bytes");
     Ok(())

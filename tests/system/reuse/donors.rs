@@ -21,6 +21,7 @@ async fn unread_version_outlives_its_donor_and_becomes_one() -> Result<()> {
     let root = update.mount_new(&node).await?;
     // It is offered after the copy.
     wait_for_donor(&node, &update.built[1], 1)?;
+    node.settle()?;
     ensure!(node.reused("new").await? == update.unchanged() && update.sent() < FILE, "{} bytes", update.sent());
 
     cache_files(&node, &update.built[0], "").iter().try_for_each(std::fs::remove_file)?;
@@ -92,7 +93,8 @@ async fn copy_evicts_nothing_that_is_in_use() -> Result<()> {
     node.template["fs_prefetch"] = json!({"enable": false});
     update.run_old(&node).await?;
     let root = update.mount_new(&node).await?;
-    wait::until("the end of the copy", || node.process.log().contains("no room to copy"))?;
+    node.settle()?;
+    ensure!(node.process.log().contains("no room to copy"), "{}", node.process.log());
     let report = node.client.full_cache().await?;
     ensure!(report.reused_bytes > 0 && report.directories[0].evicted_bytes == 0, "{report:?}");
     update.new.check(&root)
@@ -120,6 +122,7 @@ async fn chunks_move_where_only_one_version_fits() -> Result<()> {
             wait_for_reuse(&node, "new", update.unchanged()).await.context(case)?;
         }
         update.new.check(&root)?;
+        node.settle()?;
         ensure!(node.client.full_cache().await?.directories[0].evicted_bytes > 50 * FILE, "{case}");
         ensure!(update.sent() < 3 * FILE, "{case}: {} bytes", update.sent());
     }

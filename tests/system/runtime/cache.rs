@@ -89,7 +89,7 @@ impl Images {
             anyhow::Ok(own_file(node, &listed, name)?.1 >= DATA)
         };
         wait::until_async(&format!("all of {name} in the cache"), is_cached).await?;
-        node.wait_for_backfill()?;
+        node.settle()?;
         Ok(container)
     }
 }
@@ -212,7 +212,7 @@ async fn cache_commands_cover_both_caches() -> Result<()> {
     let _web = images.start(&cri, "web").await?;
     let job = images.start(&cri, "job").await?;
     remove(&node, &cri, job).await?;
-    node.wait_for_backfill()?;
+    node.settle()?;
     run(node.containerd.ctr().args([
         "-n",
         "k8s.io",
@@ -256,7 +256,7 @@ async fn cache_commands_cover_both_caches() -> Result<()> {
     // The unused image goes first, and then the mirror's copy of the other.
     let job = images.start(&cri, "job").await?;
     remove(&node, &cri, job).await?;
-    node.wait_for_backfill()?;
+    node.settle()?;
     let size = field(&listed, "web", "nydusd") + 4 * MIB;
     ensure!(raw(&node, &format!("prune --to {size}"))?["used"].as_u64() <= Some(size));
     let pruned = raw(&node, "ls")?;

@@ -107,7 +107,7 @@ async fn converted_image_runs_lazily() -> Result<()> {
     ensure!(ended.output == format!("new\n{sum}\n"), "{ended:?}");
 
     // A second run is served from nydusd's cache and the page cache.
-    node.wait_for_backfill()?;
+    node.settle()?;
     let before = fixture.throttle.traffic();
     let ended = cri.run("again", &fixture.image("nydus"), &shell(script)).await?;
     ensure!(ended.code == 0, "{ended:?}");
@@ -189,7 +189,7 @@ async fn second_node_reads_from_upstream_mirror() -> Result<()> {
         Ok(())
     };
     read(&first).await?;
-    first.wait_for_backfill()?;
+    first.settle()?;
 
     let setup = Setup {
         upstream_mirrors: vec![first.mirror_url.clone()],
@@ -198,6 +198,7 @@ async fn second_node_reads_from_upstream_mirror() -> Result<()> {
     let second = Node::start(&fixture.scratch.dir("n2")?, &setup)?;
     let before = fixture.throttle.traffic();
     read(&second).await?;
+    second.settle()?;
     let traffic = fixture.throttle.traffic() - before;
     // containerd still pulls manifest, config and bootstrap layer from the registry; chunks come from the first node.
     ensure!(traffic.bytes < 500_000, "the second node took {traffic:?} from the registry");

@@ -74,22 +74,14 @@ impl Fixture {
         Ok(archive)
     }
 
-    /// Deletes the data blobs of `app:1` from containerd's content store, and the snapshotter's hard links to them.
+    /// Deletes the data blobs of `app:1` from containerd's content store.
     async fn drop_blobs(&self, node: &Node, namespace: &str) -> Result<()> {
         let manifest: Value = serde_json::from_slice(&self.client.manifest("app", "1").await?.bytes)?;
         let (_, blobs) = manifest["layers"].as_array().and_then(|layers| layers.split_last()).context("layers")?;
         let digests = blobs.iter().filter_map(|blob| blob["digest"].as_str());
         run(node.containerd.ctr().args(["-n", namespace, "content", "rm"]).args(digests))?;
         // Garbage collection deletes their files.
-        ctr(node, &["leases", "rm", "--sync", ctr(node, &["leases", "create"])?.trim()])?;
-        // nydusd asks for the other locations of an image soon after a container has started, and the snapshotter then links what the store has.
-        for snapshot in fs::read_dir(node.dir.join("snap/snapshots"))? {
-            let links = snapshot?.path().join("blobs");
-            if links.is_dir() {
-                fs::remove_dir_all(links)?;
-            }
-        }
-        Ok(())
+        ctr(node, &["leases", "rm", "--sync", ctr(node, &["leases", "create"])?.trim()]).map(drop)
     }
 
     async fn proxy(&self, password: Option<&str>) -> Result<BasicAuthProxy> {
@@ -234,10 +226,12 @@ async fn other_namespace_source_omits_template_credentials() -> Result<()> {
     node.cri().await?.pull_as(&name(&first, "app:1"), USER, "one").await?;
     let container = Container::start(&node, &name(&first, "app:1"), "namespaces")?;
     container.read_from(&node, 0, &first)?;
+    node.settle()?;
 
     // containerd does not call the snapshotter from here on, so its socket has to be remembered.
     node.snapshotter.crash()?;
     node.restart_snapshotter()?;
+    node.settle()?;
     let mut fetch = node.containerd.ctr();
     fetch.args(["-n", "other", "content", "fetch", "--plain-http", "--user"]);
     run(fetch.arg(format!("{USER}:two")).arg(name(&second, "production:1")))?;
@@ -275,14 +269,11 @@ async fn shared_estargz_layers_use_every_repository() -> Result<()> {
     first.fail(Some(Fault::Status(404)));
     derived.read_from(&node, 0, &second)?;
     base.read_from(&node, 1, &second)?;
+    node.settle()?;
+    let before = second.requests();
     ensure!(base.read(&node, 2).is_err(), "a layer was read that only the first repository has");
-    // nydusd asks the second repository about the shared layers in the background, at any time.
-    let was_asked = |layer: &Layer| {
-        let digest = Algorithm::Sha256.digest(&layer.gzip).to_string();
-        second.paths().iter().any(|path| path.ends_with(&digest))
-    };
-    ensure!(was_asked(&lazy[2]), "the proxy has not recorded the read of a shared layer");
-    ensure!(!was_asked(&lazy[3]), "a repository was asked for a layer that it does not share");
+    node.settle()?;
+    ensure!(second.requests() == before, "a repository was asked for a layer that it does not share");
     Ok(())
 }
 
@@ -298,9 +289,7 @@ async fn kubelet_secret_survives_restart_before_mount() -> Result<()> {
     let setup = Setup { image_service: true, ..fixture.setup(&private)? };
     let mut node = fixture.node(&setup, &fixture.proxy(None).await?)?;
     image_service(&node).await?.pull_as(&name(&private, "app:1"), USER, "one").await?;
-    let log = node.dir.join("snapshotter.log");
-    // A scan during the pull records the repository without the secret, which is still provisional then.
-    node.snapshotter.wait_until(|| fs::read_to_string(&log).is_ok_and(|log| log.contains("has_secret=true")))?;
+    node.settle()?;
     reconfigure(&mut node)?;
     Container::start(&node, &name(&private, "app:1"), "unmounted")?.read_from(&node, 0, &private)
 }

@@ -100,9 +100,8 @@ fn start() -> (tempfile::TempDir, Fixture) {
 /// Lowers the quota to `chunks` and a half, and waits for the eviction.
 fn shrink(fixture: &Fixture, mounts: &Mounts, chunks: u64) {
     fixture.limit(quota(chunks * CHUNK + CHUNK / 2), mounts);
-    wait::until("the quota holds", || allocated(fixture.store.dir()) <= chunks * CHUNK + CHUNK / 2).unwrap();
-    // One eviction runs at a time.
-    fixture.dir().prune(|_, _| false, 0).unwrap();
+    fixture.settle();
+    assert!(allocated(fixture.store.dir()) <= chunks * CHUNK + CHUNK / 2);
 }
 
 #[test]
@@ -114,6 +113,7 @@ fn working_set_above_quota_is_refetched() {
         sample.check(&blob, chunk.plain.clone());
         assert!(allocated(dir.path()) <= 20 * CHUNK + 2 * 4096);
     }
+    fixture.settle();
     let history = fixture.dir().history();
     assert_eq!(history.uncached.get(), 0, "new chunks are cached");
     assert_eq!(history.refetched.get(), (fixture.requests() as u64 - 40) * CHUNK);
@@ -149,19 +149,20 @@ fn mirrored_chunks_go_first_among_oldest() {
 
 #[test]
 fn chunks_without_source_stay() {
-    let ((dir, fixture), stranded, other) = (start(), sample(1, 8), sample(2, 8));
+    let ((_dir, fixture), stranded, other) = (start(), sample(1, 8), sample(2, 8));
     let mounts = Mounts::default().with(&stranded, true).with(&other, true).failing(&stranded);
     let (old, new) = (fixture.fill(&stranded), fixture.fill(&other));
     fixture.limit(quota(4 * CHUNK), &mounts);
-    wait::until("the other blob is evicted", || ready(&new).is_empty()).unwrap();
-    // A chunk that is read again before its hole is punched keeps its blocks, which the prune below would free.
-    wait::until("its blocks are free", || allocated(dir.path()) < 9 * CHUNK).unwrap();
+    fixture.settle();
+    assert!(ready(&new).is_empty());
     read(&other, &new, 0..8);
     assert_eq!((ready(&old).len(), ready(&new).len()), (8, 0), "nothing more is cached");
     assert_eq!(fixture.dir().history().uncached.get(), 8 * CHUNK);
     let (freed, kept) = fixture.dir().prune(|_, _| true, 0).unwrap();
     assert_eq!((freed, kept[stranded.info.id.as_str()].as_str()), (0, "denied"));
-    shrink(&fixture, &mounts.with(&stranded, true), 4);
+    // The evictor asks a failing source again after a pause.
+    mounts.with(&stranded, true);
+    wait::until("the quota holds", || allocated(fixture.store.dir()) <= 4 * CHUNK).unwrap();
 }
 
 #[test]
@@ -170,7 +171,8 @@ fn quota_below_pinned_chunks_keeps_them() {
     let blob = fixture.fill(&sample);
     let (pin, mut buf) = (blob.view().pin(&(0..6 * CHUNK)), vec![0; 6 * CHUNK as usize]);
     fixture.limit(quota(2 * CHUNK), &Mounts::default().with(&sample, true));
-    wait::until("the others are evicted", || ready(&blob).len() == 6 && allocated(dir.path()) < 7 * CHUNK).unwrap();
+    fixture.settle();
+    assert!(ready(&blob).len() == 6 && allocated(dir.path()) < 7 * CHUNK);
     assert!(pin.try_read(&mut buf) && buf == sample.plain(0..6 * CHUNK));
     sample.check(&blob, 0..sample.len());
     drop(pin);
@@ -257,17 +259,20 @@ fn shares_give_way_to_other_programs() {
     };
     leave(17);
     wait::until("unused data is gone", || counts()[2] == 0).unwrap();
+    fixture.settle();
     assert_eq!((counts(), fixture.dir().spare_room()), ([20, 40, 0], 0));
     leave(14);
     wait::until("16 % are free", || free() >= 16).unwrap();
+    fixture.settle();
     assert!(counts()[0] == 20 && counts()[1] > 20, "{:?}", counts());
     leave(3);
     wait::until("all that has a source is gone", || counts()[1] == 0).unwrap();
     assert_eq!(counts()[0], 20);
-    wait::until("the eviction has ended", || allocated(fixture.store.dir()) < 21 * CHUNK).unwrap();
+    fixture.settle();
+    assert!(allocated(fixture.store.dir()) < 21 * CHUNK);
     leave(0);
     wait::until("the disk is not full", || free() >= 1).unwrap();
-    fixture.dir().prune(|_, _| false, 0).unwrap();
+    fixture.settle();
     assert!((12..20).contains(&counts()[0]), "no more is lost than needed: {:?}", counts());
     wait::until("only the working minimum is left", || {
         leave(0);
@@ -374,7 +379,7 @@ fn readahead_stays_within_small_cache() {
     for chunk in &sample.chunks {
         sample.check(&blob, chunk.plain.clone());
         // The reader is slower than its source.
-        wait::until("read-ahead has ended", || Arc::strong_count(&blob.fetcher) == 2).unwrap();
+        fixture.settle();
     }
     assert!(fixture.dir().history().refetched.get() <= 12 * CHUNK, "{:?}", fixture.dir().history());
     assert!(blob.counters().prefetch_chunks.get() > 0);
@@ -389,6 +394,7 @@ fn lowered_quota_is_divided_among_daemons() {
     });
     daemons.iter().rev().for_each(|(_, mounts, fixture)| fixture.limit(quota(16 * CHUNK), mounts));
     wait::until("the quota holds", || allocated(dir.path()) <= 16 * CHUNK).unwrap();
+    jobs::settle(|| Ok(daemons.iter().map(|(.., fixture)| fixture.jobs()).collect())).unwrap();
     let counts = daemons.each_ref().map(|(blob, ..)| ready(blob).len());
     assert!(counts[0] < 10 && counts[2] == 10, "the oldest go, in whichever image: {counts:?}");
 }
@@ -401,7 +407,7 @@ fn quota_zero_merges_small_requests() {
     let blob = fixture.open(&sample);
     for chunk in &sample.chunks {
         sample.check(&blob, chunk.plain.clone());
-        wait::until("read-ahead has ended", || Arc::strong_count(&blob.fetcher) == 2).unwrap();
+        fixture.settle();
     }
     assert!(fixture.requests() < 60, "{} requests", fixture.requests());
 }

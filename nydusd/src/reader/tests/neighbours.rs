@@ -83,7 +83,8 @@ fn backward_reader_finds_its_chunks_only_on_a_wide_link_with_prefetch() {
         }
         sample.check(&blob, sample.chunks[10].plain.clone());
         let first = if is_wide && may_guess { 0 } else { sample.chunks[10].plain.start };
-        wait::until("the read-ahead", || blob.is_ready(first..sample.len())).unwrap();
+        fixture.settle();
+        assert!(blob.is_ready(first..sample.len()));
         assert_eq!(blob.is_ready(sample.chunks[9].plain.clone()), is_wide && may_guess);
     }
 }

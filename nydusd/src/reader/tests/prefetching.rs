@@ -27,16 +27,16 @@ fn only_sequential_reads_trigger_readahead() {
     for at in [3, 20, 11] {
         sample.check(&blob, sample.chunks[at].plain.clone());
     }
+    fixture.settle();
     assert_eq!(of(&fixture, Urgency::Prefetch), []);
     sample.check(&blob, sample.chunks[4].plain.clone());
     let window = sample.chunks[5].plain.start..sample.chunks[12].plain.end;
-    wait::until("the window is cached", || blob.is_ready(window.clone())).unwrap();
+    fixture.settle();
+    assert!(blob.is_ready(window));
     // Reading the marked chunk triggers the next window.
     sample.check(&blob, sample.chunks[5].plain.clone());
-    wait::until("the next window is cached", || {
-        blob.is_ready(sample.chunks[13].plain.start..sample.chunks[20].plain.end)
-    })
-    .unwrap();
+    fixture.settle();
+    assert!(blob.is_ready(sample.chunks[13].plain.start..sample.chunks[20].plain.end));
     assert_eq!(of(&fixture, Urgency::Demand).len(), 4);
 }
 
@@ -46,9 +46,8 @@ fn short_sequence_limits_readahead() {
     let fixture = Fixture::new(dir.path(), Options { readahead: 8, ..exact() }, Fake::default());
     let sample = Sample::new(5, &[1 << 20; 10]);
     let blob = fixture.open(&sample);
-    let idle = Arc::strong_count(&blob.fetcher);
     (0..2).for_each(|at| sample.check(&blob, sample.chunks[at].plain.clone()));
-    wait::until("read-ahead has ended", || Arc::strong_count(&blob.fetcher) == idle).unwrap();
+    fixture.settle();
     assert!(sample.chunks[9].stored.end - sample.chunks[2].stored.start > 2 << 20);
     assert!((1..=2 << 20).contains(&blob.counters().prefetch_bytes.get()));
 }
@@ -64,7 +63,8 @@ fn demand_precedes_neighbours() {
     wait::until("neighbours are requested", || fixture.requests() > 1).unwrap();
     assert!(!blob.is_ready(sample.chunks[3].plain.clone()));
     fixture.fake.gate.as_ref().unwrap().add_permits(100);
-    wait::until("neighbours are cached", || blob.is_ready(sample.chunks[3].plain.clone())).unwrap();
+    fixture.settle();
+    assert!(blob.is_ready(sample.chunks[3].plain.clone()));
     assert_eq!(of(&fixture, Urgency::Demand), [sample.chunks[2].stored.clone()]);
     let ahead: u64 = of(&fixture, Urgency::Prefetch).iter().map(|range| range.end - range.start).sum();
     assert!(ahead <= 300_000);
@@ -170,6 +170,7 @@ fn ignored_ranges_fetch_whole_blob() {
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), fake), large());
     let blob = fixture.open(&sample);
     sample.check(&blob, sample.chunks[9].plain.clone());
-    wait::until("the blob is cached", || blob.is_ready(0..sample.len())).unwrap();
+    fixture.settle();
+    assert!(blob.is_ready(0..sample.len()));
     assert!(of(&fixture, Urgency::Prefetch).len() <= 2, "before and after the chunk that was there already");
 }

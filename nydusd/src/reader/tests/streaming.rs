@@ -177,7 +177,8 @@ fn large_file_is_fetched_once_and_no_further() {
     let sample = Sample::new(3, &sizes);
     let blob = fixture.open(&sample);
     sample.chunks[..60].iter().for_each(|chunk| sample.check(&blob, chunk.plain.clone()));
-    wait::until("the end of the file", || blob.is_ready(sample.chunks[60].plain.clone())).unwrap();
+    fixture.settle();
+    assert!(blob.is_ready(sample.chunks[60].plain.clone()));
     let requests = fixture.fake.requests.lock().unwrap();
     let fetched: u64 = requests.iter().map(|request| request.stored.end - request.stored.start).sum();
     assert_eq!(fetched, sample.chunks[60].stored.end);

@@ -19,7 +19,7 @@ async fn cached_private_blob_needs_authorization() {
     assert!(!headers.contains_key("x-dragonfly-error-type"), "it is the registry's answer, not our trouble");
     let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer good")).await;
     assert!(status == 200 && body == content);
-    node.until("nydus_p2p_finished_blobs_total", 1).await;
+    assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
     let served = node.metric("nydus_p2p_served_bytes_total").await;
 
     let own = format!("/v2/own/y/blobs/{digest}");
@@ -84,7 +84,7 @@ async fn redirect_is_followed_to_authorize() {
         (origin.requests().len(), elsewhere.requests().len())
     };
     let before = read("Bearer one").await;
-    node.until("nydus_p2p_finished_blobs_total", 1).await;
+    assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
     assert_eq!(read("Bearer two").await, (before.0 + 2, before.1 + 1), "HEAD, and the GET of one byte");
     assert_eq!(read("Bearer three").await, (before.0 + 3, before.1 + 2), "HEAD is known to be redirected");
 

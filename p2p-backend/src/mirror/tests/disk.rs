@@ -17,7 +17,7 @@ async fn restart_keeps_good_pieces_and_refetches_bad() {
     let path = origin.blob("a", &content);
     let node = Node::start(dir.path(), &origin, "").await;
     assert!(node.whole(&path).await == content);
-    node.until("nydus_p2p_finished_blobs_total", 1).await;
+    assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
     node.stop().await;
     let [data] = &data_files(dir.path())[..] else { panic!("one file per blob") };
 
@@ -45,7 +45,7 @@ async fn restart_keeps_good_pieces_and_refetches_bad() {
         assert!(node.whole(&path).await == content, "after {damage}");
         assert_eq!(origin.sent() - before, lost, "after {damage}");
         if lost > 0 {
-            node.until("nydus_p2p_finished_blobs_total", 1).await;
+            assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
         }
         node.stop().await;
     }
@@ -75,7 +75,7 @@ async fn quota_evicts_least_recently_read_pieces() {
     let cache = async |number: usize| {
         assert!(node.whole(&paths[number]).await == contents[number]);
         // A reader gets its bytes before the last of them are stored.
-        node.until("nydus_p2p_finished_blobs_total", number as u64 + 1).await;
+        assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, number as u64 + 1);
     };
     for number in 0..3 {
         cache(number).await;
@@ -91,7 +91,7 @@ async fn quota_evicts_least_recently_read_pieces() {
     assert!(node.whole(&paths[1]).await == contents[1]);
     assert_eq!(origin.sent() - before, 11 << 20, "the oldest one kept only one piece");
     // Each of the five that came back was stored, although each had to evict.
-    node.until("nydus_p2p_finished_blobs_total", 10).await;
+    assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 10);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -123,7 +123,7 @@ async fn full_disk_still_serves() {
     assert!(node.part(&path, &format!("bytes=0-{}", MIB - 1)).await.2 == content[..MIB]);
     wait::until_async("an eviction", async || node.metric("nydus_p2p_evictions_total").await > evicted).await.unwrap();
     assert!(node.whole(&path).await == content);
-    node.until("nydus_p2p_finished_blobs_total", 1).await;
+    assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
     let before = origin.sent();
     assert!(node.whole(&path).await == content);
     assert_eq!(origin.sent(), before, "all of it was kept");

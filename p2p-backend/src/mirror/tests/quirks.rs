@@ -19,7 +19,7 @@ async fn lengthless_unranged_registry_sends_blob_once() {
     assert_eq!((status, headers["content-length"].to_str().unwrap()), (200, content.len().to_string().as_str()));
     assert_eq!(node.part(&path, "bytes=9437180-").await.2, content[9 * MIB - 4..]);
     assert!(node.whole(&path).await == content);
-    node.until("nydus_p2p_finished_blobs_total", 1).await;
+    assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
     let sent = origin.sent();
     assert_eq!(sent, content.len());
     // The registry still authorizes other callers, without sending the blob again.

@@ -24,7 +24,7 @@ async fn second_node_reads_from_first() {
     assert!(get(&second).await.2 == content);
     assert_eq!(origin.requests().len(), seen, "a trusted mirror answers for rights and bytes");
     second.until("nydus_p2p_source_bytes_total{source=\"mirror\"}", content.len() as u64).await;
-    second.until("nydus_p2p_finished_blobs_total", 1).await;
+    assert_eq!(second.total("nydus_p2p_finished_blobs_total").await, 1);
     assert_eq!(send(second.get(&path)).await.0, 401, "and refuses as the registry does");
 
     // An untrusted upstream mirror never gets the token, so it cannot supply a private blob.
@@ -79,9 +79,9 @@ async fn corrupt_mirror_fails_digest_check() {
     let node = Node::start(dir.path(), &origin, &behind(&liar.host, false)).await;
     let answer = node.get(&path).header("Range", "bytes=0-").send().await.unwrap();
     assert!(answer.bytes().await.is_err(), "the end of a wrong blob is held back");
-    node.until("nydus_p2p_refuted_blobs_total", 1).await;
+    assert_eq!(node.total("nydus_p2p_refuted_blobs_total").await, 1);
     assert!(node.whole(&path).await == content, "its bytes are gone and it is not asked again for this blob");
-    node.until("nydus_p2p_finished_blobs_total", 1).await;
+    assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -98,16 +98,12 @@ async fn wrong_blob_is_dropped_once_for_all_its_readers() {
     let mut slow = node.get(&path).send().await.unwrap();
     slow.chunk().await.unwrap();
     assert!(node.get(&path).send().await.unwrap().bytes().await.is_err());
-    node.until("nydus_p2p_refuted_blobs_total", 1).await;
+    assert_eq!(node.total("nydus_p2p_refuted_blobs_total").await, 1);
 
     assert!(slow.bytes().await.is_err(), "its first bytes were wrong");
-    let earlier = origin.gets().len();
     assert!(node.whole(&path).await == content);
-    assert_eq!(node.metric("nydus_p2p_refuted_blobs_total").await, 1);
-    // The first pieces may be requested twice, because their download is cancelled when the slow reader moves on.
-    let later = origin.gets().split_off(earlier);
-    let last_byte = content.len() as u64 - 1;
-    assert!(later.iter().all(|&(_, to)| to < last_byte), "the pieces that replaced the wrong ones are kept: {later:?}");
+    assert_eq!(node.total("nydus_p2p_refuted_blobs_total").await, 1);
+    assert_eq!(origin.sent(), content.len(), "the pieces that replaced the wrong ones are kept");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -124,9 +120,9 @@ async fn large_blob_is_checked_when_a_caller_relies_on_it() {
     assert!(send(as_nydusd).await.2 != content);
     node.until("nydus_p2p_disk_usage_bytes", content.len() as u64).await;
     drop(node.get(&path).header("Range", "bytes=0-9").send().await.unwrap().bytes().await);
-    node.until("nydus_p2p_refuted_blobs_total", 1).await;
+    assert_eq!(node.total("nydus_p2p_refuted_blobs_total").await, 1);
     assert!(node.whole(&path).await == content);
-    node.until("nydus_p2p_finished_blobs_total", 1).await;
+    assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -174,7 +170,7 @@ async fn registry_resumes_after_mirror_breaks() {
         if mode == Mode::CutAfter(1_500_000) {
             assert!(mirror > 1 << 20, "what the mirror gave is used");
         }
-        node.until("nydus_p2p_finished_blobs_total", 1).await;
+        assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
     }
 }
 
@@ -231,7 +227,7 @@ async fn unranged_registry_is_read_once() {
         let (status, _, part) = node.part(&path, &format!("bytes={start}-{}", start + 9)).await;
         assert_eq!((status, &part[..]), (206, &content[start..start + 10]));
     }
-    node.until("nydus_p2p_finished_blobs_total", 1).await;
+    assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
     assert_eq!(origin.sent(), content.len());
 }
 
@@ -334,7 +330,7 @@ async fn stalled_caller_is_disconnected_and_unpinned() {
     let paths: Vec<String> = contents.iter().map(|content| origin.blob("open", content)).collect();
     let node = Node::start(dir.path(), &origin, &format!("quota = \"46MiB\"\n{QUICK}")).await;
     assert!(node.whole(&paths[0]).await == contents[0]);
-    node.until("nydus_p2p_finished_blobs_total", 1).await;
+    assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
     let mut idle = tokio::net::TcpStream::connect(node.at).await.unwrap();
     let ask = format!("GET {}?ns={} HTTP/1.1\r\nHost: x\r\n\r\n", paths[0], node.registry);
     idle.write_all(ask.as_bytes()).await.unwrap();
@@ -343,7 +339,7 @@ async fn stalled_caller_is_disconnected_and_unpinned() {
     let caller = idle.local_addr().unwrap();
     wait::until_async("the mirror to hang up", async || !is_established(node.at, caller)).await.unwrap();
     assert!(node.whole(&paths[1]).await == contents[1]);
-    node.until("nydus_p2p_finished_blobs_total", 2).await;
+    assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 2);
     let mut got = Vec::new();
     let _ = idle.read_to_end(&mut got).await;
     assert!(got.len() < contents[0].len(), "all {} bytes came to a caller that did not read", got.len());

@@ -59,7 +59,7 @@ async fn operator_finds_a_scoped_blob_by_its_digest() {
     let hex = &DIGEST[7..];
     node.run();
     read_unlisted(&node);
-    node.wait_for_log(&["blob finished", hex]);
+    node.settle();
     let files = || std::fs::read_dir(node.dir.path().join("data/blobs")).unwrap().map(|file| file.unwrap().path());
     node.until("the offload file", || files().find(|path| path.extension().is_some_and(|it| it == "offload"))).unwrap();
     node.kill(Signal::SIGTERM);
@@ -94,7 +94,7 @@ async fn index_needs_a_registry_that_has_delivered() {
     publish();
     assert_eq!(registries.map(finds), [true, false, false]);
     read_unlisted(&builder);
-    builder.wait_for_log(&["blob finished", hex]);
+    builder.settle();
     publish();
     assert_eq!(registries.map(finds), [true, true, false]);
 }

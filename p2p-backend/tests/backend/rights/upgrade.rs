@@ -20,7 +20,7 @@ fn stopped_node(origins: &Origins, origin: Origin, caller: &str) -> Node {
     node.run();
     assert!(Way::Blob.opens(&node, Origin::Honest, OWNER));
     assert_eq!(ask(&node.listen, "HEAD", &Way::Package.target(origin), caller).unwrap().0, 200);
-    node.wait_for_log(&["blob finished"]);
+    node.settle();
     node.kill(Signal::SIGTERM);
 
     let path = node.dir.path().join("data/rights");

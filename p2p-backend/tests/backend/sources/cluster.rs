@@ -12,12 +12,14 @@ use nydus_test_support::sources::hub::TOKEN;
 use super::*;
 use crate::hostile::MaliciousPeer;
 use crate::node::program;
+use crate::node::settle;
 
 /// Runs `read` for all nodes at once, and checks that the origins send little more than `size` meanwhile.
 #[track_caller]
 fn assert_fetched_once(origins: &Origins, nodes: &[Node], size: u64, read: impl Fn(&Node) + Sync) {
     origins.servers().iter().for_each(|server| server.state().sent = 0);
     std::thread::scope(|scope| nodes.iter().for_each(|node| drop(scope.spawn(|| read(node)))));
+    settle(nodes);
     let sent: u64 = origins.servers().iter().map(|server| server.state().sent).sum();
     assert!((size..=size * 105 / 100).contains(&sent), "the origins sent {sent} bytes of {size}");
 }
@@ -173,18 +175,17 @@ async fn lying_peer_spoils_no_file() {
     let node = origins.node();
     let (liar, _member, _dir) = MaliciousPeer::join(&node).await;
     node.wait_for_members(2);
-    let mut spoiled_rounds = 0;
     // The liar is the home node of about every second group, so a round without a lie is rare.
     for seed in 1..=8 {
         let (user, files) = (user(), model(seed, 24 * MIB));
         let commit = origins.hub.push("org/model", &files);
-        let drops = node.metric("nydus_p2p_refuted_blobs_total");
         hf_download(&user, "current", &node, &["org/model", "--revision", &commit]).unwrap();
         assert_model(&user, &files);
-        spoiled_rounds += u32::from(node.metric("nydus_p2p_refuted_blobs_total") > drops);
+        node.settle();
         // A lie that arrives after the origin's bytes is discarded unread, and one wrong file may be the hub's fault.
-        if spoiled_rounds > 1 || node.metric("nydus_p2p_swarm_quarantines_total") > 0 {
+        if node.metric("nydus_p2p_refuted_blobs_total") > 1 || node.metric("nydus_p2p_swarm_quarantines_total") > 0 {
             assert!(liar.reported.load(Ordering::SeqCst) > 0, "an honest peer was quarantined");
+            assert_eq!(node.metric("nydus_p2p_swarm_quarantines_total"), 1);
             return node.wait_for_log(&["WARN", "peer quarantined"]);
         }
     }

@@ -67,7 +67,8 @@ async fn false_files_of_removed_key_serve_no_new_container() -> Result<()> {
     let recorded = in_snapshots(&node, "signed-by")?;
     recorded.iter().try_for_each(std::fs::remove_file)?;
     replace_key(&mut node, &stolen, &stolen)?;
-    until(&node, || Ok(in_snapshots(&node, "signed-by")?.len() == recorded.len()))?;
+    node.settle()?;
+    ensure!(in_snapshots(&node, "signed-by")?.len() == recorded.len());
     ensure!(output(&node, &images[0], "echo runs")? == "runs\n" && !node.snapshotter.log().contains(CHECKING));
 
     // A thief's index would have made such a bootstrap. No container may start after the swap, because nydusd

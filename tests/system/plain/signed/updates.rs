@@ -67,6 +67,7 @@ async fn discarded_base_is_not_downloaded_again() -> Result<()> {
     ensure!(node.snapshotter.log().contains("without its compressed layers"), "{}", node.snapshotter.log());
     let before = site.link.traffic();
     ensure!(read(&node, &start(&node, &update)?)? == content.bytes());
+    node.settle()?;
     ensure!((site.link.traffic() - before).bytes < MIB);
     Ok(())
 }
