@@ -5,6 +5,9 @@ use std::process::{Command, Output};
 fn run(program: &str, line: &str) -> Output {
     let arguments = line.split_whitespace();
     let mut command = Command::new(program);
+    // The programs create their work files in the current directory.
+    let dir = tempfile::tempdir().expect("a directory");
+    command.current_dir(dir.path());
     // Keeps inherited environment variables from setting flags.
     for name in ["SOURCE", "TARGET", "FS_VERSION", "WORK_DIR", "LOG_LEVEL", "LOG_FILE", "NYDUS_IMAGE"] {
         command.env_remove(name);

@@ -308,6 +308,7 @@ fn requests_in(bytes: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::needs::{Need, met};
 
     #[test]
     fn proxy_counts_traffic_and_blocks() {
@@ -337,6 +338,9 @@ mod tests {
 
     #[test]
     fn silent_disconnect_affects_only_open_connections() {
+        if !met(&[Need::Root]) {
+            return;
+        }
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let throttle = ThrottlingProxy::open(&server.local_addr().unwrap().to_string(), LinkSpeed::default()).unwrap();
         std::thread::spawn(move || {

@@ -154,6 +154,9 @@ fn kills_resume_at_byte_and_wrong_part_is_replaced() -> Result<()> {
 
 #[test]
 fn get_sees_changes_at_once_and_keeps_owner_and_mode() -> Result<()> {
+    if !nydus_tests::needs::met(&[Need::Root]) {
+        return Ok(());
+    }
     use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 
     let mut site = Site::new("get-anew")?;
