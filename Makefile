@@ -14,15 +14,16 @@ RELEASED := 6626c7d
 LIBRARIES := nydus-rafs nydus-registry nydus-scheduler nydus-backend nydusd nydus-snapshotter nydus-convert
 DEMONSTRATED := containerd-nydus-grpc nydusd nydusctl nydus-image nydusify nydus-p2p shoal-demo
 
-.PHONY: help setup clients helm build portable deb dist image release publish tag demo quick test test-runner test-k8s test-vm test-all test-table soak bench check check-code check-spelling clean
+.PHONY: help setup clients helm build portable deb dist image release publish tag demo quick test test-runner test-k8s test-vm test-all test-table hunt soak bench check check-code check-spelling clean
 
 help:
 	@echo 'make demo      convert a real image, run it lazily, and compare six kinds of start; CROWD=1 adds an update and a cluster'
 	@echo 'make quick     lints and tests of the crates that differ from the last commit, or from SINCE=COMMIT'
-	@echo 'make test      lints, and all tests but the long ones (installs what they need)'
+	@echo 'make test      lints, the tests of single programs, and a journey for each feature (installs what they need)'
 	@echo 'make test-k8s  the Helm chart on a real Kubernetes in namespaces; SCENES="install upgrade" selects'
 	@echo 'make test-vm   the packages on stock kernels and on arm64, in emulated machines; MACHINES="6.1 arm64" selects'
 	@echo 'make test-all  all tests, in stages; continues where it was stopped. STAGES="quiet life" selects, and `make test-table` shows the results'
+	@echo 'make hunt      repeat the tests of `make test`, of STAGE=NAME or of FILTER=TEXT beside busy threads, and count the failures'
 	@echo 'make soak      the tests that need hours: large images, fuzzing, two hours of faults; a summary at the end (five hours)'
 	@echo 'make bench     what a user waits for and pays, beside plain containerd, as ratios (hours; ONLY=PART selects)'
 	@echo 'make check     format, lints, documents, licenses, each crate alone, and the released API'
@@ -89,7 +90,7 @@ quick: clients
 # Clippy runs within the build: see tests/lint.sh.
 test: clients
 	cargo fmt --all -- --check
-	tests/run.py
+	tests/run.py --core
 	@$(MAKE) --no-print-directory test-runner
 
 test-runner:
@@ -108,6 +109,9 @@ test-all: setup
 
 test-table:
 	@tests/all.py --table
+
+hunt: clients
+	tests/hunt.py $(STAGE:%=--stage=%) $(ROUNDS:%=--rounds=%) $(BUSY:%=--busy=%) $(FILTER)
 
 # Times and steps can be changed: see the top of the script.
 soak: setup

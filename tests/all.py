@@ -3,15 +3,14 @@
 
 import argparse
 import fcntl
-import os
 import sys
-from pathlib import Path
 
-from runner.process import ROOT, output_of, run_main
+from runner.catalog import build_tests
+from runner.coverage import coverage_table, unstaged
+from runner.process import CACHE, ROOT, output_of, run_main
 from runner.results import Results
 from runner.stages import all_stages
 
-CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
 DIRECTORY = CACHE / "shoal-results"
 
 
@@ -20,14 +19,12 @@ def main() -> int:
     names = [stage.name for stage in stages]
     parser = argparse.ArgumentParser(description=__doc__, epilog=f"Stages: {' '.join(names)}")
     parser.add_argument("names", nargs="*", metavar="STAGE", help="run these, whatever their last results are")
-    parser.add_argument("--table", action="store_true", help="run nothing")
+    parser.add_argument("--table", action="store_true", help="run nothing, but build the tests to show which stage has how many")
     options = parser.parse_args()
     for name in set(options.names) - set(names):
         parser.error(f"there is no stage {name}; there are: {' '.join(names)}")
     named = [stages[names.index(name)] for name in options.names]
 
-    os.environ.setdefault("K8S_TOOLS", str(ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "k8s-tools"))
-    os.environ["PATH"] += f":{CACHE}/shoal-clients/helm/bin"
     results = Results(ROOT, DIRECTORY)
     if not options.table:
         DIRECTORY.mkdir(parents=True, exist_ok=True)
@@ -40,7 +37,12 @@ def main() -> int:
             for stage in named or results.pending(stages):
                 results.run(stage)
     changes = ", with changes" if output_of("git", "status", "--porcelain") else ""
-    print(f"\ncommit {output_of('git', 'rev-parse', '--short', 'HEAD').strip()}{changes}\n{results.table(stages)}")
+    print(f"\ncommit {output_of('git', 'rev-parse', '--short', 'HEAD').strip()}{changes}\n{results.table(stages)}\n", flush=True)
+    if options.table:
+        tests = build_tests()
+        print(coverage_table(stages, tests))
+        if unstaged(stages, tests):
+            return 1
     return int(bool(results.pending(named or stages)))
 
 

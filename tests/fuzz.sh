@@ -2,7 +2,7 @@
 # Fuzzes every parser of tests/harness/parsers.rs, or those named: tests/fuzz.sh [NAME...]
 #
 # FUZZ_SECONDS (default 600) is the time per parser. FUZZ_LOGS (default: a new directory below /tmp) receives logs, new inputs
-# and crashing inputs. Add the latter to tests/corpora/NAME, which `make test` replays.
+# and crashing inputs. Add the latter to tests/corpora/NAME, which the stage `system` replays.
 # Works on stable Rust: neither the coverage passes nor libFuzzer (built with g++) need an unstable flag.
 set -euo pipefail
 cd "$(dirname "$0")"

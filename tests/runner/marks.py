@@ -15,12 +15,12 @@ class Mark(StrEnum):
     QUIET = "quiet"
 
 
-def marked_tests(program: Path, filters: list[str]) -> dict[str, Mark]:
+def marked_tests(program: Path) -> dict[str, Mark]:
     def ask(*arguments: str) -> str:
         return output_of("timeout", "120", str(program), *arguments)
 
     def listed(*flags: str) -> list[str]:
-        return re.findall(r"^(.+): test$", ask("--list", *flags, *filters), re.MULTILINE)
+        return re.findall(r"^(.+): test$", ask("--list", *flags), re.MULTILINE)
 
     tests = dict.fromkeys(listed(), Mark.NONE)
     ignored = listed("--ignored")

@@ -6,6 +6,7 @@ import os
 import re
 import sys
 import time
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -20,7 +21,7 @@ PREPARATION_SECONDS = 120 * 60
 WITHHELD = ("SHOAL_", "INSTA_", "PROPTEST_", "RUST_TEST_", "NYDUSD", "CTD", "HELM", "MAKEFLAGS", "GNUMAKEFLAGS")
 # Variables that change how the programs are compiled or run.
 BUILD_VARIABLE = re.compile(r"\w*RUST(DOC)?FLAGS|RUSTC|C(XX)?FLAGS|CARGO_PROFILE_\w+|CARGO_TARGET_\w+_(RUNNER|LINKER)")
-CAUSE = re.compile(r"^(?:(?:test|scene|program) .*FAILED|campaign: RED|tests: no |tests: the build).*", re.MULTILINE)
+CAUSE = re.compile(r"^(?:(?:test|scene) .*FAILED|campaign: RED|tests: no |tests: the build).*", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -42,6 +43,26 @@ class Result:
 
     def verdict(self) -> str:
         return "RED" if self.failures else f"{len(self.skipped)} skipped" if self.skipped else "green"
+
+
+def stage_environment() -> dict[str, str]:
+    return {name: value for name, value in os.environ.items() if not name.startswith(WITHHELD)}
+
+
+def execute(commands: list[str], seconds: float, path: Path, environment: Mapping[str, str], root: Path) -> list[str]:
+    """Runs lines of bash with their output in `path`, and describes those that have failed."""
+    deadline = time.monotonic() + seconds
+    failures: list[str] = []
+    with path.open("a") as log:
+        for command in commands:
+            print(f"\n$ {command}", file=log, flush=True)
+            script = ["bash", "-euo", "pipefail", "-c", command]
+            status = run_limited(script, deadline - time.monotonic(), log, environment, root)
+            if status is None:
+                return [*failures, f"the time was up in `{command}`"]
+            if status != 0:
+                failures.append(f"status {status} of `{command}`")
+    return failures
 
 
 class Results:
@@ -79,9 +100,9 @@ class Results:
         number = max((int(path.stem) for path in place.glob("[0-9][0-9][0-9][0-9].*")), default=0) + 1
         log = place / f"{number:04}.log"
         print(f"stage {stage.name} is running, with its output in {log}", flush=True)
-        failures = self._execute(stage.preparation, PREPARATION_SECONDS, log)
+        failures = execute(stage.preparation, PREPARATION_SECONDS, log, stage_environment(), self._root)
         start = time.monotonic()
-        failures = failures or self._execute(stage.commands, STAGE_SECONDS, log)
+        failures = failures or execute(stage.commands, STAGE_SECONDS, log, stage_environment(), self._root)
         output = log.read_text(errors="replace")
         causes = CAUSE.findall(output)[:10] if failures else []
         result = Result(causes + failures, skipped_checks(output), time.monotonic() - start, str(log))
@@ -95,21 +116,6 @@ class Results:
         unfinished.write_text(json.dumps(asdict(result)))
         unfinished.rename(log.with_suffix(".json"))
         print(f"stage {stage.name}: {result.verdict()}, {result.seconds / 60:.1f} minutes", flush=True)
-
-    def _execute(self, commands: list[str], seconds: float, path: Path) -> list[str]:
-        environment = {name: value for name, value in os.environ.items() if not name.startswith(WITHHELD)}
-        deadline = time.monotonic() + seconds
-        failures: list[str] = []
-        with path.open("a") as log:
-            for command in commands:
-                print(f"\n$ {command}", file=log, flush=True)
-                script = ["bash", "-euo", "pipefail", "-c", command]
-                status = run_limited(script, deadline - time.monotonic(), log, environment, self._root)
-                if status is None:
-                    return [*failures, f"the time was up in `{command}`"]
-                if status != 0:
-                    failures.append(f"status {status} of `{command}`")
-        return failures
 
     def table(self, stages: list[Stage]) -> str:
         tree = Tree(self._root)

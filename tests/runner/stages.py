@@ -19,7 +19,7 @@ SHIPPED = exported("SHOAL_PROGRAMS", "$(realpath ${CARGO_TARGET_DIR:-target}/rel
 LAB_TOOLS = "tests/k8s/lab.sh tools"
 PACKAGED = "containerd-nydus-grpc nydus-image nydus-overlayfs nydus-p2p nydusctl nydusd nydusify shoal-node"
 
-# With more seeds and cases than in `make test`.
+# With more seeds and cases than by default.
 RUN = "SHOAL_ALL=1 tests/run.py"
 # Three times as fast as in the debug build. The dependencies are those of the mutation test.
 SIMULATIONS = (

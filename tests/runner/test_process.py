@@ -12,10 +12,11 @@ from .process import ROOT, run_limited
 
 # tests/run.py, with a script for its only program.
 RUNNER = """
-import pathlib, sys, run
+import pathlib, sys
+from runner import catalog, execution, marks, process
 script = pathlib.Path(sys.argv.pop())
-job = run.Job(run.Program("script", script, script.parent), ["test"], False)
-run.run_main(lambda: run.run_all([job], run.parse_options()))
+test = catalog.Test(catalog.Program("script", script, script.parent), "test", marks.Mark.NONE)
+process.run_main(lambda: execution.Executor(1, 600).run([test]))
 """
 
 

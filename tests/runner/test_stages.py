@@ -1,26 +1,21 @@
 """The stages together run every test. This needs the build of `make test`."""
 
-import shlex
 import subprocess
 import tempfile
 import unittest
 from pathlib import Path
 
-from .process import output_of
-from .stages import RUN, SIMULATIONS, SOAK, all_stages, without
-
-
-def listed(arguments):
-    return set(output_of("tests/run.py", "--list", *shlex.split(arguments)).splitlines())
+from .catalog import build_tests
+from .coverage import coverage_table, unstaged
+from .stages import all_stages
 
 
 class StagesTest(unittest.TestCase):
     def test_each_test_has_a_stage(self):
-        commands = [command for stage in all_stages() for command in stage.commands]
-        staged = set().union(*(listed(command.partition(RUN)[2]) for command in commands if RUN in command))
-        self.assertIn(f"{SIMULATIONS} -- --include-ignored", commands)
-        staged |= listed("--programs crowds --marks all")
-        self.assertEqual(listed(f"--marks all {without(SOAK)}") - staged, set())
+        tests = build_tests()
+        self.assertEqual(unstaged(all_stages(), tests), [])
+        fewer = [stage for stage in all_stages() if stage.name != "system"]
+        self.assertIn("in NO stage: system ", coverage_table(fewer, tests))
 
     def test_stage_fails_without_the_programs_that_it_asks_for(self):
         root = Path(self.enterContext(tempfile.TemporaryDirectory()))

@@ -29,7 +29,7 @@ class Part(Flag):
 
 def part_of(name: str) -> Part:
     # A stage's own commands are part of its fingerprint, so the list of stages need not be.
-    if name.endswith(".md") or re.match(r"tests/(promises\.txt|all\.py|runner/(stages|results|test_\w+)\.py)", name):
+    if name.endswith(".md") or re.match(r"tests/(promises\.txt|core\.toml|(all|hunt)\.py|runner/(stages|results|coverage|hunting|test_\w+)\.py)", name):
         return Part.PROSE
     if re.match(r"tests/k8s/(?!alerts)", name):
         return Part.LAB

@@ -28,7 +28,7 @@ mod large;
 
 use self::cases::{Case, Source, Verdict};
 
-/// The cases of `make test`. `SHOAL_ALL` runs all cases, and `SHOAL_CASE` the named ones.
+/// The default cases. `SHOAL_ALL` runs all cases, and `SHOAL_CASE` the named ones.
 const QUICK_CASES: &[&str] = &[
     "whiteout before what it hides",
     "whiteout of a file in a batch",
