@@ -143,7 +143,6 @@ impl World<'_> {
             self.next += 1;
             let outgoing = OutgoingId(u64::MAX - self.next);
             self.call(attacker, outgoing, peer(to), request);
-            self.outcome.messages -= 1;
         }
     }
 }

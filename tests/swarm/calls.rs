@@ -23,8 +23,15 @@ pub(crate) const CONNECT_TIMEOUT: u64 = 3_000_000;
 pub(crate) const WRITE_TIMEOUT: u64 = 10_000_000;
 
 impl World<'_> {
+    /// Counts a request or an answer to it, unless the requester floods: it could cause any number of both, whatever the schedulers decide.
+    fn count_message(&mut self, requester: Option<usize>) {
+        if requester.is_none_or(|node| self.nodes[node].attack != Some(Attack::Floods)) {
+            self.outcome.messages += 1;
+        }
+    }
+
     pub(crate) fn call(&mut self, from: usize, outgoing: OutgoingId, to: Peer, request: PieceRequest) {
-        self.outcome.messages += 1;
+        self.count_message(Some(from));
         let kind = match request.mode {
             RequestMode::Holder => "request holder",
             RequestMode::Home => "request home",
@@ -121,7 +128,7 @@ impl World<'_> {
     }
 
     pub(crate) fn answer(&mut self, _by: usize, incoming: IncomingId, frame: Frame) {
-        self.outcome.messages += 1;
+        self.count_message(self.calls.get(&incoming.0).map(|call| call.from));
         *self
             .outcome
             .kinds

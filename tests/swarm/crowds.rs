@@ -157,6 +157,17 @@ fn slow_home_is_left_and_paused_home_is_kept() {
 }
 
 #[test]
+#[ignore = "slow: takes half a minute in a release build"]
+fn long_flood_with_unused_leases_meets_limits() {
+    // With this seed, the flood lasts so long that two fifths of all messages answer the attacker.
+    let scenario = named(10, "unused leases");
+    let outcome = scenario.run(19);
+    assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
+    let exceeded = Limits::of(&scenario).exceeded(&outcome);
+    assert!(exceeded.is_empty(), "{exceeded:?}");
+}
+
+#[test]
 fn node_with_a_bad_route_to_the_registry_slows_no_other() {
     // In the last five, readers meet the sick node. Those of 21 have no prompt read to compare it with.
     for (seed, sickness) in (0..seeds(6, 40))

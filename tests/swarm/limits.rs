@@ -1,6 +1,6 @@
 //! Cost limits per scenario: those of the fault-free crowd, raised where a fault costs more.
 //!
-//! They hold for the seeds that `crowds.rs` runs. docs/dev/simulator.md names those of the first twenty that exceed them.
+//! They hold for the seeds that `crowds.rs` runs. docs/dev/simulator.md names other seeds that are known to exceed them.
 
 use crate::attack::Attack;
 use crate::{Outcome, Scenario};
@@ -109,9 +109,7 @@ impl Limits {
             },
             "a thousand objects" => Self { seconds: 12.0, messages: 6.0, stall: 12.0, ..CROWD },
             // Each lease of the attacker has to expire, and it may get the next one.
-            "unused leases" => {
-                Self { egress: by_size(1.3, 1.10), seconds: 7.0, messages: by_size(19.0, 14.0), stall: 5.0, ..CROWD }
-            }
+            "unused leases" => Self { egress: by_size(1.3, 1.10), seconds: 7.0, messages: 14.0, stall: 5.0, ..CROWD },
             "split views" => Self { egress: 1.25, ..CROWD },
             "full disks" => Self { egress: 1.10, ..CROWD },
             "eviction" => Self { egress: 1.15, ..CROWD },
