@@ -7,13 +7,14 @@
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
+use std::ops::Range;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use nix::unistd::{SysconfVar, sysconf};
-use rustix::io::{Errno, ReadWriteFlags, preadv2, pwritev2};
+use rustix::io::{Errno, ReadWriteFlags, preadv2, pwritev2, retry_on_intr};
 
 use crate::buffer::{ALIGNMENT, Buffer};
 use crate::sync::lock;
@@ -28,8 +29,8 @@ const FAST_WRITES: f64 = 500e6;
 const FAST_READS: f64 = 800e6;
 /// A shorter read needs that read-ahead.
 const MIN_DIRECT_READ: usize = 1 << 20;
-/// When direct I/O is so far behind its rate, it comes second for a while.
-const MAX_LAG: Duration = Duration::from_millis(100);
+/// When direct I/O is so far behind its rate, it comes second for a while. A fast disk has shorter hiccups, which memory bridges.
+const MAX_LAG: Duration = Duration::from_millis(400);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 static WRITES: Mutex<Pace> = Mutex::new(Pace::new(FAST_WRITES));
@@ -58,7 +59,9 @@ impl Pace {
     fn record(&mut self, bytes: usize, began: Instant, ended: Instant, run_delay: Duration) {
         // Concurrent calls wait for each other.
         let took = ended.saturating_duration_since(self.last_end.map_or(began, |end| end.max(began)));
-        self.lag = (self.lag + took.saturating_sub(run_delay))
+        // A disk that has pauses keeps up with its callers, even below the rate.
+        let pause = self.last_end.map_or(Duration::ZERO, |end| began.saturating_duration_since(end));
+        self.lag = (self.lag.saturating_sub(pause) + took.saturating_sub(run_delay))
             .saturating_sub(Duration::from_secs_f64(bytes as f64 / self.rate));
         self.last_end = Some(ended);
     }
@@ -90,21 +93,46 @@ fn run_delay() -> Option<Duration> {
 
 /// Writes all of `bytes` at `offset`.
 pub fn write(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
-    if try_direct(&WRITES, bytes.len(), || write_direct(file, bytes, offset)) {
-        return Ok(());
-    }
-    write_behind(file, bytes, offset)
+    write_parts(file, &[bytes], offset)
 }
 
-fn write_behind(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
-    match pwritev2(file, &[IoSlice::new(bytes)], offset, DONTCACHE) {
-        Ok(written) => file.write_all_at(&bytes[written..], offset + written as u64),
+/// Writes `parts` one after the other from `offset` on, with as few trips to the disk as it can.
+pub fn write_parts(file: &File, parts: &[&[u8]], offset: u64) -> io::Result<()> {
+    let length = parts.iter().map(|part| part.len()).sum();
+    if try_direct(&WRITES, length, || write_direct(file, parts, offset)) {
+        return Ok(());
+    }
+    write_behind(file, parts, offset)
+}
+
+/// The same through the page cache.
+pub fn write_buffered(file: &File, parts: &[&[u8]], offset: u64) -> io::Result<()> {
+    Ok(write_vectored(file, parts, offset, ReadWriteFlags::empty())?)
+}
+
+fn write_behind(file: &File, parts: &[&[u8]], offset: u64) -> io::Result<()> {
+    match write_vectored(file, parts, offset, DONTCACHE) {
         // Ordinary I/O reports an error that is not about direct I/O.
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => {
-            write_direct(file, bytes, offset).or_else(|_| file.write_all_at(bytes, offset))
+            write_direct(file, parts, offset).or_else(|_| write_buffered(file, parts, offset))
         }
-        Err(error) => Err(error.into()),
+        written => Ok(written?),
     }
+}
+
+fn write_vectored(file: &File, parts: &[&[u8]], mut offset: u64, flags: ReadWriteFlags) -> Result<(), Errno> {
+    let filled = parts.iter().filter(|part| !part.is_empty());
+    let mut slices: Vec<IoSlice<'_>> = filled.map(|part| IoSlice::new(part)).collect();
+    let mut rest = &mut slices[..];
+    while !rest.is_empty() {
+        let written = retry_on_intr(|| pwritev2(file, rest, offset, flags))?;
+        if written == 0 {
+            return Err(Errno::IO);
+        }
+        offset += written as u64;
+        IoSlice::advance_slices(&mut rest, written);
+    }
+    Ok(())
 }
 
 /// Fills `buffer` from `offset` on.
@@ -130,22 +158,38 @@ pub fn read_cached(file: &File, buffer: &mut [u8], offset: u64) -> bool {
 }
 
 /// The partial pages at both ends go through the page cache. A page that was also written directly could stay there with its old bytes.
-fn write_direct(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
+fn write_direct(file: &File, parts: &[&[u8]], offset: u64) -> io::Result<()> {
     let page = sysconf(SysconfVar::PAGE_SIZE)?.map_or(ALIGNMENT, |size| ALIGNMENT.max(size as usize));
-    let head = ((offset.next_multiple_of(page as u64) - offset) as usize).min(bytes.len());
-    let tail = head + (bytes.len() - head) / page * page;
+    let length: usize = parts.iter().map(|part| part.len()).sum();
+    let head = ((offset.next_multiple_of(page as u64) - offset) as usize).min(length);
+    let tail = head + (length - head) / page * page;
     let direct = open_direct(file, true)?;
-    let blocks = &bytes[head..tail];
-    if is_aligned(blocks, offset + head as u64) {
-        direct.write_all_at(blocks, offset + head as u64)?;
+    let blocks = cut(parts, head..tail);
+    let start = offset + head as u64;
+    if blocks.iter().all(|part| is_aligned(part, start)) {
+        write_vectored(&direct, &blocks, start, ReadWriteFlags::empty())?;
     } else {
-        with_aligned(blocks.len(), |aligned| {
-            aligned.copy_from_slice(blocks);
-            direct.write_all_at(aligned, offset + head as u64)
-        })?;
+        let mut aligned = Buffer::with_capacity(tail - head);
+        blocks.iter().for_each(|part| aligned.extend_from_slice(part));
+        direct.write_all_at(&aligned, start)?;
     }
-    file.write_all_at(&bytes[..head], offset)?;
-    file.write_all_at(&bytes[tail..], offset + tail as u64)
+    write_buffered(file, &cut(parts, 0..head), offset)?;
+    write_buffered(file, &cut(parts, tail..length), offset + tail as u64)
+}
+
+/// Returns a range of the bytes that `parts` have together.
+fn cut<'p>(parts: &[&'p [u8]], range: Range<usize>) -> Vec<&'p [u8]> {
+    let mut within = Vec::new();
+    let mut passed = 0;
+    for part in parts {
+        let start = range.start.saturating_sub(passed);
+        let end = range.end.saturating_sub(passed).min(part.len());
+        if start < end {
+            within.push(&part[start..end]);
+        }
+        passed += part.len();
+    }
+    within
 }
 
 fn read_direct(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
@@ -178,12 +222,12 @@ fn is_aligned(bytes: &[u8], offset: u64) -> bool {
 mod tests {
     use super::*;
 
-    type Write = fn(&File, &[u8], u64) -> io::Result<()>;
+    type Write = fn(&File, &[&[u8]], u64) -> io::Result<()>;
     type Read = fn(&File, &mut [u8], u64) -> io::Result<()>;
 
     #[test]
     fn slow_disk_is_not_waited_for() {
-        for (micros, run_delay, direct_writes) in [(500, 0, 1000), (8000, 7500, 1000), (8000, 0, 15)] {
+        for (micros, run_delay, direct_writes) in [(500, 0, 1000), (8000, 7500, 1000), (8000, 0, 60)] {
             let mut pace = Pace::new(800e6);
             let mut now = Instant::now();
             let mut written = 0;
@@ -196,6 +240,17 @@ mod tests {
             assert_eq!(written, direct_writes);
             assert!(pace.is_fast(now + RETRY_AFTER));
         }
+    }
+
+    #[test]
+    fn disk_that_keeps_up_stays_direct() {
+        let mut pace = Pace::new(800e6);
+        let mut now = Instant::now();
+        for _ in 0..1000 {
+            pace.record(1 << 20, now, now + Duration::from_millis(3), Duration::ZERO);
+            now += Duration::from_millis(5);
+        }
+        assert!(pace.is_fast(now));
     }
 
     #[test]
@@ -218,8 +273,10 @@ mod tests {
             let (file, mut model) = (tempfile::tempfile().unwrap(), vec![1; 300_001]);
             file.write_all_at(&model, 0).unwrap();
             for (value, range) in (2..).zip([0..8192, 5..17, 4000..200_000, 8192..8192, 290_000..300_001]) {
-                model[range.clone()].fill(value);
-                write(&file, &model[range.clone()], range.start as u64).unwrap();
+                range.clone().for_each(|at| model[at] = (at % 199) as u8 + value);
+                let mut aligned = Buffer::with_capacity(range.len());
+                aligned.extend_from_slice(&model[range.clone()]);
+                write(&file, &Vec::from_iter(aligned.chunks(ALIGNMENT)), range.start as u64).unwrap();
                 let (mut all, mut part) = (vec![0; model.len()], vec![0; range.len()]);
                 file.read_exact_at(&mut all, 0).unwrap();
                 read(&file, &mut part, range.start as u64).unwrap();
