@@ -11,6 +11,7 @@
 //!
 //! The limits: `room` admits writes, `evictor` measures and decides how much must go, `eviction` chooses it, `blob::removal` punches it out.
 
+mod batch;
 mod blob;
 mod chunk_map;
 mod claim;
@@ -38,6 +39,7 @@ mod unread;
 mod usage;
 mod view;
 
+pub(crate) use batch::WriteBatch;
 pub(crate) use blob::{Fill, Stored};
 pub(crate) use claim::{Claim, ClaimResult, DemandSignal, InflightChunk};
 pub(crate) use directory::CacheDir;

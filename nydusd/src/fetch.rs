@@ -5,6 +5,7 @@
 mod counters;
 mod error;
 mod fetcher;
+mod intake;
 mod layer;
 mod link;
 mod queue;

@@ -111,7 +111,8 @@ impl BlobReader {
             _ => {}
         }
         // If a hit in memory counted, each would move the read-ahead window by one chunk, with a request of its own.
-        let is_cached = |at| cached.state(at) == ChunkState::Ready || cached.is_in_memory(at);
+        let is_cached =
+            |at| cached.unwritten(at).is_some() || cached.state(at) == ChunkState::Ready || cached.is_in_memory(at);
         // The neighbours of a small file from a donor are what the old version has not needed.
         let is_at_hand = |at| self.fetcher.has_donor(at) && !continues_file(cached.layout.chunk(at));
         let waits = chunks.clone().any(|at| !is_cached(at) && !is_at_hand(at));

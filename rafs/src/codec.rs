@@ -66,14 +66,7 @@ pub fn decode(codec: Codec, stored: &[u8], plain_len: usize) -> Result<Vec<u8>, 
             plain.truncate(len);
             plain
         }
-        Codec::Zstd => DECOMPRESS.with_borrow_mut(|slot| {
-            let invalid = |source: io::Error| DecodeError::Invalid { codec: "zstd", source: source.into() };
-            let context = match slot {
-                Some(context) => context,
-                None => slot.insert(zstd::bulk::Decompressor::new().map_err(invalid)?),
-            };
-            context.decompress(stored, plain_len).map_err(invalid)
-        })?,
+        Codec::Zstd => with_zstd(|context| context.decompress(stored, plain_len))?,
         Codec::Gzip => {
             let mut plain = Vec::with_capacity(plain_len);
             let mut limited = flate2::read::GzDecoder::new(stored).take(plain_len as u64);
@@ -88,6 +81,25 @@ pub fn decode(codec: Codec, stored: &[u8], plain_len: usize) -> Result<Vec<u8>, 
         return Err(DecodeError::Length { wanted: plain_len, found: plain.len() });
     }
     Ok(plain)
+}
+
+/// Like [`decode`] for [`Codec::Zstd`], into the caller's buffer, which it must fill.
+#[doc(hidden)]
+pub fn decode_zstd_into(stored: &[u8], plain: &mut [u8]) -> Result<(), DecodeError> {
+    let found = with_zstd(|context| context.decompress_to_buffer(stored, plain))?;
+    if found != plain.len() {
+        return Err(DecodeError::Length { wanted: plain.len(), found });
+    }
+    Ok(())
+}
+
+/// Lends this thread's decompressor.
+fn with_zstd<T>(work: impl FnOnce(&mut zstd::bulk::Decompressor<'static>) -> io::Result<T>) -> Result<T, DecodeError> {
+    let outcome = DECOMPRESS.with_borrow_mut(|slot| match slot {
+        Some(context) => work(context),
+        None => work(slot.insert(zstd::bulk::Decompressor::new()?)),
+    });
+    outcome.map_err(|source| DecodeError::Invalid { codec: "zstd", source: source.into() })
 }
 
 /// Compresses `plain`, or returns it as [`Codec::Plain`] if `compressor` does not shrink it.

@@ -73,6 +73,34 @@ pub(crate) enum Fill {
     Background,
 }
 
+/// A chunk that its readers have got, and that is still to be stored.
+#[derive(Debug)]
+pub(super) struct Published {
+    claim: Claim,
+    bytes: Bytes,
+    is_checked: bool,
+    is_bulk: bool,
+}
+
+impl Published {
+    /// Returns `None` if the claim was taken over.
+    fn new(claim: Claim, bytes: Bytes, is_checked: bool, fill: Fill) -> Option<Self> {
+        if !claim.publish(bytes.clone()) {
+            return None;
+        }
+        Some(Self { claim, bytes, is_checked, is_bulk: fill != Fill::Buffered })
+    }
+
+    pub(super) fn at(&self) -> usize {
+        self.claim.at()
+    }
+
+    /// Whether one write can take it together with `previous`.
+    pub(super) fn continues(&self, previous: &Self) -> bool {
+        self.is_bulk == previous.is_bulk && self.claim.chunk().plain.start == previous.claim.chunk().plain.end
+    }
+}
+
 impl BlobCache {
     /// Has no file until [`Self::attach`].
     pub(super) fn new(blob: BlobId, plain_size: u64, shared: Arc<Shared>) -> Self {
@@ -221,43 +249,83 @@ impl BlobCache {
 
     /// Publishes a chunk to its waiters and stores it.
     pub(super) fn insert(&self, claim: Claim, verified: VerifiedChunk<'_, Bytes>, fill: Fill) -> (Bytes, Stored) {
+        let (bytes, published) = self.publish(claim, verified, fill);
+        let place = published.map_or(Stored::ByOther, |chunk| self.store_fetched(vec![chunk]));
+        (bytes, place)
+    }
+
+    /// Hands a chunk to its waiters. There is nothing to store if the claim was taken over.
+    pub(super) fn publish(
+        &self,
+        claim: Claim,
+        verified: VerifiedChunk<'_, Bytes>,
+        fill: Fill,
+    ) -> (Bytes, Option<Published>) {
         debug_assert!(std::ptr::eq(claim.chunk(), verified.chunk()));
-        let checked = verified.is_checked();
+        let is_checked = verified.is_checked();
         let bytes = verified.into_bytes();
         self.shared.history.note_fetch(&self.blob, &claim.chunk().plain);
         if fill == Fill::Streamed {
             self.unread().put(claim.slot(), bytes.clone());
         }
-        let stored = self.store(claim, &bytes, checked, fill != Fill::Buffered);
-        if stored == Stored::Memory {
-            self.shared.history.uncached.add(bytes.len() as u64);
-        }
-        (bytes, stored)
+        let published = Published::new(claim, bytes.clone(), is_checked, fill);
+        (bytes, published)
     }
 
     pub(super) fn restore(&self, claim: Claim) -> Result<Bytes, Claim> {
-        let Some((bytes, checked)) = self.shared.memory.get(&self.key(claim.chunk(), claim.identity())) else {
+        let Some((bytes, is_checked)) = self.shared.memory.get(&self.key(claim.chunk(), claim.identity())) else {
             return Err(claim);
         };
-        self.store(claim, &bytes, checked, false);
+        if let Some(chunk) = Published::new(claim, bytes.clone(), is_checked, Fill::Buffered) {
+            self.store(vec![chunk]);
+        }
         Ok(bytes)
     }
 
-    fn store(&self, claim: Claim, bytes: &Bytes, checked: bool, is_bulk: bool) -> Stored {
-        if !claim.publish(bytes.clone()) {
-            return Stored::ByOther;
+    /// Stores one or more new chunks, each of which [continues](Published::continues) the one before it.
+    pub(super) fn store_fetched(&self, run: Vec<Published>) -> Stored {
+        let length = run.iter().map(|chunk| chunk.bytes.len() as u64).sum();
+        let bulk_writes = usize::from(run[0].is_bulk);
+        self.shared.bulk_writes.fetch_add(bulk_writes, Ordering::Relaxed);
+        let place = self.store(run);
+        self.shared.bulk_writes.fetch_sub(bulk_writes, Ordering::Relaxed);
+        if place == Stored::Memory {
+            self.shared.history.uncached.add(length);
         }
-        let plain = &claim.chunk().plain;
+        place
+    }
+
+    /// Whether any blob of the directory is being written past the page cache.
+    pub(super) fn has_bulk_writes(&self) -> bool {
+        self.shared.bulk_writes.load(Ordering::Relaxed) > 0
+    }
+
+    /// Returns the most that the directory can hold at the moment.
+    pub(super) fn capacity(&self) -> u64 {
+        self.shared.room.capacity()
+    }
+
+    /// Whether its chunks are likely to stay: the cache takes them, all of them fit, and none was evicted.
+    pub(super) fn is_lasting(&self) -> bool {
+        self.admits() && self.plain_size <= self.capacity() && !self.shared.history.has_evicted(&self.blob)
+    }
+
+    fn store(&self, run: Vec<Published>) -> Stored {
+        let plain = ranges::span(run.iter().map(|chunk| chunk.claim.chunk().plain.clone()));
         let size = plain.end.next_multiple_of(BLOCK) - plain.start / BLOCK * BLOCK;
+        let parts: Vec<&[u8]> = run.iter().map(|chunk| &chunk.bytes[..]).collect();
         for _ in 0..2 {
             let Some(_room) = self.shared.room.reserve(size) else { break };
             self.reopen();
             let commit_lock = read_lock(&self.commit_lock);
             let Some(file) = self.file() else { break };
-            match file.write(claim.chunk(), claim.identity(), bytes, checked, is_bulk) {
+            match file.write(plain.start, &parts, run[0].is_bulk) {
                 Ok(Written::Yes) => {
-                    self.touch([&**claim.slot()]);
-                    claim.commit();
+                    self.touch(run.iter().map(|chunk| &**chunk.claim.slot()));
+                    for Published { claim, is_checked, .. } in run {
+                        file.record(claim.chunk(), claim.identity(), is_checked);
+                        claim.commit();
+                    }
                     return Stored::File;
                 }
                 Ok(Written::Modified) => {
@@ -277,10 +345,11 @@ impl BlobCache {
                 }
             }
         }
-        // It may be a part of a response, and would keep all of that.
-        let own = if is_bulk { Bytes::copy_from_slice(bytes) } else { bytes.clone() };
-        self.shared.memory.put(self.key(claim.chunk(), claim.identity()), (own, checked));
-        drop(claim);
+        for Published { claim, bytes, is_checked, is_bulk } in run {
+            // It may be a part of a response, and would keep all of that.
+            let own = if is_bulk { Bytes::copy_from_slice(&bytes) } else { bytes };
+            self.shared.memory.put(self.key(claim.chunk(), claim.identity()), (own, is_checked));
+        }
         Stored::Memory
     }
 

@@ -191,6 +191,12 @@ impl Claims {
         Some(ExpectedChunk(entries.entry(layout.chunk(at).plain.start).or_default().outcome.subscribe()))
     }
 
+    /// Returns the bytes of a claimed chunk that is verified, and is still to be stored.
+    pub(super) fn published(&self, chunk: &nydus_rafs::Chunk) -> Option<Bytes> {
+        let entries = self.lock();
+        entries.get(&chunk.plain.start)?.outcome.borrow().clone()
+    }
+
     /// Returns whether a reader waits for any chunk.
     pub(super) fn has_waiters(&self) -> bool {
         self.lock().values().any(Entry::is_awaited)

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
@@ -61,6 +62,8 @@ pub(super) struct Shared {
     pub(super) verify: bool,
     pub(super) memory: MemoryFallback,
     pub(super) unread: Unread,
+    /// The running writes that bypass the page cache.
+    pub(super) bulk_writes: AtomicUsize,
     pub(super) room: Room,
     pub(super) history: History,
     /// Those of the loaded images.

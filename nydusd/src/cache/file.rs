@@ -11,7 +11,7 @@
 //!
 //! *Foreign writes.* Programs that ignore the lock may punch holes, overwrite or truncate the file, all of which change its modification
 //! time. The time after this process's last write is compared before each write and after each read, and a difference invalidates the file.
-//! A foreign write between a writer's check and the end of its write goes unnoticed.
+//! While a write of this process is in flight, only a truncation is noticed.
 
 use std::ffi::OsString;
 use std::fs::{File, Metadata, OpenOptions, TryLockError};
@@ -19,8 +19,8 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, TryLockError as Contended};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard, RwLock, TryLockError as Contended};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use nix::errno::Errno;
@@ -61,6 +61,10 @@ pub(super) struct CacheFile {
     plain_size: u64,
     /// The data file's modification time after this process's last change.
     mtime: Mutex<SystemTime>,
+    /// The writes in flight, during which the modification time says nothing. It changes under the lock of `mtime`.
+    writers: AtomicUsize,
+    /// Shared by writes, and exclusive for any other change. It is taken before `mtime`.
+    changing: RwLock<()>,
     /// Chunks were added since the last seal.
     unsealed: AtomicBool,
     /// The last read in milliseconds since the epoch: before the file was opened, now, and as last saved.
@@ -220,7 +224,21 @@ impl CacheFile {
         let (unsealed, last_read, saved_read) = (false.into(), read_before.into(), read_before.into());
         let mtime = Mutex::new(data.metadata()?.modified()?);
         let plain_size = if plain_size > 0 { plain_size } else { size };
-        Ok(Self { data, map, path, first, size, plain_size, mtime, unsealed, read_before, last_read, saved_read })
+        Ok(Self {
+            data,
+            map,
+            path,
+            first,
+            size,
+            plain_size,
+            mtime,
+            writers: AtomicUsize::new(0),
+            changing: RwLock::default(),
+            unsealed,
+            read_before,
+            last_read,
+            saved_read,
+        })
     }
 
     pub(super) fn data(&self) -> &File {
@@ -239,35 +257,41 @@ impl CacheFile {
         &self.path
     }
 
-    /// Writes the plain bytes of a chunk and records it.
-    pub(super) fn write(
-        &self,
-        chunk: &Chunk,
-        identity: Identity,
-        bytes: &[u8],
-        verified: bool,
-        is_bulk: bool,
-    ) -> io::Result<Written> {
-        // The kernel serializes writers too.
-        let mut mtime = self.mtime();
+    /// Writes the plain bytes of adjacent chunks, which the caller then [records](Self::record).
+    pub(super) fn write(&self, start: u64, chunks: &[&[u8]], is_bulk: bool) -> io::Result<Written> {
+        let _shared = sync::read_lock(&self.changing);
+        let mtime = self.mtime();
         // A write beyond a truncation would turn the lost bytes into a hole, so the size is checked before and after.
         if self.is_modified(&mtime)? {
             return Ok(Written::Modified);
         }
-        if self.is_exported() && self.would_overwrite(&chunk.plain, bytes)? {
+        if self.is_exported() && self.would_overwrite_any(start, chunks)? {
             return Ok(Written::Exported);
         }
-        let write = if is_bulk { uncached::write } else { File::write_all_at };
-        let written = write(&self.data, bytes, chunk.plain.start);
+        self.writers.fetch_add(1, Ordering::Relaxed);
+        drop(mtime);
+
+        let write = if is_bulk { uncached::write_parts } else { uncached::write_buffered };
+        let written = write(&self.data, chunks, start);
+
+        let mut mtime = self.mtime();
+        self.writers.fetch_sub(1, Ordering::Relaxed);
         let after = self.data.metadata()?;
         *mtime = after.modified()?;
         drop(mtime);
         written?;
-        if after.len() < self.size {
-            return Ok(Written::Modified);
+        Ok(if after.len() < self.size { Written::Modified } else { Written::Yes })
+    }
+
+    fn would_overwrite_any(&self, mut start: u64, chunks: &[&[u8]]) -> io::Result<bool> {
+        for bytes in chunks {
+            let end = start + bytes.len() as u64;
+            if self.would_overwrite(&(start..end), bytes)? {
+                return Ok(true);
+            }
+            start = end;
         }
-        self.record(chunk, identity, verified);
-        Ok(Written::Yes)
+        Ok(false)
     }
 
     pub(super) fn is_exported(&self) -> bool {
@@ -287,6 +311,7 @@ impl CacheFile {
 
     /// Extends the file to `size` bytes, unless another program has modified it.
     pub(super) fn grow(&self, size: u64) -> io::Result<()> {
+        let _alone = sync::write_lock(&self.changing);
         let mut mtime = self.mtime();
         if self.is_modified(&mtime)? {
             return Err(io::Error::other(MODIFIED));
@@ -301,6 +326,7 @@ impl CacheFile {
 
     /// Frees whole blocks, whose records must be erased.
     pub(super) fn punch(&self, hole: Range<u64>) -> io::Result<()> {
+        let _alone = sync::write_lock(&self.changing);
         let mut mtime = self.mtime();
         // A foreign change stays visible to the next check.
         let was_modified = self.is_modified(&mtime)?;
@@ -384,11 +410,12 @@ impl CacheFile {
 
     fn is_modified(&self, mtime: &SystemTime) -> io::Result<bool> {
         let now = self.data.metadata()?;
-        Ok(now.len() < self.size || now.modified()? != *mtime)
+        let is_at_rest = self.writers.load(Ordering::Relaxed) == 0;
+        Ok(now.len() < self.size || (is_at_rest && now.modified()? != *mtime))
     }
 
-    /// Returns whether the data file is unmodified by others; `false` on errors. Never blocks: during a write it returns `true`, because
-    /// the writer checks too.
+    /// Returns whether the data file is unmodified by others; `false` on errors. Never blocks: while another thread checks,
+    /// it returns `true`.
     pub(super) fn is_intact(&self) -> bool {
         match self.mtime.try_lock() {
             Ok(mtime) => !self.is_modified(&mtime).unwrap_or(true),
@@ -402,6 +429,7 @@ impl CacheFile {
         if let Some(map) = &self.map {
             map.invalidate();
         }
+        let _alone = sync::write_lock(&self.changing);
         let mut mtime = self.mtime();
         if self.data.metadata()?.len() < self.size {
             self.data.set_len(self.size)?;
@@ -458,6 +486,7 @@ impl CacheFile {
 
     /// Sets the modification time, unless another program has modified the file.
     fn stamp(&self, time: SystemTime) -> io::Result<Metadata> {
+        let _alone = sync::write_lock(&self.changing);
         let mut mtime = self.mtime();
         if self.is_modified(&mtime)? {
             return Err(io::Error::other(MODIFIED));

@@ -24,6 +24,7 @@ pub(crate) struct Layout {
     chunks: Box<[Chunk]>,
     slots: Box<[Arc<Slot>]>,
     scope: Scope,
+    is_in_stored_order: bool,
 }
 
 /// Removes empty and duplicate chunks, and rejects overlapping and oversized ones.
@@ -75,7 +76,13 @@ pub(super) fn same_bytes(a: &Chunk, b: &Chunk) -> bool {
 impl Layout {
     pub(super) fn new(chunks: Vec<Chunk>, slots: Vec<Arc<Slot>>, scope: Scope) -> Self {
         debug_assert_eq!(chunks.len(), slots.len());
-        Self { chunks: chunks.into(), slots: slots.into(), scope }
+        let is_in_stored_order = chunks.is_sorted_by_key(|chunk| chunk.stored.end);
+        Self { chunks: chunks.into(), slots: slots.into(), scope, is_in_stored_order }
+    }
+
+    /// Whether the chunks can be searched by their stored offsets too.
+    pub(super) fn is_in_stored_order(&self) -> bool {
+        self.is_in_stored_order
     }
 
     pub(super) fn identity(&self, at: usize) -> Identity {

@@ -11,8 +11,9 @@ use nydus_host::sync::lock;
 
 use super::state::Slot;
 
-/// Bytes, for all blobs of a directory: the part of the widest read-ahead that is no longer in transit.
-const CAPACITY: usize = 96 << 20;
+/// Bytes, for all blobs of a directory: the widest read-ahead, all of which arrives if its reader is slower than the link.
+/// With less, each chunk would be displaced just before it is read.
+const CAPACITY: usize = 200 << 20;
 const LIFETIME: Duration = Duration::from_secs(2);
 
 /// A FIFO of verified chunks.

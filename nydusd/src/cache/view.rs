@@ -63,6 +63,11 @@ impl CachedBlob {
         self.cache.is_in_memory(self.layout.chunk(at), self.layout.identity(at))
     }
 
+    /// Returns the bytes of a chunk that only waits for its write.
+    pub(crate) fn unwritten(&self, at: usize) -> Option<Bytes> {
+        self.cache.claims().published(self.layout.chunk(at))
+    }
+
     /// Returns the chunks that are worth prefetching: none without room in a cache file, and no unverified ones, which are checked when read.
     pub(crate) fn absent(&self, chunks: Range<usize>) -> impl Iterator<Item = usize> {
         let admits = self.cache.admits();

@@ -1,14 +1,15 @@
 //! Serves the node's mirror the pieces that the cache has byte for byte ([`nydus_control::offload`]).
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
-use nydus_control::offload::{Listing, Name, PIECE, Request};
+use nydus_control::offload::{Inquiry, Listing, Message, Name, PIECE, Presence, Request};
 use nydus_rafs::{Algorithm, BlobId};
 
 use super::Daemon;
 use crate::cache::CachedBlob;
-use crate::instance::{AnySpec, Instance};
+use crate::instance::{AnySpec, Instance, Loaded};
 
 impl Daemon {
     /// Returns `spec` with the socket announced to the mirrors of this machine, and listens if there is one.
@@ -17,12 +18,38 @@ impl Daemon {
         if name.announce(&mut spec.config.backend) {
             let daemon = Arc::downgrade(&self.0);
             let images = move || daemon.upgrade().map(|daemon| daemon.namespace.all()).unwrap_or_default();
-            let serving = name.serve(move |request| respond(&images(), request));
+            let serving = name.serve_messages(move |message| match message {
+                Message::Request(request) => respond(&images(), request),
+                Message::Inquiry(inquiry) => report_presence(&images(), &inquiry),
+            });
             let serving = self.0.ending.clone().run_until_cancelled_owned(serving);
             self.0.offloading.call_once(|| drop(self.0.runtime.spawn(serving)));
         }
         spec
     }
+}
+
+/// It loads no image: one that fetches pieces is loaded.
+fn report_presence(images: &[Arc<Instance>], inquiry: &Inquiry) -> io::Result<Vec<u8>> {
+    let blob: BlobId = inquiry.blob.parse().map_err(io::Error::other)?;
+    let mut loaded = images.iter().filter_map(|image| image.loaded());
+    let cached = loaded.find_map(|image| cached_blob(&image, &blob));
+    let mut answers = Vec::new();
+    for piece in &inquiry.pieces {
+        let stored = extent(*piece)?;
+        answers.push(cached.as_ref().map_or(Presence::Absent, |cached| cached.presence(&stored)));
+    }
+    Ok(serde_json::to_vec(&answers)?)
+}
+
+fn cached_blob(image: &Loaded, blob: &BlobId) -> Option<CachedBlob> {
+    let reader = image.blobs.iter().find(|reader| reader.id() == blob)?;
+    reader.fetcher.try_cached().cloned()
+}
+
+fn extent(piece: u64) -> io::Result<Range<u64>> {
+    let end = piece.saturating_add(1).checked_mul(PIECE).ok_or(io::ErrorKind::InvalidInput)?;
+    Ok(end - PIECE..end)
 }
 
 fn respond(images: &[Arc<Instance>], request: Request) -> io::Result<Vec<u8>> {
@@ -37,7 +64,7 @@ fn respond(images: &[Arc<Instance>], request: Request) -> io::Result<Vec<u8>> {
     };
     let cached = || -> io::Result<Option<CachedBlob>> {
         let loaded = image.load().map_err(io::Error::other)?;
-        Ok(loaded.blobs.iter().find(|reader| *reader.id() == blob).and_then(|it| it.fetcher.try_cached().cloned()))
+        Ok(cached_blob(&loaded, &blob))
     };
     match request {
         Request::List { unless_version, .. } => {
@@ -52,8 +79,8 @@ fn respond(images: &[Arc<Instance>], request: Request) -> io::Result<Vec<u8>> {
             Ok(serde_json::to_vec(&Listing { version, pieces, evicts })?)
         }
         Request::Read { piece, sum, .. } => {
-            let end = piece.saturating_add(1).checked_mul(PIECE).ok_or(io::ErrorKind::InvalidInput)?;
-            let bytes = cached()?.and_then(|cached| cached.read_stored(end - PIECE..end));
+            let stored = extent(piece)?;
+            let bytes = cached()?.and_then(|cached| cached.read_stored(stored));
             Ok(bytes.filter(|bytes| Algorithm::Blake3.digest(bytes).0 == sum).unwrap_or_default())
         }
     }

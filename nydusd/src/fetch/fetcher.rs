@@ -10,10 +10,11 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use nydus_rafs::{BlobId, BlobInfo, Chunk, ChunkTable};
 use nydus_registry::http::Bulk;
 use nydus_registry::{Priority, SourceError, Urgency};
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, Semaphore};
 
 use super::error::ReadError;
-use super::queue::{FetchPriority, FetchQueue, Permit};
+use super::intake::Intake;
+use super::queue::{FetchPriority, FetchQueue, Permit, SMALL_REQUEST};
 use super::recovery::Recovery;
 use super::reuse::BlobReuse;
 use super::source::Source;
@@ -43,6 +44,9 @@ const CACHE_SHARE: u64 = 16;
 const BUFFERED: u64 = 32 << 20;
 /// The same for the bytes of a start that compress by a third or more. That is code, which is read page by page. Weights compress less.
 const BUFFERED_CODE: u64 = 2 << 30;
+
+/// The bytes that readers have fetched and that wait for the disk. Beyond them a reader waits too.
+static UNWRITTEN: Semaphore = Semaphore::const_new(32 << 20);
 
 #[derive(Debug)]
 pub(crate) struct Fetcher {
@@ -439,12 +443,40 @@ impl Fetcher {
         let (context, source, priority) = (&self.context, &*self.source, mirror_priority(permit));
         let plain = claims.iter().map(|claim| claim.chunk().plain_len()).sum();
         let fill = self.fill(permit.map(|permit| permit.class), plain, cached.span_len(claims.iter().map(Claim::at)));
-        let transfer = Transfer { context, source, blob: self.id(), cached, urgency, priority, permit, signal, fill };
+        let write_behind = &|intake| self.write_behind(intake);
+        let transfer = Transfer {
+            context,
+            source,
+            blob: self.id(),
+            cached,
+            urgency,
+            priority,
+            permit,
+            signal,
+            fill,
+            write_behind,
+        };
         let fetched = transfer.run(claims, || self.fetch_whole(cached)).await?;
         if !self.has_fetched.swap(true, Ordering::Relaxed) {
             self.context.spawn(self.offer());
         }
         Ok(fetched)
+    }
+
+    /// Leaves the write of a reader's chunks to another thread, while there is memory for them.
+    fn write_behind(self: &Arc<Self>, mut intake: Intake) {
+        if intake.batch.bytes() == 0 {
+            return;
+        }
+        // Each write takes a thread, so small ones must be few too.
+        let cost = intake.batch.bytes().max(SMALL_REQUEST) as u32;
+        let Ok(memory) = UNWRITTEN.try_acquire_many(cost) else { return intake.write() };
+        // Dropping the fetcher seals the file, which must come after the write.
+        let fetcher = self.clone();
+        self.context.spawn_blocking(move || {
+            intake.write();
+            drop((memory, fetcher));
+        });
     }
 
     /// Checks unverified chunks in the cache file. Returns the valid ones, and the claims that remain to be fetched.

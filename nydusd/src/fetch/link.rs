@@ -21,6 +21,9 @@ const LATENCIES: usize = 16;
 const NEAR: Duration = Duration::from_millis(15);
 const FAR_LIFETIME: Duration = Duration::from_secs(5);
 
+/// A bulk request may occupy the whole link for so long.
+const BULK_SLICE: Duration = Duration::from_millis(32);
+
 /// What one request has seen.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sample {
@@ -44,6 +47,8 @@ pub(super) struct Link {
     /// The same for the product, which is measured as one: a mirror's hits have the high rates, and its misses the long latencies.
     product: f64,
     decayed_at: Option<Instant>,
+    /// The time that a byte takes on one connection, as a part of the wait for the first byte: a mean over recent bulk requests.
+    byte_cost: Option<f64>,
     /// A product that no measurement changes.
     #[cfg(test)]
     pub(super) assumed: Option<u64>,
@@ -73,6 +78,19 @@ impl Link {
     pub(super) fn note_arrival(&mut self, bytes: u64, took: Duration) {
         // A hit in a mirror's cache says nothing about the link.
         self.rate = (bytes as f64 / seconds(took.max(self.latency))).max(self.rate * DECAY);
+    }
+
+    /// Takes a bulk request of `bytes` that has arrived.
+    pub(super) fn note_bulk_response(&mut self, bytes: u64, first_byte: Duration, took: Duration) {
+        let cost = seconds(took.saturating_sub(first_byte)) / seconds(first_byte) / bytes as f64;
+        let before = self.byte_cost.unwrap_or(cost);
+        self.byte_cost = Some(before * DECAY + cost * (1.0 - DECAY));
+    }
+
+    /// Returns the bytes that take one connection no longer than its first byte, and the link no longer than [`BULK_SLICE`].
+    pub(super) fn bulk_request_size(&self) -> u64 {
+        let by_connection = self.byte_cost.map_or(0.0, f64::recip);
+        by_connection.min(self.rate * seconds(BULK_SLICE)) as u64
     }
 
     /// Takes a request whose chunks are in the cache.
@@ -110,6 +128,17 @@ fn seconds(time: Duration) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn bulk_requests_are_large_only_on_fast_connections_and_links() {
+        let first_byte = Duration::from_millis(100);
+        for (connection_rate, link_rate, megabytes) in [(75e6, 500e6, 7), (15e6, 500e6, 1), (75e6, 25e6, 0)] {
+            let mut link = Link::default();
+            link.note_arrival(link_rate as u64, Duration::from_secs(1));
+            link.note_bulk_response(1_000_000, first_byte, first_byte + Duration::from_secs_f64(1e6 / connection_rate));
+            assert_eq!(link.bulk_request_size() / 1_000_000, megabytes);
+        }
+    }
 
     const FAR: Duration = Duration::from_millis(60);
     const HIT: Duration = Duration::from_millis(1);

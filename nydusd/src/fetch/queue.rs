@@ -184,6 +184,11 @@ impl FetchQueue {
         (self.state().link.product() / REQUESTS_PER_PRODUCT).max(SMALL_REQUEST)
     }
 
+    /// Returns the stored bytes up to which a larger request of a bulk transfer costs little time.
+    pub(crate) fn bulk_request_size(&self) -> u64 {
+        self.state().link.bulk_request_size()
+    }
+
     /// Returns the unneeded stored bytes that are worth fetching to save a request.
     pub(crate) fn max_gap(&self) -> u64 {
         // If the number of requests is the limit, the link has room for more bytes.
@@ -347,6 +352,9 @@ impl Permit {
             if bytes > 0 && bytes == before {
                 state.requests -= usize::from(!self.is_bulk());
                 state.link.note_arrival(state.delivered - self.delivered_before, took);
+                if let Some(&first_byte) = self.first_byte.get().filter(|_| self.is_bulk()) {
+                    state.link.note_bulk_response(self.bytes, first_byte, took);
+                }
             }
         });
     }

@@ -10,9 +10,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nydus_control::jobs;
-use nydus_host::uncached;
-use nydus_rafs::verified::{ChunkError, Decoder, Verified};
-use nydus_rafs::{BlobId, Chunk};
+use nydus_rafs::BlobId;
+use nydus_rafs::verified::Decoder;
 use nydus_registry::http::Steps;
 use nydus_registry::{Avoid, Priority, Served, SourceError, Urgency};
 use tokio::runtime::Handle;
@@ -21,15 +20,13 @@ use tokio::task::JoinHandle;
 
 use super::counters::{Counter, Counters};
 use super::error::ReadError;
+use super::intake::{Decoded, Intake, MAX_SHARED};
 use super::queue::{FetchPriority, FetchQueues, Permit};
 use super::reuse::Reuse;
 use super::source::Source;
 use super::stream::{Arrived, ChunkStream};
-use crate::cache::{CacheDir, CachedBlob, ChunkBytes, Claim, DemandSignal, Event, Fill, Scope, is_verbatim, ranges};
-use crate::trace::{Activity, TRACE};
-
-/// The largest response whose chunks share its buffer. Each of them keeps all of it in memory.
-const MAX_SHARED: u64 = 4 << 20;
+use crate::cache::{CacheDir, CachedBlob, ChunkBytes, Claim, DemandSignal, Fill, Scope, WriteBatch};
+use crate::trace::TRACE;
 
 /// Prefetches that decode at once while no reader waits for them. With more, the program that starts would get only a small share of a core.
 static DECODERS: LazyLock<Semaphore> =
@@ -83,10 +80,9 @@ pub(super) struct Transfer<'t> {
     pub(super) signal: Option<&'t DemandSignal>,
     /// For large chunks.
     pub(super) fill: Fill,
+    /// Gets what is left to write when a reader has its chunks.
+    pub(super) write_behind: &'t (dyn Fn(Intake) + Sync),
 }
-
-/// The chunks that a reader gets from memory, and those that failed verification.
-type Decoded = (ChunkBytes, Vec<(Claim, ChunkError)>);
 
 impl Transfer<'_> {
     /// Returns the chunks' bytes for a demand read, and nothing for a prefetch.
@@ -189,52 +185,26 @@ impl Transfer<'_> {
 
     /// `stored` begins at offset `start` of the blob. A reader decodes on its own thread, a prefetch on a blocking thread.
     async fn decode_and_store(&self, claims: Vec<Claim>, start: u64, stored: Bytes) -> Decoded {
-        let (cached, counters, blob) = (self.cached.clone(), self.context.counters.clone(), self.blob.clone());
-        let (verify, is_demand) = (self.context.dir.verifies(), self.urgency == Urgency::Demand);
-        let (fill, completes) = (self.fill, self.permit.is_some_and(|it| it.class == FetchPriority::Completion));
-        let work = move || {
-            let (mut valid, mut invalid) = Decoded::default();
-            // Small files of an OCI layer share a segment of its gzip stream, which one decoder inflates once.
-            let mut decoder = Decoder::default();
-            let shares =
-                verify && can_share(&claims, stored.len() as u64) && (claims.len() == 1 || fill != Fill::Buffered);
-            let (awaited, others): (Vec<_>, Vec<_>) = claims.into_iter().partition(Claim::is_awaited);
-            for claim in awaited.into_iter().chain(others) {
-                let (at, began) = (claim.at(), Instant::now());
-                let chunk = cached.layout.chunk(at);
-                let decode = if verify && chunk.digest.is_some() { Decoder::decode } else { Decoder::trusting };
-                let own = ranges::slice(&stored, start, &chunk.stored);
-                let verified = if shares {
-                    Verified::check_in(chunk, stored.slice_ref(own))
-                } else {
-                    decode(&mut decoder, chunk, own).map(Verified::into_buffer)
-                };
-                let verified = match verified {
-                    Ok(verified) => verified,
-                    Err(error) => {
-                        invalid.push((claim, error));
-                        continue;
-                    }
-                };
-                let decoded = Instant::now();
-                cached.layout.slot(at).note(if is_demand { Event::Demanded } else { Event::Prefetched });
-                if completes {
-                    cached.layout.slot(at).note(Event::Completed);
-                }
-                let fill = if verified.bytes().len() < uncached::MIN_SIZE { Fill::Buffered } else { fill };
-                let (bytes, place) = cached.insert(claim, verified, fill);
-                counters.count_chunk(place);
-                TRACE.record_work(Activity::Decoding, is_demand, &blob, at..at + 1, (began, decoded));
-                TRACE.record_work(Activity::Disk, is_demand, &blob, at..at + 1, (decoded, Instant::now()));
-                if is_demand {
-                    valid.insert(at, bytes);
-                } else {
-                    counters.prefetch_chunks.add(1);
-                }
-            }
-            (valid, invalid)
+        let mut intake = Intake {
+            batch: WriteBatch::new(self.cached),
+            cached: self.cached.clone(),
+            counters: self.context.counters.clone(),
+            blob: self.blob.clone(),
+            verifies: self.context.dir.verifies(),
+            is_demand: self.urgency == Urgency::Demand,
+            completes: self.permit.is_some_and(|permit| permit.class == FetchPriority::Completion),
+            fill: self.fill,
         };
-        let Some(signal) = self.signal else { return work() };
+        let Some(signal) = self.signal else {
+            let decoded = intake.take(claims, start, &stored);
+            (self.write_behind)(intake);
+            return decoded;
+        };
+        let work = move || {
+            let decoded = intake.take(claims, start, &stored);
+            intake.write();
+            decoded
+        };
         let _turn = tokio::select! {
             turn = DECODERS.acquire() => turn.ok(),
             () = signal.raised() => None,
@@ -243,15 +213,6 @@ impl Transfer<'_> {
         };
         blocking(work).await.unwrap_or_default()
     }
-}
-
-/// Whether chunks can stay in the buffer of their response, which has `length` bytes: they need no decoding, and fill it.
-fn can_share(claims: &[Claim], length: u64) -> bool {
-    let chunks = || claims.iter().map(Claim::chunk);
-    let are_large = length <= MAX_SHARED && chunks().all(|chunk| chunk.plain_len() >= uncached::MIN_SIZE as u64);
-    (claims.len() == 1 || are_large)
-        && chunks().all(|chunk| is_verbatim(chunk) && chunk.digest.is_some())
-        && chunks().map(Chunk::plain_len).sum::<u64>() == length
 }
 
 /// Runs `work` on a blocking thread; `None` if the runtime shuts down.

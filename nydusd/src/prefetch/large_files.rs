@@ -27,6 +27,8 @@ const DENSE_RUN: usize = 24;
 const MAX_LEAD: usize = 64;
 /// A wider window has larger requests instead of more, if `amplify_io` has its default.
 const REQUESTS: u64 = 32;
+/// On fast connections it has only so many, because each request costs processor time.
+const MIN_REQUESTS: u64 = 8;
 const DEFAULT_REQUEST: u64 = 1 << 20;
 const MAX_REQUEST: u64 = 4 << 20;
 /// A reader may want only a part of the file, so it gets at most this many times what it has read.
@@ -160,7 +162,12 @@ impl Reader {
             false => own.min(earned),
         });
         let request = match blob.context.max_request {
-            DEFAULT_REQUEST => (size / REQUESTS).min(ahead / 2).clamp(DEFAULT_REQUEST, MAX_REQUEST),
+            DEFAULT_REQUEST => {
+                let affordable = blob.queue.bulk_request_size().min(size / MIN_REQUESTS);
+                let wanted = affordable.max(size / REQUESTS).min(ahead / 2);
+                // Few sizes let the buffers be reused.
+                1 << wanted.clamp(DEFAULT_REQUEST, MAX_REQUEST).ilog2()
+            }
             configured => configured,
         };
 

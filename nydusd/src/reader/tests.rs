@@ -81,12 +81,16 @@ struct Sample {
 impl Sample {
     /// Each chunk begins at the next block.
     fn new(seed: u64, sizes: &[usize]) -> Self {
+        Self::packed_by(&[Compressor::None, Compressor::Lz4Block, Compressor::Zstd], seed, sizes)
+    }
+
+    fn packed_by(compressors: &[Compressor], seed: u64, sizes: &[usize]) -> Self {
         let mut rng = Rng::new(seed);
         let (mut stored, mut plain, mut chunks) = (Vec::new(), Vec::new(), Vec::new());
         for (at, &size) in sizes.iter().enumerate() {
             let tone = rng.below(256) as u8;
             let bytes: Vec<u8> = (0..size).map(|_| tone.wrapping_add(rng.below(4) as u8) | 1).collect();
-            let compressor = [Compressor::None, Compressor::Lz4Block, Compressor::Zstd][rng.below(3) as usize];
+            let compressor = compressors[rng.below(compressors.len() as u64) as usize];
             let (codec, packed) = codec::encode(compressor, &bytes);
             let algorithm = Algorithm::Blake3;
             plain.resize(plain.len().next_multiple_of(4096), 0);

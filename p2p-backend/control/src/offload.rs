@@ -2,9 +2,9 @@
 //! serves containerd's content store in the same way.
 //!
 //! nydusd listens on an abstract Unix socket, which reaches a mirror in any container of the same network, and names it in the
-//! [`HEADER`] of its requests. A connection carries one [`Request`] as JSON and one response; each ends when its sender shuts down.
+//! [`HEADER`] of its requests. A connection carries one [`Message`] as JSON and one response; each ends when its sender shuts down.
 
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::net::Shutdown;
 use std::ops::Range;
 use std::os::linux::net::SocketAddrExt as _;
@@ -30,6 +30,8 @@ pub const PIECE: u64 = 1 << 20;
 pub const TIMEOUT: Duration = Duration::from_secs(3);
 /// Bytes of a request.
 pub const MAX_REQUEST: u64 = 1024;
+/// Pieces of an [`Inquiry`]. So many numbers fit into a request.
+pub const MAX_INQUIRED: usize = 96;
 const MAX_RESPONSE: u64 = 16 << 20;
 /// Each may hold a piece.
 const MAX_CONNECTIONS: usize = 32;
@@ -47,6 +49,32 @@ pub enum Request {
     List { blob: String, unless_version: Option<u64> },
     /// Answered by the piece if it has this BLAKE3 hash, and otherwise by nothing.
     Read { blob: String, piece: u64, sum: [u8; 32] },
+}
+
+/// Asks about pieces that the mirror has yet to write. It is answered by a list of [`Presence`] as JSON. Releases up to 0.1.2 answer nothing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Inquiry {
+    pub blob: String,
+    pub pieces: Vec<u64>,
+}
+
+/// Whether nydusd can stand in for the mirror's copy of a piece.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Presence {
+    /// It can supply the piece, and has room to keep it.
+    Cached,
+    /// It has or is fetching a part of the piece.
+    Expected,
+    /// It does not want the piece, caches it in another form, or lacks room.
+    Absent,
+}
+
+/// What a mirror sends.
+#[derive(Debug, Deserialize)]
+#[serde(untagged)]
+pub enum Message {
+    Request(Request),
+    Inquiry(Inquiry),
 }
 
 /// What nydusd has of a blob.
@@ -75,6 +103,15 @@ impl Name {
 
     /// Answers requests until it is dropped. `respond` may block.
     pub async fn serve(self, respond: impl Fn(Request) -> io::Result<Vec<u8>> + Clone + Send + 'static) {
+        let respond = move |message| match message {
+            Message::Request(request) => respond(request),
+            Message::Inquiry(inquiry) => Ok(serde_json::to_vec(&vec![Presence::Absent; inquiry.pieces.len()])?),
+        };
+        self.serve_messages(respond).await;
+    }
+
+    /// Like [`Self::serve`], for a program that caches what it gets from the mirror.
+    pub async fn serve_messages(self, respond: impl Fn(Message) -> io::Result<Vec<u8>> + Clone + Send + 'static) {
         loop {
             let Err(error) = self.accept(respond.clone()).await;
             tracing::debug!(%error, "cannot serve the mirror; retrying");
@@ -84,7 +121,7 @@ impl Name {
 
     async fn accept(
         self,
-        respond: impl Fn(Request) -> io::Result<Vec<u8>> + Clone + Send + 'static,
+        respond: impl Fn(Message) -> io::Result<Vec<u8>> + Clone + Send + 'static,
     ) -> io::Result<std::convert::Infallible> {
         let listener = std::os::unix::net::UnixListener::bind_addr(&self.address()?)?;
         listener.set_nonblocking(true)?;
@@ -122,14 +159,36 @@ impl Name {
 
     /// Returns the response to `request`. Blocks.
     pub fn ask(self, request: &Request) -> io::Result<Vec<u8>> {
+        let stream = self.send(&serde_json::to_vec(request)?)?;
+        input::read_stream(stream, MAX_RESPONSE)
+    }
+
+    /// Like [`Self::ask`], for a response that must fill `buffer`.
+    pub fn ask_into(self, request: &Request, buffer: &mut [u8]) -> io::Result<()> {
+        self.send(&serde_json::to_vec(request)?)?.read_exact(buffer)
+    }
+
+    /// Returns an answer for each piece. Blocks.
+    pub fn inquire(self, inquiry: &Inquiry) -> io::Result<Vec<Presence>> {
+        let stream = self.send(&serde_json::to_vec(inquiry)?)?;
+        let response = input::read_stream(stream, MAX_RESPONSE)?;
+        let answers: Vec<Presence> = serde_json::from_slice(&response)?;
+        if answers.len() != inquiry.pieces.len() {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the answer is about other pieces"));
+        }
+        Ok(answers)
+    }
+
+    /// Returns the connection, from which the response can be read.
+    fn send(self, message: &[u8]) -> io::Result<UnixStream> {
         let mut stream = UnixStream::connect_addr(&self.address()?)?;
         // Any user can take a free name.
         if ![0, nix::unistd::geteuid().as_raw()].contains(&getsockopt(&stream, sockopt::PeerCredentials)?.uid()) {
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, "another user listens on nydusd's socket"));
         }
         stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.write_all(&serde_json::to_vec(request)?)?;
+        stream.write_all(message)?;
         stream.shutdown(Shutdown::Write)?;
-        input::read_stream(stream, MAX_RESPONSE)
+        Ok(stream)
     }
 }

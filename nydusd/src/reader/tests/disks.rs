@@ -4,6 +4,9 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::process::Command;
 
+use nydus_control::offload::Presence;
+use nydus_test_support::disk::Disk;
+
 use super::fake::Fake;
 use super::*;
 
@@ -232,4 +235,55 @@ fn deleted_file_keeps_serving() {
     let fixture = Fixture::new(dir.path(), exact(), Fake::default());
     sample.check(&fixture.open(&sample), 0..sample.len());
     assert!(fixture.requests() > 0);
+}
+
+#[test]
+fn reader_of_a_large_file_does_not_wait_for_the_disk() {
+    const MIB: u64 = 1 << 20;
+    if !nix::unistd::geteuid().is_root() {
+        nydus_test_support::needs::skip("root, to mount a disk");
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::mount(dir.path(), 128).unwrap();
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = Sample::packed_by(&[Compressor::None], 3, &[MIB as usize; 35]);
+    let blob = fixture.open(&sample);
+    // The beginning of a blob goes through the page cache.
+    sample.check(&blob, 0..32 * MIB);
+    let verbatim = &sample.chunks[33];
+    assert_eq!(blob.view().presence(&verbatim.stored), Presence::Absent);
+
+    std::thread::scope(|scope| {
+        let _frozen = disk.freeze().unwrap();
+        let reader = scope.spawn(|| sample.check(&blob, verbatim.plain.clone()));
+        wait::until("the read", || reader.is_finished()).unwrap();
+        assert!(!blob.is_ready(verbatim.plain.clone()));
+        assert_eq!(blob.view().presence(&verbatim.stored), Presence::Cached);
+        assert!(blob.view().read_stored(verbatim.stored.clone()).unwrap() == sample.plain(verbatim.plain.clone()));
+    });
+    sample.check(&blob, 0..sample.len());
+    fixture.settle();
+    assert!(blob.is_ready(0..sample.len()));
+    assert_eq!(blob.counters().demand_bytes.get(), sample.stored.len() as u64);
+}
+
+#[test]
+fn mirror_may_rely_only_on_verbatim_chunks() {
+    let cases = [
+        (Compressor::None, Presence::Expected, Presence::Cached),
+        (Compressor::Zstd, Presence::Absent, Presence::Absent),
+    ];
+    for (compressor, with_half, with_all) in cases {
+        let dir = tempfile::tempdir().unwrap();
+        let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+        let sample = Sample::packed_by(&[compressor], 3, &[8192; 2]);
+        let blob = fixture.open(&sample);
+        let stored = 1..sample.stored.len() as u64;
+        sample.check(&blob, 0..1);
+        assert_eq!(blob.view().presence(&stored), with_half);
+        sample.check(&blob, 0..sample.len());
+        assert_eq!(blob.view().presence(&stored), with_all);
+        assert_eq!(blob.view().presence(&(1..stored.end + 1)), Presence::Absent);
+    }
 }
