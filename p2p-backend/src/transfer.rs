@@ -1,16 +1,18 @@
 //! The driver: carries out the scheduler's commands with sockets, the disk and the clock. It makes no decisions.
 //!
 //! Events go to [`Scheduler::step`] under one lock, and its commands are begun there in order, without waiting. What takes time is a task that
-//! ends in further events: `registry_reads` (with `sparse`), `peer_requests`, `uploads`, `authorize`, `storing`. Local callers come in through
+//! ends in further events: `registry_reads` (with `sparse`), `peer_requests`, `uploads`, `authorize`, `storing` (with `offloading`). Local callers come in through
 //! `blob_reader`. A node without `[swarm]` runs all of this with an empty view.
 
 pub(crate) mod abandonment;
 mod authorize;
+mod background_hash;
 pub(crate) mod blob_reader;
 pub(crate) mod context;
 mod expiry;
 pub(crate) mod filling;
 mod inflight;
+mod offloading;
 mod peer_requests;
 mod piece_budget;
 pub(crate) mod rate_limit;
@@ -66,6 +68,7 @@ use authorize::Authorizer;
 use context::FetchContext;
 use filling::Filler;
 use inflight::{Entry, Owner};
+use offloading::DelayedWrites;
 use peer_requests::Requester;
 use rate_limit::Limits;
 use reach::ConnectChecks;
@@ -96,6 +99,7 @@ pub(crate) struct Driver {
     limits: Limits,
     backfill: Backfill,
     writes: Writes,
+    delayed_writes: DelayedWrites,
     connect_checks: ConnectChecks,
     usual_times: stragglers::UsualTimes,
 
@@ -144,6 +148,7 @@ impl Driver {
             limits: Limits::new(&settings.swarm.clone().unwrap_or_default()),
             backfill: Backfill::new(),
             writes: Writes::new(),
+            delayed_writes: DelayedWrites::new(),
             connect_checks: ConnectChecks::default(),
             usual_times: stragglers::UsualTimes::default(),
             proofs_changed: Notify::new(),
@@ -344,6 +349,7 @@ impl Driver {
     pub(crate) async fn finish(&self, end: tokio::time::Instant) {
         let stored = async {
             self.backfill.drain().await;
+            self.delayed_writes.close().await;
             self.writes.finished().await;
         };
         if tokio::time::timeout_at(end, stored).await.is_err() {

@@ -8,13 +8,13 @@
 //! The first pass over a large blob bypasses the page cache, because its caller keeps the bytes. A piece that is read again is in
 //! demand, and stays there.
 //!
-//! A piece that nydusd has in its cache byte for byte is offloaded: its blocks are freed, and it is read from there.
+//! A piece that nydusd has in its cache byte for byte is offloaded: it is not written, or its blocks are freed, and it is read from there.
 //! It stays ready, with its sum and its attestation, and is compared with the sum at every read. It becomes absent when
 //! nydusd no longer has it. For a blob of containerd's content store, the snapshotter is in nydusd's place.
 //! `<digest>.offload` holds the [`Saved`] state as postcard; without it such pieces fail their checksums. For a scoped blob its sha256 follows.
 
 use std::collections::{BTreeSet, HashMap};
-use std::io::{self, Write as _};
+use std::io;
 use std::ops::{Deref, Range};
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
@@ -32,7 +32,7 @@ use super::buffers;
 use super::files::{BlobDir, BlobFiles, Stamp, is_small, lacks_descriptors};
 use super::hash::WholeHash;
 use super::index::Summary;
-use super::inflight::FetchGroup;
+use super::inflight::{FetchGroup, InflightPiece};
 use super::map::Map;
 use super::pieces::{Claim, PIECE, PieceSource, Sum, Table};
 
@@ -79,6 +79,16 @@ struct Saved {
 }
 
 impl Offload {
+    /// Treats a new piece as offloaded to `daemon`. Returns false if another nydusd has become the blob's reader.
+    fn add(&mut self, piece: u64, daemon: Name) -> bool {
+        if self.saved.daemon != Some(daemon) {
+            return false;
+        }
+        self.is_dirty |= self.saved.pieces.insert(piece);
+        self.version = None;
+        true
+    }
+
     /// Stops treating a piece as offloaded, because it has become absent or was written to this cache.
     fn forget(&mut self, piece: u64) {
         self.is_dirty |= self.saved.pieces.remove(&piece);
@@ -304,7 +314,7 @@ impl Blob {
         let piece = claim.piece();
         let sum = claim.inflight().sum();
         let writing = read_lock(&self.writing);
-        if let Err(error) = self.store(piece, &claim.inflight().segments(), &sum) {
+        if let Err(error) = self.store(piece, claim.inflight()) {
             drop(writing);
             // A part of it may have been written.
             self.evict(&[piece], |_| {});
@@ -317,6 +327,40 @@ impl Blob {
         self.files.measure(self.on_disk() + self.length(piece));
         claim.keep(sum, source);
         Ok(())
+    }
+
+    /// Like [`Self::commit`] without the bytes, which `daemon` has.
+    pub(super) fn commit_offloaded(
+        &self,
+        claim: Claim,
+        source: PieceSource,
+        daemon: Name,
+        also: impl FnOnce(),
+    ) -> Result<(), Claim> {
+        let piece = claim.piece();
+        let sum = claim.inflight().sum();
+        let _writing = read_lock(&self.writing);
+        if let Err(error) = self.record_without_data(piece, &sum) {
+            tracing::debug!(blob = %self.digest, piece, %error, "could not record an offloaded piece");
+            return Err(claim);
+        }
+        if !lock(&self.offload).add(piece, daemon) {
+            return Err(claim);
+        }
+        also();
+        self.touch(piece);
+        self.files.dir.cached.fetch_add(self.length(piece), Ordering::Relaxed);
+        claim.keep(sum, source);
+        self.files.measure(self.on_disk());
+        Ok(())
+    }
+
+    fn record_without_data(&self, piece: u64, sum: &Sum) -> io::Result<()> {
+        // A dropped copy has left its blocks for this one.
+        if self.files.open(true)?.has_blocks(piece)? {
+            self.free_blocks(&[piece])?;
+        }
+        self.write_map(|map| Map::record(map, piece, Some(sum)))
     }
 
     /// Returns the pieces on the disk that no reader holds, and when each was last read.
@@ -410,22 +454,23 @@ impl Blob {
         self.prove_until(|| false)
     }
 
-    fn store(&self, piece: u64, bytes: &[Bytes], sum: &Sum) -> io::Result<()> {
+    fn store(&self, piece: u64, received: &InflightPiece) -> io::Result<()> {
         let files = self.files.open(true)?;
-        let whole = match bytes {
-            [whole] if !self.is_large() || whole.len() as u64 == PIECE => whole.clone(),
-            // The segments are copied, because each would keep the whole receive buffer of its connection in memory.
-            segments => buffers::filled(segments.iter().map(Bytes::len).sum(), |mut whole| {
-                segments.iter().try_for_each(|segment| whole.write_all(segment))
-            })?,
-        };
         if self.is_large() {
-            self.files.dir.recent.put(*sum, whole.clone(), self.files.dir.now());
+            let whole = self.keep_in_memory(received);
             uncached::write(&files.data, &whole, piece * PIECE)?;
         } else {
+            let whole = buffers::joined(&received.segments());
             files.data.write_all_at(&whole, piece * PIECE)?;
         }
-        files.map.iter().try_for_each(|map| Map::record(map, piece, Some(sum)))
+        files.map.iter().try_for_each(|map| Map::record(map, piece, Some(&received.sum())))
+    }
+
+    /// Adds a complete piece of a large blob to the recent ones, and returns its bytes.
+    pub(crate) fn keep_in_memory(&self, received: &InflightPiece) -> Bytes {
+        let whole = buffers::joined(&received.segments());
+        self.files.dir.recent.put(received.sum(), whole.clone(), self.files.dir.now());
+        whole
     }
 
     /// Records a read of a piece from `offset` on, and decides whether it bypasses the page cache. `is_long` says that the caller wants a long range.
@@ -546,8 +591,12 @@ impl Blob {
         lock(&self.offload).sha256.unwrap_or(self.digest)
     }
 
+    pub(crate) fn daemon(&self) -> Option<Name> {
+        lock(&self.offload).saved.daemon
+    }
+
     pub(crate) fn has_daemon(&self) -> bool {
-        lock(&self.offload).saved.daemon.is_some()
+        self.daemon().is_some()
     }
 
     pub(super) fn is_offloaded(&self, piece: u64) -> bool {
@@ -575,9 +624,9 @@ impl Blob {
     }
 
     fn read_offloaded(&self, piece: u64, sum: Sum) -> io::Result<Bytes> {
-        let daemon = lock(&self.offload).saved.daemon.ok_or(io::ErrorKind::NotFound)?;
-        let bytes = daemon.ask(&Request::Read { blob: self.stated().to_string(), piece, sum })?;
-        if bytes.len() as u64 == self.length(piece) { Ok(bytes.into()) } else { Err(io::ErrorKind::NotFound.into()) }
+        let daemon = self.daemon().ok_or(io::ErrorKind::NotFound)?;
+        let request = Request::Read { blob: self.stated().to_string(), piece, sum };
+        buffers::filled(self.length(piece) as usize, |bytes| daemon.ask_into(&request, bytes))
     }
 
     /// Updates which pieces are offloaded to nydusd, unless the blob was read lately. `gone` is told which became absent. It uses blocking I/O.
@@ -669,7 +718,7 @@ impl Blob {
         freed
     }
 
-    fn save_offload(&self) -> io::Result<()> {
+    pub(super) fn save_offload(&self) -> io::Result<()> {
         // The lock keeps the blob's files from being removed meanwhile.
         let _writing = read_lock(&self.writing);
         if self.is_empty() { Ok(()) } else { self.write_offload() }

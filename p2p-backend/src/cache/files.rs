@@ -22,6 +22,7 @@ use std::time::{Duration, Instant, SystemTime};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::resource::{Resource, getrlimit};
+use nix::unistd::{Whence, lseek};
 use nydus_host::private;
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
@@ -128,6 +129,15 @@ pub(super) struct OpenFiles {
 impl OpenFiles {
     fn last_read(&self) -> Stamp {
         self.last_read.load(Ordering::Relaxed)
+    }
+
+    /// Whether the data file has more than a hole in the place of a piece.
+    pub(super) fn has_blocks(&self, piece: u64) -> io::Result<bool> {
+        match lseek(&self.data, (piece * PIECE).cast_signed(), Whence::SeekData) {
+            Ok(data) => Ok(data.cast_unsigned() / PIECE == piece),
+            Err(Errno::ENXIO) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Frees the blocks of these pieces.

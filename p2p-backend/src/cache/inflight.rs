@@ -55,6 +55,7 @@ struct Flow {
     end: Option<End>,
     is_from_registry: bool,
     was_rewritten: bool,
+    is_write_required: bool,
 }
 
 #[derive(Debug)]
@@ -117,6 +118,15 @@ impl InflightPiece {
 
     pub(crate) fn is_from_registry(&self) -> bool {
         self.flow().is_from_registry
+    }
+
+    /// Has the piece written to this cache without delay, even if nydusd keeps the same bytes.
+    pub(crate) fn require_write(&self) {
+        self.flow().is_write_required = true;
+    }
+
+    pub(crate) fn is_write_required(&self) -> bool {
+        self.flow().is_write_required
     }
 
     /// Adds new bytes at an offset.
@@ -254,9 +264,10 @@ impl PieceSubscription {
         }
     }
 
-    /// Demands the whole piece, and waits for its end.
+    /// Demands the whole piece and its write, and waits for its end.
     pub(crate) async fn finished(&mut self) -> Step {
         self.piece.demand(0..u64::MAX);
+        self.piece.require_write();
         self.after(self.piece.length).await
     }
 

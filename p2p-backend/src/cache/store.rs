@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nydus_control::offload::Name;
 use nydus_host::space::{Budget, Disk, Limits, Size, lacks_inodes};
 use nydus_host::sync::lock;
 use nydus_host::{input, private};
@@ -61,6 +62,9 @@ struct Space {
     disk: Disk,
     budget: Budget,
 }
+
+/// What a piece may take beside its bytes: a block each for the map, the attestations and the extents.
+const RECORDS: u64 = 3 * BLOCK;
 
 /// The blobs that are pinned or put, and so neither evicted nor offloaded, with their sizes.
 pub(crate) type Retained = HashMap<Digest, u64>;
@@ -346,8 +350,14 @@ impl Store {
         }
     }
 
-    /// Closes all files, which records when their blobs were last read. Blocks.
+    /// Saves which pieces are offloaded, and closes all files, which records when their blobs were last read. Blocks.
     pub(crate) fn close(&self) {
+        let blobs: Vec<Arc<Blob>> = self.index().awake.values().cloned().collect();
+        for blob in blobs.iter().filter(|_| self.is_locked()) {
+            if let Err(error) = blob.save_offload() {
+                tracing::warn!(blob = %blob.digest(), %error, "could not record offloaded pieces; they will be fetched again");
+            }
+        }
         self.dir.close_older(Stamp::MAX);
     }
 
@@ -415,14 +425,11 @@ impl Store {
     /// Stores a fully received piece if there is room, and returns whether it did. `also` writes what belongs to it. Blocks.
     pub(crate) fn keep(&self, pin: &Pin, mut claim: Claim, source: PieceSource, also: impl Fn()) -> io::Result<bool> {
         let length = pin.length(claim.piece());
-        if lock(&self.evicted).remove(&pin.digest(), claim.piece()) {
-            self.metrics.refetched.inc_by(length);
-        }
+        self.count_if_refetched(pin, claim.piece());
         if pin.is_small() && lacks_inodes(&self.dir.path, self.limits.keep_free).unwrap_or(false) {
             self.free_inodes();
         }
-        // A block each for the map, the attestations and the extents.
-        let cost = length.next_multiple_of(BLOCK) + if pin.is_small() { 0 } else { 3 * BLOCK };
+        let cost = length.next_multiple_of(BLOCK) + if pin.is_small() { 0 } else { RECORDS };
         let Some(_room) = self.make_room(cost) else {
             claim.pass();
             return Ok(false);
@@ -435,6 +442,30 @@ impl Store {
                 claim.pass();
                 return if private::is_full(&error) { Ok(false) } else { Err(error) };
             }
+        }
+    }
+
+    /// Like [`Self::keep`] without the bytes, which `daemon` has. Returns the claim if the piece has to be written after all. Blocks.
+    pub(crate) fn keep_offloaded(
+        &self,
+        pin: &Pin,
+        claim: Claim,
+        source: PieceSource,
+        daemon: Name,
+        also: impl FnOnce(),
+    ) -> Result<(), Claim> {
+        self.count_if_refetched(pin, claim.piece());
+        // The lock also keeps the blob from becoming retained meanwhile.
+        let _alone = lock(&self.evicting);
+        if self.retained().contains_key(&pin.digest()) || !self.is_locked() || !self.enforce(RECORDS) {
+            return Err(claim);
+        }
+        pin.commit_offloaded(claim, source, daemon, also)
+    }
+
+    fn count_if_refetched(&self, pin: &Pin, piece: u64) {
+        if lock(&self.evicted).remove(&pin.digest(), piece) {
+            self.metrics.refetched.inc_by(pin.length(piece));
         }
     }
 

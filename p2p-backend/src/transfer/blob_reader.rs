@@ -119,7 +119,8 @@ impl BlobReader {
     }
 
     pub(crate) fn with(self, verification: Verification) -> Self {
-        let hashes = matches!(verification, Verification::Stream(_)) && self.pin.is_large();
+        let hashes =
+            matches!(verification, Verification::Stream(_) | Verification::Background(_)) && self.pin.is_large();
         // The reader's hash counts for the cache only if both have the same bytes, which is not sure of a held piece that was never stored.
         let is_current = |(piece, held): (&u64, &PieceSubscription)| {
             matches!(self.pin.look(*piece), PieceLookup::Inflight(now) if Arc::ptr_eq(&now.piece, &held.piece))
@@ -219,6 +220,8 @@ impl BlobReader {
                 continue;
             };
             bytes.truncate(usize::try_from(self.end - self.at).unwrap_or(usize::MAX));
+            let are_last = bytes.len() as u64 == self.left();
+            self.verification.feed(&bytes, are_last).await;
             if !self.verify(piece, &bytes)? {
                 self.retry()?;
                 continue;
@@ -247,7 +250,7 @@ impl BlobReader {
     /// Checks the next bytes. Returns false if their piece has gone meanwhile.
     fn verify(&mut self, piece: u64, bytes: &[u8]) -> Result<bool, Arc<UpstreamError>> {
         let rejection = match &mut self.verification {
-            Verification::None => None,
+            Verification::None | Verification::Background(_) => None,
             Verification::Stream(verifier) => verifier.verify(bytes).err(),
             Verification::Sums(sums) => {
                 let inflight = self.held.get(&piece).map(|subscription| subscription.piece.sum());

@@ -87,8 +87,11 @@ impl Filler {
                     self.driver.launch(pin, context, piece..end.min(piece + u64::from(MAX_READ_PIECES)), None)
                 }
             };
-            if fill == Fill::Background {
-                held.iter_mut().for_each(|(_, subscription)| subscription.mark_as_fill());
+            for (_, subscription) in &mut held {
+                subscription.piece.require_write();
+                if fill == Fill::Background {
+                    subscription.mark_as_fill();
+                }
             }
             for (number, mut subscription) in held {
                 match subscription.finished().await {

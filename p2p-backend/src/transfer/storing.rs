@@ -7,8 +7,10 @@ use nydus_scheduler::port::OutgoingId;
 use nydus_scheduler::{Event, Object};
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::offloading::Offloader;
 use super::peer_requests::Arrived;
 use super::uncached::{self, UncachedPiece};
+use super::writes::Write;
 use super::{Driver, DriverState};
 use crate::cache::inflight::FetchGroup;
 use crate::cache::pieces::{Claim, PieceLookup, PieceSource};
@@ -33,7 +35,7 @@ impl Storer {
             .or_else(|| self.driver.store.pin(object.0, state.scheduler.known_size(&object)?));
         let read = from.is_none().then(|| state.inflight.remove((object.0, piece))).flatten();
         match (pin, read, from.and_then(|id| state.take_arrived(id, piece))) {
-            (Some(pin), Some(entry), _) => self.write(pin, entry.claim, entry.source, entry.permits),
+            (Some(pin), Some(entry), _) => self.store(pin, entry.claim, entry.source, entry.permits),
             (Some(pin), _, Some(arrived)) => self.keep_arrived(state, &pin, piece, arrived),
             (None, _, Some(arrived)) if state.has_early_reader(object) => {
                 tracing::debug!(digest = %object.0, piece, "piece held until its caller is authorized");
@@ -61,17 +63,25 @@ impl Storer {
         }
         self.driver.attestations.note(&object.0, piece, arrived.signed);
         self.driver.metrics.count_peers(claim.inflight().got());
-        self.write(pin.clone(), claim, PieceSource::Peer(arrived.from), Vec::new());
+        self.store(pin.clone(), claim, PieceSource::Peer(arrived.from), Vec::new());
     }
 
-    fn write(&self, pin: Pin, claim: Claim, source: PieceSource, permits: Vec<OwnedSemaphorePermit>) {
-        let own = self.clone();
-        let digest = pin.digest();
-        let piece = claim.piece() as u32;
+    fn store(&self, pin: Pin, claim: Claim, source: PieceSource, permits: Vec<OwnedSemaphorePermit>) {
         if source == PieceSource::Registry {
             claim.inflight().mark_from_registry();
         }
-        let bytes = claim.inflight().clone();
+        // Only a piece that was read out of order has permits. Its caller wanted a small part, and others may wait for the permits.
+        if !permits.is_empty() {
+            return self.write(pin, claim, source, permits);
+        }
+        let offloader = Offloader { driver: self.driver.clone(), pin: pin.clone() };
+        if let Err(claim) = offloader.delay(claim, source) {
+            self.write(pin, claim, source, permits);
+        }
+    }
+
+    /// Starts to write a piece, and holds `permits` until that has ended.
+    pub(super) fn write(&self, pin: Pin, claim: Claim, source: PieceSource, permits: Vec<OwnedSemaphorePermit>) {
         let write = self.driver.writes.begin();
         if self.driver.writes.are_full() {
             let driver = self.driver.clone();
@@ -80,20 +90,44 @@ impl Storer {
                 driver.feed(Event::Tick);
             });
         }
+        let own = self.clone();
         self.driver.tasks.spawn_blocking(move || {
             let _permits = permits;
             std::thread::sleep(READERS_FIRST);
-            // A small blob is compared with its digest at once, and then needs no attestation on the disk.
-            let attest = || _ = (!pin.is_small()).then(|| own.driver.attestations.keep(&digest, piece));
-            let kept = if let Some(_write) = write { own.driver.store.keep(&pin, claim, source, attest) } else { claim.pass(); Ok(false) }; match kept {
-                Ok(true) => return own.driver.checker().verify(&pin),
-                Ok(false) => tracing::debug!(%digest, piece, "the disk has no room, or hangs; piece served without caching"),
-                // The store reports deleted files, all at once.
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-                Err(error) => tracing::warn!(%digest, piece, %error, "could not write a piece to the cache; check the disk of data_dir"),
-            }
-            own.driver.metrics.uncached.inc(); own.hold_for_peers(UncachedPiece { pin, piece, bytes });
+            own.write_or_pass(pin, claim, source, write);
         });
+    }
+
+    /// There is no `write` if the disk hangs. Blocks.
+    fn write_or_pass(&self, pin: Pin, claim: Claim, source: PieceSource, write: Option<Write>) {
+        let digest = pin.digest();
+        let piece = claim.piece() as u32;
+        let bytes = claim.inflight().clone();
+        let attest = || {
+            // A small blob is compared with its digest at once, and then needs no attestation on the disk.
+            if !pin.is_small() {
+                self.driver.attestations.keep(&digest, piece);
+            }
+        };
+        let kept = if let Some(_write) = write {
+            self.driver.store.keep(&pin, claim, source, attest)
+        } else {
+            claim.pass();
+            Ok(false)
+        };
+        match kept {
+            Ok(true) => return self.driver.checker().verify(&pin),
+            Ok(false) => {
+                tracing::debug!(%digest, piece, "the disk has no room, or hangs; piece served without caching");
+            }
+            // The store reports deleted files, all at once.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) => {
+                tracing::warn!(%digest, piece, %error, "could not write a piece to the cache; check the disk of data_dir");
+            }
+        }
+        self.driver.metrics.uncached.inc();
+        self.hold_for_peers(UncachedPiece { pin, piece, bytes });
     }
 
     fn hold_for_peers(&self, piece: UncachedPiece) {

@@ -193,7 +193,7 @@ impl Uploader {
             // A piece from the registry is signed when it is complete, before it is on disk.
             tokio::select! {
                 _ = self.driver.attestations.wait(&digest, piece) => {}
-                _ = subscription.finished() => {}
+                _ = subscription.after(extent.end - extent.start) => {}
             }
         }
         let signed = self.driver.attestations.get(&digest, piece)?;

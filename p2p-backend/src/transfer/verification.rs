@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use nydus_control::socket::Verified;
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
@@ -16,6 +17,7 @@ use nydus_scheduler::{Event, Object};
 use tokio_util::sync::CancellationToken;
 
 use super::Driver;
+use super::background_hash::BackgroundHash;
 use crate::cache::blob::Verdict;
 use crate::cache::hash::WholeHash;
 use crate::cache::narrow;
@@ -33,6 +35,8 @@ pub(crate) enum Verification {
     Sums(Vec<Sum>),
     /// Sees all bytes of the object in order.
     Stream(Box<dyn Verifier>),
+    /// Hashes beside the delivery, and becomes [`Self::Stream`] for the last bytes.
+    Background(BackgroundHash),
 }
 
 /// Why bytes are held back.
@@ -63,8 +67,25 @@ impl Verification {
 
     /// Returns the check for a read of a whole blob.
     pub(crate) fn of_whole(pin: &Pin) -> Self {
-        let hash = || WholeHash::new(pin.digest(), pin.size()).map_or(Self::None, |hash| Self::Stream(Box::new(hash)));
-        Self::of_proved(pin).unwrap_or_else(hash)
+        if let Some(sums) = Self::of_proved(pin) {
+            return sums;
+        }
+        match WholeHash::new(pin.digest(), pin.size()) {
+            Some(hash) if pin.is_large() => Self::Background(BackgroundHash::start(hash)),
+            Some(hash) => Self::Stream(Box::new(hash)),
+            None => Self::None,
+        }
+    }
+
+    /// Passes bytes to the background hash, if there is one. For the last bytes it waits for that hash instead. Cancel-safe.
+    pub(super) async fn feed(&mut self, bytes: &Bytes, are_last: bool) {
+        let Self::Background(hash) = self else { return };
+        // After a cancelled wait, the last bytes may come again in smaller parts.
+        if are_last || hash.is_closed() {
+            *self = Self::Stream(Box::new(hash.finish().await));
+        } else {
+            hash.push(bytes.clone()).await;
+        }
     }
 }
 

@@ -111,6 +111,8 @@ async fn large_file_is_kept_once_and_still_reaches_peers() -> Result<()> {
     ensure!(std::fs::read(one.mounted.path.join("weights"))? == weights);
 
     let (cache, blobs) = (one.dir.join("cache"), one.dir.join("p2p/blobs"));
+    one.mirror.settle()?;
+    ensure!(allocated(&blobs) < weights.len() as u64 / 4, "the mirror has written {} bytes", allocated(&blobs));
     one.mirror.until("the offload", || allocated(&blobs) < 2 << 20)?;
     let files = [data_files(&cache), data_files(&blobs)].concat();
     run(Command::new("sync").args(&files))?;

@@ -58,3 +58,17 @@ async fn resumed_download_is_told_to_renew_its_token() {
         assert_eq!(answer.headers()["www-authenticate"], origin.challenge("a") + addition);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_blob_with_a_wrong_byte_breaks_off() {
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
+    let node = Node::start(dir.path(), &origin, "").await;
+    let mut content = vec![7; 32 * MIB + 5];
+    let digest = nydus_rafs::Algorithm::Sha256.digest(&content);
+    content[MIB] = 8;
+    origin.answer_any_digest(&content);
+    let answer = node.get(&format!("/v2/a/blobs/sha256:{digest}")).send().await.unwrap();
+    assert_eq!(answer.status(), 200);
+    assert!(answer.bytes().await.is_err());
+}

@@ -1,0 +1,93 @@
+//! Pieces that the node's nydusd caches too.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::net::UnixStream;
+
+use nydus_control::offload::{self, Message, Name, Presence, Request};
+
+use super::*;
+
+/// The pieces that nydusd reads of a large blob.
+const READ: usize = 4;
+
+struct Fixture {
+    dir: tempfile::TempDir,
+    origin: MockRegistry,
+    content: bytes::Bytes,
+    path: String,
+    nydusd: Name,
+}
+
+impl Fixture {
+    /// Without an `answer`, nydusd is of a release that knows no inquiries.
+    async fn new(answer: Option<fn(u64) -> Presence>) -> Self {
+        let origin = MockRegistry::start();
+        let mut content = random_bytes(READ * MIB, 99);
+        content.resize(32 * MIB, 0);
+        let content = bytes::Bytes::from(content);
+        let path = origin.blob("a", &content);
+        let nydusd = Name(fastrand::u64(..));
+        let cache = content.clone();
+        tokio::spawn(nydusd.serve_messages(move |message| match (message, answer) {
+            (Message::Inquiry(inquiry), Some(answer)) => {
+                Ok(serde_json::to_vec(&Vec::from_iter(inquiry.pieces.into_iter().map(answer)))?)
+            }
+            (Message::Request(Request::Read { piece, .. }), _) => Ok(cache[piece as usize * MIB..][..MIB].to_vec()),
+            _ => Err(std::io::ErrorKind::InvalidData.into()),
+        }));
+        let listens = async || UnixStream::connect_addr(&nydusd.address().unwrap()).is_ok();
+        wait::until_async("nydusd's socket", listens).await.unwrap();
+        Self { dir: tempfile::tempdir().unwrap(), origin, content, path, nydusd }
+    }
+
+    /// Starts a mirror, and reads from it as nydusd does.
+    async fn read(&self, config: &str) -> Node {
+        let node = Node::start(self.dir.path(), &self.origin, config).await;
+        let request = node.get(&self.path).header("X-Shoal-Verifies", "1").header(offload::HEADER, self.nydusd.0);
+        let (_, _, bytes) = send(request.header("Range", format!("bytes=0-{}", READ * MIB - 1))).await;
+        assert!(bytes == self.content[..READ * MIB]);
+        node
+    }
+
+    fn written_pieces(&self) -> usize {
+        let digest = self.path.rsplit(':').next().unwrap();
+        let data = self.dir.path().join(format!("blobs/{digest}.data"));
+        data.metadata().unwrap().blocks() as usize * 512 / MIB
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_pieces_that_nydusd_confirms_stay_unwritten() {
+    let answer = |piece| [Presence::Absent, Presence::Expected, Presence::Cached, Presence::Cached][piece as usize];
+    let fixture = Fixture::new(Some(answer)).await;
+    let node = fixture.read("").await;
+    node.settle().await;
+    assert_eq!(fixture.written_pieces(), 2);
+
+    node.stop().await;
+    fixture.origin.take_requests();
+    fixture.read("").await.settle().await;
+    assert_eq!(fixture.origin.gets(), []);
+    assert_eq!(fixture.written_pieces(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stop_writes_the_pieces_that_wait_for_nydusd() {
+    let fixture = Fixture::new(Some(|_| Presence::Expected)).await;
+    fixture.read("").await.stop().await;
+    assert_eq!(fixture.written_pieces(), READ);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pieces_of_an_older_nydusd_are_written() {
+    let fixture = Fixture::new(None).await;
+    fixture.read("").await.settle().await;
+    assert_eq!(fixture.written_pieces(), READ);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pieces_that_the_mirror_prefetches_are_written() {
+    let fixture = Fixture::new(Some(|_| Presence::Cached)).await;
+    fixture.read("prefetch = true").await.settle().await;
+    assert!(fixture.written_pieces() >= 32 - READ);
+}
