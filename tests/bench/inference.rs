@@ -22,8 +22,12 @@ use crate::variables::{env_amount, env_dir};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Place {
-    /// containerd alone.
+    /// containerd alone, with its defaults.
     Overlayfs,
+    /// The same with parallel ranges and unpacks.
+    Tuned,
+    /// The first node of two, which trusts no layer index: containerd pulls through the mirror and unpacks.
+    Unpacking,
     /// nydusd reads the origin itself.
     Direct,
     /// The first node of two.
@@ -32,11 +36,19 @@ enum Place {
     Second,
 }
 
+impl Place {
+    fn is_lazy(self) -> bool {
+        matches!(self, Self::Direct | Self::First | Self::Second)
+    }
+}
+
 /// The key, the node, the repository, the tag, and the target as a multiple of the warm start.
 type Row = (&'static str, Place, &'static str, &'static str, Option<f64>);
 
-const ROWS: [Row; 8] = [
-    ("tuned", Place::Overlayfs, BARE, PLAIN, None),
+const ROWS: [Row; 10] = [
+    ("tuned", Place::Tuned, BARE, PLAIN, None),
+    ("overlayfs", Place::Overlayfs, BARE, PLAIN, None),
+    ("default", Place::Unpacking, BARE, PLAIN, None),
     ("direct", Place::Direct, BARE, CONVERTED, Some(3.0)),
     ("converted", Place::First, BARE, CONVERTED, Some(3.0)),
     ("signed", Place::First, BARE, PLAIN, Some(3.5)),
@@ -72,7 +84,7 @@ pub(crate) async fn run(rounds: usize, interrupted: &AtomicBool) -> Result<()> {
     );
     let scratch = Scratch::new("inference")?;
     let dir = env_dir("IMAGE_DIR")?.unwrap_or_else(|| scratch.path().to_owned());
-    let images = Images::prepare(&dir).await?;
+    let images = Images::prepare(&dir, rows.iter().any(|row| row.1.is_lazy())).await?;
     let origin = PacedServer::start(Storage::Registry(images.storage.clone()), first_byte, rate as f64 * 1e6)?;
     let command = std::env::var("COMMAND").map(|script| vec!["/bin/sh".into(), "-c".into(), script]);
     let bench = Bench { images, origin, command: command.unwrap_or_default() };
@@ -109,14 +121,17 @@ impl Bench {
         let host = self.origin.address.to_string();
         let image = format!("{host}/{repository}:{tag}");
         let binary = custom_binaries().pop();
-        if place == Place::Overlayfs {
-            let containerd = Containerd::start(dir, &Options { binary, is_tuned: true, ..Options::plain(&host) })?;
+        let is_tuned = place == Place::Tuned;
+        if is_tuned || place == Place::Overlayfs {
+            let containerd = Containerd::start(dir, &Options { binary, is_tuned, ..Options::plain(&host) })?;
             return self.start(&containerd, "overlayfs", &image, figures);
         }
+        let is_unpacking = place == Place::Unpacking;
         let setup = Setup {
             containerd: binary,
             direct: place == Place::Direct,
-            index_keys: vec![self.images.key.public.clone()],
+            index_keys: if is_unpacking { Vec::new() } else { vec![self.images.key.public.clone()] },
+            shares_content: is_unpacking,
             log_level: "info",
             ..Setup::new(&host, "")
         };

@@ -1,8 +1,8 @@
 //! Images of random bytes, each built on its first use.
 
 use std::fs::{self, File};
-use std::io::{self, Read as _};
-use std::path::PathBuf;
+use std::io::{self, Read as _, Write as _};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
@@ -22,6 +22,8 @@ pub(super) struct Images {
     dir: PathBuf,
     lone_mebibytes: u64,
     reader_mebibytes: u64,
+    /// Of each byte. With fewer than eight, the chunks compress.
+    random_bits: u64,
 }
 
 pub(super) struct Image {
@@ -34,9 +36,10 @@ pub(super) struct Image {
 }
 
 impl Images {
-    pub(super) fn new(dir: PathBuf, lone_mebibytes: u64, reader_mebibytes: u64) -> Result<Self> {
+    pub(super) fn new(dir: PathBuf, lone_mebibytes: u64, reader_mebibytes: u64, random_bits: u64) -> Result<Self> {
         ensure!(lone_mebibytes > 0 && reader_mebibytes > 0, "`MIB` and `READER_MIB` must be 1 or more");
-        let images = Self { dir, lone_mebibytes, reader_mebibytes };
+        ensure!((1..=8).contains(&random_bits), "`RANDOM_BITS` must be 1 to 8");
+        let images = Self { dir, lone_mebibytes, reader_mebibytes, random_bits };
         fs::create_dir_all(images.blobs())?;
         Ok(images)
     }
@@ -59,14 +62,28 @@ impl Images {
         self.image(format!("small-{name}"), &files)
     }
 
+    fn write_random(&self, path: &Path, size: u64) -> Result<()> {
+        let mut random = File::open("/dev/urandom")?.take(size);
+        let mut file = File::create(path)?;
+        let mut block = vec![0; 1 << 20];
+        while let length @ 1.. = random.read(&mut block)? {
+            if self.random_bits < 8 {
+                block.iter_mut().for_each(|byte| *byte >>= 8 - self.random_bits);
+            }
+            file.write_all(&block[..length])?;
+        }
+        Ok(())
+    }
+
     /// Leaves the blob in the page cache, so that the origin waits for no disk.
     fn image(&self, name: String, files: &[(String, u64)]) -> Result<Image> {
+        let name = format!("{name}-{}", self.random_bits);
         let bootstrap = self.dir.join(format!("{name}.boot"));
         let own = self.dir.join(&name);
         if !own.exists() {
             let root = Scratch::new("cloud-root")?;
             for (file, size) in files {
-                io::copy(&mut File::open("/dev/urandom")?.take(*size), &mut File::create(root.path().join(file))?)?;
+                self.write_random(&root.path().join(file), *size)?;
             }
             let partial = own.with_extension(std::process::id().to_string());
             fs::create_dir(&partial)?;

@@ -13,6 +13,7 @@ use nydus_tests::scratch::{Scratch, mounts_below};
 use nydusd::api::MountRequest;
 use serde_json::json;
 
+use super::disk::SlowDisk;
 use super::images::Image;
 use super::origin::Origin;
 use nydus_tests::node::template;
@@ -26,12 +27,20 @@ pub(super) struct Nodes<'a> {
     pub(super) nydusd: Option<Process>,
     /// Readers use the last one.
     pub(super) mirrors: Vec<Mirror>,
+    pub(super) disk: Option<SlowDisk>,
     pub(super) scratch: Scratch,
 }
 
 impl<'a> Nodes<'a> {
     pub(super) fn new(origin: &'a Origin, programs: &'a Path) -> Result<Self> {
-        Ok(Self { origin, programs, nydusd: None, mirrors: Vec::new(), scratch: Scratch::new("cloud-nodes")? })
+        Ok(Self {
+            origin,
+            programs,
+            nydusd: None,
+            mirrors: Vec::new(),
+            disk: None,
+            scratch: Scratch::new("cloud-nodes")?,
+        })
     }
 
     pub(super) fn pids(&self) -> Vec<Pid> {

@@ -10,6 +10,7 @@ use nydus_test_support::mirror::{Config, Mirror};
 use nydus_test_support::wait;
 use nydus_tests::process::{Process, run};
 
+use super::disk::{SlowDisk, written};
 use super::images::{Image, Images, WEIGHTS, started_files};
 use super::nodes::Nodes;
 use super::origin::Origin;
@@ -29,11 +30,16 @@ pub(super) struct Round<'a> {
     pub(super) programs: &'a Path,
     /// From the forming of a cluster to the read.
     pub(super) age: Duration,
+    /// The MB/s of a slow disk.
+    pub(super) disk_rate: u64,
 }
 
 pub(super) struct Sample {
     pub(super) bytes: f64,
     pub(super) seconds: f64,
+    /// Until the disk has all that was written.
+    pub(super) synced_seconds: f64,
+    pub(super) written: f64,
     pub(super) origin: Counts,
     pub(super) cpu_seconds: f64,
     pub(super) busy_share: f64,
@@ -60,6 +66,7 @@ impl Round<'_> {
         let readers = images.iter().map(|image| self.readers(&nodes, image)).collect::<Result<Vec<_>>>()?;
         nix::unistd::sync();
         let cpu_before = settled_cpu(&nodes.pids())?;
+        let written_before = written(nodes.scratch.path())?;
         self.origin.server.reset();
         thread::scope(|scope| {
             let reading = scope.spawn(|| run_all(readers.into_iter().flatten()));
@@ -75,10 +82,16 @@ impl Round<'_> {
                 beside,
                 overlap: read.end.saturating_duration_since(begin).as_secs_f64().min(beside),
             });
+            nix::unistd::sync();
+            let synced_seconds = read.begin.elapsed().as_secs_f64();
+            let cpu_seconds = settled_cpu(&nodes.pids())? - cpu_before;
+            nix::unistd::sync();
             Ok(Sample {
                 bytes,
                 seconds: (read.end - read.begin).as_secs_f64(),
-                cpu_seconds: settled_cpu(&nodes.pids())? - cpu_before,
+                synced_seconds,
+                written: written(nodes.scratch.path())? - written_before,
+                cpu_seconds,
                 origin: self.origin.server.counts(),
                 busy_share: read.busy_share,
                 nydusd_mebibytes: peak_mebibytes(nodes.nydusd.iter().map(Process::pid)),
@@ -90,6 +103,9 @@ impl Round<'_> {
 
     fn start_nodes(&self, image: &Image) -> Result<Nodes<'_>> {
         let mut nodes = Nodes::new(self.origin, self.programs)?;
+        if self.row.has_slow_disk {
+            nodes.disk = Some(SlowDisk::mount(nodes.scratch.path(), self.disk_rate)?);
+        }
         match self.row.route {
             Route::Direct => {}
             Route::Lone => nodes.add_mirror(Config::any_ports())?,

@@ -35,9 +35,10 @@ pub(super) struct Row {
     pub(super) route: Route,
     /// Each has a blob of its own.
     pub(super) readers: usize,
+    pub(super) has_slow_disk: bool,
 }
 
-const ALL: [Row; 12] = [
+const ALL: [Row; 16] = [
     row("ranges", Work::Ranges, Route::Direct, 1),
     row("nydusd", Work::Read, Route::Direct, 1),
     row("mmap", Work::Map, Route::Direct, 1),
@@ -46,14 +47,22 @@ const ALL: [Row; 12] = [
     row("four-blob", Work::Blob, Route::Four, 1),
     row("four-nydusd", Work::Read, Route::Four, 1),
     row("peer", Work::Blob, Route::Peer, 1),
+    row("peer-nydusd", Work::Read, Route::Peer, 1),
     row("many-files", Work::Read, Route::Lone, 32),
     row("many-blobs", Work::Blob, Route::Lone, 32),
     row("start", Work::Start, Route::Lone, 1),
     row("start-direct", Work::Start, Route::Direct, 1),
+    on_slow_disk("slow-ranges", Work::Ranges, Route::Direct),
+    on_slow_disk("slow-nydusd", Work::Read, Route::Direct),
+    on_slow_disk("slow-both", Work::Read, Route::Lone),
 ];
 
 const fn row(key: &'static str, work: Work, route: Route, readers: usize) -> Row {
-    Row { key, work, route, readers }
+    Row { key, work, route, readers, has_slow_disk: false }
+}
+
+const fn on_slow_disk(key: &'static str, work: Work, route: Route) -> Row {
+    Row { has_slow_disk: true, ..row(key, work, route, 1) }
 }
 
 /// Returns the rows of a list of keys, or all.

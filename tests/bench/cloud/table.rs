@@ -5,15 +5,18 @@ use super::row::{Row, Work};
 use crate::series::Series;
 
 const GIB: f64 = (1 << 30) as f64;
-const COLUMNS: [&str; 11] = [
+const COLUMNS: [&str; 14] = [
     "MB/s",
     "of `ranges`",
+    "MB/s with a sync",
+    "written",
     "requests per GiB",
     "open at most",
     "connections",
     "egress",
     "CPU s per GiB",
     "of the other's",
+    "MB/s per core",
     "cores busy, %",
     "nydusd, MiB",
     "mirror, MiB",
@@ -34,9 +37,10 @@ impl Line {
 }
 
 pub(super) fn print(lines: &[Line]) {
-    let ranges = lines.iter().find(|line| line.row.work == Work::Ranges).map_or(&[][..], |line| &line.this);
     println!("| | {} |\n| --- |{}", COLUMNS.join(" | "), " ---: |".repeat(COLUMNS.len()));
     for Line { row, this, other } in lines {
+        let is_control = |line: &&Line| line.row.work == Work::Ranges && line.row.has_slow_disk == row.has_slow_disk;
+        let ranges = lines.iter().find(is_control).map_or(&[][..], |line| &line.this);
         print_read(row.key, this, ranges, other);
         print_read(&format!("{}, other", row.key), other, ranges, &[]);
     }
@@ -54,12 +58,15 @@ fn print_read(name: &str, samples: &[Sample], ranges: &[Sample], other: &[Sample
     let cells: [String; COLUMNS.len()] = [
         speed(samples).to_string(),
         optional(speed(samples).ratio(&speed(ranges)), 2),
+        format!("{:.0}", median(|sample| sample.bytes / 1e6 / sample.synced_seconds)),
+        optional(median(|sample| sample.written / sample.bytes), 2),
         format!("{:.0}", median(|sample| sample.origin.requests as f64 * GIB / sample.bytes)),
         format!("{:.0}", median(|sample| sample.origin.peak_open as f64)),
         format!("{:.0}", median(|sample| sample.origin.connections as f64)),
         format!("{:.2}", median(|sample| sample.origin.bytes as f64 / sample.bytes)),
         optional(cpu(samples).median(), 2),
         optional(cpu(samples).ratio(&cpu(other)), 2),
+        optional(GIB / 1e6 / cpu(samples).median(), 0),
         format!("{:.0}", median(|sample| sample.busy_share * 100.0)),
         optional(median(|sample| sample.nydusd_mebibytes), 0),
         optional(median(|sample| sample.mirror_mebibytes), 0),

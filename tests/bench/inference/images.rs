@@ -23,7 +23,7 @@ pub(super) struct Images {
 }
 
 impl Images {
-    pub(super) async fn prepare(dir: &Path) -> Result<Self> {
+    pub(super) async fn prepare(dir: &Path, with_lazy_forms: bool) -> Result<Self> {
         let registry = Registry::start(&dir.join("registry"))?;
         let key = Key::generate(dir)?;
         let client = image::client(&registry.host)?;
@@ -43,6 +43,10 @@ impl Images {
                 }
             })?;
         }
+        let storage = dir.join("registry/data/docker/registry/v2");
+        if !with_lazy_forms {
+            return Ok(Self { storage, key });
+        }
         if lacks(BARE, CONVERTED).await? {
             println!("inference: converting it");
             run(&mut nydusify("convert", &plain, &name(BARE, CONVERTED), work)?)?;
@@ -58,6 +62,6 @@ impl Images {
             }
             run(&mut profile)?;
         }
-        Ok(Self { storage: dir.join("registry/data/docker/registry/v2"), key })
+        Ok(Self { storage, key })
     }
 }
