@@ -82,10 +82,11 @@ impl Offloader {
     /// Takes a complete piece, or returns it if it has to be written now.
     pub(super) fn delay(self, claim: Claim, source: PieceSource) -> Result<(), Claim> {
         let delayed = &self.driver.delayed_writes;
+        // The permit comes first, so that a concurrent `close` waits for this piece.
+        let Ok(memory) = delayed.memory.clone().try_acquire_owned() else { return Err(claim) };
         if delayed.is_closed() || self.pin.daemon().is_none() || self.needs_own_copy(&claim) {
             return Err(claim);
         }
-        let Ok(memory) = delayed.memory.clone().try_acquire_owned() else { return Err(claim) };
         let piece = DelayedPiece { claim, source, since: Instant::now(), memory };
         match lock(&delayed.by_blob).entry(self.pin.digest()) {
             Entry::Occupied(entry) => entry.into_mut().push(piece),

@@ -43,9 +43,12 @@ impl Fixture {
     /// Starts a mirror, and reads from it as nydusd does.
     async fn read(&self, config: &str) -> Node {
         let node = Node::start(self.dir.path(), &self.origin, config).await;
-        let request = node.get(&self.path).header("X-Shoal-Verifies", "1").header(offload::HEADER, self.nydusd.0);
-        let (_, _, bytes) = send(request.header("Range", format!("bytes=0-{}", READ * MIB - 1))).await;
-        assert!(bytes == self.content[..READ * MIB]);
+        // The pieces of the first request may arrive before the mirror has admitted its caller.
+        for end in [MIB, READ * MIB] {
+            let request = node.get(&self.path).header("X-Shoal-Verifies", "1").header(offload::HEADER, self.nydusd.0);
+            let (_, _, bytes) = send(request.header("Range", format!("bytes=0-{}", end - 1))).await;
+            assert!(bytes == self.content[..end]);
+        }
         node
     }
 
