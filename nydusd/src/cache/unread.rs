@@ -11,9 +11,9 @@ use nydus_host::sync::lock;
 
 use super::state::Slot;
 
-/// Bytes, for all blobs of a directory: the widest read-ahead, all of which arrives if its reader is slower than the link.
+/// Bytes, for all blobs of a directory: a read-ahead of 128 MiB, all of which arrives if its reader is slower than the link.
 /// With less, each chunk would be displaced just before it is read.
-const CAPACITY: usize = 200 << 20;
+const CAPACITY: usize = 136 << 20;
 const LIFETIME: Duration = Duration::from_secs(2);
 
 /// A FIFO of verified chunks.
