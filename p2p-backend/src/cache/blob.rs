@@ -56,6 +56,8 @@ pub(crate) enum Access {
 const QUIET: Stamp = 20_000_000;
 /// nydusd counts as gone after this many unanswered requests in a row, which take longer than a restart or a boot.
 const MAX_FAILURES: u32 = 15;
+/// With a piece that nydusd does not supply, this many times as many as it has missed before are given up.
+const MISS_GROWTH: usize = 15;
 
 const _: () = assert!(PIECE == nydus_control::offload::PIECE);
 
@@ -70,6 +72,10 @@ struct Offload {
     version: Option<u64>,
     asked: Stamp,
     failures: u32,
+    /// The pieces that were given up since nydusd last supplied one.
+    missed: usize,
+    /// Those of them of which the scheduler has not been told.
+    unreported: BTreeSet<u64>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -193,6 +199,11 @@ impl Blob {
         }
         let blob = Self::with(dir, digest, &map, Some(found.allocated), found.last_read);
         blob.load_offload();
+        if found.allocated < blob.on_disk()
+            && let Err(error) = blob.recover_offloaded()
+        {
+            tracing::debug!(blob = %digest, %error, "could not look for offloaded pieces");
+        }
         let stored = blob.on_disk();
         dir.cached.fetch_add(blob.stored(), Ordering::Relaxed);
         dir.allocated.fetch_add(found.allocated, Ordering::Relaxed);
@@ -346,6 +357,11 @@ impl Blob {
         }
         if !lock(&self.offload).add(piece, daemon) {
             return Err(claim);
+        }
+        // With the daemon's name on the disk, the later pieces can be recovered after a kill.
+        let is_first = lock(&self.offload).saved.pieces.len() == 1;
+        if is_first && let Err(error) = self.write_offload() {
+            tracing::debug!(blob = %self.digest, %error, "could not save the offload state; it is tried again");
         }
         also();
         self.touch(piece);
@@ -513,7 +529,11 @@ impl Blob {
             }
             Err(error) if self.is_offloaded(piece) => {
                 tracing::debug!(blob = %self.digest, piece, %error, "nydusd did not supply a piece; it is fetched again");
+                self.give_up_offloaded(piece);
+                return None;
             }
+            // Another reader has given it up meanwhile.
+            Err(_) if self.ready(piece).is_none() => return None,
             // A deleted file is not logged here, because the store reports all deleted files in one message.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
@@ -626,7 +646,40 @@ impl Blob {
     fn read_offloaded(&self, piece: u64, sum: Sum) -> io::Result<Bytes> {
         let daemon = self.daemon().ok_or(io::ErrorKind::NotFound)?;
         let request = Request::Read { blob: self.stated().to_string(), piece, sum };
-        buffers::filled(self.length(piece) as usize, |bytes| daemon.ask_into(&request, bytes))
+        let bytes = buffers::filled(self.length(piece) as usize, |bytes| daemon.ask_into(&request, bytes))?;
+        lock(&self.offload).missed = 0;
+        Ok(bytes)
+    }
+
+    /// Drops an offloaded piece and, after several misses in a row, ever more of the next ones. Otherwise a reader would wait for nydusd
+    /// and then for the origin at each piece. Dropping all at once would lose the blob to one hiccup.
+    fn give_up_offloaded(&self, first: u64) {
+        let mut offload = lock(&self.offload);
+        let count = offload.missed.saturating_mul(MISS_GROWTH).max(1);
+        let pieces: Vec<u64> = offload.saved.pieces.range(first..).take(count).copied().collect();
+        offload.missed += pieces.len();
+        drop(offload);
+        for piece in &pieces {
+            self.drop_piece(*piece);
+        }
+        lock(&self.offload).unreported.extend(pieces);
+    }
+
+    /// Returns the offloaded pieces that were given up since the last call.
+    pub(super) fn take_given_up(&self) -> Vec<u64> {
+        std::mem::take(&mut lock(&self.offload).unreported).into_iter().collect()
+    }
+
+    /// Takes the recorded pieces without data as offloaded: the process was killed before it saved that.
+    fn recover_offloaded(&self) -> io::Result<()> {
+        let Some(daemon) = self.daemon() else { return Ok(()) };
+        let files = self.files.open(false)?;
+        for (piece, _) in self.inventory().0 {
+            if !self.is_offloaded(piece) && !files.has_blocks(piece)? {
+                lock(&self.offload).add(piece, daemon);
+            }
+        }
+        Ok(())
     }
 
     /// Updates which pieces are offloaded to nydusd, unless the blob was read lately. `gone` is told which became absent. It uses blocking I/O.

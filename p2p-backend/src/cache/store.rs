@@ -645,6 +645,16 @@ impl Store {
         quota::retainable(self.limits, disk).min(budget.hard)
     }
 
+    /// Like [`Pin::bytes`], and reports the offloaded pieces that a failure has cost.
+    pub(crate) async fn read(&self, pin: &Pin, piece: u64, within: Range<u64>, is_long: bool) -> Option<Bytes> {
+        let bytes = pin.bytes(piece, within, is_long).await;
+        let given_up = pin.take_given_up();
+        if !given_up.is_empty() {
+            self.notify(pin.digest(), given_up);
+        }
+        bytes
+    }
+
     /// Drops the pieces of a blob that only nydusd has, so that they are fetched again. Blocks.
     pub(crate) fn reclaim(&self, pin: &Pin) {
         let pieces = pin.offloaded();

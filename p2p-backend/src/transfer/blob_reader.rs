@@ -366,7 +366,7 @@ impl BlobReader {
     async fn read(&self, piece: u64) -> Option<Bytes> {
         let extent = self.pin.extent(piece);
         let within = self.at..extent.end.min(self.end).min(self.at + READ);
-        let bytes = self.pin.bytes(piece, within, self.is_long).await?;
+        let bytes = self.driver.store.read(&self.pin, piece, within, self.is_long).await?;
         self.driver.metrics.bytes.get_or_create(&SourceLabel { source: "cache" }).inc_by(bytes.len() as u64);
         Some(bytes)
     }

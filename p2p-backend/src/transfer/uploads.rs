@@ -175,8 +175,8 @@ impl Uploader {
             let mut bytes = match step {
                 Step::Bytes(bytes) => bytes,
                 Step::End(End::Stored) => {
-                    let bytes =
-                        pin.bytes(piece.into(), at..extent.end.min(at + self.driver.limits.up.part(READ)), true).await;
+                    let within = at..extent.end.min(at + self.driver.limits.up.part(READ));
+                    let bytes = self.driver.store.read(pin, piece.into(), within, true).await;
                     bytes.or_else(|| {
                         self.driver.feed(Event::Lost { object: Object(digest), piece });
                         None

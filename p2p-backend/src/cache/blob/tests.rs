@@ -434,3 +434,24 @@ fn offloaded_pieces_follow_nydusd_and_are_never_wrong() {
     (0..15).for_each(|_| follow());
     assert_eq!(ready(), [4]);
 }
+
+#[test]
+fn unwritten_pieces_outlast_a_kill_and_are_given_up_in_few_steps() {
+    let dir = tempfile::tempdir().unwrap();
+    let blob = Blob::create(&BlobDir::new(dir.path().to_owned()), digest(), 300 * PIECE);
+    let absent_nydusd = Name(fastrand::u64(..));
+    blob.note_daemon(absent_nydusd);
+    for claim in blob.claim(0..300, &FetchGroup::new([0; 32], true)).0 {
+        claim.inflight().set_sum([1; 32]);
+        blob.commit_offloaded(claim, PieceSource::Registry, absent_nydusd, || {}).unwrap();
+    }
+
+    let blob = Blob::reopen(&BlobDir::new(dir.path().to_owned()), digest(), blob.summary()).unwrap();
+    assert_eq!(blob.offloaded().len(), 300);
+    let mut steps = Vec::new();
+    while let Some(&piece) = blob.offloaded().first() {
+        assert_eq!(blob.read(piece, blob.extent(piece), Buffered), None);
+        steps.push(blob.take_given_up().len());
+    }
+    assert_eq!(steps, [1, 15, 240, 44]);
+}
