@@ -27,7 +27,7 @@ const DENSE_RUN: usize = 24;
 const MAX_LEAD: usize = 64;
 /// A wider window has larger requests instead of more, if `amplify_io` has its default.
 const REQUESTS: u64 = 32;
-/// On fast connections it has only so many, because each request costs processor time.
+/// On fast connections a window is split into only so many requests, because each costs processor time.
 const MIN_REQUESTS: u64 = 8;
 const DEFAULT_REQUEST: u64 = 1 << 20;
 const MAX_REQUEST: u64 = 4 << 20;

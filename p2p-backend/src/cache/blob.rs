@@ -56,7 +56,7 @@ pub(crate) enum Access {
 const QUIET: Stamp = 20_000_000;
 /// nydusd counts as gone after this many unanswered requests in a row, which take longer than a restart or a boot.
 const MAX_FAILURES: u32 = 15;
-/// With a piece that nydusd does not supply, this many times as many as it has missed before are given up.
+/// A failed read from nydusd drops this many pieces for each one that was dropped since the last successful read.
 const MISS_GROWTH: usize = 15;
 
 const _: () = assert!(PIECE == nydus_control::offload::PIECE);
