@@ -369,7 +369,7 @@ impl Daemon {
 
     /// Changes runtime settings of a mount. Returns false if a key is unknown, or if `id` does not select one mount.
     pub fn set_dynamic(&self, id: Option<&str>, values: &BTreeMap<String, String>) -> bool {
-        const KNOWN: [&str; 3] = ["registry_auth", "proxy_url", "dragonfly_scheduler_endpoint"];
+        const KNOWN: [&str; 4] = ["registry_auth", "local_first", "proxy_url", "dragonfly_scheduler_endpoint"];
         let instance = match (id, self.0.namespace.all().as_slice()) {
             (Some(id), _) => self.0.namespace.get(id),
             (None, [only]) => Some(only.clone()),

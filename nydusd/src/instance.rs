@@ -371,7 +371,7 @@ impl Instance {
         self.blob_sizes().enumerate().flat_map(names)
     }
 
-    /// Changes a setting while mounted. Only `registry_auth`, the base64 of `user:password`, is supported; other keys are logged.
+    /// Changes a setting while mounted. Only `registry_auth`, the base64 of `user:password`, and `local_first` are supported; other keys are logged.
     pub fn change(&self, key: &str, value: &str) {
         let mountpoint = self.mountpoint();
         match key {
@@ -383,6 +383,7 @@ impl Instance {
                 }
                 Err(error) => tracing::warn!(mountpoint, %error, "cannot renew the pull credential"),
             },
+            "local_first" if value == "true" => self.route.prefer_local(),
             _ => tracing::warn!(mountpoint, key, "this value cannot be changed while mounted"),
         }
     }

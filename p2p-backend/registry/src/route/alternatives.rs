@@ -4,7 +4,7 @@
 //! once. A stalled attempt continues while the next one starts, because its location may be the only one with the blob. All attempts share
 //! the read's deadline, and later reads start with the location that succeeded.
 //!
-//! A route that is told of local copies ([`Route::prefer_local`]) looks them up before its first read, and starts with them.
+//! A route that is told of local copies ([`Route::prefer_local`]) looks them up before its next read, and starts with them.
 //!
 //! Each location is a separate route, with its own mirrors, health and credential.
 
@@ -108,9 +108,8 @@ pub(super) struct Alternatives {
     /// When the last lookup began; locked while one runs.
     last_lookup: tokio::sync::Mutex<Option<Instant>>,
     known: Mutex<Known>,
-    prefers_local: AtomicBool,
-    /// The blobs that were in a local directory before the first read.
-    local: OnceCell<Vec<BlobId>>,
+    /// The blobs that were in a local directory after the last [`Route::prefer_local`]; none without such a call.
+    local: Mutex<Option<Arc<OnceCell<Vec<BlobId>>>>>,
 }
 
 #[derive(Default)]
@@ -150,28 +149,25 @@ impl PartialEq for Place {
 
 impl Alternatives {
     pub(super) fn new(lookup: Lookup) -> Self {
-        Self {
-            lookup,
-            last_lookup: tokio::sync::Mutex::default(),
-            known: Mutex::default(),
-            prefers_local: AtomicBool::new(false),
-            local: OnceCell::new(),
-        }
+        Self { lookup, last_lookup: tokio::sync::Mutex::default(), known: Mutex::default(), local: Mutex::default() }
     }
 
     /// Returns whether the reads of `blob` start with a local directory. The first call arranges that.
     pub(super) async fn start_locally(&self, blob: &BlobId) -> bool {
+        let Some(local) = lock(&self.local).clone() else { return false };
         let find = || async {
             if tokio::time::timeout(STALL_TIMEOUT, self.look_up(blob)).await.is_err() {
                 tracing::warn!("the local blobs of an image were not listed in time; reading them from its backend");
             }
             let Known { others, served, .. } = &mut *lock(&self.known);
+            let mut found = Vec::new();
             for (other, blobs) in others.iter().filter(|(other, _)| matches!(other.config, Config::LocalFs(_))) {
                 served.extend(blobs.iter().flatten().map(|blob| (blob.clone(), Place::Other(other.clone()))));
+                found.extend(blobs.iter().flatten().cloned());
             }
-            served.keys().cloned().collect()
+            found
         };
-        self.prefers_local.load(Ordering::Relaxed) && self.local.get_or_init(find).await.contains(blob)
+        local.get_or_init(find).await.contains(blob)
     }
 
     /// Returns the best location for `blob` that is not in `started`.
@@ -255,11 +251,11 @@ impl Other {
 }
 
 impl Route {
-    /// Has reads start with the local directories among the alternatives. To be called before the first read.
+    /// Has reads start with the local directories among the alternatives. The next read looks them up anew.
     #[doc(hidden)]
     pub fn prefer_local(&self) {
         if let Some(alternatives) = &self.0.alternatives {
-            alternatives.prefers_local.store(true, Ordering::Relaxed);
+            *lock(&alternatives.local) = Some(Arc::default());
         }
     }
 
