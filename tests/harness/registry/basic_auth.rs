@@ -14,6 +14,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nydus_host::sync::lock;
 use tokio::net::TcpListener;
+use tokio::sync::{RwLock, RwLockWriteGuard};
 
 use crate::registry::scripted::{Action, forward};
 use crate::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
@@ -48,6 +49,7 @@ struct Inner {
     /// Base64 of `user:password`; none if it is public.
     auth: Option<String>,
     state: Mutex<Shared>,
+    refusals: RwLock<()>,
 }
 
 #[derive(Debug, Default)]
@@ -58,6 +60,7 @@ struct Shared {
     /// Whether it accepts a request without a credential too.
     is_public: bool,
     foreign: BTreeSet<String>,
+    wrong_logins: u64,
     blobs: u64,
     /// The paths of all requests.
     paths: Vec<String>,
@@ -73,6 +76,7 @@ impl BasicAuthProxy {
             http: reqwest::Client::builder().no_proxy().build()?,
             auth: password.map(|password| STANDARD.encode(format!("{USER}:{password}"))),
             state: Mutex::default(),
+            refusals: RwLock::default(),
         });
         tokio::spawn(axum::serve(listener, Router::new().fallback(serve).with_state(inner.clone())).into_future());
         Ok(Self { host: throttle.host.clone(), throttle, inner })
@@ -97,6 +101,16 @@ impl BasicAuthProxy {
     /// Also serves callers without a credential from now on. As at Docker Hub, a wrong one is still refused.
     pub fn make_public(&self) {
         self.inner.state().is_public = true;
+    }
+
+    /// Answers no request with a wrong credential until the result is dropped.
+    pub async fn hold_refusals(&self) -> RwLockWriteGuard<'_, ()> {
+        self.inner.refusals.write().await
+    }
+
+    /// Returns the number of requests with a wrong credential.
+    pub fn wrong_logins(&self) -> u64 {
+        self.inner.state().wrong_logins
     }
 
     /// Sets or clears the fault.
@@ -141,7 +155,11 @@ async fn serve(State(inner): State<Arc<Inner>>, mut request: Request) -> Respons
         None => inner.state().is_public,
     };
     if !is_granted && authorization != inner.auth.as_ref().map(|auth| format!("Basic {auth}")) {
-        inner.state().foreign.extend(authorization);
+        if let Some(wrong) = authorization {
+            inner.state().foreign.insert(wrong);
+            inner.state().wrong_logins += 1;
+            drop(inner.refusals.read().await);
+        }
         return (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, "Basic realm=\"guard\"")]).into_response();
     }
     if request.uri().path().contains("/blobs/") {
