@@ -368,6 +368,22 @@ impl Daemons {
         }
     }
 
+    /// Tells the nydusd of an image that its blobs have arrived on the node. A later mount finds them by itself.
+    pub(crate) async fn prefer_local(&self, image: u64) {
+        let attempt = lock(&self.inner.attempts).get(&image).cloned();
+        // Whoever has started the mount reports its failure.
+        if let Some(attempt) = attempt
+            && attempt.await.is_err()
+        {
+            return;
+        }
+        let Some(daemon) = self.inner.daemon_of(image).filter(|daemon| daemon.serving(image).is_some()) else { return };
+        let setting = [("local_first".to_owned(), "true".to_owned())].into();
+        if let Err(error) = daemon.client().set_config(Some(&daemon.path_of(image)), &setting).await {
+            tracing::warn!(image, %error, "nydusd will read the downloaded blobs of an image only when its registry fails");
+        }
+    }
+
     /// Starts the TLS probe for an image that is being pulled, so that no container waits for it.
     pub fn expect(&self, image: &str) {
         self.inner.tls_probe.ask(image);

@@ -171,6 +171,9 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     );
     snapshots.wait_for_removals(sync_remove);
     jobs::spawn(snapshots.placeholders().clone().keep_filling());
+    if let Some(bases) = snapshots.bases() {
+        jobs::spawn(bases.clone().keep_fetching());
+    }
     jobs::spawn(snapshots.backfill().run(repositories.changes()));
 
     let sources = Sources { daemons: daemons.clone(), meta, layout, metrics: metrics.clone(), cache };

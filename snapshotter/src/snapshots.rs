@@ -5,6 +5,7 @@
 
 mod admission;
 mod backfill;
+mod bases;
 pub mod cache;
 mod directories;
 mod downloads;
@@ -39,8 +40,8 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking;
-use crate::containerd::namespace_of;
-use crate::daemons::{Daemons, Lower};
+use crate::containerd::{CRI_NAMESPACE, namespace_of};
+use crate::daemons::{Daemons, Lower, Routes};
 use crate::hosts::Watcher;
 use crate::jobs;
 use crate::labels::{self, Content, IdMap, Labels, Layer};
@@ -51,6 +52,7 @@ use crate::status::SnapshotError;
 use crate::usage::{self, Usage};
 use admission::Admission;
 use backfill::Backfill;
+use bases::Bases;
 use cache::Cache;
 use directories::Directories;
 use downloads::Downloads;
@@ -100,6 +102,7 @@ struct Inner {
     placeholders: Arc<Placeholders>,
     admission: Option<Arc<Admission>>,
     downloads: Arc<Downloads>,
+    bases: Option<Arc<Bases>>,
     walks: Walks,
     /// Serializes the removal of directory trees in request order. [`Snapshots::cleanup`] queues behind pending removals.
     removal_lock: Mutex<()>,
@@ -172,13 +175,18 @@ impl Snapshots {
             plain,
             placeholders: placeholders.clone(),
         });
+        let downloads = Arc::new(Downloads::new(layout.clone(), meta.clone(), daemons.clone(), plain.clone()));
+        let bases = plain
+            .clone()
+            .map(|plain| Bases::new(layout.clone(), meta.clone(), daemons.clone(), plain, downloads.clone()));
         let inner = Inner {
             skipper: Arc::new(skipper),
             probes: Arc::new(Probes::new(layout.clone(), meta.clone(), cache.clone(), daemons.routes().clone())),
             pulls: Pulls::new(daemons.repositories().clone()),
             placeholders,
             admission: admission.map(Arc::new),
-            downloads: Arc::new(Downloads::new(layout.clone(), meta.clone(), daemons.clone(), plain.clone())),
+            downloads,
+            bases: bases.map(Arc::new),
             // Leaked once, because the released `Mount` has a static type.
             helper: helper.map(|program| &*format!("fuse.{program}").leak()),
             walks: Walks::default(),
@@ -200,6 +208,14 @@ impl Snapshots {
 
     pub(crate) fn downloads(&self) -> &Arc<Downloads> {
         &self.inner.downloads
+    }
+
+    pub(crate) fn bases(&self) -> Option<&Arc<Bases>> {
+        self.inner.bases.as_ref()
+    }
+
+    pub(crate) fn routes(&self) -> &Arc<Routes> {
+        self.inner.daemons.routes()
     }
 
     pub(crate) fn placeholders(&self) -> &Arc<Placeholders> {
@@ -243,6 +259,9 @@ impl Snapshots {
         };
         let is_confirmed = origin.is_some();
         let layer = self.layer_of(&parent, &labels).await?;
+        if layer.target.is_some() && namespace_of(&key).is_none_or(|namespace| namespace == CRI_NAMESPACE) {
+            self.routes().keychain().note_unpacking(labels::reference(&labels).as_ref());
+        }
         match (&layer.target, &layer.image) {
             (Some(_), Some(image)) => self.inner.daemons.expect(image),
             (Some(_), None) => warn_missing_labels(),
@@ -426,6 +445,9 @@ impl Snapshots {
         if let Some(plain) = &self.inner.plain {
             plain.save_reason(&record).await;
             plain.index_unpacked(&record).await;
+        }
+        if let Some(bases) = self.bases().filter(|_| !record.labels.contains_key(labels::TARGET)) {
+            bases.note_unpacked();
         }
         let snapshots = self.clone();
         jobs::spawn(async move {

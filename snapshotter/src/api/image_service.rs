@@ -224,6 +224,15 @@ async fn pull(
         }
         return Ok(response);
     };
+    if offer.is_contested() {
+        match snapshots.routes().check_secret(image, offer.secret()).await {
+            Ok(()) => offer.accept(),
+            // containerd decides about the pull, and words its error.
+            Err(error) => {
+                tracing::info!(%image, error = format!("{error:#}"), "the secret of a concurrent pull is not confirmed");
+            }
+        }
+    }
     let downloads = snapshots.downloads();
     let is_at_risk = downloads.begin_pull(image).await.map_err(failure)?;
     let began = SystemTime::now();

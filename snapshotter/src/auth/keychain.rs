@@ -4,9 +4,13 @@
 //! when its pull has succeeded, and then beside those of other pulls, so that no tenant takes another's away. They are kept in memory.
 //! After a restart a mounted image uses the credential in its configuration file and, if that is rejected, those recorded with its
 //! repositories (`repositories.rs`).
+//!
+//! A running pull's secret is used only once the registry has *accepted* it, which shows when containerd begins to unpack the image.
+//! But containerd does not say for which pull it unpacks. So a pull that meets one with another secret has its own checked first.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -39,22 +43,68 @@ struct Pulled {
     /// The latest of each registry and user.
     by_user: HashMap<(String, String), PullSecret>,
     /// Those of the pulls that are running, the oldest first.
-    offered: Vec<Arc<(Reference, PullSecret)>>,
+    offered: Vec<Arc<Pull>>,
+}
+
+impl Pulled {
+    /// Returns the running pulls of `image`, the oldest first.
+    fn pulls_of(&self, image: &Reference) -> impl DoubleEndedIterator<Item = &Arc<Pull>> {
+        let name = record_name(image);
+        self.offered.iter().filter(move |pull| record_name(&pull.image) == name)
+    }
+
+    fn accepted(&self, image: &Reference) -> Option<PullSecret> {
+        // Only the oldest can have been accepted without a check.
+        self.pulls_of(image).rfind(|pull| pull.is_accepted()).map(|pull| pull.secret.clone())
+    }
+}
+
+#[derive(Debug)]
+struct Pull {
+    image: Reference,
+    secret: PullSecret,
+    is_accepted: AtomicBool,
+}
+
+impl Pull {
+    fn is_accepted(&self) -> bool {
+        self.is_accepted.load(Ordering::Relaxed)
+    }
+
+    fn accept(&self) {
+        self.is_accepted.store(true, Ordering::Relaxed);
+    }
 }
 
 /// The secret of a pull that is running. It is forgotten when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Offer {
     keychain: Keychain,
-    pull: Arc<(Reference, PullSecret)>,
+    pull: Arc<Pull>,
     /// That of the pod; empty if the caller names none.
     namespace: String,
 }
 
 impl Offer {
+    pub(crate) fn secret(&self) -> &PullSecret {
+        &self.pull.secret
+    }
+
+    /// Whether another pull of the image has a different secret, and none is known to be right.
+    pub(crate) fn is_contested(&self) -> bool {
+        let Pull { image, secret, .. } = &*self.pull;
+        let pulled = lock(&self.keychain.pulled);
+        pulled.accepted(image).is_none() && pulled.pulls_of(image).any(|other| other.secret != *secret)
+    }
+
+    /// Notes that the registry has accepted the secret.
+    pub(crate) fn accept(&self) {
+        self.pull.accept();
+    }
+
     /// Stores the secret, because its pull has succeeded. Returns whether that has changed the latest secret of its repository.
     pub(crate) fn confirm(&self) -> bool {
-        let (image, secret) = &*self.pull;
+        let Pull { image, secret, .. } = &*self.pull;
         let is_new = self.keychain.stored(image).first() != Some(secret);
         self.keychain.keep_for(&self.namespace, image, secret.clone());
         is_new
@@ -90,7 +140,8 @@ impl Keychain {
         let pulled = lock(&self.pulled);
         let (last, earlier) = own.split_at(own.len().min(1));
         let rotated = own.iter().filter_map(|old| pulled.by_user.get(&user_key(image, old)?));
-        let running = pulled.offered.iter().filter(|pull| name_of(&pull.0) == name_of(image)).map(|pull| &pull.1);
+        let accepted = pulled.offered.iter().filter(|pull| pull.is_accepted());
+        let running = accepted.filter(|pull| name_of(&pull.image) == name_of(image)).map(|pull| &pull.secret);
         let mut all =
             distinct(successors.iter().chain(last).chain(rotated).chain(earlier).chain(running).chain(&others));
         // Reading anonymously helps only where another tenant's secret has come into the way.
@@ -160,9 +211,9 @@ impl Keychain {
         pulled.by_user.extend(user_key(image, &secret).map(|key| (key, secret)));
     }
 
-    /// Lets the pull of `image` use a secret that the registry has not accepted yet.
+    /// Announces a pull of `image`, with a secret that the registry has not accepted yet.
     pub(crate) fn offer(&self, namespace: &str, image: &Reference, secret: PullSecret) -> Offer {
-        let pull = Arc::new((image.clone(), secret));
+        let pull = Arc::new(Pull { image: image.clone(), secret, is_accepted: false.into() });
         lock(&self.pulled).offered.push(pull.clone());
         Offer { keychain: self.clone(), pull, namespace: namespace.to_owned() }
     }
@@ -172,15 +223,28 @@ impl Keychain {
         self.stored(image).into_iter().find(|secret| *secret != PullSecret::ANONYMOUS)
     }
 
-    /// Returns the secret of a running pull of `image`, or else the latest stored one. The oldest pull counts, because a pull with a
-    /// wrong secret ends soon.
+    /// Notes that containerd unpacks a layer for CRI: of `image`, or of any image if it names none. Unless a later pull has passed its
+    /// check, the oldest one has got that far.
+    pub(crate) fn note_unpacking(&self, image: Option<&Reference>) {
+        let pulled = lock(&self.pulled);
+        for pull in &pulled.offered {
+            let is_meant = image.is_none_or(|image| record_name(image) == record_name(&pull.image));
+            if is_meant && pulled.accepted(&pull.image).is_none() {
+                pull.accept();
+            }
+        }
+    }
+
+    /// Returns the accepted secret of a running pull of `image`, or else the latest stored one.
     pub(crate) fn find_for_pull(&self, image: &Reference) -> Option<PullSecret> {
-        let offered =
-            lock(&self.pulled).offered.iter().find(|pull| record_name(&pull.0) == record_name(image)).cloned();
-        offered
-            .map(|pull| pull.1.clone())
-            .filter(|secret| *secret != PullSecret::ANONYMOUS)
-            .or_else(|| self.find(image))
+        let accepted = lock(&self.pulled).accepted(image);
+        accepted.filter(|secret| *secret != PullSecret::ANONYMOUS).or_else(|| self.find(image))
+    }
+
+    /// Whether kubelet has sent a secret for `image`, which may yet be refused.
+    pub(crate) fn has_secret(&self, image: &Reference) -> bool {
+        let is_offered = lock(&self.pulled).pulls_of(image).any(|pull| pull.secret != PullSecret::ANONYMOUS);
+        is_offered || self.find(image).is_some()
     }
 
     /// Returns the stored secrets for the repository of `image`, the latest first. One may be [`PullSecret::ANONYMOUS`].
@@ -249,9 +313,31 @@ mod tests {
         assert!(keychain.offer("", &one, valid.clone()).confirm());
         let offer = keychain.offer("", &two, wrong.clone());
         assert_eq!([keychain.find_for_pull(&one), keychain.find(&two)], [Some(valid.clone()), Some(valid.clone())]);
+        keychain.note_unpacking(Some(&two));
         assert_eq!(keychain.find_for_pull(&two), Some(wrong));
         drop(offer);
         assert_eq!(keychain.candidates(&two, Vec::new(), &[]), [valid]);
+    }
+
+    #[test]
+    fn wrong_secret_serves_nobody_in_either_order() {
+        let image = "r.example/a:1".parse().expect("a reference");
+        let secret = |text: &str| PullSecret { user: "u".into(), secret: text.into() };
+        for order in [["wrong", "right"], ["right", "wrong"]] {
+            let keychain = Keychain::default();
+            let first = keychain.offer("", &image, secret(order[0]));
+            assert!(!first.is_contested());
+            assert_eq!(keychain.find_for_pull(&image), None);
+            let second = keychain.offer("", &image, secret(order[1]));
+            assert!(second.is_contested());
+            if order[1] == "right" {
+                second.accept();
+            }
+            keychain.note_unpacking(Some(&image));
+            assert_eq!(keychain.find_for_pull(&image), Some(secret("right")));
+            assert_eq!(keychain.candidates(&image, Vec::new(), &[]), [secret("right")]);
+            assert!(!keychain.offer("", &image, secret("late")).is_contested());
+        }
     }
 
     #[test]

@@ -100,10 +100,12 @@ impl Locations {
         self.repositories.refresh().await;
         blocking::on(self, move |this| {
             let mut sections = Vec::new();
-            if let Some(LocalBlobs { table, blobs }) = LocalBlobs::downloaded(&this.meta, &this.layout, &record)? {
-                sections.push(json!({"type": "localfs", "config": table, "blobs": blobs}));
-            }
             let mut equivalents = equivalents::of(&this.meta, &this.layout, &record)?;
+            if let Some(LocalBlobs { table, blobs }) = LocalBlobs::downloaded(&this.meta, &this.layout, &record)? {
+                let equivalent = |blob: &String| equivalents.values().flatten().find(|layer| layer.blob == *blob);
+                let layers = Vec::from_iter(blobs.iter().filter_map(equivalent));
+                sections.push(json!({"type": "localfs", "config": table, "blobs": blobs, "equivalents": layers}));
+            }
             sections.extend(this.local_section(&record, equivalents.remove(&None).unwrap_or_default())?);
             let mounted = this
                 .meta

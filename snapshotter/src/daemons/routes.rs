@@ -15,13 +15,14 @@ use serde_json::{Value, json};
 use super::credentials::Credentials;
 use super::locations::{Locations, RemoteSource};
 use super::{Settings, template};
+use crate::auth::keychain::Keychain;
 use crate::auth::providers::Unrenewable;
 use crate::blocking;
-use crate::labels::{self, Labels};
+use crate::labels::{self, Labels, PullSecret};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
 
-/// For the test whether the node's own identity may read an image.
+/// For the test whether the node's own identity, or a pull's secret, may read an image.
 const IDENTITY_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a missing blob waits for fresh credentials. It asks only once, so that a pull is refused in time.
 const CANDIDATES_TIMEOUT: Duration = Duration::from_secs(20);
@@ -48,6 +49,20 @@ impl Routes {
         self.settings.keychain.unrenewable()
     }
 
+    pub(crate) fn keychain(&self) -> &Keychain {
+        &self.settings.keychain
+    }
+
+    /// Fails unless the manifest of `image` can be read with `secret`. No other credential is tried.
+    pub(crate) async fn check_secret(&self, image: &Reference, secret: &PullSecret) -> Result<()> {
+        let mut template = template::with_registry_backend(&self.template)?;
+        template::set_repository(&mut template, image, self.settings.skip_verify);
+        template::set_credential(&mut template, &secret.into());
+        let route = Route::to(&template.resolve_any()?.config.backend, RouteOptions::default())?;
+        tokio::time::timeout(IDENTITY_TIMEOUT, Box::pin(route.manifest(image.target()))).await??;
+        Ok(())
+    }
+
     /// Whether images are read from the registries that they were pulled from.
     pub(crate) fn reads_registries(&self) -> bool {
         self.template.backend_type() == Some(BackendKind::Registry)
@@ -71,7 +86,7 @@ impl Routes {
     /// Whether kubelet has sent a password for `image` that may be a service account's. Blocks.
     pub(crate) fn may_lose_access(&self, image: &Reference) -> bool {
         let keychain = &self.settings.keychain;
-        self.reads_registries() && keychain.find_for_pull(image).is_some() && keychain.unrenewable().contains(image)
+        self.reads_registries() && keychain.has_secret(image) && keychain.unrenewable().contains(image)
     }
 
     /// Whether `blob` may be out of reach once the password of the pull with these labels has ended.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use nydus_host::text;
-use nydus_registry::RouteOptions;
+use nydus_registry::{Route, RouteOptions};
 use tokio::sync::watch;
 
 use super::RuntimeSettings;
@@ -24,7 +24,7 @@ use crate::meta::{Meta, Record};
 use crate::repositories::{Description, ScannedImage, chain_id};
 
 /// The first and the longest delay after a failure.
-const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
+pub(super) const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
 
 pub(crate) struct Backfill {
     pub(super) layout: Layout,
@@ -90,11 +90,7 @@ impl Backfill {
         record: &Record,
     ) -> Result<()> {
         let Some(blob) = &layer.blob else { return Ok(()) };
-        let digest = format!("sha256:{blob}");
-        // With `discard_unpacked_layers` no label of the manifest holds the layer, so containerd would delete it again.
-        if containerd.has_blob(CRI_NAMESPACE, &digest).await?
-            || !containerd.labels(CRI_NAMESPACE, &layer.manifest).await?.values().any(|held| *held == digest)
-        {
+        if !is_missed(containerd, CRI_NAMESPACE, &layer.manifest, blob).await? {
             return Ok(());
         }
         let daemons = &self.daemons;
@@ -107,11 +103,33 @@ impl Backfill {
             let labels = Labels::from([(labels::IMAGE_REF.to_owned(), image.name.clone())]);
             daemons.routes().route_for_pull(&labels, RouteOptions::default()).await?
         };
-        let scratch = TempBootstrap::new(&self.layout.index())?;
-        let path = scratch.path().join(blob);
-        fetch(&route, &blob.parse()?, &path).await?;
-        containerd.write_blob(CRI_NAMESPACE, &digest, tokio::fs::File::open(&path).await?).await?;
+        store_layer(containerd, CRI_NAMESPACE, &self.layout, &route, blob).await?;
         tracing::info!(image = image.name, layer = blob, "a skipped layer was fetched for a runtime handler");
         Ok(())
     }
+}
+
+/// Whether the content store lacks a layer of `manifest`, and would keep it.
+pub(super) async fn is_missed(containerd: &Containerd, namespace: &str, manifest: &str, blob: &str) -> Result<bool> {
+    let digest = format!("sha256:{blob}");
+    if containerd.has_blob(namespace, &digest).await? {
+        return Ok(false);
+    }
+    // With `discard_unpacked_layers` no label of the manifest holds the layer, so containerd would delete it again.
+    Ok(containerd.labels(namespace, manifest).await?.values().any(|held| *held == digest))
+}
+
+/// Downloads a layer into the content store.
+pub(super) async fn store_layer(
+    containerd: &Containerd,
+    namespace: &str,
+    layout: &Layout,
+    route: &Route,
+    blob: &str,
+) -> Result<()> {
+    let scratch = TempBootstrap::new(&layout.index())?;
+    let path = scratch.path().join(blob);
+    fetch(route, &blob.parse()?, &path).await?;
+    let file = tokio::fs::File::open(&path).await?;
+    Ok(containerd.write_blob(namespace, &format!("sha256:{blob}"), file).await?)
 }

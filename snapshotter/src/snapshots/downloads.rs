@@ -7,7 +7,8 @@ mod unfinished;
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -116,16 +117,39 @@ impl Downloads {
     async fn download_tops(self: &Arc<Self>, labels: &Labels, tops: &[Record]) -> anyhow::Result<()> {
         let route = self.daemons.routes().route_for_pull(labels, RouteOptions::default()).await?;
         for top in tops {
-            if let Some(plain) = self.plain.as_ref().filter(|_| labels::is_skipped(&top.labels)) {
-                plain.complete(top, None).await?;
-            }
-            let this = self.clone();
-            let record = top.clone();
-            let needed = blocking::spawn(move || this.needed_blobs(&record)).await??;
-            let download = |needed| self.download_blob(&route, top, needed);
-            futures::stream::iter(needed).map(Ok).try_for_each_concurrent(CONCURRENT_BLOBS, download).await?;
+            self.download_top(&route, top, &[]).await?;
         }
         Ok(())
+    }
+
+    /// Keeps all that nydusd reads for the bootstrap in `top`. The `stored` files, which are named by their digests, need no download.
+    pub(super) async fn download_top(
+        self: &Arc<Self>,
+        route: &Route,
+        top: &Record,
+        stored: &[PathBuf],
+    ) -> anyhow::Result<()> {
+        if let Some(plain) = self.plain.as_ref().filter(|_| labels::is_skipped(&top.labels)) {
+            plain.complete(top, None).await?;
+        }
+        let this = self.clone();
+        let record = top.clone();
+        let blobs = blocking::spawn(move || this.needed_blobs(&record)).await??;
+        self.download_blobs(route, top, blobs, stored).await
+    }
+
+    /// Keeps these blobs in `top` or the layers below it, likewise.
+    pub(super) async fn download_blobs(
+        self: &Arc<Self>,
+        route: &Route,
+        top: &Record,
+        blobs: Vec<String>,
+        stored: &[PathBuf],
+    ) -> anyhow::Result<()> {
+        let record = top.clone();
+        let needed = blocking::on(self, move |this| this.with_owners(&record, blobs)).await?;
+        let download = |needed| self.download_blob(route, top, needed, stored);
+        futures::stream::iter(needed).map(Ok).try_for_each_concurrent(CONCURRENT_BLOBS, download).await
     }
 
     async fn download_blob(
@@ -133,6 +157,7 @@ impl Downloads {
         route: &Route,
         top: &Record,
         Needed { snapshot, blob }: Needed,
+        stored: &[PathBuf],
     ) -> anyhow::Result<()> {
         let id: BlobId = blob.parse()?;
         let directory = self.layout.downloads(snapshot);
@@ -144,7 +169,11 @@ impl Downloads {
         let scratch = TempBootstrap::new(&self.layout.index())?;
         let path = scratch.path().join(&blob);
         let is_indexed = labels::content(&top.labels) == Content::Indexed;
-        match fetch(route, &id, &path).await {
+        let obtained = match stored.iter().find(|file| file.ends_with(&blob)) {
+            Some(file) => link_or_copy(file, &path).await.with_context(|| format!("copying {}", file.display())),
+            None => fetch(route, &id, &path).await,
+        };
+        match obtained {
             // The snapshot was made for an image that has the same files in other blobs.
             Err(error) if is_indexed && error.downcast_ref().is_some_and(SourceError::is_missing) => {
                 let others = self.daemons.routes().route(top, RouteOptions::default()).await?;
@@ -175,7 +204,7 @@ impl Downloads {
     }
 
     /// Returns all that nydusd reads for the bootstrap in `top`. Blocks.
-    fn needed_blobs(&self, top: &Record) -> anyhow::Result<Vec<Needed>> {
+    fn needed_blobs(&self, top: &Record) -> anyhow::Result<Vec<String>> {
         let listed = bootstrap::find(&self.layout.upper(top.id))?.blobs.context("its bootstrap is invalid")?;
         let mut blobs = BTreeSet::from_iter(listed);
         let is_converted = labels::content(&top.labels) == Content::Bootstrap
@@ -184,6 +213,11 @@ impl Downloads {
             // Its chunk tables may be blobs of their own.
             blobs.extend(self.daemons.locations().outline(top.id).layers.iter().cloned());
         }
+        Ok(blobs.into_iter().collect())
+    }
+
+    /// Blocks.
+    fn with_owners(&self, top: &Record, blobs: Vec<String>) -> Result<Vec<Needed>> {
         let mut owners = HashMap::new();
         for (_, layer) in self.meta.ancestors(&top.parent)? {
             let original = layer.labels.get(ORIGINAL_LAYER).and_then(|digest| labels::hex_of(digest));
@@ -191,6 +225,13 @@ impl Downloads {
         }
         Ok(blobs.into_iter().map(|blob| Needed { snapshot: *owners.get(&blob).unwrap_or(&top.id), blob }).collect())
     }
+}
+
+async fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
+    let Err(error) = tokio::fs::hard_link(from, to).await else { return Ok(()) };
+    tracing::debug!(%error, "cannot link a blob of containerd's content store; copying it");
+    tokio::fs::copy(from, to).await?;
+    tokio::fs::File::open(to).await?.sync_all().await
 }
 
 fn cri_name(image: &ScannedImage) -> Option<Reference> {

@@ -254,6 +254,35 @@ impl PlainImages {
         Box::pin(renew).await.inspect_err(log).is_ok()
     }
 
+    /// Fails unless the image with these labels would be lazy on a node without its `base`, which was skipped for another image.
+    pub(super) async fn check_lazy_alone(
+        &self,
+        labels: &Labels,
+        image: &Reference,
+        base: &Record,
+    ) -> Result<(), NotLazy> {
+        if self.options.cluster_index && labels::is_skipped(&base.labels) {
+            let layout = self.layout.clone();
+            let base = base.clone();
+            let layers = blocking(move || stack::layers_of(&layout, &base)).await?;
+            // The indexes of other nodes serve every image that has their layers.
+            if layers.iter().flat_map(|layer| &layer.claim).any(|claim| claim.signer.is_some()) {
+                return Ok(());
+            }
+        }
+        let pulled = self.pulled(labels).await?;
+        let route = self.route(labels, READ_TIMEOUT).await?;
+        let mut reason = NotLazy::Off;
+        if !self.options.index_keys.is_empty() {
+            let Err(error) = Box::pin(signed::find(&self.options.index_keys, &route, &pulled)).await else {
+                return Ok(());
+            };
+            reason = error.into();
+        }
+        let attached = Box::pin(detect::find(&self.options, &route, &pulled, image)).await?;
+        attached.map(drop).ok_or(reason)
+    }
+
     async fn pulled(&self, labels: &Labels) -> Result<Pulled> {
         let store = self.daemons.repositories().blob_directory().await?;
         let (store, labels) =

@@ -114,7 +114,7 @@ async fn base_is_merged_from_image_that_is_being_pulled() -> Result<()> {
     old.iter().try_for_each(|layer| delete(&site, "old", layer))?;
 
     let image = push_labelled(&site, "new", &new, "5m").await?;
-    pull_lazily(&node, &image, &new[1]).await?;
+    node.cri().await?.pull(&image).await?;
     ensure!(read(&node, &start(&node, &image)?)? == Content::noise(3, MIB).bytes());
     let report = doctor(&node, Some(&image))?;
     ensure!(report.contains("loads lazily (by layers that are lazy on this node already)"), "{report}");
@@ -136,12 +136,12 @@ async fn estargz_layer_is_checked_and_read_from_equivalent_without_cache() -> Re
     delete(&site, "old", &old[1])?;
 
     let image = site.push("forged", &forged).await?;
-    pull_lazily(&node, &image, &forged[1]).await?;
+    node.cri().await?.pull(&image).await?;
     let refusal = format!("{:#}", start(&node, &image).expect_err("nothing proves the layer"));
     ensure!(refusal.contains("could not be checked against its diff ID yet"), "{refusal}");
 
     let image = site.push("new", &new).await?;
-    pull_lazily(&node, &image, &new[1]).await?;
+    node.cri().await?.pull(&image).await?;
     ensure!(read(&node, &start(&node, &image)?)? == data);
     ensure!(node.nydusd_log().matches(STREAMED).count() <= 2, "{}", node.nydusd_log());
     Ok(())

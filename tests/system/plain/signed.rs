@@ -1,8 +1,10 @@
 //! A publisher signs the indexes of plain layers.
 
+mod bases;
 mod forgeries;
 mod keys;
 mod large;
+mod passwords;
 mod profile;
 mod publishing;
 mod registries;
@@ -127,7 +129,7 @@ async fn containers_outlast_garbage_collection_and_the_artifact() -> Result<()> 
     ensure!(node.nydusd_log().contains("equivalent layer"), "{}", node.nydusd_log());
     // Its bootstrap is merged from the indexes that the node has kept.
     let base = site.push("base", &layers[..2]).await?;
-    pull_lazily(&node, &base, &layers[1]).await?;
+    node.cri().await?.pull(&base).await?;
     ensure!(output(&node, &base, "test ! -e /more && wc -c </data")?.trim() == (3 * MIB).to_string());
 
     let late = lone(&site, "late", &trusting(&site, &[&key]))?;

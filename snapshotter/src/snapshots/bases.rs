@@ -1,0 +1,283 @@
+//! Downloads the lazy layers below an ordinary image, which must not depend on its registry.
+//!
+//! containerd reuses those layers without a call, so the work starts from its image records. The layers go into the content store, for
+//! exports. The blobs that nydusd reads go into the snapshots, where no limit of the cache applies. Where both are the same, they share a file.
+
+use std::collections::{HashMap, HashSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::Result;
+use nydus_host::{private, text};
+use nydus_registry::registry::Reference;
+use nydus_registry::{Route, RouteOptions, SourceError};
+use tokio::sync::Notify;
+
+use super::backfill::{RETRY_DELAYS, is_missed, store_layer};
+use super::downloads::Downloads;
+use super::plain::{self, NotLazy, PlainImages};
+use crate::blocking;
+use crate::containerd::{Containerd, Target};
+use crate::daemons::Daemons;
+use crate::jobs;
+use crate::labels::{self, Content, Labels};
+use crate::layout::Layout;
+use crate::meta::{Kind, Meta, Record, Repository};
+use crate::names::name_of;
+use crate::repositories::descriptions::by_manifest;
+use crate::repositories::origins::Origin;
+use crate::repositories::{Description, ScannedImage, chain_id};
+use crate::status::SnapshotError;
+use crate::turns::Turns;
+
+#[derive(Debug)]
+pub(crate) struct Bases {
+    layout: Layout,
+    meta: Arc<Meta>,
+    daemons: Daemons,
+    plain: Arc<PlainImages>,
+    downloads: Arc<Downloads>,
+    unpacked: Notify,
+    /// By registry and lowest chain ID, so that images download their common layers once, and a slow registry holds up no other.
+    turns: Turns<(String, String)>,
+}
+
+/// The layers of a manifest that are lazy because of another image.
+struct Base {
+    image: Reference,
+    target: Target,
+    /// The lowest first.
+    layers: Vec<Description>,
+    /// Their snapshots, in the same order.
+    records: Vec<Record>,
+}
+
+impl Base {
+    fn top(&self) -> (&Description, &Record) {
+        self.layers.last().zip(self.records.last()).expect("a base has a layer")
+    }
+}
+
+impl Bases {
+    pub(super) fn new(
+        layout: Layout,
+        meta: Arc<Meta>,
+        daemons: Daemons,
+        plain: Arc<PlainImages>,
+        downloads: Arc<Downloads>,
+    ) -> Self {
+        Self { layout, meta, daemons, plain, downloads, unpacked: Notify::new(), turns: Turns::default() }
+    }
+
+    /// Looks at the images again, because some clients unpack an image after they have recorded it.
+    pub(super) fn note_unpacked(&self) {
+        self.unpacked.notify_one();
+    }
+
+    /// Runs until the snapshotter stops.
+    pub(crate) async fn keep_fetching(self: Arc<Self>) {
+        let mut changes = self.daemons.repositories().changes();
+        let mut started = HashSet::new();
+        loop {
+            let containerd = changes.borrow_and_update().clone();
+            if let Some(containerd) = containerd
+                && let Err(error) = self.start_new(&containerd, &mut started).await
+            {
+                tracing::warn!(error = error.full_text(), "cannot look for ordinary images on lazy layers");
+            }
+            let change = async {
+                tokio::select! {
+                    Ok(()) = changes.changed() => {}
+                    () = self.unpacked.notified() => {}
+                }
+            };
+            jobs::idle(change).await;
+        }
+    }
+
+    /// `started` has the image records and snapshots that have got a job.
+    async fn start_new(
+        self: &Arc<Self>,
+        containerd: &Containerd,
+        started: &mut HashSet<(Target, u64)>,
+    ) -> Result<(), SnapshotError> {
+        // A skipped layer has its chain ID as its name.
+        let skipped = blocking::on(&self.meta, |meta| meta.starting_with("sha256:")).await?;
+        if !skipped.iter().any(|(_, record)| labels::content(&record.labels) == Content::Indexed) {
+            return Ok(());
+        }
+        let images = self.daemons.repositories().require_images().await?;
+        let bases = blocking::on(&self.meta, move |meta| find(meta, &images)).await?;
+        let earlier = std::mem::take(started);
+        for base in bases {
+            let key = (base.target.clone(), base.top().1.id);
+            if started.insert(key.clone()) && !earlier.contains(&key) {
+                jobs::spawn(self.clone().fetch_until_done(containerd.clone(), base));
+            }
+        }
+        Ok(())
+    }
+
+    async fn fetch_until_done(self: Arc<Self>, containerd: Containerd, base: Base) {
+        let mut delay = RETRY_DELAYS.0;
+        while let Err(error) = self.fetch(&containerd, &base, delay == RETRY_DELAYS.0).await {
+            tracing::warn!(
+                image = %base.image,
+                error = text::report(&*error),
+                "cannot download the lazy base of an image, which needs its registry until then; retrying"
+            );
+            jobs::idle(tokio::time::sleep(delay)).await;
+            delay = (delay * 2).min(RETRY_DELAYS.1);
+        }
+    }
+
+    /// Does nothing for an image that was removed, has never had a registry, or is meant to be lazy.
+    async fn fetch(&self, containerd: &Containerd, base: &Base, is_first_try: bool) -> Result<()> {
+        let _turn = self.turns.take((base.image.registry().to_owned(), base.layers[0].chain_id.clone())).await;
+        let repositories = self.daemons.repositories();
+        let images = repositories.require_images().await?;
+        let Some(image) = images.iter().find(|image| image.target == base.target) else { return Ok(()) };
+        if !repositories.was_pulled(image, &base.image).await? {
+            return Ok(());
+        }
+
+        // The marks spare the registry this question after each restart.
+        let (layer, top) = base.top();
+        let mark = |kind: &str| self.layout.snapshot(top.id).join(format!("{kind}-{}", layer.manifest));
+        if tokio::fs::try_exists(mark("lazy")).await? {
+            return Ok(());
+        }
+        let labels = self.pull_labels(base).await?;
+        if !tokio::fs::try_exists(mark("ordinary")).await? {
+            match self.plain.check_lazy_alone(&labels, &base.image, top).await {
+                Ok(()) => return write_mark(mark("lazy")).await,
+                // The secret of kubelet's pull is stored only after containerd has recorded the image.
+                Err(reason @ NotLazy::Failed(_)) if is_first_try => return Err(reason.into()),
+                Err(reason) => {
+                    tracing::info!(image = %base.image, %reason, "downloading the lazy base of an ordinary image");
+                }
+            }
+        }
+
+        let own = self.daemons.routes().route_to_repository(labels).await?;
+        let shared = self.daemons.routes().route(top, RouteOptions::default()).await?;
+        shared.prefer_local();
+        // The image must be able to run even if it cannot be exported.
+        let stored = self.store_layers(containerd, base, &own, &shared).await;
+        self.keep_blobs(containerd, base, &own, &shared).await?;
+        self.daemons.prefer_local(top.id).await;
+        stored?;
+        write_mark(mark("ordinary")).await?;
+        tracing::info!(image = %base.image, "the base of an ordinary image is on the node");
+        Ok(())
+    }
+
+    /// Returns the labels that the image's pull would have given the topmost layer of its base.
+    async fn pull_labels(&self, base: &Base) -> Result<Labels> {
+        let (layer, top) = base.top();
+        let id = top.id;
+        let recorded = blocking::on(&self.meta, move |meta| meta.repositories(id)).await?;
+        let own = recorded.into_iter().find(|repository| repository.name == name_of(&base.image));
+        let mut labels = own.map(Repository::into_labels).unwrap_or_default();
+        labels.extend(Origin { image: Some(base.image.clone()), layers: Arc::default() }.labels_of(layer));
+        labels.insert(labels::TARGET.to_owned(), layer.chain_id.clone());
+        Ok(labels)
+    }
+
+    /// `own` leads to the image's repository, and `shared` to all sources of the snapshots.
+    async fn store_layers(&self, containerd: &Containerd, base: &Base, own: &Route, shared: &Route) -> Result<()> {
+        let namespace = &base.target.namespace;
+        for (layer, record) in base.layers.iter().zip(&base.records) {
+            let Some(blob) = &layer.blob else { continue };
+            if is_missed(containerd, namespace, &layer.manifest, blob).await? {
+                // An image that names another blob for the layer must not get it with the credential of the snapshot's image.
+                let route = if labels::indexed_blob(&record.labels) == layer.blob { shared } else { own };
+                store_layer(containerd, namespace, &self.layout, route, blob).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Puts all that a container of the image may need into the snapshots.
+    async fn keep_blobs(&self, containerd: &Containerd, base: &Base, own: &Route, shared: &Route) -> Result<()> {
+        let (_, top) = base.top();
+        let layers = Vec::from_iter(base.layers.iter().filter_map(|layer| layer.blob.clone()));
+        let store = self.daemons.repositories().blob_directory().await?;
+        let mut stored = Vec::new();
+        for blob in &layers {
+            if containerd.has_blob(&base.target.namespace, &format!("sha256:{blob}")).await? {
+                stored.extend(store.as_ref().map(|store| store.join(blob)));
+            }
+        }
+
+        let is_lost = |error: &SourceError| error.is_missing() || error.is_denied();
+        let needs_layers = match self.downloads.download_top(shared, top, &stored).await {
+            // An attached Nydus image is compared with the layers when another image first starts on it.
+            Ok(()) => self.is_detected(top).await?,
+            Err(error) if error.downcast_ref().is_some_and(is_lost) => {
+                tracing::info!(image = %base.image, error = text::report(&*error), "an image's own layers replace the lost blobs of its base");
+                true
+            }
+            Err(error) => return Err(error),
+        };
+        if needs_layers {
+            self.downloads.download_blobs(own, top, layers, &stored).await?;
+        }
+        Ok(())
+    }
+
+    async fn is_detected(&self, top: &Record) -> Result<bool> {
+        let layout = self.layout.clone();
+        let record = top.clone();
+        Ok(labels::is_skipped(&top.labels)
+            && blocking::spawn(move || plain::detected(&layout, &record)).await??.is_some())
+    }
+}
+
+async fn write_mark(path: PathBuf) -> Result<()> {
+    Ok(blocking::spawn(move || private::write(&path, "").map_err(SnapshotError::io("creating", &path))).await??)
+}
+
+/// Returns the bases of the manifests that are unpacked on this snapshotter. Blocks.
+fn find(meta: &Meta, images: &[ScannedImage]) -> Result<Vec<Base>, SnapshotError> {
+    let all = meta.list()?;
+    let mut keys: HashMap<&str, Vec<&str>> = HashMap::new();
+    for (key, record) in all.iter().filter(|(_, record)| record.kind == Kind::Committed) {
+        keys.entry(chain_id(key, record)).or_default().push(key);
+    }
+    let mut bases = Vec::new();
+    for image in images {
+        for layers in by_manifest(&image.layers) {
+            for key in layers.last().and_then(|top| keys.get(&*top.chain_id)).into_iter().flatten() {
+                match meta.ancestors(key) {
+                    Ok(chain) => bases.extend(base_of(
+                        image,
+                        layers,
+                        chain.into_iter().rev().map(|(_, record)| record).collect(),
+                    )),
+                    // It was removed meanwhile.
+                    Err(SnapshotError::NotFound(_)) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+    }
+    Ok(bases)
+}
+
+/// Returns the base of a manifest with these layers and snapshots, unless the manifest itself has made it lazy, or would have as eStargz.
+fn base_of(image: &ScannedImage, layers: &[Description], mut records: Vec<Record>) -> Option<Base> {
+    let position = records.iter().rposition(|record| labels::content(&record.labels).is_image())?;
+    let top = &records[position].labels;
+    if records.len() != layers.len() || labels::content(top) != Content::Indexed {
+        return None;
+    }
+    let layers = &layers[..=position];
+    let is_own = top.get(labels::MANIFEST_DIGEST) == Some(&layers[position].manifest);
+    let is_estargz = !labels::is_skipped(top) && layers.iter().all(|layer| layer.toc.is_some());
+    if is_own || is_estargz {
+        return None;
+    }
+    records.truncate(layers.len());
+    Some(Base { image: image.name.parse().ok()?, target: image.target.clone(), layers: layers.to_vec(), records })
+}
