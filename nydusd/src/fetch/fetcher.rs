@@ -329,8 +329,13 @@ impl Fetcher {
                 None => tokio::time::sleep(TAKEOVER_DELAY).await,
             }
         };
+        let began = tokio::time::Instant::now();
         tokio::select! {
             done = transfers => done.map(drop),
+            // The error makes the caller narrow its window, and ask again.
+            () = self.queue.collapsed(), if permit.as_ref().is_some_and(Permit::is_bulk) => {
+                Err(ReadError::Deadline { blob: self.id().clone(), plain: span, after: began.elapsed() })
+            }
             // Dropping the transfers releases their claims to the reader.
             () = takeover => Ok(()),
             // A mirror may queue a request of low priority indefinitely, and the route has its own timeouts.

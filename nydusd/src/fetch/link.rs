@@ -80,6 +80,12 @@ impl Link {
         self.rate = (bytes as f64 / seconds(took.max(self.latency))).max(self.rate * DECAY);
     }
 
+    /// Takes all that a full link has carried in the time `took`. The decaying maximums would need many slow requests to get there.
+    pub(super) fn note_collapse(&mut self, bytes: u64, took: Duration) {
+        self.rate = bytes as f64 / seconds(took);
+        self.product = self.product.min(self.rate * seconds(self.latency));
+    }
+
     /// Takes a bulk request of `bytes` that has arrived.
     pub(super) fn note_bulk_response(&mut self, bytes: u64, first_byte: Duration, took: Duration) {
         let cost = seconds(took.saturating_sub(first_byte)) / seconds(first_byte) / bytes as f64;

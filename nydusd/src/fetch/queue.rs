@@ -10,7 +10,7 @@
 //! | otherwise | the same, but at least [`OPEN`] |
 //!
 //! The requests of a bulk transfer have a window of their own. They pass the queue while no reader competes and the process has memory
-//! for them.
+//! for them. They give way to a reader if the link has become much too slow for that window.
 //!
 //! Only bulk prefetch has a low [`Priority`] at a mirror. It inherits a high one when its permit blocks a more urgent request here.
 
@@ -22,7 +22,7 @@ use std::time::Duration;
 use nydus_host::sync::lock;
 use nydus_host::window::{Bounds, Window};
 use nydus_registry::Priority;
-use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use super::link::{Link, Sample};
@@ -51,6 +51,8 @@ const READERS: Bounds = Bounds {
 };
 /// Half the time that a prefetch gives a mirror.
 const MAX_BACKLOG: Duration = Duration::from_millis(3750);
+/// A link has collapsed if bulk requests would take twice [`MAX_BACKLOG`] at the rate that it has had for this time.
+const COLLAPSE_SAMPLE: Duration = Duration::from_secs(1);
 /// The bytes of all bulk requests of the process.
 static BULK_MEMORY: Semaphore = Semaphore::const_new(READERS.most as usize);
 /// What a smaller one takes of that, which limits the connections to 64.
@@ -91,11 +93,17 @@ pub(crate) struct FetchQueue {
     state: Mutex<State>,
     window: Mutex<Window>,
     created: Instant,
+    collapse: Notify,
 }
 
 impl Default for FetchQueue {
     fn default() -> Self {
-        Self { state: Mutex::default(), window: Mutex::new(Window::new(READERS)), created: Instant::now() }
+        Self {
+            state: Mutex::default(),
+            window: Mutex::new(Window::new(READERS)),
+            created: Instant::now(),
+            collapse: Notify::new(),
+        }
     }
 }
 
@@ -118,6 +126,8 @@ struct State {
     granted: u64,
     /// Those of them that have not arrived.
     outstanding: u64,
+    /// The same for the permits that have passed the queue.
+    bulk_outstanding: u64,
     /// Total bytes received.
     delivered: u64,
     /// Total bytes of the requests that have ended.
@@ -199,8 +209,10 @@ impl FetchQueue {
     /// Admits a request of a bulk transfer at once; `None` if it has to queue. `decoded` bytes take memory beside the response.
     pub(super) fn admit_bulk(self: &Arc<Self>, class: FetchPriority, bytes: u64, decoded: u64) -> Option<Permit> {
         let cost = u32::try_from((bytes + decoded).max(MIN_BULK_COST)).ok().filter(|_| !self.is_contended())?;
+        let memory = BULK_MEMORY.try_acquire_many(cost).ok()?;
+        self.state().bulk_outstanding += bytes;
         Some(Permit {
-            bulk_memory: Some(BULK_MEMORY.try_acquire_many(cost).ok()?),
+            bulk_memory: Some(memory),
             priority: if class >= FetchPriority::Bulk { Priority::low() } else { Priority::high() },
             class,
             queue: self.clone(),
@@ -214,6 +226,32 @@ impl FetchQueue {
             is_wide: false,
             measures_latency: false,
         })
+    }
+
+    /// Waits until a reader competes with far more bulk requests than the link can carry. All that wait return together.
+    pub(super) async fn collapsed(&self) {
+        tokio::select! {
+            () = self.collapse.notified() => {}
+            () = self.detect_collapse() => self.collapse.notify_waiters(),
+        }
+    }
+
+    async fn detect_collapse(&self) {
+        let mut was_flowing = false;
+        loop {
+            let before = self.delivered();
+            tokio::time::sleep(COLLAPSE_SAMPLE).await;
+            let mut state = self.state();
+            let arrived = state.delivered - before;
+            // The wait for first bytes, or for a source that is silent, says nothing about the rate.
+            if was_flowing && arrived > 0 && state.is_contended() {
+                let backlog = COLLAPSE_SAMPLE.mul_f64(state.bulk_outstanding as f64 / arrived as f64);
+                if backlog > 2 * MAX_BACKLOG {
+                    return state.link.note_collapse(arrived, COLLAPSE_SAMPLE);
+                }
+            }
+            was_flowing |= arrived > 0;
+        }
     }
 
     pub(crate) fn wait(self: &Arc<Self>) -> Waiting<'_> {
@@ -340,7 +378,9 @@ impl Permit {
             let (before, took) = (self.outstanding.load(Ordering::Relaxed), self.since.elapsed());
             let bytes = bytes.min(before);
             self.outstanding.store(before - bytes, Ordering::Relaxed);
-            if !self.is_bulk() {
+            if self.is_bulk() {
+                state.bulk_outstanding -= bytes;
+            } else {
                 state.outstanding -= bytes;
             }
             state.delivered += bytes;
@@ -363,6 +403,7 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         if self.is_bulk() {
+            self.queue.state().bulk_outstanding -= *self.outstanding.get_mut();
             return;
         }
         self.queue.change(|state| {
@@ -423,6 +464,25 @@ mod tests {
         }
         assert!(behind.now_or_never().is_some(), "the other one has ended");
         assert!(queue.max_backlog() < 2 * QUARTER, "{}", queue.max_backlog());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn bulk_requests_give_way_only_to_a_reader_on_a_collapsed_link() {
+        for (rate, has_reader, gives_way) in
+            [(QUARTER, true, true), (QUARTER, false, false), (4 * QUARTER, true, false), (0, true, false)]
+        {
+            let queue = Arc::<FetchQueue>::default();
+            let bulk = queue.admit_bulk(FetchPriority::ReadAhead, 16 * QUARTER, 0).unwrap();
+            let _reader = has_reader.then(|| queue.wait());
+            let mut collapsed = std::pin::pin!(queue.collapsed());
+            for _ in 0..2 {
+                assert!((&mut collapsed).now_or_never().is_none());
+                bulk.arrived(rate);
+                tokio::time::sleep(COLLAPSE_SAMPLE).await;
+            }
+            assert_eq!(collapsed.now_or_never().is_some(), gives_way, "{rate} {has_reader}");
+            assert_eq!(queue.max_backlog() < 4 * QUARTER, gives_way);
+        }
     }
 
     #[tokio::test(start_paused = true)]
