@@ -265,9 +265,22 @@ async fn existence_and_size_work_without_head() {
     assert!(error.to_string().contains("web page"), "{error}");
     let registry = Server::start(|_| Reply::new(404)).await;
     assert_eq!(registry.client().blob_size("r", &name()).await.unwrap_err().status().unwrap(), 404);
-    assert_eq!(registry.seen().len(), 1);
+    assert_eq!(registry.seen().len(), 2);
     let registry = Server::start(|_| Reply::new(200).header("Content-Length", "77")).await;
     assert_eq!(registry.client().blob_size("r", &name()).await.unwrap(), 77);
+}
+
+#[tokio::test]
+async fn blob_of_a_cold_proxy_cache_is_not_missing() {
+    let size_with = async |framing| {
+        let whole = Reply::new(200).body(sample(1234)).framing(framing);
+        let harbor =
+            Server::start(move |seen: &Seen| if seen.method == "HEAD" { Reply::new(404) } else { whole.clone() }).await;
+        harbor.client().blob_size("r", &name()).await
+    };
+    assert_eq!(size_with(Framing::Whole).await.unwrap(), 1234);
+    let error = size_with(Framing::Chunked).await.unwrap_err();
+    assert!(error.status().is_none() && error.to_string().contains("ignores ranges"), "{error}");
 }
 
 #[tokio::test]

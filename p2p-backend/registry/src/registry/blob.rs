@@ -196,25 +196,29 @@ impl BlobStream {
 }
 
 impl Client {
-    /// Returns the size of a blob: from HEAD, or from a GET of the first byte if HEAD is refused or has no length.
+    /// Returns the size of a blob: from HEAD, or from a GET of the first byte if HEAD is refused, misses the blob or has no length.
     pub async fn blob_size(&self, repository: &str, digest: &str) -> Result<u64, RegistryError> {
         match self.try_head(repository, digest).await {
             Ok(Some(size)) => return Ok(size),
             Ok(None) => {}
             Err(error) if is_head_unsupported(&error) => {}
+            // Harbor's proxy cache asks its upstream only for a GET.
+            Err(error) if error.status() == Some(StatusCode::NOT_FOUND) && self.objects().is_none() => {}
             Err(error) => return Err(error),
         }
         let stream = match self.blob(repository, digest, &BlobRequest::range(0..1)).await {
             Err(error) if error.status() == Some(StatusCode::RANGE_NOT_SATISFIABLE) => return Ok(0),
             stream => stream?,
         };
-        stream.total().ok_or_else(|| RegistryError::Form {
-            url: stream.url.clone(),
-            reason: "without telling the size of the blob".to_owned(),
-        })
+        let reason = if stream.ignores_ranges() {
+            "without telling the size of the blob, and ignores ranges, as a proxy cache does until it has stored the blob"
+        } else {
+            "without telling the size of the blob"
+        };
+        stream.total().ok_or_else(|| RegistryError::Form { url: stream.url.clone(), reason: reason.to_owned() })
     }
 
-    /// Returns whether a blob exists: from HEAD, or from a GET of the first byte if HEAD is refused.
+    /// Returns whether the registry stores a blob, so that a push may skip it: from HEAD, or from a GET of the first byte if HEAD is refused.
     pub async fn has_blob(&self, repository: &str, digest: &str) -> Result<bool, RegistryError> {
         let mut asked = self.try_head(repository, digest).await.map(drop);
         if asked.as_ref().is_err_and(is_head_unsupported) {
@@ -445,7 +449,6 @@ impl Client {
 }
 
 /// Returns whether an error may only mean that HEAD is unsupported: object stores refuse it with a signature for GET, and other hosts lack it.
-/// A 404 is conclusive.
 fn is_head_unsupported(error: &RegistryError) -> bool {
     matches!(error, RegistryError::Refused(refusal) if matches!(refusal.status.as_u16(), 400 | 401 | 403 | 405 | 406 | 501))
 }
