@@ -1,11 +1,12 @@
 //! The hub's files: `REPO/resolve/REVISION/PATH`. Their ETag is the sha256 of an LFS file, and else git's id.
 
 use axum::response::Response;
-use http::header::{CONTENT_LENGTH, LOCATION, RETRY_AFTER};
+use http::header::{CONTENT_LENGTH, LOCATION, RETRY_AFTER, USER_AGENT};
 use http::{HeaderValue, Method, StatusCode};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::lookup::{Lookup, Subject};
+use super::relay;
 use crate::sources::endpoint::{Endpoint, File};
 use crate::sources::failure::Failure;
 use crate::sources::request::Request;
@@ -15,6 +16,8 @@ use crate::upstream::source::question::successful;
 
 /// Clients refuse to download a file without Xet if HEAD states more.
 const MAX_STATED_SIZE: u64 = 50_000_000_000;
+/// Earlier versions of `huggingface_hub` also refuse a file whose HEAD states no size.
+const ACCEPTS_NO_SIZE: (u32, u32) = (1, 31);
 
 pub(super) async fn answer(
     endpoint: &Endpoint,
@@ -46,7 +49,15 @@ async fn serve(
     let document = successful(lookup.about(Subject::File, place).await?)?;
     let credential = lookup.reader_of(&document);
     let locator = permanent(place, &document).unwrap_or_else(|| place.locator());
-    let size = document.head.size;
+    let is_vast = document.head.size.is_some_and(|size| size > MAX_STATED_SIZE);
+    let needs_size = client_version(request).is_some_and(|version| version < ACCEPTS_NO_SIZE);
+    if is_vast && needs_size && request.method == Method::HEAD {
+        tracing::warn!(
+            path = request.path,
+            "a file above 50 GB goes past the mirror, because its client can fetch it only with Xet: upgrade huggingface_hub to 1.31"
+        );
+        return relay::answer(endpoint, request, &locator, None, permit).await;
+    }
     // Clients send their GET there, so that they get this file also if the branch moves after HEAD.
     let pinned = request
         .base
@@ -56,9 +67,19 @@ async fn serve(
     let mut answer = endpoint.download(request, File { document, locator, credential }, permit).await?;
     if request.method == Method::HEAD {
         answer.headers_mut().extend(pinned.map(|url| (LOCATION, url)));
-        if size.is_some_and(|size| size > MAX_STATED_SIZE) {
+        if is_vast {
             answer.headers_mut().remove(CONTENT_LENGTH);
         }
     }
     Ok(answer)
+}
+
+/// Returns the major and minor version of a caller's `huggingface_hub`.
+fn client_version(request: &Request) -> Option<(u32, u32)> {
+    let agent = request.headers.get(USER_AGENT)?.to_str().ok()?;
+    let (_, version) = agent.split_once("hf_hub/")?;
+    let mut numbers = version.split('.');
+    let major = numbers.next()?.parse().ok()?;
+    let minor = numbers.next()?.parse().ok()?;
+    Some((major, minor))
 }

@@ -40,6 +40,29 @@ fn real_clients_work_unchanged() {
 }
 
 #[test]
+fn vast_file_is_left_to_xet_only_for_clients_that_need_its_size() {
+    const SCRIPT: &str = "import huggingface_hub as hub
+for name in 'small', 'vast':
+    file = hub.get_hf_file_metadata(hub.hf_hub_url('org/model', name))
+    print(file.size, bool(file.xet_file_data), len(file.commit_hash), len(file.etag))";
+    if !installed() {
+        return;
+    }
+    let origins = Origins::start();
+    origins.hub.push("org/model", &[("small", Content::noise(1, MIB)), ("vast", Content::noise(2, 50_000_000_001))]);
+    let node = origins.node();
+    for (python, vast) in [("old/bin/python", "50000000001 True"), ("current/bin/python", "None False")] {
+        let (printed, _) = user().run(&[python, "-c", SCRIPT], &[("HF_ENDPOINT", &url(&node, "/hf/hub"))]).unwrap();
+        assert_eq!(printed, format!("{MIB} False 40 64\n{vast} 40 64\n"));
+    }
+    for (version, gets_xet) in [("1.4.1", true), ("1.30.0", true), ("1.31.0", false)] {
+        let agent = format!("User-Agent: unknown/None; hf_hub/{version}; python/3.11");
+        let answer = head(&node, "/hf/hub/org/model/resolve/main/vast", &[&agent]);
+        assert_eq!(!answer.header("x-xet-hash").is_empty(), gets_xet, "{version}");
+    }
+}
+
+#[test]
 fn answers_hide_xet_and_redirects() {
     let origins = Origins::start();
     let (hub, mut files) = (&origins.hub, model(1, 9 * MIB));
