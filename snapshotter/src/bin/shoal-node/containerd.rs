@@ -27,7 +27,7 @@ use crate::settings::{self, Dump, NYDUS, Plugin, Stage};
 use crate::{Node, http, starts};
 
 pub(crate) const SOCKET: &str = "/run/containerd/containerd.sock";
-/// The start of a new file. Every containerd from 1.6 on reads this version.
+/// A file without settings. Every containerd from 1.6 on reads this version.
 const EMPTY: &str = "version = 2\n";
 const KNOWS_EROFS_IMAGES: (u32, u32) = (2, 3);
 
@@ -109,9 +109,45 @@ impl Containerd {
         self.planned.get(path).map_or_else(|| journal::read(path), |text| Ok(text.clone()))
     }
 
+    /// Returns the newest version of the configuration that it reads, which is also that of its dump.
+    fn config_version(&self) -> i64 {
+        match self.version {
+            (..=1, _) => 2,
+            (2, ..=2) => 3,
+            _ => 4,
+        }
+    }
+
+    /// Returns the start of a new file. NVIDIA's toolkit gives its drop-in the version of the dump, and containerd 2.3 does not start
+    /// with an import that is newer than the main file.
+    fn new_file(&self) -> String {
+        match self.layout {
+            Layout::Plain => format!("version = {}\n", self.config_version()),
+            Layout::Rancher | Layout::K0s | Layout::MicroK8s => EMPTY.to_owned(),
+        }
+    }
+
+    /// Returns the change that gives a main file which Shoal has created the version of its newest import, as far as containerd reads that.
+    pub(crate) fn version_change(&self, journal: &Journal) -> Result<Option<Change>> {
+        let is_created =
+            journal.history(Reader::Containerd, &self.config).is_some_and(|history| history.original.is_none());
+        let (Some(before), mut main) = self.load(&self.config)? else { return Ok(None) };
+        // The operator's keys may lose their meaning in another version.
+        if !is_created || drop_ins::has_other_settings(&before)? {
+            return Ok(None);
+        }
+        let Some(mut newest) = version_of(&main) else { return Ok(None) };
+        for path in self.files()? {
+            let (_, file) = self.load(&path)?;
+            newest = newest.max(version_of(&file).unwrap_or(1));
+        }
+        main.set(&["version"], newest.min(self.config_version()).into())?;
+        Ok(Change::new(&self.config, Some(before), Some(main.text())))
+    }
+
     pub(crate) fn load(&self, path: &Path) -> Result<(Option<String>, Document)> {
         let text = self.read(path)?;
-        let file = Document::parse(text.as_deref().unwrap_or(EMPTY));
+        let file = Document::parse(text.as_deref().unwrap_or(&self.new_file()));
         Ok((text, file.with_context(|| format!("{} is not valid TOML", path.display()))?))
     }
 
@@ -264,7 +300,7 @@ impl Containerd {
         let paths = self.files()?;
         let (texts, mut files): (Vec<_>, Vec<_>) = paths.iter().map(|path| self.load(path)).collect::<Result<_>>()?;
         edit(&mut files).with_context(|| format!("editing {}", self.config.display()))?;
-        let edits = paths.iter().zip(texts).zip(files).filter(|(_, file)| file.text() != EMPTY);
+        let edits = paths.iter().zip(texts).zip(files).filter(|(_, file)| file.text() != self.new_file());
         let changes: Vec<_> =
             edits.filter_map(|((path, before), file)| Change::new(path, before, Some(file.text()))).collect();
         match DropIns::of(self)? {
@@ -367,6 +403,10 @@ impl Containerd {
     pub(crate) fn dump_needs_restart(&self) -> Result<bool> {
         Ok(DropIns::of(self)?.is_some_and(|drop_ins| drop_ins.need_restart()))
     }
+}
+
+fn version_of(file: &Document) -> Option<i64> {
+    file.get(&["version"])?.as_integer()
 }
 
 fn imports(file: &Document) -> Vec<PathBuf> {

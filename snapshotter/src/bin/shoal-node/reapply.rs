@@ -141,6 +141,9 @@ fn follow_mode(containerd: &Containerd, journal: &mut Journal) -> Result<bool> {
 
 async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()> {
     let containerd = Containerd::of(service, None)?;
+    if let Some(change) = containerd.version_change(journal)? {
+        write(&containerd, journal, |journal| journal.apply(Reader::Containerd, &[change]))?;
+    }
     let outdated = containerd.unknown_settings()?;
     if !outdated.is_empty() {
         write(&containerd, journal, |journal| journal.apply(Reader::Containerd, &outdated))?;

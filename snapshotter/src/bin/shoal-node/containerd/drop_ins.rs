@@ -194,6 +194,14 @@ pub(super) fn check_other_settings(before: &Dump, after: &Dump) -> Result<()> {
     Ok(())
 }
 
+/// Whether a file sets anything but its version, its imports and Shoal's keys.
+pub(super) fn has_other_settings(file: &str) -> Result<bool> {
+    let is_known = |key: &[String]| {
+        key == ["version"] || key == ["imports"] || settings::is_own_key(key) || config_path::is_own_key(key)
+    };
+    Ok(values(Some(file))?.iter().any(|(key, value)| !value.is_table() && !is_known(key)))
+}
+
 fn values(file: Option<&str>) -> Result<Values> {
     let mut found = Values::new();
     let mut tables = vec![(Vec::new(), text::from_toml::<Table>(file.unwrap_or_default())?)];

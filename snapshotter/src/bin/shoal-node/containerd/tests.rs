@@ -241,6 +241,51 @@ fn created_file_is_deleted() {
 }
 
 #[test]
+fn new_file_has_the_version_of_the_dump() {
+    for node in all() {
+        let dumped = version_of(&node.dump().0);
+        fs::remove_file(&node.containerd.config).expect("removed");
+        let created = |version| {
+            let containerd = Containerd { version, ..node.containerd.clone() };
+            assert_eq!(containerd.unknown_settings().expect("planned"), []);
+            version_of(&containerd.load(&containerd.config).expect("a new file").1)
+        };
+        assert_eq!(created(node.containerd.version), dumped);
+        assert_eq!([(1, 7), (2, 2), (2, 3)].map(created), [2, 3, 4].map(Some));
+    }
+}
+
+#[test]
+fn created_file_follows_a_newer_drop_in_and_a_downgrade() {
+    for mut node in all() {
+        let created = Change::new(&node.containerd.config, None, Some(EMPTY.to_owned()));
+        node.journal.apply(Reader::Containerd, created.as_slice()).expect("written");
+        node.set_config_path().expect("planned");
+        let dumped = version_of(&node.install().0).expect("a version");
+        assert_eq!(node.containerd.version_change(&node.journal).expect("planned"), None);
+
+        // As NVIDIA's toolkit does.
+        let imports = format!("imports = ['{}/conf.d/*.toml']\n", node.directory.path().display());
+        node.write("config.toml", &[imports, node.read("config.toml")].concat());
+        node.write("conf.d/99-nvidia.toml", &format!("version = {dumped}\n"));
+        let change = node.containerd.version_change(&node.journal).expect("planned");
+        node.journal.apply(Reader::Containerd, change.as_slice()).expect("written");
+        node.set_config_path().expect("planned");
+        let fitting = node.read("config.toml");
+        assert!(fitting.contains(&format!("version = {dumped}\n")), "{fitting}");
+        assert_eq!(node.dump().missing(&node.snapshotter.address, Stage::Selected), [""; 0]);
+        assert!(!config_path::is_missing(&node.dump()));
+
+        let too_new = fitting.replace(&format!("version = {dumped}"), "version = 9");
+        node.write("config.toml", &too_new);
+        let change = node.containerd.version_change(&node.journal).expect("planned");
+        assert_eq!(change.expect("a change").after, Some(fitting));
+        node.write("config.toml", &format!("oom_score = 1\n{too_new}"));
+        assert_eq!(node.containerd.version_change(&node.journal).expect("planned"), None);
+    }
+}
+
+#[test]
 fn version_4_gets_only_new_section() {
     let text = "version = 4\n\n[plugins.'io.containerd.server.v1.grpc']\n  address = '/run/c.sock'\n";
     let original = Document::parse(text).expect("valid");
