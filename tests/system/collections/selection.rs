@@ -34,6 +34,21 @@ fn parts_without_weights_are_named_and_filters_replace_the_selection() -> Result
 }
 
 #[test]
+fn each_pattern_that_matches_nothing_is_named() -> Result<()> {
+    let mut site = Site::new("unmatched")?;
+    site.hub.push("o/m", &named(&["config.json", "m-Q4.gguf", "original/params.json"]));
+    let [node] = site.cluster([""])?;
+    let filter = ["hf://o/m", "--include=*.json", "--include=*q4*", "--exclude=original", "--exclude=*.gguf"];
+    for words in [&["get"][..], &["image"], &["preheat"], &["cache", "pin"]] {
+        let said = node.warnings(&[words, &filter].concat())?;
+        ensure!(said.contains(r#"--include '*q4*' matches no file; its case differs from that of "m-Q4.gguf""#), said);
+        ensure!(said.contains("--exclude 'original' matches no file; write the folder as 'original/'"), said);
+        ensure!(said.matches("matches no file").count() == 2, said);
+    }
+    Ok(())
+}
+
+#[test]
 fn branch_may_have_two_dashes_also_in_an_outage() -> Result<()> {
     let mut site = Site::new("dashes")?;
     let other = named(&["b-q4.gguf", "b-q8.gguf"]);

@@ -2,7 +2,7 @@
 
 use anyhow::bail;
 use clap::Args;
-use glob::Pattern;
+use glob::{MatchOptions, Pattern};
 use nydus_control::socket::collections::{Choice, File, Listing, Named, WithOmissions};
 use nydus_host::space::Size;
 
@@ -41,6 +41,17 @@ impl Filter {
         (self.include.is_empty() || matches(&self.include)) && !matches(&self.exclude)
     }
 
+    /// Warns of each pattern that matches none of `files`. That is no error, because one list of patterns may serve many models.
+    fn warn_of_unmatched(&self, files: &[File]) {
+        for (flag, patterns) in [("--include", &self.include), ("--exclude", &self.exclude)] {
+            for pattern in patterns {
+                if !files.iter().any(|file| pattern.matches(&file.path)) {
+                    progress::say(&format!("warning: {flag} '{pattern}' matches no file; {}", advice(pattern, files)));
+                }
+            }
+        }
+    }
+
     /// Lists the chosen files at a URL. A filter takes the place of the key `weights`.
     pub(super) async fn list(&self, mirror: &Mirror, url: &str) -> anyhow::Result<WithOmissions<Listing>> {
         let mut listed: WithOmissions<Listing> = mirror.call("/files/list", &Named { url: url.to_owned() }).await?;
@@ -48,6 +59,7 @@ impl Filter {
             listed = mirror.call("/files/list", &Named { url }).await?;
         }
         let listing = &mut listed.value;
+        self.warn_of_unmatched(&listing.files);
         let dropped = Vec::from_iter(listing.files.extract_if(.., |file| !self.keeps(&file.path)));
         if let Some(File { path, .. }) = dropped.first().filter(|_| listing.files.is_empty()) {
             bail!(
@@ -73,6 +85,19 @@ impl Filter {
         let paths = files.into_iter().map(|file| file.path).collect();
         Ok(mirror.call::<Named>("/files/choose", &Choice { url, paths }).await?.url)
     }
+}
+
+/// Names the likely mistake in a pattern that matches nothing.
+fn advice(pattern: &Pattern, files: &[File]) -> String {
+    let any_case = MatchOptions { case_sensitive: false, ..MatchOptions::new() };
+    if let Some(file) = files.iter().find(|file| pattern.matches_with(&file.path, any_case)) {
+        return format!("its case differs from that of {:?}", file.path);
+    }
+    let folder = format!("{pattern}/");
+    if files.iter().any(|file| file.path.starts_with(&folder)) {
+        return format!("write the folder as '{folder}'");
+    }
+    "a pattern must match a whole path".to_owned()
 }
 
 fn describe(files: &[File]) -> String {
