@@ -22,6 +22,7 @@ use crate::layer::stream::{self, LayerCompression};
 use crate::layer::{Layer, Rules, Whiteouts, directory, estargz, reference};
 use crate::overlay;
 use crate::pack::{Packer, Pool};
+use crate::prefetch::patterns;
 use crate::recipe::Recipe;
 use crate::tree::nodes;
 
@@ -186,6 +187,7 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
             }
         });
     }
+    patterns::warn_of_unmatched(&request.prefetch, &tree);
     let prefetch = if request.prefetch_policy == PrefetchPolicy::Table { &request.prefetch[..] } else { &[] };
     let tarfs = request.source == Source::RawTar;
     let style = Style { repeatable: request.repeatable, tarfs, merged: false };

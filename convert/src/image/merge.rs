@@ -15,6 +15,7 @@ use crate::bootstrap::{self, Blob, Style};
 use crate::dictionary::{Dictionary, DictionaryBlob};
 use crate::layer::Layer;
 use crate::overlay;
+use crate::prefetch::patterns;
 use crate::recipe::Recipe;
 use crate::tree::nodes;
 
@@ -125,6 +126,7 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
         used.iter().map(|blob| Blob { info: blob.info.clone(), chunks: &blob.chunks }).collect();
     let style = Style { repeatable: !flags.has(Flags::EXPLICIT_IDS), tarfs: flags.has(Flags::TARFS), merged: true };
     let output = BootstrapFile::named(request.bootstrap.as_deref(), request.blob_dir.as_deref())?;
+    patterns::warn_of_unmatched(&request.prefetch, &merged.tree);
     let mut boot = bootstrap::write(&output.spool_dir(), &merged.tree, &entries, recipe, &request.prefetch, style)?;
     let path = output.persist(&mut boot)?;
     trace.took("dump_bootstrap", writing.elapsed());

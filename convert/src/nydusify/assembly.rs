@@ -20,7 +20,7 @@ use crate::allocator;
 use crate::bootstrap::{self, Blob, Style};
 use crate::dictionary::Dictionary;
 use crate::overlay;
-use crate::prefetch::predict;
+use crate::prefetch::{patterns, predict};
 use crate::recipe::Recipe;
 use crate::verify::Inventory;
 
@@ -100,7 +100,10 @@ pub(super) fn merge(
         used.iter().map(|blob| Blob { info: blob.info.clone(), chunks: blob.chunks.all() }).collect();
     let predicted;
     let prefetch = match prefetch {
-        Prefetch::Paths(paths) => paths,
+        Prefetch::Paths(paths) => {
+            patterns::warn_of_unmatched(paths, &merged.tree);
+            paths
+        }
         Prefetch::Startup(command) => {
             let mut read = |number: usize, range: Range<u64>| {
                 let ImageBlob { info, built, .. } = &used[number];

@@ -1,7 +1,7 @@
 //! Prefetch patterns, as builders read them from standard input.
 //!
 //! Each line is an absolute path, which includes everything below it. A pattern below an earlier one is dropped. Paths that are not in the
-//! image are ignored when the bootstrap is written.
+//! image are skipped with a warning.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -10,6 +10,7 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::PathBuf;
 
 use nydus_host::{input, text};
+use nydus_rafs::Tree;
 
 /// Parses one pattern per line. Relative paths are skipped with a warning.
 ///
@@ -53,6 +54,13 @@ pub fn directory(path: &std::path::Path) -> io::Result<Vec<PathBuf>> {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
     }
     Ok(patterns)
+}
+
+/// Warns of each pattern that names nothing in `tree`.
+pub(crate) fn warn_of_unmatched(patterns: &[PathBuf], tree: &Tree) {
+    for pattern in patterns.iter().filter(|pattern| tree.find(pattern).is_none()) {
+        tracing::warn!(?pattern, "prefetch pattern matches nothing: give a path without wildcards and symbolic links");
+    }
 }
 
 #[cfg(test)]

@@ -71,13 +71,17 @@ pub(super) fn write(
     included.sort_unstable();
     included.dedup_by(|inner, outer| inner.starts_with(outer));
     let overlay = Some(if upper.userxattr { "user.overlay." } else { "trusted.overlay." });
-    let mut walk = Walk { out, overlay, skipped: [&included[..], &excluded].concat(), links: HashMap::new() };
+    let skipped = [&included[..], &excluded].concat();
+    let mut walk = Walk { out, overlay, skipped, unmatched: excluded.clone(), links: HashMap::new() };
     let dir = File::open(&upper.dir).with_context(|| format!("opening {}", upper.dir.display()))?;
     walk.children(&dir, Path::new("/"))?;
     (walk.overlay, walk.skipped) = (None, excluded);
     for path in included {
         let root = root.context("--with-path needs a running container: start it, or remove the flag")?;
         walk.whole(root, path).with_context(|| format!("--with-path {}", path.display()))?;
+    }
+    for path in walk.unmatched {
+        tracing::warn!("--with-path '!{}' leaves nothing out: no file to commit has this path", path.display());
     }
     write::end(walk.out).context(WRITING)
 }
@@ -89,6 +93,8 @@ struct Walk<'w, W> {
     /// The prefix of overlayfs's attributes, while an upper directory is read.
     overlay: Option<&'static str>,
     skipped: Vec<&'w Path>,
+    /// The excluded paths that the walk has not met.
+    unmatched: Vec<&'w Path>,
     /// The first path of each hard-linked file, by device and inode.
     links: HashMap<(u64, u64), PathBuf>,
 }
@@ -134,6 +140,7 @@ impl<W: Write> Walk<'_, W> {
     /// Writes the entry `at`, which the container calls `path`, and all below it. With `replaces` it hides the image's entries.
     fn tree(&mut self, at: &Path, path: &Path, replaces: bool) -> anyhow::Result<()> {
         if self.skipped.iter().any(|skipped| path.starts_with(skipped)) {
+            self.unmatched.retain(|excluded| !path.starts_with(excluded));
             return Ok(());
         }
         let context = || format!("reading {}", path.display());

@@ -70,7 +70,9 @@ async fn committed_changes_run_on_another_node() -> Result<()> {
     fails_with(first.commit("absent", &name("once"), &[]), &["no container absent"])?;
     first.sh("true")?;
     let short = first.id.trim_end_matches("-container");
-    let log = first.commit(short, &name("once"), &["--with-path", "/opaque", "--with-path", "!/tmp"])?;
+    let log =
+        first.commit(short, &name("once"), &["--with-path", "/opaque", "--with-path", "!/tmp", "--with-path=!/t*"])?;
+    ensure!(log.contains("'!/t*' leaves nothing out") && !log.contains("'!/tmp'"), "{log}");
     ensure!(log.contains("container paused") && log.contains("pushed image verified"), "{log}");
     first.sh("true")?;
     let config = format!("-config={}", serde_json::json!({"dir": fixture.scratch.dir("store")?}));
