@@ -1,14 +1,19 @@
-//! Runs the command of an image with an OCI runtime, with the capabilities that containerd gives it.
+//! Runs the command of an image with an OCI runtime, in a container like those of nerdctl and containerd's CRI.
+//!
+//! The runtime's default spec has their namespaces, devices and kernel file systems.
 
-use std::fs::File;
+use std::collections::BTreeSet;
+use std::fs::{File, Permissions};
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::str::FromStr;
 
 use anyhow::{Context as _, bail, ensure};
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
+use nix::sys::resource::{Resource, getrlimit};
 use nydus_host::{input, private};
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt as _;
@@ -35,6 +40,8 @@ const CAPABILITIES: [&str; 14] = [
     "CAP_SYS_CHROOT",
 ];
 const HOSTNAME: &str = "profile";
+/// The kernel's default of `fs.nr_open`. Some programs loop over all possible descriptors, so a higher limit stalls them.
+const MAX_OPEN_FILES: u64 = 1 << 20;
 
 /// How a container differs from its image's configuration.
 #[derive(Debug)]
@@ -103,8 +110,11 @@ impl Container {
         spec["process"] = self.process(&config["config"], root)?;
         spec["root"] = json!({"path": root});
         spec["hostname"] = HOSTNAME.into();
-        let volumes = self.network_files(bundle)?.into_iter().chain(self.volumes.iter().cloned());
-        spec["mounts"].as_array_mut().context("the runtime's spec has no mounts")?.extend(volumes.map(|it| it.mount()));
+        let mounts = self.mounts(&config["config"], root, bundle)?;
+        spec["mounts"].as_array_mut().context("the runtime's spec has no mounts")?.extend(mounts);
+        if !self.host_network {
+            spec["linux"]["sysctl"] = network_sysctls()?;
+        }
         if let Some(namespaces) = spec["linux"]["namespaces"].as_array_mut().filter(|_| self.host_network) {
             namespaces.retain(|namespace| namespace["type"] != "network");
         }
@@ -123,35 +133,97 @@ impl Container {
         let list = |key: &str| config[key].as_array().into_iter().flatten().filter_map(Value::as_str);
         let mut args = Vec::from_iter(self.command.iter().map(String::as_str));
         if args.is_empty() {
-            args.extend(list("Entrypoint").chain(list("Cmd")));
+            // `ENTRYPOINT [""]` resets that of the base image.
+            args.extend(list("Entrypoint").skip_while(|word| word.is_empty()));
+            args.extend(list("Cmd"));
         }
         ensure!(!args.is_empty(), "it has no command: give one after --");
         let path = format!("PATH={DEFAULT_PATH}");
+        let hostname = format!("HOSTNAME={HOSTNAME}");
         let mut env = Vec::<&str>::new();
-        for variable in [path.as_str()].into_iter().chain(list("Env")).chain(self.env.iter().map(String::as_str)) {
+        for variable in
+            [path.as_str(), hostname.as_str()].into_iter().chain(list("Env")).chain(self.env.iter().map(String::as_str))
+        {
             env.retain(|earlier| earlier.split('=').next() != variable.split('=').next());
-            env.push(variable);
+            // A name without a value unsets the variable.
+            if variable.contains('=') {
+                env.push(variable);
+            }
         }
+        // A container inherits the limit of containerd's unit, while that of a shell is often 1,024.
+        let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).context("reading the limit of open files")?;
+        let open_files = hard_limit.min(MAX_OPEN_FILES);
         Ok(json!({
             "args": args,
             "env": env,
             "cwd": Path::new("/").join(config["WorkingDir"].as_str().unwrap_or_default()),
             "user": user(config["User"].as_str().unwrap_or_default(), root)?,
+            "rlimits": [{"type": "RLIMIT_NOFILE", "soft": open_files, "hard": open_files}],
             "capabilities": {"bounding": CAPABILITIES, "effective": CAPABILITIES, "permitted": CAPABILITIES},
         }))
     }
 
-    fn network_files(&self, bundle: &Path) -> anyhow::Result<Vec<Volume>> {
-        let hosts = bundle.join("hosts");
-        let write = || {
-            std::fs::write(&hosts, format!("127.0.0.1 localhost {HOSTNAME}\n::1 localhost\n"))?;
-            std::fs::set_permissions(&hosts, std::os::unix::fs::PermissionsExt::from_mode(0o644))
-        };
-        write().with_context(|| format!("writing {}", hosts.display()))?;
-        let resolver = Some(PathBuf::from("/etc/resolv.conf")).filter(|path| self.host_network && path.exists());
-        let files = [(hosts, "/etc/hosts".into())].into_iter().chain(resolver.map(|path| (path.clone(), path)));
-        Ok(files.map(|(source, destination)| Volume { source, destination, is_read_only: true }).collect())
+    /// Returns the mounts beyond the runtime's own.
+    fn mounts(&self, config: &Value, root: &Path, bundle: &Path) -> anyhow::Result<Vec<Value>> {
+        let mut mounts = Vec::new();
+        // A `VOLUME` exists even if no layer has it. One that a layer has is writable as it is.
+        for (path, _) in config["Volumes"].as_object().into_iter().flatten() {
+            let path = path.trim_start_matches('/');
+            if !path.is_empty() && find(root, path)?.is_none() {
+                let destination = format!("/{path}");
+                mounts.push(
+                    json!({"type": "tmpfs", "source": "tmpfs", "destination": destination, "options": ["mode=755"]}),
+                );
+            }
+        }
+        let mut volumes = self.volumes.clone();
+        // An outer mount would hide an earlier inner one.
+        volumes.sort_by_key(|volume| volume.destination.components().count());
+        mounts.extend(self.network_files(bundle)?.iter().chain(&volumes).map(Volume::mount));
+        Ok(mounts)
     }
+
+    /// Returns the files in `/etc` that an engine provides. They are copies, because entry points may write to them.
+    fn network_files(&self, bundle: &Path) -> anyhow::Result<Vec<Volume>> {
+        let known_hosts = self.host_file("/etc/hosts")?.unwrap_or_default();
+        let resolver = self.host_file("/etc/resolv.conf")?;
+        let files = [
+            ("hostname", format!("{HOSTNAME}\n")),
+            ("hosts", format!("127.0.0.1 localhost {HOSTNAME}\n::1 localhost\n{known_hosts}")),
+            ("resolv.conf", resolver.unwrap_or_else(|| "nameserver 127.0.0.1\n".to_owned())),
+        ];
+        let mut volumes = Vec::new();
+        for (name, text) in files {
+            let source = bundle.join(name);
+            let writing = || format!("writing {}", source.display());
+            std::fs::write(&source, text).with_context(writing)?;
+            std::fs::set_permissions(&source, Permissions::from_mode(0o644)).with_context(writing)?;
+            volumes.push(Volume { source, destination: Path::new("/etc").join(name), is_read_only: false });
+        }
+        Ok(volumes)
+    }
+
+    /// Returns the text of a file of this machine, if the container shares its network.
+    fn host_file(&self, path: &str) -> anyhow::Result<Option<String>> {
+        if !self.host_network || !Path::new(path).exists() {
+            return Ok(None);
+        }
+        input::read_text(Path::new(path), input::MAX_LIST).map(Some).with_context(|| format!("reading {path}"))
+    }
+}
+
+/// Returns the settings that let any user listen on a port below 1024, and send pings.
+fn network_sysctls() -> anyhow::Result<Value> {
+    let mut sysctls = json!({"net.ipv4.ip_unprivileged_port_start": "0"});
+    // The kernel refuses a range with groups that the user namespace lacks.
+    let has_all_groups = match std::fs::read_to_string("/proc/self/gid_map") {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => true,
+        map => map.context("reading /proc/self/gid_map")?.split_whitespace().eq(["0", "0", "4294967295"]),
+    };
+    if has_all_groups {
+        sysctls["net.ipv4.ping_group_range"] = "0 2147483647".into();
+    }
+    Ok(sysctls)
 }
 
 /// Returns the IDs for an image's `USER` or `USER:GROUP`, as a runtime takes them.
@@ -171,16 +243,21 @@ fn user(named: &str, root: &Path) -> anyhow::Result<Value> {
         fields.get(3).zip(account).is_some_and(|(members, account)| members.split(',').any(|name| name == account[0]))
     };
     let others = groups.iter().filter(has_member).filter_map(|fields| number(Some(fields), 2));
-    Ok(json!({"uid": uid, "gid": gid, "additionalGids": Vec::from_iter(others)}))
+    Ok(json!({"uid": uid, "gid": gid, "additionalGids": BTreeSet::from_iter(others.chain([gid]))}))
 }
 
-/// Returns the fields of each line of a file. The image is untrusted, so its links must not lead out of `root`.
-fn lines(root: &Path, file: &str) -> anyhow::Result<Vec<Vec<String>>> {
+/// Looks up a path of the image. That is untrusted, so its links must not lead out of `root`.
+fn find(root: &Path, path: &str) -> anyhow::Result<Option<OwnedFd>> {
     let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(ResolveFlag::RESOLVE_IN_ROOT);
-    let found = match openat2(File::open(root)?, file, how) {
-        Err(nix::errno::Errno::ENOENT) => return Ok(Vec::new()),
-        found => found.with_context(|| format!("opening its /{file}"))?,
-    };
+    match openat2(File::open(root)?, path, how) {
+        Err(nix::errno::Errno::ENOENT) => Ok(None),
+        found => found.map(Some).with_context(|| format!("opening its /{path}")),
+    }
+}
+
+/// Returns the fields of each line of a file.
+fn lines(root: &Path, file: &str) -> anyhow::Result<Vec<Vec<String>>> {
+    let Some(found) = find(root, file)? else { return Ok(Vec::new()) };
     let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&found));
     let bytes = input::read(path.as_ref(), input::MAX_LIST).with_context(|| format!("reading its /{file}"))?;
     let text = String::from_utf8_lossy(&bytes);
