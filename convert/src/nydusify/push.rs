@@ -15,6 +15,7 @@ use nydus_registry::registry::{Client, Mounted, Reference, RegistryError, Upload
 use self::strategy::{Obstacle, Strategy};
 use super::download;
 use super::location::{Location, blocking};
+use super::referrers::Repository;
 use super::retry::{MAX_ATTEMPTS, retry_delay, with_retry};
 use super::spool::{Tail, stream_range};
 use super::store::{Blobs, Store};
@@ -39,6 +40,14 @@ pub(super) struct Destination {
 pub(super) struct EarlyUpload {
     upload: Upload,
     sent: Result<(), RegistryError>,
+}
+
+/// The outcome of [`Destination::refer`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Referral {
+    Done,
+    /// The registry has the referrers API, but has sent no `OCI-Subject`. Quay does so, and up to 3.18.0 may cache its list for 60 s.
+    Unconfirmed,
 }
 
 /// What a list of referrers repeats of a manifest or index.
@@ -366,24 +375,27 @@ impl Destination {
     }
 
     /// Registers a manifest as a referrer of its subject. Without the referrers API, updates the index under the fallback tag.
-    pub(super) async fn refer(&self, mut descriptor: Descriptor, bytes: &Bytes) -> anyhow::Result<()> {
+    pub(super) async fn refer(&self, mut descriptor: Descriptor, bytes: &Bytes) -> anyhow::Result<Referral> {
         let manifest: Referrer = serde_json::from_slice(bytes).context("reading the new manifest")?;
         let (Location::Repository { client, name }, Some(subject)) = (&self.location, &manifest.subject) else {
-            return Ok(());
+            return Ok(Referral::Done);
         };
         let (digest, media_type) = (&descriptor.digest, &descriptor.media_type);
         let listed = with_retry("pushing a referrer", async || {
             Ok(client.put_referrer(name, digest, media_type, bytes.clone()).await?)
         });
         if listed.await? {
-            return Ok(());
+            return Ok(Referral::Done);
+        }
+        if Repository::of(&self.location)?.has_referrers_api(&subject.digest).await? {
+            return Ok(Referral::Unconfirmed);
         }
         let known =
             with_retry("listing referrers", async || Ok(client.referrers(name, &subject.digest, None).await?)).await?;
         let mut index: Index =
             serde_json::from_value(serde_json::to_value(&known)?).context("reading the list of referrers")?;
         if index.manifests.iter().any(|entry| entry.digest == descriptor.digest) {
-            return Ok(());
+            return Ok(Referral::Done);
         }
         descriptor.platform = None;
         descriptor.artifact_type =
@@ -398,7 +410,8 @@ impl Destination {
         }
         index.manifests.push(descriptor);
         let index = Bytes::from(serde_json::to_vec(&index).context("writing the list of referrers")?);
-        self.put(&subject.digest.replace(':', "-"), names::OCI_INDEX, &index).await
+        self.put(&subject.digest.replace(':', "-"), names::OCI_INDEX, &index).await?;
+        Ok(Referral::Done)
     }
 
     /// Tags a manifest or index, which makes the image visible.

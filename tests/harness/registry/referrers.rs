@@ -1,4 +1,4 @@
-//! A proxy that gives a registry the referrers API of the distribution specification 1.1, and Harbor's policy for signatures.
+//! A proxy that gives a registry the referrers API of the distribution specification 1.1, Harbor's policy for signatures, and Quay's habits.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -36,6 +36,10 @@ struct Inner {
     lists: Mutex<BTreeMap<String, BTreeMap<String, Value>>>,
     demands_signatures: AtomicBool,
     pulls: AtomicU64,
+    is_quay: AtomicBool,
+    /// The first answer for each list.
+    cached: Mutex<BTreeMap<String, Vec<Value>>>,
+    untagged_arrivals: AtomicU64,
 }
 
 impl ReferrersApi {
@@ -51,6 +55,9 @@ impl ReferrersApi {
             lists: Mutex::default(),
             demands_signatures: false.into(),
             pulls: 0.into(),
+            is_quay: false.into(),
+            cached: Mutex::default(),
+            untagged_arrivals: 0.into(),
         });
         tokio::spawn(axum::serve(listener, Router::new().fallback(serve).with_state(inner.clone())).into_future());
         Ok(Self { host, inner })
@@ -59,6 +66,21 @@ impl ReferrersApi {
     /// Answers 412 for each referrer, as if only the images were signed; or ends that.
     pub fn demand_signatures(&self, demands: bool) {
         self.inner.demands_signatures.store(demands, Ordering::Relaxed);
+    }
+
+    /// Sends no `OCI-Subject`, and repeats each list until [`Self::expire_lists`], as Quay 3.18.0 does with Redis.
+    pub fn imitate_quay(&self) {
+        self.inner.is_quay.store(true, Ordering::Relaxed);
+    }
+
+    /// Forgets the cached lists.
+    pub fn expire_lists(&self) {
+        lock(&self.inner.cached).clear();
+    }
+
+    /// Returns how many referrers were first pushed by digest. Quay keeps those, and their subjects, forever.
+    pub fn untagged_arrivals(&self) -> u64 {
+        self.inner.untagged_arrivals.load(Ordering::Relaxed)
     }
 
     /// Returns how many manifests it has sent since the last call. Docker Hub counts those against its limit.
@@ -79,7 +101,10 @@ impl Inner {
     async fn answer(&self, request: Request) -> Result<Response> {
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
         if path.contains("/referrers/") {
-            let entries = Vec::from_iter(self.lists().get(&path).cloned().unwrap_or_default().into_values());
+            let mut entries = Vec::from_iter(self.lists().get(&path).cloned().unwrap_or_default().into_values());
+            if self.is_quay.load(Ordering::Relaxed) {
+                entries = lock(&self.cached).entry(path).or_insert(entries).clone();
+            }
             let list = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries});
             return Ok(([(CONTENT_TYPE, INDEX)], list.to_string()).into_response());
         }
@@ -99,6 +124,7 @@ impl Inner {
     }
 
     async fn put(&self, repository: &str, request: Request) -> Result<Response> {
+        let is_by_digest = request.uri().path().contains("/manifests/sha256:");
         let (head, body) = request.into_parts();
         let bytes = to_bytes(body, usize::MAX).await?;
         let mut response = self.forward(Request::from_parts(head, Body::from(bytes.clone()))).await?;
@@ -109,8 +135,14 @@ impl Inner {
                 entry[field] = manifest[field].clone();
             }
             let digest = entry["digest"].as_str().unwrap_or_default().to_owned();
-            self.lists().entry(format!("{repository}/referrers/{subject}")).or_default().insert(digest, entry);
-            response.headers_mut().insert("oci-subject", subject.parse()?);
+            let known =
+                self.lists().entry(format!("{repository}/referrers/{subject}")).or_default().insert(digest, entry);
+            if is_by_digest && known.is_none() {
+                self.untagged_arrivals.fetch_add(1, Ordering::Relaxed);
+            }
+            if !self.is_quay.load(Ordering::Relaxed) {
+                response.headers_mut().insert("oci-subject", subject.parse()?);
+            }
         }
         Ok(response)
     }

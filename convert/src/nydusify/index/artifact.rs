@@ -8,7 +8,7 @@ use nydus_registry::signed_index::{self, ARTIFACT_TYPE, Candidates, PublicKey};
 use serde_json::Value;
 
 use crate::nydusify::location::LocationError;
-use crate::nydusify::push::Destination;
+use crate::nydusify::push::{Destination, Referral};
 use crate::nydusify::referrers::Repository;
 use crate::nydusify::retry::{MAX_ATTEMPTS, retry_delay};
 use crate::oci::{Descriptor, names};
@@ -96,24 +96,46 @@ impl Artifact<'_> {
         tagging: Tagging,
     ) -> anyhow::Result<Option<String>> {
         let tagged = earlier.filter(|earlier| earlier.is_tagged);
-        let is_listed = match self.attach(bytes).await {
-            Ok(()) => true,
+        // A node may take the tagged artifact in place of a newer one, so an earlier tag has to move.
+        if tagging == Tagging::Always || tagged.is_some() {
+            // The tag comes first, because Quay keeps a referrer forever that arrives without one.
+            let tag = self.ensure_tag(bytes, tagged).await?;
+            self.attach_or_warn(bytes).await;
+            return Ok(Some(tag));
+        }
+        match self.attach_or_warn(bytes).await {
+            Some(Referral::Unconfirmed) => {
+                tracing::warn!(
+                    "the registry has not confirmed the artifact as a referrer, which is Quay's habit. Quay lists it within a minute, \
+                     but never frees an image whose artifact came without a tag. Use `nydusify index --always-tag` for images that \
+                     you will delete, or if nodes do not find the artifact"
+                );
+                Ok(None)
+            }
+            Some(Referral::Done) if self.repository.has_referrers_api(self.subject).await? => Ok(None),
+            Some(Referral::Done) | None => self.ensure_tag(bytes, None).await.map(Some),
+        }
+    }
+
+    /// Returns `None` if the artifact has not become a referrer.
+    async fn attach_or_warn(&self, bytes: &Bytes) -> Option<Referral> {
+        match self.attach(bytes).await {
+            Ok(referral) => Some(referral),
             Err(error) if is_refused_by_policy(&error) => {
                 tracing::warn!("{}: {error:#}", self.policy_advice(&Descriptor::of("", bytes).digest));
-                true
+                Some(Referral::Done)
             }
             Err(error) => {
                 tracing::warn!(
                     "the artifact is found only by its tag, so put its key first in `index_keys`; a copy or preheat leaves it out: {error:#}"
                 );
-                false
+                None
             }
-        };
-        // A node may take the tagged artifact in place of a newer one, so an earlier tag has to move.
-        let may_omit_tag = is_listed && tagging == Tagging::IfNeeded && tagged.is_none();
-        if may_omit_tag && self.repository.has_referrers_api(self.subject).await? {
-            return Ok(None);
         }
+    }
+
+    /// Returns the tag, which `tagged` has had so far.
+    async fn ensure_tag(&self, bytes: &Bytes, tagged: Option<&Earlier>) -> anyhow::Result<String> {
         let tag = self.tag();
         // A registry with immutable tags refuses even the same manifest.
         if tagged.is_none_or(|tagged| tagged.bytes != bytes) {
@@ -126,13 +148,13 @@ impl Artifact<'_> {
                  the newest tags prunes releases in their place"
             );
         }
-        Ok(Some(tag))
+        Ok(tag)
     }
 
     async fn put_tag(&self, tag: &str, bytes: &Bytes) -> anyhow::Result<()> {
         self.destination.put(tag, names::OCI_MANIFEST, bytes).await?;
         let tagged = match self.repository.manifest(tag).await {
-            // The attachment has met the policy first, and has given the advice.
+            // The attachment meets the policy too, and gives the advice.
             Err(error) if is_refused_by_policy(&error) => return Ok(()),
             tagged => tagged?,
         };
@@ -143,18 +165,21 @@ impl Artifact<'_> {
         Ok(())
     }
 
-    /// Returns when the artifact is among the referrers. Another client may overwrite the list of a registry without the referrers API.
-    async fn attach(&self, bytes: &Bytes) -> anyhow::Result<()> {
+    /// Makes the artifact a referrer, repeatedly if needed: another client may overwrite the list of a registry without the referrers API.
+    async fn attach(&self, bytes: &Bytes) -> anyhow::Result<Referral> {
         let artifact = Descriptor::of(names::OCI_MANIFEST, bytes);
         for attempt in 0..MAX_ATTEMPTS {
             if self.listed().await?.contains(&artifact.digest) && self.repository.has_manifest(&artifact.digest).await?
             {
-                return Ok(());
+                return Ok(Referral::Done);
             }
             if attempt > 0 {
                 tokio::time::sleep(retry_delay(attempt, None)).await;
             }
-            self.destination.refer(artifact.clone(), bytes).await.context("attaching the artifact")?;
+            let referral = self.destination.refer(artifact.clone(), bytes).await.context("attaching the artifact")?;
+            if referral == Referral::Unconfirmed && self.repository.has_manifest(&artifact.digest).await? {
+                return Ok(referral);
+            }
         }
         bail!("the registry does not list {} among the newest referrers of {}", artifact.digest, self.subject)
     }
