@@ -30,6 +30,7 @@ mod draft;
 mod files;
 mod gzip;
 mod layer;
+mod lost_profile;
 mod marker;
 mod push;
 mod readback;

@@ -25,6 +25,7 @@ use super::copy;
 use super::draft::Draft;
 use super::fetch::{self, FetchedManifest};
 use super::layer::{self, BuildContext, ConvertedLayer, CpuPriority, Input};
+use super::lost_profile;
 use super::progress::{LayerBar, Progress};
 use super::push::{Destination, EarlyUpload};
 use super::readback::{self, CheckedBlob};
@@ -77,6 +78,9 @@ impl Conversion<'_> {
             let Request { origin, work_dir, .. } = self.request;
             copy::image(origin, self.destination, &source, work_dir, self.progress).await?;
             return Ok(Converted { descriptor: source.descriptor, bytes: source.bytes });
+        }
+        if nydus.is_empty() {
+            lost_profile::warn_of_signed(self.request, &source.descriptor.digest).await;
         }
         let start = Instant::now();
         let (mut config, mut inputs) = Input::all(&self.request.origin, &source).await?;

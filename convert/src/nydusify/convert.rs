@@ -23,7 +23,7 @@ use super::marker::UploadMarker;
 use super::progress::Progress;
 use super::push::Destination;
 use super::store::{Blobs, Store};
-use super::{artifact, copy, fetch};
+use super::{artifact, copy, fetch, lost_profile};
 pub use crate::compat::fetch::*;
 use crate::oci::{Descriptor, Platform, names};
 use crate::recipe::Recipe;
@@ -201,6 +201,7 @@ pub async fn convert_with(
             join(entries, index, request.oci || request.merge_platform)?
         }
     };
+    lost_profile::warn_of_replaced(request, &kept).await;
     destination.tag(&media_type, &bytes).await?;
     marker.remove();
     if request.referrer {

@@ -10,6 +10,7 @@ use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use nydus_rafs::BlobInfo;
 use nydus_registry::registry::{Manifest as Document, Reference};
+use nydus_registry::signed_index::ARTIFACT_TYPE;
 use nydus_registry::store::Bucket;
 
 use super::draft::join;
@@ -56,7 +57,13 @@ pub async fn copy(request: &Request, progress: &Progress) -> anyhow::Result<Stri
 pub async fn copy_from(request: &Request, store: Option<&Bucket>, progress: &Progress) -> anyhow::Result<String> {
     let (source, copied) = copy_image(request, store, progress).await?;
     if request.origin.to_string() != request.destination.to_string() {
-        for digest in BTreeSet::from([&source, &copied.digest]) {
+        let mut subjects = BTreeSet::from([source, copied.digest.clone()]);
+        // Signed indexes are attached to the manifest of each platform.
+        if copied.is_index() {
+            let entries = fetch::parse_index(&copied.bytes)?.manifests;
+            subjects.extend(entries.into_iter().map(|entry| entry.digest));
+        }
+        for digest in &subjects {
             name_attachments(&request.origin, digest, "--referrers copies those whose subject keeps its digest").await;
         }
     }
@@ -73,7 +80,8 @@ pub async fn copy_with_referrers(
     Repository::of(origin).and(Repository::of(&request.destination)).context("--referrers")?;
     let (source, copied) = copy_image(request, store, progress).await?;
     let destination = &Destination::new(request.destination.clone(), request.target.clone(), origin);
-    Copier { origin, destination, work_dir, progress }.copy_below(copied.clone()).await?;
+    let root = Descriptor::of(&copied.media_type, &copied.bytes);
+    Copier { origin, destination, work_dir, progress }.copy_below(root).await?;
     if source != copied.digest {
         name_attachments(origin, &source, "the copy has another digest, which --all-platforms avoids").await;
     }
@@ -85,7 +93,7 @@ async fn copy_image(
     request: &Request,
     store: Option<&Bucket>,
     progress: &Progress,
-) -> anyhow::Result<(String, Descriptor)> {
+) -> anyhow::Result<(String, Document)> {
     let Request { origin, source, work_dir, .. } = request;
     let destination = Destination::new(request.destination.clone(), request.target.clone(), origin);
     let root = fetch::document(origin, source.target()).await.with_context(|| format!("reading {source}"))?;
@@ -120,7 +128,8 @@ async fn copy_image(
         }
     };
     destination.tag(&media_type, &bytes).await?;
-    Ok((root.digest, Descriptor::of(&media_type, &bytes)))
+    let digest = Descriptor::of(&media_type, &bytes).digest;
+    Ok((root.digest, Document { bytes, media_type, digest }))
 }
 
 /// Copies everything that a manifest or index refers to.
@@ -210,7 +219,12 @@ async fn name_attachments(origin: &Location, digest: &str, advice: &str) {
     let tag = format!("{}.sig", digest.replace(':', "-"));
     match tokio::try_join!(client.referrers(name, digest, None), client.has_manifest(name, &tag)) {
         Ok((referrers, signature)) => {
-            let referrers = referrers.manifests().iter().map(|entry| entry.digest().to_string());
+            let referrers = referrers.manifests().iter().map(|entry| match entry.artifact_type() {
+                Some(kind) if kind.to_string() == ARTIFACT_TYPE => {
+                    format!("{} (a signed index, with any startup profile)", entry.digest())
+                }
+                _ => entry.digest().to_string(),
+            });
             let omitted: Vec<_> = referrers.chain(signature.map(|_| tag.clone())).collect();
             if !omitted.is_empty() {
                 tracing::warn!("signatures and referrers of the source are left out: {}; {advice}", omitted.join(", "));

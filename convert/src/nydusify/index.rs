@@ -20,8 +20,8 @@ use nydus_registry::registry::Reference;
 use nydus_registry::signed_index::{self, ARTIFACT_TYPE, Blob, SigningKey, StartupFiles, StartupProfile, Statement};
 use serde_json::Value;
 
-use self::artifact::Artifact;
 pub use self::artifact::Tagging;
+use self::artifact::{Artifact, Earlier};
 use super::download;
 use super::fetch::{self, FetchedManifest, PlatformFilter};
 use super::location::Location;
@@ -31,7 +31,7 @@ use super::referrers::Repository;
 use super::store::Blobs;
 use crate::image::index::published::{Pass, needs_recompression};
 use crate::image::index::{Merged, Source};
-use crate::oci::{Descriptor, names};
+use crate::oci::{Descriptor, Index, Platform, names};
 use crate::prefetch::predict::Command;
 
 /// Layers that are read at once. Each takes a core.
@@ -140,13 +140,6 @@ pub async fn is_indexed(
     {
         return Ok(false);
     }
-    let is_linux_image = |entry: &Descriptor| {
-        entry.platform.as_ref().is_some_and(|platform| platform.os == "linux")
-            && entry
-                .artifact_type
-                .as_deref()
-                .is_none_or(|kind| [names::OCI_CONFIG, names::DOCKER_CONFIG].contains(&kind))
-    };
     let images = Vec::from_iter(wanted.choose(&index, false)?.into_iter().filter(is_linux_image));
     for entry in &images {
         if !publisher.artifact(&entry.digest).exists().await? {
@@ -154,6 +147,16 @@ pub async fn is_indexed(
         }
     }
     Ok(!images.is_empty())
+}
+
+fn is_linux_image(entry: &Descriptor) -> bool {
+    entry.platform.as_ref().is_some_and(|platform| platform.os == "linux")
+        && entry.artifact_type.as_deref().is_none_or(|kind| [names::OCI_CONFIG, names::DOCKER_CONFIG].contains(&kind))
+}
+
+/// Whatever else has the artifact's tag holds no signature, and is replaced.
+fn manifest_of(earlier: Option<&Earlier>) -> Manifest {
+    earlier.and_then(|earlier| serde_json::from_slice(&earlier.bytes).ok()).unwrap_or_default()
 }
 
 fn platform(config: &Value) -> String {
@@ -211,9 +214,34 @@ impl<'p> Publisher<'p> {
         self.run(scratch, Command::of(config)).image(found, &diff_ids, platform(config), profile).await
     }
 
+    /// Returns the platforms of `index` that have no artifact of this key, apart from that of `found`.
+    pub(super) async fn unindexed_beside(
+        &self,
+        found: &FetchedManifest,
+        index: &Index,
+    ) -> anyhow::Result<Vec<Platform>> {
+        let mut platforms = Vec::new();
+        for entry in PlatformFilter::All.choose(index, false)?.into_iter().filter(is_linux_image) {
+            if entry.platform != found.descriptor.platform && !self.artifact(&entry.digest).exists().await? {
+                platforms.extend(entry.platform);
+            }
+        }
+        Ok(platforms)
+    }
+
+    /// Returns the profile that any key has attached to an image. Its signature cannot be checked here, but a valid profile only orders
+    /// the downloads of the image's own chunks.
+    async fn profile_of_any_key(&self, image: &str) -> anyhow::Result<Option<Vec<u8>>> {
+        let Some(blob) = self.repository.startup_profile(image).await? else { return Ok(None) };
+        let bytes = fetch::blob(&self.destination.location, &blob, profile::MAX_SIZE).await?;
+        ensure!(profile::decode(&bytes).is_some(), "the startup profile {} is damaged", blob.digest);
+        tracing::info!(digest = blob.digest, "taking over the startup profile of another key's artifact");
+        Ok(Some(bytes.into()))
+    }
+
     /// Writes the bootstrap of an indexed image into `scratch`, with its profile if it has one.
     pub(super) async fn download(&self, found: &FetchedManifest, scratch: &Path) -> anyhow::Result<()> {
-        let unsigned = "it has no index that this key has signed";
+        let unsigned = "it has no index that this key has signed: run `nydusify index` on it first";
         let image = Descriptor::of("", &found.bytes).digest;
         let keys = [self.key.public()];
         let artifact = self.artifact(&image).earlier().await?.context(unsigned)?;
@@ -227,8 +255,13 @@ impl<'p> Publisher<'p> {
         }
         let diff_ids = Vec::from_iter(statements.iter().map(|statement| format!("sha256:{}", statement.diff_id)));
         run.merge(&found.manifest.layers, &diff_ids, &statements).await?;
-        if let Some(StartupProfile { blob, .. }) = StartupProfile::verified(&artifact, &image, &keys) {
-            let bytes = fetch::blob(&self.destination.location, &descriptor(blob), blob.size).await?;
+        let profile = match StartupProfile::verified(&artifact, &image, &keys) {
+            Some(own) => {
+                Some(fetch::blob(&self.destination.location, &descriptor(own.blob), own.blob.size).await?.into())
+            }
+            None => self.profile_of_any_key(&image).await?,
+        };
+        if let Some(bytes) = profile {
             tokio::fs::write(scratch.join(profile::FILE_NAME), bytes).await.context("writing to the work directory")?;
         }
         Ok(())
@@ -262,9 +295,8 @@ impl Run<'_> {
     ) -> anyhow::Result<Indexed> {
         let subject = Descriptor::of(&found.manifest.media_type, &found.bytes);
         let artifact = self.publisher.artifact(&subject.digest);
-        let before = artifact.earlier().await?;
-        // Whatever else has the tag holds no signature, and is replaced.
-        let earlier = &before.as_ref().and_then(|it| serde_json::from_slice(&it.bytes).ok()).unwrap_or_default();
+        let mut before = artifact.earlier().await?;
+        let earlier = &manifest_of(before.as_ref());
         let mut seen = HashSet::new();
         let distinct = Vec::from_iter(found.manifest.layers.iter().filter(|layer| seen.insert(&layer.digest)));
         let layer = async |layer: &&Descriptor| self.layer(layer, earlier).await.with_context(|| layer.to_string());
@@ -273,7 +305,21 @@ impl Run<'_> {
         statements.sort_by_key(|statement| statement.layer);
         let merged = self.merge(&found.manifest.layers, diff_ids, &statements).await?;
         let startup = self.startup_files(&subject.digest, merged, earlier).await?;
-        let profile = self.profile(&subject.digest, profile().await?, earlier).await?;
+
+        let mut profile = profile().await?;
+        // A build takes minutes, in which another run may have attached a profile.
+        if self.has_built.load(Ordering::Relaxed) {
+            before = artifact.earlier().await?;
+        }
+        if profile.is_none() && before.is_none() {
+            profile = self.publisher.profile_of_any_key(&subject.digest).await.unwrap_or_else(|error| {
+                tracing::warn!(
+                    "no startup profile of another key is taken over; `nydusify profile` attaches one: {error:#}"
+                );
+                None
+            });
+        }
+        let profile = self.profile(&subject.digest, profile, &manifest_of(before.as_ref())).await?;
 
         let described = serde_json::to_value(&subject)?;
         let bytes =

@@ -23,6 +23,7 @@ use super::index;
 use super::location::Location;
 use super::progress::Progress;
 use crate::image::index::BOOTSTRAP;
+use crate::oci::{Index, Platform};
 use crate::prefetch::file_list::PrefetchFile;
 use crate::prefetch::profile::{inherit, of_list};
 pub use container::{Container, Volume};
@@ -68,6 +69,8 @@ pub struct Attached {
     pub chunks: usize,
     /// Their stored bytes.
     pub bytes: u64,
+    /// The other platforms of an unconverted image that have no signed index of the key.
+    pub unindexed: Vec<Platform>,
 }
 
 /// Makes the profile of one platform, and replaces any that it has.
@@ -77,7 +80,7 @@ pub struct Attached {
 /// If the source yields none of the image's chunks, or a read or push fails. The image is then as it was.
 pub async fn attach(request: &Request, progress: &Progress) -> anyhow::Result<Attached> {
     let document = fetch::document(&request.location, request.image.target()).await?;
-    let found = select(request, &request.location, document.clone()).await?;
+    let (found, image_index) = select(request, &request.location, document.clone()).await?;
     let scratch = scratch_in(&request.work_dir)?;
     let config = fetch::config(&request.location, &found.manifest.config).await?;
     let mut extent = (0, 0);
@@ -87,6 +90,7 @@ pub async fn attach(request: &Request, progress: &Progress) -> anyhow::Result<At
         extent = (run.len(), stored_bytes(&image, &run)?);
         anyhow::Ok(profile::encode(&[run]))
     };
+    let mut unindexed = Vec::new();
     let digest = if fetch::is_nydus(&found) {
         let tag = request.tag.as_deref().or(request.image.tag());
         let tag = tag.context("the profile gives a Nydus image a new digest: name its tag with --tag")?;
@@ -96,10 +100,13 @@ pub async fn attach(request: &Request, progress: &Progress) -> anyhow::Result<At
     } else {
         ensure!(request.tag.is_none(), "an unconverted image keeps its digest and its tags: omit --tag");
         let publisher = index::Publisher::new(&request.image, &request.location, key(request)?, progress)?;
+        if let Some(image_index) = &image_index {
+            unindexed = publisher.unindexed_beside(&found, image_index).await?;
+        }
         publisher.index(&found, &config, scratch.path(), async || make().await.map(Some)).await?;
         document.digest.clone()
     };
-    Ok(Attached { digest, chunks: extent.0, bytes: extent.1 })
+    Ok(Attached { digest, chunks: extent.0, bytes: extent.1, unindexed })
 }
 
 fn key(request: &Request) -> anyhow::Result<&SigningKey> {
@@ -119,14 +126,14 @@ async fn select(
     request: &Request,
     location: &Location,
     document: nydus_registry::registry::Manifest,
-) -> anyhow::Result<FetchedManifest> {
-    let (found, _) = fetch::select(location, document, &request.wanted, true).await?;
+) -> anyhow::Result<(FetchedManifest, Option<Index>)> {
+    let (found, image_index) = fetch::select(location, document, &request.wanted, true).await?;
     let found = found.into_iter().min_by_key(|found| fetch::is_nydus(found) == request.key.is_some());
     let found = found.context("it has no image")?;
     if !fetch::is_nydus(&found) {
         fetch::reject_artifact(&found.manifest)?;
     }
-    Ok(found)
+    Ok((found, image_index))
 }
 
 /// `directory` has the bootstrap `image` and its chunk tables.
@@ -163,7 +170,7 @@ async fn earlier(
     location: &Location,
     progress: &Progress,
 ) -> anyhow::Result<(Bootstrap<Vec<u8>>, Vec<Run>)> {
-    let found = select(request, location, fetch::document(location, name.target()).await?).await?;
+    let (found, _) = select(request, location, fetch::document(location, name.target()).await?).await?;
     let scratch = scratch_in(&request.work_dir)?;
     if fetch::is_nydus(&found) {
         converted::unpack(location, &found, scratch.path()).await?;

@@ -1,10 +1,12 @@
 //! Reads and copies what is attached to an image: OCI referrers, and the tags under which cosign stores its own.
 
+use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
+use nydus_registry::image::Manifest;
 use nydus_registry::registry::{Client, Manifest as Document};
 use nydus_registry::signed_index::{self, ARTIFACT_TYPE, ImageIndex};
 use serde_json::Value;
@@ -19,6 +21,8 @@ use crate::oci::Descriptor;
 const COSIGN_SUFFIXES: [&str; 3] = ["sig", "att", "sbom"];
 /// Manifests whose attachments one run copies. Referrers have referrers.
 const MAX_SUBJECTS: usize = 10_000;
+/// Signed indexes of one image that are searched for a startup profile.
+const MAX_SEARCHED: usize = 8;
 
 /// A location that can have referrers.
 #[derive(Clone, Copy)]
@@ -41,6 +45,32 @@ impl<'r> Repository<'r> {
 
     pub(super) async fn has_referrers_api(self, subject: &str) -> anyhow::Result<bool> {
         with_retry("listing referrers", async || Ok(self.client.has_referrers_api(self.name, subject).await?)).await
+    }
+
+    /// Returns the blob of the latest startup profile among the signed indexes of `subject`, whichever key has signed it.
+    pub(super) async fn startup_profile(self, subject: &str) -> anyhow::Result<Option<Descriptor>> {
+        let listed = self.referrers(subject, Some(ARTIFACT_TYPE)).await?;
+        let mut candidates = Vec::new();
+        for entry in listed.manifests() {
+            let annotations = entry.annotations().clone().unwrap_or_default();
+            let revision = signed_index::revision(annotations.get(signed_index::REVISION).map(String::as_str));
+            // Not every registry lists annotations.
+            if revision > 0 || !annotations.contains_key(signed_index::KEY) {
+                candidates.push((Reverse(revision), entry.digest().to_string()));
+            }
+        }
+        candidates.sort();
+        for (_, digest) in candidates.iter().take(MAX_SEARCHED) {
+            let Some(document) = self.manifest(digest).await? else { continue };
+            let artifact: Manifest =
+                serde_json::from_slice(&document.bytes).with_context(|| format!("reading {digest}"))?;
+            // Of its layers, only the profile has a revision.
+            if let Some(layer) = artifact.layers.iter().find(|layer| layer.annotation(signed_index::REVISION).is_some())
+            {
+                return Ok(Some(Descriptor::new(&layer.media_type, &layer.digest, layer.size.unwrap_or_default())));
+            }
+        }
+        Ok(None)
     }
 
     /// Asks with HEAD, which registries do not count as a pull.
@@ -103,7 +133,6 @@ impl Copier<'_> {
     async fn copy_referrer(&self, subject: &str, referrer: &Document) -> anyhow::Result<Descriptor> {
         copy::contents(self.origin, self.destination, referrer, self.work_dir, self.progress).await?;
         let descriptor = Descriptor::of(&referrer.media_type, &referrer.bytes);
-        self.destination.refer(descriptor.clone(), &referrer.bytes).await?;
         let fields: Value = serde_json::from_slice(&referrer.bytes)?;
         let is_key = |id: &&str| id.len() <= 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
         if fields["artifactType"] == ARTIFACT_TYPE
@@ -111,6 +140,8 @@ impl Copier<'_> {
         {
             self.tag_signed_index(subject, key, referrer).await?;
         }
+        // After the tag, because Quay keeps a referrer forever that arrives without one.
+        self.destination.refer(descriptor.clone(), &referrer.bytes).await?;
         tracing::info!(subject, digest = referrer.digest, "copied a referrer");
         Ok(descriptor)
     }

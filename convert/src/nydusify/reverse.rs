@@ -20,6 +20,7 @@ use super::fetch::{self, FetchedManifest};
 use super::files::{self, Downloaded};
 use super::gzip::Gzip;
 use super::layer::{BuildContext, Input};
+use super::lost_profile;
 use super::progress::Progress;
 use super::push::Destination;
 use super::spool::Spool;
@@ -88,6 +89,7 @@ async fn image(
     let mut config = fetch::config(origin, &source.manifest.config).await?;
     let mut diff_ids = fetch::diff_ids(&config, source.manifest.layers.len())?;
     let bootstrap = nydus.last().context("the source has no bootstrap")?;
+    lost_profile::warn_of_reversed(request, bootstrap).await;
     let start = Instant::now();
     let downloaded = Downloaded::new((origin, blobs), bootstrap, work_dir, progress).await?;
     metrics.source_pull_elapsed += nanos(start.elapsed());

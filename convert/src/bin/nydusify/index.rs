@@ -63,6 +63,11 @@ pub(crate) async fn run(flags: &Index, progress: &Progress) -> anyhow::Result<()
     };
     let indexed =
         indexed.map_err(|error| with_auth_hint(error, &[&endpoint])).with_context(|| format!("indexing {image}"))?;
+    report(image, &key, indexed);
+    Ok(())
+}
+
+pub(crate) fn report(image: &Reference, key: &SigningKey, indexed: Vec<Indexed>) {
     for Indexed { platform, tag, digest, layers, indexes, chunks, was_there, .. } in indexed {
         let state = if was_there { "was indexed already, and is verified" } else { "is indexed and verified" };
         let chunks = if chunks > 0 { format!(" and {} of recompressed chunks", Size(chunks)) } else { String::new() };
@@ -70,5 +75,4 @@ pub(crate) async fn run(flags: &Index, progress: &Progress) -> anyhow::Result<()
         let tag = Some(tag).filter(|tag| !tag.is_empty());
         tracing::info!(platform, key = key.public().id(), digest, tag, "{image} {state}; the artifact adds {storage}");
     }
-    Ok(())
 }

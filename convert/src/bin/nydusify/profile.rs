@@ -7,6 +7,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use nydus_convert::nydusify::fetch::PlatformFilter;
+use nydus_convert::nydusify::index::{self, Tagging};
 use nydus_convert::nydusify::profile::{self, Attached, Container, Recording, Request, Source, Volume};
 use nydus_convert::nydusify::progress::Progress;
 use nydus_convert::oci::Platform;
@@ -156,6 +157,28 @@ async fn ask_node(image: &Reference) -> anyhow::Result<Vec<PrefetchFile>> {
     Ok(PrefetchFile::list(&output.stdout)?)
 }
 
+/// Indexes all platforms, as `nydusify index` does, unless `--platform` limits the command to one.
+async fn index_other_platforms(
+    flags: &Profile,
+    request: &Request,
+    platforms: &[Platform],
+    progress: &Progress,
+) -> anyhow::Result<()> {
+    let Request { image, location, key: Some(key), work_dir, .. } = request else { return Ok(()) };
+    if flags.platform.is_some() {
+        for platform in platforms {
+            tracing::warn!(
+                "{image} has no signed index for {platform}, so those nodes unpack it; `nydusify index` adds one"
+            );
+        }
+    } else if !platforms.is_empty() {
+        let wanted = PlatformFilter::Platforms(platforms.to_vec());
+        let indexed = index::index_with(image, location, &wanted, key, Tagging::IfNeeded, work_dir, progress).await?;
+        crate::index::report(image, key, indexed);
+    }
+    Ok(())
+}
+
 pub(crate) async fn run(flags: &Profile, progress: &Progress) -> anyhow::Result<()> {
     let image = &flags.image;
     let endpoint = flags.endpoint(image);
@@ -172,8 +195,15 @@ pub(crate) async fn run(flags: &Profile, progress: &Progress) -> anyhow::Result<
         source,
         work_dir: work_dir.path.clone(),
     };
+    let attaching = async {
+        let attached = profile::attach(&request, progress).await?;
+        let indexed = index_other_platforms(flags, &request, &attached.unindexed, progress).await;
+        indexed
+            .context("the profile is attached, but the other platforms are not indexed; --platform leaves them out")?;
+        anyhow::Ok(attached)
+    };
     let attached = tokio::select! {
-        attached = Box::pin(profile::attach(&request, progress)) => attached,
+        attached = Box::pin(attaching) => attached,
         () = interrupted => Err(anyhow!("interrupted; run the command again")),
     };
     let attached = attached.map_err(|error| with_auth_hint(error, &[&endpoint]));

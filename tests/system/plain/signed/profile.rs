@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use nydus_rafs::{Bootstrap, profile};
+use nydus_test_support::registry::descriptor;
 use nydus_tests::image::rawtar::symlink;
 use nydus_tests::process::{bin, nydusify};
 
@@ -222,5 +223,133 @@ async fn platforms_that_are_profiled_at_once_keep_both_profiles() -> Result<()> 
     }
     let after = manifest(&site, "both").await?;
     ensure!((0..2).all(|at| after["manifests"][at]["digest"] != index["manifests"][at]["digest"]), "{after}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recorded_container_is_like_that_of_an_engine() -> Result<()> {
+    const CHECKS: &str = r#"set -ex
+        busybox httpd -p 80
+        busybox grep -q 2147483647 /proc/sys/net/ipv4/ping_group_range
+        busybox grep -q "HOSTNAME=$(cat /etc/hostname)" /proc/1/environ
+        busybox grep -q nameserver /etc/resolv.conf
+        busybox grep -q ' /etc/hosts [a-z]* rw' /proc/mounts
+        busybox grep -q '^Groups:.34 44' /proc/self/status
+        test "$(ulimit -n)" = "$(ulimit -Hn)"
+        test -d /var/state -a -s /lib1.0/a.dat -a -s /outer/inner -a -z "$UNSET"
+        echo logged >/dev/stdout"#;
+    let Some(site) = Site::new("profile-engine")? else { return Ok(()) };
+    let config = json!({
+        "User": "app",
+        "Entrypoint": [""],
+        "Cmd": ["sh", "-c", CHECKS],
+        "Env": ["PATH=/bin", "UNSET=1", "UNSET"],
+        "Volumes": {"/var/state": {}, "/lib1.0": {}},
+    });
+    let image = convert(&site, &push(&site, 1, config).await?, &[])?;
+    let mut command = Command::new("prlimit");
+    command.arg("--nofile=512:").arg(bin("nydusify")?).args(["profile", &image]);
+    command.arg(format!("--volume={}/Cargo.toml:/outer/inner:ro", env!("CARGO_MANIFEST_DIR")));
+    command.arg(format!("--volume={}:/outer", site.scratch.dir("outer")?.display()));
+    run(command.arg("--work-dir").arg(site.scratch.dir("profile")?)).map(drop)
+}
+
+/// Attaches a signed profile that lists `/hot`, and returns the log.
+fn attach_signed(site: &Site, image: &str, key: &Key, flags: &[&str]) -> Result<String> {
+    let list = site.scratch.path().join("list");
+    std::fs::write(&list, "/hot")?;
+    let source = ["--key", key.private.to_str().unwrap(), "--from-file", list.to_str().unwrap()];
+    attach(site, image, &[&source, flags].concat())
+}
+
+/// Runs a command of `nydusify` with a source and a target, and returns its log.
+fn log_of(site: &Site, verb: &str, source: &str, target: &str, flags: &[&str]) -> Result<String> {
+    let output = nydusify(verb, source, target, &site.scratch.dir("work")?)?.args(flags).output()?;
+    let log = String::from_utf8_lossy(&output.stderr).into_owned();
+    ensure!(output.status.success(), log);
+    Ok(log)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_key_takes_the_profile_over() -> Result<()> {
+    let Some(site) = Site::new("profile-keys")? else { return Ok(()) };
+    let image = push(&site, 1, reading()).await?;
+    let early = key(&site, "early")?;
+    early.index(&image)?;
+    attach_signed(&site, &image, &key(&site, "old")?, &[])?;
+    attach(&site, &image, &["--key", early.private.to_str().unwrap(), "--from-image", &image])?;
+
+    let new = key(&site, "new")?;
+    new.index(&image)?;
+    assert_eq!(prefetched(&site, "a", &image, &trusting(&site, &[&new])).await?, ["/hot"]);
+
+    let (_, latest) = artifact(&client(&site)?, "app", "1").await?;
+    delete_blob(&site, "app", blobs(&latest, "profile")[0])?;
+    let log = key(&site, "late")?.index(&image)?;
+    ensure!(log.contains("no startup profile of another key is taken over"), log);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn conversion_that_loses_a_profile_names_the_command_that_restores_it() -> Result<()> {
+    let Some(site) = Site::new("profile-lost")? else { return Ok(()) };
+    let key = key(&site, "key")?;
+    let image = push(&site, 1, reading()).await?;
+    let converted = format!("{image}-nydus");
+    let plain = format!("{image}-plain");
+    let follow_advice = |log: String| {
+        let command = log.rsplit('`').find_map(|part| part.strip_prefix("nydusify profile ")).context(log.clone())?;
+        let command = command.replace("FILE", key.private.to_str().unwrap());
+        let words = Vec::from_iter(command.split(' '));
+        attach(&site, words[0], &words[1..])
+    };
+    key.index(&image)?;
+    let log = log_of(&site, "convert", &image, &converted, &[])?;
+    ensure!(!log.contains("startup profile"), log);
+
+    attach_signed(&site, &image, &key, &[])?;
+    follow_advice(log_of(&site, "convert", &image, &converted, &[])?)?;
+    let log = log_of(&site, "convert", &image, &converted, &[])?;
+    ensure!(log.contains("replaces an earlier conversion"), log);
+    follow_advice(log)?;
+    follow_advice(log_of(&site, "convert", &converted, &plain, &["--reverse"])?)?;
+    assert_eq!(prefetched(&site, "a", &plain, &trusting(&site, &[&key])).await?, ["/hot"]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_platforms_are_indexed_or_named() -> Result<()> {
+    let Some(site) = Site::new("profile-others")? else { return Ok(()) };
+    let client = client(&site)?;
+    let mut entries = Vec::new();
+    for architecture in ["amd64", "arm64"] {
+        image::push(&client, "app", architecture, &[Layer::of(&[file("hot", architecture)])?], json!({})).await?;
+        let mut entry = descriptor(MANIFEST, &client.manifest("app", architecture).await?.bytes);
+        entry["platform"] = json!({"os": "linux", "architecture": architecture});
+        entries.push(entry);
+    }
+    let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries});
+    client.put_manifest("app", "both", INDEX, index.to_string().into()).await?;
+    let image = format!("{}/app:both", site.link.host);
+    let log = attach_signed(&site, &image, &key(&site, "one")?, &["--platform=linux/amd64"])?;
+    ensure!(log.contains("no signed index for linux/arm64"), log);
+    let log = log_of(&site, "copy", &image, &image.replace("app:", "copy:"), &["--all-platforms"])?;
+    ensure!(log.contains("startup profile") && log.contains("--referrers"), log);
+
+    let key = key(&site, "all")?;
+    attach_signed(&site, &image, &key, &[])?;
+    let log = key.index(&image)?;
+    ensure!(log.matches("was indexed already").count() == 2, log);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn prefetch_pattern_that_matches_nothing_is_named() -> Result<()> {
+    let Some(site) = Site::new("prefetch-unmatched")? else { return Ok(()) };
+    let image = site.push("app", &[Layer::of(&[file("lib/a", "a")])?]).await?;
+    for (pattern, is_named) in [("/lib", false), ("/lib/*", true)] {
+        let log = log_of(&site, "convert", &image, &format!("{image}-nydus"), &["--prefetch-dir", pattern])?;
+        ensure!(log.contains("prefetch pattern matches nothing") == is_named, log);
+    }
     Ok(())
 }

@@ -166,3 +166,28 @@ async fn unreadable_artifact_hides_no_other() -> Result<()> {
     let node = lone(&site, "n", &trusting(&site, &[&first, &second]))?;
     ensure_lazy(&node, &format!("{}/app:1", site.link.host)).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stale_list_of_quay_causes_no_tag() -> Result<()> {
+    let Some((site, api)) = with_api("signed-quay").await? else { return Ok(()) };
+    api.imitate_quay();
+    let key = key(&site, "key")?;
+    let image = site.push("app", &[shell()?]).await?;
+    let log = key.index(&image)?;
+    ensure!(tags(&site, "app")? == 1 && !log.contains(RETENTION) && log.contains("--always-tag"), log);
+    api.expire_lists();
+    ensure_lazy(&lone(&site, "n", &trusting(&site, &[&key]))?, &image).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn quay_can_free_a_tagged_artifact_and_its_copy() -> Result<()> {
+    let Some((site, api)) = with_api("signed-quay-tag").await? else { return Ok(()) };
+    api.imitate_quay();
+    let image = site.push("app", &[shell()?]).await?;
+    key(&site, "key")?.index_with(&image, &["--always-tag"])?;
+    api.expire_lists();
+    run(nydusify("copy", &image, &image.replace("app:", "copy:"), &site.scratch.dir("work")?)?.arg("--referrers"))?;
+    assert_eq!([tags(&site, "app")?, tags(&site, "copy")?], [2, 2]);
+    assert_eq!(api.untagged_arrivals(), 0);
+    Ok(())
+}
