@@ -68,8 +68,10 @@ preheat:
 cache:
   # Where the chart makes shoal-mirror and shoal-nydusd on each node. Empty: /var/lib, and containerd's directory for nydusd.
   directory: ""
-  # The share of the file system that both caches leave free.
+  # The share of the file system that both caches leave free. At 20%, without minFree, they follow kubelet's default thresholds.
   keepFree: 20%
+  # Below this share, they also evict data of running containers.
+  minFree: ""
   # Empty: half of the file system, and at least 20GiB.
   mirrorQuota: ""
   # Empty: no limit but keepFree.

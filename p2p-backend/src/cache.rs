@@ -5,6 +5,7 @@
 
 pub(crate) mod attestations;
 pub(crate) mod auth_file;
+mod awaited;
 pub(crate) mod blob;
 mod buffers;
 pub(crate) mod data_dir;

@@ -80,12 +80,14 @@ impl Claim {
         let more = size - self.bytes;
         let add = |all: u64| all.checked_add(more).filter(|all| *all <= quota.saturating_sub(kept));
         if let Err(all) = claimed.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add) {
-            return Err(Error::NoRoom(format!(
-                "no room for {}: handoffs may take {} on this node, and others take {}; wait until they end or expire, or raise the mirror's `quota`",
-                Size(size),
-                Size(quota),
-                Size(kept + all - self.bytes)
-            )));
+            let others = kept + all - self.bytes;
+            let remedy = store.remedy_to_retain(size.saturating_add(others).saturating_mul(2));
+            let state = format!("no room for {}: handoffs may take {} on this node", Size(size), Size(quota));
+            return Err(Error::NoRoom(if size > quota {
+                format!("{state}; {remedy}")
+            } else {
+                format!("{state}, and others take {}; wait until they end or expire. Otherwise, {remedy}", Size(others))
+            }));
         }
         self.bytes = size;
         Ok(())

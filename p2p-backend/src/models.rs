@@ -121,9 +121,14 @@ impl Models {
         }
     }
 
-    /// Returns the room of the cache if a listing does not fit, so that a proof evicts what the image is going to read.
+    /// Returns the room of the cache if a listing does not fit beside nydusd's copy.
     pub(crate) fn lacking_room(&self, listing: &Listing) -> Option<u64> {
         Some(self.store.room_with_copy_for(&listing.blobs())).filter(|room| *room < listing.size())
+    }
+
+    /// Tells an operator how to make that room.
+    pub(crate) fn room_remedy(&self, listing: &Listing) -> String {
+        self.store.remedy_with_copy(listing.size())
     }
 
     async fn image_of(
@@ -252,16 +257,17 @@ impl Models {
         let listing = listing.clone();
         let caller = caller.clone();
         self.tasks.spawn(async move {
+            let is_awaited = urgency == Urgency::Demand && own.store.expect_reader(&listing.blobs());
             let abandoned = async || {
                 while let Some(left) = { ABANDONED.checked_sub(lock(&task.asked).elapsed()) } {
                     tokio::time::sleep(left).await;
                 }
             };
             tracing::info!(url = listing.url(), size = listing.size(), "reading the files of an image");
-            if let Some(room) = own.lacking_room(&listing) {
+            if let Some(room) = own.lacking_room(&listing).filter(|_| !is_awaited) {
                 tracing::warn!(
-                    url = listing.url(), size = %Size(listing.size()), room = %Size(room),
-                    "the files of an image do not fit into the cache, and may be downloaded twice; raise `quota`, or free some space"
+                    url = listing.url(), size = %Size(listing.size()), room = %Size(room), remedy = own.room_remedy(&listing),
+                    "the files of an image do not fit into the cache, and may be downloaded twice"
                 );
             }
             let outcome = tokio::select! {

@@ -202,10 +202,10 @@ impl Worker {
         Order { total, parts, unless_held, snapshot }: Order,
         admit: impl Fn(Part) -> F,
     ) -> Result<(), String> {
-        if !self.store.fits(total) {
+        if !self.store.can_keep(total) {
+            let fix = self.store.remedy(total);
             let total = Size(total);
             let room = Size(self.store.room());
-            let fix = "raise `quota`, or free space on its disk";
             return Err(format!("no room for {total} in a cache of {room}, of which a tenth is a reserve; {fix}"));
         }
         if let Some(snapshot) = snapshot {

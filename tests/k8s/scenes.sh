@@ -419,9 +419,9 @@ scene_collection() {
 }
 
 pressure_is() { same "$1" "$(kubectl get node n3 -o jsonpath='{.status.conditions[?(@.type == "DiskPressure")].status}')"; }
-# leave_free PERCENT: fills the disk of n3.
+# leave_free PERCENT [NODE]: fills a disk, by default that of n3.
 leave_free() {
-  on n3 "touch /filler; read -r size free < <(df -B1 --output=size,avail / | sed 1d)
+  on "${2:-n3}" "touch /filler; read -r size free < <(df -B1 --output=size,avail / | sed 1d)
     fallocate -l \$((\$(stat -c %s /filler) + free - size * $1 / 100)) /filler"
 }
 # Also takes what the caches give back. They do so within a second, and may have enough to end the shortage before kubelet looks.

@@ -1,5 +1,6 @@
 //! Models, artifacts and puts as directories: `nydusctl` and containerd against real mirrors with default settings, and mock origins.
 
+mod busy_disk;
 mod get;
 mod handoff;
 mod images;

@@ -1,5 +1,6 @@
 //! System tests against the real kernel, containerd and registries. They are one binary, because they share most of their code.
 
+mod aged_disk;
 mod chart;
 mod cluster;
 mod collections;

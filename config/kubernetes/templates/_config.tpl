@@ -35,6 +35,9 @@ data_dir: {{ include "shoal.mirrorDirectory" . }}/data
 quota: {{ toJson .Values.cache.mirrorQuota }}
 {{- end }}
 keep_free: {{ quote .Values.cache.keepFree }}
+{{- with .Values.cache.minFree }}
+min_free: {{ quote . }}
+{{- end }}
 metrics_listen: {{ include "shoal.metrics" . | empty | ternary "127.0.0.1" "0.0.0.0" }}:{{ include "shoal.port" (list . 1) }}
 listen: 127.0.0.1:{{ include "shoal.port" (list . 0) }}
 health_listen: 127.0.0.1:{{ include "shoal.port" (list . 2) }}
@@ -157,6 +160,9 @@ device:
     type: blobcache
     config:
       keep_free: {{ quote .Values.cache.keepFree }}
+      {{- with .Values.cache.minFree }}
+      min_free: {{ quote . }}
+      {{- end }}
       {{- if ne (toString .Values.cache.nydusdQuota) "" }}
       quota: {{ toJson .Values.cache.nydusdQuota }}
       {{- end }}

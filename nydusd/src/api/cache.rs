@@ -28,6 +28,8 @@ pub struct FullCacheReport {
     pub reused_bytes: u64,
     /// The same for each image since its mount, by mountpoint.
     pub reused: BTreeMap<String, u64>,
+    /// Why images in use could not be completed, by mountpoint.
+    pub cannot_complete: BTreeMap<String, String>,
 }
 
 /// One cache directory. `used` and `blobs` include the files of other daemons; the counters and `images` do not.

@@ -173,9 +173,22 @@ impl CacheDir {
         self.shared.room.spare()
     }
 
-    /// Returns the bytes that fit without any eviction.
-    pub(crate) fn free_room(&self) -> u64 {
-        self.shared.room.free()
+    /// Measures the disk, and returns the bytes that may be added now to complete images. Blocks briefly.
+    pub(crate) fn completion_room(&self) -> u64 {
+        if let Some(path) = self.path() {
+            self.shared.room.observe(evictor::disk_of(path));
+        }
+        self.shared.room.for_completion()
+    }
+
+    /// Whether there is room for a completion of `bytes`, or may be once others have given way.
+    pub(crate) fn may_complete(&self, bytes: u64) -> bool {
+        bytes <= self.shared.room.for_completion_at_best()
+    }
+
+    /// Tells an operator how to make room for a completion of `bytes`.
+    pub(crate) fn remedy(&self, bytes: u64) -> String {
+        self.shared.room.remedy(bytes)
     }
 
     /// Returns the allocated bytes of a blob's data file, also if it is closed.

@@ -157,6 +157,7 @@ impl Evictor {
         let (mut plan, mut freed) = (survey.plan, 0);
         if plan.unused > 0 {
             freed = self.evict(dir, survey, request);
+            dir.history().displaced.add(freed);
             plan = self.survey(dir, Request { no_space: request.no_space && freed == 0, ..request }).plan;
         }
         if plan.any == 0 {

@@ -27,6 +27,8 @@ impl Total {
 #[derive(Debug, Default)]
 pub(crate) struct History {
     pub(crate) evicted: Total,
+    /// The part of that which went for lack of room, and not by an operator's command.
+    pub(crate) displaced: Total,
     pub(crate) refetched: Total,
     /// Fetched without room in the cache.
     pub(crate) uncached: Total,

@@ -8,7 +8,7 @@ use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use nydus_control::jobs::{Job, Jobs};
-use nydus_host::space::{Budget, Disk, Limits};
+use nydus_host::space::{Budget, Data, Disk, Limits};
 use nydus_host::sync::{ignore_poison, lock};
 
 /// How long a writer waits for credit.
@@ -157,20 +157,53 @@ impl Room {
         state.limits.map_or(u64::MAX, |limits| limits.budget(state.disk, state.used).hard)
     }
 
-    /// Returns the bytes that fit without evicting data in use, and 0 below `keep_free`.
+    /// Returns the bytes that fit without evicting data in use, and 0 where idle data is evicted.
     pub(super) fn spare(&self) -> u64 {
         self.beside(|state| state.in_use)
     }
 
     /// The same without evicting anything.
-    pub(super) fn free(&self) -> u64 {
+    fn free(&self) -> u64 {
         self.beside(|state| state.used)
+    }
+
+    /// Returns the bytes that may be added now to complete images.
+    pub(super) fn for_completion(&self) -> u64 {
+        let limits = self.limits();
+        if !limits.follows_kubelet() {
+            return self.free();
+        }
+        let state = self.state();
+        let by_disk = state.disk.available.saturating_sub(limits.left_free(Data::Completion, state.disk));
+        if state.is_stuck { 0 } else { by_disk.min(state.below_quota(limits)) }
+    }
+
+    /// The same once idle data has given way, and kubelet has removed all that it might.
+    pub(super) fn for_completion_at_best(&self) -> u64 {
+        let limits = self.limits();
+        if !limits.follows_kubelet() {
+            return self.free();
+        }
+        let state = self.state();
+        let taken = state.in_use + limits.left_free(Data::Completion, state.disk);
+        let by_disk = state.disk.size.max(state.disk.available).saturating_sub(taken);
+        by_disk.min(state.below_quota(limits))
+    }
+
+    /// Tells an operator how to make room for a completion of `bytes`.
+    pub(super) fn remedy(&self, bytes: u64) -> String {
+        let limits = self.limits();
+        let state = self.state();
+        let size = state.used + bytes;
+        // Three portions are at most 15 % of a budget.
+        let needed = size + (size / 5).min(3 * portion(limits, state.disk, u64::MAX));
+        limits.remedy(Data::Completion, state.disk, state.used, needed)
     }
 
     fn beside(&self, kept: fn(&State) -> u64) -> u64 {
         let state = self.state();
         let Some(limits) = state.limits else { return u64::MAX };
-        if state.is_stuck || state.disk.is_below(limits.keep_free) {
+        if state.is_stuck || state.disk.available < limits.left_free(Data::Idle, state.disk) {
             return 0;
         }
         let soft = limits.budget(state.disk, state.used).soft;
@@ -253,6 +286,14 @@ impl Room {
     }
 }
 
+impl State {
+    /// Returns the bytes that can be added before the quota causes an eviction.
+    fn below_quota(&self, limits: Limits) -> u64 {
+        let Some(quota) = limits.quota else { return u64::MAX };
+        quota.saturating_sub(self.used + 3 * portion(limits, self.disk, quota))
+    }
+}
+
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.0.state().writing -= self.1;
@@ -294,7 +335,7 @@ mod tests {
 
     /// All sizes in MiB, on a disk of 10,000.
     fn planned(quota: Option<u64>, available: u64, used: u64, promised: u64, write: u64) -> [u64; 3] {
-        let limits = Limits { quota: quota.map(|quota| quota * MIB), ..Limits::default() };
+        let limits = Limits::new(quota.map(|quota| quota * MIB), None, "16%".parse().ok()).unwrap();
         let disk = Disk { size: 10_000 * MIB, available: available * MIB };
         let writers = promised.min(1);
         let measured = Measurement { disk, used: used * MIB, promised: promised * MIB, writers, ..Default::default() };

@@ -165,7 +165,9 @@ impl Daemon {
             })
         };
         let images = self.0.namespace.all();
+        let failure = |image: &Arc<Instance>| Some((image.mountpoint().to_owned(), image.completion_failure()?));
         Ok(FullCacheReport {
+            cannot_complete: images.iter().filter_map(failure).collect(),
             directories: self.directories().into_iter().map(report).collect::<io::Result<_>>()?,
             reused_bytes: self.directories().values().map(|dir| dir.history().reused.get()).sum(),
             reused: images.iter().map(|image| (image.mountpoint().to_owned(), image.progress().reused)).collect(),

@@ -10,13 +10,14 @@ use tokio::sync::Semaphore;
 
 use super::{Instance, Loaded, seeding};
 use crate::fetch::blocking;
-use crate::prefetch::{completion, reuse};
+use crate::prefetch::completion::{self, Incomplete};
+use crate::prefetch::reuse;
 
 /// The longest time between two looks at whether containers run.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The shortest pause after an attempt has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// The shortest time for which there must be room before an image is completed again.
+/// The shortest time between the loss of chunks, or a lack of room, and the next completion.
 const LASTING: Duration = Duration::from_secs(20);
 /// That time doubles with each repetition, so that a disk that fills again and again causes no cycle of fetching and evicting.
 const MAX_DOUBLINGS: u32 = 10;
@@ -29,17 +30,19 @@ pub(super) struct UseTimer {
     due: Option<Instant>,
     next_sample: Option<Instant>,
     is_running: bool,
-    has_failed: bool,
+    /// Why the last attempt has failed, while the image stays in use.
+    failure: Option<String>,
     /// This process has begun to have the mirrors seeded.
     seeds: bool,
-    /// How often this process has completed the image.
+    /// How often this process has completed the image since it last had no containers.
     completions: u32,
-    /// The cache has run out of room since the last completion. What an operator has pruned is not fetched again.
-    has_lacked_room: bool,
+    /// The cache's count of displaced bytes when the image was last seen complete. What an operator has pruned does not raise that
+    /// count, and is not fetched again by this process.
+    displaced: Option<u64>,
 }
 
 impl UseTimer {
-    /// Returns for how long an image that has been complete must have had use and room.
+    /// Returns for how long an image that has been complete must have been in use again.
     fn repetition_after(&self, after: Duration) -> Duration {
         after.max(LASTING) * (1 << self.completions.saturating_sub(1).min(MAX_DOUBLINGS))
     }
@@ -52,6 +55,9 @@ impl UseTimer {
         self.next_sample = Some(now + SAMPLE_INTERVAL.min(after / 8));
         let delay = || after + after / 2 / 1024 * (RandomState::new().hash_one(()) % 1024) as u32;
         self.due = is_used().then(|| self.due.unwrap_or_else(|| now + delay()));
+        if self.due.is_none() {
+            self.failure = None;
+        }
         self.is_running = self.due.take_if(|due| *due <= now).is_some();
         self.is_running
     }
@@ -65,8 +71,11 @@ impl Instance {
         if is_completed && !std::mem::replace(&mut lock(&self.use_timer).seeds, true) {
             context.spawn(self.stop.clone().run_until_cancelled_owned(seeding::run(self.clone())));
         }
+        if self.containers() == Some(0) {
+            lock(&self.use_timer).completions = 0;
+        }
         let after = lock(&self.use_timer).changed_after.unwrap_or(self.extensions.complete_after);
-        let Some(after) = after.filter(|_| !is_completed || self.has_room_for_losses()) else { return };
+        let Some(after) = after.filter(|_| !is_completed || self.has_losses()) else { return };
         let mut wait = Duration::from_secs(after.into());
         if is_completed {
             wait = lock(&self.use_timer).repetition_after(wait);
@@ -77,56 +86,81 @@ impl Instance {
         }
     }
 
-    /// Returns whether a completed image has lost chunks for lack of room, and the cache has some again.
-    fn has_room_for_losses(&self) -> bool {
-        if self.store.context.dir.free_room() == 0 {
-            let timer = &mut *lock(&self.use_timer);
-            timer.has_lacked_room = true;
-            timer.due = None;
+    /// Returns whether a completed image has lost chunks for lack of room.
+    fn has_losses(&self) -> bool {
+        let displaced = Some(self.store.context.dir.history().displaced.get());
+        if displaced == lock(&self.use_timer).displaced {
             return false;
         }
-        let has_lacked_room = lock(&self.use_timer).has_lacked_room;
-        let has_losses = has_lacked_room && !self.is_complete();
-        lock(&self.use_timer).has_lacked_room = has_losses;
-        has_losses
+        let is_complete = self.is_complete();
+        if is_complete {
+            let timer = &mut *lock(&self.use_timer);
+            timer.displaced = displaced;
+            timer.due = None;
+        }
+        !is_complete
+    }
+
+    /// Returns why an image that should be complete is not. Blocks briefly.
+    pub(crate) fn completion_failure(&self) -> Option<String> {
+        let failure = lock(&self.use_timer).failure.clone();
+        failure.filter(|_| !self.is_complete())
     }
 
     /// Applies a changed template. A completion that has begun goes on.
     pub(crate) fn set_complete_after(&self, seconds: Option<u32>) {
         let timer = &mut *lock(&self.use_timer);
         if timer.changed_after.replace(seconds).unwrap_or(self.extensions.complete_after) != seconds {
-            (timer.due, timer.next_sample) = (None, None);
+            timer.due = None;
+            timer.next_sample = None;
+            timer.failure = None;
         }
     }
 
     async fn complete(self: Arc<Self>) {
         /// Each counts on the free room that it has found.
         static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
-        let (_permit, began, instance) = (ONE_AT_A_TIME.acquire().await, Instant::now(), self.clone());
-        let fetch = async {
-            let loaded = blocking(move || instance.load()).await.ok_or_else(|| "nydusd is stopping".to_owned())?;
-            let loaded = loaded.map_err(|error| error.to_string())?;
-            reuse::before_completion(&Arc::new(self.image(&loaded))).await;
-            let blobs: Vec<_> = loaded.fetchers().cloned().collect();
-            let outcome = completion::run(&blobs, self.spec.config.rafs.prefetch.bandwidth_limit).await;
-            outcome.map_err(|error| text::report(&error))?;
-            // A power cut or a kill then costs no verification.
-            blocking(move || blobs.iter().filter_map(|blob| blob.try_cached()).for_each(|cached| cached.seal())).await;
-            Ok::<_, String>(())
-        };
-        let (outcome, mountpoint) = (fetch.await, self.mountpoint());
+        let _permit = ONE_AT_A_TIME.acquire().await;
+        let began = Instant::now();
+        let displaced = self.store.context.dir.history().displaced.get();
+        let outcome = self.fetch_rest().await;
         lock(&self.progress).completed |= outcome.is_ok();
-        let has_failed = lock(&self.use_timer).has_failed;
-        match &outcome {
-            Ok(()) => tracing::info!(mountpoint, took = ?began.elapsed(), "image complete"),
-            Err(error) if has_failed => tracing::debug!(mountpoint, error, "cannot complete the image yet"),
-            Err(error) => {
-                tracing::warn!(mountpoint, error, "cannot complete the image; it stays lazy until a retry succeeds");
-            }
-        }
+
+        let mountpoint = self.mountpoint();
         let timer = &mut *lock(&self.use_timer);
-        timer.completions += u32::from(outcome.is_ok());
-        (timer.next_sample, timer.is_running, timer.has_failed) = (Some(Instant::now() + RETRY_DELAY), false, true);
+        timer.is_running = false;
+        timer.next_sample = Some(Instant::now() + RETRY_DELAY);
+        let Err(cause) = outcome else {
+            timer.completions += 1;
+            timer.displaced = Some(displaced);
+            timer.failure = None;
+            return tracing::info!(mountpoint, took = ?began.elapsed(), "image complete");
+        };
+        // A look for room costs no request, and kubelet may make some at any time.
+        if matches!(cause, Incomplete::NoRoom { .. }) && timer.completions == 0 {
+            timer.due = timer.next_sample;
+        }
+        let error = text::report(&cause);
+        if timer.failure.is_some() {
+            tracing::debug!(mountpoint, error, "cannot complete the image yet");
+        } else {
+            tracing::warn!(mountpoint, error, "cannot complete the image; it stays lazy until a retry succeeds");
+        }
+        timer.failure = Some(error);
+    }
+
+    async fn fetch_rest(self: &Arc<Self>) -> Result<(), Incomplete> {
+        let instance = self.clone();
+        let loaded = match blocking(move || instance.load()).await {
+            Some(loaded) => loaded.map_err(|error| Incomplete::NotLoaded(error.to_string()))?,
+            None => return Err(Incomplete::NotLoaded("nydusd is stopping".to_owned())),
+        };
+        reuse::before_completion(&Arc::new(self.image(&loaded))).await;
+        let blobs: Vec<_> = loaded.fetchers().cloned().collect();
+        completion::run(&blobs, self.spec.config.rafs.prefetch.bandwidth_limit).await?;
+        // A power cut or a kill then costs no verification.
+        blocking(move || blobs.iter().filter_map(|blob| blob.try_cached()).for_each(|cached| cached.seal())).await;
+        Ok(())
     }
 
     /// Returns whether the cache has every chunk. An idle image counts as complete until its files shrink. Blocks briefly.

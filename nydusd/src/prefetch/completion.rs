@@ -1,9 +1,10 @@
-//! Fetches all that an image lacks, behind every other request and only into free room.
+//! Fetches all that an image lacks, behind every other request and without evicting data in use.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryFutureExt as _;
 use futures::stream::{FuturesUnordered, TryStreamExt as _};
 use nydus_host::space::Size;
 use nydus_host::window::{Bounds, Window};
@@ -11,7 +12,7 @@ use nydus_registry::http::Bulk;
 use tokio::time::Instant;
 
 use super::bulk::RateLimiter;
-use crate::cache::{BLOCK, CachedBlob};
+use crate::cache::{BLOCK, CacheDir, CachedBlob};
 use crate::fetch::{FetchPriority, Fetcher, ReadError};
 
 /// Stored bytes of a request.
@@ -25,43 +26,67 @@ const BOUNDS: Bounds = Bounds {
     longest_round: Duration::from_millis(500),
 };
 
+/// The time in which both caches evict idle data: each looks at the disk once a second.
+const EVICTION_TIME: Duration = Duration::from_secs(3);
+const ROOM_POLL: Duration = Duration::from_millis(100);
+
 /// Why an image stays incomplete.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Incomplete {
-    #[error("the missing {0} do not fit into the cache without eviction: raise its quota, or free some space")]
-    NoRoom(Size),
+    #[error("the missing {missing} do not fit into the cache without eviction; {remedy}")]
+    NoRoom { missing: Size, remedy: String },
+    #[error("{0} were requested but not cached; if this repeats, check the cache's disk")]
+    NotCached(Size),
+    #[error("{0}")]
+    NotLoaded(String),
     #[error(transparent)]
     Read(#[from] ReadError),
 }
 
 /// `rate` is in bytes per second; 0 is unlimited.
 pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64) -> Result<(), Incomplete> {
+    let Some(dir) = blobs.first().map(|blob| &blob.context.dir) else { return Ok(()) };
     let mut all = Vec::new();
     for blob in blobs {
         all.push((blob, blob.cached().await?));
     }
     let absent = || all.iter().map(|(_, cached)| absent_bytes(cached, cached.all())).sum::<u64>();
-    let has_room = |bytes: u64| bytes == 0 || blobs.iter().all(|blob| bytes <= blob.context.dir.free_room());
-    let mut limiter = RateLimiter::new(rate);
-    if !has_room(absent()) {
-        return Err(Incomplete::NoRoom(Size(absent())));
+    let no_room = || Incomplete::NoRoom { missing: Size(absent()), remedy: dir.remedy(absent()) };
+    if !dir.may_complete(absent()) {
+        return Err(no_room());
     }
+
     let begin = Instant::now();
+    let mut limiter = RateLimiter::new(rate);
     let mut window = Window::new(BOUNDS);
+    let mut has_fetched = false;
     for &(blob, cached) in &all {
-        let mut groups = cached.missing_groups(cached.all(), REQUEST).into_iter();
+        let mut groups = cached.missing_groups(cached.all(), REQUEST).into_iter().peekable();
         let mut running = FuturesUnordered::new();
+        // The plain bytes of the running requests, which the disk does not show yet.
+        let mut unwritten = 0;
         loop {
-            let free = ((window.size() / REQUEST) as usize).saturating_sub(running.len());
-            for group in groups.by_ref().take(free) {
-                let chunks = group.iter().min().map_or(0, |at| *at)..group.iter().max().map_or(0, |at| at + 1);
-                if !has_room(absent_bytes(cached, chunks.clone())) {
-                    return Err(Incomplete::NoRoom(Size(absent())));
+            while let Some(group) = groups.peek().filter(|_| (running.len() as u64) < window.size() / REQUEST) {
+                let chunks = span(group);
+                let bytes = absent_bytes(cached, chunks.clone());
+                if unwritten + bytes > dir.completion_room() {
+                    if !running.is_empty() {
+                        break;
+                    }
+                    // What was just fetched may displace idle data.
+                    if !(has_fetched && room_appears(dir, bytes).await) {
+                        return Err(no_room());
+                    }
                 }
-                let due = limiter.reserve(Instant::now(), cached.span_len(group));
-                running.push(fetch(blob, chunks, due, window.size() > BOUNDS.least));
+                let due = limiter.reserve(Instant::now(), cached.span_len(group.iter().copied()));
+                let request = fetch(blob, chunks, due, window.size() > BOUNDS.least);
+                running.push(request.map_ok(move |was_throttled| (bytes, was_throttled)));
+                unwritten += bytes;
+                groups.next();
             }
-            let Some(was_throttled) = running.try_next().await? else { break };
+            let Some((bytes, was_throttled)) = running.try_next().await? else { break };
+            unwritten -= bytes;
+            has_fetched = true;
             window.advance(begin.elapsed(), 0, REQUEST, true);
             if was_throttled {
                 window.narrow(begin.elapsed());
@@ -70,7 +95,25 @@ pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64) -> Result<(), Incompl
     }
     // Readers may be fetching the last chunks.
     let lacks = all.iter().any(|(_, cached)| cached.all().any(|at| cached.is_missing(at)));
-    if lacks { Err(Incomplete::NoRoom(Size(absent()))) } else { Ok(()) }
+    if lacks { Err(Incomplete::NotCached(Size(absent()))) } else { Ok(()) }
+}
+
+/// Returns the smallest range that has all chunks of `group`.
+fn span(group: &[usize]) -> Range<usize> {
+    let start = group.iter().min().map_or(0, |at| *at);
+    let end = group.iter().max().map_or(0, |at| at + 1);
+    start..end
+}
+
+/// Returns whether there is room for `bytes` within [`EVICTION_TIME`].
+async fn room_appears(dir: &CacheDir, bytes: u64) -> bool {
+    dir.review();
+    let poll = async {
+        while bytes > dir.completion_room() {
+            tokio::time::sleep(ROOM_POLL).await;
+        }
+    };
+    tokio::time::timeout(EVICTION_TIME, poll).await.is_ok()
 }
 
 /// Returns whether the source has refused a bulk request.

@@ -22,7 +22,20 @@ const PREDICTED: u64 = 48 << 20;
 /// Returns the files and directories that the mount names, or else those of the image's own table.
 pub(super) fn named(image: &Image, profile: &Ranks) -> Result<Vec<Ino>, FormatError> {
     match &image.files {
-        Some(paths) => paths.iter().filter_map(|path| image.resolve(path).transpose()).collect(),
+        Some(paths) => {
+            let mut found = Vec::new();
+            let mut absent = Vec::new();
+            for path in paths.iter() {
+                match image.resolve(path)? {
+                    Some(ino) => found.push(ino),
+                    None => absent.push(path),
+                }
+            }
+            if let Some(first) = absent.first() {
+                tracing::warn!(?first, count = absent.len(), "the image lacks files that are listed for prefetch");
+            }
+            Ok(found)
+        }
         None if profile.is_empty() => image.bootstrap.prefetch(),
         None => unprofiled(image, profile),
     }

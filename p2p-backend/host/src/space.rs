@@ -1,7 +1,7 @@
 //! The disk limits of nydusd's cache and the mirror's: a quota, and a share of the file system to keep free.
 //!
-//! kubelet collects images at 15 % free and evicts pods below that, so a busy node's disk has 15 to 20 % free. The default shares make
-//! the caches give way first.
+//! kubelet removes unused images when less than 16 % are free (it rounds the use up to its 85 %), until 20 % are. Below 15 % it evicts
+//! pods. So a node that has run for long has 15 to 20 % free, and the default limits give each kind of [`Data`] a place in that range.
 
 use std::path::Path;
 use std::str::FromStr;
@@ -13,21 +13,73 @@ use serde_json::Value;
 
 /// The working minimum is the smaller of these.
 const WORKING_BYTES: u64 = 2 << 30;
-const WORKING_SHARE: Share = Share(200);
+const WORKING_SHARE: Share = Share::new(200);
 /// A disk with less available space than both of these is full.
 const FULL_BYTES: u64 = 1 << 30;
-const FULL_SHARE: Share = Share(100);
+const FULL_SHARE: Share = Share::new(100);
+const DEFAULT_KEEP_FREE: Share = Share::new(2000);
+/// The `min_free` of the default limits. A release that does not know them takes it for a plain share.
+const AUTOMATIC: Share = Share { hundredths: 1600, is_automatic: true };
+/// Below this, kubelet evicts pods.
+const DISK_PRESSURE: Share = Share::new(1500);
+/// Close to [`DISK_PRESSURE`], a cache keeps only this fraction of the working minimum, for manifests and records.
+const RECORDS_FRACTION: u64 = 16;
 
 /// The limits of one cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(from = "WrittenLimits", into = "WrittenLimits")]
 pub struct Limits {
     /// Allocated bytes.
     pub quota: Option<u64>,
-    /// Below this, data that is not in use is evicted.
+    /// Below this, data that is not in use is evicted, unless the limits [follow kubelet](Self::follows_kubelet).
     pub keep_free: Share,
-    /// Below this, data in use is evicted too.
+    /// Below this, data in use is evicted too, with the same exception.
     pub min_free: Share,
+}
+
+/// [`Limits`] in JSON.
+#[derive(Serialize, Deserialize)]
+struct WrittenLimits {
+    quota: Option<u64>,
+    keep_free: Option<Share>,
+    min_free: Option<Share>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    follows_kubelet: bool,
+}
+
+impl From<Limits> for WrittenLimits {
+    fn from(limits: Limits) -> Self {
+        Self {
+            quota: limits.quota,
+            keep_free: Some(limits.keep_free),
+            min_free: Some(limits.min_free),
+            follows_kubelet: limits.follows_kubelet(),
+        }
+    }
+}
+
+impl From<WrittenLimits> for Limits {
+    fn from(written: WrittenLimits) -> Self {
+        let min_free = match written.min_free {
+            // A client may have changed the share in a report, and sent the rest back.
+            Some(share) if !written.follows_kubelet || share.hundredths != AUTOMATIC.hundredths => share,
+            _ => AUTOMATIC,
+        };
+        Self { quota: written.quota, keep_free: written.keep_free.unwrap_or(DEFAULT_KEEP_FREE), min_free }
+    }
+}
+
+/// The kinds of cached data, in the order in which they give way on a disk whose limits [follow kubelet](Limits::follows_kubelet).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Data {
+    /// Nothing uses it. It goes before kubelet would remove an image for its sake.
+    Idle,
+    /// The mirror has it for a rollout, a preheat or a pin. It may make kubelet remove unused images.
+    Shared,
+    /// It completes an image in use. It may do the same, and still makes kubelet evict no pod.
+    Completion,
+    /// A container has asked for it. It takes the disk as an unpacked image does.
+    InUse,
 }
 
 /// The allocated bytes that a cache may have at the moment.
@@ -41,33 +93,106 @@ pub struct Budget {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { quota: None, keep_free: Share(2000), min_free: Share(1600) }
+        Self { quota: None, keep_free: DEFAULT_KEEP_FREE, min_free: AUTOMATIC }
     }
 }
 
 impl Limits {
     /// No limit.
-    pub const NONE: Self = Self { quota: None, keep_free: Share(0), min_free: Share(0) };
+    pub const NONE: Self = Self { quota: None, keep_free: Share::new(0), min_free: Share::new(0) };
 
-    /// Fills in the defaults: 20 % for `keep_free`, and four fifths of it for `min_free`. The error concerns the key `min_free`.
+    /// Fills in the defaults: 20 % for `keep_free`, and four fifths of another share for `min_free`. The error concerns `min_free`.
     pub fn new(quota: Option<u64>, keep_free: Option<Share>, min_free: Option<Share>) -> Result<Self, String> {
-        let keep_free = keep_free.unwrap_or(Self::default().keep_free);
-        let min_free = min_free.unwrap_or(Share(keep_free.0 / 5 * 4));
+        let keep_free = keep_free.unwrap_or(DEFAULT_KEEP_FREE);
+        let min_free = min_free.unwrap_or(default_min_free(keep_free));
         if min_free > keep_free {
             return Err(format!("{min_free} is more than keep_free ({keep_free}): lower it, or raise keep_free"));
         }
         Ok(Self { quota, keep_free, min_free })
     }
 
+    /// Whether kubelet's default thresholds decide. That is so if `keep_free` is 20 %, and `min_free` is not set.
+    pub fn follows_kubelet(&self) -> bool {
+        self.keep_free == DEFAULT_KEEP_FREE && self.min_free == AUTOMATIC
+    }
+
+    /// Returns the bytes of `disk` that `data` leaves free.
+    pub fn left_free(&self, data: Data, disk: Disk) -> u64 {
+        let share = match (self.follows_kubelet(), data) {
+            (true, Data::Idle) => Share::new(1625),
+            (true, Data::Shared) => Share::new(1550),
+            (true, Data::Completion) => Share::new(1530),
+            (true, Data::InUse) => return disk.least_available(),
+            (false, Data::Idle | Data::Completion) => self.keep_free.max(self.min_free),
+            (false, Data::Shared | Data::InUse) => self.min_free,
+        };
+        share.of(disk.size)
+    }
+
+    /// Returns the size up to which `data` may fill a cache that has `used` bytes on `disk`.
+    pub fn limit(&self, data: Data, disk: Disk, used: u64) -> u64 {
+        let quota = self.quota.unwrap_or(u64::MAX);
+        let left_free = self.left_free(data, disk);
+        if left_free == 0 && (disk.size > 0 || self.keep_free == Share::new(0)) {
+            return quota;
+        }
+        let without_cache = Disk { available: used.saturating_add(disk.available), ..disk };
+        let can_avert_pressure = self.follows_kubelet() && !without_cache.is_below(DISK_PRESSURE);
+        let least = disk.working_minimum() / if can_avert_pressure { RECORDS_FRACTION } else { 1 };
+        let by_disk = without_cache.available.saturating_sub(left_free);
+        by_disk.max(least).min(quota)
+    }
+
     /// Returns the budget of a cache that has `used` bytes on `disk`.
     pub fn budget(&self, disk: Disk, used: u64) -> Budget {
-        let limit = |share: Share| {
-            let by_disk = used.saturating_add(disk.available).saturating_sub(share.of(disk.size));
-            let by_disk = if share == Share(0) { u64::MAX } else { by_disk.max(disk.working_minimum()) };
-            by_disk.min(self.quota.unwrap_or(u64::MAX))
-        };
-        Budget { soft: limit(self.keep_free.max(self.min_free)), hard: limit(self.min_free) }
+        Budget { soft: self.limit(Data::Idle, disk, used), hard: self.limit(Data::InUse, disk, used) }
     }
+
+    /// Tells an operator how `data` could fill a cache from `used` to `needed` bytes: each limit that binds, and a value that would do.
+    pub fn remedy(&self, data: Data, disk: Disk, used: u64, needed: u64) -> String {
+        let low_quota = self.quota.filter(|quota| *quota < needed);
+        let for_quota = low_quota.map(|quota| format!("raise `quota` from {} to {}", Size(quota), at_least(needed)));
+        match (for_quota, self.remedy_for_disk(data, disk, used, needed)) {
+            (Some(quota), Some(disk)) => format!("{quota}; also, {disk}"),
+            (Some(only), None) | (None, Some(only)) => only,
+            (None, None) => "check that the cache's directory can be written".to_owned(),
+        }
+    }
+
+    fn remedy_for_disk(&self, data: Data, disk: Disk, used: u64, needed: u64) -> Option<String> {
+        let left_free = self.left_free(data, disk);
+        let reachable = used.saturating_add(disk.available);
+        let lacking = needed.saturating_add(left_free).saturating_sub(reachable);
+        if lacking == 0 || disk.size == 0 {
+            return None;
+        }
+        let available = Size(disk.available);
+        let lacking = at_least(lacking);
+        let Some(rest) = reachable.checked_sub(needed) else {
+            return Some(format!("the disk has only {available} free: free {lacking} more"));
+        };
+
+        let percent = (u128::from(rest) * 100 / u128::from(disk.size)) as u16;
+        let enough = Share::new(percent * 100);
+        let min_free_binds = self.min_free != default_min_free(self.keep_free) && self.min_free > enough;
+        let keys = match data {
+            Data::Shared | Data::InUse if min_free_binds => "`min_free`",
+            _ if min_free_binds => "`keep_free` and `min_free`",
+            _ => "`keep_free`",
+        };
+        let caveat = if enough <= DISK_PRESSURE { " (kubelet evicts pods below 15% by default)" } else { "" };
+        let state = format!("the disk has {available} free, of which {} must stay free", Size(left_free));
+        Some(format!("{state}: free {lacking} more, or set {keys} to {enough}{caveat}"))
+    }
+}
+
+fn default_min_free(keep_free: Share) -> Share {
+    if keep_free == DEFAULT_KEEP_FREE { AUTOMATIC } else { Share::new(keep_free.hundredths / 5 * 4) }
+}
+
+/// Rounds up to a size that can be written into a configuration.
+fn at_least(bytes: u64) -> String {
+    if bytes > 10 << 30 { format!("{}GiB", bytes.div_ceil(1 << 30)) } else { format!("{}MiB", bytes.div_ceil(1 << 20)) }
 }
 
 /// The space of a file system, as kubelet and `df` count it.
@@ -108,7 +233,11 @@ impl Disk {
 
     /// Returns the bytes to free so that a full disk is not; 0 for another.
     pub fn shortfall(self) -> u64 {
-        FULL_BYTES.min(FULL_SHARE.of(self.size)).saturating_sub(self.available)
+        self.least_available().saturating_sub(self.available)
+    }
+
+    fn least_available(self) -> u64 {
+        FULL_BYTES.min(FULL_SHARE.of(self.size))
     }
 }
 
@@ -127,12 +256,20 @@ fn unwritten_bytes() -> u64 {
 
 /// A share of a file system, in hundredths of a percent. Written as `20%` or `12.5%`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Share(u16);
+pub struct Share {
+    hundredths: u16,
+    /// Tells [`AUTOMATIC`] from the same share in a configuration.
+    is_automatic: bool,
+}
 
 impl Share {
+    const fn new(hundredths: u16) -> Self {
+        Self { hundredths, is_automatic: false }
+    }
+
     /// Returns this share of `bytes`.
     pub fn of(self, bytes: u64) -> u64 {
-        (u128::from(bytes) * u128::from(self.0) / 10_000) as u64
+        (u128::from(bytes) * u128::from(self.hundredths) / 10_000) as u64
     }
 }
 
@@ -143,13 +280,15 @@ impl FromStr for Share {
         // A bare number could mean bytes, a fraction or percent.
         let number = text.trim().strip_suffix('%').or((text.trim() == "0").then_some("0"));
         let share = number.and_then(|number| scale(number.trim(), 100)).filter(|share| *share <= 10_000);
-        share.map(|share| Self(share as u16)).ok_or_else(|| format!("{text:?} is not a share from \"0%\" to \"100%\""))
+        share
+            .map(|share| Self::new(share as u16))
+            .ok_or_else(|| format!("{text:?} is not a share from \"0%\" to \"100%\""))
     }
 }
 
 impl fmt::Display for Share {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}%", f64::from(self.0) / 100.0)
+        write!(f, "{}%", f64::from(self.hundredths) / 100.0)
     }
 }
 
@@ -237,7 +376,7 @@ mod tests {
     #[test]
     fn budget_follows_free_space() {
         let budget = |quota, available: u64, used: u64| {
-            let limits = Limits { quota, ..Limits::default() };
+            let limits = Limits::new(quota, None, "16%".parse().ok()).unwrap();
             let Budget { soft, hard } =
                 limits.budget(Disk { size: 1000 * GIB, available: available * GIB }, used * GIB);
             (soft / GIB, hard / GIB)
@@ -249,6 +388,52 @@ mod tests {
         assert_eq!(budget(Some(0), 10, 50), (0, 0), "a quota overrides the working minimum");
         assert_eq!(Disk { size: 50 * GIB, available: 0 }.working_minimum(), GIB);
         assert_eq!(Limits::NONE.budget(Disk { size: GIB, available: 0 }, GIB).soft, u64::MAX);
+    }
+
+    fn terabyte(available: u64) -> Disk {
+        Disk { size: 1000 * GIB, available: available * GIB }
+    }
+
+    #[test]
+    fn default_limits_lie_between_the_thresholds_of_kubelet() {
+        let limits = |available, used| {
+            let kinds = [Data::Idle, Data::Shared, Data::Completion, Data::InUse];
+            kinds.map(|data| Limits::default().limit(data, terabyte(available), used * GIB) / GIB)
+        };
+        assert_eq!(limits(180, 0), [17, 25, 27, 179]);
+        assert_eq!(limits(145, 50), [32, 40, 42, 194]);
+        assert_eq!(limits(151, 0), [0, 0, 0, 150], "the working minimum would get pods evicted");
+        assert_eq!(limits(100, 0), [2, 2, 2, 99]);
+    }
+
+    #[test]
+    fn json_tells_the_default_from_the_same_shares() {
+        let parse = |text: &str| serde_json::from_str::<Limits>(text).unwrap();
+        let default = serde_json::to_string(&Limits::default()).unwrap();
+        assert_eq!(default, r#"{"quota":null,"keep_free":"20%","min_free":"16%","follows_kubelet":true}"#);
+        assert_eq!([parse(&default), parse("{}")], [Limits::default(); 2]);
+        assert!(!parse(r#"{"quota":null,"keep_free":"20%","min_free":"16%"}"#).follows_kubelet());
+        assert_eq!(parse(&default.replace("16%", "9%")).min_free.to_string(), "9%");
+        assert!(Limits::new(Some(GIB), "20%".parse().ok(), None).unwrap().follows_kubelet());
+    }
+
+    #[test]
+    fn remedy_names_the_limits_that_bind() {
+        let remedy = |quota, min_free: &str, data, needed| {
+            let limits = Limits::new(quota, None, min_free.parse().ok()).unwrap();
+            limits.remedy(data, terabyte(190), 0, needed * GIB)
+        };
+        assert_eq!(remedy(Some(GIB), "", Data::Shared, 3), "raise `quota` from 1.0 GiB to 3072MiB");
+        assert_eq!(remedy(None, "", Data::Shared, 200), "the disk has only 190.0 GiB free: free 165GiB more");
+        let by_disk = remedy(None, "", Data::Shared, 55);
+        assert!(by_disk.contains("free 20GiB more, or set `keep_free` to 13% (kubelet"), "{by_disk}");
+        assert_eq!(
+            remedy(Some(GIB), "", Data::Shared, 55),
+            format!("raise `quota` from 1.0 GiB to 55GiB; also, {by_disk}")
+        );
+        assert!(remedy(None, "18%", Data::Idle, 5).ends_with("set `keep_free` to 18%"));
+        assert!(remedy(None, "18%", Data::Idle, 15).ends_with("set `keep_free` and `min_free` to 17%"));
+        assert!(remedy(None, "18%", Data::Shared, 15).ends_with("set `min_free` to 17%"));
     }
 
     #[test]

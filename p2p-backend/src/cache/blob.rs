@@ -54,6 +54,8 @@ pub(crate) enum Access {
 
 /// A blob is offloaded when neither a caller nor a peer has read it for this long. nydusd is asked about it at the same interval.
 const QUIET: Stamp = 20_000_000;
+/// On a disk that is short of room, nydusd is asked this often about a blob that is not quiet.
+const EARLY_PAUSE: Stamp = 250_000;
 /// nydusd counts as gone after this many unanswered requests in a row, which take longer than a restart or a boot.
 const MAX_FAILURES: u32 = 15;
 /// A failed read from nydusd drops this many pieces for each one that was dropped since the last successful read.
@@ -694,6 +696,25 @@ impl Blob {
         let listing = due.map(|daemon| Ok(serde_json::from_slice::<Listing>(&daemon.ask(&request)?)?));
         let outcome = listing.map_or(Ok(()), |listing| self.apply(listing, gone));
         if let Err(error) = outcome.and(self.save_offload()) {
+            tracing::debug!(blob = %self.digest, %error, "could not offload pieces to nydusd");
+        }
+    }
+
+    /// Offloads what nydusd has of a blob that is still being read. Blocks.
+    pub(super) fn offload_early(&self, now: Stamp, gone: impl Fn(&[u64])) {
+        let blob = self.stated().to_string();
+        let last_read = self.summary().last_read;
+        let mut offload = lock(&self.offload);
+        // Writes wait meanwhile, so a daemon that has failed to answer is left to `follow_daemon`.
+        let is_due = offload.failures == 0 && offload.asked + EARLY_PAUSE <= now && now < last_read + QUIET;
+        let Some(daemon) = offload.saved.daemon.filter(|_| is_due) else { return };
+        let request = Request::List { blob, unless_version: offload.version };
+        offload.asked = now;
+        drop(offload);
+        let listing = daemon.ask(&request).and_then(|answer| Ok(serde_json::from_slice::<Listing>(&answer)?));
+        // The pieces would otherwise be evicted, so it does not matter whether nydusd may evict them too.
+        let listing = listing.map(|listing| Listing { evicts: false, ..listing });
+        if let Err(error) = self.apply(listing, gone) {
             tracing::debug!(blob = %self.digest, %error, "could not offload pieces to nydusd");
         }
     }

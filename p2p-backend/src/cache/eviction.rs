@@ -21,6 +21,11 @@ pub(super) fn usable(room: u64) -> u64 {
     room - room / 10
 }
 
+/// Returns the least room into which `size` bytes fit.
+pub(super) fn needed_room(size: u64) -> u64 {
+    size.saturating_add(size.div_ceil(9))
+}
+
 /// A ready piece that no reader is about to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Candidate {
@@ -31,7 +36,7 @@ pub(super) struct Candidate {
     pub(super) bytes: u64,
     /// Its blob cannot be cached whole.
     pub(super) is_oversized: bool,
-    /// Its blob is being read.
+    /// Its blob is being read, or is likely to be soon.
     pub(super) is_in_use: bool,
 }
 

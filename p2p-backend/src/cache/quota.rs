@@ -1,9 +1,9 @@
 //! The quota of a mirror that has none configured, and the share of a quota that pins and uploads may take.
 //!
-//! Such a quota is half of the file system, because nydusd needs as much again for its copy of a model. What the cache holds beyond
-//! [`LEAST`] gives way at `keep_free` even while it is being read, so nydusd never evicts data in use for its sake.
+//! Such a quota is half of the file system, because nydusd needs as much again for its copy of a model. Where nydusd evicts data in use at
+//! `min_free`, what the cache holds beyond [`LEAST`] gives way at `keep_free` even while it is being read.
 
-use nydus_host::space::{Budget, Disk, Limits};
+use nydus_host::space::{Budget, Data, Disk, Limits};
 
 /// The quota on a small file system.
 pub(crate) const LEAST: u64 = 20 << 30;
@@ -15,10 +15,21 @@ pub(super) fn of(limits: Limits, disk: Disk) -> u64 {
     limits.quota.unwrap_or(LEAST.max(disk.size / 2))
 }
 
+/// Returns `limits` with that quota.
+pub(super) fn in_force(limits: Limits, disk: Disk) -> Limits {
+    Limits { quota: Some(of(limits, disk)), ..limits }
+}
+
+/// Whether a large cache gives way at `keep_free` even while it is being read.
+pub(super) fn yields_early(limits: Limits) -> bool {
+    limits.quota.is_none() && !limits.follows_kubelet()
+}
+
 /// Returns the budget of a cache that has `used` bytes on `disk`.
 pub(super) fn budget(limits: Limits, disk: Disk, used: u64) -> Budget {
-    let Budget { soft, hard } = Limits { quota: Some(of(limits, disk)), ..limits }.budget(disk, used);
-    let hard = if limits.quota.is_some() { hard } else { hard.min(LEAST).max(soft) };
+    let soft = in_force(limits, disk).limit(Data::Idle, disk, used);
+    let hard = in_force(limits, disk).limit(Data::Shared, disk, used);
+    let hard = if yields_early(limits) { hard.min(LEAST).max(soft) } else { hard };
     Budget { soft, hard }
 }
 
@@ -45,7 +56,7 @@ mod tests {
             (Some(20), 2000, 2000, 0, (20, 20, 10)),
             (Some(0), 2000, 2000, 0, (0, 0, 0)),
         ] {
-            let limits = Limits { quota: quota.map(|quota: u64| quota * GIB), ..Limits::default() };
+            let limits = Limits::new(quota.map(|quota: u64| quota * GIB), None, "16%".parse().ok()).unwrap();
             let disk = Disk { size: size * GIB, available: available * GIB };
             let Budget { soft, hard } = budget(limits, disk, used * GIB);
             assert_eq!((soft / GIB, hard / GIB, retainable(limits, disk) / GIB), expected, "{quota:?} {disk:?}");

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nydus_control::offload::Name;
-use nydus_host::space::{Budget, Disk, Limits, Size, lacks_inodes};
+use nydus_host::space::{Budget, Data, Disk, Limits, Size, lacks_inodes};
 use nydus_host::sync::lock;
 use nydus_host::{input, private};
 use nydus_rafs::Digest;
@@ -26,9 +26,10 @@ use nydus_scheduler::Object;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use super::awaited::Awaited;
 use super::blob::Blob;
 use super::data_dir::DataDir;
-use super::eviction::{Candidate, Evicted, Load, choose, fits, usable};
+use super::eviction::{Candidate, Evicted, Load, choose, fits, needed_room, usable};
 use super::files::{BlobDir, Stamp, lacks_descriptors};
 use super::hash::WholeHash;
 use super::index::{Index, MAX_AWAKE, Summary};
@@ -51,6 +52,9 @@ const FULL_DISK_TRIES: u32 = 3;
 /// How long a caller waits for the users of a blob that has another size.
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(3);
 const RESIZE_POLL: Duration = Duration::from_millis(20);
+/// For this long after its last read, a blob is likely to be read again. Nodes complete an image within 7.5 minutes of its start, and
+/// kubelet makes room every 5 minutes.
+const ROLLOUT_TIME: Stamp = 15 * 60 * 1_000_000;
 
 fn batch(size: u64) -> u64 {
     (size / BATCH_FRACTION).min(MAX_BATCH).max(size / LARGE_BATCH_FRACTION)
@@ -61,6 +65,8 @@ fn batch(size: u64) -> u64 {
 struct Space {
     disk: Disk,
     budget: Budget,
+    /// Replaces the hard limit while awaited blobs need more; else 0.
+    awaited: u64,
 }
 
 /// What a piece may take beside its bytes: a block each for the map, the attestations and the extents.
@@ -128,6 +134,7 @@ pub(crate) struct Store {
     retained: Mutex<Arc<Retained>>,
     /// The same for the warning that retained blobs break `keep_free`.
     warned_of_retained: AtomicBool,
+    awaited: Mutex<Awaited>,
     losses: OnceLock<mpsc::UnboundedSender<Loss>>,
     metrics: Arc<Metrics>,
 }
@@ -141,7 +148,11 @@ impl Store {
             index: Mutex::default(),
             is_loaded: AtomicBool::new(false),
             limits,
-            space: Mutex::new(Space { disk: Disk::default(), budget: quota::budget(limits, Disk::default(), 0) }),
+            space: Mutex::new(Space {
+                disk: Disk::default(),
+                budget: quota::budget(limits, Disk::default(), 0),
+                awaited: 0,
+            }),
             overhead: AtomicU64::new(0),
             reserved: Arc::default(),
             evicting: Mutex::default(),
@@ -149,6 +160,7 @@ impl Store {
             warned: AtomicBool::new(false),
             retained: Mutex::default(),
             warned_of_retained: AtomicBool::new(false),
+            awaited: Mutex::default(),
             losses: OnceLock::new(),
             metrics,
         };
@@ -374,10 +386,11 @@ impl Store {
         self.dir.allocated.load(Ordering::Relaxed) + self.overhead.load(Ordering::Relaxed)
     }
 
-    /// Returns the bytes that may be cached for good; never blocks.
+    /// Returns the bytes that may stay cached after their reads, if kubelet does its part; never blocks.
     pub(crate) fn room(&self) -> u64 {
-        let Space { disk, budget } = *lock(&self.space);
-        let room = budget.soft.min(self.used().saturating_add(disk.available));
+        let Space { disk, budget, .. } = *lock(&self.space);
+        let limit = if self.limits.follows_kubelet() { budget.hard } else { budget.soft };
+        let room = limit.min(self.used().saturating_add(disk.available));
         if self.data_dir.is_locked() { room } else { 0 }
     }
 
@@ -388,7 +401,53 @@ impl Store {
 
     /// Whether this many bytes can be cached at once.
     pub(crate) fn fits(&self, size: u64) -> bool {
+        let awaited = lock(&self.space).awaited;
+        fits(size, self.room().max(awaited))
+    }
+
+    /// Whether they can also stay.
+    pub(crate) fn can_keep(&self, size: u64) -> bool {
         fits(size, self.room())
+    }
+
+    /// Tells an operator how to make [room](Self::room) for `size` bytes beside the retained blobs.
+    pub(crate) fn remedy(&self, size: u64) -> String {
+        let disk = lock(&self.space).disk;
+        let data = if self.limits.follows_kubelet() { Data::Shared } else { Data::Idle };
+        let needed = needed_room(size.saturating_add(cost(&self.retained())));
+        quota::in_force(self.limits, disk).remedy(data, disk, self.used(), needed)
+    }
+
+    /// The same if nydusd is to keep a copy of them on this disk.
+    pub(crate) fn remedy_with_copy(&self, size: u64) -> String {
+        self.remedy(if self.room_on_disk() / 2 < size { size.saturating_mul(2) } else { size })
+    }
+
+    /// Counts the files of a model as data in use for a while. Returns `false` if the limits do not allow for that. Never blocks.
+    pub(crate) fn expect_reader(&self, blobs: &Retained) -> bool {
+        let disk = lock(&self.space).disk;
+        let most = quota::in_force(self.limits, disk).limit(Data::InUse, disk, self.used());
+        if !self.limits.follows_kubelet() || !fits(cost(blobs), most) {
+            return false;
+        }
+        lock(&self.awaited).insert(blobs.clone(), self.dir.now());
+        let room = self.room_for_awaited(disk);
+        lock(&self.space).awaited = room;
+        true
+    }
+
+    fn review_awaited(&self) {
+        lock(&self.awaited).review(&self.index(), self.dir.now());
+    }
+
+    fn room_for_awaited(&self, disk: Disk) -> u64 {
+        let awaited = lock(&self.awaited).bytes();
+        if awaited == 0 {
+            return 0;
+        }
+        let others = cost(&self.retained()) + self.overhead.load(Ordering::Relaxed);
+        let most = quota::in_force(self.limits, disk).limit(Data::InUse, disk, self.used());
+        needed_room(awaited).saturating_add(others).min(most)
     }
 
     /// Returns the bytes that `blobs` may take beside the other retained ones; never blocks.
@@ -400,9 +459,14 @@ impl Store {
 
     /// The same if nydusd is to keep a copy of them on this disk.
     pub(crate) fn room_with_copy_for(&self, blobs: &Retained) -> u64 {
+        self.room_for(blobs).min(self.room_on_disk() / 2)
+    }
+
+    /// Returns the most that the cache could have without a quota.
+    fn room_on_disk(&self) -> u64 {
         let disk = lock(&self.space).disk;
-        let by_disk = Limits { quota: None, ..self.limits }.budget(disk, self.used()).hard;
-        self.room_for(blobs).min(by_disk.min(self.used().saturating_add(disk.available)) / 2)
+        let limit = Limits { quota: None, ..self.limits }.limit(Data::Shared, disk, self.used());
+        limit.min(self.used().saturating_add(disk.available))
     }
 
     /// Whether the disk has less than `keep_free`, or would have with `more` bytes.
@@ -415,11 +479,11 @@ impl Store {
     fn measure(&self) -> Space {
         let used = self.used();
         let disk = Disk::of(&self.dir.path).inspect_err(|error| tracing::debug!(%error, "could not measure the disk"));
-        let mut space = lock(&self.space);
-        if let Ok(disk) = disk {
-            *space = Space { disk, budget: quota::budget(self.limits, disk, used) };
-        }
-        *space
+        let Ok(disk) = disk else { return *lock(&self.space) };
+        let space =
+            Space { disk, budget: quota::budget(self.limits, disk, used), awaited: self.room_for_awaited(disk) };
+        *lock(&self.space) = space;
+        space
     }
 
     /// Stores a fully received piece if there is room, and returns whether it did. `also` writes what belongs to it. Blocks.
@@ -480,7 +544,8 @@ impl Store {
 
     /// Evicts what exceeds the limits with `more` bytes, and returns whether these fit. The caller holds `evicting`.
     fn enforce(&self, more: u64) -> bool {
-        let Space { disk, budget } = self.measure();
+        let Space { disk, mut budget, awaited } = self.measure_without_copies();
+        budget.hard = budget.hard.max(awaited);
         if more > 0 && more + self.overhead.load(Ordering::Relaxed) > budget.hard {
             return false;
         }
@@ -488,17 +553,21 @@ impl Store {
         let reserved = || if more > 0 { self.reserved.load(Ordering::SeqCst) } else { 0 };
         // In this order: a piece is counted as used before its reservation ends.
         let needed = || more + reserved() + self.used();
+        let used = self.used();
         let mut at_most = needed();
         let is_critical = disk.is_below(self.limits.min_free) && at_most > budget.hard;
         if at_most > budget.soft {
-            let slack = if more > 0 { batch(budget.soft) } else { 0 };
-            let (freed, took_used) = self.evict(at_most, budget, slack, |_| true);
+            let slack = if more > 0 { batch(self.room().max(budget.soft)) } else { 0 };
+            let spares_recent = self.limits.follows_kubelet() && budget.soft < budget.hard;
+            let recent = if spares_recent { self.dir.now().saturating_sub(ROLLOUT_TIME) } else { Stamp::MAX };
+            let (freed, took_used) = self.evict_sparing(recent, at_most, budget, slack, |_| true);
             at_most = at_most.saturating_sub(freed);
             let is_for_disk = budget.hard < quota::of(self.limits, disk);
             if is_for_disk && (took_used || is_critical) && !self.warned.swap(true, Ordering::Relaxed) {
+                let remedy = self.limits.remedy(Data::Shared, disk, used, at_most + freed);
                 tracing::warn!(
-                    path = %self.data_dir.path.display(), available = disk.available, min_free = %self.limits.min_free,
-                    "disk nearly full: evicting also from blobs that are being read; free some space, or lower min_free"
+                    path = %self.data_dir.path.display(), available = disk.available, %remedy,
+                    "disk nearly full: evicting also from blobs that are being read"
                 );
             }
         } else if !self.is_short_of_disk(2 * batch(disk.size)) {
@@ -506,6 +575,21 @@ impl Store {
         }
         // A piece counts twice while it is being committed, so either reading may be too high.
         at_most.min(needed()) <= budget.hard
+    }
+
+    /// Measures the disk. Before it fills so far that data of a rollout has to go, this frees the pieces that nydusd has too. Blocks.
+    fn measure_without_copies(&self) -> Space {
+        let space = self.measure();
+        if !(self.limits.follows_kubelet() && space.disk.is_below(self.limits.min_free)) {
+            return space;
+        }
+        let retained = self.retained();
+        let mut blobs: Vec<_> = self.index().awake.values().cloned().collect();
+        blobs.retain(|blob| blob.has_daemon() && !retained.contains_key(&blob.digest()));
+        for blob in blobs {
+            blob.offload_early(self.dir.now(), |gone| self.notify(blob.digest(), gone.to_vec()));
+        }
+        self.measure()
     }
 
     /// Evicts a batch after ENOSPC, so that the cache replaces its oldest pieces. Returns whether it could.
@@ -530,6 +614,18 @@ impl Store {
 
     /// Evicts pieces of the blobs that pass `selects`. Returns the freed bytes, and whether a blob in use lost some.
     fn evict(&self, used: u64, budget: Budget, slack: u64, selects: impl Fn(&Digest) -> bool) -> (u64, bool) {
+        self.evict_sparing(Stamp::MAX, used, budget, slack, selects)
+    }
+
+    /// Like [`Self::evict`], and blobs that were read after `recent` count as in use.
+    fn evict_sparing(
+        &self,
+        recent: Stamp,
+        used: u64,
+        budget: Budget,
+        slack: u64,
+        selects: impl Fn(&Digest) -> bool,
+    ) -> (u64, bool) {
         let mut candidates = Vec::new();
         let mut load = Load { used, oversized: 0 };
         let retained = self.retained();
@@ -540,18 +636,27 @@ impl Store {
             let last_read = blob.last_read;
             let digest = *digest;
             let bytes = blob.allocated;
-            candidates.push(Candidate { last_read, digest, piece: 0, bytes, is_oversized: false, is_in_use: false });
+            candidates.push(Candidate {
+                last_read,
+                digest,
+                piece: 0,
+                bytes,
+                is_oversized: false,
+                is_in_use: last_read > recent,
+            });
         }
         drop(index);
         for blob in awake {
             let digest = blob.digest();
             let allocated = blob.summary().allocated;
-            let is_oversized = !fits(blob.size(), budget.hard);
-            let is_in_use = blob.is_pinned();
+            let is_awaited = recent != Stamp::MAX && lock(&self.awaited).contains(&digest);
+            let is_oversized = !is_awaited && !fits(blob.size(), budget.hard);
+            let is_in_use = is_awaited || blob.is_pinned() || blob.summary().last_read > recent;
             load.oversized += if is_oversized { allocated } else { 0 };
             if is_oversized || !is_in_use || used > budget.hard {
                 candidates.extend(blob.evictable().into_iter().map(|(piece, last_read)| {
                     let bytes = if blob.is_small() { allocated } else { blob.length(piece).next_multiple_of(BLOCK) };
+                    let last_read = if is_awaited { Stamp::MAX } else { last_read };
                     Candidate { last_read, digest, piece, bytes, is_oversized, is_in_use }
                 }));
             }
@@ -612,36 +717,44 @@ impl Store {
         if all <= before {
             return None;
         }
-        let Space { disk, budget } = self.measure();
+        let Space { disk, budget, .. } = self.measure();
         let more = Size(all - before);
         let most = quota::retainable(self.limits, disk);
         if all > most {
+            let remedy = self.remedy_to_retain(all);
             let share = if self.limits.quota.is_some() { "half of" } else { "all but 10 GiB of" };
             return Some(format!(
-                "no room for {more}: pinned and put data may take {share} the mirror's quota, {}, and takes {}; raise `quota`, or use \
+                "no room for {more}: pinned and put data may take {share} the mirror's quota, {}, and takes {}; {remedy}, or use \
                  `nydusctl cache unpin` or `rm`",
                 Size(most),
                 Size(before)
             ));
         }
-        let (room, key, share) = if self.limits.quota.is_none() && all > quota::LEAST_RETAINED {
-            (budget.soft, "keep_free", self.limits.keep_free)
-        } else {
-            (budget.hard, "min_free", self.limits.min_free)
-        };
+        let room = if self.retained_as(all) == Data::Idle { budget.soft } else { budget.hard };
         if self.is_locked() && fits(all, room.min(self.used().saturating_add(disk.available))) {
             return None;
         }
         let path = self.data_dir.path.display();
-        let free = Size(disk.available);
-        Some(format!(
-            "no room for {more} in {path}: its disk has {free} free, {key} is {share}, and a tenth of the rest is a reserve; free some space"
-        ))
+        Some(format!("no room for {more} and a reserve of a tenth in {path}; {}", self.remedy_to_retain(all)))
+    }
+
+    /// Returns the kind of data whose limit applies if so many `bytes` are retained.
+    fn retained_as(&self, bytes: u64) -> Data {
+        if quota::yields_early(self.limits) && bytes > quota::LEAST_RETAINED { Data::Idle } else { Data::Shared }
+    }
+
+    /// Tells an operator how so many `bytes` could be retained in all.
+    pub(crate) fn remedy_to_retain(&self, bytes: u64) -> String {
+        let disk = lock(&self.space).disk;
+        if bytes > quota::retainable(self.limits, disk) {
+            return format!("raise `quota` to {}MiB", bytes.saturating_mul(2).div_ceil(1 << 20));
+        }
+        self.limits.remedy(self.retained_as(bytes), disk, self.used(), needed_room(bytes))
     }
 
     /// Returns about how many bytes may be retained in all; never blocks.
     pub(crate) fn retainable(&self) -> u64 {
-        let Space { disk, budget } = *lock(&self.space);
+        let Space { disk, budget, .. } = *lock(&self.space);
         quota::retainable(self.limits, disk).min(budget.hard)
     }
 

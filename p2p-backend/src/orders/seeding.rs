@@ -114,8 +114,8 @@ impl Seeder {
                 Ok(()) => continue,
                 Err(why) => tracing::debug!(%digest, group, why, "seeding a group here"),
             }
-            if !store.fits(size) {
-                tracing::warn!(%digest, size, "no room to seed a blob for an outage; raise `quota`, or free space on its disk");
+            if !store.can_keep(size) {
+                tracing::warn!(%digest, size, remedy = store.remedy(size), "no room to seed a blob for an outage");
                 return Ok(());
             }
             self.worker.take_unheld(&part, context.clone()).await?;

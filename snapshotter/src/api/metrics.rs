@@ -13,6 +13,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 use crate::daemons::Report;
+use crate::daemons::cache::Completeness;
 use crate::daemons::failures::FailedReads;
 use crate::snapshots::cache::Cache;
 
@@ -85,7 +86,7 @@ impl Metrics {
         daemons: &[Report],
         counters: &[(String, FullCacheReport)],
         failures: &[FailedReads],
-        complete: &BTreeMap<String, bool>,
+        complete: &BTreeMap<String, Completeness>,
         cache: &Cache,
         process: Usage,
     ) -> String {
@@ -122,9 +123,13 @@ impl Metrics {
         // The encoder does not escape values.
         let label = |text: &str| text.replace(|c: char| c.is_control() || c == '"' || c == '\\', "?");
         let gauges = Family::<_, Gauge>::default();
-        for (image, is_complete) in complete {
-            gauges.get_or_create(&[("image", label(image))]).set((*is_complete).into());
+        let blocked = Family::<_, Gauge>::default();
+        for (image, state) in complete {
+            let labels = [("image", label(image))];
+            gauges.get_or_create(&labels).set((*state == Completeness::Complete).into());
+            blocked.get_or_create(&labels).set((*state == Completeness::Blocked).into());
         }
+        registry.register("nydusd_image_cannot_complete", "1 if the completion of an image in use has failed", blocked);
         registry.register("nydusd_image_complete", "1 if the node's cache has all of a mounted image", gauges);
         let failed = Family::<_, Counter>::default();
         for FailedReads { image, cause, count, .. } in failures {

@@ -45,6 +45,15 @@ enum ReportError {
     Call(#[from] ClientError),
 }
 
+/// How far an image is from needing no registry, the worst first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Completeness {
+    /// It is in use, and its completion has failed.
+    Blocked,
+    Lazy,
+    Complete,
+}
+
 pub(crate) struct CacheReports {
     meta: Arc<Meta>,
     repositories: Arc<Repositories>,
@@ -96,13 +105,19 @@ impl CacheReports {
     pub(crate) fn completeness(
         &self,
         reports: &[(String, FullCacheReport)],
-    ) -> Result<BTreeMap<String, bool>, SnapshotError> {
+    ) -> Result<BTreeMap<String, Completeness>, SnapshotError> {
         let mut all = BTreeMap::new();
         for (daemon, report) in reports {
             for (mountpoint, is_complete) in report.directories.iter().flat_map(|directory| &directory.complete) {
                 let Some((instance, _)) = image_at(&self.meta, daemon, mountpoint)? else { continue };
-                *all.entry(instance.image.unwrap_or_else(|| format!("snapshot {}", instance.id))).or_insert(true) &=
-                    is_complete;
+                let own = match is_complete {
+                    true => Completeness::Complete,
+                    false if report.cannot_complete.contains_key(mountpoint) => Completeness::Blocked,
+                    false => Completeness::Lazy,
+                };
+                let name = instance.image.unwrap_or_else(|| format!("snapshot {}", instance.id));
+                let worst = all.entry(name).or_insert(own);
+                *worst = own.min(*worst);
             }
         }
         Ok(all)

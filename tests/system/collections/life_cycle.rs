@@ -96,7 +96,7 @@ fn mount_completes_again_after_a_full_disk() -> Result<()> {
         node.until(|node| node.json(&["cache", "ls"]).is_ok_and(|listed| listed["images"][0]["complete"] == wanted))
     };
     is_complete(true)?;
-    run(Command::new("fallocate").args(["-l", "108m"]).arg(disk.join("other")))?;
+    run(Command::new("fallocate").args(["-l", "111m"]).arg(disk.join("other")))?;
     is_complete(false)?;
     std::fs::remove_file(disk.join("other"))?;
     is_complete(true)

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nydus_rafs::Algorithm;
-use nydus_test_support::process::suspend;
+use nydus_test_support::process::{free_port, suspend};
 use nydus_test_support::wait;
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::cache::data_files;
@@ -16,6 +16,8 @@ use nydus_tests::process::run;
 use nydus_tests::scratch::mounts_below;
 
 use super::cache::{DATA, Images, content, expect, raw};
+use super::doctor::doctor;
+use crate::aged_disk::AgedDisk;
 
 const SLEEP: &[&str] = &["/bin/sh", "-c", "sleep 1000"];
 
@@ -87,6 +89,75 @@ async fn only_running_images_that_fit_complete() -> Result<()> {
     let mut node = node;
     node.mirror.crash()?;
     expect_content(&cri, &web, "web").await
+}
+
+/// Gives both caches the `keep_free` of the chart and the packages.
+fn use_shipped_limits(node: &mut Node) -> Result<()> {
+    node.mirror.edit("\"0%\"", "\"20%\"")?;
+    node.mirror.restart()?;
+    let template = node.dir.join("nydusd-config.json");
+    std::fs::write(&template, std::fs::read_to_string(&template)?.replace("\"0%\"", "\"20%\""))?;
+    node.snapshotter.crash()?;
+    node.restart_snapshotter()?;
+    let probe = |verb| run(node.containerd.ctr().args(["snapshots", "--snapshotter", "nydus", verb, "probe"]));
+    wait::until("containerd has reconnected", || probe("prepare").is_ok())?;
+    probe("rm").map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn image_on_a_busy_disk_waits_for_kubelet_completes_and_stays() -> Result<()> {
+    if !met(CONTAINERD) || !met(&[Need::Program("mkfs.ext4"), Need::Program("curl")]) {
+        return Ok(());
+    }
+    let images = Images::push("busy", &["old", "web", "late"]).await?;
+    let dir = images.scratch.dir("node")?;
+    // An image's own file takes 1.1 %.
+    let disk = AgedDisk::mount(&dir, 730)?;
+    let metrics = format!("127.0.0.1:{}", free_port()?);
+    let mut node = Node::start(&dir, &Setup { complete_after: 1, metrics: Some(metrics.clone()), ..images.setup() })?;
+    use_shipped_limits(&mut node)?;
+    let cri = node.cri().await?;
+    let start = async |name: &str| {
+        cri.pull(&images.name(name)).await?;
+        cri.start(name, &images.name(name), SLEEP).await
+    };
+    let is_blocked = || {
+        let text = run(Command::new("curl").args(["-fsS", &format!("http://{metrics}/v1/metrics")]))?;
+        anyhow::Ok(text.lines().any(|line| line.starts_with("nydusd_image_cannot_complete") && line.ends_with(" 1")))
+    };
+
+    disk.leave_free(19.0)?;
+    let old = start("old").await?;
+    wait::until("old is complete", || is_complete(&node, "old"))?;
+    disk.leave_free(15.7)?;
+    let web = start("web").await?;
+    wait::until("the mirror's copies have made room for web", || is_complete(&node, "web"))?;
+    ensure!(is_complete(&node, "old")?, "it is in use");
+    cri.remove(old).await?;
+    wait::until("the idle image has given way", || is_complete(&node, "old").map(|is| !is))?;
+
+    expect(&node, "prune --unused", 0, &[])?;
+    std::fs::remove_dir_all(dir.join("p2p/blobs"))?;
+    node.mirror.wait_for_metric("nydus_p2p_disk_usage_bytes", 0)?;
+    disk.leave_free(16.1)?;
+    let late = start("late").await?;
+    wait::until("late waits for kubelet", is_blocked)?;
+    node.settle()?;
+    ensure!((15.0..16.0).contains(&disk.free()?), "{} % are free", disk.free()?);
+    let report = doctor(&node, None)?;
+    ensure!(report.contains("late:1 cannot complete") && report.contains("set `keep_free` to 1"), "{report}");
+    disk.leave_free(20.0)?;
+    wait::until("late is complete", || is_complete(&node, "late"))?;
+    ensure!(!is_blocked()?);
+
+    disk.leave_free(5.0)?;
+    // A new container makes nydusd look at the disk.
+    let _second = cri.start("second", &images.name("web"), SLEEP).await?;
+    node.settle()?;
+    drop(images.registry);
+    node.mirror.crash()?;
+    expect_content(&cri, &web, "web").await?;
+    expect_content(&cri, &late, "late").await
 }
 
 #[tokio::test(flavor = "multi_thread")]

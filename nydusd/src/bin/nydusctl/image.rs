@@ -23,22 +23,33 @@ pub(super) struct Options {
 }
 
 pub(super) async fn run(Options { url, filter, login, place }: Options, raw: bool) -> anyhow::Result<()> {
-    let image = make(&place.mirror()?.with(login.credential(&url)?), url, &filter).await?;
+    let Made { image, .. } = make(&place.mirror()?.with(login.credential(&url)?), url, &filter).await?;
     terminal::output(&if raw { terminal::json(&json!(image)) } else { terminal::escape(&image.reference) })
 }
 
-pub(super) async fn make(mirror: &Mirror, url: String, filter: &Filter) -> anyhow::Result<Image> {
+pub(super) struct Made {
+    pub(super) image: Image,
+    /// Whether the mirror can keep the files beside nydusd's copy.
+    pub(super) fits_twice: bool,
+}
+
+pub(super) async fn make(mirror: &Mirror, url: String, filter: &Filter) -> anyhow::Result<Made> {
     let named = Named { url: filter.apply(mirror, url).await? };
+    let mut fits_twice = true;
     // A Nydus image has no such list, and the next request reports any other failure.
     if let Ok(WithOmissions::<Listing> { value, omissions }) = mirror.call("/files/list", &named).await
         && let Some(room) = omissions.lacking_room
     {
+        fits_twice = false;
+        // An earlier mirror names no remedy.
+        let remedy = omissions.room_remedy.as_deref().unwrap_or("raise its `quota`, or free some space");
         progress::say(&format!(
-            "warning: the files have {}, and the mirror has room for {}, beside its pins and nydusd's copy. A node that has to read \
-             them for their checksums may download them again for each mount; raise its `quota`, or free some space",
+            "warning: the files have {}, and the mirror has room for {}, beside its pins and nydusd's copy. They may be \
+             downloaded again for each mount; {remedy}",
             Size(value.files.iter().map(|file| file.size).sum()),
             Size(room)
         ));
     }
-    Ok(warn_of(mirror.follow("/images", &named, "verified").await?))
+    let image = warn_of(mirror.follow("/images", &named, "verified").await?);
+    Ok(Made { image, fits_twice })
 }

@@ -247,7 +247,7 @@ fn shares_give_way_to_other_programs() {
     let fixture = Fixture::new(&disk.path().join("cache"), exact(), Fake::default());
     let (used, unused, stranded) = (sample(1, 40), sample(2, 10), sample(3, 20));
     let mounts = Mounts::default().with(&used, true).with(&unused, false).with(&stranded, true).failing(&stranded);
-    fixture.limit(Limits::default(), &mounts);
+    fixture.limit(Limits::new(None, None, "16%".parse().ok()).unwrap(), &mounts);
     let blobs = [fixture.fill(&stranded), fixture.fill(&used), fixture.fill(&unused)];
     let counts = || blobs.each_ref().map(|blob| ready(blob).len());
     let free = || Disk::of(&disk.path()).map(|disk| disk.available * 100 / disk.size).unwrap();

@@ -66,6 +66,9 @@ pub struct Omissions {
     /// The bytes that the mirror can cache, if the files do not fit. Only in the response to `/files/list`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lacking_room: Option<u64>,
+    /// What would make room for them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub room_remedy: Option<String>,
 }
 
 /// A response with the fields of both.

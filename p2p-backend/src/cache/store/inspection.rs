@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use nydus_control::socket::{Cache, CachedBlob, Pruned, VerifiedBlob};
-use nydus_host::space::{Budget, Limits};
+use nydus_host::space::Budget;
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 
@@ -43,7 +43,7 @@ impl<'s> Inspector<'s> {
         let disk = self.store.measure().disk;
         Cache {
             path,
-            limits: Limits { quota: Some(quota::of(self.store.limits, disk)), ..self.store.limits },
+            limits: quota::in_force(self.store.limits, disk),
             disk,
             used: self.store.used(),
             blobs,

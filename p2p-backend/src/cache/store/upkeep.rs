@@ -59,6 +59,7 @@ impl<'s> Caretaker<'s> {
         removed.into_iter().for_each(|digest| self.store.notify(digest, Vec::new()));
         self.store.overhead.store(self.store.data_dir.overhead(), Ordering::Relaxed);
         if self.store.data_dir.is_locked() {
+            self.store.review_awaited();
             self.store.enforce(0);
             self.store.warn_of_retained();
         }

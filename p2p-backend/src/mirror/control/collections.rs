@@ -106,6 +106,7 @@ async fn list(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
         own.collections.lister.resolve(&parse::<Named>(&body)?.url, &mut Caller::new(&headers, Listener::Node)).await?;
     let mut omissions = listing.omissions.clone();
     omissions.lacking_room = own.models.lacking_room(&listing);
+    omissions.room_remedy = omissions.lacking_room.map(|_| own.models.room_remedy(&listing));
     Ok(Json(WithOmissions { value: listing.describe()?, omissions }).into_response())
 }
 

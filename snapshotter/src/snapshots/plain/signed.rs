@@ -85,8 +85,7 @@ pub(super) async fn stage(
     let fetch = async { tokio::try_join!(fetch, list, profile).map(drop) };
     match images.merge_fetched(&staged, &layers, fetch, std::future::ready(Ok(route.clone()))).await {
         Ok(()) => staged.sync().await,
-        Err(error) if error.downcast_ref().is_some_and(SourceError::is_missing) => Err(error.context(CHECKING_BLOBS)),
-        Err(error) => Err(error),
+        Err(error) => Err(explain_missing(error)),
     }
 }
 
@@ -124,8 +123,13 @@ pub(super) async fn forecast(keys: &[PublicKey], route: &Route, pulled: &Pulled)
     let layers = find(keys, route, pulled).await?.layers;
     let checks = Vec::from_iter(claims_of(&layers).into_values().map(|claim| check_index(route, claim)));
     let indexes = futures::stream::iter(checks).buffer_unordered(CONCURRENCY).try_collect::<()>();
-    let checked = tokio::try_join!(indexes, check_readable(route, blobs_of(&layers)));
-    checked.map(drop).context(CHECKING_BLOBS)
+    let indexes = async { indexes.await.context(CHECKING_BLOBS) };
+    let layers = async { check_readable(route, blobs_of(&layers)).await.map_err(explain_missing) };
+    tokio::try_join!(indexes, layers).map(drop)
+}
+
+fn explain_missing(error: anyhow::Error) -> anyhow::Error {
+    if error.downcast_ref().is_some_and(SourceError::is_missing) { error.context(CHECKING_BLOBS) } else { error }
 }
 
 async fn check_index(route: &Route, claim: &Claim) -> Result<()> {

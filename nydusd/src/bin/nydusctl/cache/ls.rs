@@ -194,10 +194,10 @@ fn list(survey: &Survey, now: u64) -> Outcome {
 
 fn cache_row(Cache { kind, path, limits, disk, used, .. }: &Cache) -> [String; 7] {
     let [quota, keep_free, min_free] = match limits {
-        Some(Limits { quota, keep_free, min_free }) => [
+        Some(limits @ Limits { quota, keep_free, min_free }) => [
             quota.map_or_else(|| "none".into(), |quota| Size(quota).to_string()),
             keep_free.to_string(),
-            min_free.to_string(),
+            if limits.follows_kubelet() { "auto".into() } else { min_free.to_string() },
         ],
         None => ["?"; 3].map(String::from),
     };
@@ -243,8 +243,8 @@ ID  IMAGE                         SIZE   NYDUSD   MIRROR  LAST READ  CONTAINERS 
     total (shared blobs once)           5.0 MiB  5.0 MiB
 
 CACHE      USED  QUOTA  KEEP FREE  MIN FREE      DISK FREE  PATH
-nydusd  5.0 MiB   none        20%       16%  1.0 GiB (25%)  /nydusd
-mirror  5.0 MiB   none        20%       16%  1.0 GiB (25%)  /mirror";
+nydusd  5.0 MiB   none        20%      auto  1.0 GiB (25%)  /nydusd
+mirror  5.0 MiB   none        20%      auto  1.0 GiB (25%)  /mirror";
         assert_eq!(listed.text, expected);
         assert_eq!(listed.json["total"]["mirror"], 5 << 20);
     }

@@ -116,7 +116,7 @@ pub(super) async fn mount(
     require_free()?;
     ensure!(dir.is_dir() || !dir.exists(), "{} is not a directory", dir.display());
     let template = load(template)?;
-    let image = crate::image::make(&mirror, url, filter).await?;
+    let crate::image::Made { image, fits_twice } = crate::image::make(&mirror, url, filter).await?;
     if matches!(credential, Credential::Anonymous) && image.url.starts_with("hf://") {
         credential = login.credential(&image.url)?;
     }
@@ -142,7 +142,7 @@ pub(super) async fn mount(
         }
         anyhow::Ok(private::write(
             &state.path().join("nydusd.json"),
-            configure(template, &image, &credential, state.path())?,
+            configure(template, &image, &credential, state.path(), fits_twice)?,
         )?)
     };
     write().with_context(|| format!("could not prepare {}", state.path().display()))?;
@@ -162,17 +162,28 @@ fn load(named: Option<PathBuf>) -> anyhow::Result<Template> {
         }
         ensure!(named.is_none(), "{} needs a backend of the type `registry`", path.display());
     }
-    let plain = json!({"device": {"backend": {"type": "registry", "config": {}}}, "enable_xattr": true, "fs_prefetch": {"enable": true}});
+    let plain = json!({
+        "device": {"backend": {"type": "registry", "config": {}}},
+        "enable_xattr": true,
+        "complete_after": 300,
+        "fs_prefetch": {"enable": true},
+    });
     Ok(Template::parse(&plain.to_string())?)
 }
 
-fn configure(mut template: Template, image: &Image, credential: &Credential, state: &Path) -> anyhow::Result<String> {
+fn configure(
+    mut template: Template,
+    image: &Image,
+    credential: &Credential,
+    state: &Path,
+    fits_twice: bool,
+) -> anyhow::Result<String> {
     let reference: Reference = image.reference.parse()?;
     ["auth", "registry_token", "proxy"].iter().for_each(|key| template.remove_backend(key));
     template.set_backend("host", reference.host());
     template.set_backend("repo", reference.repository());
-    // The cache of this mount ends with it, so the mirror has to keep the data for the next one.
-    let headers = json!({offload::HEADER: offload::OFF});
+    // The cache of this mount ends with it, so the mirror keeps the data for the next one if it can.
+    let headers = if fits_twice { json!({offload::HEADER: offload::OFF}) } else { json!({}) };
     template.set_backend("mirrors", json!([{"host": format!("http://{}", image.mirror), "headers": headers}]));
     match (credential, credential.basic_header()) {
         (Credential::Bearer(token), _) => template.set_backend("registry_token", token.as_str()),

@@ -152,6 +152,7 @@ async fn format(
         Ok(true) => {
             if reason != NotLazy::Unasked {
                 found.note(format!("without them it would not: {reason}"));
+                found.note("such layers are downloaded after its pull");
             }
             return Some("by layers that are lazy on this node already");
         }

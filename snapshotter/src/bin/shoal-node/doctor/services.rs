@@ -1,5 +1,6 @@
 //! Checks Shoal's own services. The mirror is judged by its ports, because it may run in a pod.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,6 +12,7 @@ use nydus_registry::config::Mirror;
 use nydus_registry::overview::Diagnosis;
 use nydus_snapshotter::config::{Config, find_program};
 use nydus_snapshotter::layout::Layout;
+use nydusd::api::cache::FullCacheReport;
 use nydusd::api::failures::Failure;
 use nydusd::config::Template;
 use serde::Deserialize;
@@ -46,15 +48,44 @@ pub(super) fn program(configured: Option<&Path>, name: &str) -> Option<PathBuf> 
     find_program(configured.unwrap_or(Path::new(name)), own.as_deref(), std::env::var_os("PATH").as_deref())
 }
 
+/// An entry of the snapshotter's list of daemons.
+#[derive(Deserialize)]
+struct Daemon {
+    id: String,
+    api_socket: PathBuf,
+    reference: usize,
+    /// By snapshot.
+    #[serde(default)]
+    instances: BTreeMap<String, MountedImage>,
+}
+
+#[derive(Deserialize)]
+struct MountedImage {
+    image_id: String,
+}
+
+/// Reports the images in use whose completion has failed.
+async fn incomplete_images(found: &mut Findings, daemon: &Daemon) {
+    // An earlier release has no such route, and a daemon that is down has its own finding.
+    let Ok(report) = http::get_unix(&daemon.api_socket, "/api/v1/cache?contents=false").await else { return };
+    let report: Result<FullCacheReport> = text::from_json(report).map_err(Into::into);
+    let Some(report) = found.check(report, "restart the snapshotter") else { return };
+    for (mountpoint, why) in &report.cannot_complete {
+        // A dedicated daemon has its one image at the root.
+        let image = match mountpoint.trim_matches('/') {
+            "" => daemon.instances.values().next(),
+            snapshot => daemon.instances.get(snapshot),
+        };
+        let name = image.map_or(mountpoint, |image| &image.image_id);
+        found.problem(
+            format!("{name} cannot complete, and would fail in an outage of its registry: {why}"),
+            "remove that cause, and nydusd goes on; on a busy disk, kubelet removes unused images within 5 minutes",
+        );
+    }
+}
+
 /// Returns the template, if it is valid.
 pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Template> {
-    #[derive(Deserialize)]
-    struct Daemon {
-        id: String,
-        api_socket: PathBuf,
-        reference: usize,
-    }
-
     let runs = program(config.nydusd.as_deref(), "nydusd").context("its program is missing");
     let runs = runs.and_then(|program| service::output(Command::new(program).arg("--version")));
     found.check(runs, "install Shoal again, or correct daemon.nydusd_path");
@@ -69,6 +100,7 @@ pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Temp
             let log = config.root.join("logs").join(&daemon.id).join("nydusd.log");
             let fix = format!("read {}, and run `systemctl restart nydus-snapshotter`", log.display());
             found.check(answer.with_context(|| format!("the daemon {} does not answer", daemon.id)), fix);
+            incomplete_images(found, daemon).await;
             // An earlier release has no such route.
             let failures = http::get_unix(&daemon.api_socket, "/api/v1/metrics/failures").await.ok();
             let failures: Vec<Failure> = failures.and_then(|list| text::from_json(list).ok()).unwrap_or_default();

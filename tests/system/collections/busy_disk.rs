@@ -1,0 +1,58 @@
+//! Models on disks that are 82 % full, with the default limits.
+
+use nydus_tests::needs::met;
+
+use super::*;
+use crate::aged_disk::AgedDisk;
+
+const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::Program("mkfs.ext4")];
+
+/// Starts a member on a disk of 1 GiB.
+fn join(site: &mut Site) -> Result<(Member, AgedDisk)> {
+    let disk = AgedDisk::mount(&site.scratch.dir(&format!("n{}", site.seeds.len()))?, 1024)?;
+    let mut member = site.join("")?;
+    member.mirror.edit("\"0%\"", "\"20%\"")?;
+    member.restart()?;
+    Ok((member, disk))
+}
+
+#[test]
+#[ignore = "quiet: bounds the egress of a cluster"]
+fn model_in_use_leaves_its_hub_once_and_takes_the_disk_once() -> Result<()> {
+    if !met(NEEDS) {
+        return Ok(());
+    }
+    let mut site = Site::new("busy-model")?;
+    let files = model(1, 50 * MIB);
+    site.hub.push("o/m", &files);
+    let nodes = [join(&mut site)?, join(&mut site)?];
+    for (node, disk) in &nodes {
+        node.await_members(2)?;
+        let said = node.warnings(&["mount", "hf://o/m", "here"])?;
+        ensure!(said.contains("set `keep_free` to") && !said.contains("quota"), "{said}");
+        ensure_tree(&node.dir.join("here"), &files)?;
+        node.mirror.until("one copy is left", || disk.free().map(|free| free > 12.5))?;
+    }
+    ensure!(site.hub.sent() <= 55 * MIB, "the hub has sent {} bytes", site.hub.sent());
+    Ok(())
+}
+
+#[test]
+fn preheat_stays_or_names_a_limit_that_would_do() -> Result<()> {
+    if !met(NEEDS) {
+        return Ok(());
+    }
+    let mut site = Site::new("busy-preheat")?;
+    site.hub.push("o/fits", &model(1, 21 * MIB));
+    site.hub.push("o/large", &model(2, 32 * MIB));
+    let (mut node, disk) = join(&mut site)?;
+    node.run(&["preheat", "hf://o/fits"])?;
+    node.run(&["image", "hf://o/fits"])?;
+    ensure!(site.hub.sent() < 22 * MIB && disk.free()? > 15.0, "{} {}", site.hub.sent(), disk.free()?);
+
+    node.refuses(&["preheat", "hf://o/large"], "set `keep_free` to 14%")?;
+    node.refuses(&["cache", "pin", "hf://o/large"], "set `keep_free` to 14%")?;
+    node.mirror.edit("\"20%\"", "\"14%\"")?;
+    node.restart()?;
+    node.run(&["preheat", "hf://o/large"]).map(drop)
+}
