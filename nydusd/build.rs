@@ -5,7 +5,11 @@ use std::process::Command;
 
 fn main() {
     let run = |program: &str, args: &[&str]| {
-        let output = Command::new(program).args(args).output().ok().filter(|output| output.status.success())?;
+        let output = Command::new(program)
+            .args(args)
+            .output()
+            .ok()
+            .filter(|output| output.status.success())?;
         Some(String::from_utf8_lossy(&output.stdout).trim().to_owned()).filter(|text| !text.is_empty())
     };
     let commit = run("git", &["rev-parse", "HEAD"]).unwrap_or_else(|| "unknown".to_owned());
@@ -16,14 +20,20 @@ fn main() {
     println!("cargo::rustc-env=SHOAL_COMMIT={commit}");
     println!("cargo::rustc-env=SHOAL_TIME={time}");
     println!("cargo::rustc-env=SHOAL_RUSTC={compiler}");
-    println!("cargo::rustc-env=SHOAL_PROFILE={}", std::env::var("PROFILE").unwrap_or_default());
+    println!(
+        "cargo::rustc-env=SHOAL_PROFILE={}",
+        std::env::var("PROFILE").unwrap_or_default()
+    );
     println!("cargo::rerun-if-changed=../nydusd/build.rs");
-    // A release build must report its exact commit, which decides whether a running nydusd is upgraded. Debug builds skip this, or every
-    // commit would cause a rebuild. So does the release build of `make test-all`.
+    // A release build must report its exact commit, which decides whether a running nydusd is upgraded. Debug builds
+    // skip this, or every commit would cause a rebuild. So does the release build of `make test-all`.
     println!("cargo::rerun-if-env-changed=SHOAL_TEST_BUILD");
     let is_release = std::env::var("PROFILE").is_ok_and(|profile| profile == "release");
-    let changes =
-        if is_release && std::env::var_os("SHOAL_TEST_BUILD").is_none() { "../.git/logs/HEAD" } else { "../.git/HEAD" };
+    let changes = if is_release && std::env::var_os("SHOAL_TEST_BUILD").is_none() {
+        "../.git/logs/HEAD"
+    } else {
+        "../.git/HEAD"
+    };
     if Path::new(changes).exists() {
         println!("cargo::rerun-if-changed={changes}");
     }

@@ -4,11 +4,13 @@
 
 pub use crate::compat::allocator::*;
 
-/// By default each thread has an arena, and each arena retains buffers of every size. Threads still cache a few small blocks.
+/// By default each thread has an arena, and each arena retains buffers of every size. Threads still cache a few small
+/// blocks.
 const MAX_ARENAS: u8 = 1;
 
-/// Blocks of this size or more are unmapped when freed. Chunks of 1 MiB stay below it, because the kernel zeroes new mappings page by page
-/// (0.3 s for 300 MB). glibc's dynamic threshold grows up to 32 MiB, and then a layer's growing tables fragment the heap.
+/// Blocks of this size or more are unmapped when freed. Chunks of 1 MiB stay below it, because the kernel zeroes new
+/// mappings page by page (0.3 s for 300 MB). glibc's dynamic threshold grows up to 32 MiB, and then a layer's growing
+/// tables fragment the heap.
 #[cfg(target_env = "gnu")]
 const MMAP_THRESHOLD: libc::c_int = 3 << 19;
 
@@ -21,7 +23,8 @@ const TRIM_THRESHOLD: libc::c_int = 1 << 20;
 /// Call this before starting any thread.
 pub fn limit_malloc_arenas() {
     nydus_host::heap::limit_arenas(MAX_ARENAS);
-    // SAFETY: `mallopt` takes two integers and no pointer, and no other thread allocates yet. A rejected setting has no effect.
+    // SAFETY: `mallopt` takes two integers and no pointer, and no other thread allocates yet. A rejected setting has no
+    // effect.
     #[cfg(target_env = "gnu")]
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD);

@@ -101,19 +101,26 @@ pub fn write(
 
 /// Sets the final ID of a blob that was built with an inlined bootstrap.
 pub fn with_id(info: BlobInfo, id: BlobId) -> BlobInfo {
-    BlobInfo { id, features: info.features & !features::INLINED_FS_META, ..info }
+    BlobInfo {
+        id,
+        features: info.features & !features::INLINED_FS_META,
+        ..info
+    }
 }
 
 /// Renumbers the blobs of a tree by first use, and returns the old numbers in the new order.
 ///
-/// `canonical` maps each old number to a canonical one, for layers that produced the same blob. The blobs in `first` come first, used or
-/// not; other unused blobs are dropped. Files are visited in the format's order: those of a directory, then its subdirectories.
+/// `canonical` maps each old number to a canonical one, for layers that produced the same blob. The blobs in `first`
+/// come first, used or not; other unused blobs are dropped. Files are visited in the format's order: those of a
+/// directory, then its subdirectories.
 pub fn number_blobs(tree: &mut Tree, canonical: &[u16], first: &[u16]) -> Vec<u16> {
     let mut order = first.to_vec();
     let mut new: HashMap<u16, u16> = (0..).zip(first).map(|(position, &old)| (old, position)).collect();
     let mut todo = vec![Tree::ROOT];
     while let Some(dir) = todo.pop() {
-        let NodeKind::Directory(children) = &tree.node(dir).kind else { continue };
+        let NodeKind::Directory(children) = &tree.node(dir).kind else {
+            continue;
+        };
         let children: Vec<NodeId> = children.values().copied().collect();
         let mut directories = Vec::new();
         for id in children {

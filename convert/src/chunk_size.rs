@@ -26,7 +26,9 @@ impl FromStr for ChunkSize {
 
     /// Parses a decimal number, or a hexadecimal one after `0x`.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        power_of_two(text).map(Self).ok_or_else(|| InvalidChunkSize(text.to_owned()))
+        power_of_two(text)
+            .map(Self)
+            .ok_or_else(|| InvalidChunkSize(text.to_owned()))
     }
 }
 

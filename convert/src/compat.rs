@@ -1,4 +1,5 @@
-//! Deprecated paths and names of the released library. Each `pub(crate)` module is re-exported by the module of that name.
+//! Deprecated paths and names of the released library. Each `pub(crate)` module is re-exported by the module of that
+//! name.
 
 #[deprecated = "use `prefetch::predict`"]
 pub use crate::prefetch::predict as startup;

@@ -58,13 +58,19 @@ pub struct DictionaryBlob {
 /// Checks that an image has the RAFS version and chunk size of `recipe`.
 fn check_compatible<B: AsRef<[u8]>>(image: &Bootstrap<B>, recipe: Recipe) -> Result<(), DictionaryError> {
     let pairs = [
-        ("RAFS version", u32::from(image.version()), u32::from(recipe.version.number())),
+        (
+            "RAFS version",
+            u32::from(image.version()),
+            u32::from(recipe.version.number()),
+        ),
         ("chunk size", image.chunk_size(), recipe.chunk_size),
     ];
     match pairs.into_iter().find(|(_, found, wanted)| found != wanted) {
-        Some((what, found, wanted)) => {
-            Err(DictionaryError::Unlike { what, found: found.to_string(), wanted: wanted.to_string() })
-        }
+        Some((what, found, wanted)) => Err(DictionaryError::Unlike {
+            what,
+            found: found.to_string(),
+            wanted: wanted.to_string(),
+        }),
         None => Ok(()),
     }
 }
@@ -85,7 +91,10 @@ impl Dictionary {
                 tracing::warn!(blob = %info.id, "the chunk dictionary uses another digest algorithm; no chunks are shared");
             }
             let chunks = image.chunks(u16::try_from(index).unwrap_or(u16::MAX))?.all().to_vec();
-            self.push(DictionaryBlob { info: info.clone(), chunks });
+            self.push(DictionaryBlob {
+                info: info.clone(),
+                chunks,
+            });
         }
         Ok(())
     }
@@ -94,7 +103,10 @@ impl Dictionary {
         let number = u16::try_from(self.blobs.len() + 1).unwrap_or(u16::MAX);
         for chunk in &blob.chunks {
             if let Some(digest) = chunk.digest {
-                let place = ChunkRef { blob: number, chunk: chunk.index };
+                let place = ChunkRef {
+                    blob: number,
+                    chunk: chunk.index,
+                };
                 self.chunks.entry((digest, chunk.plain_len())).or_insert(place);
             }
         }

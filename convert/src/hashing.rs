@@ -15,7 +15,11 @@ pub struct Hashing<T> {
 impl<T> Hashing<T> {
     /// Wraps `inner`.
     pub fn new(inner: T) -> Self {
-        Self { inner, hash: Sha256::default(), len: 0 }
+        Self {
+            inner,
+            hash: Sha256::default(),
+            len: 0,
+        }
     }
 
     /// Returns the inner value. Bytes that bypass the wrapper are not hashed.

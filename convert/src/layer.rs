@@ -1,11 +1,13 @@
 //! Builds the tree of one layer from the entries of its tar.
 //!
-//! The tree equals the directory that containerd would unpack this layer into, whiteouts included, because an image must show the same
-//! files with every snapshotter. So symbolic links in parent directories are followed, a later entry replaces an earlier one, `..` stops at
-//! the root, and an entry that containerd cannot unpack is rejected with its name and offset.
+//! The tree equals the directory that containerd would unpack this layer into, whiteouts included, because an image
+//! must show the same files with every snapshotter. So symbolic links in parent directories are followed, a later entry
+//! replaces an earlier one, `..` stops at the root, and an entry that containerd cannot unpack is rejected with its
+//! name and offset.
 //!
-//! Whiteouts stay in the tree as empty `.wh.*` files, which [`crate::overlay`] applies. Parent directories that the tar does not list are
-//! *implied*: they get mode 0755 and are recorded in [`Layer::implied`], because they inherit attributes from the lower layers.
+//! Whiteouts stay in the tree as empty `.wh.*` files, which [`crate::overlay`] applies. Parent directories that the tar
+//! does not list are *implied*: they get mode 0755 and are recorded in [`Layer::implied`], because they inherit
+//! attributes from the lower layers.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -44,14 +46,27 @@ pub enum Rules {
     Alone,
 }
 
-/// Returns an implied directory created in `parent`. As in the kernel, it inherits the default ACL, and the group if `parent` is setgid. It
-/// does not inherit the setgid bit, because containerd sets the mode.
+/// Returns an implied directory created in `parent`. As in the kernel, it inherits the default ACL, and the group if
+/// `parent` is setgid. It does not inherit the setgid bit, because containerd sets the mode.
 pub(crate) fn implied_dir(parent: &Node) -> Node {
-    let gid = if parent.stat.permissions & 0o2000 != 0 { parent.stat.gid } else { 0 };
-    let stat = Stat { permissions: 0o755, gid, ..Stat::default() };
+    let gid = if parent.stat.permissions & 0o2000 != 0 {
+        parent.stat.gid
+    } else {
+        0
+    };
+    let stat = Stat {
+        permissions: 0o755,
+        gid,
+        ..Stat::default()
+    };
     let mut xattrs = acl::inherited(&parent.xattrs, true);
     acl::set_permissions(&mut xattrs, stat.permissions);
-    Node { stat, xattrs: xattrs.into(), kind: NodeKind::Directory(BTreeMap::new()), implied: true }
+    Node {
+        stat,
+        xattrs: xattrs.into(),
+        kind: NodeKind::Directory(BTreeMap::new()),
+        implied: true,
+    }
 }
 
 /// An error in unpacking a layer.
@@ -180,8 +195,8 @@ impl Layer {
         }
     }
 
-    /// Returns whether [`Self::of_image`] restores all that a merge needs. A bootstrap lacks the order of a tar's entries, on which the
-    /// attributes of implied directories can depend.
+    /// Returns whether [`Self::of_image`] restores all that a merge needs. A bootstrap lacks the order of a tar's
+    /// entries, on which the attributes of implied directories can depend.
     pub(crate) fn fits_bootstrap(&self) -> bool {
         self.implied.is_empty()
             || self.implied.values().all(|&how| how == Implied::All) && self.history == History::default()

@@ -1,8 +1,8 @@
 //! Builds RAFS images.
 //!
-//! [`tar`] reads a layer, [`layer`] builds its tree, [`pack`] writes its file contents to a blob, and [`overlay`] merges the trees of all
-//! layers. [`bootstrap`] writes the merged tree, and [`verify`] compares the result with its source. `nydus-image` does this for local
-//! files ([`image`]), `nydusify` for images in registries ([`nydusify`]).
+//! [`tar`] reads a layer, [`layer`] builds its tree, [`pack`] writes its file contents to a blob, and [`overlay`]
+//! merges the trees of all layers. [`bootstrap`] writes the merged tree, and [`verify`] compares the result with its
+//! source. `nydus-image` does this for local files ([`image`]), `nydusify` for images in registries ([`nydusify`]).
 #![deny(unsafe_code)]
 
 pub mod allocator;

@@ -1,6 +1,7 @@
 //! The OCI documents that the converter reads and writes.
 //!
-//! Only the needed parts are typed. The image configuration stays JSON, because all of it but two lists must be preserved.
+//! Only the needed parts are typed. The image configuration stays JSON, because all of it but two lists must be
+//! preserved.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -77,10 +78,18 @@ pub struct Descriptor {
     #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "null_is_empty")]
     pub urls: Vec<String>,
     /// Annotations.
-    #[serde(default, skip_serializing_if = "Annotations::is_empty", deserialize_with = "annotations")]
+    #[serde(
+        default,
+        skip_serializing_if = "Annotations::is_empty",
+        deserialize_with = "annotations"
+    )]
     pub annotations: Annotations,
     /// Platform, in indexes.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "stated_platform")]
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "stated_platform"
+    )]
     pub platform: Option<Platform>,
     /// Artifact type, in indexes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -96,7 +105,8 @@ fn null_is_empty<'de, T: Deserialize<'de> + Default, D: serde::Deserializer<'de>
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
-/// Reads a descriptor's platform. One without an architecture states nothing, and containerd takes one without a system for its own.
+/// Reads a descriptor's platform. One without an architecture states nothing, and containerd takes one without a system
+/// for its own.
 fn stated_platform<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Platform>, D::Error> {
     let mut fields: serde_json::Map<String, serde_json::Value> = null_is_empty(deserializer)?;
     fields.retain(|_, value| !value.is_null() && value.as_str() != Some(""));
@@ -157,7 +167,10 @@ impl fmt::Display for Descriptor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "layer {}", self.digest)?;
         if self.is_foreign() {
-            let place = self.urls.first().map_or_else(|| "elsewhere".to_owned(), |url| format!("at {url}"));
+            let place = self
+                .urls
+                .first()
+                .map_or_else(|| "elsewhere".to_owned(), |url| format!("at {url}"));
             write!(
                 f,
                 " is a foreign layer, as in Windows images: it is stored {place}, and may be missing from the \
@@ -175,7 +188,11 @@ pub struct Manifest {
     /// Always 2.
     pub schema_version: u32,
     /// Media type of this document.
-    #[serde(default, skip_serializing_if = "String::is_empty", deserialize_with = "null_is_empty")]
+    #[serde(
+        default,
+        skip_serializing_if = "String::is_empty",
+        deserialize_with = "null_is_empty"
+    )]
     pub media_type: String,
     /// The image configuration.
     pub config: Descriptor,
@@ -186,7 +203,11 @@ pub struct Manifest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<Descriptor>,
     /// Annotations.
-    #[serde(default, skip_serializing_if = "Annotations::is_empty", deserialize_with = "annotations")]
+    #[serde(
+        default,
+        skip_serializing_if = "Annotations::is_empty",
+        deserialize_with = "annotations"
+    )]
     pub annotations: Annotations,
 }
 
@@ -197,12 +218,20 @@ pub struct Index {
     /// Always 2.
     pub schema_version: u32,
     /// Media type of this document.
-    #[serde(default, skip_serializing_if = "String::is_empty", deserialize_with = "null_is_empty")]
+    #[serde(
+        default,
+        skip_serializing_if = "String::is_empty",
+        deserialize_with = "null_is_empty"
+    )]
     pub media_type: String,
     /// The manifests.
     pub manifests: Vec<Descriptor>,
     /// Annotations.
-    #[serde(default, skip_serializing_if = "Annotations::is_empty", deserialize_with = "annotations")]
+    #[serde(
+        default,
+        skip_serializing_if = "Annotations::is_empty",
+        deserialize_with = "annotations"
+    )]
     pub annotations: Annotations,
 }
 
@@ -241,7 +270,10 @@ impl FromStr for Platform {
         let text = text.trim().to_ascii_lowercase();
         let parts: Vec<&str> = text.split('/').collect();
         let usable = |part: &&str| {
-            !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+            !part.is_empty()
+                && part
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
         };
         if !parts.iter().all(usable) {
             return Err(InvalidPlatform(text));
@@ -267,7 +299,9 @@ impl FromStr for Platform {
 }
 
 fn is_architecture(text: &str) -> bool {
-    let known = ["386", "amd64", "arm", "arm64", "loong64", "mips64le", "ppc64le", "riscv64", "s390x"];
+    let known = [
+        "386", "amd64", "arm", "arm64", "loong64", "mips64le", "ppc64le", "riscv64", "s390x",
+    ];
     let other = ["i386", "x86_64", "x86-64", "aarch64", "armhf", "armel"];
     known.contains(&text) || other.contains(&text)
 }
@@ -320,7 +354,12 @@ impl Platform {
             other => other,
         };
         let variant = Some(variant.to_owned()).filter(|variant| !variant.is_empty());
-        Self { architecture: architecture.to_owned(), os, variant, ..self.clone() }
+        Self {
+            architecture: architecture.to_owned(),
+            os,
+            variant,
+            ..self.clone()
+        }
     }
 
     /// Ranks `offered` for this platform, lower being better; `None` if it does not run here.
@@ -362,7 +401,10 @@ mod tests {
         ] {
             let text = format!(r#"{{"digest": "d", "size": 1, "annotations": {{"a": null}}, "platform": {platform}}}"#);
             let descriptor: Descriptor = serde_json::from_str(&text).unwrap();
-            assert_eq!(descriptor.platform.map(|platform| platform.to_string()).as_deref(), expected);
+            assert_eq!(
+                descriptor.platform.map(|platform| platform.to_string()).as_deref(),
+                expected
+            );
             assert_eq!(descriptor.annotations["a"], "");
         }
     }
@@ -370,7 +412,10 @@ mod tests {
     #[test]
     fn null_lists_are_empty() {
         let text = r#"{"digest": "d", "size": 1, "urls": null, "platform": {"os": "linux", "architecture": "amd64", "os.features": null}}"#;
-        let expected = Descriptor { platform: Some(platform("linux/amd64")), ..Descriptor::new("", "d", 1) };
+        let expected = Descriptor {
+            platform: Some(platform("linux/amd64")),
+            ..Descriptor::new("", "d", 1)
+        };
         assert_eq!(serde_json::from_str::<Descriptor>(text).unwrap(), expected);
     }
 
@@ -399,14 +444,27 @@ mod tests {
 
     fn nearest<'o>(wanted: &str, offered: &[&'o str]) -> Option<&'o str> {
         let distance = |offered: &&'o str| Some((platform(wanted).distance(&platform(offered))?, *offered));
-        offered.iter().filter_map(distance).min_by_key(|(distance, _)| *distance).map(|(_, offered)| offered)
+        offered
+            .iter()
+            .filter_map(distance)
+            .min_by_key(|(distance, _)| *distance)
+            .map(|(_, offered)| offered)
     }
 
     #[test]
     fn nearest_runnable_platform_wins() {
-        assert_eq!(nearest("linux/arm", &["linux/arm/v5", "linux/arm/v7", "linux/arm64"]), Some("linux/arm/v7"));
-        assert_eq!(nearest("linux/arm/v6", &["linux/arm/v5", "linux/arm/v7"]), Some("linux/arm/v5"));
-        assert_eq!(nearest("linux/amd64", &["linux/amd64/v2", "linux/amd64"]), Some("linux/amd64"));
+        assert_eq!(
+            nearest("linux/arm", &["linux/arm/v5", "linux/arm/v7", "linux/arm64"]),
+            Some("linux/arm/v7")
+        );
+        assert_eq!(
+            nearest("linux/arm/v6", &["linux/arm/v5", "linux/arm/v7"]),
+            Some("linux/arm/v5")
+        );
+        assert_eq!(
+            nearest("linux/amd64", &["linux/amd64/v2", "linux/amd64"]),
+            Some("linux/amd64")
+        );
         assert_eq!(nearest("linux/amd64", &["linux/amd64/v3"]), Some("linux/amd64/v3"));
         assert_eq!(
             nearest("linux/amd64/v3", &["linux/amd64", "linux/amd64/v2", "linux/amd64/v4"]),
@@ -417,7 +475,11 @@ mod tests {
 
     #[test]
     fn foreign_layer_message_names_url() {
-        let mut layer = Descriptor::new("application/vnd.docker.image.rootfs.foreign.diff.tar.gzip", "sha256:1", 1);
+        let mut layer = Descriptor::new(
+            "application/vnd.docker.image.rootfs.foreign.diff.tar.gzip",
+            "sha256:1",
+            1,
+        );
         layer.urls = vec!["https://r.example/layer".to_owned()];
         assert!(layer.to_string().contains("at https://r.example/layer"), "{layer}");
         layer.media_type = names::OCI_LAYER_GZIP.to_owned();

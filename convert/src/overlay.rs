@@ -1,9 +1,9 @@
 //! Merges layers into the tree that an overlay mount would show.
 //!
-//! Layers are applied from the lowest up. A whiteout removes a name, an opaque directory hides the lower entries, a directory over a
-//! directory replaces the attributes and adds its entries, and anything else replaces the lower entry. Two rules follow the implementations
-//! rather than the OCI specification: an opaque *root* hides nothing (the kernel merges the roots of all layers), and the root is 0755 and
-//! owned by root (its tar entry is not unpacked).
+//! Layers are applied from the lowest up. A whiteout removes a name, an opaque directory hides the lower entries, a
+//! directory over a directory replaces the attributes and adds its entries, and anything else replaces the lower entry.
+//! Two rules follow the implementations rather than the OCI specification: an opaque *root* hides nothing (the kernel
+//! merges the roots of all layers), and the root is 0755 and owned by root (its tar entry is not unpacked).
 //!
 //! As in an overlay mount, a hard-linked file keeps its link count when an upper layer hides some of its names.
 
@@ -65,8 +65,8 @@ pub struct MergeError {
 ///
 /// # Errors
 ///
-/// If the path of an implied directory crosses a non-directory in a lower layer. containerd fails there too. Listing the directory in its
-/// layer avoids the error.
+/// If the path of an implied directory crosses a non-directory in a lower layer. containerd fails there too. Listing
+/// the directory in its layer avoids the error.
 pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
     if let Some(lowest) = layers.first_mut() {
         drop_whiteouts(lowest);
@@ -80,10 +80,21 @@ pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
     let mut layers = layers.into_iter();
     let mut merged = match layers.next() {
         Some(lowest) => from_lowest(lowest, count, &mut links),
-        None => Merged { tree: Tree::new(Stat { permissions: 0o755, ..Stat::default() }), bodies: Vec::new() },
+        None => Merged {
+            tree: Tree::new(Stat {
+                permissions: 0o755,
+                ..Stat::default()
+            }),
+            bodies: Vec::new(),
+        },
     };
     for (index, layer) in (1..).zip(layers) {
-        let Layer { mut tree, whiteouts, mut bodies, .. } = layer;
+        let Layer {
+            mut tree,
+            whiteouts,
+            mut bodies,
+            ..
+        } = layer;
         let Stat { mtime, mtime_nsec, .. } = tree.node(Tree::ROOT).stat;
         if (mtime, mtime_nsec) != (0, 0) {
             let stat = &mut merged.tree.node_mut(Tree::ROOT).stat;
@@ -94,10 +105,22 @@ pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
             prepare_node(node, index, count);
         }
         let offset = merged.tree.append(tree);
-        links.extend((0..).zip(names).filter(|&(_, names)| names > 1).map(|(id, names)| (NodeId(offset + id), names)));
-        bodies.iter_mut().filter(|id| **id != Tree::ROOT).for_each(|id| id.0 += offset);
+        links.extend(
+            (0..)
+                .zip(names)
+                .filter(|&(_, names)| names > 1)
+                .map(|(id, names)| (NodeId(offset + id), names)),
+        );
+        bodies
+            .iter_mut()
+            .filter(|id| **id != Tree::ROOT)
+            .for_each(|id| id.0 += offset);
         merged.bodies.push(bodies);
-        Merger { tree: &mut merged.tree, whiteouts }.apply(NodeId(offset), Tree::ROOT, true);
+        Merger {
+            tree: &mut merged.tree,
+            whiteouts,
+        }
+        .apply(NodeId(offset), Tree::ROOT, true);
     }
     let names = count_names(&merged.tree);
     for (id, links) in links {
@@ -111,16 +134,29 @@ pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
 /// Makes the lowest layer the base tree, and records the link counts of its hard-linked files in `links`.
 fn from_lowest(lowest: Layer, count: usize, links: &mut HashMap<NodeId, u32>) -> Merged {
     let Layer { mut tree, bodies, .. } = lowest;
-    links.extend((0..).zip(count_names(&tree)).filter(|&(_, names)| names > 1).map(|(id, names)| (NodeId(id), names)));
+    links.extend(
+        (0..)
+            .zip(count_names(&tree))
+            .filter(|&(_, names)| names > 1)
+            .map(|(id, names)| (NodeId(id), names)),
+    );
     for node in tree.nodes_mut() {
         prepare_node(node, 0, count);
     }
     let root = tree.node_mut(Tree::ROOT);
     let Stat { mtime, mtime_nsec, .. } = root.stat;
-    root.stat = Stat { permissions: 0o755, mtime, mtime_nsec, ..Stat::default() };
+    root.stat = Stat {
+        permissions: 0o755,
+        mtime,
+        mtime_nsec,
+        ..Stat::default()
+    };
     root.xattrs.clear();
     root.implied = true;
-    Merged { tree, bodies: vec![bodies] }
+    Merged {
+        tree,
+        bodies: vec![bodies],
+    }
 }
 
 /// Prepares a node of layer `index`, of `count` layers, for the merged tree.
@@ -128,7 +164,8 @@ fn prepare_node(node: &mut Node, index: usize, count: usize) {
     node.implied = false;
     if !node.xattrs.is_empty() {
         // An overlay mount hides these.
-        node.xattrs.retain(|name, _| !name.as_bytes().starts_with(b"trusted.overlay."));
+        node.xattrs
+            .retain(|name, _| !name.as_bytes().starts_with(b"trusted.overlay."));
     }
     renumber(&mut node.kind, index, count);
 }
@@ -137,7 +174,10 @@ fn prepare_node(node: &mut Node, index: usize, count: usize) {
 fn renumber(kind: &mut NodeKind, index: usize, count: usize) {
     if let NodeKind::Regular { chunks, .. } = kind {
         for chunk in chunks {
-            let blob = chunk.blob.checked_sub(1).map_or(index, |known| count + usize::from(known));
+            let blob = chunk
+                .blob
+                .checked_sub(1)
+                .map_or(index, |known| count + usize::from(known));
             chunk.blob = u16::try_from(blob).unwrap_or(u16::MAX);
         }
     }
@@ -148,7 +188,9 @@ fn drop_whiteouts(layer: &mut Layer) {
     let (tree, whiteouts) = (&mut layer.tree, layer.whiteouts);
     for dir in nodes(tree) {
         let Some(children) = tree.children(dir) else { continue };
-        let hiding = children.iter().filter(|&(name, &id)| hidden(name, tree.node(id), whiteouts).is_some());
+        let hiding = children
+            .iter()
+            .filter(|&(name, &id)| hidden(name, tree.node(id), whiteouts).is_some());
         let names: Vec<Name> = hiding.map(|(name, _)| name.clone()).collect();
         if let NodeKind::Directory(children) = &mut tree.node_mut(dir).kind {
             children.retain(|name, _| !names.contains(name));

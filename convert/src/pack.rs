@@ -1,16 +1,18 @@
 //! Packs file contents into a blob: split, hash, compress, append.
 //!
-//! The thread that reads the tar splits bodies into chunks and submits them to a [`Pool`] that all layers share. Small chunks are submitted
-//! in groups, because waking a thread costs as much as compressing a few kilobytes. Workers hash and compress the chunks. The reading
-//! thread appends the results in submission order, so the blob is deterministic, is written sequentially, and no lock is held while data is
-//! processed.
+//! The thread that reads the tar splits bodies into chunks and submits them to a [`Pool`] that all layers share. Small
+//! chunks are submitted in groups, because waking a thread costs as much as compressing a few kilobytes. Workers hash
+//! and compress the chunks. The reading thread appends the results in submission order, so the blob is deterministic,
+//! is written sequentially, and no lock is held while data is processed.
 //!
-//! The pool serves the heaviest layer first: it takes longest, and the upload of the layer that ends last is then small.
+//! The pool serves the heaviest layer first: it takes longest, and the upload of the layer that ends last is then
+//! small.
 //!
-//! A chunk that is already in the blob or the [`Dictionary`] is not stored again. Workers skip compressing probable duplicates, and the
-//! reading thread makes the final decision. It also compresses batches of small chunks.
+//! A chunk that is already in the blob or the [`Dictionary`] is not stored again. Workers skip compressing probable
+//! duplicates, and the reading thread makes the final decision. It also compresses batches of small chunks.
 //!
-//! Once a [`Packer`] has `depth` jobs in flight it waits for the oldest, so a layer holds at most [`chunks_in_memory`] bytes.
+//! Once a [`Packer`] has `depth` jobs in flight it waits for the oldest, so a layer holds at most [`chunks_in_memory`]
+//! bytes.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, VecDeque};
@@ -61,7 +63,11 @@ pub enum PackError {
 impl Recipe {
     /// Returns the blob writer's options, with a new key if the blob is encrypted.
     pub(crate) fn options(self, form: Form) -> Result<Options, PackError> {
-        let cipher = if self.encrypt { Some(random_cipher().map_err(PackError::Key)?) } else { None };
+        let cipher = if self.encrypt {
+            Some(random_cipher().map_err(PackError::Key)?)
+        } else {
+            None
+        };
         Ok(Options {
             version: self.version,
             aligned: self.aligned,
@@ -73,7 +79,10 @@ impl Recipe {
 }
 
 fn random_cipher() -> Result<Cipher, getrandom::Error> {
-    let mut cipher = Cipher { key: [0; 32], iv: [0; 16] };
+    let mut cipher = Cipher {
+        key: [0; 32],
+        iv: [0; 16],
+    };
     getrandom::fill(&mut cipher.key)?;
     getrandom::fill(&mut cipher.iv)?;
     Ok(cipher)
@@ -128,8 +137,8 @@ struct DigestIndex(Mutex<Digests>);
 
 #[derive(Debug, Default)]
 struct Digests {
-    /// The first appended chunk for each digest prefix. The blob writer has the full digests; a second copy would be half the memory of a
-    /// blob of small files.
+    /// The first appended chunk for each digest prefix. The blob writer has the full digests; a second copy would be
+    /// half the memory of a blob of small files.
     appended: HashMap<u64, ChunkIndex>,
     /// Digests of submitted chunks, with the lowest sequence number of each.
     in_flight: HashMap<Digest, usize>,
@@ -172,7 +181,14 @@ impl DigestIndex {
 }
 
 /// Hashes and compresses a chunk.
-fn process(shared: &Shared, Plain { number, bytes: plain, small }: Plain) -> ProcessedChunk {
+fn process(
+    shared: &Shared,
+    Plain {
+        number,
+        bytes: plain,
+        small,
+    }: Plain,
+) -> ProcessedChunk {
     let digest = shared.recipe.algorithm.digest(&plain);
     let crc32 = crc32c::crc32c(&plain);
     let plain_len = plain.len();
@@ -182,10 +198,18 @@ fn process(shared: &Shared, Plain { number, bytes: plain, small }: Plain) -> Pro
         Stored::Duplicate(plain)
     } else {
         let (stored, spare) = store(shared.recipe, plain, small);
-        shared.spare().extend(spare.filter(|spare| spare.len() == shared.recipe.chunk_size as usize));
+        shared
+            .spare()
+            .extend(spare.filter(|spare| spare.len() == shared.recipe.chunk_size as usize));
         stored
     };
-    ProcessedChunk { digest, crc32, plain_len, small, stored }
+    ProcessedChunk {
+        digest,
+        crc32,
+        plain_len,
+        small,
+        stored,
+    }
 }
 
 /// Compresses a chunk unless it goes into a batch. Also returns its buffer if that is free for reuse.
@@ -214,8 +238,8 @@ pub fn chunks_in_memory(threads: usize, chunk_size: u32) -> u64 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct BodyId(pub usize);
 
-/// The digest of a file's contents, or `None` if it is empty: its chunk digests, combined by [`fold`]. 128 bits suffice to detect files
-/// that were swapped by mistake; each chunk is verified with its full digest.
+/// The digest of a file's contents, or `None` if it is empty: its chunk digests, combined by [`fold`]. 128 bits suffice
+/// to detect files that were swapped by mistake; each chunk is verified with its full digest.
 pub type BodyDigest = Option<[u8; 16]>;
 
 /// The packed bodies of a layer.
@@ -260,7 +284,10 @@ pub struct Packer<'p, W> {
 
 impl<W: std::fmt::Debug> std::fmt::Debug for Packer<'_, W> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Packer").field("recipe", &self.shared.recipe).field("blob", &self.blob).finish_non_exhaustive()
+        f.debug_struct("Packer")
+            .field("recipe", &self.shared.recipe)
+            .field("blob", &self.blob)
+            .finish_non_exhaustive()
     }
 }
 
@@ -278,7 +305,12 @@ impl<'p, W: Write> Packer<'p, W> {
         out: W,
     ) -> Result<Self, PackError> {
         let dictionary = Arc::clone(dictionary);
-        let shared = Shared { recipe, dictionary, seen: DigestIndex::default(), spare: Mutex::default() };
+        let shared = Shared {
+            recipe,
+            dictionary,
+            seen: DigestIndex::default(),
+            spare: Mutex::default(),
+        };
         Ok(Self {
             pool,
             shared: Arc::new(shared),
@@ -324,7 +356,11 @@ impl<'p, W: Write> Packer<'p, W> {
         let batch_size = self.shared.recipe.batch_size.filter(|_| self.single);
         let small = batch_size.is_some_and(|size| plain.len() < size as usize / 2);
         self.bytes += plain.len();
-        self.pending.push(Plain { number: self.next_number, bytes: plain, small });
+        self.pending.push(Plain {
+            number: self.next_number,
+            bytes: plain,
+            small,
+        });
         self.owners.push(body);
         self.next_number += 1;
         if self.bytes >= MAX_JOB_BYTES || self.pending.len() >= MAX_JOB_CHUNKS {
@@ -349,7 +385,10 @@ impl<'p, W: Write> Packer<'p, W> {
             // A packer that failed does not wait for its chunks.
             drop(reply.send(done));
         };
-        self.pool.submit(Job { weight: self.weight, work: Box::new(work) })?;
+        self.pool.submit(Job {
+            weight: self.weight,
+            work: Box::new(work),
+        })?;
         self.in_flight.push_back((std::mem::take(&mut self.owners), result));
         Ok(())
     }
@@ -369,7 +408,8 @@ impl<'p, W: Write> Packer<'p, W> {
         Ok(())
     }
 
-    /// Drains the chunks whose position became known since the last call, in file order. Blobs are numbered as in [`Dictionary`].
+    /// Drains the chunks whose position became known since the last call, in file order. Blobs are numbered as in
+    /// [`Dictionary`].
     pub fn placed(&mut self) -> impl Iterator<Item = (BodyId, ChunkRef)> {
         self.placed.drain(..)
     }
@@ -377,12 +417,16 @@ impl<'p, W: Write> Packer<'p, W> {
     /// Writes the chunks in flight and returns the result.
     pub fn finish(mut self) -> Result<Packed<W>, PackError> {
         self.drain()?;
-        let Self { bodies, placed, blob, .. } = self;
+        let Self {
+            bodies, placed, blob, ..
+        } = self;
         Ok(Packed { bodies, placed, blob })
     }
 
     fn append_oldest(&mut self) -> Result<(), PackError> {
-        let Some((owners, result)) = self.in_flight.pop_front() else { return Ok(()) };
+        let Some((owners, result)) = self.in_flight.pop_front() else {
+            return Ok(());
+        };
         let done = result.recv().map_err(|_| PackError::Stopped)?;
         for (body, done) in owners.into_iter().zip(done) {
             self.take(body, done)?;
@@ -416,7 +460,13 @@ impl<'p, W: Write> Packer<'p, W> {
         let appended = match &stored {
             Stored::Bytes(codec, bytes) => {
                 let plain_len = u32::try_from(done.plain_len).expect("at most 16 MiB");
-                self.blob.append(StoredChunk { digest: done.digest, crc32, plain_len, codec: *codec, bytes })
+                self.blob.append(StoredChunk {
+                    digest: done.digest,
+                    crc32,
+                    plain_len,
+                    codec: *codec,
+                    bytes,
+                })
             }
             Stored::Small(plain) => self.blob.append_small(done.digest, crc32, plain),
             Stored::Duplicate(_) | Stored::InDictionary(_) => unreachable!("neither is there to be appended"),

@@ -1,7 +1,8 @@
 //! Path resolution inside a tree.
 //!
-//! A path never leaves the root: `..` stops there, and symbolic links are followed inside the tree. Links are resolved as in containerd:
-//! all links of a path are replaced by their targets, `..` is removed lexically, and this repeats until no link is left.
+//! A path never leaves the root: `..` stops there, and symbolic links are followed inside the tree. Links are resolved
+//! as in containerd: all links of a path are replaced by their targets, `..` is removed lexically, and this repeats
+//! until no link is left.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
@@ -100,7 +101,11 @@ pub(crate) fn find(tree: &Tree, parts: &[OsString]) -> PathLookup {
                 Some(&child) => id = child,
                 // An unpacked whiteout is a device, so it can be found but not traversed.
                 None if children.contains_key(whiteout_of(part).as_os_str()) => {
-                    return if at + 1 == parts.len() { PathLookup::Whiteout } else { PathLookup::NotADirectory };
+                    return if at + 1 == parts.len() {
+                        PathLookup::Whiteout
+                    } else {
+                        PathLookup::NotADirectory
+                    };
                 }
                 None => return PathLookup::Missing,
             },
@@ -135,9 +140,14 @@ mod tests {
 
     #[test]
     fn clean_stays_inside_root() {
-        for (path, expected) in
-            [("../a", "/a"), ("/a/../../b", "/b"), ("./a//b/.", "/a/b"), ("..", ""), ("", ""), ("a/../b/c", "/b/c")]
-        {
+        for (path, expected) in [
+            ("../a", "/a"),
+            ("/a/../../b", "/b"),
+            ("./a//b/.", "/a/b"),
+            ("..", ""),
+            ("", ""),
+            ("a/../b/c", "/b/c"),
+        ] {
             assert_eq!(text(&clean(path.as_bytes())), expected, "{path}");
         }
     }
@@ -145,10 +155,22 @@ mod tests {
     #[test]
     fn resolve_follows_links_inside_root() {
         let mut tree = Tree::new(Stat::default());
-        for (name, target) in [("abs", "/etc"), ("up", "../../x"), ("loop", "loop"), ("twice", "abs/sub")] {
+        for (name, target) in [
+            ("abs", "/etc"),
+            ("up", "../../x"),
+            ("loop", "loop"),
+            ("twice", "abs/sub"),
+        ] {
             let kind = NodeKind::Symlink(target.into());
-            let id = tree.add(Node { stat: Stat::default(), xattrs: Default::default(), kind, implied: false });
-            let NodeKind::Directory(children) = &mut tree.node_mut(Tree::ROOT).kind else { unreachable!() };
+            let id = tree.add(Node {
+                stat: Stat::default(),
+                xattrs: Default::default(),
+                kind,
+                implied: false,
+            });
+            let NodeKind::Directory(children) = &mut tree.node_mut(Tree::ROOT).kind else {
+                unreachable!()
+            };
             children.insert(name.into(), id);
         }
         let resolved = |path: &str| resolve(&tree, clean(path.as_bytes())).map(|parts| text(&parts));

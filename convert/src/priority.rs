@@ -7,7 +7,8 @@ const NICE_INCREMENT: libc::c_int = 10;
 
 /// Permanently lowers the priority of the calling thread.
 pub(crate) fn lower_thread_priority() {
-    // SAFETY: `nice` takes an integer and no pointer. Linux applies it to the calling thread only, and a failure has no effect.
+    // SAFETY: `nice` takes an integer and no pointer. Linux applies it to the calling thread only, and a failure has no
+    // effect.
     unsafe {
         libc::nice(NICE_INCREMENT);
     }
@@ -19,7 +20,12 @@ pub(crate) fn make_thread_idle() {
     const IOPRIO_IDLE: libc::c_long = 3 << 13;
     // SAFETY: the only pointer is to a zeroed structure of integers, which outlives the call. A failure has no effect.
     unsafe {
-        libc::syscall(libc::SYS_sched_setscheduler, 0, libc::SCHED_IDLE, &std::mem::zeroed::<libc::sched_param>());
+        libc::syscall(
+            libc::SYS_sched_setscheduler,
+            0,
+            libc::SCHED_IDLE,
+            &std::mem::zeroed::<libc::sched_param>(),
+        );
         libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, IOPRIO_IDLE);
     }
 }

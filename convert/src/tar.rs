@@ -1,14 +1,15 @@
 //! A streaming reader for untrusted tars.
 //!
-//! A tar is a sequence of 512-byte blocks. An entry has a header block and data blocks, and may be preceded by extension headers: a pax
-//! header (`x`) with records such as `path=` or `SCHILY.xattr.user.a=`, or GNU's long name and long link (`L`, `K`).
-//! [`Archive::next_entry`] combines these into one [`Entry`]. Its data is then read from the archive, with the holes of sparse files filled
-//! in.
+//! A tar is a sequence of 512-byte blocks. An entry has a header block and data blocks, and may be preceded by
+//! extension headers: a pax header (`x`) with records such as `path=` or `SCHILY.xattr.user.a=`, or GNU's long name and
+//! long link (`L`, `K`). [`Archive::next_entry`] combines these into one [`Entry`]. Its data is then read from the
+//! archive, with the holes of sparse files filled in.
 //!
-//! The reader accepts what Go's `archive/tar` accepts, since containerd uses that: links and directories have no data regardless of their
-//! size field, a V7 entry whose name ends in `/` is a directory, a global pax header changes no entry (but see `Global`), and the archive
-//! may end with two zero blocks, one, or none. pax records are split by their length, because values such as file capabilities may contain
-//! newlines. Contiguous files and old GNU sparse files are read as regular files; [`crate::layer`] rejects them where containerd does.
+//! The reader accepts what Go's `archive/tar` accepts, since containerd uses that: links and directories have no data
+//! regardless of their size field, a V7 entry whose name ends in `/` is a directory, a global pax header changes no
+//! entry (but see `Global`), and the archive may end with two zero blocks, one, or none. pax records are split by their
+//! length, because values such as file capabilities may contain newlines. Contiguous files and old GNU sparse files are
+//! read as regular files; [`crate::layer`] rejects them where containerd does.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -156,7 +157,14 @@ impl<R: Read> Archive<R> {
     /// Creates a reader without reading anything.
     pub fn new(input: R) -> Self {
         let input = CountingReader::new(input);
-        Self { input, body: None, stored_left: 0, padding: 0, finished: false, globals: Vec::new() }
+        Self {
+            input,
+            body: None,
+            stored_left: 0,
+            padding: 0,
+            finished: false,
+            globals: Vec::new(),
+        }
     }
 
     /// Returns the position in the uncompressed archive.
@@ -189,7 +197,10 @@ impl<R: Read> Archive<R> {
                 b'g' => {
                     let body = self.extension(&block, at)?;
                     let own = Records::parse(&body).map_err(bad)?;
-                    self.globals.push(Global { path: own.path.unwrap_or_else(|| block.path()), at });
+                    self.globals.push(Global {
+                        path: own.path.unwrap_or_else(|| block.path()),
+                        at,
+                    });
                     // Preceding extension headers applied to the global header.
                     (records, long_name, long_link) = Default::default();
                 }
@@ -228,7 +239,12 @@ impl<R: Read> Archive<R> {
         let mut filled = 0;
         while filled < into.len() {
             match self.read_body(&mut into[filled..])? {
-                0 => return Err(TarError::Truncated { at: self.position(), what: "a sparse file" }),
+                0 => {
+                    return Err(TarError::Truncated {
+                        at: self.position(),
+                        what: "a sparse file",
+                    });
+                }
                 read => filled += read,
             }
         }
@@ -254,7 +270,9 @@ impl<R: Read> Archive<R> {
     /// Reads bytes of the current entry into `into`; 0 at its end.
     pub fn read_body(&mut self, into: &mut [u8]) -> Result<usize, TarError> {
         let Some(body) = &mut self.body else { return Ok(0) };
-        let Some(step) = body.step(into.len()) else { return Ok(0) };
+        let Some(step) = body.step(into.len()) else {
+            return Ok(0);
+        };
         match step {
             sparse::Step::Hole(len) => {
                 into[..len].fill(0);
@@ -263,7 +281,10 @@ impl<R: Read> Archive<R> {
             sparse::Step::Data(len) => {
                 let read = self.input.read(&mut into[..len])?;
                 if read == 0 {
-                    return Err(TarError::Truncated { at: self.input.at, what: "the data of an entry" });
+                    return Err(TarError::Truncated {
+                        at: self.input.at,
+                        what: "the data of an entry",
+                    });
                 }
                 body.advance(read);
                 self.stored_left -= read as u64;
@@ -357,7 +378,11 @@ impl<R: Read> Archive<R> {
             mtime_nsec,
             device,
             size,
-            xattrs: records.xattrs.into_iter().map(|(name, value)| (OsString::from_vec(name), value)).collect(),
+            xattrs: records
+                .xattrs
+                .into_iter()
+                .map(|(name, value)| (OsString::from_vec(name), value))
+                .collect(),
             flag: block.type_flag(),
             at,
         })
@@ -376,10 +401,16 @@ impl<R: Read> Archive<R> {
         Ok(map)
     }
 
-    /// Reads the map that a pax 1.0 sparse file carries before its data: decimal numbers, one a line, padded to a block.
+    /// Reads the map that a pax 1.0 sparse file carries before its data: decimal numbers, one a line, padded to a
+    /// block.
     fn sparse_1_0_map(&mut self, records: &Records, at: u64) -> Result<sparse::Map, TarError> {
-        let bad = |why: &str| TarError::Header { at, why: why.to_owned() };
-        let size = records.sparse_size.ok_or_else(|| bad("a sparse file without its real size"))?;
+        let bad = |why: &str| TarError::Header {
+            at,
+            why: why.to_owned(),
+        };
+        let size = records
+            .sparse_size
+            .ok_or_else(|| bad("a sparse file without its real size"))?;
         let mut map = sparse::Map::new(size);
         let mut block = [0; BLOCK];
         let mut used = BLOCK;
@@ -426,7 +457,10 @@ impl<R: Read> Archive<R> {
         // One zero block ends the archive if a second or nothing follows.
         let at = self.input.at;
         if self.input.read_block(block.bytes_mut(), "the end of the archive")? && !block.is_zero() {
-            return Err(TarError::Header { at, why: "a single zero block lies before it".to_owned() });
+            return Err(TarError::Header {
+                at,
+                why: "a single zero block lies before it".to_owned(),
+            });
         }
         Ok(None)
     }
@@ -441,13 +475,15 @@ impl<R: Read> Archive<R> {
         }
         let mut body = vec![0; usize::try_from(size).expect("at most 1 MiB")];
         self.input.read_exact(&mut body, "an extension header")?;
-        self.input.skip(size.wrapping_neg() % BLOCK as u64, "the padding of an extension header")?;
+        self.input
+            .skip(size.wrapping_neg() % BLOCK as u64, "the padding of an extension header")?;
         Ok(body)
     }
 
     fn skip_body(&mut self) -> Result<(), TarError> {
         self.body = None;
-        self.input.skip(std::mem::take(&mut self.stored_left), "the data of an entry")?;
+        self.input
+            .skip(std::mem::take(&mut self.stored_left), "the data of an entry")?;
         self.input.skip_padding(std::mem::take(&mut self.padding))
     }
 }

@@ -1,8 +1,9 @@
 //! Compares a converted image with its source, entry by entry and byte by byte.
 //!
-//! The image is read as a node would read it: the pushed bootstrap is opened, and every pushed chunk is decoded and verified by the code
-//! that nydusd uses. The expected values come from the source alone: the merged tree, and a digest of each file computed while the tar was
-//! read. That digest does not depend on the position or deduplication of chunks, so it detects valid chunks in the wrong file.
+//! The image is read as a node would read it: the pushed bootstrap is opened, and every pushed chunk is decoded and
+//! verified by the code that nydusd uses. The expected values come from the source alone: the merged tree, and a digest
+//! of each file computed while the tar was read. That digest does not depend on the position or deduplication of
+//! chunks, so it detects valid chunks in the wrong file.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -126,12 +127,18 @@ fn same_position(referenced: &Chunk, own: &Chunk) -> bool {
 }
 
 fn misplaced(info: &BlobInfo, chunk: &Chunk) -> VerifyError {
-    let why = format!("its table does not have chunk {} where the bootstrap has it", chunk.index.0);
-    VerifyError::Blob { blob: info.id.to_string(), source: io::Error::new(io::ErrorKind::InvalidData, why) }
+    let why = format!(
+        "its table does not have chunk {} where the bootstrap has it",
+        chunk.index.0
+    );
+    VerifyError::Blob {
+        blob: info.id.to_string(),
+        source: io::Error::new(io::ErrorKind::InvalidData, why),
+    }
 }
 
-/// Checks the bootstrap's chunks, `referenced`, against the blob's own `table`, since daemons may use either. `table` holds the bytes of
-/// `TableLocation::with_header`.
+/// Checks the bootstrap's chunks, `referenced`, against the blob's own `table`, since daemons may use either. `table`
+/// holds the bytes of `TableLocation::with_header`.
 ///
 /// Returns `referenced`, with the context from `table` for members of batches and gzip streams.
 pub fn chunks(info: &BlobInfo, referenced: Arc<ChunkTable>, table: &[u8]) -> Result<Arc<ChunkTable>, VerifyError> {
@@ -152,7 +159,10 @@ pub fn chunks(info: &BlobInfo, referenced: Arc<ChunkTable>, table: &[u8]) -> Res
         // Either a chunk is missing from the table, or the bootstrap lists one twice.
         let own = BlobTable::read(info, table).map_err(VerifyError::Tables)?;
         let own = ChunkTable::new(own.chunks().to_vec());
-        let missing = referenced.all().iter().find(|chunk| own.at(chunk.index, chunk.plain.start).is_none());
+        let missing = referenced
+            .all()
+            .iter()
+            .find(|chunk| own.at(chunk.index, chunk.plain.start).is_none());
         if let Some(chunk) = missing {
             return Err(misplaced(info, chunk));
         }
@@ -170,7 +180,10 @@ pub fn chunks(info: &BlobInfo, referenced: Arc<ChunkTable>, table: &[u8]) -> Res
 ///
 /// If a chunk does not match, or the blob cannot be read.
 pub fn check_blob(info: &BlobInfo, table: Arc<ChunkTable>, mut stored: impl Read) -> Result<VerifiedBlob, VerifyError> {
-    let failed = |source| VerifyError::Blob { blob: info.id.to_string(), source };
+    let failed = |source| VerifyError::Blob {
+        blob: info.id.to_string(),
+        source,
+    };
     // Chunks that the image does not refer to have no digest.
     let mut chunks: Vec<_> = table.all().iter().filter(|chunk| chunk.digest.is_some()).collect();
     chunks.sort_by_key(|chunk| (chunk.stored.start, chunk.stored.end, chunk.index));
@@ -204,10 +217,15 @@ pub fn check_blob(info: &BlobInfo, table: Arc<ChunkTable>, mut stored: impl Read
 
 fn skip(from: &mut impl Read, len: u64) -> io::Result<()> {
     let skipped = io::copy(&mut from.by_ref().take(len), &mut io::sink())?;
-    if skipped == len { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    if skipped == len {
+        Ok(())
+    } else {
+        Err(io::ErrorKind::UnexpectedEof.into())
+    }
 }
 
-/// Compares an image with its source, and fails at the first difference. `blobs` holds the result of [`check_blob`] for each blob.
+/// Compares an image with its source, and fails at the first difference. `blobs` holds the result of [`check_blob`] for
+/// each blob.
 ///
 /// Returns the number of entries compared.
 pub fn compare<B: AsRef<[u8]>>(
@@ -219,8 +237,20 @@ pub fn compare<B: AsRef<[u8]>>(
 ) -> Result<u64, VerifyError> {
     let mut source = source.read().map_err(VerifyError::Inventory)?;
     let root = source.next().map_err(VerifyError::Inventory)?;
-    let mut comparison = Comparison { image, blobs, source, algorithm, mode, seen: HashMap::new(), entries: 0 };
-    comparison.entry(image.root(), &root.entry().map_err(VerifyError::Inventory)?, &mut Vec::new())?;
+    let mut comparison = Comparison {
+        image,
+        blobs,
+        source,
+        algorithm,
+        mode,
+        seen: HashMap::new(),
+        entries: 0,
+    };
+    comparison.entry(
+        image.root(),
+        &root.entry().map_err(VerifyError::Inventory)?,
+        &mut Vec::new(),
+    )?;
     Ok(comparison.entries)
 }
 
@@ -236,17 +266,29 @@ struct Comparison<'c, B> {
 }
 
 fn text(path: &[u8]) -> String {
-    if path.is_empty() { "/".to_owned() } else { String::from_utf8_lossy(path).into_owned() }
+    if path.is_empty() {
+        "/".to_owned()
+    } else {
+        String::from_utf8_lossy(path).into_owned()
+    }
 }
 
 fn differs(path: &[u8], what: &'static str, found: impl ToString, wanted: impl ToString) -> VerifyError {
-    VerifyError::Differs { path: text(path), what, found: found.to_string(), wanted: wanted.to_string() }
+    VerifyError::Differs {
+        path: text(path),
+        what,
+        found: found.to_string(),
+        wanted: wanted.to_string(),
+    }
 }
 
 impl<B: AsRef<[u8]>> Comparison<'_, B> {
     fn entry(&mut self, ino: Ino, wanted: &Entry<'_>, path: &mut Vec<u8>) -> Result<(), VerifyError> {
         self.entries += 1;
-        let metadata = |source| VerifyError::Metadata { path: text(path), source };
+        let metadata = |source| VerifyError::Metadata {
+            path: text(path),
+            source,
+        };
         let attr = self.image.attr(ino).map_err(metadata)?;
         let (kind, rdev) = match wanted.what {
             Payload::Directory(_) => (Kind::Directory, 0),
@@ -282,9 +324,17 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
             }
             let mut found = self.image.xattrs(ino).map_err(metadata)?;
             found.sort_unstable();
-            let found: Vec<_> = found.iter().map(|(name, value)| (name.as_bytes(), &value[..])).collect();
+            let found: Vec<_> = found
+                .iter()
+                .map(|(name, value)| (name.as_bytes(), &value[..]))
+                .collect();
             if found != wanted.xattrs {
-                return Err(differs(path, "extended attributes", format_xattrs(&found), format_xattrs(&wanted.xattrs)));
+                return Err(differs(
+                    path,
+                    "extended attributes",
+                    format_xattrs(&found),
+                    format_xattrs(&wanted.xattrs),
+                ));
             }
         }
         match wanted.what {
@@ -292,7 +342,12 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
             Payload::Symlink(target) => {
                 let found = self.image.readlink(ino).map_err(metadata)?;
                 if found.as_bytes() != target {
-                    return Err(differs(path, "target", found.display(), OsStr::from_bytes(target).display()));
+                    return Err(differs(
+                        path,
+                        "target",
+                        found.display(),
+                        OsStr::from_bytes(target).display(),
+                    ));
                 }
                 Ok(())
             }
@@ -320,7 +375,10 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
     }
 
     fn directory(&mut self, ino: Ino, mut left: u64, path: &mut Vec<u8>) -> Result<(), VerifyError> {
-        let metadata = |path: &[u8], source| VerifyError::Metadata { path: text(path), source };
+        let metadata = |path: &[u8], source| VerifyError::Metadata {
+            path: text(path),
+            source,
+        };
         let image = self.image;
         for entry in image.entries(ino, 0).map_err(|source| metadata(path, source))? {
             let entry = entry.map_err(|source| metadata(path, source))?;
@@ -336,7 +394,12 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
             }
             let found = image.lookup(ino, entry.name).map_err(|source| metadata(path, source))?;
             if found != Some(entry.ino) {
-                return Err(differs(path, "an entry that is listed and not found:", entry.name.display(), "it"));
+                return Err(differs(
+                    path,
+                    "an entry that is listed and not found:",
+                    entry.name.display(),
+                    "it",
+                ));
             }
             let len = path.len();
             path.push(b'/');
@@ -349,22 +412,38 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
         }
         let record = self.source.next().map_err(VerifyError::Inventory)?;
         let missing = record.entry().map_err(VerifyError::Inventory)?;
-        Err(differs(path, "no entry", OsStr::from_bytes(missing.name).display(), "it"))
+        Err(differs(
+            path,
+            "no entry",
+            OsStr::from_bytes(missing.name).display(),
+            "it",
+        ))
     }
 
     fn content(&self, ino: Ino, size: u64, wanted: BodyDigest, path: &[u8]) -> Result<(), VerifyError> {
-        let metadata = |source| VerifyError::Metadata { path: text(path), source };
+        let metadata = |source| VerifyError::Metadata {
+            path: text(path),
+            source,
+        };
         let mut at = 0;
         let mut folded = None;
         for extent in self.image.extents(ino, 0..size).map_err(metadata)? {
             let extent = extent.map_err(metadata)?;
-            let chunk = self.blobs.get(usize::from(extent.blob)).and_then(|blobs| blobs.get(&extent));
+            let chunk = self
+                .blobs
+                .get(usize::from(extent.blob))
+                .and_then(|blobs| blobs.get(&extent));
             let Some((digest, len)) = chunk else {
                 return Err(differs(path, "a chunk", "that is in no blob", "its bytes"));
             };
             let whole = extent.file.start == at && extent.file.end - at == len;
             if !whole || extent.plain.end - extent.plain.start != len {
-                return Err(differs(path, "a piece at", extent.file.start, format!("one of {len} bytes at {at}")));
+                return Err(differs(
+                    path,
+                    "a piece at",
+                    extent.file.start,
+                    format!("one of {len} bytes at {at}"),
+                ));
             }
             at = extent.file.end;
             folded = fold(self.algorithm, folded, digest);

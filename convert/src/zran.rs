@@ -1,11 +1,12 @@
 //! Inflates a gzip stream and records its seek points.
 //!
-//! Inflating can resume at a deflate block boundary, given the preceding 32 KiB of output. [`Indexer`] returns the plain bytes and
-//! remembers the last boundary. [`Indexer::begin_chunk`] and [`Indexer::end_chunk`] mark file data, and a new [`Point`] starts when the
-//! current one would get too long. A point extends to the end of its last chunk, including the tar headers in between.
+//! Inflating can resume at a deflate block boundary, given the preceding 32 KiB of output. [`Indexer`] returns the
+//! plain bytes and remembers the last boundary. [`Indexer::begin_chunk`] and [`Indexer::end_chunk`] mark file data, and
+//! a new [`Point`] starts when the current one would get too long. A point extends to the end of its last chunk,
+//! including the tar headers in between.
 //!
-//! The stream may have several members, whose checksums are all verified. Bytes are inflated only on demand, so that the input position
-//! corresponds to the output position.
+//! The stream may have several members, whose checksums are all verified. Bytes are inflated only on demand, so that
+//! the input position corresponds to the output position.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -56,7 +57,10 @@ impl Spacing {
                 (size / BYTES_PER_WIDTH).max(1 + (number.saturating_sub(NARROW_POINTS) / POINTS_PER_WIDTH) as u64)
             }
         };
-        ((width * MAX_STORED / 2).min(MAX_WIDE), (width * MAX_PLAIN).min(MAX_WIDE))
+        (
+            (width * MAX_STORED / 2).min(MAX_WIDE),
+            (width * MAX_PLAIN).min(MAX_WIDE),
+        )
     }
 }
 
@@ -162,7 +166,11 @@ impl<R: Read> Indexer<R> {
         }
         self.close();
         let from = self.boundary.clone();
-        self.open = Some(OpenPoint { stored_end: from.stored, plain_end: from.plain, from });
+        self.open = Some(OpenPoint {
+            stored_end: from.stored,
+            plain_end: from.plain,
+            from,
+        });
     }
 
     /// Ends the chunk, and returns its codec and the stored range that was consumed for it.
@@ -176,7 +184,14 @@ impl<R: Read> Indexer<R> {
     }
 
     fn close(&mut self) {
-        let Some(OpenPoint { from, stored_end, plain_end }) = self.open.take() else { return };
+        let Some(OpenPoint {
+            from,
+            stored_end,
+            plain_end,
+        }) = self.open.take()
+        else {
+            return;
+        };
         self.points.push(Arc::new(Container::Point(Point {
             stored: from.stored..stored_end,
             plain_at: from.plain,
@@ -222,7 +237,8 @@ impl<R: Read> Indexer<R> {
     }
 
     fn required_byte(&mut self) -> io::Result<u8> {
-        self.byte()?.ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "the gzip stream is truncated"))
+        self.byte()?
+            .ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "the gzip stream is truncated"))
     }
 
     /// Reads the header of a member, if there is another.
@@ -264,7 +280,13 @@ impl<R: Read> Indexer<R> {
     /// Records the current position as a block boundary.
     fn record_boundary(&mut self, bits: u8, window: Vec<u8>) {
         let byte = if bits == 0 { 0 } else { self.last_byte };
-        self.boundary = Boundary { stored: self.at, plain: self.plain_at, bits, byte, window };
+        self.boundary = Boundary {
+            stored: self.at,
+            plain: self.plain_at,
+            bits,
+            byte,
+            window,
+        };
     }
 
     fn trailer(&mut self) -> io::Result<()> {
@@ -293,8 +315,13 @@ impl<R: Read> Indexer<R> {
             flags |= TINFL_FLAG_HAS_MORE_INPUT;
         }
         let output_buffer = &mut self.plain[..self.filled + wanted];
-        let (status, used, produced) =
-            decompress(&mut self.inflater, &self.stored[self.used..], output_buffer, self.filled, flags);
+        let (status, used, produced) = decompress(
+            &mut self.inflater,
+            &self.stored[self.used..],
+            output_buffer,
+            self.filled,
+            flags,
+        );
         self.take(used);
         let output = &self.plain[self.filled..self.filled + produced];
         into[..produced].copy_from_slice(output);
@@ -311,7 +338,10 @@ impl<R: Read> Indexer<R> {
             }
             TINFLStatus::NeedsMoreInput | TINFLStatus::HasMoreOutput => {}
             TINFLStatus::FailedCannotMakeProgress => {
-                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the gzip stream is truncated"));
+                return Err(io::Error::new(
+                    io::ErrorKind::UnexpectedEof,
+                    "the gzip stream is truncated",
+                ));
             }
             _ => return Err(bad("the gzip stream is corrupt")),
         }
@@ -370,7 +400,9 @@ mod tests {
     fn gzip(members: &[&[u8]], level: u32) -> Vec<u8> {
         let mut stream = Vec::new();
         for member in members {
-            let mut encoder = flate2::GzBuilder::new().filename("n").write(Vec::new(), flate2::Compression::new(level));
+            let mut encoder = flate2::GzBuilder::new()
+                .filename("n")
+                .write(Vec::new(), flate2::Compression::new(level));
             encoder.write_all(member).expect("memory");
             stream.extend_from_slice(&encoder.finish().expect("memory"));
         }

@@ -20,7 +20,9 @@ pub fn sockets() -> io::Result<Vec<UnixListener>> {
         _ => return Ok(Vec::new()),
     };
     // Passed descriptors follow stdin, stdout and stderr.
-    let numbers: Vec<i32> = (3..3_i32.saturating_add(count)).filter(|number| is_open(*number)).collect();
+    let numbers: Vec<i32> = (3..3_i32.saturating_add(count))
+        .filter(|number| is_open(*number))
+        .collect();
     let close = |descriptor: OwnedFd| {
         fcntl(&descriptor, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC))?;
         Ok(UnixListener::from(descriptor))
@@ -29,5 +31,8 @@ pub fn sockets() -> io::Result<Vec<UnixListener>> {
 }
 
 fn is_open(descriptor: i32) -> bool {
-    Path::new("/proc/self/fd").join(descriptor.to_string()).symlink_metadata().is_ok()
+    Path::new("/proc/self/fd")
+        .join(descriptor.to_string())
+        .symlink_metadata()
+        .is_ok()
 }

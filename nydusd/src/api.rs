@@ -1,4 +1,5 @@
-//! The types and the client of the HTTP API on a daemon's unix socket, shared by nydusd, the snapshotter and `nydusctl`.
+//! The types and the client of the HTTP API on a daemon's unix socket, shared by nydusd, the snapshotter and
+//! `nydusctl`.
 
 pub mod address;
 #[doc(hidden)]

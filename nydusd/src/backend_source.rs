@@ -1,15 +1,15 @@
 //! Queries the snapshotter for an image's current pull credential and its alternative sources.
 //!
-//! The address is upstream's, `SOCKET/api/v1/daemons/ID/backend`. It returns the backend section of a configuration, `{"type": ..,
-//! "config": {"auth": .., "registry_token": ..}}`. A daemon serves many images, so the query carries the image's mountpoint, which other
-//! snapshotters ignore.
+//! The address is upstream's, `SOCKET/api/v1/daemons/ID/backend`. It returns the backend section of a configuration,
+//! `{"type": .., "config": {"auth": .., "registry_token": ..}}`. A daemon serves many images, so the query carries the
+//! image's mountpoint, which other snapshotters ignore.
 //!
-//! Shoal's snapshotter also serves `backend/alternatives`, a list of such sections without credentials. An entry has `blobs` if it holds
-//! only those. If it has `repository`, `backend/credential?repository=..` returns its credential, and the next one for `refused=true`.
-//! Its `equivalents` are layers that can replace lost blobs.
+//! Shoal's snapshotter also serves `backend/alternatives`, a list of such sections without credentials. An entry has
+//! `blobs` if it holds only those. If it has `repository`, `backend/credential?repository=..` returns its credential,
+//! and the next one for `refused=true`. Its `equivalents` are layers that can replace lost blobs.
 //!
-//! `backend/candidates`, with or without `repository`, returns the `sections` whose credentials are worth trying on a missing blob, and
-//! as `patience` the seconds for which better ones may yet come.
+//! `backend/candidates`, with or without `repository`, returns the `sections` whose credentials are worth trying on a
+//! missing blob, and as `patience` the seconds for which better ones may yet come.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -31,7 +31,8 @@ use crate::api::client::{Client, ClientError, with_query};
 pub const BACKEND_SOURCE: &str = "NYDUSD_BACKEND_SOURCE";
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
-/// The snapshotter may have to run a credential helper that calls a cloud service. The read's deadline ends the wait earlier.
+/// The snapshotter may have to run a credential helper that calls a cloud service. The read's deadline ends the wait
+/// earlier.
 const CREDENTIAL_TIMEOUT: Duration = Duration::from_secs(100);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -54,8 +55,13 @@ impl std::str::FromStr for BackendSource {
     fn from_str(text: &str) -> Result<Self, InvalidSource> {
         let plain = text.strip_prefix("unix://").unwrap_or(text);
         let found = plain.rfind("/api/v1/").filter(|at| *at > 0 && plain.starts_with('/'));
-        let (socket, path) = found.map(|at| plain.split_at(at)).ok_or_else(|| InvalidSource(text.to_owned()))?;
-        Ok(Self { socket: socket.into(), path: path.to_owned() })
+        let (socket, path) = found
+            .map(|at| plain.split_at(at))
+            .ok_or_else(|| InvalidSource(text.to_owned()))?;
+        Ok(Self {
+            socket: socket.into(),
+            path: path.to_owned(),
+        })
     }
 }
 
@@ -77,7 +83,8 @@ pub(crate) type Responses = BTreeMap<String, Value>;
 type OnResponse = Box<dyn Fn(&str, &Value) + Send + Sync>;
 
 impl BackendSource {
-    /// Has this process reach registries at the hosts that the snapshotter has found. They are in a file, which outlasts the snapshotter.
+    /// Has this process reach registries at the hosts that the snapshotter has found. They are in a file, which
+    /// outlasts the snapshotter.
     pub(crate) fn follow_hosts(&self) {
         hosts::follow(self.socket.with_file_name(hosts::FILE));
     }
@@ -95,12 +102,22 @@ impl BackendSource {
         on_response: OnResponse,
     ) -> CredentialSource {
         let (mountpoint, inherited) = (mountpoint.to_owned(), Mutex::new(inherited));
-        let mount = Arc::new(ImageClient { source: self.clone(), mountpoint, inherited, on_response });
+        let mount = Arc::new(ImageClient {
+            source: self.clone(),
+            mountpoint,
+            inherited,
+            on_response,
+        });
         let renewing = mount.clone();
         let own = CredentialSource::new(move || {
             let mount = renewing.clone();
             async move {
-                credential(&mount.get_with_retry("", &[], CREDENTIAL_TIMEOUT).await.map_err(|error| error.to_string())?)
+                credential(
+                    &mount
+                        .get_with_retry("", &[], CREDENTIAL_TIMEOUT)
+                        .await
+                        .map_err(|error| error.to_string())?,
+                )
             }
         });
         let listing = mount.clone();
@@ -123,8 +140,10 @@ impl ImageClient {
         let key = format!("{route} {}", query.first().map_or("", |(_, value)| value));
         let query = [&[("mountpoint", self.mountpoint.as_str())], query].concat();
         let path = with_query(&format!("{}{route}", self.source.path), &query);
-        let response =
-            Client::new(&self.source.socket).with_timeout(timeout).raw(Method::GET, &path, bytes::Bytes::new()).await;
+        let response = Client::new(&self.source.socket)
+            .with_timeout(timeout)
+            .raw(Method::GET, &path, bytes::Bytes::new())
+            .await;
         let inherited = lock(&self.inherited).remove(&key);
         match response {
             Err(error @ (ClientError::Connect { .. } | ClientError::Broken { .. })) => inherited.ok_or(error),
@@ -154,17 +173,26 @@ impl ImageClient {
         match self.get_with_retry("/alternatives", &[], LIST_TIMEOUT).await {
             Ok(list) => alternatives(list, |repository| self.clone().credentials_of(repository)),
             // Other snapshotters have no such route.
-            Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }) => Ok(Vec::new()),
+            Err(ClientError::Refused {
+                status: StatusCode::NOT_FOUND,
+                ..
+            }) => Ok(Vec::new()),
             Err(error) => Err(error.to_string()),
         }
     }
 
     async fn candidates(self: Arc<Self>, repository: Option<String>) -> Result<Candidates, String> {
         let query = repository.as_deref().map(|name| ("repository", name));
-        match self.get_with_retry("/candidates", query.as_slice(), CREDENTIAL_TIMEOUT).await {
+        match self
+            .get_with_retry("/candidates", query.as_slice(), CREDENTIAL_TIMEOUT)
+            .await
+        {
             Ok(list) => candidates(&list),
             // Other snapshotters have no such route.
-            Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }) => Ok(Candidates::default()),
+            Err(ClientError::Refused {
+                status: StatusCode::NOT_FOUND,
+                ..
+            }) => Ok(Candidates::default()),
             Err(error) => Err(error.to_string()),
         }
     }
@@ -177,7 +205,11 @@ impl ImageClient {
             let (mount, repository, answered) = (self.clone(), repository.clone(), answered.clone());
             async move {
                 // Every request but the first follows a rejected credential.
-                let refused = if answered.load(Ordering::Relaxed) { "true" } else { "false" };
+                let refused = if answered.load(Ordering::Relaxed) {
+                    "true"
+                } else {
+                    "false"
+                };
                 let query = [("repository", repository.as_str()), ("refused", refused)];
                 let section = mount
                     .get_with_retry("/credential", &query, CREDENTIAL_TIMEOUT)
@@ -199,25 +231,47 @@ pub fn alternatives(
 ) -> Result<Vec<Alternative>, String> {
     let listed: Vec<AlternativeEntry> =
         serde_json::from_value(list).map_err(|error| format!("invalid list: {error}"))?;
-    let alternatives = listed.into_iter().map(|AlternativeEntry { backend, blobs, repository, equivalents }| {
-        let blobs = blobs.map(|blobs| blobs.iter().map(|blob| blob.parse()).collect::<Result<_, _>>()).transpose();
-        let blobs = blobs.map_err(|error| format!("invalid list: {error}"))?;
-        Ok(Alternative::new(backend, blobs, repository.map(&credentials_of)).with_equivalents(equivalents))
-    });
+    let alternatives = listed.into_iter().map(
+        |AlternativeEntry {
+             backend,
+             blobs,
+             repository,
+             equivalents,
+         }| {
+            let blobs = blobs
+                .map(|blobs| blobs.iter().map(|blob| blob.parse()).collect::<Result<_, _>>())
+                .transpose();
+            let blobs = blobs.map_err(|error| format!("invalid list: {error}"))?;
+            Ok(Alternative::new(backend, blobs, repository.map(&credentials_of)).with_equivalents(equivalents))
+        },
+    );
     alternatives.collect()
 }
 
 /// Parses the credentials to try on a missing blob.
 #[doc(hidden)]
 pub fn candidates(list: &Value) -> Result<Candidates, String> {
-    let credentials = list["sections"].as_array().into_iter().flatten().map(credential).collect::<Result<_, _>>()?;
-    Ok(Candidates { credentials, patience: Duration::from_secs(list["patience"].as_u64().unwrap_or_default()) })
+    let credentials = list["sections"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(credential)
+        .collect::<Result<_, _>>()?;
+    Ok(Candidates {
+        credentials,
+        patience: Duration::from_secs(list["patience"].as_u64().unwrap_or_default()),
+    })
 }
 
 /// Extracts the credential from a backend section.
 #[doc(hidden)]
 pub fn credential(section: &Value) -> Result<Credential, String> {
-    let text = |key: &str| section["config"][key].as_str().map(str::trim).filter(|text| !text.is_empty());
+    let text = |key: &str| {
+        section["config"][key]
+            .as_str()
+            .map(str::trim)
+            .filter(|text| !text.is_empty())
+    };
     match (text("auth"), text("registry_token")) {
         (Some(auth), _) => Credential::from_auth(auth).map_err(|error| error.to_string()),
         (None, Some(token)) => Ok(Credential::Bearer(token.to_owned())),
@@ -232,11 +286,22 @@ mod tests {
 
     #[test]
     fn address_splits_into_socket_and_path() {
-        let expected = BackendSource { socket: "/run/s.sock".into(), path: "/api/v1/daemons/x/backend".into() };
-        for text in ["/run/s.sock/api/v1/daemons/x/backend", "unix:///run/s.sock/api/v1/daemons/x/backend"] {
+        let expected = BackendSource {
+            socket: "/run/s.sock".into(),
+            path: "/api/v1/daemons/x/backend".into(),
+        };
+        for text in [
+            "/run/s.sock/api/v1/daemons/x/backend",
+            "unix:///run/s.sock/api/v1/daemons/x/backend",
+        ] {
             assert_eq!(text.parse::<BackendSource>().unwrap(), expected);
         }
-        for bad in ["", "/run/s.sock", "/api/v1/daemons/x/backend", "http://h/api/v1/daemons/x/backend"] {
+        for bad in [
+            "",
+            "/run/s.sock",
+            "/api/v1/daemons/x/backend",
+            "http://h/api/v1/daemons/x/backend",
+        ] {
             let error = bad.parse::<BackendSource>().unwrap_err().to_string();
             assert!(error.contains("/api/v1/daemons/ID/backend"), "{error}");
         }
@@ -245,9 +310,15 @@ mod tests {
     #[test]
     fn credential_prefers_password_to_token() {
         let parse = |config: Value| credential(&json!({"type": "registry", "config": config}));
-        let basic = Credential::Basic { user: "u".into(), password: "p".into() };
+        let basic = Credential::Basic {
+            user: "u".into(),
+            password: "p".into(),
+        };
         assert_eq!(parse(json!({"auth": "dTpw", "registry_token": "t"})), Ok(basic));
-        assert_eq!(parse(json!({"auth": "", "registry_token": "t"})), Ok(Credential::Bearer("t".into())));
+        assert_eq!(
+            parse(json!({"auth": "", "registry_token": "t"})),
+            Ok(Credential::Bearer("t".into()))
+        );
         assert_eq!(parse(json!({"host": "h"})), Ok(Credential::Anonymous));
         let error = parse(json!({"auth": "c2VjcmV0"})).unwrap_err();
         assert!(!error.contains("c2VjcmV0"), "{error}");

@@ -1,4 +1,5 @@
-//! The chunk cache: its files, and the state of each chunk. Does no network I/O, and is the only module that touches cache files.
+//! The chunk cache: its files, and the state of each chunk. Does no network I/O, and is the only module that touches
+//! cache files.
 //!
 //! ```text
 //!   CacheDir -- CachedBlob (image A) -- Layout -- slots --+-- BlobCache -- CacheFile  <id>.blob.data
@@ -6,10 +7,11 @@
 //!                                                                 \-- Claims
 //! ```
 //!
-//! Bytes enter as [`Verified`](nydus_rafs::Verified) under a claim, and leave under a pin. An image reads only bytes that matched the
-//! digest in its own bootstrap or, if that has none, bytes from its own repository (`identity`).
+//! Bytes enter as [`Verified`](nydus_rafs::Verified) under a claim, and leave under a pin. An image reads only bytes
+//! that matched the digest in its own bootstrap or, if that has none, bytes from its own repository (`identity`).
 //!
-//! The limits: `room` admits writes, `evictor` measures and decides how much must go, `eviction` chooses it, `blob::removal` punches it out.
+//! The limits: `room` admits writes, `evictor` measures and decides how much must go, `eviction` chooses it,
+//! `blob::removal` punches it out.
 
 mod batch;
 mod blob;

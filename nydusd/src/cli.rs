@@ -1,6 +1,7 @@
 //! The command line, with upstream's flags.
 //!
-//! `fuse`, or no subcommand, starts a FUSE server. The other subcommands are parsed only to report that they are not supported.
+//! `fuse`, or no subcommand, starts a FUSE server. The other subcommands are parsed only to report that they are not
+//! supported.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -204,15 +205,28 @@ pub fn parse(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Res
     };
     let mut reject = |kind, text: &str| Err(command.error(kind, format!("{text}\n")));
     if cli.global.id.is_some() != cli.global.supervisor.is_some() {
-        return reject(ErrorKind::MissingRequiredArgument, "'--id' and '--supervisor' go together: give both or none");
+        return reject(
+            ErrorKind::MissingRequiredArgument,
+            "'--id' and '--supervisor' go together: give both or none",
+        );
     }
     if fuse.localfs_dir.is_some() && cli.global.config.is_some() {
-        return reject(ErrorKind::ArgumentConflict, "'--localfs-dir' cannot be used with '--config'");
+        return reject(
+            ErrorKind::ArgumentConflict,
+            "'--localfs-dir' cannot be used with '--config'",
+        );
     }
     let Some(mountpoint) = fuse.mountpoint.clone() else {
-        return reject(ErrorKind::MissingRequiredArgument, "the argument '--mountpoint <DIR>' is required");
+        return reject(
+            ErrorKind::MissingRequiredArgument,
+            "the argument '--mountpoint <DIR>' is required",
+        );
     };
-    Ok(Action::Fuse(Box::new(Invocation { global: cli.global, fuse, mountpoint })))
+    Ok(Action::Fuse(Box::new(Invocation {
+        global: cli.global,
+        fuse,
+        mountpoint,
+    })))
 }
 
 #[cfg(test)]
@@ -246,9 +260,17 @@ mod tests {
 
     #[test]
     fn global_options_parse_in_any_position() {
-        for line in ["nydusd -A /a fuse -M /m", "nydusd fuse -M /m -A /a", "nydusd -M /m -A /a"] {
+        for line in [
+            "nydusd -A /a fuse -M /m",
+            "nydusd fuse -M /m -A /a",
+            "nydusd -M /m -A /a",
+        ] {
             let got = fuse(line);
-            assert_eq!((got.global.apisock, got.mountpoint), (Some("/a".into()), "/m".into()), "{line}");
+            assert_eq!(
+                (got.global.apisock, got.mountpoint),
+                (Some("/a".into()), "/m".into()),
+                "{line}"
+            );
             assert_eq!(got.fuse.virtual_mountpoint, "/");
             assert_eq!(got.fuse.fuse_threads, 4);
         }

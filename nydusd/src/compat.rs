@@ -73,9 +73,26 @@ pub mod store {
 
     /// Fetches `hints` in order at the lowest priority, until done or cancelled.
     pub async fn prefetch(hints: Vec<Hint>, options: PrefetchOptions, stop: CancellationToken) {
-        let PrefetchOptions { threads, merging_size: batch_size, bandwidth_rate: bandwidth_limit } = options;
-        let ranges = hints.into_iter().map(|Hint { blob, plain }| BlobRange { blob: blob.fetcher.clone(), plain });
-        bulk::run(ranges.collect(), Prefetch { threads, batch_size, bandwidth_limit, ..Prefetch::OFF }, stop).await;
+        let PrefetchOptions {
+            threads,
+            merging_size: batch_size,
+            bandwidth_rate: bandwidth_limit,
+        } = options;
+        let ranges = hints.into_iter().map(|Hint { blob, plain }| BlobRange {
+            blob: blob.fetcher.clone(),
+            plain,
+        });
+        bulk::run(
+            ranges.collect(),
+            Prefetch {
+                threads,
+                batch_size,
+                bandwidth_limit,
+                ..Prefetch::OFF
+            },
+            stop,
+        )
+        .await;
     }
 }
 
@@ -109,12 +126,18 @@ impl BlobReader {
     pub async fn fill(&self, plain: Range<u64>, urgency: Urgency) -> Result<(), ReadError> {
         if urgency == Urgency::Prefetch {
             let chunks = self.cached(&plain).await?.layout.covering(&plain);
-            return self.fetcher.prefetch(chunks, self.fetcher.context.max_request, FetchPriority::Bulk).await;
+            return self
+                .fetcher
+                .prefetch(chunks, self.fetcher.context.max_request, FetchPriority::Bulk)
+                .await;
         }
         let fill = async {
             let cached = self.cached(&plain).await?;
             self.fetch(cached, cached.layout.covering(&plain)).await?;
-            let uncached = || ReadError::Uncached { blob: self.id().clone(), plain: plain.clone() };
+            let uncached = || ReadError::Uncached {
+                blob: self.id().clone(),
+                plain: plain.clone(),
+            };
             self.ready(plain.clone()).then_some(()).ok_or_else(uncached)
         };
         self.within_deadline(&plain, fill).await
@@ -122,14 +145,25 @@ impl BlobReader {
 
     #[deprecated(note = "use `try_read`")]
     pub fn ready(&self, plain: Range<u64>) -> bool {
-        let cached = self.fetcher.try_cached().filter(|cached| cached.layout.outside(&plain).is_none());
-        cached.is_some_and(|cached| cached.layout.covering(&plain).all(|at| cached.state(at) == ChunkState::Ready))
+        let cached = self
+            .fetcher
+            .try_cached()
+            .filter(|cached| cached.layout.outside(&plain).is_none());
+        cached.is_some_and(|cached| {
+            cached
+                .layout
+                .covering(&plain)
+                .all(|at| cached.state(at) == ChunkState::Ready)
+        })
     }
 
     #[deprecated(note = "use `counters`")]
     pub fn progress(&self) -> Option<(usize, usize)> {
         let cached = self.fetcher.try_cached()?;
-        Some((cached.all().len(), cached.all().filter(|&at| cached.state(at) == ChunkState::Ready).count()))
+        Some((
+            cached.all().len(),
+            cached.all().filter(|&at| cached.state(at) == ChunkState::Ready).count(),
+        ))
     }
 
     #[deprecated(note = "use `read`: bytes from the file itself are not checked")]
@@ -157,9 +191,16 @@ impl Store {
 
     #[deprecated(note = "use `Usage::remove`")]
     pub fn remove(&self, blob: &BlobId) -> Result<(), CacheError> {
-        let blobs = if self.dir().exists() { cache::usage(self.dir())? } else { Vec::new() };
+        let blobs = if self.dir().exists() {
+            cache::usage(self.dir())?
+        } else {
+            Vec::new()
+        };
         let files = blobs.into_iter().find(|usage| usage.is_of(blob));
-        files.map_or(Ok(true), |files| files.remove())?.then_some(()).ok_or_else(|| CacheError::InUse(blob.clone()))
+        files
+            .map_or(Ok(true), |files| files.remove())?
+            .then_some(())
+            .ok_or_else(|| CacheError::InUse(blob.clone()))
     }
 }
 
@@ -202,10 +243,20 @@ impl Instance {
     #[deprecated(note = "use `description`: here an object store appears as a registry without settings")]
     pub fn spec(&self) -> &Spec {
         self.released_spec.get_or_init(|| {
-            let AnySpec { mountpoint, source, config, prefetch_files } = self.description().clone();
+            let AnySpec {
+                mountpoint,
+                source,
+                config,
+                prefetch_files,
+            } = self.description().clone();
             let blank = |_| nydus_registry::Config::Registry(Box::default());
             let config = config.map(|backend| backend.try_into().unwrap_or_else(blank));
-            Box::new(Spec { mountpoint, source, config, prefetch_files })
+            Box::new(Spec {
+                mountpoint,
+                source,
+                config,
+                prefetch_files,
+            })
         })
     }
 }

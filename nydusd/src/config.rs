@@ -1,13 +1,14 @@
 //! The configuration of a mounted image, parsed from upstream's formats.
 //!
-//! Version 1 is JSON (`device`, `mode`, `fs_prefetch`, ...) and is what snapshotters write. Version 2 is JSON or TOML (`version = 2`,
-//! `backend`, `cache`, `rafs`). Both become one [`Config`]. Unknown keys are accepted, as upstream does, and listed in [`Parsed::ignored`].
-//! A wrong type or value is an error that names the key.
+//! Version 1 is JSON (`device`, `mode`, `fs_prefetch`, ...) and is what snapshotters write. Version 2 is JSON or TOML
+//! (`version = 2`, `backend`, `cache`, `rafs`). Both become one [`Config`]. Unknown keys are accepted, as upstream
+//! does, and listed in [`Parsed::ignored`]. A wrong type or value is an error that names the key.
 //!
-//! A document without `host`, `repo` and the cache table is a valid [`Template`], which a snapshotter fills in per image. Only a mount
-//! needs them ([`Config::ready_to_mount`]).
+//! A document without `host`, `repo` and the cache table is a valid [`Template`], which a snapshotter fills in per
+//! image. Only a mount needs them ([`Config::ready_to_mount`]).
 //!
-//! Chunks are verified regardless of `digest_validate` and `cache.validate`. Only Shoal's key `cache.skip_verification` turns that off.
+//! Chunks are verified regardless of `digest_validate` and `cache.validate`. Only Shoal's key `cache.skip_verification`
+//! turns that off.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -70,7 +71,10 @@ pub enum ConfigError {
 
 impl ConfigError {
     fn key(key: impl Into<String>, why: impl Into<String>) -> Self {
-        Self::Key { key: key.into(), why: why.into() }
+        Self::Key {
+            key: key.into(),
+            why: why.into(),
+        }
     }
 }
 
@@ -98,7 +102,8 @@ impl Dialect {
 pub enum CacheKind {
     /// Plain files in a directory (`blobcache`, `filecache`).
     Files,
-    /// The kernel's cachefiles (`fscache`); not supported. A [`Template`] for upstream's fscache mode gets [`CacheKind::Files`].
+    /// The kernel's cachefiles (`fscache`); not supported. A [`Template`] for upstream's fscache mode gets
+    /// [`CacheKind::Files`].
     Fscache,
     /// No cache (`dummycache` or empty): chunks are fetched for each read.
     None,
@@ -159,11 +164,20 @@ pub struct Prefetch {
 
 impl Prefetch {
     /// Prefetch is not configured.
-    pub const OFF: Self =
-        Self { enable: false, threads: 8, batch_size: 1 << 20, bandwidth_limit: 0, prefetch_all: false, stream: false };
+    pub const OFF: Self = Self {
+        enable: false,
+        threads: 8,
+        batch_size: 1 << 20,
+        bandwidth_limit: 0,
+        prefetch_all: false,
+        stream: false,
+    };
 
     /// Prefetch is explicitly disabled, which also disables startup prefetch.
-    pub const REFUSED: Self = Self { threads: 0, ..Self::OFF };
+    pub const REFUSED: Self = Self {
+        threads: 0,
+        ..Self::OFF
+    };
 }
 
 /// The configuration of one mounted image. The released type of its backend has no object stores; [`AnyConfig`] has.
@@ -200,10 +214,17 @@ pub struct Parsed<B = nydus_registry::Config> {
 impl Parsed<Backend> {
     /// Fails for an object store.
     fn released(self) -> Result<Parsed, ConfigError> {
-        let key = if self.config.dialect == Dialect::V1 { "device.backend.type" } else { "backend.type" };
+        let key = if self.config.dialect == Dialect::V1 {
+            "device.backend.type"
+        } else {
+            "backend.type"
+        };
         let backend = nydus_registry::Config::try_from(self.config.backend.clone());
         let backend = backend.map_err(|error| ConfigError::key(key, error.to_string()))?;
-        Ok(Parsed { config: self.config.map(|_| backend), ignored: self.ignored })
+        Ok(Parsed {
+            config: self.config.map(|_| backend),
+            ignored: self.ignored,
+        })
     }
 }
 
@@ -239,7 +260,10 @@ pub fn load(path: &Path) -> Result<Parsed, ConfigError> {
 
 /// Reads a file of at most [`MAX_SIZE`] bytes.
 fn read(path: &Path) -> Result<String, ConfigError> {
-    let failed = |source| ConfigError::Read { path: path.to_owned(), source };
+    let failed = |source| ConfigError::Read {
+        path: path.to_owned(),
+        source,
+    };
     let size = path.metadata().map_err(failed)?.len();
     if size > MAX_SIZE {
         return Err(ConfigError::TooLarge { size });
@@ -250,15 +274,24 @@ fn read(path: &Path) -> Result<String, ConfigError> {
 /// Parses JSON or TOML.
 fn to_value(text: &str) -> Result<Value, ConfigError> {
     if text.len() as u64 > MAX_SIZE {
-        return Err(ConfigError::TooLarge { size: text.len() as u64 });
+        return Err(ConfigError::TooLarge {
+            size: text.len() as u64,
+        });
     }
     text::from_json(text).or_else(|json| {
         // If the text starts like JSON, the TOML parser's error would only confuse.
         let mut lines = text::without_bom(text).lines().map(str::trim);
-        let first = lines.find(|line| !line.is_empty() && !line.starts_with('#')).unwrap_or_default();
+        let first = lines
+            .find(|line| !line.is_empty() && !line.starts_with('#'))
+            .unwrap_or_default();
         let is_json = first.starts_with(['{', '/']);
-        text::from_toml(text)
-            .map_err(|toml| if is_json { ConfigError::Json(json) } else { ConfigError::Toml(Box::new(toml)) })
+        text::from_toml(text).map_err(|toml| {
+            if is_json {
+                ConfigError::Json(json)
+            } else {
+                ConfigError::Toml(Box::new(toml))
+            }
+        })
     })
 }
 
@@ -279,12 +312,28 @@ impl Config {
 impl<B: Clone + Into<Backend>> Config<B> {
     /// Converts its backend.
     pub fn map<T>(self, convert: impl FnOnce(B) -> T) -> Config<T> {
-        let Self { dialect, id, backend, external_backends, cache, rafs, read_deadline } = self;
-        Config { dialect, id, backend: convert(backend), external_backends, cache, rafs, read_deadline }
+        let Self {
+            dialect,
+            id,
+            backend,
+            external_backends,
+            cache,
+            rafs,
+            read_deadline,
+        } = self;
+        Config {
+            dialect,
+            id,
+            backend: convert(backend),
+            external_backends,
+            cache,
+            rafs,
+            read_deadline,
+        }
     }
 
-    /// Returns the deadline of one FUSE request: half of [`Config::read_deadline`], because the kernel retries a failed read-ahead once
-    /// before it fails the reader.
+    /// Returns the deadline of one FUSE request: half of [`Config::read_deadline`], because the kernel retries a failed
+    /// read-ahead once before it fails the reader.
     pub fn request_deadline(&self) -> Duration {
         self.read_deadline / 2
     }
@@ -315,13 +364,15 @@ impl<B: Clone + Into<Backend>> Config<B> {
             Dialect::V2 => ("cache.type", "cache.filecache"),
         };
         match self.cache.kind {
-            CacheKind::Files if self.cache.work_dir.as_os_str().is_empty() => {
-                Err(ConfigError::key(files, "is missing: a mount needs its `work_dir` (a snapshotter fills it in)"))
-            }
+            CacheKind::Files if self.cache.work_dir.as_os_str().is_empty() => Err(ConfigError::key(
+                files,
+                "is missing: a mount needs its `work_dir` (a snapshotter fills it in)",
+            )),
             CacheKind::Files | CacheKind::None => Ok(()),
-            CacheKind::Fscache => {
-                Err(ConfigError::key(kind, "fscache is not supported for FUSE mounts: set it to `blobcache`"))
-            }
+            CacheKind::Fscache => Err(ConfigError::key(
+                kind,
+                "fscache is not supported for FUSE mounts: set it to `blobcache`",
+            )),
         }
     }
 
@@ -410,7 +461,12 @@ impl<B: Clone + Into<Backend>> Config<B> {
 fn hide_secrets(value: &mut Value) {
     match value {
         Value::Object(map) => {
-            map.retain(|key, _| !matches!(key.as_str(), "auth" | "registry_token" | "Authorization" | "authorization"));
+            map.retain(|key, _| {
+                !matches!(
+                    key.as_str(),
+                    "auth" | "registry_token" | "Authorization" | "authorization"
+                )
+            });
             for (key, value) in map.iter_mut() {
                 if matches!(key.as_str(), "access_key_id" | "access_key_secret" | "session_token") {
                     *value = Value::String(String::new());

@@ -18,7 +18,8 @@ pub fn is_mountpoint(path: &Path) -> bool {
     matches!(mount::mounted(path), Ok(Some(_)))
 }
 
-/// Returns whether a killed daemon left a FUSE mount at `mountpoint`: its socket has no listener, or the mount is disconnected.
+/// Returns whether a killed daemon left a FUSE mount at `mountpoint`: its socket has no listener, or the mount is
+/// disconnected.
 pub fn detect(mountpoint: &Path, apisock: Option<&Path>) -> bool {
     let fuse = matches!(mount::mounted(mountpoint), Ok(Some(mounted)) if mounted.fstype.starts_with("fuse"));
     if !fuse {
@@ -29,11 +30,13 @@ pub fn detect(mountpoint: &Path, apisock: Option<&Path>) -> bool {
 }
 
 fn is_listening(socket: &Path) -> bool {
-    Address::of(socket).and_then(|address| UnixStream::connect(address.path())).is_ok()
+    Address::of(socket)
+        .and_then(|address| UnixStream::connect(address.path()))
+        .is_ok()
 }
 
-/// Returns whether the mount fails with ENOTCONN. It uses `statvfs`, which the kernel never answers from its cache. A server that hangs
-/// counts as alive, and the probing thread is left waiting.
+/// Returns whether the mount fails with ENOTCONN. It uses `statvfs`, which the kernel never answers from its cache. A
+/// server that hangs counts as alive, and the probing thread is left waiting.
 fn is_disconnected(mountpoint: &Path) -> bool {
     let mountpoint = mountpoint.to_owned();
     let (sender, receiver) = mpsc::channel();

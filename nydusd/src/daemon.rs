@@ -1,7 +1,8 @@
 //! The daemon: one FUSE mount, its images and its life cycle.
 //!
-//! The states are upstream's: INIT without a mount, READY during a takeover, RUNNING while it serves, STOPPED at shutdown. Mount, unmount
-//! and remount block, so callers run them on a blocking thread. They are serialized per mountpoint.
+//! The states are upstream's: INIT without a mount, READY during a takeover, RUNNING while it serves, STOPPED at
+//! shutdown. Mount, unmount and remount block, so callers run them on a blocking thread. They are serialized per
+//! mountpoint.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
@@ -176,7 +177,11 @@ impl Daemon {
         if let Some(source) = &settings.backend_source {
             source.follow_hosts();
         }
-        let state = State { reported: DaemonState::Init, session: None, ending: Ending::Stop };
+        let state = State {
+            reported: DaemonState::Init,
+            session: None,
+            ending: Ending::Stop,
+        };
         let inner = Arc::new(Inner {
             settings,
             runtime,
@@ -326,7 +331,11 @@ impl Daemon {
 
     /// Changes the log level.
     pub fn set_log_level(&self, level: &str) -> Result<(), DaemonError> {
-        if self.0.settings.log.set(level) { Ok(()) } else { Err(DaemonError::LogLevel(level.to_owned())) }
+        if self.0.settings.log.set(level) {
+            Ok(())
+        } else {
+            Err(DaemonError::LogLevel(level.to_owned()))
+        }
     }
 
     /// Describes the daemon and, with `mounts`, its images.
@@ -336,7 +345,12 @@ impl Daemon {
         DaemonInfo {
             version: build::info(),
             id: self.0.settings.id.clone(),
-            supervisor: self.0.settings.supervisor.as_ref().map(|path| path.to_string_lossy().into_owned()),
+            supervisor: self
+                .0
+                .settings
+                .supervisor
+                .as_ref()
+                .map(|path| path.to_string_lossy().into_owned()),
             state,
             backend_collection: collection.then(|| self.mounts()),
         }
@@ -362,14 +376,23 @@ impl Daemon {
             Some(id) => all.get(id).cloned().unwrap_or_default(),
             None => all
                 .iter()
-                .flat_map(|(id, values)| values.iter().map(move |(key, value)| (format!("{id}:{key}"), value.clone())))
+                .flat_map(|(id, values)| {
+                    values
+                        .iter()
+                        .map(move |(key, value)| (format!("{id}:{key}"), value.clone()))
+                })
                 .collect(),
         }
     }
 
     /// Changes runtime settings of a mount. Returns false if a key is unknown, or if `id` does not select one mount.
     pub fn set_dynamic(&self, id: Option<&str>, values: &BTreeMap<String, String>) -> bool {
-        const KNOWN: [&str; 4] = ["registry_auth", "local_first", "proxy_url", "dragonfly_scheduler_endpoint"];
+        const KNOWN: [&str; 4] = [
+            "registry_auth",
+            "local_first",
+            "proxy_url",
+            "dragonfly_scheduler_endpoint",
+        ];
         let instance = match (id, self.0.namespace.all().as_slice()) {
             (Some(id), _) => self.0.namespace.get(id),
             (None, [only]) => Some(only.clone()),
@@ -382,7 +405,10 @@ impl Daemon {
         for (key, value) in values {
             instance.change(key, value);
         }
-        lock(&self.0.dynamic).entry(instance.mountpoint().to_owned()).or_default().extend(values.clone());
+        lock(&self.0.dynamic)
+            .entry(instance.mountpoint().to_owned())
+            .or_default()
+            .extend(values.clone());
         self.0.namespace.save();
         true
     }

@@ -1,11 +1,11 @@
 //! Failover: when nydusd dies, its FUSE connection and unanswered requests pass to a successor.
 //!
-//! A small process, the *holder*, keeps the connection's descriptor and the shared request memory. When nydusd dies, the holder starts the
-//! same program with the same command line and passes both to it, so containers only see a pause. nydusd in turn restarts a dead holder, so
-//! mounts are lost only if both die at once.
+//! A small process, the *holder*, keeps the connection's descriptor and the shared request memory. When nydusd dies,
+//! the holder starts the same program with the same command line and passes both to it, so containers only see a pause.
+//! nydusd in turn restarts a dead holder, so mounts are lost only if both die at once.
 //!
-//! nydusd starts the holder if [`VARIABLE`] is set to [`ON`]. Both are the same program, and the variable also selects the role, so the
-//! command line stays unchanged. `pkill nydusd` does not match the holder.
+//! nydusd starts the holder if [`VARIABLE`] is set to [`ON`]. Both are the same program, and the variable also selects
+//! the role, so the command line stays unchanged. `pkill nydusd` does not match the holder.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -45,7 +45,8 @@ pub fn layout() -> String {
     format!("{:#x}", crate::fuse::requests::LAYOUT)
 }
 
-/// Returns the output of [`LAYOUT_FLAG`]. Holders of layout 1 pass no argument and expect exactly their layout; later ones pass `all`.
+/// Returns the output of [`LAYOUT_FLAG`]. Holders of layout 1 pass no argument and expect exactly their layout; later
+/// ones pass `all`.
 pub fn layouts(all: bool) -> String {
     let first = format!("{:#x}", crate::fuse::requests::LAYOUT_1);
     if all { format!("{first} {}", layout()) } else { first }

@@ -1,8 +1,9 @@
 //! The FUSE server.
 //!
-//! A [`Session`] owns the connection and a thread pool. Each thread reads a request, serves it and reads the next; a new thread starts when
-//! the last idle one takes a request. Reads that wait for the network get only part of the pool, so they never delay cache hits.
-//! [`filesystem`] serves requests from the images in the [`Namespace`], and [`errno`] maps errors to error numbers.
+//! A [`Session`] owns the connection and a thread pool. Each thread reads a request, serves it and reads the next; a
+//! new thread starts when the last idle one takes a request. Reads that wait for the network get only part of the pool,
+//! so they never delay cache hits. [`filesystem`] serves requests from the images in the [`Namespace`], and [`errno`]
+//! maps errors to error numbers.
 
 pub mod errno;
 pub mod filesystem;

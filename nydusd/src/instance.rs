@@ -1,7 +1,7 @@
 //! One mounted image: its bootstrap, its blob readers and its prefetch.
 //!
-//! Opening an image reads only the local bootstrap, so it can be mounted and listed while its registry is down. An idle image keeps
-//! only a summary of it, and the next request that needs more loads it again.
+//! Opening an image reads only the local bootstrap, so it can be mounted and listed while its registry is down. An idle
+//! image keeps only a summary of it, and the next request that needs more loads it again.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -64,8 +64,20 @@ pub struct Spec<B = nydus_registry::Config> {
 pub type AnySpec = Spec<Backend>;
 
 impl From<Spec> for AnySpec {
-    fn from(Spec { mountpoint, source, config, prefetch_files }: Spec) -> Self {
-        Self { mountpoint, source, config: config.map(Into::into), prefetch_files }
+    fn from(
+        Spec {
+            mountpoint,
+            source,
+            config,
+            prefetch_files,
+        }: Spec,
+    ) -> Self {
+        Self {
+            mountpoint,
+            source,
+            config: config.map(Into::into),
+            prefetch_files,
+        }
     }
 }
 
@@ -100,8 +112,8 @@ pub struct Instance {
 }
 
 impl Instance {
-    /// Opens an image, with connections from `pools`. `renewal` supplies a new credential when one is refused. Blocks while the bootstrap
-    /// is read.
+    /// Opens an image, with connections from `pools`. `renewal` supplies a new credential when one is refused. Blocks
+    /// while the bootstrap is read.
     pub fn open(
         spec: Spec,
         store: &Store,
@@ -125,7 +137,11 @@ impl Instance {
             return Err(InstanceError::PrefetchPath(wrong.clone()));
         }
         let (file, summary, bootstrap) = match summary {
-            Some(summary) => (BootstrapFile::inherit(&spec.source, summary.fingerprint)?, summary, None),
+            Some(summary) => (
+                BootstrapFile::inherit(&spec.source, summary.fingerprint)?,
+                summary,
+                None,
+            ),
             None => {
                 let (file, bootstrap) = BootstrapFile::read(&spec.source)?;
                 let summary = Summary::of(&bootstrap, file.fingerprint());
@@ -134,9 +150,15 @@ impl Instance {
         };
         let deadline = spec.config.request_deadline();
         let has_snapshotter = renewal.is_some();
-        // All images of a node have the same bucket, and each falls back on its own repository. So they share no unverified data.
+        // All images of a node have the same bucket, and each falls back on its own repository. So they share no
+        // unverified data.
         let has_fallback = has_snapshotter && spec.config.backend.store().is_some();
-        let options = RouteOptions { deadline, pools, renewal, ..RouteOptions::default() };
+        let options = RouteOptions {
+            deadline,
+            pools,
+            renewal,
+            ..RouteOptions::default()
+        };
         let route =
             Route::to(&spec.config.backend, options).map_err(|error| InstanceError::Backend(Box::new(error)))?;
         let reading = Options {
@@ -198,7 +220,13 @@ impl Instance {
     pub(crate) fn load(&self) -> Result<Arc<Loaded>, InstanceError> {
         self.residency.get(self.mountpoint(), |bootstrap| {
             let runtime = &self.store.context.runtime;
-            let loaded = Loaded::open(bootstrap, &self.spec.source, &self.store, &self.route, self.stop.child_token())?;
+            let loaded = Loaded::open(
+                bootstrap,
+                &self.spec.source,
+                &self.store,
+                &self.route,
+                self.stop.child_token(),
+            )?;
             loaded.prefetcher.follow_files(self.image(&loaded), runtime);
             if self.progress().unread {
                 self.record(&loaded, runtime);
@@ -215,8 +243,13 @@ impl Instance {
     /// Unloads the image if it is idle, and returns whether it did. To be called a few times a second.
     pub(crate) fn sweep(&self, now: Instant) -> bool {
         let fetched = self.store.counters().prefetch_bytes.get();
-        let usage = Usage { containers: self.containers(), fetched, is_dedicated: self.is_root() };
-        self.residency.sweep(self.mountpoint(), usage, now, |loaded| self.note_completeness(loaded))
+        let usage = Usage {
+            containers: self.containers(),
+            fetched,
+            is_dedicated: self.is_root(),
+        };
+        self.residency
+            .sweep(self.mountpoint(), usage, now, |loaded| self.note_completeness(loaded))
     }
 
     fn is_root(&self) -> bool {
@@ -273,7 +306,9 @@ impl Instance {
 
     fn record(&self, loaded: &Loaded, runtime: &Handle) {
         if !self.records.swap(true, Ordering::Relaxed) {
-            loaded.prefetcher.record(&self.image(loaded), self.stop.clone(), runtime);
+            loaded
+                .prefetcher
+                .record(&self.image(loaded), self.stop.clone(), runtime);
         }
     }
 
@@ -282,7 +317,8 @@ impl Instance {
         self.prefetch(Scope::Mount, runtime);
     }
 
-    /// Loads the image and prefetches, in the background. A start is prefetched once for each load: its data may have been evicted.
+    /// Loads the image and prefetches, in the background. A start is prefetched once for each load: its data may have
+    /// been evicted.
     fn prefetch(self: &Arc<Self>, scope: Scope, runtime: &Handle) {
         let handle = runtime.clone();
         self.when_loaded(runtime, move |instance, loaded| {
@@ -327,7 +363,11 @@ impl Instance {
     pub(crate) fn progress(&self) -> Progress {
         let progress = *lock(&self.progress);
         let unread = progress.unread && self.store.counters().reads.get() == 0;
-        Progress { unread, reused: self.store.context.reused.get(), ..progress }
+        Progress {
+            unread,
+            reused: self.store.context.reused.get(),
+            ..progress
+        }
     }
 
     /// Returns whether the progress has changed since the last call.
@@ -347,9 +387,12 @@ impl Instance {
         }
     }
 
-    /// Continues the work of a previous daemon in the background. An idle image has none, but a root mount locks its cache files again.
+    /// Continues the work of a previous daemon in the background. An idle image has none, but a root mount locks its
+    /// cache files again.
     pub(crate) fn resume(self: &Arc<Self>, runtime: &Handle) {
-        let Progress { containers, prefetched, .. } = self.progress();
+        let Progress {
+            containers, prefetched, ..
+        } = self.progress();
         if !prefetched {
             self.prefetch(Scope::Mount, runtime);
         } else if containers.unwrap_or(0) > 0 {
@@ -366,12 +409,16 @@ impl Instance {
 
     /// Returns the names of the blobs' files in the cache directory.
     pub(crate) fn file_names(&self) -> impl Iterator<Item = String> {
-        let names =
-            |(index, (id, _))| self.residency.file_names(index).unwrap_or_else(|| CacheDir::file_names(id, None));
+        let names = |(index, (id, _))| {
+            self.residency
+                .file_names(index)
+                .unwrap_or_else(|| CacheDir::file_names(id, None))
+        };
         self.blob_sizes().enumerate().flat_map(names)
     }
 
-    /// Changes a setting while mounted. Only `registry_auth`, the base64 of `user:password`, and `local_first` are supported; other keys are logged.
+    /// Changes a setting while mounted. Only `registry_auth`, the base64 of `user:password`, and `local_first` are
+    /// supported; other keys are logged.
     pub fn change(&self, key: &str, value: &str) {
         let mountpoint = self.mountpoint();
         match key {
@@ -419,7 +466,8 @@ impl Instance {
         Some(self.pinned.get_or_init(|| loaded))
     }
 
-    /// Returns the metadata, which then stays in memory. It is empty while the bootstrap of an idle image cannot be read again.
+    /// Returns the metadata, which then stays in memory. It is empty while the bootstrap of an idle image cannot be
+    /// read again.
     pub fn bootstrap(&self) -> &Bootstrap<Vec<u8>> {
         static EMPTY: LazyLock<Bootstrap<Vec<u8>>> = LazyLock::new(|| {
             let bytes = write::write::<ChunkTable>(&Tree::new(Stat::default()), &[], &[], &write::Options::default());
@@ -443,7 +491,8 @@ impl Instance {
         self.blobs().get(usize::from(index))
     }
 
-    /// Returns the blobs, which then stay open. There are none while the bootstrap of an idle image cannot be read again.
+    /// Returns the blobs, which then stay open. There are none while the bootstrap of an idle image cannot be read
+    /// again.
     pub fn blobs(&self) -> &[Arc<BlobReader>] {
         self.pin().map_or(&[], |loaded| &loaded.blobs)
     }
@@ -458,7 +507,8 @@ impl Instance {
         lock(&self.progress).containers
     }
 
-    /// Records the number of containers that use the image; the first one loads it in the background. The caller saves the namespace.
+    /// Records the number of containers that use the image; the first one loads it in the background. The caller saves
+    /// the namespace.
     pub(crate) fn set_containers(self: &Arc<Self>, containers: u32) {
         let before = lock(&self.progress).containers.replace(containers);
         if before.unwrap_or(0) == 0 && containers > 0 {
@@ -468,7 +518,10 @@ impl Instance {
             // The new container may be the first of an image from another repository.
             self.when_loaded(&self.store.context.runtime, |instance, loaded| {
                 let blobs = loaded.fetchers().map(Arc::downgrade).collect();
-                instance.store.context.spawn(crate::prefetch::reuse::offer_to_others(blobs));
+                instance
+                    .store
+                    .context
+                    .spawn(crate::prefetch::reuse::offer_to_others(blobs));
             });
         }
         self.store.prefetcher.recorder.set_unused(containers == 0);
@@ -515,10 +568,15 @@ impl Instance {
         self.spec.config.rafs.enable_xattr || self.summary.has_xattrs
     }
 
-    /// Returns whether any inode may have extended attributes. The first call on a loaded image scans it for up to about 30 ms.
+    /// Returns whether any inode may have extended attributes. The first call on a loaded image scans it for up to
+    /// about 30 ms.
     pub fn any_xattrs(&self) -> bool {
         let scan = |loaded: Arc<Loaded>| *self.any_xattrs.get_or_init(|| attributes::any(&loaded.bootstrap));
-        self.any_xattrs.get().copied().or_else(|| self.loaded().map(scan)).unwrap_or(true)
+        self.any_xattrs
+            .get()
+            .copied()
+            .or_else(|| self.loaded().map(scan))
+            .unwrap_or(true)
     }
 }
 

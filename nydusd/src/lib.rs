@@ -1,8 +1,9 @@
 //! Serves RAFS images to the kernel.
 //!
-//! A [`daemon::Daemon`] has one FUSE mount ([`fuse`]) with any number of images below it. Each is an [`instance::Instance`]: while it is
-//! used, a bootstrap in memory and a [`reader`] for each blob, which takes chunks from the [`cache`] or has them [`fetch`]ed from the
-//! backend in its [`config`]. A snapshotter controls the daemon through the [`api`] on a unix socket.
+//! A [`daemon::Daemon`] has one FUSE mount ([`fuse`]) with any number of images below it. Each is an
+//! [`instance::Instance`]: while it is used, a bootstrap in memory and a [`reader`] for each blob, which takes chunks
+//! from the [`cache`] or has them [`fetch`]ed from the backend in its [`config`]. A snapshotter controls the daemon
+//! through the [`api`] on a unix socket.
 #![deny(unsafe_code)]
 
 pub mod activation;

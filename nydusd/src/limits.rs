@@ -28,14 +28,18 @@ pub(crate) fn require_descriptors(blobs: usize) -> std::io::Result<()> {
     )))
 }
 
-/// Raises the open file limit to `wanted`, as far as the system allows; 0 keeps it. A lower result is only a warning: the daemon works with
-/// a thousand files too.
+/// Raises the open file limit to `wanted`, as far as the system allows; 0 keeps it. A lower result is only a warning:
+/// the daemon works with a thousand files too.
 pub fn raise_open_files(wanted: u64) {
     if wanted == 0 {
         return;
     }
-    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return };
-    let machine = std::fs::read_to_string("/proc/sys/fs/file-max").ok().and_then(|text| text.trim().parse().ok());
+    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else {
+        return;
+    };
+    let machine = std::fs::read_to_string("/proc/sys/fs/file-max")
+        .ok()
+        .and_then(|text| text.trim().parse().ok());
     let wanted = target(wanted, soft, machine);
     if wanted <= soft {
         return;
@@ -63,7 +67,9 @@ pub fn limit_malloc_arenas() {
 }
 
 fn target(wanted: u64, soft: u64, machine: Option<u64>) -> u64 {
-    let max = machine.map_or(MAX_FILES, |files: u64| files.saturating_sub(RESERVED_FILES).min(MAX_FILES));
+    let max = machine.map_or(MAX_FILES, |files: u64| {
+        files.saturating_sub(RESERVED_FILES).min(MAX_FILES)
+    });
     wanted.min(max.max(soft))
 }
 

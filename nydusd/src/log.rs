@@ -1,7 +1,7 @@
 //! Logging: one line per event, in upstream's format.
 //!
-//! `[2026-07-20 10:00:00.123456 +00:00] INFO message field=value`; all levels but INFO add file and line. The level can be changed at
-//! runtime, and the log file can be rotated by size.
+//! `[2026-07-20 10:00:00.123456 +00:00] INFO message field=value`; all levels but INFO add file and line. The level can
+//! be changed at runtime, and the log file can be rotated by size.
 
 use std::fmt;
 use std::fs::File;
@@ -81,13 +81,23 @@ pub fn with_extension(path: &Path) -> PathBuf {
 /// Starts logging to `file`, or to stderr. `rotation` is the size in MB at which the file is rotated; 0 disables that.
 pub fn init(level: &str, file: Option<&Path>, rotation: u64) -> io::Result<LevelControl> {
     let sink = match file {
-        Some(path) => Sink::File(Arc::new(Mutex::new(LogFile::open(with_extension(path), rotation << 20)?))),
+        Some(path) => Sink::File(Arc::new(Mutex::new(LogFile::open(
+            with_extension(path),
+            rotation << 20,
+        )?))),
         None => Sink::Stderr,
     };
     let level = parse(level).unwrap_or(LevelFilter::INFO);
     let (filter, handle) = reload::Layer::new(targets(level));
-    let lines = tracing_subscriber::fmt::layer().with_ansi(false).event_format(Line).with_writer(sink);
-    tracing_subscriber::registry().with(filter).with(lines).try_init().map_err(io::Error::other)?;
+    let lines = tracing_subscriber::fmt::layer()
+        .with_ansi(false)
+        .event_format(Line)
+        .with_writer(sink);
+    tracing_subscriber::registry()
+        .with(filter)
+        .with(lines)
+        .try_init()
+        .map_err(io::Error::other)?;
     if let Some(path) = file.map(with_extension) {
         private::tighten(&path);
         match rotated(&path) {
@@ -161,7 +171,12 @@ impl LogFile {
     fn open(path: PathBuf, limit: u64) -> io::Result<Self> {
         let file = private::options().create(true).append(true).open(&path)?;
         let written = file.metadata()?.len();
-        Ok(Self { path, file, limit, written })
+        Ok(Self {
+            path,
+            file,
+            limit,
+            written,
+        })
     }
 
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
@@ -198,11 +213,19 @@ fn rotated(log: &Path) -> io::Result<Vec<PathBuf>> {
     let (Some(dir), Some(name)) = (log.parent(), log.file_name().and_then(|name| name.to_str())) else {
         return Ok(Vec::new());
     };
-    let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+    let dir = if dir.as_os_str().is_empty() {
+        Path::new(".")
+    } else {
+        dir
+    };
     let prefix = format!("{name}.");
     let mut old: Vec<PathBuf> = std::fs::read_dir(dir)?
         .filter_map(|entry| Some(entry.ok()?.path()))
-        .filter(|path| path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with(&prefix)))
+        .filter(|path| {
+            path.file_name()
+                .and_then(|name| name.to_str())
+                .is_some_and(|name| name.starts_with(&prefix))
+        })
         .collect();
     // The names sort by time.
     old.sort();
@@ -215,7 +238,11 @@ mod tests {
 
     #[test]
     fn missing_extension_is_added() {
-        for (given, expected) in [("/a/nydusd", "/a/nydusd.log"), ("/a/x.txt", "/a/x.txt"), ("/a.d/y", "/a.d/y.log")] {
+        for (given, expected) in [
+            ("/a/nydusd", "/a/nydusd.log"),
+            ("/a/x.txt", "/a/x.txt"),
+            ("/a.d/y", "/a.d/y.log"),
+        ] {
             assert_eq!(with_extension(Path::new(given)), Path::new(expected));
         }
     }
@@ -228,7 +255,10 @@ mod tests {
         log.write(b"first line of it\n").unwrap();
         log.write(b"second line\n").unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"second line\n");
-        let files: Vec<_> = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path()).collect();
+        let files: Vec<_> = std::fs::read_dir(dir.path())
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+            .collect();
         let old = files.iter().find(|file| **file != path).unwrap();
         assert_eq!(std::fs::read(old).unwrap(), b"first line of it\n");
     }

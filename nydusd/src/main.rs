@@ -24,7 +24,10 @@ fn main() -> ExitCode {
     if let Role::Holder = role {
         return failover::run();
     }
-    if std::env::args_os().nth(1).is_some_and(|argument| argument == failover::LAYOUT_FLAG) {
+    if std::env::args_os()
+        .nth(1)
+        .is_some_and(|argument| argument == failover::LAYOUT_FLAG)
+    {
         print(&failover::layouts(std::env::args_os().len() > 2));
         return ExitCode::SUCCESS;
     }
@@ -71,8 +74,8 @@ fn start(invocation: &Invocation, role: &Role) -> anyhow::Result<()> {
         .build()
         .context("could not start the async runtime")?;
     let result = runtime.block_on(serve(invocation, role, log));
-    // FUSE threads may still block on the runtime. Shutting it down would make them panic, and joining them could take until their
-    // deadline.
+    // FUSE threads may still block on the runtime. Shutting it down would make them panic, and joining them could take
+    // until their deadline.
     std::mem::forget(runtime);
     result
 }
@@ -81,13 +84,13 @@ fn start(invocation: &Invocation, role: &Role) -> anyhow::Result<()> {
 fn open_log(global: &cli::Global, role: &Role) -> anyhow::Result<log::LevelControl> {
     let open = |file| log::init(&global.log_level, file, global.log_rotation_size);
     let opened = match (global.log_file.as_deref(), role) {
-        (Some(file), Role::Successor) => {
-            crashed::restore_parent_dir(file).and_then(|()| open(Some(file))).or_else(|error| {
+        (Some(file), Role::Successor) => crashed::restore_parent_dir(file)
+            .and_then(|()| open(Some(file)))
+            .or_else(|error| {
                 open(None).inspect(
                     |_| tracing::warn!(file = %file.display(), %error, "cannot open the log file; logging to stderr"),
                 )
-            })
-        }
+            }),
         (file, _) => open(file),
     };
     opened.with_context(|| {
@@ -125,7 +128,10 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
         let mountpoint =
             mountpoint.with_context(|| format!("could not use mountpoint {}", invocation.mountpoint.display()))?;
         if !mountpoint.is_dir() {
-            bail!("could not use mountpoint {}: it is not a directory", mountpoint.display());
+            bail!(
+                "could not use mountpoint {}: it is not a directory",
+                mountpoint.display()
+            );
         }
         mountpoint
     };
@@ -220,12 +226,14 @@ fn terminate_on(signal: &str, daemon: &Daemon) {
     }
 }
 
-/// Returns `--backend-source` or its environment variable. A snapshotter uses the variable, which daemons without the flag ignore.
+/// Returns `--backend-source` or its environment variable. A snapshotter uses the variable, which daemons without the
+/// flag ignore.
 fn backend_source(global: &cli::Global) -> anyhow::Result<Option<BackendSource>> {
     match std::env::var(BACKEND_SOURCE) {
-        Ok(text) if global.backend_source.is_none() && !text.is_empty() => {
-            text.parse().map(Some).with_context(|| format!("could not use the environment variable {BACKEND_SOURCE}"))
-        }
+        Ok(text) if global.backend_source.is_none() && !text.is_empty() => text
+            .parse()
+            .map(Some)
+            .with_context(|| format!("could not use the environment variable {BACKEND_SOURCE}")),
         _ => Ok(global.backend_source.clone()),
     }
 }
@@ -248,11 +256,14 @@ fn initial_image(invocation: &Invocation) -> anyhow::Result<Option<(AnySpec, con
                 template.set_backend("auth", auth);
             }
             extensions = template.extensions();
-            template.resolve_any().with_context(|| format!("could not use {}", path.display()))?
+            template
+                .resolve_any()
+                .with_context(|| format!("could not use {}", path.display()))?
         }
-        (None, Some(dir)) => {
-            config::Parsed { config: config::Config::localfs(dir)?.map(Into::into), ignored: Vec::new() }
-        }
+        (None, Some(dir)) => config::Parsed {
+            config: config::Config::localfs(dir)?.map(Into::into),
+            ignored: Vec::new(),
+        },
         (None, None) => bail!("both --config and --localfs-dir are missing"),
     };
     parsed.warn();
@@ -261,9 +272,23 @@ fn initial_image(invocation: &Invocation) -> anyhow::Result<Option<(AnySpec, con
         Some(path) => {
             let text = input::read_text(path, input::MAX_LIST)
                 .with_context(|| format!("could not read --prefetch-files {}", path.display()))?;
-            Some(text.lines().map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect())
+            Some(
+                text.lines()
+                    .map(str::trim)
+                    .filter(|line| !line.is_empty())
+                    .map(str::to_owned)
+                    .collect(),
+            )
         }
     };
     let mountpoint = fuse.virtual_mountpoint.clone();
-    Ok(Some((AnySpec { mountpoint, source: bootstrap.clone(), config: parsed.config, prefetch_files }, extensions)))
+    Ok(Some((
+        AnySpec {
+            mountpoint,
+            source: bootstrap.clone(),
+            config: parsed.config,
+            prefetch_files,
+        },
+        extensions,
+    )))
 }

@@ -1,6 +1,7 @@
 //! The counters of one mounted filesystem: calls, errors, bytes and latencies.
 //!
-//! They are always on and cost a few uncontended atomics per request. Per-file counters cost memory, and the configuration enables them.
+//! They are always on and cost a few uncontended atomics per request. Per-file counters cost memory, and the
+//! configuration enables them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -62,7 +63,12 @@ pub struct FsCounters {
 impl FsCounters {
     /// Creates counters with the configuration's per-file options.
     pub fn new(count_files: bool, record_pattern: bool, record_latest: bool) -> Self {
-        Self { count_files, record_pattern, record_latest, ..Self::default() }
+        Self {
+            count_files,
+            record_pattern,
+            record_latest,
+            ..Self::default()
+        }
     }
 
     /// Counts one call.
@@ -77,7 +83,9 @@ impl FsCounters {
             self.opens.fetch_add(1, Ordering::Relaxed);
         }
         if ok && op == Op::Release {
-            let _ = self.opens.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |opens| opens.checked_sub(1));
+            let _ = self
+                .opens
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |opens| opens.checked_sub(1));
         }
         if self.count_files {
             self.file(ino, |file| {
@@ -159,7 +167,14 @@ impl FsCounters {
         let inodes = std::mem::take(&mut *lock(&self.latest));
         let inodes = Vec::from_iter(inodes);
         let runs = inodes.chunk_by(|a, b| a + 1 == *b);
-        runs.map(|run| if let [first, .., last] = *run { vec![first, last] } else { run.to_vec() }).collect()
+        runs.map(|run| {
+            if let [first, .., last] = *run {
+                vec![first, last]
+            } else {
+                run.to_vec()
+            }
+        })
+        .collect()
     }
 }
 
@@ -185,7 +200,10 @@ mod tests {
         let all = counters.snapshot("/");
         assert_eq!(all.block_count_read, [2, 1, 0, 1, 0, 0, 0, 1]);
         assert_eq!((all.fop_hits[Op::Read as usize], all.read_latency_dist[0]), (5, 5));
-        assert_eq!(counters.files().expect("kept")[&7].block_count_read, all.block_count_read);
+        assert_eq!(
+            counters.files().expect("kept")[&7].block_count_read,
+            all.block_count_read
+        );
         assert_eq!(counters.pattern()[0].nr_read, 5);
     }
 

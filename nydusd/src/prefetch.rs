@@ -64,12 +64,19 @@ pub(crate) struct Prefetcher {
 
 impl Prefetcher {
     pub(crate) fn new(window_chunks: u32, amplify: u64) -> Self {
-        Self { window_chunks, amplify, ..Self::default() }
+        Self {
+            window_chunks,
+            amplify,
+            ..Self::default()
+        }
     }
 
     /// Returns the prefetcher for another load of the image. Only the recording goes on.
     pub(crate) fn renewed(&self) -> Self {
-        Self { recorder: self.recorder.clone(), ..Self::new(self.window_chunks, self.amplify) }
+        Self {
+            recorder: self.recorder.clone(),
+            ..Self::new(self.window_chunks, self.amplify)
+        }
     }
 
     /// Creates the read-ahead state for one of the image's blobs.
@@ -83,7 +90,10 @@ impl Prefetcher {
             // The first read may come before the task runs.
             self.recorder.begin();
             let (repository, shared) = (image.route.place(), SharedProfile::of(image));
-            let recording = self.recorder.clone().record_into(profiles, repository, shared, unmounted);
+            let recording = self
+                .recorder
+                .clone()
+                .record_into(profiles, repository, shared, unmounted);
             runtime.spawn(image.jobs.track(recording));
         }
     }
@@ -93,13 +103,16 @@ impl Prefetcher {
         stages::run(Arc::new(image), self.forecast.clone(), scope)
     }
 
-    /// Allows [`neighbours`], and starts the read-ahead of [`related`] files, once. It runs until the image's `stop` is cancelled at the latest.
+    /// Allows [`neighbours`], and starts the read-ahead of [`related`] files, once. It runs until the image's `stop` is
+    /// cancelled at the latest.
     pub(crate) fn follow_files(&self, image: Image, runtime: &Handle) {
         let (sender, opened) = mpsc::channel(related::MAX_FILES);
         if image.prefetches_startup() && self.amplify > 0 && self.opened.set(sender).is_ok() {
             self.forecast.allow_guesses();
             let image = Arc::new(image);
-            let following = image.jobs.track(related::run(image.clone(), self.forecast.clone(), opened));
+            let following = image
+                .jobs
+                .track(related::run(image.clone(), self.forecast.clone(), opened));
             runtime.spawn(image.stop.clone().run_until_cancelled_owned(following));
         }
     }

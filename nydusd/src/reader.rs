@@ -19,7 +19,8 @@ use crate::prefetch::readahead::{ReadAhead, continues_file};
 use crate::trace::TRACE;
 pub use store::{Options, Store};
 
-/// Attempts of a read while the cache file fails. Refetched chunks are served from memory, so the second one usually succeeds.
+/// Attempts of a read while the cache file fails. Refetched chunks are served from memory, so the second one usually
+/// succeeds.
 const MAX_ATTEMPTS: usize = 4;
 
 /// One blob of one image.
@@ -71,9 +72,13 @@ impl BlobReader {
         is_hit
     }
 
-    /// Fills `buf` from `offset` on, and returns its length. Decodes on the polling thread; dropping the future releases its claims.
+    /// Fills `buf` from `offset` on, and returns its length. Decodes on the polling thread; dropping the future
+    /// releases its claims.
     pub async fn read(&self, buf: &mut [u8], offset: u64) -> Result<usize, ReadError> {
-        let outside = || ReadError::Outside { blob: self.id().clone(), plain: offset..u64::MAX };
+        let outside = || ReadError::Outside {
+            blob: self.id().clone(),
+            plain: offset..u64::MAX,
+        };
         let plain = offset..offset.checked_add(buf.len() as u64).ok_or_else(outside)?;
         let read = async {
             let cached = self.cached(&plain).await?;
@@ -86,7 +91,10 @@ impl BlobReader {
                     return Ok(buf.len());
                 }
             }
-            Err(ReadError::Uncached { blob: self.id().clone(), plain: plain.clone() })
+            Err(ReadError::Uncached {
+                blob: self.id().clone(),
+                plain: plain.clone(),
+            })
         };
         self.within_deadline(&plain, read).await
     }
@@ -94,17 +102,22 @@ impl BlobReader {
     /// Fetches the chunk table if needed, and checks that it covers `plain`.
     pub(crate) async fn cached(&self, plain: &Range<u64>) -> Result<&CachedBlob, ReadError> {
         let cached = self.fetcher.cached().await?;
-        cached
-            .layout
-            .outside(plain)
-            .map_or(Ok(cached), |plain| Err(ReadError::Outside { blob: self.id().clone(), plain }))
+        cached.layout.outside(plain).map_or(Ok(cached), |plain| {
+            Err(ReadError::Outside {
+                blob: self.id().clone(),
+                plain,
+            })
+        })
     }
 
     /// Counts a hit or miss, reports it to the prefetcher, and returns the chunks that were not ready.
     pub(crate) async fn fetch(&self, cached: &CachedBlob, chunks: Range<usize>) -> Result<ChunkBytes, ReadError> {
         // The kernel's read-ahead goes on after the system call that has caused it.
         let _job = self.fetcher.context.dir.jobs().begin();
-        let missing = chunks.clone().filter(|&at| cached.state(at) != ChunkState::Ready).count();
+        let missing = chunks
+            .clone()
+            .filter(|&at| cached.state(at) != ChunkState::Ready)
+            .count();
         match missing {
             0 => self.counters().whole_hits.add(1),
             some if some < chunks.len() => self.counters().partial_hits.add(1),
@@ -141,7 +154,11 @@ impl BlobReader {
         let limit = deadline + grace;
         let expired = async {
             tokio::time::sleep(limit).await;
-            while let Some(left) = self.fetcher.recovery_progress().and_then(|last| limit.checked_sub(last.elapsed())) {
+            while let Some(left) = self
+                .fetcher
+                .recovery_progress()
+                .and_then(|last| limit.checked_sub(last.elapsed()))
+            {
                 tokio::time::sleep(left).await;
             }
         };

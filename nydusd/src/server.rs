@@ -1,7 +1,7 @@
 //! The API server.
 //!
-//! Paths, methods, statuses and messages are upstream's; `Call::parse` lists the routes. Blocking operations run on their own threads, so a
-//! slow call does not delay others as it does upstream.
+//! Paths, methods, statuses and messages are upstream's; `Call::parse` lists the routes. Blocking operations run on
+//! their own threads, so a slow call does not delay others as it does upstream.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -57,17 +57,26 @@ pub fn serve(path: &Path, daemon: Daemon) -> anyhow::Result<Api> {
     let failed = || format!("could not serve the API on {}", path.display());
     match std::fs::symlink_metadata(path) {
         Ok(meta) if !meta.file_type().is_socket() => {
-            bail!("{} exists and is not a socket: choose another path for --apisock", failed());
+            bail!(
+                "{} exists and is not a socket: choose another path for --apisock",
+                failed()
+            );
         }
         Ok(_) => std::fs::remove_file(path).with_context(failed)?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error).with_context(failed),
     }
     let address = Address::of(path).with_context(failed)?;
-    let listener = private::listen(address.path()).and_then(UnixListener::from_std).with_context(failed)?;
+    let listener = private::listen(address.path())
+        .and_then(UnixListener::from_std)
+        .with_context(failed)?;
     let stop = CancellationToken::new();
     let task = tokio::spawn(connections::serve(listener, daemon, stop.clone()));
-    Ok(Api { path: path.to_owned(), stop, task })
+    Ok(Api {
+        path: path.to_owned(),
+        stop,
+        task,
+    })
 }
 
 impl Api {
@@ -86,7 +95,9 @@ enum Reply {
 
 impl Reply {
     fn json<T: Serialize>(value: &T) -> Result<Self, ApiError> {
-        serde_json::to_vec(value).map(Self::Json).map_err(|error| ApiError::internal(format!("Serialize({error})")))
+        serde_json::to_vec(value)
+            .map(Self::Json)
+            .map_err(|error| ApiError::internal(format!("Serialize({error})")))
     }
 }
 
@@ -99,7 +110,10 @@ struct ApiError {
 
 impl ApiError {
     fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        Self { status, message: message.into() }
+        Self {
+            status,
+            message: message.into(),
+        }
     }
 
     fn bad_request(message: impl Into<String>) -> Self {
@@ -128,10 +142,14 @@ impl ApiError {
     fn event(context: &str, error: &DaemonError) -> Self {
         let (status, text) = match error {
             DaemonError::Unexpected(_) => (StatusCode::BAD_REQUEST, format!("{context}(DaemonAbnormal({error}))")),
-            DaemonError::NotReady => (StatusCode::SERVICE_UNAVAILABLE, format!("{context}(DaemonAbnormal(NotReady))")),
-            DaemonError::Unsupported => {
-                (StatusCode::NOT_IMPLEMENTED, format!("{context}(DaemonAbnormal(Unsupported))"))
-            }
+            DaemonError::NotReady => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                format!("{context}(DaemonAbnormal(NotReady))"),
+            ),
+            DaemonError::Unsupported => (
+                StatusCode::NOT_IMPLEMENTED,
+                format!("{context}(DaemonAbnormal(Unsupported))"),
+            ),
             _ => (StatusCode::INTERNAL_SERVER_ERROR, format!("{context}({error})")),
         };
         Self::new(status, text)
@@ -181,12 +199,17 @@ impl Call {
         let id = || query.get("id").cloned();
         let mountpoint = || {
             let missing = "QueryString(\"'mountpoint' should be specified in query string\")";
-            query.get("mountpoint").cloned().ok_or_else(|| ApiError::bad_request(missing))
+            query
+                .get("mountpoint")
+                .cloned()
+                .ok_or_else(|| ApiError::bad_request(missing))
         };
         let without_body = |call| if body.is_empty() { Ok(call) } else { Err(bad_request()) };
         let (get, put) = (*method == Method::GET, *method == Method::PUT);
         match path {
-            "/api/v1/daemon" | "/api/v2/daemon" if get => without_body(Self::Info { mounts: path == "/api/v1/daemon" }),
+            "/api/v1/daemon" | "/api/v2/daemon" if get => without_body(Self::Info {
+                mounts: path == "/api/v1/daemon",
+            }),
             "/api/v1/daemon" | "/api/v2/daemon" if put => {
                 Ok(Self::SetLogLevel(parse_body::<DaemonChange>(body)?.log_level))
             }
@@ -216,9 +239,9 @@ impl Call {
             "/api/v1/profile" if get => without_body(Self::Profile(id())),
             "/api/v1/trace" if get => without_body(Self::Trace),
             "/api/v1/trace" if put => Ok(Self::SetTrace(parse_body::<TraceChange>(body)?.enable)),
-            "/api/v1/cache" if get => {
-                without_body(Self::Cache { contents: query.get("contents").is_none_or(|it| it != "false") })
-            }
+            "/api/v1/cache" if get => without_body(Self::Cache {
+                contents: query.get("contents").is_none_or(|it| it != "false"),
+            }),
             "/api/v1/cache" if put => Ok(Self::ChangeCache(parse_body(body)?)),
             "/api/v1/cache/prune" if *method == Method::POST => Ok(Self::PruneCache(parse_body(body)?)),
             "/api/v1/cache/verify" if *method == Method::POST => Ok(Self::VerifyCache(parse_body(body)?)),
@@ -280,7 +303,9 @@ fn query(text: &str) -> BTreeMap<String, String> {
         let mut out = Vec::with_capacity(bytes.len());
         let mut at = 0;
         while let Some(&byte) = bytes.get(at) {
-            let digits = bytes.get(at + 1..at + 3).and_then(|digits| std::str::from_utf8(digits).ok());
+            let digits = bytes
+                .get(at + 1..at + 3)
+                .and_then(|digits| std::str::from_utf8(digits).ok());
             let (decoded, length) = match (byte, digits.and_then(|digits| u8::from_str_radix(digits, 16).ok())) {
                 (b'%', Some(value)) => (value, 3),
                 (b'+', _) => (b' ', 1),
@@ -303,7 +328,9 @@ fn query(text: &str) -> BTreeMap<String, String> {
 async fn handle(State(daemon): State<Daemon>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let query = query(parts.uri.query().unwrap_or_default());
-    let call = read_body(body).await.and_then(|body| Call::parse(&parts.method, parts.uri.path(), &query, &body));
+    let call = read_body(body)
+        .await
+        .and_then(|body| Call::parse(&parts.method, parts.uri.path(), &query, &body));
     let result = async { execute(daemon, call?).await }.await;
     if let Err(error) = &result {
         tracing::debug!(method = %parts.method, uri = %parts.uri, status = error.status.as_u16(),
@@ -312,11 +339,19 @@ async fn handle(State(daemon): State<Daemon>, request: Request) -> Response {
     let response = Response::builder().header(header::SERVER, "Nydus API");
     let response = match result {
         Ok(Reply::NoContent) => response.status(StatusCode::NO_CONTENT).body(Body::empty()),
-        Ok(Reply::Json(json)) => response.header(header::CONTENT_TYPE, "application/json").body(Body::from(json)),
+        Ok(Reply::Json(json)) => response
+            .header(header::CONTENT_TYPE, "application/json")
+            .body(Body::from(json)),
         Err(ApiError { status, message }) => {
-            let body = ErrorBody { code: "UNDEFINED".to_owned(), message };
+            let body = ErrorBody {
+                code: "UNDEFINED".to_owned(),
+                message,
+            };
             let json = serde_json::to_vec(&body).unwrap_or_default();
-            response.status(status).header(header::CONTENT_TYPE, "application/json").body(Body::from(json))
+            response
+                .status(status)
+                .header(header::CONTENT_TYPE, "application/json")
+                .body(Body::from(json))
         }
     };
     response.expect("constant headers are valid")
@@ -338,7 +373,10 @@ async fn blocking<T: Send + 'static>(
     let task = tokio::task::spawn_blocking(daemon.jobs().track_blocking(move || work(&own)));
     let joined = tokio::time::timeout(OPERATION_TIMEOUT, task).await.map_err(|_| {
         // The operation continues, and a retry waits for it.
-        let text = format!("Busy(\"still in progress after {} s: retry\")", OPERATION_TIMEOUT.as_secs());
+        let text = format!(
+            "Busy(\"still in progress after {} s: retry\")",
+            OPERATION_TIMEOUT.as_secs()
+        );
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text)
     })?;
     joined.map_err(|error| ApiError::internal(format!("Internal(\"{error}\")")))
@@ -347,7 +385,9 @@ async fn blocking<T: Send + 'static>(
 /// Runs `work`, which takes as long as the cache is large, on a blocking thread.
 async fn on_cache<T: Serialize>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<Reply, ApiError> {
     let reply = move || Reply::json(&work().map_err(|error| ApiError::internal(error.to_string()))?);
-    tokio::task::spawn_blocking(reply).await.map_err(|error| ApiError::internal(format!("Internal(\"{error}\")")))?
+    tokio::task::spawn_blocking(reply)
+        .await
+        .map_err(|error| ApiError::internal(format!("Internal(\"{error}\")")))?
 }
 
 async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
@@ -407,12 +447,16 @@ async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
         }
         Call::PruneCache(prune) => on_cache(move || daemon.prune_cache(&prune)).await,
         Call::VerifyCache(verify) => on_cache(move || daemon.verify_cache(&verify)).await,
-        Call::MountErofs(request) => {
-            Reply::json(&daemon.mount_erofs(request).await.map_err(|error| ApiError::mount(&error))?)
-        }
-        Call::PutBlob | Call::DeleteBlob => {
-            Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, "BlobObjects(DaemonAbnormal(Unsupported))"))
-        }
+        Call::MountErofs(request) => Reply::json(
+            &daemon
+                .mount_erofs(request)
+                .await
+                .map_err(|error| ApiError::mount(&error))?,
+        ),
+        Call::PutBlob | Call::DeleteBlob => Err(ApiError::new(
+            StatusCode::NOT_IMPLEMENTED,
+            "BlobObjects(DaemonAbnormal(Unsupported))",
+        )),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Traces the waits of readers, on request.
 //!
-//! A recording holds each read that missed, and each step of each fetch. They are matched by chunk afterwards, because a reader may wait
-//! for a request that it did not start. Without a recording the cost is one atomic load.
+//! A recording holds each read that missed, and each step of each fetch. They are matched by chunk afterwards, because
+//! a reader may wait for a request that it did not start. Without a recording the cost is one atomic load.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -32,7 +32,14 @@ pub(crate) enum Activity {
 }
 
 impl Activity {
-    const ALL: [Self; 6] = [Self::Decoding, Self::Disk, Self::Transfer, Self::Token, Self::Connection, Self::FirstByte];
+    const ALL: [Self; 6] = [
+        Self::Decoding,
+        Self::Disk,
+        Self::Transfer,
+        Self::Token,
+        Self::Connection,
+        Self::FirstByte,
+    ];
 
     fn name(self) -> &'static str {
         match self {
@@ -84,13 +91,19 @@ pub(crate) struct Trace {
 
 impl Trace {
     const fn new() -> Self {
-        Self { on: AtomicBool::new(false), log: Mutex::new(None) }
+        Self {
+            on: AtomicBool::new(false),
+            log: Mutex::new(None),
+        }
     }
 
     /// Starts a new recording, or stops one and keeps it.
     pub(crate) fn record(&self, on: bool) {
         if on {
-            *self.log() = Some(Log { began: Some(Instant::now()), ..Log::default() });
+            *self.log() = Some(Log {
+                began: Some(Instant::now()),
+                ..Log::default()
+            });
         }
         self.on.store(on, Ordering::Relaxed);
     }
@@ -116,7 +129,12 @@ impl Trace {
     /// Records a wait from `from` until now.
     pub(crate) fn record_wait(&self, blob: &BlobId, chunks: Range<usize>, from: Instant) {
         if self.is_on() {
-            let span = Span { blob: blob.clone(), chunks, from, to: Instant::now() };
+            let span = Span {
+                blob: blob.clone(),
+                chunks,
+                from,
+                to: Instant::now(),
+            };
             self.note(|log| log.waits.push(span));
         }
     }
@@ -130,17 +148,25 @@ impl Trace {
         (from, to): (Instant, Instant),
     ) {
         if self.is_on() {
-            let span = Span { blob: blob.clone(), chunks, from, to };
+            let span = Span {
+                blob: blob.clone(),
+                chunks,
+                from,
+                to,
+            };
             self.note(|log| log.work.push((activity, demanded, span)));
         }
     }
 
-    /// Stops the recording and returns it as Chrome trace events, for Perfetto. `otherData` has the sums in milliseconds.
+    /// Stops the recording and returns it as Chrome trace events, for Perfetto. `otherData` has the sums in
+    /// milliseconds.
     pub(crate) fn report(&self) -> Value {
         // While recording, reads take the same lock.
         self.record(false);
         let guard = self.log();
-        let Some(log) = &*guard else { return json!({"traceEvents": [], "otherData": {"reads": 0}}) };
+        let Some(log) = &*guard else {
+            return json!({"traceEvents": [], "otherData": {"reads": 0}});
+        };
         let began = log.began.unwrap_or_else(Instant::now);
         let (mut events, mut lanes) = (Vec::new(), Lanes::default());
         let mut event = |name: &str, group: &'static str, span: &Span| {
@@ -158,7 +184,11 @@ impl Trace {
         let mut work: Vec<&(Activity, bool, Span)> = log.work.iter().collect();
         work.sort_by_key(|(_, _, span)| span.from);
         for (activity, demanded, span) in &work {
-            event(activity.name(), if *demanded { "for readers" } else { "ahead of readers" }, span);
+            event(
+                activity.name(),
+                if *demanded { "for readers" } else { "ahead of readers" },
+                span,
+            );
         }
         let mut sums: BTreeMap<&str, f64> = Activity::ALL.iter().map(|activity| (activity.name(), 0.0)).collect();
         let by_chunk = by_chunk(&log.work);
@@ -246,14 +276,27 @@ mod tests {
         trace.record_work(Activity::Transfer, false, &blob, 4..8, (at(20), at(50)));
         trace.record_work(Activity::Decoding, false, &blob, 5..6, (at(60), at(70)));
         trace.record_work(Activity::Decoding, false, &blob, 9..10, (at(50), at(60)));
-        let span = Span { blob: blob.clone(), chunks: 5..6, from: at(10), to: at(75) };
+        let span = Span {
+            blob: blob.clone(),
+            chunks: 5..6,
+            from: at(10),
+            to: at(75),
+        };
         trace.note(|log| log.waits.push(span));
         trace.record(false);
 
         let report = trace.report();
         let sums_json = &report["otherData"]["for"];
-        let sums = ["connection", "first byte", "transfer", "decoding", "queue", "disk", "token"]
-            .map(|name| sums_json[name].as_f64().unwrap().round() as u64);
+        let sums = [
+            "connection",
+            "first byte",
+            "transfer",
+            "decoding",
+            "queue",
+            "disk",
+            "token",
+        ]
+        .map(|name| sums_json[name].as_f64().unwrap().round() as u64);
         assert_eq!(sums, [5, 5, 30, 10, 15, 0, 0], "{sums_json}");
         assert_eq!(report["otherData"]["waited"].as_f64().unwrap().round() as u64, 65);
         let events = report["traceEvents"].as_array().unwrap();

@@ -1,7 +1,7 @@
 //! The mirror's cache: pieces on disk and in flight, within their limits.
 //!
-//! Nothing is trusted for being cached: a complete blob is compared with its digest, and a piece from an earlier process with its
-//! stored hash before its first use.
+//! Nothing is trusted for being cached: a complete blob is compared with its digest, and a piece from an earlier
+//! process with its stored hash before its first use.
 
 pub(crate) mod attestations;
 pub(crate) mod auth_file;

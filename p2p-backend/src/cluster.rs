@@ -143,7 +143,10 @@ pub struct Node {
     members: Members,
     gossip: Gossip,
     problems: Problems,
-    #[cfg_attr(not(feature = "mirror"), expect(dead_code, reason = "only the mirror has work that waits"))]
+    #[cfg_attr(
+        not(feature = "mirror"),
+        expect(dead_code, reason = "only the mirror has work that waits")
+    )]
     formed: Formed,
     started: Instant,
     quit: CancellationToken,
@@ -170,7 +173,14 @@ impl Bound {
             Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
         };
         let address = config.listen;
-        let failed = |protocol| move |source| NodeError::Listen { key: "swarm.listen", address, protocol, source };
+        let failed = |protocol| {
+            move |source| NodeError::Listen {
+                key: "swarm.listen",
+                address,
+                protocol,
+                source,
+            }
+        };
         let listener = TcpListener::bind(address).await.map_err(failed("TCP"))?;
         // If the OS chose the TCP port, UDP uses the same one.
         let address = listener.local_addr().map_err(failed("TCP"))?;
@@ -180,7 +190,16 @@ impl Bound {
         let bound = gossip::Bound::bind(&identity, &config.zone, config.gossip_members, address, dual_stack).await;
         let gossip = bound.map_err(|source| NodeError::Gossip { address, source })?;
         let tls = if config.tls { Some(Tls::new(&identity)?) } else { None };
-        Ok(Self { config, identity: Arc::new(identity), peer_cache, keys, tls, listener, socket, gossip })
+        Ok(Self {
+            config,
+            identity: Arc::new(identity),
+            peer_cache,
+            keys,
+            tls,
+            listener,
+            socket,
+            gossip,
+        })
     }
 
     /// Returns this node's identity.
@@ -201,10 +220,24 @@ impl Bound {
 
     /// The same, but `handler` gets only what concerns pieces.
     pub(crate) fn start_with(self, handler: Arc<dyn PeerHandler>, routes: PeerRoutes) -> Result<Node, NodeError> {
-        let Self { config, identity, peer_cache, keys, tls, listener, socket, gossip } = self;
-        let port = listener.local_addr().map_or(config.listen.port(), |address| address.port());
+        let Self {
+            config,
+            identity,
+            peer_cache,
+            keys,
+            tls,
+            listener,
+            socket,
+            gossip,
+        } = self;
+        let port = listener
+            .local_addr()
+            .map_or(config.listen.port(), |address| address.port());
         let mut address = config.advertise.unwrap_or(SocketAddr::new(config.listen.ip(), port));
-        let mdns = config.mdns.then(|| Mdns::start(identity.peer(), address, config.listen, keys.clone())).transpose();
+        let mdns = config
+            .mdns
+            .then(|| Mdns::start(identity.peer(), address, config.listen, keys.clone()))
+            .transpose();
         let mdns = mdns.unwrap_or_else(|error| {
             // Not fatal: mDNS only provides hints.
             tracing::warn!(%error, "could not start mDNS discovery; see swarm.mdns, and list members in swarm.seeds");
@@ -214,12 +247,28 @@ impl Bound {
         if addressing != Addressing::Fixed {
             address.set_ip(addressing.guess());
         }
-        let mut me = Member::new(identity.peer(), address, &config.zone, identity.boot(), identity.generation());
+        let mut me = Member::new(
+            identity.peer(),
+            address,
+            &config.zone,
+            identity.boot(),
+            identity.generation(),
+        );
         me.gossip = gossip.port;
         let sealer = Sealer::new(&identity, &keys)?;
         let opener = Opener::new(identity.peer(), keys.clone());
-        let members = Members::start(Start { me, socket, sealer, opener, capacity: config.most_members });
-        let linker = Linker { identity: identity.clone(), keys, tls };
+        let members = Members::start(Start {
+            me,
+            socket,
+            sealer,
+            opener,
+            capacity: config.most_members,
+        });
+        let linker = Linker {
+            identity: identity.clone(),
+            keys,
+            tls,
+        };
         let pool = Pool::new(linker.clone());
         let receiver = handler.clone();
         let gossip = gossip.start(members.clone(), move |from, text| receiver.gossiped(from, text));
@@ -252,7 +301,18 @@ impl Bound {
         let serving = tokio::spawn(server.run(listener, quit.clone()));
         let joining = tokio::spawn(joining.run());
         let (started, serving) = (Instant::now(), Mutex::new(Some(serving)));
-        Ok(Node { identity, pool, members, gossip, problems, formed, started, quit, joining, serving })
+        Ok(Node {
+            identity,
+            pool,
+            members,
+            gossip,
+            problems,
+            formed,
+            started,
+            quit,
+            joining,
+            serving,
+        })
     }
 }
 
@@ -294,15 +354,25 @@ impl Node {
         body: Bytes,
         on_step: link::OnStep<'_>,
     ) -> Result<Answer, RequestError> {
-        let own = || self.table().iter().find(|member| member.peer() == self.identity.peer()).cloned();
-        let own = (self.started.elapsed() < ADVERTISE_PERIOD).then(own).flatten().map(|own| members::write_list([own]));
+        let own = || {
+            self.table()
+                .iter()
+                .find(|member| member.peer() == self.identity.peer())
+                .cloned()
+        };
+        let own = (self.started.elapsed() < ADVERTISE_PERIOD)
+            .then(own)
+            .flatten()
+            .map(|own| members::write_list([own]));
         self.pool.request(to.peer(), to.address, body, own, on_step).await
     }
 
     /// Encodes the addresses of `peers` for a node that may lack them; none if all are unknown.
     pub fn introduction(&self, peers: &[Peer]) -> Option<Bytes> {
         let table = self.table();
-        let known = peers.iter().filter_map(|peer| table.binary_search_by_key(peer, Member::peer).ok());
+        let known = peers
+            .iter()
+            .filter_map(|peer| table.binary_search_by_key(peer, Member::peer).ok());
         let known: Vec<Member> = known.map(|at| table[at].clone()).collect();
         (!known.is_empty()).then(|| members::write_list(known))
     }
@@ -312,11 +382,18 @@ impl Node {
         let mut watch = self.watch();
         let found = self.members.apply(list).await.unwrap_or_default();
         let peers: Vec<Peer> = found.iter().map(Member::peer).collect();
-        let all = |table: &Table| peers.iter().all(|peer| table.binary_search_by_key(peer, Member::peer).is_ok());
+        let all = |table: &Table| {
+            peers
+                .iter()
+                .all(|peer| table.binary_search_by_key(peer, Member::peer).is_ok())
+        };
         // May time out: an introduction does not revive a peer that is marked down.
         let _ = tokio::time::timeout(INTRODUCTION_TIMEOUT, watch.wait_for(all)).await;
         let table = self.table();
-        peers.into_iter().filter(|peer| table.binary_search_by_key(peer, Member::peer).is_ok()).collect()
+        peers
+            .into_iter()
+            .filter(|peer| table.binary_search_by_key(peer, Member::peer).is_ok())
+            .collect()
     }
 
     /// Sends holder updates to a member.
@@ -344,7 +421,11 @@ impl Node {
         body: Bytes,
         limit: usize,
     ) -> Result<Bytes, RequestError> {
-        self.pool.ask(to.peer(), to.address, route, body).await?.whole(limit).await
+        self.pool
+            .ask(to.peer(), to.address, route, body)
+            .await?
+            .whole(limit)
+            .await
     }
 
     /// Broadcasts a message.
@@ -356,7 +437,8 @@ impl Node {
     #[cfg(feature = "mirror")]
     pub(crate) fn gossip_reach(&self) -> usize {
         let linked = self.gossip.linked();
-        // A member with an open port has other neighbours; one without is known to be reached only if it is linked to this node.
+        // A member with an open port has other neighbours; one without is known to be reached only if it is linked to
+        // this node.
         let reached = |member: &&Member| {
             let other = member.peer() != self.identity.peer() && member.standing == Standing::Ready;
             other && !linked.is_empty() && (member.gossip != 0 || linked.contains(&member.peer()))
@@ -371,7 +453,8 @@ impl Node {
 
     /// Drops pooled connections to former members.
     pub fn forget(&self, table: &Table) {
-        self.pool.forget(|peer| table.binary_search_by_key(peer, Member::peer).is_ok());
+        self.pool
+            .forget(|peer| table.binary_search_by_key(peer, Member::peer).is_ok());
     }
 
     /// Announces that this node is draining, so that peers send it no new requests.

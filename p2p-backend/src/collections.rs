@@ -74,7 +74,15 @@ impl Collections {
         let revisions = Revisions::new(services);
         let lister = Lister::new(&addresses, catalog, &artifacts, &reader, &ledger, &revisions, settings);
         let providers = Providers::new(&addresses);
-        Self { addresses, lister, reader, writer: Writer::new(services), ledger, revisions, providers }
+        Self {
+            addresses,
+            lister,
+            reader,
+            writer: Writer::new(services),
+            ledger,
+            revisions,
+            providers,
+        }
     }
 }
 
@@ -98,14 +106,26 @@ impl Caller {
             value.set_sensitive(true);
             Some(value)
         };
-        let credential =
-            Credential { authorization: secret(http::header::AUTHORIZATION.as_str()), ..Credential::default() };
-        Self { credential, listener, for_hubs: secret(HUB_AUTHORIZATION), platform: None }
+        let credential = Credential {
+            authorization: secret(http::header::AUTHORIZATION.as_str()),
+            ..Credential::default()
+        };
+        Self {
+            credential,
+            listener,
+            for_hubs: secret(HUB_AUTHORIZATION),
+            platform: None,
+        }
     }
 
     /// The mirror itself.
     pub(crate) fn node() -> Self {
-        Self { credential: Credential::default(), listener: Listener::Node, for_hubs: None, platform: None }
+        Self {
+            credential: Credential::default(),
+            listener: Listener::Node,
+            for_hubs: None,
+            platform: None,
+        }
     }
 }
 
@@ -132,7 +152,15 @@ impl Progress {
 pub(crate) fn read_names(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     if let Some(name) = spelling::plain(&text) {
-        assert_eq!(spelling::plain(&spelling::spelled(&name)), Some(name), "the spelling names another repository");
+        assert_eq!(
+            spelling::plain(&spelling::spelled(&name)),
+            Some(name),
+            "the spelling names another repository"
+        );
     }
-    drop((text.parse::<put::PutId>(), artifact::read_manifest(bytes), put::read_index(bytes)));
+    drop((
+        text.parse::<put::PutId>(),
+        artifact::read_manifest(bytes),
+        put::read_index(bytes),
+    ));
 }

@@ -148,30 +148,63 @@ impl Metrics {
     pub(crate) fn new() -> Self {
         let mut registry = Registry::with_prefix("nydus_p2p");
         let mut made = Self::default();
-        registry.register("requests", "Requests answered, by kind and status", made.requests.clone());
-        registry.register_with_unit("served", "Bytes of bodies sent to callers", Unit::Bytes, made.served.clone());
+        registry.register(
+            "requests",
+            "Requests answered, by kind and status",
+            made.requests.clone(),
+        );
+        registry.register_with_unit(
+            "served",
+            "Bytes of bodies sent to callers",
+            Unit::Bytes,
+            made.served.clone(),
+        );
         registry.register_with_unit(
             "source",
             "Bytes by where they came from: cache (read from our disk), peer, mirror and registry (received)",
             Unit::Bytes,
             made.bytes.clone(),
         );
-        registry.register("upstream_requests", "Requests sent upstream", made.upstream_requests.clone());
-        registry.register("upstream_errors", "Requests upstream that failed or broke", made.upstream_errors.clone());
+        registry.register(
+            "upstream_requests",
+            "Requests sent upstream",
+            made.upstream_requests.clone(),
+        );
+        registry.register(
+            "upstream_errors",
+            "Requests upstream that failed or broke",
+            made.upstream_errors.clone(),
+        );
         registry.register("joins", "Times a caller joined a piece in flight", made.joins.clone());
-        registry.register("evictions", "Blobs whose last piece was evicted", made.evictions.clone());
+        registry.register(
+            "evictions",
+            "Blobs whose last piece was evicted",
+            made.evictions.clone(),
+        );
         registry.register_with_unit("evicted", "Bytes of evicted pieces", Unit::Bytes, made.evicted.clone());
         let help = "Bytes of pieces that were fetched again after their eviction";
         registry.register_with_unit("refetched", help, Unit::Bytes, made.refetched.clone());
         let help = "Bytes that data_dir takes on the disk, which the limits apply to";
         registry.register_with_unit("disk_allocated", help, Unit::Bytes, made.allocated.clone());
         registry.register("blobs", "Blobs of which something is cached", made.blobs.clone());
-        registry.register("finished_blobs", "Blobs that are complete and matched their sha256", made.finished.clone());
+        registry.register(
+            "finished_blobs",
+            "Blobs that are complete and matched their sha256",
+            made.finished.clone(),
+        );
         for name in ["digest_mismatch_blobs", "refuted_blobs"] {
-            registry.register(name, "Complete blobs dropped after a digest mismatch", made.digest_mismatches.clone());
+            registry.register(
+                name,
+                "Complete blobs dropped after a digest mismatch",
+                made.digest_mismatches.clone(),
+            );
         }
         for name in ["uncached_pieces", "unkept_pieces"] {
-            registry.register(name, "Pieces served but not cached: no space, or a disk error", made.uncached.clone());
+            registry.register(
+                name,
+                "Pieces served but not cached: no space, or a disk error",
+                made.uncached.clone(),
+            );
         }
         registry.register(
             "unreadable_images",
@@ -183,15 +216,32 @@ impl Metrics {
             "Pieces in memory of which only ranges were read so far",
             made.incomplete.clone(),
         );
-        registry.register_with_unit("disk_usage", "Bytes of cached pieces", Unit::Bytes, made.disk_usage.clone());
+        registry.register_with_unit(
+            "disk_usage",
+            "Bytes of cached pieces",
+            Unit::Bytes,
+            made.disk_usage.clone(),
+        );
         let help = "Bytes of cached pieces that are read from nydusd's cache, and take no space here";
         registry.register_with_unit("offloaded", help, Unit::Bytes, made.offloaded.clone());
         registry.register("auth_checks", "Authorization checks, by result", made.checks.clone());
-        registry.register("swarm_members", "Ready members, this node included", made.members.clone());
-        registry.register("swarm_slow_peers", "Members that this node passes over", made.slow_peers.clone());
+        registry.register(
+            "swarm_members",
+            "Ready members, this node included",
+            made.members.clone(),
+        );
+        registry.register(
+            "swarm_slow_peers",
+            "Members that this node passes over",
+            made.slow_peers.clone(),
+        );
         let help = "How long callers waited for the check of their access, and for each piece that was not cached";
         registry.register_with_unit("reader_wait", help, Unit::Seconds, made.waits.family.clone());
-        registry.register("swarm_decisions", "Scheduler incidents, by event", made.decisions.clone());
+        registry.register(
+            "swarm_decisions",
+            "Scheduler incidents, by event",
+            made.decisions.clone(),
+        );
         registry.register(
             "registry_pieces",
             "Pieces that registries began to send, by cause",
@@ -252,7 +302,10 @@ impl Metrics {
     pub(crate) fn add_source(&self, name: &str) {
         drop(self.served_by_source.get_or_create(&NameLabel::new(name)));
         for from in ["source", "cache", "stale", "peer", "failed"] {
-            drop(self.documents.get_or_create(&DocumentLabels { name: name.to_owned(), from }));
+            drop(self.documents.get_or_create(&DocumentLabels {
+                name: name.to_owned(),
+                from,
+            }));
         }
     }
 
@@ -263,7 +316,10 @@ impl Metrics {
     }
 
     pub(crate) fn set_registry_pieces(&self, cause: ReadCause, total: u64) {
-        let cause = CAUSES.into_iter().find(|(known, _)| *known == cause).map_or("alone", |(_, name)| name);
+        let cause = CAUSES
+            .into_iter()
+            .find(|(known, _)| *known == cause)
+            .map_or("alone", |(_, name)| name);
         let counter = self.registry_pieces.get_or_create(&CauseLabel { cause });
         counter.inc_by(total.saturating_sub(counter.get()));
     }
@@ -293,11 +349,16 @@ mod tests {
         let text = Metrics::new().text();
         for label in ["cause", "event"] {
             let lines = include_str!("../../docs/reference/metrics.md").lines();
-            let rows = lines.skip_while(|line| !line.starts_with(&format!("| `{label}` |"))).skip(2);
+            let rows = lines
+                .skip_while(|line| !line.starts_with(&format!("| `{label}` |")))
+                .skip(2);
             let values: Vec<&str> = rows.map_while(|row| row.split('`').nth(1)).collect();
             assert!(!values.is_empty());
             for value in values {
-                assert!(text.contains(&format!("_total{{{label}=\"{value}\"}} 0")), "{value}: {text}");
+                assert!(
+                    text.contains(&format!("_total{{{label}=\"{value}\"}} 0")),
+                    "{value}: {text}"
+                );
             }
         }
     }
@@ -305,11 +366,23 @@ mod tests {
     #[test]
     fn metrics_have_prefix_help_and_docs() {
         let metrics = Metrics::new();
-        metrics.requests.get_or_create(&ResponseLabels { kind: "blob", code: 206 }).inc();
+        metrics
+            .requests
+            .get_or_create(&ResponseLabels {
+                kind: "blob",
+                code: 206,
+            })
+            .inc();
         metrics.bytes.get_or_create(&SourceLabel { source: "cache" }).inc_by(5);
         let text = metrics.text();
-        assert!(text.contains("nydus_p2p_requests_total{kind=\"blob\",code=\"206\"} 1"), "{text}");
-        assert!(text.contains("nydus_p2p_source_bytes_total{source=\"cache\"} 5"), "{text}");
+        assert!(
+            text.contains("nydus_p2p_requests_total{kind=\"blob\",code=\"206\"} 1"),
+            "{text}"
+        );
+        assert!(
+            text.contains("nydus_p2p_source_bytes_total{source=\"cache\"} 5"),
+            "{text}"
+        );
         assert!(text.contains("nydus_p2p_disk_usage_bytes 0"), "{text}");
         let document = include_str!("../../docs/reference/metrics.md");
         let types = text.lines().filter(|line| line.starts_with("# TYPE"));
@@ -319,7 +392,10 @@ mod tests {
             assert!(text.contains(&format!("# HELP {name} ")), "{name}");
             let counted = if line.ends_with(" counter") { "_total" } else { "" };
             let row = format!("| `{name}{counted}");
-            assert!(document.lines().any(|line| line.starts_with(&row)), "{name} is not in docs/reference/metrics.md");
+            assert!(
+                document.lines().any(|line| line.starts_with(&row)),
+                "{name} is not in docs/reference/metrics.md"
+            );
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Keeps documents, and copies of the public ones on the first home nodes of their keys, for an outage.
 //!
-//! A peer's copy has a key of its own on the disk, so that it never passes for what this node has heard from the source.
+//! A peer's copy has a key of its own on the disk, so that it never passes for what this node has heard from the
+//! source.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +50,10 @@ pub(crate) fn copy_key(key: &Digest) -> Digest {
 
 fn newest(documents: impl IntoIterator<Item = Option<Document>>) -> Option<Document> {
     // Of equal ones the last counts, and a refusal ends what was granted in the same second.
-    documents.into_iter().flatten().max_by_key(|document| (document.head.fetched, document.head.is_refusal))
+    documents
+        .into_iter()
+        .flatten()
+        .max_by_key(|document| (document.head.fetched, document.head.is_refusal))
 }
 
 #[derive(Debug)]
@@ -62,7 +66,12 @@ pub(crate) struct Documents {
 
 impl Documents {
     pub(crate) fn new(store: Arc<Store>, peers: Arc<Peers>, tasks: Tasks) -> Arc<Self> {
-        Arc::new(Self { disk: DocumentStore::new(store), peers, tasks, offers: Arc::new(Semaphore::new(MAX_OFFERS)) })
+        Arc::new(Self {
+            disk: DocumentStore::new(store),
+            peers,
+            tasks,
+            offers: Arc::new(Semaphore::new(MAX_OFFERS)),
+        })
     }
 
     pub(crate) fn disk(&self) -> &DocumentStore {
@@ -79,7 +88,11 @@ impl Documents {
         let own = self.clone();
         let document = document.clone();
         // It fails only when the runtime shuts down.
-        drop(self.tasks.spawn_blocking(move || own.disk.put(&key, &document.encode())).await);
+        drop(
+            self.tasks
+                .spawn_blocking(move || own.disk.put(&key, &document.encode()))
+                .await,
+        );
     }
 
     /// Stores what the source has answered in place of `before`, and offers it if it is public and news.
@@ -89,7 +102,11 @@ impl Documents {
         if !document.head.is_public || (document.head.is_refusal && !ends_something) || self.peers.node().is_none() {
             return;
         }
-        let offer = Offer { key: key.0, fetched: document.head.fetched, sum: document.sum() };
+        let offer = Offer {
+            key: key.0,
+            fetched: document.head.fetched,
+            sum: document.sum(),
+        };
         if before.is_some_and(|before| offer.repeats(before)) {
             return;
         }
@@ -99,7 +116,11 @@ impl Documents {
     /// Stores and offers a public document, and waits up to `limit` for a home node to have it.
     pub(crate) async fn spread(self: &Arc<Self>, key: Digest, document: &Document, limit: Duration) {
         self.store(key, document).await;
-        if let Some(taken) = self.offer(&Offer { key: key.0, fetched: document.head.fetched, sum: document.sum() }) {
+        if let Some(taken) = self.offer(&Offer {
+            key: key.0,
+            fetched: document.head.fetched,
+            sum: document.sum(),
+        }) {
             drop(tokio::time::timeout(limit, taken.notified()).await);
         }
     }
@@ -124,15 +145,22 @@ impl Documents {
 
     /// Returns the newest copy that this node or the key's home nodes have of a peer's public document.
     pub(crate) async fn of_peers(self: &Arc<Self>, key: Digest) -> Option<Document> {
-        if self.peers.wants_proof() { None } else { self.hint_of_peers(key).await }
+        if self.peers.wants_proof() {
+            None
+        } else {
+            self.hint_of_peers(key).await
+        }
     }
 
     /// The same, but after `limit` this node's copy is the answer. The search goes on, for the next caller.
     pub(crate) async fn of_peers_within(self: &Arc<Self>, key: Digest, limit: Option<Duration>) -> Option<Document> {
-        let Some(limit) = limit else { return self.of_peers(key).await };
+        let Some(limit) = limit else {
+            return self.of_peers(key).await;
+        };
         let own = self.clone();
         let (sender, found) = tokio::sync::oneshot::channel();
-        self.tasks.spawn(async move { drop(sender.send(own.of_peers(key).await)) });
+        self.tasks
+            .spawn(async move { drop(sender.send(own.of_peers(key).await)) });
         match tokio::time::timeout(limit, found).await {
             Ok(found) => found.ok()?,
             Err(_) => self.held_copy(key).await,
@@ -186,8 +214,13 @@ impl Documents {
     pub(crate) async fn answer_offer(self: Arc<Self>, from: Peer, body: Bytes) -> Option<Bytes> {
         let offer: Offer = postcard::from_bytes(&body).ok()?;
         let key = Digest(offer.key);
-        if !self.best(key).await.is_some_and(|best| best.head.fetched > offer.fetched || offer.repeats(&best)) {
-            self.store(copy_key(&key), &self.fetch(from, key, OFFER_TIMEOUT).await?).await;
+        if !self
+            .best(key)
+            .await
+            .is_some_and(|best| best.head.fetched > offer.fetched || offer.repeats(&best))
+        {
+            self.store(copy_key(&key), &self.fetch(from, key, OFFER_TIMEOUT).await?)
+                .await;
         }
         Some(Bytes::new())
     }
@@ -201,8 +234,17 @@ impl Offer {
 
 /// Returns a document that is public among the members, which may read every cached piece too.
 pub(crate) fn among_members(body: Bytes) -> Document {
-    let head = Head { fetched: seconds_since_1970(), is_public: true, status: 200, ..Head::default() };
-    Document { head, body, ..Document::default() }
+    let head = Head {
+        fetched: seconds_since_1970(),
+        is_public: true,
+        status: 200,
+        ..Head::default()
+    };
+    Document {
+        head,
+        body,
+        ..Document::default()
+    }
 }
 
 /// Whether a document is to be offered again: its home nodes may have changed.

@@ -1,7 +1,9 @@
-//! Lets pods hand files to each other: `PUT /handoff/` stores a file as a put, and `GET /handoff/NAME` reads it on any node.
+//! Lets pods hand files to each other: `PUT /handoff/` stores a file as a put, and `GET /handoff/NAME` reads it on any
+//! node.
 //!
-//! A put begins with the hashes of its files, and skips those that the node has. A pod must not get a file by naming its
-//! hash, so it sends all bytes, and the mirror hashes them. The put gets a random name, which makes its ID impossible to guess.
+//! A put begins with the hashes of its files, and skips those that the node has. A pod must not get a file by naming
+//! its hash, so it sends all bytes, and the mirror hashes them. The put gets a random name, which makes its ID
+//! impossible to guess.
 
 mod incoming;
 
@@ -68,25 +70,36 @@ struct Claim {
 impl Claim {
     /// Handoffs may take half of the room for pins and uploads.
     fn grow_to(&mut self, size: u64) -> Result<(), Error> {
-        let Handoffs { store, ledger, claimed, .. } = &*self.handoffs;
+        let Handoffs {
+            store, ledger, claimed, ..
+        } = &*self.handoffs;
         let size = size.max(LEAST_COST);
         if size <= self.bytes {
             return Ok(());
         }
         let records = ledger.records();
         let kept = records.iter().filter(|record| record.is_handoff && record.keeps());
-        let kept: u64 = kept.map(|record| record.blobs.values().sum::<u64>().max(LEAST_COST)).sum();
+        let kept: u64 = kept
+            .map(|record| record.blobs.values().sum::<u64>().max(LEAST_COST))
+            .sum();
         let quota = store.retainable() / 2;
         let more = size - self.bytes;
         let add = |all: u64| all.checked_add(more).filter(|all| *all <= quota.saturating_sub(kept));
         if let Err(all) = claimed.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add) {
             let others = kept + all - self.bytes;
             let remedy = store.remedy_to_retain(size.saturating_add(others).saturating_mul(2));
-            let state = format!("no room for {}: handoffs may take {} on this node", Size(size), Size(quota));
+            let state = format!(
+                "no room for {}: handoffs may take {} on this node",
+                Size(size),
+                Size(quota)
+            );
             return Err(Error::NoRoom(if size > quota {
                 format!("{state}; {remedy}")
             } else {
-                format!("{state}, and others take {}; wait until they end or expire. Otherwise, {remedy}", Size(others))
+                format!(
+                    "{state}, and others take {}; wait until they end or expire. Otherwise, {remedy}",
+                    Size(others)
+                )
             }));
         }
         self.bytes = size;
@@ -103,7 +116,11 @@ impl Drop for Claim {
 /// Returns what follows the route in a path.
 fn name_in(uri: &Uri) -> Option<&str> {
     let rest = uri.path().strip_prefix(ROUTE)?;
-    if rest.is_empty() { Some(rest) } else { rest.strip_prefix('/') }
+    if rest.is_empty() {
+        Some(rest)
+    } else {
+        rest.strip_prefix('/')
+    }
 }
 
 impl Handoffs {
@@ -137,7 +154,13 @@ impl Handoffs {
             let text = format!("nydus-p2p: {error}\n");
             (error.status(), challenge, [(X_CONTENT_TYPE_OPTIONS, "nosniff")], text).into_response()
         });
-        self.metrics.requests.get_or_create(&ResponseLabels { kind: "handoff", code: answer.status().as_u16() }).inc();
+        self.metrics
+            .requests
+            .get_or_create(&ResponseLabels {
+                kind: "handoff",
+                code: answer.status().as_u16(),
+            })
+            .inc();
         answer
     }
 
@@ -146,13 +169,15 @@ impl Handoffs {
         let config = self.config.as_ref().ok_or_else(|| Error::Forbidden(off.into()))?;
         self.admit(config, &mut request.headers).await?;
         match request.method {
-            Method::PUT if request.headers.contains_key(CONTENT_RANGE) => {
-                Err(Error::Invalid("an upload cannot be resumed; send the whole file, without Content-Range".into()))
-            }
+            Method::PUT if request.headers.contains_key(CONTENT_RANGE) => Err(Error::Invalid(
+                "an upload cannot be resumed; send the whole file, without Content-Range".into(),
+            )),
             // curl appends the name of its file, which is of no use here.
             Method::PUT => Ok((StatusCode::CREATED, self.put(config, body).await? + "\n").into_response()),
             Method::GET | Method::HEAD => self.get(&request).await,
-            _ => Err(Error::Invalid(format!("send a file with PUT {ROUTE}/, or read one with GET {ROUTE}/NAME"))),
+            _ => Err(Error::Invalid(format!(
+                "send a file with PUT {ROUTE}/, or read one with GET {ROUTE}/NAME"
+            ))),
         }
     }
 
@@ -162,14 +187,18 @@ impl Handoffs {
         let token = self.tasks.blocking(move || config.token()).await;
         let token = token.map_err(|error| Error::Unavailable(error.to_string()))?;
         let theirs = headers.remove(AUTHORIZATION);
-        let theirs = theirs.as_ref().and_then(|theirs| theirs.as_bytes().split_at_checked("bearer ".len()));
+        let theirs = theirs
+            .as_ref()
+            .and_then(|theirs| theirs.as_bytes().split_at_checked("bearer ".len()));
         match theirs {
             Some((scheme, theirs))
                 if scheme.eq_ignore_ascii_case(b"bearer ") && blake3::hash(theirs.trim_ascii()) == token =>
             {
                 Ok(())
             }
-            _ => Err(Error::Unauthorized("send the handoff token as `Authorization: Bearer TOKEN`".into())),
+            _ => Err(Error::Unauthorized(
+                "send the handoff token as `Authorization: Bearer TOKEN`".into(),
+            )),
         }
     }
 
@@ -189,7 +218,10 @@ impl Handoffs {
             if has_ended || buffer.len() as u64 >= PIECE {
                 claim.grow_to(incoming.size() + buffer.len() as u64)?;
                 let bytes = std::mem::take(&mut buffer);
-                incoming = self.tasks.blocking(move || incoming.append(&bytes).map(|()| incoming)).await?;
+                incoming = self
+                    .tasks
+                    .blocking(move || incoming.append(&bytes).map(|()| incoming))
+                    .await?;
             }
         }
         Ok(incoming)
@@ -197,7 +229,10 @@ impl Handoffs {
 
     /// Returns the name of the file once it is on this node's disk.
     async fn put(self: &Arc<Self>, config: &HandoffConfig, body: Body) -> Result<String, Error> {
-        let mut claim = Claim { handoffs: self.clone(), bytes: 0 };
+        let mut claim = Claim {
+            handoffs: self.clone(),
+            bytes: 0,
+        };
         let incoming = self.receive(body, &mut claim).await?;
         let lifetime = config.lifetime;
         // A caller that hangs up now must not leave a put that the quota does not count.
@@ -212,7 +247,12 @@ impl Handoffs {
     async fn keep(&self, incoming: Incoming, lifetime: Duration) -> Result<String, Error> {
         let sha256 = incoming.sha256().to_string();
         let size = incoming.size();
-        let file = api::File { path: FILE.into(), size, sha256: Some(sha256.clone()), ..api::File::default() };
+        let file = api::File {
+            path: FILE.into(),
+            size,
+            sha256: Some(sha256.clone()),
+            ..api::File::default()
+        };
         let put = api::Put {
             name: hex::encode(rand::random::<[u8; 16]>()),
             is_file: false,
@@ -222,20 +262,33 @@ impl Handoffs {
         };
         let upload = self.puts.begin_put(put).await?;
         if let Some(offset) = upload.missing.get(&sha256) {
-            self.puts.receive(&upload.id, &sha256, *offset, incoming.into_body(*offset)).await?;
+            self.puts
+                .receive(&upload.id, &sha256, *offset, incoming.into_body(*offset))
+                .await?;
         }
         let url = self.puts.finish_put(&upload.id, &Progress::default()).await?.url;
-        self.ledger.change(url.clone(), |record| record.iter_mut().for_each(|record| record.is_handoff = true)).await?;
+        self.ledger
+            .change(url.clone(), |record| {
+                record.iter_mut().for_each(|record| record.is_handoff = true)
+            })
+            .await?;
         Ok(url.trim_start_matches("put://").to_owned())
     }
 
     async fn get(&self, request: &Parts) -> Result<Response, Error> {
         let unknown =
             || Error::Missing("no file has this name; give the whole name that its upload has returned".into());
-        let id: PutId = name_in(&request.uri).and_then(|name| name.parse().ok()).ok_or_else(unknown)?;
+        let id: PutId = name_in(&request.uri)
+            .and_then(|name| name.parse().ok())
+            .ok_or_else(unknown)?;
         self.ledger.require_alive(&id)?;
-        let listing = self.lister.recall(&id.address().to_string(), &mut Caller::node()).await?;
-        let [file] = &listing.files[..] else { return Err(unknown()) };
+        let listing = self
+            .lister
+            .recall(&id.address().to_string(), &mut Caller::node())
+            .await?;
+        let [file] = &listing.files[..] else {
+            return Err(unknown());
+        };
         if file.path != FILE {
             return Err(unknown());
         }

@@ -1,7 +1,8 @@
 //! The mirror daemon `nydus-p2p` as a library, and everything of [`nydus_registry`] under its released paths.
 //!
-//! The modules are layers, which docs/dev/architecture.md describes. The front ends `proxy` and `sources` turn a request into an object and its
-//! `origin`. `transfer` moves its pieces as the scheduler decides, between `upstream`, `cluster` and `cache`. `mirror` starts and stops it all.
+//! The modules are layers, which docs/dev/architecture.md describes. The front ends `proxy` and `sources` turn a
+//! request into an object and its `origin`. `transfer` moves its pieces as the scheduler decides, between `upstream`,
+//! `cluster` and `cache`. `mirror` starts and stops it all.
 #![deny(unsafe_code)]
 
 #[cfg(feature = "mirror")]

@@ -16,8 +16,8 @@ use nydus_host::text::{self, OneLine};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// How long an idle thread for disk work is kept. Such threads take the periodic jobs in turn, so with tokio's ten seconds, about twenty
-/// would never end.
+/// How long an idle thread for disk work is kept. Such threads take the periodic jobs in turn, so with tokio's ten
+/// seconds, about twenty would never end.
 const THREAD_KEEP_ALIVE: Duration = Duration::from_millis(1500);
 
 /// Caching registry mirror that shares blobs between nodes peer to peer.
@@ -54,7 +54,9 @@ struct Flags {
 }
 
 fn quota(text: &str) -> Result<u64, String> {
-    text.parse().map(|Size(bytes)| bytes).map_err(|_| "give a size such as 512MiB or 20GiB".into())
+    text.parse()
+        .map(|Size(bytes)| bytes)
+        .map_err(|_| "give a size such as 512MiB or 20GiB".into())
 }
 
 impl Flags {
@@ -123,7 +125,9 @@ fn run() -> anyhow::Result<()> {
         .enable_all()
         .build()
         .context("starting the runtime")?;
-    runtime.block_on(serve(config, extra)).context("could not run the mirror")
+    runtime
+        .block_on(serve(config, extra))
+        .context("could not run the mirror")
 }
 
 /// Connections and the files of blobs in use can outgrow the usual soft limit.
@@ -139,8 +143,13 @@ fn raise_limit() {
 /// Tells systemd's watchdog that the runtime still runs tasks. Returns at once without one.
 async fn feed_watchdog() {
     const SIGNS_PER_TIMEOUT: u32 = 10;
-    let timeout = std::env::var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok()).map(Duration::from_micros);
-    let Some((address, timeout)) = std::env::var_os("NOTIFY_SOCKET").zip(timeout) else { return };
+    let timeout = std::env::var("WATCHDOG_USEC")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .map(Duration::from_micros);
+    let Some((address, timeout)) = std::env::var_os("NOTIFY_SOCKET").zip(timeout) else {
+        return;
+    };
     loop {
         if let Err(error) = nydus_host::notify::send(&address, "WATCHDOG=1") {
             tracing::warn!(%error, "cannot reach systemd's watchdog, which will restart the mirror");
@@ -158,10 +167,15 @@ async fn serve(config: Config, extra: ExtraConfig) -> anyhow::Result<()> {
     let mirrors: Vec<String> = config.mirrors.iter().map(|mirror| mirror.url.to_string()).collect();
     let data_dir = config.data_dir.display().to_string();
     let mirror = Mirror::open_with(config, extra).await?;
-    let [listen, health, metrics] =
-        mirror.addresses().map(|address| address.map_or_else(String::new, |address| address.to_string()));
-    let swarm = mirror.swarm_address().map_or_else(String::new, |address| address.to_string());
-    let pod_listen = mirror.pod_address().map_or_else(String::new, |address| address.to_string());
+    let [listen, health, metrics] = mirror
+        .addresses()
+        .map(|address| address.map_or_else(String::new, |address| address.to_string()));
+    let swarm = mirror
+        .swarm_address()
+        .map_or_else(String::new, |address| address.to_string());
+    let pod_listen = mirror
+        .pod_address()
+        .map_or_else(String::new, |address| address.to_string());
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         ?listen,

@@ -139,7 +139,8 @@ pub struct Mirror {
 }
 
 impl Mirror {
-    /// Reads every key, password and certificate that [`Mirror::open`] would; opens no connection and changes nothing. Blocks.
+    /// Reads every key, password and certificate that [`Mirror::open`] would; opens no connection and changes nothing.
+    /// Blocks.
     pub fn check(config: &Config) -> Result<(), MirrorError> {
         Self::check_with(config, &ExtraConfig::default())
     }
@@ -148,9 +149,15 @@ impl Mirror {
     pub fn check_with(config: &Config, extra: &ExtraConfig) -> Result<(), MirrorError> {
         let settings = Settings::new(config.clone(), extra.clone());
         Links::new(&settings, String::new(), &Metrics::new())?;
-        settings.sources.iter().try_for_each(|source| Account::of(source).map(drop))?;
+        settings
+            .sources
+            .iter()
+            .try_for_each(|source| Account::of(source).map(drop))?;
         Password::read(&settings.proxy)?;
-        settings.handoff.iter().try_for_each(|handoff| handoff.token().map(drop))?;
+        settings
+            .handoff
+            .iter()
+            .try_for_each(|handoff| handoff.token().map(drop))?;
         if let Some(section) = &settings.swarm {
             Bound::check(section, &settings.data_dir)?;
         }
@@ -171,16 +178,24 @@ impl Mirror {
     async fn of_settings(settings: Settings) -> Result<Self, MirrorError> {
         fallback_dns::enable();
         let metrics = Arc::new(Metrics::new());
-        let limits = space::Limits { quota: settings.quota, ..settings.limits };
+        let limits = space::Limits {
+            quota: settings.quota,
+            ..settings.limits
+        };
         let dir = settings.data_dir.clone();
         let for_store = metrics.clone();
         let store = tokio::task::spawn_blocking(move || Store::open(&dir, limits, for_store)).await;
-        let store = store
-            .map_err(|join| StoreError::Io { path: settings.data_dir.clone(), source: std::io::Error::other(join) });
+        let store = store.map_err(|join| StoreError::Io {
+            path: settings.data_dir.clone(),
+            source: std::io::Error::other(join),
+        });
         let store = store??;
         let (mut secret, mut id) = ([0; 32], [0; 8]);
         let mut random = std::fs::File::open("/dev/urandom").map_err(MirrorError::Random)?;
-        random.read_exact(&mut secret).and_then(|()| random.read_exact(&mut id)).map_err(MirrorError::Random)?;
+        random
+            .read_exact(&mut secret)
+            .and_then(|()| random.read_exact(&mut id))
+            .map_err(MirrorError::Random)?;
         let id = hex::encode(id) + if settings.swarm.is_some() { CLUSTER_HOP } else { "" };
         let links = Links::new(&settings, id.clone(), &metrics)?;
         let swarm = match settings.swarm.clone() {
@@ -192,13 +207,19 @@ impl Mirror {
         let identity = swarm.as_ref().map(|bound| bound.identity().clone());
 
         let parser = RequestParser {
-            registries: settings.registries.iter().map(|registry| registry.name.clone()).collect(),
+            registries: settings
+                .registries
+                .iter()
+                .map(|registry| registry.name.clone())
+                .collect(),
             default_registry: Some(settings.default_registry.clone()).filter(|name| !name.is_empty()),
             id,
         };
         let auth_file = AuthCacheFile::new(&settings.data_dir);
         let saved = auth_file.clone();
-        let saved = tokio::task::spawn_blocking(move || saved.read(SystemTime::now())).await.unwrap_or_default();
+        let saved = tokio::task::spawn_blocking(move || saved.read(SystemTime::now()))
+            .await
+            .unwrap_or_default();
         let has_run_before = saved.is_some();
         let (secret, grants) = saved.unwrap_or((secret, Vec::new()));
         let services = Services::open(&settings, store, links, identity, metrics, AuthKeys(secret)).await?;
@@ -206,7 +227,9 @@ impl Mirror {
             migrate(&services, auth_file.clone(), secret).await;
         }
         let inferred = infer_deliveries(&services, &settings.data_dir).await;
-        services.driver.auth_cache(|cache, now| cache.restore(services.keys, &grants, now));
+        services
+            .driver
+            .auth_cache(|cache, now| cache.restore(services.keys, &grants, now));
         let pod_listener = match settings.pod_listen {
             Some(address) => Some(listen("pod_listen", address).await?),
             None => None,
@@ -269,7 +292,8 @@ impl Mirror {
         self.swarm.as_ref().map(|bound| bound.address())
     }
 
-    /// Serves requests until `quit`, then drains them for a limited time. Also ends if systemd has to make `data_dir` again.
+    /// Serves requests until `quit`, then drains them for a limited time. Also ends if systemd has to make `data_dir`
+    /// again.
     pub async fn run(self, quit: CancellationToken) {
         let services = &self.services;
         let driver = &services.driver;
@@ -280,7 +304,10 @@ impl Mirror {
         let node = self.swarm.and_then(|bound| {
             let failed = |error| tracing::error!(%error, "could not start the swarm; this node runs without peers");
             let routes = self.features.peer_routes(services);
-            bound.start_with(Arc::new(driver.uploader()), routes).map_err(failed).ok()
+            bound
+                .start_with(Arc::new(driver.uploader()), routes)
+                .map_err(failed)
+                .ok()
         });
         driver.start(node).await;
         let Services { peers, documents, .. } = services.clone();
@@ -298,7 +325,9 @@ impl Mirror {
         let server = front.proxy.clone();
         let measured = services.clone();
         let answers = front.routes(Listener::Node);
-        let pods = self.pod_listener.map(|listener| (listener, front.routes(Listener::Pods)));
+        let pods = self
+            .pod_listener
+            .map(|listener| (listener, front.routes(Listener::Pods)));
         let health = self.health.clone();
         let health = Router::new().route(
             "/healthy",
@@ -318,10 +347,19 @@ impl Mirror {
         );
         let tracker = services.tasks.jobs().clone();
         let metrics = metrics.route(jobs::ROUTE, get(async move || Json(tracker.report())));
-        let metrics = metrics.merge(status::page::routes(self.features.status.clone(), self.shows_private_names));
-        let metrics = if in_cluster { metrics.merge(overview(&Overview::new(services))) } else { metrics };
+        let metrics = metrics.merge(status::page::routes(
+            self.features.status.clone(),
+            self.shows_private_names,
+        ));
+        let metrics = if in_cluster {
+            metrics.merge(overview(&Overview::new(services)))
+        } else {
+            metrics
+        };
         let mut serving = JoinSet::new();
-        let listeners = [(mirror, answers), (healthy, health), (numbers, metrics)].into_iter().chain(pods);
+        let listeners = [(mirror, answers), (healthy, health), (numbers, metrics)]
+            .into_iter()
+            .chain(pods);
         for ((listener, router), server) in listeners.zip(self.servers) {
             let quit = quit.clone();
             let guard = move |stream| StallGuard::new(stream, self.stall);
@@ -367,7 +405,8 @@ fn is_state_directory(dir: &Path) -> bool {
         .is_some_and(|dirs| std::env::split_paths(&dirs).any(|state| dir.starts_with(state)))
 }
 
-/// Takes over the data directory of a release without scopes. The file changes first, so that no later document can claim a blob.
+/// Takes over the data directory of a release without scopes. The file changes first, so that no later document can
+/// claim a blob.
 async fn migrate(services: &Services, file: AuthCacheFile, secret: [u8; 32]) {
     let own = services.clone();
     let migrate = move || match file.upgrade(&secret) {
@@ -397,7 +436,9 @@ async fn infer_deliveries(services: &Services, data_dir: &Path) -> Vec<Digest> {
 
 /// Writes the authorization cache to its file if it has changed.
 async fn save_grants(driver: &Driver, keys: AuthKeys, file: AuthCacheFile) {
-    let Some(grants) = driver.auth_cache(|cache, now| cache.take_changes(now)) else { return };
+    let Some(grants) = driver.auth_cache(|cache, now| cache.take_changes(now)) else {
+        return;
+    };
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file.write(&keys.0, &grants, SystemTime::now())).await {
         // Only costs checks after a restart, and disk errors are logged elsewhere.
         tracing::debug!(%error, "could not save the authorization cache");
@@ -409,8 +450,12 @@ async fn save_grants(driver: &Driver, keys: AuthKeys, file: AuthCacheFile) {
 pub fn read_head(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let mut lines = text.split("\r\n");
-    let Some((method, uri)) = lines.next().and_then(|line| line.split_once(' ')) else { return };
-    let (Ok(method), Ok(uri)) = (method.parse(), uri.parse()) else { return };
+    let Some((method, uri)) = lines.next().and_then(|line| line.split_once(' ')) else {
+        return;
+    };
+    let (Ok(method), Ok(uri)) = (method.parse(), uri.parse()) else {
+        return;
+    };
     let header = |line: &str| -> Option<(http::HeaderName, http::HeaderValue)> {
         let (name, value) = line.split_once(':')?;
         Some((name.parse().ok()?, value.trim().parse().ok()?))
@@ -422,7 +467,10 @@ pub fn read_head(bytes: &[u8]) {
         id: "me".into(),
     };
     if let Ok(parsed) = parser.read(&method, &uri, &headers) {
-        assert!(parsed.registry.is_none_or(|registry| registry == "docker.io"), "a registry that is not configured");
+        assert!(
+            parsed.registry.is_none_or(|registry| registry == "docker.io"),
+            "a registry that is not configured"
+        );
     }
     let range = headers.get(http::header::RANGE).and_then(|range| range.to_str().ok());
     for size in [0, 1, 1 << 20, u64::MAX] {
@@ -432,14 +480,18 @@ pub fn read_head(bytes: &[u8]) {
     }
 }
 
-/// Parses arbitrary bytes as a path, a tree, a page, a document, a peer's summary or order, and dfdaemon's configuration. For fuzzing only.
+/// Parses arbitrary bytes as a path, a tree, a page, a document, a peer's summary or order, and dfdaemon's
+/// configuration. For fuzzing only.
 #[doc(hidden)]
 pub fn read_source_documents(bytes: &[u8]) {
     crate::sources::read_documents(bytes);
     collections::read_names(bytes);
     status::read_summary(bytes);
     drop(Order::decode(bytes));
-    drop(dragonfly::translate(&String::from_utf8_lossy(bytes), "dfdaemon.yaml".as_ref()));
+    drop(dragonfly::translate(
+        &String::from_utf8_lossy(bytes),
+        "dfdaemon.yaml".as_ref(),
+    ));
 }
 
 /// The cluster status routes.
@@ -448,17 +500,30 @@ fn overview(overview: &Arc<Overview>) -> Router {
         let overview = overview.clone();
         get(move || async move {
             // Blocks: it visits every cached blob.
-            tokio::task::spawn_blocking(move || render(&overview)).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
+            tokio::task::spawn_blocking(move || render(&overview))
+                .await
+                .map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
         })
     };
     Router::new()
-        .route("/swarm/status", handler(|overview| Json(overview.status()).into_response()))
-        .route("/swarm/peers", handler(|overview| Json(overview.peers()).into_response()))
-        .route("/swarm/blobs", handler(|overview| Json(overview.blobs()).into_response()))
+        .route(
+            "/swarm/status",
+            handler(|overview| Json(overview.status()).into_response()),
+        )
+        .route(
+            "/swarm/peers",
+            handler(|overview| Json(overview.peers()).into_response()),
+        )
+        .route(
+            "/swarm/blobs",
+            handler(|overview| Json(overview.blobs()).into_response()),
+        )
 }
 
 async fn listen(key: &'static str, address: SocketAddr) -> Result<TcpListener, MirrorError> {
-    TcpListener::bind(address).await.map_err(|source| MirrorError::Listen { key, address, source })
+    TcpListener::bind(address)
+        .await
+        .map_err(|source| MirrorError::Listen { key, address, source })
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! Finds the sums that an image is made from: this node's own, a peer's, or those of a *proof*, which reads and hashes every file.
+//! Finds the sums that an image is made from: this node's own, a peer's, or those of a *proof*, which reads and hashes
+//! every file.
 //!
-//! A peer's sums do for an image that is named by its digest, which confirms them. For a tag they rest on the peer's signature, and only with
-//! `trust_peer_sums`; the proof then follows in the background.
+//! A peer's sums do for an image that is named by its digest, which confirms them. For a tag they rest on the peer's
+//! signature, and only with `trust_peer_sums`; the proof then follows in the background.
 
 pub(crate) mod image;
 pub(crate) mod registry;
@@ -35,7 +36,8 @@ use crate::tasks::Tasks;
 use crate::transfer::Driver;
 use image::Image;
 
-/// A proof ends, or its result leaves the memory, when nothing has asked for it for this long. kubelet retries within five minutes.
+/// A proof ends, or its result leaves the memory, when nothing has asked for it for this long. kubelet retries within
+/// five minutes.
 const ABANDONED: Duration = Duration::from_secs(900);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Files of an image. nydusd opens two cache files for each while the mount waits.
@@ -113,7 +115,9 @@ impl Models {
         match Box::pin(self.image_of(listing, caller, wanted, progress)).await {
             // The name may come from a cluster without the key `weights`, where it means all files.
             Err(Error::Missing(_)) if wanted.is_some() && listing.exact_revision.is_some() => {
-                let address = listing.address.at(&format!("{}--{}", listing.address.revision(), choice::ALL));
+                let address = listing
+                    .address
+                    .at(&format!("{}--{}", listing.address.revision(), choice::ALL));
                 let all = self.lister.list(&address, caller).await?;
                 Ok((Box::pin(self.image_of(&all, caller, wanted, progress)).await?, all))
             }
@@ -160,7 +164,10 @@ impl Models {
             Some(sums) => self.build(listing, sums).await?,
             None => match self.image_of_peers(listing, caller, wanted).await {
                 Some(image) => image,
-                None => self.build(listing, self.await_proof(listing, caller, progress).await?).await?,
+                None => {
+                    self.build(listing, self.await_proof(listing, caller, progress).await?)
+                        .await?
+                }
             },
         };
         let parts: Vec<Digest> = image.parts().map(|part| part.digest).collect();
@@ -212,8 +219,14 @@ impl Models {
         if let Some(wanted) = wanted {
             return image.part(wanted).is_some().then_some(image);
         }
-        let signer = self.peers.trusted_signer(&id, &theirs.body, &hex::decode(theirs.header(SIGNATURE)?).ok()?)?;
-        let claim = Claim { signer: signer.0, layer: image.layer.digest.to_string(), is_refuted: false };
+        let signer = self
+            .peers
+            .trusted_signer(&id, &theirs.body, &hex::decode(theirs.header(SIGNATURE)?).ok()?)?;
+        let claim = Claim {
+            signer: signer.0,
+            layer: image.layer.digest.to_string(),
+            is_refuted: false,
+        };
         let records = self.ledger.records();
         if records
             .iter()
@@ -223,8 +236,13 @@ impl Models {
             return None;
         }
         // Without a record a restart would forget the proof.
-        let noted = self.ledger.update(listing, move |record| _ = record.claims.insert(claim)).await;
-        noted.inspect_err(|error| tracing::debug!(url, %error, "a peer's checksums are not used")).ok()?;
+        let noted = self
+            .ledger
+            .update(listing, move |record| _ = record.claims.insert(claim))
+            .await;
+        noted
+            .inspect_err(|error| tracing::debug!(url, %error, "a peer's checksums are not used"))
+            .ok()?;
         lock(&self.callers).insert(url, caller.clone());
         Some(image)
     }
@@ -232,7 +250,10 @@ impl Models {
     /// Lets a pending proof of a private listing use the credential of its reader.
     fn note_reader(&self, listing: &Listing, caller: &Caller) {
         if caller.credential.authorization.is_some()
-            && self.ledger.get(&listing.url()).is_some_and(|record| record.awaits_proof())
+            && self
+                .ledger
+                .get(&listing.url())
+                .is_some_and(|record| record.awaits_proof())
         {
             lock(&self.callers).insert(listing.url(), caller.clone());
         }
@@ -338,12 +359,23 @@ impl Models {
     /// Compares the pending claims about a listing with its proved sums.
     async fn judge(self: &Arc<Self>, listing: &Arc<Listing>, sums: &Bytes) {
         let url = listing.url();
-        let Some(record) = self.ledger.get(&url).filter(|record| record.awaits_proof()) else { return };
-        let Ok(image) = self.build(listing, sums.clone()).await else { return };
+        let Some(record) = self.ledger.get(&url).filter(|record| record.awaits_proof()) else {
+            return;
+        };
+        let Ok(image) = self.build(listing, sums.clone()).await else {
+            return;
+        };
         let layer = image.layer.digest.to_string();
-        for claim in record.claims.iter().filter(|claim| !claim.is_refuted && claim.layer != layer) {
+        for claim in record
+            .claims
+            .iter()
+            .filter(|claim| !claim.is_refuted && claim.layer != layer)
+        {
             let signer = Peer(claim.signer);
-            listing.distinct().take(1).for_each(|file| self.driver.distrust(signer, file.object));
+            listing
+                .distinct()
+                .take(1)
+                .for_each(|file| self.driver.distrust(signer, file.object));
             tracing::error!(
                 url, %signer, layer = claim.layer,
                 "a peer has signed false checksums, and containers of this image may have read wrong bytes; `nydusctl cache ls` names them: \
@@ -351,8 +383,15 @@ impl Models {
             );
         }
         let judged = self.ledger.update(listing, move |record| {
-            let claims = std::mem::take(&mut record.claims).into_iter().filter(|claim| claim.layer != layer);
-            record.claims = claims.map(|claim| Claim { is_refuted: true, ..claim }).collect();
+            let claims = std::mem::take(&mut record.claims)
+                .into_iter()
+                .filter(|claim| claim.layer != layer);
+            record.claims = claims
+                .map(|claim| Claim {
+                    is_refuted: true,
+                    ..claim
+                })
+                .collect();
         });
         if let Err(error) = judged.await {
             tracing::warn!(url, %error, "could not record the check of an image");
@@ -360,13 +399,20 @@ impl Models {
         lock(&self.callers).remove(&url);
     }
 
-    /// Returns the name of an image without its digest. With the commit and the selection in it, any cluster can make the image again.
+    /// Returns the name of an image without its digest. With the commit and the selection in it, any cluster can make
+    /// the image again.
     fn name_of(&self, listing: &Listing) -> Result<String, Error> {
         let address = &listing.address;
-        let mut name = format!("{}/{}", self.addresses.listen, address.image_repository().unwrap_or_default());
+        let mut name = format!(
+            "{}/{}",
+            self.addresses.listen,
+            address.image_repository().unwrap_or_default()
+        );
         if let Address::Hub { revision, .. } = address {
-            name =
-                format!("{name}/{}", spelling::spelled_revision(listing.exact_revision.as_ref().unwrap_or(revision)));
+            name = format!(
+                "{name}/{}",
+                spelling::spelled_revision(listing.exact_revision.as_ref().unwrap_or(revision))
+            );
         }
         if name.len() > MAX_NAME {
             return Err(Error::Invalid(format!(
@@ -397,19 +443,34 @@ impl Models {
                 format!("{}@sha256:{}", self.name_of(&listing)?, image.index.digest)
             }
         };
-        Ok(api::Image { url: listing.url(), reference, mirror: self.addresses.listen.to_string() })
+        Ok(api::Image {
+            url: listing.url(),
+            reference,
+            mirror: self.addresses.listen.to_string(),
+        })
     }
 
     /// Returns the tar with the bootstrap of the image at a URL.
     pub(crate) async fn layer(self: &Arc<Self>, url: &str, caller: &mut Caller) -> Result<Bytes, Error> {
         let wanted = self.addresses.parse(url, caller)?.1;
         let listing = self.lister.resolve(url, caller).await?;
-        let Shape::Layers { bootstrap: Some(bootstrap) } = listing.shape else {
-            return Ok(self.image(&listing, caller, wanted.as_ref(), &Progress::default()).await?.0.layer.bytes);
+        let Shape::Layers {
+            bootstrap: Some(bootstrap),
+        } = listing.shape
+        else {
+            return Ok(self
+                .image(&listing, caller, wanted.as_ref(), &Progress::default())
+                .await?
+                .0
+                .layer
+                .bytes);
         };
         let file = listing.find(bootstrap).filter(|file| file.size <= MAX_LAYER);
         let file = file.ok_or_else(|| {
-            Error::Invalid(format!("{}: its bootstrap is empty, or larger than 1 GiB", listing.address))
+            Error::Invalid(format!(
+                "{}: its bootstrap is empty, or larger than 1 GiB",
+                listing.address
+            ))
         })?;
         let layer = self.reader.read_all(file, caller).await?;
         if !layer.starts_with(b"\x1f\x8b") {
@@ -417,7 +478,11 @@ impl Models {
         }
         let unpack = move || nydus_host::input::read_stream(flate2::read::MultiGzDecoder::new(&layer[..]), MAX_LAYER);
         let tar = self.tasks.blocking(unpack).await;
-        tar.map(Bytes::from)
-            .map_err(|error| Error::Invalid(format!("{}: its bootstrap cannot be unpacked: {error}", listing.address)))
+        tar.map(Bytes::from).map_err(|error| {
+            Error::Invalid(format!(
+                "{}: its bootstrap cannot be unpacked: {error}",
+                listing.address
+            ))
+        })
     }
 }

@@ -1,4 +1,5 @@
-//! Which image, model or file a blob belongs to, as far as this node's callers have shown. Nothing but the operator's view rests on it.
+//! Which image, model or file a blob belongs to, as far as this node's callers have shown. Nothing but the operator's
+//! view rests on it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -118,8 +119,13 @@ impl Table {
             }
         }
         while self.names.len() > MAX_NAMES || self.blobs > MAX_BLOBS {
-            let worth = |name: &&Name| name.used.saturating_add(if name.size() >= LARGE { LARGE_OUTLASTS } else { 0 });
-            let Some(least) = self.names.values().filter(|name| name.key != key).min_by_key(worth) else { break };
+            let worth = |name: &&Name| {
+                name.used
+                    .saturating_add(if name.size() >= LARGE { LARGE_OUTLASTS } else { 0 })
+            };
+            let Some(least) = self.names.values().filter(|name| name.key != key).min_by_key(worth) else {
+                break;
+            };
             self.blobs -= self.names.remove(&least.key.clone()).map_or(0, |name| name.blobs.len());
         }
         self.names.get_mut(&key).expect("it was kept")
@@ -135,8 +141,14 @@ impl Names {
     pub(crate) fn note_blob(&self, access: &Access, size: u64) {
         let mut table = lock(&self.0);
         let origin = split_hash(&access.origin).0;
-        table.note(key(&[origin.as_bytes()]), Rank::Repository, origin, [(access.object.0, size)]).witness =
-            Some(access.by(None));
+        table
+            .note(
+                key(&[origin.as_bytes()]),
+                Rank::Repository,
+                origin,
+                [(access.object.0, size)],
+            )
+            .witness = Some(access.by(None));
     }
 
     /// A caller reads a file of a source. Without `is_whole`, other files have that name too.
@@ -162,7 +174,9 @@ impl Names {
         let tag = tag.map(str::to_owned).or_else(|| table.tags.get(&key).cloned());
         if let Some(tag) = &tag {
             let children = manifest.manifests.iter().filter_map(Descriptor::sha256);
-            children.take(MAX_NAMES).for_each(|child| table.note_tag(origin, &child, tag));
+            children
+                .take(MAX_NAMES)
+                .for_each(|child| table.note_tag(origin, &child, tag));
         }
         let (rank, text) = match tag {
             _ if manifest.layers.is_empty() => return None,
@@ -180,12 +194,18 @@ impl Names {
     /// True once for a name that is not known to be public.
     pub(crate) fn should_ask(&self, key: Key) -> bool {
         let mut table = lock(&self.0);
-        table.names.get_mut(&key).is_some_and(|name| !name.is_public && !std::mem::replace(&mut name.was_asked, true))
+        table
+            .names
+            .get_mut(&key)
+            .is_some_and(|name| !name.is_public && !std::mem::replace(&mut name.was_asked, true))
     }
 
     pub(crate) fn publish(&self, key: Key) {
         let mut table = lock(&self.0);
-        let was_public = table.names.get_mut(&key).map(|name| std::mem::replace(&mut name.is_public, true));
+        let was_public = table
+            .names
+            .get_mut(&key)
+            .map(|name| std::mem::replace(&mut name.is_public, true));
         table.is_changed |= was_public == Some(false);
     }
 
@@ -193,14 +213,24 @@ impl Names {
     pub(crate) fn unsettled(&self) -> Vec<(Key, Access)> {
         let table = lock(&self.0);
         let since = seconds_since_1970().saturating_sub(SETTLING);
-        let recent = table.names.values().filter(|name| !name.is_public && name.used >= since);
-        recent.filter_map(|name| Some((name.key, name.witness.clone()?))).collect()
+        let recent = table
+            .names
+            .values()
+            .filter(|name| !name.is_public && name.used >= since);
+        recent
+            .filter_map(|name| Some((name.key, name.witness.clone()?)))
+            .collect()
     }
 
     /// Returns the blobs of the names that `selects` takes.
     pub(crate) fn blobs_of(&self, selects: impl Fn(&str) -> bool) -> HashSet<Key> {
         let table = lock(&self.0);
-        table.names.values().filter(|name| selects(&name.text)).flat_map(|name| name.blobs.keys().copied()).collect()
+        table
+            .names
+            .values()
+            .filter(|name| selects(&name.text))
+            .flat_map(|name| name.blobs.keys().copied())
+            .collect()
     }
 
     pub(crate) fn all(&self) -> Vec<Name> {
@@ -218,14 +248,28 @@ impl Names {
     /// Keeps them as a private document, if they have changed.
     pub(crate) async fn save(&self, documents: &Arc<Documents>) {
         if std::mem::take(&mut lock(&self.0).is_changed) {
-            let body = serde_json::to_vec(&self.all()).expect("strings and numbers can be encoded").into();
-            documents.keep(document_key(), &Document { body, ..Document::default() }, None).await;
+            let body = serde_json::to_vec(&self.all())
+                .expect("strings and numbers can be encoded")
+                .into();
+            documents
+                .keep(
+                    document_key(),
+                    &Document {
+                        body,
+                        ..Document::default()
+                    },
+                    None,
+                )
+                .await;
         }
     }
 }
 
 fn document_key() -> Digest {
-    Digest(blake3::derive_key("shoal documents: the names of blobs, version 1", &[]))
+    Digest(blake3::derive_key(
+        "shoal documents: the names of blobs, version 1",
+        &[],
+    ))
 }
 
 #[cfg(test)]
@@ -243,7 +287,13 @@ mod tests {
         let manifest = json!({"layers": [descriptor("one"), descriptor("three")]}).to_string();
         let index = json!({"manifests": [descriptor(&manifest)]}).to_string();
         let names = Names::default();
-        let listed = || names.all().iter().map(|name| (name.text.clone(), name.size())).collect::<Vec<_>>();
+        let listed = || {
+            names
+                .all()
+                .iter()
+                .map(|name| (name.text.clone(), name.size()))
+                .collect::<Vec<_>>()
+        };
         names.note_manifest(&Scopes::default(), "r/app", None, manifest.as_bytes());
         assert!(listed()[0].0.starts_with("r/app@sha256:"));
         names.note_tag("r/app", &Algorithm::Sha256.digest(index.as_bytes()), "1");

@@ -1,6 +1,7 @@
 //! The newest answer of an origin about each name that can move, such as a tag or a branch.
 //!
-//! A name has one answer for all callers: an answer per caller would give one of them what this node knows to be replaced.
+//! A name has one answer for all callers: an answer per caller would give one of them what this node knows to be
+//! replaced.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -37,7 +38,11 @@ impl<A: Answer> Newest<A> {
         }
         self.0.insert(key, answer);
         if self.0.len() > MAX_NAMES
-            && let Some(oldest) = self.0.iter().min_by_key(|(_, known)| known.asked()).map(|(key, _)| *key)
+            && let Some(oldest) = self
+                .0
+                .iter()
+                .min_by_key(|(_, known)| known.asked())
+                .map(|(key, _)| *key)
         {
             self.0.remove(&oldest);
         }

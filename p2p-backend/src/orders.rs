@@ -1,7 +1,7 @@
 //! A node's part in a preheat or in [`seeding`]: it fetches the pieces that another member names.
 //!
-//! Each order is answered when it is done, so nothing outlasts the member's interest. The pieces are wanted without a credential, and
-//! no grant is recorded: a caller of this node is checked as if they were not here.
+//! Each order is answered when it is done, so nothing outlasts the member's interest. The pieces are wanted without a
+//! credential, and no grant is recorded: a caller of this node is checked as if they were not here.
 
 pub(crate) mod seeding;
 
@@ -45,7 +45,8 @@ pub(crate) const MAX_BYTES: u64 = 8 * PIECE;
 pub(crate) const MAX_ANSWER: usize = 4096;
 /// Parts that are fetched at once.
 const CONCURRENCY: usize = 8;
-/// How often a watch looks at the demand, how long that must be absent to have ended, and when a watch ends without a change.
+/// How often a watch looks at the demand, how long that must be absent to have ended, and when a watch ends without a
+/// change.
 const WATCH_INTERVAL: Duration = Duration::from_millis(20);
 const QUIET: Duration = Duration::from_millis(300);
 const WATCH_TIME: Duration = Duration::from_secs(30);
@@ -57,7 +58,8 @@ pub(crate) struct Order {
     /// Bytes of the whole preheat, for which the cache must have room.
     pub(crate) total: u64,
     pub(crate) parts: Vec<Part>,
-    /// Pieces that a peer is known to hold are left out, and the others are in no hurry. An earlier release fetches all.
+    /// Pieces that a peer is known to hold are left out, and the others are in no hurry. An earlier release fetches
+    /// all.
     #[serde(default)]
     pub(crate) unless_held: bool,
     /// The model that the further orders bring.
@@ -86,7 +88,9 @@ impl Part {
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        self.pieces.as_ref().map_or(0, |pieces| self.size.min(pieces.end * PIECE) - pieces.start * PIECE)
+        self.pieces
+            .as_ref()
+            .map_or(0, |pieces| self.size.min(pieces.end * PIECE) - pieces.start * PIECE)
     }
 }
 
@@ -96,7 +100,10 @@ impl Order {
         let is_valid = |part: &Part| {
             (1..=u64::from(MAX_PIECES) * PIECE).contains(&part.size)
                 && part.origin.len() <= MAX_ORIGIN
-                && part.pieces.as_ref().is_none_or(|it| it.start < it.end && it.end <= part.size.div_ceil(PIECE))
+                && part
+                    .pieces
+                    .as_ref()
+                    .is_none_or(|it| it.start < it.end && it.end <= part.size.div_ceil(PIECE))
         };
         let is_valid = order.parts.len() <= MAX_PARTS && order.parts.iter().all(is_valid);
         (is_valid && order.bytes() <= MAX_BYTES).then_some(order)
@@ -159,10 +166,18 @@ impl Worker {
     /// Answers [`ORDER`].
     pub(crate) async fn answer_order(self: Arc<Self>, from: Peer, body: Bytes) -> Option<Bytes> {
         let outcome = match Order::decode(&body) {
-            Some(order) => self.carry_out(order.scoped(&self.scopes), |part| self.clone().accept(from, part)).await,
+            Some(order) => {
+                self.carry_out(order.scoped(&self.scopes), |part| self.clone().accept(from, part))
+                    .await
+            }
             None => Err("it does not understand the request; check that both run the same release".into()),
         };
-        serde_json::to_vec(&Answer { name: host_name(), failure: outcome.err() }).ok().map(Bytes::from)
+        serde_json::to_vec(&Answer {
+            name: host_name(),
+            failure: outcome.err(),
+        })
+        .ok()
+        .map(Bytes::from)
     }
 
     /// Returns whether readers of this node are waiting for pieces, once that is no longer `known`.
@@ -184,7 +199,11 @@ impl Worker {
 
     /// The size stays the member's claim until the origin or the blob's hash confirms it.
     async fn accept(self: Arc<Self>, from: Peer, part: Part) -> Result<FetchContext, String> {
-        let access = Access { caller: None, object: part.object(), origin: part.origin.as_str().into() };
+        let access = Access {
+            caller: None,
+            object: part.object(),
+            origin: part.origin.as_str().into(),
+        };
         let context = FetchContext::new(access).ok_or("the origin of a blob is malformed")?;
         self.driver.wake(context.digest()).await;
         if self.driver.claim_size(from, part.object(), part.size) != Some(part.size) {
@@ -199,14 +218,21 @@ impl Worker {
     /// `admit` gives the context in which a part is read.
     pub(crate) async fn carry_out<F: Future<Output = Result<FetchContext, String>>>(
         self: &Arc<Self>,
-        Order { total, parts, unless_held, snapshot }: Order,
+        Order {
+            total,
+            parts,
+            unless_held,
+            snapshot,
+        }: Order,
         admit: impl Fn(Part) -> F,
     ) -> Result<(), String> {
         if !self.store.can_keep(total) {
             let fix = self.store.remedy(total);
             let total = Size(total);
             let room = Size(self.store.room());
-            return Err(format!("no room for {total} in a cache of {room}, of which a tenth is a reserve; {fix}"));
+            return Err(format!(
+                "no room for {total} in a cache of {room}, of which a tenth is a reserve; {fix}"
+            ));
         }
         if let Some(snapshot) = snapshot {
             self.catch_up(&snapshot).await;
@@ -217,19 +243,34 @@ impl Worker {
             async move {
                 match context {
                     Some(context) if unless_held => own.take_unheld(&part, context.await?).await,
-                    Some(context) => own.take(&part, FetchContext { is_bulk: true, ..context.await? }).await,
+                    Some(context) => {
+                        own.take(
+                            &part,
+                            FetchContext {
+                                is_bulk: true,
+                                ..context.await?
+                            },
+                        )
+                        .await
+                    }
                     None => own.confirm(&part).await,
                 }
             }
         };
-        futures::stream::iter(parts).map(take).buffer_unordered(CONCURRENCY).try_collect().await
+        futures::stream::iter(parts)
+            .map(take)
+            .buffer_unordered(CONCURRENCY)
+            .try_collect()
+            .await
     }
 
     /// A failure does not end the preheat: the files are of use all the same.
     async fn catch_up(&self, snapshot: &Snapshot) {
         let is_named =
             |source: &&Arc<Source>| source.client.name == snapshot.source && source.kind == Kind::HuggingFace;
-        let Some(source) = self.sources.iter().find(is_named) else { return };
+        let Some(source) = self.sources.iter().find(is_named) else {
+            return;
+        };
         let asking = Box::pin(snapshot.catch_up(source, !self.peers.wants_proof()));
         let error = match tokio::time::timeout(CATCH_UP_TIME, asking).await {
             Ok(Ok(())) => return,
@@ -255,8 +296,16 @@ impl Worker {
 
     async fn take(self: &Arc<Self>, part: &Part, context: FetchContext) -> Result<(), String> {
         // As for nydusd, attested pieces suffice: the hash of the whole follows.
-        let context = Arc::new(FetchContext { urgency: Urgency::Prefetch, verifies: true, whole: true, ..context });
-        let pin = self.store.pin(context.digest(), part.size).ok_or("a blob is being read with another size")?;
+        let context = Arc::new(FetchContext {
+            urgency: Urgency::Prefetch,
+            verifies: true,
+            whole: true,
+            ..context
+        });
+        let pin = self
+            .store
+            .pin(context.digest(), part.size)
+            .ok_or("a blob is being read with another size")?;
         pin.note_stated(context.stated());
         let pieces = part.pieces.clone().unwrap_or_default();
         let limit = self.upstreams.whole_blob();
@@ -264,14 +313,20 @@ impl Worker {
         pieces.clone().for_each(|piece| pin.touch(piece));
         match tokio::time::timeout(
             limit * 2,
-            self.driver.filler().fill_range(&pin, &context, pieces, Fill::Awaited, || true),
+            self.driver
+                .filler()
+                .fill_range(&pin, &context, pieces, Fill::Awaited, || true),
         )
         .await
         {
             Ok(Ok(())) => Ok(()),
             Ok(Err(Some(error))) => Err(error.to_string()),
             Ok(Err(None)) => Err("a piece could not be cached; check its quota, free space and disk".into()),
-            Err(_) => Err(format!("no source has sent {} within {:?}", Size(part.bytes()), limit * 2)),
+            Err(_) => Err(format!(
+                "no source has sent {} within {:?}",
+                Size(part.bytes()),
+                limit * 2
+            )),
         }
     }
 

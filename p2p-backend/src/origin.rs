@@ -42,7 +42,10 @@ impl<'a> Origin<'a> {
         let (upstream, rest) = split_hash(text).0.split_once('/').unwrap_or_default();
         match upstream.strip_prefix('@') {
             Some(name) => Self::Source { name, locator: rest },
-            None => Self::Registry { registry: upstream, repo: rest },
+            None => Self::Registry {
+                registry: upstream,
+                repo: rest,
+            },
         }
     }
 
@@ -81,7 +84,8 @@ pub(crate) fn shortened(origin: &str) -> Cow<'_, str> {
 
 /// Splits off the sha256 with which the origin of a scoped object ends.
 pub(crate) fn split_hash(text: &str) -> (&str, Option<Digest>) {
-    text.split_once('#').map_or((text, None), |(origin, hex)| (origin, hex.parse().ok()))
+    text.split_once('#')
+        .map_or((text, None), |(origin, hex)| (origin, hex.parse().ok()))
 }
 
 /// Where a request arrived.
@@ -116,8 +120,12 @@ impl fmt::Debug for Credential {
 /// Whether a name is `host[:port]`, and not known without DNS to have an address that is not public.
 pub(crate) fn may_be_public(registry: &str) -> bool {
     registry.len() <= 255
-        && registry.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-:[]".contains(&byte))
-        && format!("https://{registry}").parse().is_ok_and(|url| is_public_url(&url))
+        && registry
+            .bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-:[]".contains(&byte))
+        && format!("https://{registry}")
+            .parse()
+            .is_ok_and(|url| is_public_url(&url))
 }
 
 /// Path components of lower-case letters and digits with `.`, `_`, `-` between them.
@@ -127,7 +135,9 @@ pub(crate) fn is_repo(text: &str) -> bool {
         && text.split('/').all(|part| {
             part.bytes().next().is_some_and(plain)
                 && part.bytes().last().is_some_and(plain)
-                && part.bytes().all(|byte| plain(byte) || matches!(byte, b'.' | b'_' | b'-'))
+                && part
+                    .bytes()
+                    .all(|byte| plain(byte) || matches!(byte, b'.' | b'_' | b'-'))
                 && !part.contains("..")
         })
 }

@@ -40,7 +40,12 @@ pub(crate) struct Peers {
 
 impl Peers {
     pub(crate) fn new(identity: Option<Arc<Identity>>, trust: Trust) -> Arc<Self> {
-        Arc::new(Self { identity, node: OnceLock::new(), view: Mutex::default(), trust })
+        Arc::new(Self {
+            identity,
+            node: OnceLock::new(),
+            view: Mutex::default(),
+            trust,
+        })
     }
 
     pub(crate) fn identity(&self) -> Option<&Identity> {
@@ -66,7 +71,9 @@ impl Peers {
 
     /// Returns the other members in the order of their rank for a key.
     pub(crate) fn homes(&self, key: Digest) -> Vec<Peer> {
-        let Some(me) = self.identity.as_ref().map(|identity| identity.peer()) else { return Vec::new() };
+        let Some(me) = self.identity.as_ref().map(|identity| identity.peer()) else {
+            return Vec::new();
+        };
         let view = lock(&self.view).clone();
         view.homes_among(&Object(key), 0, |peer| *peer != me)
     }
@@ -75,7 +82,12 @@ impl Peers {
     pub(crate) fn home(&self, object: Object, group: u32) -> Option<Member> {
         let me = self.peer()?;
         let view = lock(&self.view).clone();
-        let home = view.homes(&me, &object, group).all.first().copied().filter(|home| *home != me)?;
+        let home = view
+            .homes(&me, &object, group)
+            .all
+            .first()
+            .copied()
+            .filter(|home| *home != me)?;
         find(&self.node()?.table(), &home)
     }
 
@@ -84,9 +96,12 @@ impl Peers {
         let node = self.node()?;
         let member = find(&node.table(), &peer)?;
         let answer = tokio::time::timeout(limit, node.ask(&member, route, body, MAX_DOCUMENT)).await;
-        let answer =
-            answer.map_err(|error| error.to_string()).and_then(|answer| answer.map_err(|error| error.to_string()));
-        answer.inspect_err(|error| tracing::debug!(%peer, request = route.0, error, "no answer about metadata")).ok()
+        let answer = answer
+            .map_err(|error| error.to_string())
+            .and_then(|answer| answer.map_err(|error| error.to_string()));
+        answer
+            .inspect_err(|error| tracing::debug!(%peer, request = route.0, error, "no answer about metadata"))
+            .ok()
     }
 
     pub(crate) fn peer(&self) -> Option<Peer> {
@@ -95,11 +110,19 @@ impl Peers {
 
     /// Returns the other ready members, each with whether it is in this node's zone.
     pub(crate) fn other_members(&self) -> Vec<(Peer, bool)> {
-        let Some(table) = self.node().map(|node| node.table()) else { return Vec::new() };
-        let zone = table.iter().find(|member| Some(member.peer()) == self.peer()).map(|member| &member.zone);
-        let others =
-            table.iter().filter(|member| member.standing == Standing::Ready && Some(member.peer()) != self.peer());
-        others.map(|member| (member.peer(), Some(&member.zone) == zone)).collect()
+        let Some(table) = self.node().map(|node| node.table()) else {
+            return Vec::new();
+        };
+        let zone = table
+            .iter()
+            .find(|member| Some(member.peer()) == self.peer())
+            .map(|member| &member.zone);
+        let others = table
+            .iter()
+            .filter(|member| member.standing == Standing::Ready && Some(member.peer()) != self.peer());
+        others
+            .map(|member| (member.peer(), Some(&member.zone) == zone))
+            .collect()
     }
 
     /// Returns this node's record, and those of the other members.
@@ -116,7 +139,9 @@ impl Peers {
 
     /// Waits until this node is a ready member, or for `limit`, and until its cluster has formed.
     pub(crate) async fn await_joining(&self, limit: Duration) {
-        let Some((node, me)) = self.node().zip(self.peer()) else { return };
+        let Some((node, me)) = self.node().zip(self.peer()) else {
+            return;
+        };
         let is_ready = |table: &Table| find(table, &me).is_some_and(|own| own.standing != Standing::Joining);
         // Its peers then fail with their own causes.
         drop(tokio::time::timeout(limit, node.watch().wait_for(is_ready)).await);
@@ -133,7 +158,12 @@ impl Peers {
     ) -> Result<Bytes, Unanswered> {
         let node = self.node().ok_or(Unanswered::Gone)?;
         let mut members = node.watch();
-        let gone = async { members.wait_for(|table| find(table, &member.peer()).is_none()).await.is_ok() };
+        let gone = async {
+            members
+                .wait_for(|table| find(table, &member.peer()).is_none())
+                .await
+                .is_ok()
+        };
         tokio::select! {
             biased;
             _ = gone => Err(Unanswered::Gone),
@@ -156,16 +186,27 @@ impl Peers {
         let by = Peer(*by);
         let signature = crate::cluster::peer::Signature(signature.try_into().ok()?);
         let is_member = self.other_members().iter().any(|(peer, _)| *peer == by);
-        let holds = SignedAttestation { by, sum: blake3::hash(sums).into(), signature }.holds(of, WHOLE);
+        let holds = SignedAttestation {
+            by,
+            sum: blake3::hash(sums).into(),
+            signature,
+        }
+        .holds(of, WHOLE);
         (is_member && holds && !self.wants_proof()).then_some(by)
     }
 }
 
 pub(crate) fn find(table: &Table, peer: &Peer) -> Option<Member> {
-    table.binary_search_by_key(peer, Member::peer).ok().map(|at| table[at].clone())
+    table
+        .binary_search_by_key(peer, Member::peer)
+        .ok()
+        .map(|at| table[at].clone())
 }
 
 /// Returns this machine's name.
 pub(crate) fn host_name() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
+    std::fs::read_to_string("/proc/sys/kernel/hostname")
+        .unwrap_or_default()
+        .trim()
+        .to_owned()
 }

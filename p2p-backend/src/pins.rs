@@ -25,7 +25,8 @@ use crate::tasks::Tasks;
 const LINGER: u64 = 3600;
 /// The same for one with claims.
 const LINGER_WITH_CLAIMS: u64 = 30 * 86_400;
-/// Seconds after which the documents of a pinned model are renewed: they serve an outage only for the source's `offline`.
+/// Seconds after which the documents of a pinned model are renewed: they serve an outage only for the source's
+/// `offline`.
 const RENEWAL: u64 = 86_400;
 
 /// Keeps collections in the cache, and releases them.
@@ -61,19 +62,35 @@ impl Pins {
     pub(crate) async fn scope_records(&self) {
         for record in self.ledger.records() {
             let origin = match self.addresses.parse(&record.url, &mut Caller::node()) {
-                Ok((Address::Artifact { registry, repository, .. }, _)) => {
-                    Origin::Registry { registry: &registry, repo: &repository }.to_string()
+                Ok((
+                    Address::Artifact {
+                        registry, repository, ..
+                    },
+                    _,
+                )) => Origin::Registry {
+                    registry: &registry,
+                    repo: &repository,
                 }
-                Ok((Address::File { source, locator, .. }, _)) => {
-                    Origin::Source { name: &source, locator: &locator }.to_string()
+                .to_string(),
+                Ok((Address::File { source, locator, .. }, _)) => Origin::Source {
+                    name: &source,
+                    locator: &locator,
                 }
+                .to_string(),
                 // Its origin has no scope, or has left the configuration.
                 _ => continue,
             };
             let name = |digest| self.scopes.object(&origin, Object(digest)).0.to_string();
             let blobs = record.digests().map(|(digest, size)| (name(digest), size)).collect();
-            let scoped = Record { blobs, ..Record::clone(&record) };
-            if let Err(error) = self.ledger.change(record.url.clone(), |record| *record = Some(scoped)).await {
+            let scoped = Record {
+                blobs,
+                ..Record::clone(&record)
+            };
+            if let Err(error) = self
+                .ledger
+                .change(record.url.clone(), |record| *record = Some(scoped))
+                .await
+            {
                 tracing::warn!(url = record.url, %error, "could not update a record; if it is that of a pin, repeat the pin");
             }
         }
@@ -86,10 +103,16 @@ impl Pins {
             record.keeps() || !record.claims.is_empty() || record.digests().any(|(blob, _)| store.has(&blob))
         };
         let records = self.ledger.records();
-        let mut items: BTreeMap<String, Item> =
-            records.iter().filter(is_listed).map(|record| (record.url.clone(), record.describe())).collect();
-        let recorded: BTreeSet<String> =
-            items.values().filter(|item| !item.url.starts_with("oci:")).flat_map(|item| item.blobs.clone()).collect();
+        let mut items: BTreeMap<String, Item> = records
+            .iter()
+            .filter(is_listed)
+            .map(|record| (record.url.clone(), record.describe()))
+            .collect();
+        let recorded: BTreeSet<String> = items
+            .values()
+            .filter(|item| !item.url.starts_with("oci:"))
+            .flat_map(|item| item.blobs.clone())
+            .collect();
         for document in self.documents.disk().files() {
             let Some(blob) = self
                 .scopes
@@ -99,9 +122,13 @@ impl Pins {
             else {
                 continue;
             };
-            by_source.entry(document.head.source.clone()).or_default().insert(blob.clone());
-            let Some(mut address) =
-                document.header(LOCATOR).and_then(|locator| self.addresses.of_locator(&document.head.source, locator))
+            by_source
+                .entry(document.head.source.clone())
+                .or_default()
+                .insert(blob.clone());
+            let Some(mut address) = document
+                .header(LOCATOR)
+                .and_then(|locator| self.addresses.of_locator(&document.head.source, locator))
             else {
                 continue;
             };
@@ -110,8 +137,14 @@ impl Pins {
             }
             let url = address.to_string();
             if !recorded.contains(&blob) || items.contains_key(&url) {
-                let item = items.entry(url.clone()).or_insert_with(|| Item { url, ..Item::default() });
-                item.size += if item.blobs.insert(blob) { document.head.size.unwrap_or(0) } else { 0 };
+                let item = items
+                    .entry(url.clone())
+                    .or_insert_with(|| Item { url, ..Item::default() });
+                item.size += if item.blobs.insert(blob) {
+                    document.head.size.unwrap_or(0)
+                } else {
+                    0
+                };
             }
         }
         (items.into_values().collect(), by_source)
@@ -127,7 +160,9 @@ impl Pins {
         progress: &Progress,
     ) -> Result<Item, Error> {
         if expires.is_some_and(|expires| expires <= seconds_since_1970()) {
-            return Err(Error::Invalid("the end of the pin is in the past; give another --ttl".into()));
+            return Err(Error::Invalid(
+                "the end of the pin is in the past; give another --ttl".into(),
+            ));
         }
         let alias = self.addresses.parse(url, &mut caller.clone())?.0.to_string();
         let pinned = async {
@@ -149,25 +184,41 @@ impl Pins {
     /// Ends the pins that a URL names. With `removes` their blobs go too, and a put goes from all nodes.
     pub(crate) async fn release(self: &Arc<Self>, url: &str, removes: bool) -> Result<Removed, Error> {
         // Its source may be gone from the configuration.
-        let address = self.addresses.parse(url, &mut Caller::node()).map(|(address, _)| address).ok();
+        let address = self
+            .addresses
+            .parse(url, &mut Caller::node())
+            .map(|(address, _)| address)
+            .ok();
         let url = address.as_ref().map_or_else(|| url.to_owned(), Address::to_string);
         if let Some(Address::Put { id, path }) = address.clone().filter(|_| removes)
             && path.is_empty()
         {
             let (freed, unreached) = self.replicas.remove_everywhere(id).await?;
-            return Ok(Removed { released: Released { freed, urls: vec![url] }, unreached });
+            return Ok(Removed {
+                released: Released { freed, urls: vec![url] },
+                unreached,
+            });
         }
         let own = self.clone();
         let (mut items, _) = self.tasks.blocking(move || own.items()).await;
         // The cache knows commits and digests, so a URL without a revision names them all.
-        let any_revision = address.filter(|address| removes && address.is_default()).map(|address| address.at(""));
+        let any_revision = address
+            .filter(|address| removes && address.is_default())
+            .map(|address| address.at(""));
         let is_revision = |url: &str| {
-            self.addresses.parse(url, &mut Caller::node()).is_ok_and(|(it, _)| Some(it.at("")) == any_revision)
+            self.addresses
+                .parse(url, &mut Caller::node())
+                .is_ok_and(|(it, _)| Some(it.at("")) == any_revision)
         };
         // A model's URL also names the pins that --include has made of some of its files.
         let is_named = |own: &String| {
             let whole = |(address, _): (Address, _)| address.at(choice::without_choice(address.revision())).to_string();
-            *own == url || self.addresses.parse(own, &mut Caller::node()).map(whole).is_ok_and(|whole| whole == url)
+            *own == url
+                || self
+                    .addresses
+                    .parse(own, &mut Caller::node())
+                    .map(whole)
+                    .is_ok_and(|whole| whole == url)
         };
         items.retain(|item| {
             (is_named(&item.url) || item.aliases.iter().any(is_named) || is_revision(&item.url))
@@ -175,10 +226,14 @@ impl Pins {
         });
         if items.is_empty() {
             let state = if removes { "cached" } else { "pinned" };
-            return Err(Error::Missing(format!("{url} is not {state} on this node; see `nydusctl cache ls`")));
+            return Err(Error::Missing(format!(
+                "{url} is not {state} on this node; see `nydusctl cache ls`"
+            )));
         }
         for item in &items {
-            self.ledger.change(item.url.clone(), |record| record.iter_mut().for_each(unpin)).await?;
+            self.ledger
+                .change(item.url.clone(), |record| record.iter_mut().for_each(unpin))
+                .await?;
         }
         let blobs = items
             .iter()
@@ -188,7 +243,10 @@ impl Pins {
             .collect();
         let freed = self.ledger.delete(blobs).await;
         let urls = items.into_iter().map(|item| item.url).collect();
-        Ok(Removed { released: Released { freed, urls }, unreached: Vec::new() })
+        Ok(Removed {
+            released: Released { freed, urls },
+            unreached: Vec::new(),
+        })
     }
 
     pub(crate) async fn expire(&self, record: &Record) -> Result<(), Error> {
@@ -200,13 +258,22 @@ impl Pins {
             return Ok(());
         }
         let changed = self.ledger.change(record.url.clone(), move |record| {
-            record.iter_mut().filter(|record| is_over(record.pinned_until)).for_each(unpin);
-            record.iter_mut().filter(|record| is_over(record.expires)).for_each(|record| record.replica = None);
+            record
+                .iter_mut()
+                .filter(|record| is_over(record.pinned_until))
+                .for_each(unpin);
+            record
+                .iter_mut()
+                .filter(|record| is_over(record.expires))
+                .for_each(|record| record.replica = None);
             record.take_if(|record| is_over(record.expires) && !record.keeps());
         });
         let changed = changed.await;
         if is_over(record.expires) {
-            let freed = self.ledger.delete(record.digests().map(|(digest, _)| digest).collect()).await;
+            let freed = self
+                .ledger
+                .delete(record.digests().map(|(digest, _)| digest).collect())
+                .await;
             tracing::info!(url = record.url, freed, "a put has expired");
         }
         changed
@@ -216,9 +283,17 @@ impl Pins {
     pub(crate) async fn refill(self: &Arc<Self>, record: &Record) -> Result<(), Error> {
         let store = &self.store;
         if !record.keeps() {
-            let linger = if record.claims.is_empty() { LINGER } else { LINGER_WITH_CLAIMS };
+            let linger = if record.claims.is_empty() {
+                LINGER
+            } else {
+                LINGER_WITH_CLAIMS
+            };
             if record.listed + linger < seconds_since_1970() && !record.digests().any(|(blob, _)| store.has(&blob)) {
-                self.ledger.change(record.url.clone(), |record| drop(record.take_if(|record| !record.keeps()))).await?;
+                self.ledger
+                    .change(record.url.clone(), |record| {
+                        drop(record.take_if(|record| !record.keeps()))
+                    })
+                    .await?;
             }
         } else if !record
             .digests()
@@ -228,7 +303,9 @@ impl Pins {
             if listing.blobs() != record.digests().collect() {
                 return Err(Error::Changed(record.url.clone()));
             }
-            self.reader.fetch(&listing, &Caller::node(), &Progress::default()).await?;
+            self.reader
+                .fetch(&listing, &Caller::node(), &Progress::default())
+                .await?;
         } else if record.url.starts_with("hf://") && record.listed + RENEWAL < seconds_since_1970() {
             return self.renew(&record.url).await;
         }
@@ -241,7 +318,8 @@ impl Pins {
         let renewed = async {
             let listing = self.lister.resolve(url, caller).await?;
             let documents = self.lister.prepare_for_outage(&listing, caller).await?;
-            // That renews the word that the repository has its files. One that it has lost must not cost the pin the others.
+            // That renews the word that the repository has its files. One that it has lost must not cost the pin the
+            // others.
             for file in listing.distinct() {
                 drop(self.reader.admit(file, caller).await);
             }
@@ -256,7 +334,9 @@ impl Pins {
             record.listed = seconds_since_1970();
             record.documents.extend(documents.iter().map(ToString::to_string));
         };
-        self.ledger.change(url.to_owned(), |record| record.iter_mut().for_each(note)).await
+        self.ledger
+            .change(url.to_owned(), |record| record.iter_mut().for_each(note))
+            .await
     }
 }
 

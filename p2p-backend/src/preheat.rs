@@ -1,7 +1,8 @@
 //! Brings a collection onto many nodes.
 //!
-//! This node reads it with the caller's credential, order by order. The others get an order only after this node has carried it out, so
-//! the cluster has every piece that they ask for, and the credential stays here. No state is kept: a repetition finds the pieces cached.
+//! This node reads it with the caller's credential, order by order. The others get an order only after this node has
+//! carried it out, so the cluster has every piece that they ask for, and the credential stays here. No state is kept: a
+//! repetition finds the pieces cached.
 
 mod named;
 mod pause;
@@ -38,8 +39,8 @@ use crate::sources::catalog::Catalog;
 use crate::transfer::Driver;
 use pause::Pause;
 
-/// Orders that another node has at once: it has connections for no more, and its peers answer at once. This node waits for the origin,
-/// and has a window.
+/// Orders that another node has at once: it has connections for no more, and its peers answer at once. This node waits
+/// for the origin, and has a window.
 const IN_FLIGHT: usize = 3;
 /// For the orders of this node. At a pause each read still ends its piece, so a slow link gets few.
 const BOUNDS: Bounds = Bounds {
@@ -55,8 +56,8 @@ const TRIES: u32 = 4;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// For an order. A member that has died is noticed sooner, and the hash of a large blob takes minutes.
 const TIMEOUT: Duration = Duration::from_secs(3600);
-/// Without progress the origin is asked at this interval. The download path cannot tell: its prefetch waits minutes for an origin that
-/// is only slow.
+/// Without progress the origin is asked at this interval. The download path cannot tell: its prefetch waits minutes for
+/// an origin that is only slow.
 const OUTAGE_INTERVAL: Duration = Duration::from_secs(3);
 /// After so many failures in a row the preheat ends.
 const OUTAGE_FAILURES: u32 = 6;
@@ -77,24 +78,44 @@ struct Run<'r> {
 
 /// An empty order, which finds the nodes that cannot take part; then the pieces; then the confirmations.
 fn orders(listing: &Listing) -> Vec<Order> {
-    let part =
-        |file: &File, pieces| Part { digest: file.object.0.0, size: file.size, origin: file.origin.clone(), pieces };
+    let part = |file: &File, pieces| Part {
+        digest: file.object.0.0,
+        size: file.size,
+        origin: file.origin.clone(),
+        pieces,
+    };
     let pieces = listing.distinct().flat_map(|file| {
         let all = file.size.div_ceil(PIECE);
         let step = MAX_BYTES / PIECE;
-        (0..all).step_by(step as usize).map(move |start| part(file, Some(start..all.min(start + step))))
+        (0..all)
+            .step_by(step as usize)
+            .map(move |start| part(file, Some(start..all.min(start + step))))
     });
-    let empty = Order { total: listing.size(), unless_held: false, snapshot: None, parts: Vec::new() };
-    let mut orders = vec![Order { snapshot: listing.snapshot.clone(), ..empty.clone() }];
+    let empty = Order {
+        total: listing.size(),
+        unless_held: false,
+        snapshot: None,
+        parts: Vec::new(),
+    };
+    let mut orders = vec![Order {
+        snapshot: listing.snapshot.clone(),
+        ..empty.clone()
+    }];
     for part in pieces.chain(listing.distinct().map(|file| part(file, None))) {
         let takes = |order: &&mut Order| {
-            order.parts.last().is_some_and(|last| last.pieces.is_some() == part.pieces.is_some())
+            order
+                .parts
+                .last()
+                .is_some_and(|last| last.pieces.is_some() == part.pieces.is_some())
                 && order.parts.len() < MAX_PARTS
                 && order.bytes() + part.bytes() <= MAX_BYTES
         };
         match orders.last_mut().filter(takes) {
             Some(order) => order.parts.push(part),
-            None => orders.push(Order { parts: vec![part], ..empty.clone() }),
+            None => orders.push(Order {
+                parts: vec![part],
+                ..empty.clone()
+            }),
         }
     }
     orders
@@ -135,7 +156,8 @@ impl Preheater {
         })
     }
 
-    /// Ends when every node has succeeded or failed. Fails only if nothing could begin. Without `names`, any node may take part.
+    /// Ends when every node has succeeded or failed. Fails only if nothing could begin. Without `names`, any node may
+    /// take part.
     pub(crate) async fn preheat(
         self: &Arc<Self>,
         asked: &Preheat,
@@ -150,7 +172,9 @@ impl Preheater {
         let ((named, caller), loan) = self.providers.with_loan(&asked.url, caller, resolve).await?;
         let listing = self.lister.with_signed_indexes(&named, &caller).await;
         if let Address::Put { .. } = listing.address {
-            return Err(Error::Invalid("a put stays only on its replicas; repeat it with `--replicas`".into()));
+            return Err(Error::Invalid(
+                "a put stays only on its replicas; repeat it with `--replicas`".into(),
+            ));
         }
         // The first order refuses what exceeds the whole cache. It cannot tell the pins of this listing from others.
         let room = self.store.room_for(&listing.blobs());
@@ -168,7 +192,12 @@ impl Preheater {
                 self.catalog.note_name(name, locator, file.object, file.size);
             }
         }
-        if let Address::Artifact { registry, repository, revision } = &listing.address {
+        if let Address::Artifact {
+            registry,
+            repository,
+            revision,
+        } = &listing.address
+        {
             self.naming.publish_if_public(registry, repository, revision);
         }
         self.peers.await_joining(JOINING).await;
@@ -183,19 +212,41 @@ impl Preheater {
         }
         if others.is_empty() && !counts {
             let zone = asked.zone.as_deref().unwrap_or_default();
-            return Err(Error::Invalid(format!("no node is in the zone {zone:?}; the cluster has {zones:?}")));
+            return Err(Error::Invalid(format!(
+                "no node is in the zone {zone:?}; the cluster has {zones:?}"
+            )));
         }
         // In an order that a repetition finds again, and that differs between collections.
         let id = listing.id();
         others.sort_by_cached_key(|member| *blake3::keyed_hash(&member.peer().0, &id.0).as_bytes());
-        let wanted = asked.nodes.map_or(others.len() + usize::from(counts), |nodes| nodes.get() as usize);
+        let wanted = asked
+            .nodes
+            .map_or(others.len() + usize::from(counts), |nodes| nodes.get() as usize);
         let address = own.map(|own| own.address.to_string()).unwrap_or_default();
-        let nodes = vec![NodeReport { name: host_name(), address, counts, done: 0, state: State::Running }];
-        *lock(report) = Report { url: listing.url(), size: listing.size(), wanted, nodes, plain_blobs: Vec::new() };
+        let nodes = vec![NodeReport {
+            name: host_name(),
+            address,
+            counts,
+            done: 0,
+            state: State::Running,
+        }];
+        *lock(report) = Report {
+            url: listing.url(),
+            size: listing.size(),
+            wanted,
+            nodes,
+            plain_blobs: Vec::new(),
+        };
 
         let read = watch::Sender::new(Some(0));
         let pause = Pause::default();
-        let run = Run { preheater: self, orders: orders(&listing), read, report, pause };
+        let run = Run {
+            preheater: self,
+            orders: orders(&listing),
+            read,
+            report,
+            pause,
+        };
         let places = others.len().min(wanted - usize::from(counts));
         let others = Mutex::new(others);
         let followers = join_all((0..places).map(|_| run.fill_place(&others)));
@@ -207,7 +258,10 @@ impl Preheater {
         read.map_err(|why| Error::Unavailable(format!("{}: this node could not read it: {why}", listing.address)))?;
         let mut report = lock(report).clone();
         if listing.shape == (Shape::Layers { bootstrap: None }) {
-            report.plain_blobs = named.distinct().filter_map(|file| Some(file.sha256?.to_string())).collect();
+            report.plain_blobs = named
+                .distinct()
+                .filter_map(|file| Some(file.sha256?.to_string()))
+                .collect();
         }
         let complete = report.complete();
         let url = &report.url;
@@ -228,7 +282,8 @@ async fn persist<F: Future<Output = Result<(), State>>>(attempt: impl Fn() -> F)
 }
 
 impl Run<'_> {
-    /// Has the node with this position in the report carry out all orders. `done` is told each, and returns how many may run.
+    /// Has the node with this position in the report carry out all orders. `done` is told each, and returns how many
+    /// may run.
     async fn follow<F: Future<Output = Result<(), State>>>(
         &self,
         node: usize,
@@ -248,7 +303,12 @@ impl Run<'_> {
                 let work = || persist(move || attempt(at));
                 // After a pause the hash of a confirmation would start over.
                 let can_pause = (1..confirmations).contains(&at);
-                if can_pause { self.pause.around(work).await } else { work().await }.map(|()| at)
+                if can_pause {
+                    self.pause.around(work).await
+                } else {
+                    work().await
+                }
+                .map(|()| at)
             };
             let mut waiting = phase.map(carry_out);
             let mut running = FuturesOrdered::new();
@@ -296,12 +356,20 @@ impl Run<'_> {
         let done = |at: usize| {
             self.read.send_replace(Some(at + 1));
             window.advance(begin.elapsed(), 0, self.orders[at].bytes(), true);
-            if self.orders[at].parts.iter().any(|part| own.driver.is_throttled(part.object())) {
+            if self.orders[at]
+                .parts
+                .iter()
+                .any(|part| own.driver.is_throttled(part.object()))
+            {
                 window.narrow(begin.elapsed());
             }
             // An order with many parts has many requests, or many blobs to hash.
             let is_large = |order: &Order| order.bytes() > 0 && order.parts.len() <= 2;
-            if self.orders.get(at + 1).is_some_and(is_large) { (window.size() / MAX_BYTES) as usize } else { IN_FLIGHT }
+            if self.orders.get(at + 1).is_some_and(is_large) {
+                (window.size() / MAX_BYTES) as usize
+            } else {
+                IN_FLIGHT
+            }
         };
         let state = tokio::select! {
             state = self.follow(0, attempt, done) => state,
@@ -348,7 +416,13 @@ impl Run<'_> {
             let node = {
                 let nodes = &mut lock(self.report).nodes;
                 let address = member.address.to_string();
-                nodes.push(NodeReport { name: String::new(), address, counts: true, done: 0, state: State::Running });
+                nodes.push(NodeReport {
+                    name: String::new(),
+                    address,
+                    counts: true,
+                    done: 0,
+                    state: State::Running,
+                });
                 nodes.len() - 1
             };
             let mut read = self.read.subscribe();
@@ -374,7 +448,13 @@ impl Run<'_> {
     async fn send(&self, node: usize, member: &Member, at: usize) -> Result<(), State> {
         let failed = |why: &str| State::Failed(why.to_owned());
         // The first order fetches nothing.
-        if self.read.subscribe().wait_for(|read| at == 0 || *read > Some(at)).await.is_err() {
+        if self
+            .read
+            .subscribe()
+            .wait_for(|read| at == 0 || *read > Some(at))
+            .await
+            .is_err()
+        {
             return Err(failed("the preheat has ended"));
         }
         let order =

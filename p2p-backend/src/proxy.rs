@@ -165,11 +165,15 @@ impl Proxy {
         }
         // Alerts count failures, whatever containerd is told instead.
         let code = failed.unwrap_or(answer.status()).as_u16();
-        self.metrics.requests.get_or_create(&ResponseLabels { kind, code }).inc();
+        self.metrics
+            .requests
+            .get_or_create(&ResponseLabels { kind, code })
+            .inc();
         answer
     }
 
-    /// Answers the requests of containerd that are for its next host. Those of the second entry are, unless the mirror has failed too.
+    /// Answers the requests of containerd that are for its next host. Those of the second entry are, unless the mirror
+    /// has failed too.
     pub(crate) fn turn_away(&self, request: &mut Request) -> Option<Response> {
         if containerd::resolves_at_blobs(request) {
             return Some(containerd::pass(request));
@@ -177,7 +181,10 @@ impl Proxy {
         if !containerd::take_outage_route(request) {
             return None;
         }
-        let parsed = self.parser.read(request.method(), request.uri(), request.headers()).ok();
+        let parsed = self
+            .parser
+            .read(request.method(), request.uri(), request.headers())
+            .ok();
         let tag = parsed.filter(|parsed| parsed.containerd.is_some() && matches!(parsed.target, Target::Tag { .. }));
         let error = tag.and_then(|parsed| self.reachability.last_error(&parsed.registry?));
         error.is_none().then(|| containerd::pass(request))
@@ -195,7 +202,9 @@ impl Proxy {
         outcome: Result<Response, Failure>,
     ) -> Result<Response, Failure> {
         let caller = Containerd::of(&request.uri, &request.headers);
-        let Some((caller, registry)) = caller.zip(containerd::namespace(&request.uri)) else { return outcome };
+        let Some((caller, registry)) = caller.zip(containerd::namespace(&request.uri)) else {
+            return outcome;
+        };
         match outcome {
             Ok(mut answer) => {
                 containerd::keep_on_one_request(&request.headers, &mut answer);
@@ -223,7 +232,13 @@ impl Proxy {
             Err(_) => Err(Failure::Overloaded),
         };
         let answer = outcome.unwrap_or_else(|failure| failure.answer(false, Resource::Repository));
-        self.metrics.requests.get_or_create(&ResponseLabels { kind: "other", code: answer.status().as_u16() }).inc();
+        self.metrics
+            .requests
+            .get_or_create(&ResponseLabels {
+                kind: "other",
+                code: answer.status().as_u16(),
+            })
+            .inc();
         answer
     }
 
@@ -234,18 +249,28 @@ impl Proxy {
         body: Body,
     ) -> (&'static str, Result<Response, Failure>, Option<HeaderValue>) {
         // In HTTP/2 every request has an authority, and it names this mirror.
-        let path = request.uri.path_and_query().cloned().filter(|_| request.version >= Version::HTTP_2);
+        let path = request
+            .uri
+            .path_and_query()
+            .cloned()
+            .filter(|_| request.version >= Version::HTTP_2);
         let uri = path.map_or_else(|| request.uri.clone(), Uri::from);
         match self.parser.read(&request.method, &uri, &request.headers) {
             Err(refused) => ("refused", Err(refused.into()), None),
             Ok(mut parsed) => {
                 // Without its token, the caller is challenged anew.
-                if request.headers.get(CHALLENGER).is_some_and(|named| Some(named) != self.challenger(&parsed).as_ref())
+                if request
+                    .headers
+                    .get(CHALLENGER)
+                    .is_some_and(|named| Some(named) != self.challenger(&parsed).as_ref())
                 {
                     parsed.authorization = None;
                 }
                 let registry = parsed.registry.as_deref().unwrap_or_default();
-                parsed.authorization = self.upstreams.meant_for(registry, parsed.authorization.as_ref()).cloned();
+                parsed.authorization = self
+                    .upstreams
+                    .meant_for(registry, parsed.authorization.as_ref())
+                    .cloned();
                 let kind = match parsed.target {
                     Target::Ping => "ping",
                     Target::Blob { .. } => "blob",
@@ -266,9 +291,17 @@ impl Proxy {
                 };
                 self.watch_for_tokens(&parsed, outcome.as_ref().err());
                 self.note_pull(&parsed, &outcome);
-                outcome.iter().for_each(|answer| self.naming.note_names(&parsed, answer.headers()));
-                let is_challenge = outcome.as_ref().is_err_and(|failure| failure.status() == StatusCode::UNAUTHORIZED);
-                (kind, outcome, if is_challenge { self.challenger(&parsed) } else { None })
+                outcome
+                    .iter()
+                    .for_each(|answer| self.naming.note_names(&parsed, answer.headers()));
+                let is_challenge = outcome
+                    .as_ref()
+                    .is_err_and(|failure| failure.status() == StatusCode::UNAUTHORIZED);
+                (
+                    kind,
+                    outcome,
+                    if is_challenge { self.challenger(&parsed) } else { None },
+                )
             }
         }
     }
@@ -287,10 +320,15 @@ impl Proxy {
         Err(self.outages.challenge_in_outage(parsed, failure))
     }
 
-    /// Whether containerd's credential would lead to no record of a tag. A failure to log in would then only hide the outage.
+    /// Whether containerd's credential would lead to no record of a tag. A failure to log in would then only hide the
+    /// outage.
     fn is_challenge_useless(&self, parsed: &ParsedRequest, failure: &Failure) -> bool {
-        let (Some(registry), Target::Tag { repo, tag }) = (&parsed.registry, &parsed.target) else { return false };
-        let Some(error) = failure.upstream_error().filter(|_| parsed.containerd.is_some()) else { return false };
+        let (Some(registry), Target::Tag { repo, tag }) = (&parsed.registry, &parsed.target) else {
+            return false;
+        };
+        let Some(error) = failure.upstream_error().filter(|_| parsed.containerd.is_some()) else {
+            return false;
+        };
         let way = self.upstreams.links().way(registry);
         stale::awaits_detour(error, parsed.containerd, &way)
             || !stale::is_shared_outage(error, parsed.containerd, &way)
@@ -298,7 +336,9 @@ impl Proxy {
     }
 
     fn note_pull(&self, parsed: &ParsedRequest, outcome: &Result<Response, Failure>) {
-        let Some((registry, repo)) = parsed.registry.as_deref().zip(parsed.target.repo()) else { return };
+        let Some((registry, repo)) = parsed.registry.as_deref().zip(parsed.target.repo()) else {
+            return;
+        };
         let is_blob = matches!(parsed.target, Target::Blob { .. });
         // containerd also asks for referrers, which many registries lack.
         if parsed.containerd.is_none() || matches!(parsed.target, Target::Other { .. }) {
@@ -306,13 +346,16 @@ impl Proxy {
         }
         let place = format!("{registry}/{repo}");
         match outcome {
-            Ok(answer) => self.pulls.note_served(&place, manifest::digest_of(answer.headers()).filter(|_| !is_blob)),
+            Ok(answer) => self
+                .pulls
+                .note_served(&place, manifest::digest_of(answer.headers()).filter(|_| !is_blob)),
             Err(failure) => self.pulls.note_failed(place, failure, is_blob),
         }
     }
 
     fn challenger(&self, parsed: &ParsedRequest) -> Option<HeaderValue> {
-        self.upstreams.challenger_name(parsed.registry.as_deref()?, parsed.target.repo().unwrap_or_default())
+        self.upstreams
+            .challenger_name(parsed.registry.as_deref()?, parsed.target.repo().unwrap_or_default())
     }
 
     /// Tracks authentication challenges and the requests that return with a token.
@@ -320,7 +363,9 @@ impl Proxy {
         if let (Some(registry), Some(Failure::Upstream(error))) = (&parsed.registry, failure) {
             self.realms.note(registry, error);
         }
-        let (Some(registry), Some(repo)) = (&parsed.registry, parsed.target.repo()) else { return };
+        let (Some(registry), Some(repo)) = (&parsed.registry, parsed.target.repo()) else {
+            return;
+        };
         let place = format!("{registry}/{repo}");
         let mut challenged = lock(&self.challenged);
         match failure {
@@ -334,7 +379,9 @@ impl Proxy {
 
     /// Updates the gauge of unanswered challenges.
     pub(crate) fn count_bypasses(&self) {
-        self.metrics.bypasses.inc_by(lock(&self.challenged).expire(Instant::now()));
+        self.metrics
+            .bypasses
+            .inc_by(lock(&self.challenged).expire(Instant::now()));
     }
 
     async fn execute(
@@ -344,7 +391,10 @@ impl Proxy {
         body: Option<Body>,
         permit: OwnedSemaphorePermit,
     ) -> Result<Response, Failure> {
-        let caller = parsed.authorization.as_ref().map(|value| self.keys.caller(value.as_bytes()));
+        let caller = parsed
+            .authorization
+            .as_ref()
+            .map(|value| self.keys.caller(value.as_bytes()));
         let mark = parsed.mark.as_ref().map(|mark| self.keys.mark(mark.as_bytes()));
         let Some(registry) = parsed.registry.as_deref() else {
             return Ok(ping());
@@ -357,7 +407,10 @@ impl Proxy {
                 access,
                 path: format!("/v2/{repo}/{kind}/sha256:{digest}"),
                 manifest_types: (kind == "manifests").then(|| ANY_MANIFEST.clone()),
-                credential: Credential { authorization: parsed.authorization.clone(), ..Credential::default() },
+                credential: Credential {
+                    authorization: parsed.authorization.clone(),
+                    ..Credential::default()
+                },
                 hops: parsed.hops.clone(),
                 no_peer: parsed.no_peer,
                 verifies: parsed.verifies,
@@ -382,13 +435,19 @@ impl Proxy {
             Target::Other { repo, path } => self.forward(parsed, registry, repo, path, headers, permit).await,
             Target::Blob { repo, digest } => self.blobs.blob(&content(repo, digest, "blobs"), headers, permit).await,
             Target::Manifest { repo, digest } => {
-                self.manifests.manifest(&content(repo, digest, "manifests"), headers).await
+                self.manifests
+                    .manifest(&content(repo, digest, "manifests"), headers)
+                    .await
             }
             Target::Profile { repo, digest } => match body {
                 Some(body) => self.profiles.put_profile(&content(repo, digest, "blobs"), body).await,
                 None => self.profiles.profile(&content(repo, digest, "blobs")).await,
             },
-            Target::Tag { repo, tag } => self.manifests.tag(parsed, registry, repo, tag, [caller, mark], headers).await,
+            Target::Tag { repo, tag } => {
+                self.manifests
+                    .tag(parsed, registry, repo, tag, [caller, mark], headers)
+                    .await
+            }
         }
     }
 
@@ -404,12 +463,28 @@ impl Proxy {
     ) -> Result<Response, Failure> {
         let accept = manifest::accepted(headers);
         let method = if parsed.head { Method::HEAD } else { Method::GET };
-        let call = Call { method, registry, repo, path, accept: accept.as_ref(), ..relayed(parsed) };
+        let call = Call {
+            method,
+            registry,
+            repo,
+            path,
+            accept: accept.as_ref(),
+            ..relayed(parsed)
+        };
         let upstream = self.upstreams.send(Upstream::Registry, &call).await?;
         let mut answer = Response::new(Body::empty());
         *answer.status_mut() = upstream.status;
         let version = HeaderName::from_static("docker-distribution-api-version");
-        let names = [CONTENT_TYPE, CONTENT_LENGTH, CONTENT_DIGEST, ETAG, LINK, WARNING, FILTERS_APPLIED, version];
+        let names = [
+            CONTENT_TYPE,
+            CONTENT_LENGTH,
+            CONTENT_DIGEST,
+            ETAG,
+            LINK,
+            WARNING,
+            FILTERS_APPLIED,
+            version,
+        ];
         copy_headers(&upstream.headers, names, &mut answer);
         if !parsed.head {
             let rest = stream::try_unfold((self.clone(), upstream, permit), async |mut state| {
@@ -451,7 +526,11 @@ fn resource(path: &str) -> Resource {
 
 /// Returns a GET on behalf of a caller, still without its target.
 fn relayed(parsed: &ParsedRequest) -> Call<'_> {
-    Call { authorization: parsed.authorization.as_ref(), hops: &parsed.hops, ..Call::default() }
+    Call {
+        authorization: parsed.authorization.as_ref(),
+        hops: &parsed.hops,
+        ..Call::default()
+    }
 }
 
 fn copy_headers(upstream: &HeaderMap, names: impl IntoIterator<Item = HeaderName>, answer: &mut Response) {
@@ -472,6 +551,8 @@ fn text(text: &str) -> HeaderValue {
 
 pub(crate) fn ping() -> Response {
     let mut answer = Response::new(Body::from("{}"));
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    answer
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     answer
 }

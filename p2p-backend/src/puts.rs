@@ -76,7 +76,9 @@ impl Puts {
     /// Makes room for files, and returns those that are still needed. It may be repeated.
     pub(crate) async fn begin_put(&self, put: api::Put) -> Result<api::Upload, Error> {
         if put.expires <= seconds_since_1970() || u32::try_from(put.expires).is_err() {
-            return Err(Error::Invalid("its end is in the past, or after the year 2105; give another --ttl".into()));
+            return Err(Error::Invalid(
+                "its end is in the past, or after the year 2105; give another --ttl".into(),
+            ));
         }
         let nodes = 1 + self.peers.other_members().len();
         if !(1..=MAX_REPLICAS).contains(&put.replicas) {
@@ -87,20 +89,39 @@ impl Puts {
                 put.replicas
             )));
         }
-        let address = PutId { hash: [0; 20], size: 0, expires: 0 }.address();
-        let listing =
-            Listing::new(address, &put.name, Shape::Directory, files_of(&put.name, put.is_file, &put.files)?)?;
+        let address = PutId {
+            hash: [0; 20],
+            size: 0,
+            expires: 0,
+        }
+        .address();
+        let listing = Listing::new(
+            address,
+            &put.name,
+            Shape::Directory,
+            files_of(&put.name, put.is_file, &put.files)?,
+        )?;
         let _reservation = self.ledger.reserve(listing.blobs()).await?;
         let mut missing = BTreeMap::new();
         for file in listing.distinct() {
             let pin = self.writer.pin_of(file).await?;
             if !self.driver.checker().is_whole(&pin).await {
-                missing.extend(file.sha256.map(|sha256| (sha256.to_string(), pin.next_absent(0).unwrap_or(0) * PIECE)));
+                missing.extend(
+                    file.sha256
+                        .map(|sha256| (sha256.to_string(), pin.next_absent(0).unwrap_or(0) * PIECE)),
+                );
             }
         }
         let id = blake3::hash(&serde_json::to_vec(&put).map_err(std::io::Error::from)?).to_hex()[..32].to_owned();
-        lock(&self.uploads)
-            .insert(id.clone(), Arc::new(Upload { put, listing, _reservation, active: Instant::now().into() }));
+        lock(&self.uploads).insert(
+            id.clone(),
+            Arc::new(Upload {
+                put,
+                listing,
+                _reservation,
+                active: Instant::now().into(),
+            }),
+        );
         Ok(api::Upload { id, missing })
     }
 
@@ -120,7 +141,10 @@ impl Puts {
     /// Takes a file from `offset` to its end.
     pub(crate) async fn receive(&self, id: &str, sha256: &str, offset: u64, body: Body) -> Result<(), Error> {
         let upload = self.upload(id)?;
-        let file = sha256.parse().ok().and_then(|sha256| upload.listing.find(object_of(&sha256)));
+        let file = sha256
+            .parse()
+            .ok()
+            .and_then(|sha256| upload.listing.find(object_of(&sha256)));
         let file = file.filter(|file| offset.is_multiple_of(PIECE) && offset < file.size);
         let file =
             file.ok_or_else(|| Error::Invalid("give a sha256 and its offset from the upload's `missing`".into()))?;
@@ -132,23 +156,41 @@ impl Puts {
     /// Names an upload, and returns when its replicas hold it.
     pub(crate) async fn finish_put(self: &Arc<Self>, id: &str, progress: &Progress) -> Result<api::Item, Error> {
         let upload = self.upload(id)?;
-        let api::Put { name, is_file, expires, replicas, .. } = upload.put.clone();
+        let api::Put {
+            name,
+            is_file,
+            expires,
+            replicas,
+            ..
+        } = upload.put.clone();
         let mut sums = BTreeMap::new();
         for file in upload.listing.distinct() {
             let Some(Verification::Sums(of_file)) = Verification::of_proved(&self.writer.pin_of(file).await?) else {
                 return Err(Error::Invalid(format!("{:?} is not uploaded yet", file.path)));
             };
-            sums.extend(file.sha256.map(|sha256| (sha256.to_string(), hex::encode(of_file.concat()))));
+            sums.extend(
+                file.sha256
+                    .map(|sha256| (sha256.to_string(), hex::encode(of_file.concat()))),
+            );
         }
         let files = upload
             .listing
             .describe()?
             .files
             .into_iter()
-            .map(|file| api::File { object: String::new(), ..file })
+            .map(|file| api::File {
+                object: String::new(),
+                ..file
+            })
             .collect();
-        let mut index =
-            serde_json::to_vec(&Index { name, is_file, expires, files, sums }).map_err(std::io::Error::from)?;
+        let mut index = serde_json::to_vec(&Index {
+            name,
+            is_file,
+            expires,
+            files,
+            sums,
+        })
+        .map_err(std::io::Error::from)?;
         let mut put = name_of(&index, expires)?;
         // The same files with the same end would get a name that stays removed.
         while self.ledger.removals.contains(&put) {
@@ -156,17 +198,27 @@ impl Puts {
             put = name_of(&index, expires)?;
         }
         let finished = async {
-            let _index = self.ledger.reserve([(put.index().object.0, u64::from(put.size))].into()).await?;
+            let _index = self
+                .ledger
+                .reserve([(put.index().object.0, u64::from(put.size))].into())
+                .await?;
             self.writer.store(&put.index(), 0, index.into()).await?;
             let listing = self.lister.list(&put.address(), &Caller::node()).await?;
-            self.reader.fetch(&listing, &Caller::node(), &Progress::default()).await?;
+            self.reader
+                .fetch(&listing, &Caller::node(), &Progress::default())
+                .await?;
             self.replicas.replicate(&listing, put, replicas, progress).await?;
             self.ledger.item(&listing.url())
         };
         let finished = finished.await;
         lock(&self.uploads).remove(id);
         if finished.is_err() {
-            let blobs = upload.listing.blobs().into_keys().chain([put.index().object.0]).collect();
+            let blobs = upload
+                .listing
+                .blobs()
+                .into_keys()
+                .chain([put.index().object.0])
+                .collect();
             drop(upload);
             self.ledger.delete(blobs).await;
         }
@@ -175,8 +227,13 @@ impl Puts {
 
     /// Deletes put blobs that have no name here: those of broken uploads, and those that this node has only passed on.
     pub(crate) async fn sweep(&self) {
-        let named: HashSet<Digest> =
-            self.ledger.records().iter().flat_map(|record| record.digests()).map(|(blob, _)| blob).collect();
+        let named: HashSet<Digest> = self
+            .ledger
+            .records()
+            .iter()
+            .flat_map(|record| record.digests())
+            .map(|(blob, _)| blob)
+            .collect();
         let store = self.store.clone();
         let idle_since = seconds_since_1970().saturating_sub(SWEEP_INTERVAL.as_secs());
         let mut blobs = self.tasks.blocking(move || Inspector::of(&store).list()).await;
@@ -184,7 +241,9 @@ impl Puts {
             Object(*digest).check() == Check::Put && !named.contains(digest) && blob.last_read <= Some(idle_since)
         });
         if !blobs.is_empty() {
-            self.ledger.delete(blobs.into_iter().map(|(digest, ..)| digest).collect()).await;
+            self.ledger
+                .delete(blobs.into_iter().map(|(digest, ..)| digest).collect())
+                .await;
         }
     }
 }
@@ -194,5 +253,9 @@ fn name_of(index: &[u8], expires: u64) -> Result<PutId, Error> {
     let size = size
         .ok_or_else(|| Error::Invalid("it exceeds the limit of about 1.5 TiB for one put; put it in parts".into()))?;
     let hash = Algorithm::Sha256.digest(index).0;
-    Ok(PutId { hash: std::array::from_fn(|at| hash[at]), size, expires: expires as u32 })
+    Ok(PutId {
+        hash: std::array::from_fn(|at| hash[at]),
+        size,
+        expires: expires as u32,
+    })
 }

@@ -1,4 +1,5 @@
-//! Questions for a program of the node that may do more than the mirror. That program polls for them on the control socket.
+//! Questions for a program of the node that may do more than the mirror. That program polls for them on the control
+//! socket.
 
 use std::collections::HashMap;
 use std::sync::Mutex;

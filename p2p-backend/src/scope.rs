@@ -1,7 +1,9 @@
-//! Keeps apart what comes from an origin that a caller can choose or write to: a registry that only `*` admits, or a package index.
+//! Keeps apart what comes from an origin that a caller can choose or write to: a registry that only `*` admits, or a
+//! package index.
 //!
-//! Such an origin can state any hash. So its object is named by the hash and by a *scope*, and has only bytes from that scope. The
-//! scope is the registry, or the link of the package. The name hides the hash, which therefore follows the origin: `ORIGIN#SHA256`.
+//! Such an origin can state any hash. So its object is named by the hash and by a *scope*, and has only bytes from that
+//! scope. The scope is the registry, or the link of the package. The name hides the hash, which therefore follows the
+//! origin: `ORIGIN#SHA256`.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +29,11 @@ impl Scopes {
         let mut registries: BTreeSet<String> = settings.registries.iter().map(|entry| entry.name.clone()).collect();
         let admits_any = registries.remove(ANY_REGISTRY);
         let indexes = settings.sources.iter().filter(|source| source.kind == Kind::PyPi);
-        Self { registries, admits_any, indexes: indexes.map(|source| source.name.clone()).collect() }
+        Self {
+            registries,
+            admits_any,
+            indexes: indexes.map(|source| source.name.clone()).collect(),
+        }
     }
 
     pub(crate) fn covers(&self, origin: &str) -> bool {
@@ -52,18 +58,29 @@ impl Scopes {
     pub(crate) fn access(&self, origin: &str, stated: Object) -> Access {
         let object = self.object(origin, stated);
         let origin = &*shortened(origin);
-        let origin = if object == stated { origin.into() } else { format!("{origin}#{}", stated.0).into() };
-        Access { caller: None, object, origin }
+        let origin = if object == stated {
+            origin.into()
+        } else {
+            format!("{origin}#{}", stated.0).into()
+        };
+        Access {
+            caller: None,
+            object,
+            origin,
+        }
     }
 
     /// Returns the object of the file that a source's document describes.
     pub(crate) fn object_of(&self, document: &Document) -> Option<Object> {
-        let origin =
-            Origin::Source { name: &document.head.source, locator: document.header(LOCATOR).unwrap_or_default() };
+        let origin = Origin::Source {
+            name: &document.head.source,
+            locator: document.header(LOCATOR).unwrap_or_default(),
+        };
         Some(self.object(&origin.to_string(), document.object()?))
     }
 
-    /// Whether `origin` may supply and open `object`. A peer of another release or configuration may name the two together.
+    /// Whether `origin` may supply and open `object`. A peer of another release or configuration may name the two
+    /// together.
     pub(crate) fn permits(&self, origin: &str, object: Object) -> bool {
         match split_hash(origin) {
             (origin, Some(sha256)) => object == scoped(origin, &sha256),
@@ -94,7 +111,11 @@ mod tests {
     const BLOB: Object = Object(Digest([7; 32]));
 
     fn scopes() -> Scopes {
-        Scopes { registries: ["listed".into()].into(), admits_any: true, indexes: ["py".into()].into() }
+        Scopes {
+            registries: ["listed".into()].into(),
+            admits_any: true,
+            indexes: ["py".into()].into(),
+        }
     }
 
     #[test]
@@ -104,7 +125,11 @@ mod tests {
         assert_eq!(name("one/a"), name("one/b"));
         let apart = BTreeSet::from([name("one/a"), name("two/a"), name("@py/h/a.whl"), name("@py/h/b.whl")]);
         assert_eq!(apart.len(), 4);
-        assert!(apart.iter().all(|object| object.is_copy_of(&BLOB.0) && !object.is_copy_of(&Digest([8; 32]))));
+        assert!(
+            apart
+                .iter()
+                .all(|object| object.is_copy_of(&BLOB.0) && !object.is_copy_of(&Digest([8; 32])))
+        );
     }
 
     #[test]
@@ -114,7 +139,11 @@ mod tests {
         for own in &accesses {
             assert_eq!(stated(&own.origin, own.object), BLOB.0);
             for other in &accesses {
-                assert_eq!(scopes.permits(&own.origin, other.object), own == other, "{own:?} {other:?}");
+                assert_eq!(
+                    scopes.permits(&own.origin, other.object),
+                    own == other,
+                    "{own:?} {other:?}"
+                );
             }
             assert!(!scopes.permits("one/a", own.object) && !scopes.permits("@py/h/a.whl", own.object));
         }

@@ -65,7 +65,14 @@ impl Services {
         };
         let source = |entry| Source::new(entry, settings, &links, &shared);
         let sources = settings.sources.iter().map(source).collect::<Result<Vec<_>, _>>()?;
-        let upstreams = Upstreams::new(settings, links, &sources, metrics.clone(), store.clone(), tasks.jobs().clone());
+        let upstreams = Upstreams::new(
+            settings,
+            links,
+            &sources,
+            metrics.clone(),
+            store.clone(),
+            tasks.jobs().clone(),
+        );
         let driver = Driver::new(
             settings,
             store.clone(),
@@ -75,7 +82,19 @@ impl Services {
             metrics.clone(),
             tasks.clone(),
         );
-        Ok(Self { driver, store, upstreams, documents, names, peers, scopes, metrics, tasks, keys, sources })
+        Ok(Self {
+            driver,
+            store,
+            upstreams,
+            documents,
+            names,
+            peers,
+            scopes,
+            metrics,
+            tasks,
+            keys,
+            sources,
+        })
     }
 
     /// Stores what was served until `end`, then ends all tasks and closes the cache.

@@ -1,7 +1,7 @@
 //! The configuration of `nydus-p2p`: one TOML file, then flags.
 //!
-//! An unknown key is an error: a misspelt quota must not be found when the disk is full. The rest of the mirror parses no
-//! configuration text, and knows only [`Settings`].
+//! An unknown key is an error: a misspelt quota must not be found when the disk is full. The rest of the mirror parses
+//! no configuration text, and knows only [`Settings`].
 
 pub(crate) mod dragonfly;
 pub(crate) mod handoff;
@@ -131,7 +131,14 @@ impl Default for Settings {
 impl Settings {
     /// Joins the two public halves. Flags and programs may have changed their fields since the file was read.
     pub(crate) fn new(config: Config, extra: ExtraConfig) -> Self {
-        let Timeouts { connect, first_byte_mirror, first_byte_registry, stall, headers, drain } = config.timeouts;
+        let Timeouts {
+            connect,
+            first_byte_mirror,
+            first_byte_registry,
+            stall,
+            headers,
+            drain,
+        } = config.timeouts;
         let whole_blob = extra.whole_blob;
         let follows_disk = extra.quota_follows_disk && config.quota == quota::LEAST;
         Self {
@@ -143,7 +150,15 @@ impl Settings {
             default_registry: config.default_registry,
             prefetch: config.prefetch,
             log_level: config.log_level,
-            timeouts: TimeLimits { connect, first_byte_mirror, first_byte_registry, stall, headers, drain, whole_blob },
+            timeouts: TimeLimits {
+                connect,
+                first_byte_mirror,
+                first_byte_registry,
+                stall,
+                headers,
+                drain,
+                whole_blob,
+            },
             rights: config.rights,
             mirrors: config.mirrors,
             registries: config.registries,
@@ -154,30 +169,56 @@ impl Settings {
 
     /// Reads `text`, which came from `path`, and checks the keys that [`Config::checked`] does not see.
     fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
-        let malformed = |error| ConfigError::Parse { path: path.to_owned(), error: Box::new(error) };
+        let malformed = |error| ConfigError::Parse {
+            path: path.to_owned(),
+            error: Box::new(error),
+        };
         let file: Self = from_toml(text).map_err(malformed)?;
         let whole_blob = file.timeouts.whole_blob;
         if whole_blob < Duration::from_secs(1) || whole_blob > Duration::from_secs(3600) {
             let reason = format!("{whole_blob:?} is out of range; give 1s to 60m");
-            return Err(ConfigError::Value { key: "timeouts.whole_blob".into(), reason });
+            return Err(ConfigError::Value {
+                key: "timeouts.whole_blob".into(),
+                reason,
+            });
         }
         let limits = Limits::new(None, file.keep_free, file.min_free);
-        let limits = limits.map_err(|reason| ConfigError::Value { key: "min_free".into(), reason })?;
-        let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+        let limits = limits.map_err(|reason| ConfigError::Value {
+            key: "min_free".into(),
+            reason,
+        })?;
+        let is_name = |name: &str| {
+            name.bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
+        };
         if let Some(wrong) = file.allowed_hosts.iter().find(|name| name.is_empty() || !is_name(name)) {
-            let reason =
-                format!("{:?} is no host name; write it without scheme, port and wildcard", without_userinfo(wrong));
-            return Err(ConfigError::Value { key: "allowed_hosts".into(), reason });
+            let reason = format!(
+                "{:?} is no host name; write it without scheme, port and wildcard",
+                without_userinfo(wrong)
+            );
+            return Err(ConfigError::Value {
+                key: "allowed_hosts".into(),
+                reason,
+            });
         }
         source::check(&file.sources)?;
         file.proxy.check()?;
         file.handoff.iter().try_for_each(HandoffConfig::check)?;
-        let with_url =
-            file.registries.iter().filter(|entry| entry.url.is_some()).map(|entry| canonical(&entry.name)).collect();
+        let with_url = file
+            .registries
+            .iter()
+            .filter(|entry| entry.url.is_some())
+            .map(|entry| canonical(&entry.name))
+            .collect();
         let table: toml::Table = from_toml(text).map_err(malformed)?;
         let swarm = table.get("swarm").and_then(toml::Value::as_table);
         let swarm_keys = swarm.into_iter().flat_map(toml::Table::keys).cloned().collect();
-        Ok(Self { limits, with_url, swarm_keys, ..file })
+        Ok(Self {
+            limits,
+            with_url,
+            swarm_keys,
+            ..file
+        })
     }
 
     /// Returns the windows that the file names, or that a program has changed.
@@ -204,7 +245,12 @@ impl Settings {
         let section = self.swarm.clone().unwrap_or_default();
         let lent = self.registries.iter().filter(|registry| registry.lend.is_some());
         let registries = self.registries.iter().map(|registry| registry.name.clone());
-        let sources = self.sources.iter().map(|source| &*source.name).chain([PUT_SOURCE]).map(Origin::upstream_of);
+        let sources = self
+            .sources
+            .iter()
+            .map(|source| &*source.name)
+            .chain([PUT_SOURCE])
+            .map(Origin::upstream_of);
         nydus_scheduler::Config {
             grant: self.rights.grant,
             public: self.rights.public,
@@ -238,8 +284,23 @@ pub(crate) struct TimeLimits {
 
 impl Default for TimeLimits {
     fn default() -> Self {
-        let Timeouts { connect, first_byte_mirror, first_byte_registry, stall, headers, drain } = Timeouts::default();
-        Self { connect, first_byte_mirror, first_byte_registry, stall, headers, drain, whole_blob: WHOLE_BLOB }
+        let Timeouts {
+            connect,
+            first_byte_mirror,
+            first_byte_registry,
+            stall,
+            headers,
+            drain,
+        } = Timeouts::default();
+        Self {
+            connect,
+            first_byte_mirror,
+            first_byte_registry,
+            stall,
+            headers,
+            drain,
+            whole_blob: WHOLE_BLOB,
+        }
     }
 }
 

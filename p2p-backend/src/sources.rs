@@ -1,7 +1,7 @@
 //! The front ends for sources: model hubs, package indexes and file servers.
 //!
-//! Each has a function `answer`, which turns a request into a locator; its namesake in `upstream` asks the source what that names.
-//! `endpoint` serves the files of all three, and `catalog` gives the same files to collections.
+//! Each has a function `answer`, which turns a request into a locator; its namesake in `upstream` asks the source what
+//! that names. `endpoint` serves the files of all three, and `catalog` gives the same files to collections.
 
 pub(crate) mod catalog;
 mod endpoint;
@@ -64,7 +64,11 @@ fn route(path: &str) -> Option<((&'static str, Kind), &str, &str)> {
     let mut parts = path.strip_prefix('/')?.splitn(3, '/');
     let first = parts.next()?;
     let route = ROUTES.into_iter().find(|(name, _)| *name == first)?;
-    Some((route, parts.next().unwrap_or_default(), parts.next().unwrap_or_default()))
+    Some((
+        route,
+        parts.next().unwrap_or_default(),
+        parts.next().unwrap_or_default(),
+    ))
 }
 
 impl Sources {
@@ -85,7 +89,11 @@ impl Sources {
     pub(crate) fn routes(&self) -> String {
         let of = |source: &Arc<Source>| {
             let (first, _) = ROUTES.iter().find(|(_, kind)| *kind == source.kind)?;
-            Some(format!("/{first}/{}/{}", source.client.name, if source.kind == Kind::PyPi { "simple/" } else { "" }))
+            Some(format!(
+                "/{first}/{}/{}",
+                source.client.name,
+                if source.kind == Kind::PyPi { "simple/" } else { "" }
+            ))
         };
         match &*Vec::from_iter(self.catalog.sources().filter_map(of)).join(", ") {
             "" => "This mirror has no sources".to_owned(),
@@ -103,15 +111,28 @@ impl Sources {
         // Without the query, which may be a signature.
         let method = request.method().clone();
         let path = request.uri().path().to_owned();
-        let kind = if proxied.is_some() { "proxy" } else { route(&path).map_or("refused", |((name, _), ..)| name) };
-        let answer = self.respond(request, listener, proxied).await.unwrap_or_else(|failure| {
-            tracing::debug!(%method, path, %failure, "refused");
-            match failure {
-                Failure::Route | Failure::Source(_) => Failure::Unrouted(failure.into(), self.routes()).answer(),
-                _ => failure.answer(),
-            }
-        });
-        self.metrics.requests.get_or_create(&ResponseLabels { kind, code: answer.status().as_u16() }).inc();
+        let kind = if proxied.is_some() {
+            "proxy"
+        } else {
+            route(&path).map_or("refused", |((name, _), ..)| name)
+        };
+        let answer = self
+            .respond(request, listener, proxied)
+            .await
+            .unwrap_or_else(|failure| {
+                tracing::debug!(%method, path, %failure, "refused");
+                match failure {
+                    Failure::Route | Failure::Source(_) => Failure::Unrouted(failure.into(), self.routes()).answer(),
+                    _ => failure.answer(),
+                }
+            });
+        self.metrics
+            .requests
+            .get_or_create(&ResponseLabels {
+                kind,
+                code: answer.status().as_u16(),
+            })
+            .inc();
         answer
     }
 
@@ -124,13 +145,19 @@ impl Sources {
         let (parts, body) = request.into_parts();
         let (kind, name, rest) = match &proxied {
             Some(proxied) => (Kind::Files, &*proxied.source, &*proxied.locator),
-            None => route(parts.uri.path()).map(|((_, kind), name, rest)| (kind, name, rest)).ok_or(Failure::Route)?,
+            None => route(parts.uri.path())
+                .map(|((_, kind), name, rest)| (kind, name, rest))
+                .ok_or(Failure::Route)?,
         };
         let endpoint = self.catalog.endpoint(name)?;
         if endpoint.source.kind != kind {
             return Err(Failure::Source(name.to_owned()));
         }
-        let requests = if listener == Listener::Pods { &self.pod_requests } else { &self.requests };
+        let requests = if listener == Listener::Pods {
+            &self.pod_requests
+        } else {
+            &self.requests
+        };
         let permit = requests.clone().try_acquire_owned().map_err(|_| Failure::Overloaded)?;
         let mut request = Request::new(&parts, rest, endpoint.source.client.lends(listener))?;
         let is_shared = proxied.as_ref().is_none_or(|proxied| proxied.is_shared);
@@ -155,7 +182,11 @@ pub(crate) fn read_documents(bytes: &[u8]) {
     if let Some(path) = path::canonical(&text) {
         assert_eq!(path::canonical(&path).as_ref(), Some(&path), "not canonical");
         let base = url::Url::parse("http://source.example/base/").expect("a URL");
-        assert_eq!(path::below(&base, &path).path(), format!("/base/{path}"), "a path leaves its source");
+        assert_eq!(
+            path::below(&base, &path).path(),
+            format!("/base/{path}"),
+            "a path leaves its source"
+        );
         hub::read_route(&path);
     }
     hub::read_tree(bytes);

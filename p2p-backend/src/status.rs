@@ -1,7 +1,7 @@
 //! The cluster at a glance, for the page on the metrics listener and for `nydusctl top`.
 //!
-//! Each node knows the `names` of what it has served, and sums itself up (`summary`). A node that is asked collects the summaries of all
-//! members, and `join`s them. So nothing is sent while nobody looks.
+//! Each node knows the `names` of what it has served, and sums itself up (`summary`). A node that is asked collects the
+//! summaries of all members, and `join`s them. So nothing is sent while nobody looks.
 
 mod failures;
 mod join;
@@ -113,7 +113,9 @@ impl Status {
     pub(crate) fn update_failures(&self, reported: Vec<UnreadableImage>) {
         let mut failures = lock(&self.failures);
         failures.update(reported, Instant::now());
-        self.metrics.unreadable.set(i64::try_from(failures.images().len()).unwrap_or(i64::MAX));
+        self.metrics
+            .unreadable
+            .set(i64::try_from(failures.images().len()).unwrap_or(i64::MAX));
     }
 
     /// Never returns.
@@ -133,8 +135,14 @@ impl Status {
         let now = self.peers.lost_members().await;
         let mut lost = lock(&self.lost);
         let since = |member: &Member| lost.get(&member.peer()).map_or_else(Instant::now, |(_, since)| *since);
-        *lost = now.into_iter().map(|member| (member.peer(), (member.clone(), since(&member)))).collect();
-        lost.values().filter(|(_, since)| since.elapsed() < RECENT).map(|(member, _)| member.clone()).collect()
+        *lost = now
+            .into_iter()
+            .map(|member| (member.peer(), (member.clone(), since(&member))))
+            .collect();
+        lost.values()
+            .filter(|(_, since)| since.elapsed() < RECENT)
+            .map(|(member, _)| member.clone())
+            .collect()
     }
 
     pub(crate) async fn cluster(self: &Arc<Self>) -> Arc<Collected> {
@@ -157,19 +165,41 @@ impl Status {
         others.truncate(MAX_ASKED);
         let (summary, mut others) = tokio::join!(self.summary(), join_all(others.iter().map(|it| self.ask(it))));
         let vanished = "has vanished without leaving the cluster; check that machine, its nydus-p2p and the network";
-        others.extend(self.lost().await.iter().take(MAX_ASKED).map(|member| down(member, vanished.into())));
+        others.extend(
+            self.lost()
+                .await
+                .iter()
+                .take(MAX_ASKED)
+                .map(|member| down(member, vanished.into())),
+        );
         // A node that has stopped answering keeps its name.
         for other in others.iter_mut().filter(|other| other.node.state == NodeState::Down) {
             let known = earlier.iter().find(|node| node.address == other.node.address);
             other.summary.name = known.map(|node| node.name.clone()).unwrap_or_default();
         }
         others.sort_by_key(|other| other.node.address.parse::<std::net::SocketAddr>().ok());
-        others.insert(0, Reported { node: own.as_ref().map(describe).unwrap_or_default(), summary });
+        others.insert(
+            0,
+            Reported {
+                node: own.as_ref().map(describe).unwrap_or_default(),
+                summary,
+            },
+        );
         let join = move || {
-            let cluster = |shows_private| Cluster { time, unasked, ..join::join(&others, shows_private) };
+            let cluster = |shows_private| Cluster {
+                time,
+                unasked,
+                ..join::join(&others, shows_private)
+            };
             let mut unshared = Unshared::default();
-            others.iter().for_each(|other| registries::merge(&mut unshared, &other.summary.unshared));
-            Collected { full: cluster(true), public: cluster(false), unshared }
+            others
+                .iter()
+                .for_each(|other| registries::merge(&mut unshared, &other.summary.unshared));
+            Collected {
+                full: cluster(true),
+                public: cluster(false),
+                unshared,
+            }
         };
         self.tasks.blocking(join).await
     }
@@ -177,7 +207,10 @@ impl Status {
     async fn ask(&self, member: &Member) -> Reported {
         let node = describe(member);
         if node.state != NodeState::Ready {
-            return Reported { node, summary: Summary::default() };
+            return Reported {
+                node,
+                summary: Summary::default(),
+            };
         }
         let asked = self.peers.ask_member(member, SUMMARY, Bytes::new(), summary::MAX_BYTES);
         match tokio::time::timeout(TIMEOUT, asked).await {
@@ -185,12 +218,19 @@ impl Status {
                 Some(summary) => Reported { node, summary },
                 None => down(member, "sends a malformed summary; check its release".into()),
             },
-            Ok(Err(Unanswered::Older)) => {
-                Reported { node: Node { state: NodeState::Older, ..node }, summary: Summary::default() }
-            }
+            Ok(Err(Unanswered::Older)) => Reported {
+                node: Node {
+                    state: NodeState::Older,
+                    ..node
+                },
+                summary: Summary::default(),
+            },
             Ok(Err(error @ Unanswered::Failed(_))) => down(member, error.to_string()),
             Ok(Err(error)) => down(member, format!("{error}; check its nydus-p2p and the network")),
-            Err(_) => down(member, format!("does not answer within {TIMEOUT:?}; check its load and the network")),
+            Err(_) => down(
+                member,
+                format!("does not answer within {TIMEOUT:?}; check its load and the network"),
+            ),
         }
     }
 
@@ -201,8 +241,16 @@ impl Status {
 
     fn slow_peers(&self) -> Vec<String> {
         let slow = self.driver.slow_peers();
-        let members = self.peers.members().1.into_iter().filter(|member| slow.contains(&member.peer()));
-        members.take(MAX_SLOW_PEERS).map(|member| member.address.to_string()).collect()
+        let members = self
+            .peers
+            .members()
+            .1
+            .into_iter()
+            .filter(|member| slow.contains(&member.peer()));
+        members
+            .take(MAX_SLOW_PEERS)
+            .map(|member| member.address.to_string())
+            .collect()
     }
 
     /// Blocks: it visits every cached blob.
@@ -220,16 +268,27 @@ impl Status {
         let mut problems = Vec::from_iter(failures.problem());
         let unreadable = failures.images().into_iter().take(MAX_UNREADABLE).collect();
         drop(failures);
-        problems.extend(self.overview.status().into_iter().flat_map(|diagnosis| diagnosis.problems));
+        problems.extend(
+            self.overview
+                .status()
+                .into_iter()
+                .flat_map(|diagnosis| diagnosis.problems),
+        );
         problems.extend(lock(&self.symptoms).observe(metrics));
         problems.extend(self.upstreams.links().problems());
         problems.extend(self.driver.has_slow_route().then(|| SLOW_ROUTE.to_owned()));
         let mut blobs = Inspector::of(&self.store).list();
         blobs.sort_unstable_by_key(|(_, blob, _)| std::cmp::Reverse(blob.cached));
         let fetching =
-            self.driver.fetching().into_iter().take(MAX_TRANSFERS).map(|(digest, (is_prefetch, reads_origin))| {
-                Fetching { blob: key(&[&digest.0]), is_prefetch, reads_origin }
-            });
+            self.driver
+                .fetching()
+                .into_iter()
+                .take(MAX_TRANSFERS)
+                .map(|(digest, (is_prefetch, reads_origin))| Fetching {
+                    blob: key(&[&digest.0]),
+                    is_prefetch,
+                    reads_origin,
+                });
         self.naming.settle_names();
         Summary {
             name: host_name(),
@@ -241,7 +300,11 @@ impl Status {
             slow_peers: self.slow_peers(),
             unshared: self.registries.unshared(&[]),
             names: self.names.all(),
-            held: blobs.iter().take(MAX_BLOBS).map(|(digest, blob, _)| (key(&[&digest.0]), blob.cached)).collect(),
+            held: blobs
+                .iter()
+                .take(MAX_BLOBS)
+                .map(|(digest, blob, _)| (key(&[&digest.0]), blob.cached))
+                .collect(),
             fetching: fetching.collect(),
         }
     }
@@ -253,18 +316,38 @@ fn describe(member: &Member) -> Node {
         Standing::Ready => NodeState::Ready,
         Standing::Leaving => NodeState::Leaving,
     };
-    Node { address: member.address.to_string(), zone: member.zone.to_string(), state, ..Node::default() }
+    Node {
+        address: member.address.to_string(),
+        zone: member.zone.to_string(),
+        state,
+        ..Node::default()
+    }
 }
 
 fn down(member: &Member, why: String) -> Reported {
-    let summary = Summary { problems: vec![why], ..Summary::default() };
-    Reported { node: Node { state: NodeState::Down, ..describe(member) }, summary }
+    let summary = Summary {
+        problems: vec![why],
+        ..Summary::default()
+    };
+    Reported {
+        node: Node {
+            state: NodeState::Down,
+            ..describe(member)
+        },
+        summary,
+    }
 }
 
 /// Parses arbitrary bytes as a manifest and as a peer's summary. For fuzzing only.
 pub(crate) fn read_summary(bytes: &[u8]) {
     Names::default().note_manifest(&Default::default(), "registry/repository", Some("tag"), bytes);
     if let Some(summary) = Summary::decode(bytes) {
-        join::join(&[summary.clone(), summary].map(|summary| Reported { node: Node::default(), summary }), false);
+        join::join(
+            &[summary.clone(), summary].map(|summary| Reported {
+                node: Node::default(),
+                summary,
+            }),
+            false,
+        );
     }
 }

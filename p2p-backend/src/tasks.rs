@@ -31,7 +31,9 @@ impl Tasks {
     }
 
     fn until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
-        self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(task)).abort_handle()
+        self.tracker
+            .spawn(self.stop.clone().run_until_cancelled_owned(task))
+            .abort_handle()
     }
 
     pub(crate) fn jobs(&self) -> &Jobs {

@@ -1,8 +1,9 @@
 //! The driver: carries out the scheduler's commands with sockets, the disk and the clock. It makes no decisions.
 //!
-//! Events go to [`Scheduler::step`] under one lock, and its commands are begun there in order, without waiting. What takes time is a task that
-//! ends in further events: `registry_reads` (with `sparse`), `peer_requests`, `uploads`, `authorize`, `storing` (with `offloading`). Local callers come in through
-//! `blob_reader`. A node without `[swarm]` runs all of this with an empty view.
+//! Events go to [`Scheduler::step`] under one lock, and its commands are begun there in order, without waiting. What
+//! takes time is a task that ends in further events: `registry_reads` (with `sparse`), `peer_requests`, `uploads`,
+//! `authorize`, `storing` (with `offloading`). Local callers come in through `blob_reader`. A node without `[swarm]`
+//! runs all of this with an empty view.
 
 pub(crate) mod abandonment;
 mod authorize;
@@ -174,7 +175,8 @@ impl Driver {
             if let Err(error) = tokio::task::spawn_blocking(restore).await {
                 tracing::error!(%error, "cache not advertised; peers fetch its blobs elsewhere");
             }
-            self.tasks.spawn_service(view::watch_members(self.clone(), self.peers.join(node).watch()));
+            self.tasks
+                .spawn_service(view::watch_members(self.clone(), self.peers.join(node).watch()));
             let own = self.clone();
             self.tasks.spawn_blocking(move || own.advertise_recent());
         } else {
@@ -182,7 +184,8 @@ impl Driver {
         }
         self.tasks.spawn_service(self.clone().run_timers());
 
-        self.tasks.spawn_service(abandonment::end_abandoned_downloads(self.clone()));
+        self.tasks
+            .spawn_service(abandonment::end_abandoned_downloads(self.clone()));
     }
 
     pub(crate) fn authorizer(self: &Arc<Self>) -> Authorizer {
@@ -253,7 +256,9 @@ impl Driver {
     /// Reports what is no [`Event`], and carries out the commands.
     fn tell(self: &Arc<Self>, report: impl FnOnce(&mut Scheduler, Time) -> Vec<Command>) {
         let state = &mut *self.state();
-        report(&mut state.scheduler, self.now()).into_iter().for_each(|command| self.execute(state, command));
+        report(&mut state.scheduler, self.now())
+            .into_iter()
+            .for_each(|command| self.execute(state, command));
         self.feed_all(state, []);
     }
 
@@ -279,18 +284,30 @@ impl Driver {
         match command {
             Command::Request { outgoing, to, request } => self.requester().request(state, outgoing, to, request),
             Command::Cancel { outgoing } => {
-                state.peer_requests.remove(&outgoing).into_iter().for_each(|open| open.cancel());
+                state
+                    .peer_requests
+                    .remove(&outgoing)
+                    .into_iter()
+                    .for_each(|open| open.cancel());
             }
             Command::Reject { outgoing, piece } => drop(state.take_arrived(outgoing, piece)),
             Command::Read(request) => registry_reads::read(self, state, request),
             Command::StopRead { reading } => {
-                state.reads.remove(&reading).into_iter().for_each(|read| read.task.abort());
+                state
+                    .reads
+                    .remove(&reading)
+                    .into_iter()
+                    .for_each(|read| read.task.abort());
                 state.release(Owner::Read(reading));
             }
             Command::Attest { object, piece, sum } => self.attest(&object.0, piece, sum),
             Command::Keep { from, object, piece } => self.storer().keep(state, from, object, piece),
             Command::Drop { object, pieces } => self.discard(state, &object.0, &pieces),
-            Command::Verify { object } => self.store.held(&object.0).iter().for_each(|pin| self.checker().verify(pin)),
+            Command::Verify { object } => self
+                .store
+                .held(&object.0)
+                .iter()
+                .for_each(|pin| self.checker().verify(pin)),
             Command::Trust { object, pieces } => self.note_proof(state, object.0, &pieces),
             Command::Unlink { object } => {
                 self.eraser().unlink(object.0);
@@ -298,14 +315,23 @@ impl Driver {
                 state.proved.remove(&object.0);
             }
             Command::Answer { incoming, frame } => self.uploader().answer(state, incoming, &frame),
-            Command::Send { incoming, object, piece, offset, map } => {
+            Command::Send {
+                incoming,
+                object,
+                piece,
+                offset,
+                map,
+            } => {
                 self.uploader().answer(state, incoming, &map);
                 self.uploader().send(state, incoming, object, piece, offset);
             }
             Command::Abort { incoming } => state.abort_upload(incoming),
             Command::Close { incoming } => drop(state.uploads.remove(&incoming)),
             Command::Check { access } => {
-                self.tasks.spawn(self.authorizer().check_in_background(access.object, self.authorizer().check(access)));
+                self.tasks.spawn(
+                    self.authorizer()
+                        .check_in_background(access.object, self.authorizer().check(access)),
+                );
             }
             Command::PeerSize { object, size } => tracing::debug!(digest = %object.0, size, "using a peer's size"),
             Command::Grant { want } => state.grant(want),
@@ -313,7 +339,12 @@ impl Driver {
             Command::Report { to, report } => drop(self.tasks.spawn(self.requester().report(to, report))),
             Command::Gossip { summary } => self.requester().gossip(&summary),
             Command::Drained => self.drained.notify_one(),
-            Command::Quarantine { peer, misbehavior, object, piece } => {
+            Command::Quarantine {
+                peer,
+                misbehavior,
+                object,
+                piece,
+            } => {
                 self.metrics.quarantines.inc();
                 let digest = format!("sha256:{}", object.0);
                 tracing::warn!(%peer, ?misbehavior, %digest, piece, "peer quarantined for `swarm.quarantine`; check that node");
@@ -401,7 +432,9 @@ impl Driver {
     pub(crate) fn claim_size(self: &Arc<Self>, from: Peer, object: Object, size: u64) -> Option<u64> {
         let cached = self.store.held(&object.0).map(|pin| pin.size());
         let state = &mut *self.state();
-        let commands = state.scheduler.claim_size(self.now(), from, object, cached.unwrap_or(size));
+        let commands = state
+            .scheduler
+            .claim_size(self.now(), from, object, cached.unwrap_or(size));
         commands.into_iter().for_each(|command| self.execute(state, command));
         self.feed_all(state, []);
         cached.or(state.scheduler.known_size(&object))
@@ -431,15 +464,32 @@ impl Driver {
 
     /// Records that the origin has just granted an access, and stated the size, to a front end that asked by itself.
     pub(crate) fn admit(&self, access: &Access, size: u64) {
-        let granted = Event::Checked { access: access.clone(), verdict: Verdict::Granted };
-        self.feed_all(&mut self.state(), [Event::Sized { object: access.object, size }, granted]);
+        let granted = Event::Checked {
+            access: access.clone(),
+            verdict: Verdict::Granted,
+        };
+        self.feed_all(
+            &mut self.state(),
+            [
+                Event::Sized {
+                    object: access.object,
+                    size,
+                },
+                granted,
+            ],
+        );
     }
 
-    /// Refuses a size other than that with which the cached object has matched its hash: that answer is about something else.
+    /// Refuses a size other than that with which the cached object has matched its hash: that answer is about something
+    /// else.
     ///
     /// An unproved copy may itself have the wrong size. The store drops it, so none of its bytes reaches the caller.
     pub(crate) fn agreed_size(&self, object: Object, size: u64, by: &str) -> Result<u64, UpstreamError> {
-        if self.store.held(&object.0).is_some_and(|pin| pin.proved() && pin.size() != size) {
+        if self
+            .store
+            .held(&object.0)
+            .is_some_and(|pin| pin.proved() && pin.size() != size)
+        {
             let reason =
                 format!("size mismatch: the content does not have {size} bytes; is a login page or proxy in between?");
             return Err(UpstreamError::Invalid { by: by.into(), reason });
@@ -456,7 +506,10 @@ impl Driver {
         first: Option<Range<u64>>,
     ) -> Held {
         let mut state = self.state();
-        let end = within.clone().find(|piece| self.would_deadlock(&state, context, *piece)).unwrap_or(within.end);
+        let end = within
+            .clone()
+            .find(|piece| self.would_deadlock(&state, context, *piece))
+            .unwrap_or(within.end);
         let mut reader = LocalReader::new(context, within.start..end, first);
         let (claims, subscriptions) = pin.blob().claim(within.start..end, &reader.group);
         if claims.is_empty() {
@@ -475,10 +528,15 @@ impl Driver {
         // Before the commands: the task that is spawned last runs first.
         self.unwant_when_left(id, claims.iter().map(|claim| claim.inflight().clone()).collect());
         for (piece, claim) in pieces.clone().zip(claims) {
-            state.inflight.insert((object.0, piece), Entry::new(claim, Owner::Reader(id)));
+            state
+                .inflight
+                .insert((object.0, piece), Entry::new(claim, Owner::Reader(id)));
         }
-        // An absent piece is lost, whatever the scheduler recorded; but one that a reader rejected keeps its attestation as evidence.
-        let lost = pieces.filter(|_| !context.no_peer).map(|piece| Event::Lost { object, piece });
+        // An absent piece is lost, whatever the scheduler recorded; but one that a reader rejected keeps its
+        // attestation as evidence.
+        let lost = pieces
+            .filter(|_| !context.no_peer)
+            .map(|piece| Event::Lost { object, piece });
         self.feed_all(&mut state, lost.chain([event]));
         (within.start..).zip(subscriptions).collect()
     }
@@ -488,7 +546,12 @@ impl Driver {
         let mut state = self.state();
         let object = Object(pin.digest());
         let mut wants = Vec::new();
-        let DriverState { readers, scheduler, next, .. } = &mut *state;
+        let DriverState {
+            readers,
+            scheduler,
+            next,
+            ..
+        } = &mut *state;
         let prefetches = readers.values_mut().filter(|reader| {
             reader.context.urgency == Urgency::Prefetch && reader.context.access.object == object && !reader.is_early
         });
@@ -525,7 +588,11 @@ impl Driver {
     }
 
     fn unwant(&self, state: &mut DriverState, id: ReaderId) {
-        let raises = state.readers.get_mut(&id).map(|reader| std::mem::take(&mut reader.raises)).unwrap_or_default();
+        let raises = state
+            .readers
+            .get_mut(&id)
+            .map(|reader| std::mem::take(&mut reader.raises))
+            .unwrap_or_default();
         let wants = raises.into_iter().map(|(raise, _)| raise).chain([id]);
         self.feed_all(state, wants.map(|want| Event::Unwant { want }));
         state.readers.remove(&id);
@@ -554,7 +621,8 @@ impl Driver {
         self.upstreams.links().mirrors(false).next().is_none() && !self.state().scheduler.has_peers()
     }
 
-    /// Returns the bytes that are read first if the piece at `extent` is to be read out of order for a caller of `wanted`.
+    /// Returns the bytes that are read first if the piece at `extent` is to be read out of order for a caller of
+    /// `wanted`.
     fn sparse_part(&self, context: &FetchContext, wanted: &Range<u64>, extent: Range<u64>) -> Option<Range<u64>> {
         let part = urgent_part(context, wanted, extent.clone());
         // An incomplete piece would occupy one of the few reads of prefetch until its backfill.
@@ -572,24 +640,37 @@ impl Driver {
     }
 
     fn forget_proof(&self, state: &mut DriverState, digest: &Digest, piece: u32) {
-        state.proved.entry(*digest).and_modify(|proved| _ = proved.remove(piece));
+        state
+            .proved
+            .entry(*digest)
+            .and_modify(|proved| _ = proved.remove(piece));
         self.proofs_changed.notify_waiters();
     }
 
     fn is_proved(&self, pin: &Pin, piece: u64) -> bool {
-        let proved = |piece| self.state().proved.get(&pin.digest()).is_some_and(|proved| proved.has(piece));
+        let proved = |piece| {
+            self.state()
+                .proved
+                .get(&pin.digest())
+                .is_some_and(|proved| proved.has(piece))
+        };
         pin.proved() || narrow(piece).is_some_and(proved)
     }
 
     fn attest(&self, digest: &Digest, piece: u32, sum: Sum) {
         if let Some(identity) = self.peers.identity() {
-            self.attestations.note(digest, piece, SignedAttestation::sign(identity, digest, piece, sum));
+            self.attestations
+                .note(digest, piece, SignedAttestation::sign(identity, digest, piece, sum));
         }
     }
 
     /// Notifies the scheduler of cached pieces that it does not know and that can be attested. Blocks.
     fn advertise(&self, pin: &Pin) {
-        if let Some(event) = self.peers.identity().and_then(|identity| self.attestations.restore(pin, identity)) {
+        if let Some(event) = self
+            .peers
+            .identity()
+            .and_then(|identity| self.attestations.restore(pin, identity))
+        {
             self.feed(event);
         }
     }
@@ -611,8 +692,10 @@ impl Driver {
             let object = Object(digest);
             let pin = self.store.held(&digest);
             // A new download has told the scheduler already.
-            let is_absent =
-                |piece: &u64| pin.as_ref().is_none_or(|pin| matches!(pin.look(*piece), PieceLookup::Absent));
+            let is_absent = |piece: &u64| {
+                pin.as_ref()
+                    .is_none_or(|pin| matches!(pin.look(*piece), PieceLookup::Absent))
+            };
             let lost: Vec<u32> = pieces.into_iter().filter(is_absent).filter_map(narrow).collect();
             lost.iter().for_each(|piece| self.attestations.forget(&digest, *piece));
             self.feed_all(&mut state, lost.iter().map(|&piece| Event::Lost { object, piece }));
@@ -645,7 +728,10 @@ impl Driver {
         let retained = self.store.retained();
         let recent = self.store.recent_asleep();
         for digest in retained.keys().chain(&recent).take_while(|_| !self.tasks.is_stopping()) {
-            self.store.wake(digest, false).iter().for_each(|pin| self.advertise(pin));
+            self.store
+                .wake(digest, false)
+                .iter()
+                .for_each(|pin| self.advertise(pin));
         }
     }
 }

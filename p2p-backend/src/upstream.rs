@@ -65,7 +65,13 @@ pub(crate) const REGISTRY: &str = "x-dragonfly-registry";
 pub(crate) const HOPS: &str = "x-shoal-hops";
 
 fn label(via: Upstream) -> SourceLabel {
-    SourceLabel { source: if via == Upstream::Registry { "registry" } else { "mirror" } }
+    SourceLabel {
+        source: if via == Upstream::Registry {
+            "registry"
+        } else {
+            "mirror"
+        },
+    }
 }
 
 /// A request, independent of the upstream.
@@ -142,7 +148,10 @@ impl Upstreams {
             jobs,
             links,
             challengers: Challengers::open(&settings.data_dir),
-            sources: sources.iter().map(|source| (Origin::upstream_of(&source.client.name), source.clone())).collect(),
+            sources: sources
+                .iter()
+                .map(|source| (Origin::upstream_of(&source.client.name), source.clone()))
+                .collect(),
             mirror_probe: settings.timeouts.first_byte_mirror.min(settings.timeouts.headers / 2),
             metrics,
             spools: Spools::new(Some(store)),
@@ -157,7 +166,8 @@ impl Upstreams {
 
     /// Returns a caller's `Authorization` unless it holds a hub's token and the registry is no hub.
     ///
-    /// A client has one login for this mirror's address, and sends it for models and for the images of registries alike.
+    /// A client has one login for this mirror's address, and sends it for models and for the images of registries
+    /// alike.
     pub(crate) fn meant_for<'h>(&self, registry: &str, theirs: Option<&'h HeaderValue>) -> Option<&'h HeaderValue> {
         let hubs = Vec::from_iter(self.sources.values().filter(|source| source.kind == Kind::HuggingFace));
         let is_hub =
@@ -188,7 +198,10 @@ impl Upstreams {
 
     /// Updates the request metrics.
     pub(crate) fn report(&self) {
-        for (via, traffic) in [Upstream::Mirror(0), Upstream::Registry].into_iter().zip(&self.links.traffic) {
+        for (via, traffic) in [Upstream::Mirror(0), Upstream::Registry]
+            .into_iter()
+            .zip(&self.links.traffic)
+        {
             let counter = self.metrics.upstream_requests.get_or_create(&label(via));
             counter.inc_by(traffic.requests().saturating_sub(counter.get()));
         }
@@ -199,14 +212,21 @@ impl Upstreams {
     pub(crate) async fn send(&self, via: Upstream, call: &Call<'_>) -> Result<Answer, UpstreamError> {
         let link = &*self.links.get(via, call.registry)?;
         let blob = call.blob.filter(|_| call.method == Method::GET);
-        let part = blob.zip(call.range.clone()).map(|(digest, range)| (format!("{} {digest}", link.name), range));
+        let part = blob
+            .zip(call.range.clone())
+            .map(|(digest, range)| (format!("{} {digest}", link.name), range));
         if let Some((name, range)) = &part
-            && let Some(whole) =
-                self.spools.find(name).filter(|whole| whole.is_authorized(call.path, call.authorization))
+            && let Some(whole) = self
+                .spools
+                .find(name)
+                .filter(|whole| whole.is_authorized(call.path, call.authorization))
         {
             return self.part_of(whole, range.clone(), call).await;
         }
-        if let Some(part) = part.as_ref().and_then(|(name, range)| self.streams.resume(name, call, range)) {
+        if let Some(part) = part
+            .as_ref()
+            .and_then(|(name, range)| self.streams.resume(name, call, range))
+        {
             return partial(part.size, part.left.clone(), Payload::Streamed(part.into()), call);
         }
         let registry = self.registry(via, link);
@@ -214,7 +234,10 @@ impl Upstreams {
             Some(source) => source,
             None => &registry,
         };
-        let answer = remote.open(call).await.map_err(|error| self.failed(via, link, call.path, error))?;
+        let answer = remote
+            .open(call)
+            .await
+            .map_err(|error| self.failed(via, link, call.path, error))?;
         let status = answer.status();
         let headers = answer.headers().clone();
         let mut body = link.client.http().body(answer);
@@ -229,40 +252,72 @@ impl Upstreams {
         let body = Payload::Wire(body);
         let registry = call.registry.to_owned();
         let path = call.path.to_owned();
-        let answer = Answer { status, headers, via, registry, path, body };
+        let answer = Answer {
+            status,
+            headers,
+            via,
+            registry,
+            path,
+            body,
+        };
         match part {
             Some((name, range)) if answer.ignores_range(&range) => self.spool(&name, range, answer, call).await,
             _ => Ok(answer),
         }
     }
 
-    /// Returns the client of the host whose challenge a caller of `call` has to answer; none if a host serves it without.
+    /// Returns the client of the host whose challenge a caller of `call` has to answer; none if a host serves it
+    /// without.
     pub(crate) async fn challenger(&self, call: &Call<'_>) -> Result<Option<Client>, UpstreamError> {
         let link = &*self.links.get(Upstream::Registry, call.registry)?;
         if link.hosts.len() > 1 || hosts::of_callers(link, &self.challengers, call).is_none() {
             match self.registry(Upstream::Registry, link).open(call).await {
                 Ok(_) => return Ok(None),
-                Err(UpstreamError::Refused { status: StatusCode::UNAUTHORIZED, .. }) => {}
+                Err(UpstreamError::Refused {
+                    status: StatusCode::UNAUTHORIZED,
+                    ..
+                }) => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(Some(hosts::of_callers(link, &self.challengers, call).unwrap_or(link).client.clone()))
+        Ok(Some(
+            hosts::of_callers(link, &self.challengers, call)
+                .unwrap_or(link)
+                .client
+                .clone(),
+        ))
     }
 
     /// Names the host that now gets the tokens of a repository's callers, if one is chosen.
     pub(crate) fn challenger_name(&self, registry: &str, repo: &str) -> Option<HeaderValue> {
-        let call = &Call { registry, repo, ..Call::default() };
+        let call = &Call {
+            registry,
+            repo,
+            ..Call::default()
+        };
         let link = self.links.get(Upstream::Registry, call.registry).ok()?;
-        hosts::of_callers(&link, &self.challengers, call)?.client.host().parse().ok()
+        hosts::of_callers(&link, &self.challengers, call)?
+            .client
+            .host()
+            .parse()
+            .ok()
     }
 
     fn registry<'l>(&'l self, via: Upstream, link: &'l Link) -> Registry<'l> {
-        Registry { links: &self.links, challengers: &self.challengers, via, link }
+        Registry {
+            links: &self.links,
+            challengers: &self.challengers,
+            via,
+            link,
+        }
     }
 
     /// Returns the counters of the bytes that come from `link`.
     fn received(&self, via: Upstream, link: &Link) -> Received {
-        Received(self.metrics.bytes.get_or_create(&label(via)).clone(), link.received.clone())
+        Received(
+            self.metrics.bytes.get_or_create(&label(via)).clone(),
+            link.received.clone(),
+        )
     }
 
     /// Spools a whole blob that was sent instead of `range`.
@@ -282,12 +337,19 @@ impl Upstreams {
         if answer.via == Upstream::Registry && !call.takes_all && self.spools.find(name).is_none() {
             return Ok(answer);
         }
-        let Payload::Wire(mut body) = answer.body else { return Ok(answer) };
+        let Payload::Wire(mut body) = answer.body else {
+            return Ok(answer);
+        };
         let counter = self.received(answer.via, link);
         let (whole, is_new) = match self.spools.begin(name, size, size.or(call.size)) {
             Ok(spool) => spool,
             Err(size) => {
-                tracing::debug!(upstream = link.name, path = call.path, size, "range ignored, and no room to spool");
+                tracing::debug!(
+                    upstream = link.name,
+                    path = call.path,
+                    size,
+                    "range ignored, and no room to spool"
+                );
                 let part = self.streams.begin(name, call, &range, (body, size), counter);
                 return partial(size, part.left.clone(), Payload::Streamed(part.into()), call);
             }
@@ -304,7 +366,12 @@ impl Upstreams {
             drop(body);
             return self.part_of(whole, range, call).await;
         }
-        tracing::debug!(upstream = link.name, path = call.path, ?size, "range ignored; spooling the whole blob");
+        tracing::debug!(
+            upstream = link.name,
+            path = call.path,
+            ?size,
+            "range ignored; spooling the whole blob"
+        );
         let kept = whole.clone();
         let job = self.jobs.begin();
         tokio::spawn(async move {
@@ -385,7 +452,17 @@ impl Upstreams {
         }
         let link = &*self.links.get(via, call.registry)?;
         let limit = self.mirror_probe;
-        let silent = |_| self.failed(via, link, call.path, UpstreamError::Silent { by: link.name.clone(), limit });
+        let silent = |_| {
+            self.failed(
+                via,
+                link,
+                call.path,
+                UpstreamError::Silent {
+                    by: link.name.clone(),
+                    limit,
+                },
+            )
+        };
         tokio::time::timeout(limit, work).await.map_err(silent)?
     }
 }

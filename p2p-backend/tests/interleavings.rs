@@ -51,7 +51,11 @@ struct Fixture {
 
 fn fixture() -> Arc<Fixture> {
     let table = Arc::new(Table::new(SIZE, &[None; 3], false));
-    Arc::new(Fixture { table, disk: Mutex::new([None; 3]), holders: [const { AtomicUsize::new(0) }; 3] })
+    Arc::new(Fixture {
+        table,
+        disk: Mutex::new([None; 3]),
+        holders: [const { AtomicUsize::new(0) }; 3],
+    })
 }
 
 impl Fixture {
@@ -104,13 +108,19 @@ impl Fixture {
 
     /// Models the digest check, piece by piece.
     fn prove(&self) {
-        let Some(proving) = self.table.begin_proof() else { return };
+        let Some(proving) = self.table.begin_proof() else {
+            return;
+        };
         let read: Vec<_> = (0..3).map(|piece| self.stored(piece)).collect();
         let whole = read.iter().all(Option::is_some);
         let same = whole.then(|| read.iter().all(|sum| *sum == Some(RIGHT)));
         self.table.end_proof(proving, same, |sums| {
             assert_eq!(sums, [Some(RIGHT); 3], "what is sealed is not what was compared");
-            assert_eq!(*self.disk.lock().unwrap(), [Some(RIGHT); 3], "what is sealed is not what is there");
+            assert_eq!(
+                *self.disk.lock().unwrap(),
+                [Some(RIGHT); 3],
+                "what is sealed is not what is there"
+            );
         });
     }
 }
@@ -142,11 +152,21 @@ fn piece_has_one_writer_and_matches_disk() {
                 fixture.lose(piece);
             }
         };
-        join((0..3).map(|_| fixture.clone()).map(|fixture| thread::spawn(move || worker(fixture))).collect());
+        join(
+            (0..3)
+                .map(|_| fixture.clone())
+                .map(|fixture| thread::spawn(move || worker(fixture)))
+                .collect(),
+        );
         let (ready, _) = fixture.table.inventory();
-        let on_disk = (0..3).filter_map(|piece| fixture.stored(piece).map(|sum| (piece, sum))).collect::<Vec<_>>();
+        let on_disk = (0..3)
+            .filter_map(|piece| fixture.stored(piece).map(|sum| (piece, sum)))
+            .collect::<Vec<_>>();
         assert_eq!(ready, on_disk);
-        assert_eq!(fixture.table.stored(), ready.iter().map(|(piece, _)| fixture.table.length(*piece)).sum::<u64>());
+        assert_eq!(
+            fixture.table.stored(),
+            ready.iter().map(|(piece, _)| fixture.table.length(*piece)).sum::<u64>()
+        );
     });
 }
 
@@ -162,7 +182,9 @@ fn waiter_sees_end_and_updated_table() {
             }
         });
         let waiter = |fixture: Arc<Fixture>, piece: u64| {
-            let PieceLookup::Inflight(mut subscription) = fixture.table.look(piece) else { return };
+            let PieceLookup::Inflight(mut subscription) = fixture.table.look(piece) else {
+                return;
+            };
             let mut offset = 0;
             loop {
                 match block_on(subscription.after(offset)) {
@@ -181,7 +203,11 @@ fn waiter_sees_end_and_updated_table() {
             }
         };
         let waiters = (0..4).map(|number| (fixture.clone(), number % 2));
-        join(waiters.map(|(fixture, piece)| thread::spawn(move || waiter(fixture, piece))).collect());
+        join(
+            waiters
+                .map(|(fixture, piece)| thread::spawn(move || waiter(fixture, piece)))
+                .collect(),
+        );
         inflight.join().unwrap();
     });
 }
@@ -197,8 +223,10 @@ fn fetch_is_notified_when_readers_leave() {
             let table = table.clone();
             thread::spawn(move || drop(table.look(0)))
         };
-        let readers: Vec<_> =
-            subscriptions.into_iter().map(|subscription| thread::spawn(move || drop(subscription))).collect();
+        let readers: Vec<_> = subscriptions
+            .into_iter()
+            .map(|subscription| thread::spawn(move || drop(subscription)))
+            .collect();
         // Waits as the driver does; a lost wakeup would block forever.
         block_on(async {
             while shared.iter().any(|inflight| inflight.wanted() && !inflight.ended()) {
@@ -224,8 +252,15 @@ fn change_during_digest_check_prevents_seal() {
                 liar.end(claim, Some(WRONG));
             }
         });
-        let threads = vec![lying, thread::spawn(move || prover.prove()), thread::spawn(move || other.prove())];
+        let threads = vec![
+            lying,
+            thread::spawn(move || prover.prove()),
+            thread::spawn(move || other.prove()),
+        ];
         join(threads);
-        assert!(!fixture.table.proved() || fixture.stored(1) == Some(RIGHT), "a proof outlived its piece");
+        assert!(
+            !fixture.table.proved() || fixture.stored(1) == Some(RIGHT),
+            "a proof outlived its piece"
+        );
     });
 }

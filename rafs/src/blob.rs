@@ -6,8 +6,8 @@
 //! | chunks | chunk table + header | chunk digests | bootstrap | table of contents |
 //! ```
 //!
-//! This order lets a builder write sequentially: each section depends only on earlier ones, and its size is in a tar header *after* it. A
-//! reader therefore starts at the end.
+//! This order lets a builder write sequentially: each section depends only on earlier ones, and its size is in a tar
+//! header *after* it. A reader therefore starts at the end.
 
 mod batch;
 pub mod format;

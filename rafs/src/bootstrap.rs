@@ -59,7 +59,11 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
                 (Layout::V5(layout), blobs)
             }
             _ if view.len() < 4096 => {
-                return Err(FormatError::Truncated { what: "superblock", at: 0, len: view.len() });
+                return Err(FormatError::Truncated {
+                    what: "superblock",
+                    at: 0,
+                    len: view.len(),
+                });
             }
             _ if view.bytes("superblock", 1024, 4)? == 0xE0F5_E1E2_u32.to_le_bytes() => {
                 let (layout, blobs) = v6::read::Layout::open(view)?;
@@ -80,11 +84,17 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
     }
 
     fn v5<'a>(&'a self, layout: &'a v5::read::Layout) -> v5::read::Image<'a> {
-        v5::read::Image { bytes: View(self.bytes.as_ref()), layout }
+        v5::read::Image {
+            bytes: View(self.bytes.as_ref()),
+            layout,
+        }
     }
 
     fn v6<'a>(&'a self, layout: &'a v6::read::Layout) -> v6::read::Image<'a> {
-        v6::read::Image { bytes: View(self.bytes.as_ref()), layout }
+        v6::read::Image {
+            bytes: View(self.bytes.as_ref()),
+            layout,
+        }
     }
 
     /// Returns the bytes of the bootstrap.
@@ -155,7 +165,8 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
 
     /// Returns the entries of a directory from index `from`, including `.` and `..`.
     ///
-    /// They are sorted by the bytes of their names. In v6 this includes `.`, so it is not always first. Iteration ends after an error.
+    /// They are sorted by the bytes of their names. In v6 this includes `.`, so it is not always first. Iteration ends
+    /// after an error.
     pub fn entries(
         &self,
         dir: Ino,
@@ -208,8 +219,8 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         &self.blobs
     }
 
-    /// Returns the bootstrap's records for the chunks of `blob`. For a native blob these are all referenced chunks, with their
-    /// authoritative digests.
+    /// Returns the bootstrap's records for the chunks of `blob`. For a native blob these are all referenced chunks,
+    /// with their authoritative digests.
     pub fn chunks(&self, blob: u16) -> Result<ChunkTable, FormatError> {
         if self.version() == 6 && !self.flags().has(Flags::TARFS) {
             // The chunk table of v6 has no duplicates.
@@ -227,7 +238,10 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
     /// Like [`Self::chunks`], but passes each chunk to `visit`, in the image's order and possibly more than once.
     pub fn visit_chunks(&self, blob: u16, mut visit: impl FnMut(Chunk)) -> Result<(), FormatError> {
         let Some(info) = self.blobs.get(usize::from(blob)) else {
-            return Err(FormatError::Unsupported(format!("blob {blob} of an image with {}", self.blobs.len())));
+            return Err(FormatError::Unsupported(format!(
+                "blob {blob} of an image with {}",
+                self.blobs.len()
+            )));
         };
         match &self.layout {
             Layout::V6(layout) if layout.flags.has(Flags::TARFS) => self.visit_tar_chunks(blob, info, &mut visit),
@@ -243,7 +257,12 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
                 continue;
             }
             for extent in self.extents(ino, 0..u64::MAX)? {
-                let Extent { blob: of, chunk: index, plain, .. } = extent?;
+                let Extent {
+                    blob: of,
+                    chunk: index,
+                    plain,
+                    ..
+                } = extent?;
                 if of == blob {
                     visit(Chunk {
                         index,

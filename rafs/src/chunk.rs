@@ -186,7 +186,10 @@ impl ChunkTable {
     /// Returns the chunk with this index that begins at `plain` in the plain address space.
     pub fn at(&self, index: ChunkIndex, plain: u64) -> Option<&Chunk> {
         let from = self.chunks.partition_point(|chunk| chunk.plain.start < plain);
-        self.chunks[from..].iter().take_while(|chunk| chunk.plain.start == plain).find(|chunk| chunk.index == index)
+        self.chunks[from..]
+            .iter()
+            .take_while(|chunk| chunk.plain.start == plain)
+            .find(|chunk| chunk.index == index)
     }
 
     /// Returns all chunks, ordered by their plain bytes.

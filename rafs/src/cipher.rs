@@ -1,7 +1,7 @@
 //! AES-128-XTS for encrypted blobs.
 //!
-//! Each chunk, each batch, the chunk table and its header are encrypted separately, with the same key and tweak. XTS needs at least 16
-//! bytes, so shorter inputs are padded to 16 and followed by a 2-byte marker.
+//! Each chunk, each batch, the chunk table and its header are encrypted separately, with the same key and tweak. XTS
+//! needs at least 16 bytes, so shorter inputs are padded to 16 and followed by a 2-byte marker.
 
 use aes::Aes128;
 use aes::cipher::KeyInit;
@@ -46,12 +46,17 @@ impl Cipher {
     /// Decrypts `stored` and removes any padding.
     pub fn decrypt(&self, stored: &[u8]) -> Result<Vec<u8>, DecodeError> {
         if stored.len() < 16 {
-            return Err(DecodeError::Length { wanted: 16, found: stored.len() });
+            return Err(DecodeError::Length {
+                wanted: 16,
+                found: stored.len(),
+            });
         }
         let (data, tweak) = self.key.split_at(16);
         let cipher = |key: &[u8]| {
-            Aes128::new_from_slice(key)
-                .map_err(|source| DecodeError::Invalid { codec: "AES-XTS", source: source.into() })
+            Aes128::new_from_slice(key).map_err(|source| DecodeError::Invalid {
+                codec: "AES-XTS",
+                source: source.into(),
+            })
         };
         let mut plain = stored.to_vec();
         Xts128::new(cipher(data)?, cipher(tweak)?).decrypt_sector(&mut plain, self.iv.into());
@@ -68,10 +73,17 @@ mod tests {
 
     #[test]
     fn any_length_round_trips() {
-        let cipher = Cipher { key: std::array::from_fn(|at| at as u8), iv: [7; 16] };
+        let cipher = Cipher {
+            key: std::array::from_fn(|at| at as u8),
+            iv: [7; 16],
+        };
         for len in (1..70).chain([4096, 5000]) {
             let plain: Vec<u8> = (0..len).map(|at| at as u8).collect();
-            assert_eq!(cipher.decrypt(&cipher.encrypt(&plain)).expect("long enough"), plain, "{len} bytes");
+            assert_eq!(
+                cipher.decrypt(&cipher.encrypt(&plain)).expect("long enough"),
+                plain,
+                "{len} bytes"
+            );
         }
         assert!(cipher.decrypt(&[0; 15]).is_err());
     }

@@ -1,11 +1,12 @@
 //! Compression and decompression of chunks.
 //!
-//! Decoders are given the exact plain size and never produce more, so hostile input costs no more memory than the chunk's declared size. A
-//! gzip member may be longer than its chunk: in eStargz layers it also holds the next tar headers.
+//! Decoders are given the exact plain size and never produce more, so hostile input costs no more memory than the
+//! chunk's declared size. A gzip member may be longer than its chunk: in eStargz layers it also holds the next tar
+//! headers.
 //!
-//! Encoders match upstream's output as far as the libraries allow: LZ4's default level from the C library (the Rust port finds other
-//! matches), zstd level 3 in one frame with a content size, and plain bytes if compression does not shrink them. Callers that do not need
-//! identical bytes can select a faster zstd [`Search`].
+//! Encoders match upstream's output as far as the libraries allow: LZ4's default level from the C library (the Rust
+//! port finds other matches), zstd level 3 in one frame with a content size, and plain bytes if compression does not
+//! shrink them. Callers that do not need identical bytes can select a faster zstd [`Search`].
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -25,8 +26,8 @@ pub enum Search {
     /// The level's defaults, which give upstream's bytes with the same library version.
     #[default]
     Level,
-    /// Tables that fit in the CPU cache, and one table instead of two for short chunks. A Python image converts in 9 % less time, and its
-    /// layers grow by 0.4 %.
+    /// Tables that fit in the CPU cache, and one table instead of two for short chunks. A Python image converts in 9 %
+    /// less time, and its layers grow by 0.4 %.
     Cached,
 }
 
@@ -61,8 +62,10 @@ pub fn decode(codec: Codec, stored: &[u8], plain_len: usize) -> Result<Vec<u8>, 
         Codec::Plain => stored.to_vec(),
         Codec::Lz4Block => {
             let mut plain = vec![0; plain_len];
-            let len = lz4_flex::block::decompress_into(stored, &mut plain)
-                .map_err(|source| DecodeError::Invalid { codec: "lz4", source: source.into() })?;
+            let len = lz4_flex::block::decompress_into(stored, &mut plain).map_err(|source| DecodeError::Invalid {
+                codec: "lz4",
+                source: source.into(),
+            })?;
             plain.truncate(len);
             plain
         }
@@ -70,15 +73,19 @@ pub fn decode(codec: Codec, stored: &[u8], plain_len: usize) -> Result<Vec<u8>, 
         Codec::Gzip => {
             let mut plain = Vec::with_capacity(plain_len);
             let mut limited = flate2::read::GzDecoder::new(stored).take(plain_len as u64);
-            limited
-                .read_to_end(&mut plain)
-                .map_err(|source| DecodeError::Invalid { codec: "gzip", source: source.into() })?;
+            limited.read_to_end(&mut plain).map_err(|source| DecodeError::Invalid {
+                codec: "gzip",
+                source: source.into(),
+            })?;
             plain
         }
         Codec::Zran { .. } | Codec::Batch { .. } => return Err(DecodeError::Member),
     };
     if plain.len() != plain_len {
-        return Err(DecodeError::Length { wanted: plain_len, found: plain.len() });
+        return Err(DecodeError::Length {
+            wanted: plain_len,
+            found: plain.len(),
+        });
     }
     Ok(plain)
 }
@@ -88,7 +95,10 @@ pub fn decode(codec: Codec, stored: &[u8], plain_len: usize) -> Result<Vec<u8>, 
 pub fn decode_zstd_into(stored: &[u8], plain: &mut [u8]) -> Result<(), DecodeError> {
     let found = with_zstd(|context| context.decompress_to_buffer(stored, plain))?;
     if found != plain.len() {
-        return Err(DecodeError::Length { wanted: plain.len(), found });
+        return Err(DecodeError::Length {
+            wanted: plain.len(),
+            found,
+        });
     }
     Ok(())
 }
@@ -99,7 +109,10 @@ fn with_zstd<T>(work: impl FnOnce(&mut zstd::bulk::Decompressor<'static>) -> io:
         Some(context) => work(context),
         None => work(slot.insert(zstd::bulk::Decompressor::new()?)),
     });
-    outcome.map_err(|source| DecodeError::Invalid { codec: "zstd", source: source.into() })
+    outcome.map_err(|source| DecodeError::Invalid {
+        codec: "zstd",
+        source: source.into(),
+    })
 }
 
 /// Compresses `plain`, or returns it as [`Codec::Plain`] if `compressor` does not shrink it.
@@ -181,7 +194,11 @@ mod tests {
     use super::*;
 
     fn compressors() -> impl Strategy<Value = Compressor> {
-        prop_oneof![Just(Compressor::None), Just(Compressor::Lz4Block), Just(Compressor::Zstd)]
+        prop_oneof![
+            Just(Compressor::None),
+            Just(Compressor::Lz4Block),
+            Just(Compressor::Zstd)
+        ]
     }
 
     proptest! {
@@ -215,8 +232,9 @@ mod tests {
     #[test]
     fn search_settings_do_not_leak() {
         // Decimal numbers repeat at many distances, so each search finds different matches.
-        let plain: Vec<u8> =
-            (0..60_000u32).flat_map(|n| (n.wrapping_mul(2_654_435_761) >> 18).to_string().into_bytes()).collect();
+        let plain: Vec<u8> = (0..60_000u32)
+            .flat_map(|n| (n.wrapping_mul(2_654_435_761) >> 18).to_string().into_bytes())
+            .collect();
         let stored = |search| encode_as(Compressor::Zstd, search, &plain).1.into_owned();
         let first = stored(Search::Level);
         assert_ne!(stored(Search::Cached), first, "the same search twice");
@@ -229,11 +247,18 @@ mod tests {
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         gzip.write_all(&plain).expect("memory");
         let gzip = gzip.finish().expect("memory");
-        let (zstd, lz4) = (encode(Compressor::Zstd, &plain).1, encode(Compressor::Lz4Block, &plain).1);
+        let (zstd, lz4) = (
+            encode(Compressor::Zstd, &plain).1,
+            encode(Compressor::Lz4Block, &plain).1,
+        );
         for (codec, stored) in [(Codec::Zstd, &*zstd), (Codec::Lz4Block, &*lz4), (Codec::Gzip, &*gzip)] {
             assert_eq!(decode(codec, stored, 5000).expect("exact"), plain);
             // A chunk may be the beginning of a gzip member.
-            assert_eq!(decode(codec, stored, 4999).is_ok(), codec == Codec::Gzip, "{codec:?} to less");
+            assert_eq!(
+                decode(codec, stored, 4999).is_ok(),
+                codec == Codec::Gzip,
+                "{codec:?} to less"
+            );
             assert!(decode(codec, stored, 5001).is_err(), "{codec:?} to more");
         }
     }
@@ -243,7 +268,10 @@ mod tests {
         for (log, expected) in [(29, Some("a")), (30, None)] {
             // A frame with one raw block.
             let frame = [0x28, 0xb5, 0x2f, 0xfd, 0, (log - 10) << 3, 9, 0, 0, b'a'];
-            assert_eq!(io::read_to_string(zstd_layer(&frame[..]).unwrap()).ok().as_deref(), expected);
+            assert_eq!(
+                io::read_to_string(zstd_layer(&frame[..]).unwrap()).ok().as_deref(),
+                expected
+            );
         }
     }
 }

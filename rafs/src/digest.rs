@@ -107,7 +107,11 @@ impl FromStr for BlobId {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let fits = !text.is_empty() && text.len() <= 255 && !text.contains(['/', '\0']);
-        if fits && text != "." && text != ".." { Ok(Self(text.into())) } else { Err(InvalidBlobId(text.to_owned())) }
+        if fits && text != "." && text != ".." {
+            Ok(Self(text.into()))
+        } else {
+            Err(InvalidBlobId(text.to_owned()))
+        }
     }
 }
 
@@ -169,7 +173,11 @@ mod tests {
         for step in [1, 63, 64, 4097, 100_000] {
             let mut hash = Sha256::default();
             bytes.chunks(step).for_each(|some| hash.update(some));
-            assert_eq!(hash.finish().0[..], sha2::Sha256::digest(&bytes)[..], "{step} bytes at a time");
+            assert_eq!(
+                hash.finish().0[..],
+                sha2::Sha256::digest(&bytes)[..],
+                "{step} bytes at a time"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Reads the dynamic dependencies of a 64-bit little-endian ELF file. The converter and nydusd use them to predict startup reads.
+//! Reads the dynamic dependencies of a 64-bit little-endian ELF file. The converter and nydusd use them to predict
+//! startup reads.
 
 use std::ffi::OsStr;
 use std::ops::Range;
@@ -43,14 +44,18 @@ fn read_u64(bytes: &[u8], at: usize) -> Option<u64> {
     number(bytes, at).map(u64::from_le_bytes)
 }
 
-/// Parses a file's dependencies, using `read` to get ranges of it. Returns `None` if it is damaged or in another format.
+/// Parses a file's dependencies, using `read` to get ranges of it. Returns `None` if it is damaged or in another
+/// format.
 pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Needs> {
     let header = read(0..64)?;
     if !header.starts_with(MAGIC) {
         return None;
     }
     let table = read_u64(&header, 32)?;
-    let (size, count) = (u16::from_le_bytes(number(&header, 54)?), u16::from_le_bytes(number(&header, 56)?));
+    let (size, count) = (
+        u16::from_le_bytes(number(&header, 54)?),
+        u16::from_le_bytes(number(&header, 56)?),
+    );
     let length = Some(u64::from(size) * u64::from(count)).filter(|length| *length <= 1 << 16)?;
     let table = read(table..table.checked_add(length)?)?;
     let (mut needs, mut loaded, mut dynamic) = (Needs::default(), Vec::new(), None);
@@ -64,20 +69,34 @@ pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Need
             _ => {}
         }
     }
-    let Some(dynamic) = dynamic.filter(|range| range.end - range.start <= 1 << 16) else { return Some(needs) };
+    let Some(dynamic) = dynamic.filter(|range| range.end - range.start <= 1 << 16) else {
+        return Some(needs);
+    };
     let dynamic = read(dynamic)?;
-    let tags: Vec<(u64, u64)> =
-        dynamic.chunks_exact(16).map_while(|entry| Some((read_u64(entry, 0)?, read_u64(entry, 8)?))).collect();
+    let tags: Vec<(u64, u64)> = dynamic
+        .chunks_exact(16)
+        .map_while(|entry| Some((read_u64(entry, 0)?, read_u64(entry, 8)?)))
+        .collect();
     let value = |wanted: u64| tags.iter().find(|(tag, _)| *tag == wanted).map(|(_, value)| *value);
-    let (Some(address), Some(length)) = (value(DT_STRTAB), value(DT_STRSZ)) else { return Some(needs) };
+    let (Some(address), Some(length)) = (value(DT_STRTAB), value(DT_STRSZ)) else {
+        return Some(needs);
+    };
     let offset = loaded.iter().find_map(|(start, range)| {
         let at = range.start.checked_add(address.checked_sub(*start)?)?;
         range.contains(&at).then_some(at)
     })?;
     // The names are adjacent, usually at the end of a table that may be large.
-    let names = tags.iter().filter(|(tag, _)| [DT_NEEDED, DT_RPATH, DT_RUNPATH].contains(tag)).map(|(_, at)| *at);
-    let (Some(first), Some(last)) = (names.clone().min(), names.max()) else { return Some(needs) };
-    let end = last.saturating_add(4096).min(length).min(first.saturating_add(MAX_STRTAB_READ));
+    let names = tags
+        .iter()
+        .filter(|(tag, _)| [DT_NEEDED, DT_RPATH, DT_RUNPATH].contains(tag))
+        .map(|(_, at)| *at);
+    let (Some(first), Some(last)) = (names.clone().min(), names.max()) else {
+        return Some(needs);
+    };
+    let end = last
+        .saturating_add(4096)
+        .min(length)
+        .min(first.saturating_add(MAX_STRTAB_READ));
     let strings = read(offset.checked_add(first)?..offset.checked_add(end)?)?;
     let named = |wanted: &'static [u64]| {
         let (tags, strings) = (&tags, &strings);
@@ -87,8 +106,14 @@ pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Need
     };
     needs.libraries = named(&[DT_NEEDED]).take(MAX_ENTRIES).collect();
     for paths in named(&[DT_RPATH, DT_RUNPATH]).take(2) {
-        let paths = paths.as_os_str().as_bytes().split(|byte| *byte == b':').take(MAX_ENTRIES);
-        needs.search.extend(paths.map(|path| PathBuf::from(OsStr::from_bytes(path))));
+        let paths = paths
+            .as_os_str()
+            .as_bytes()
+            .split(|byte| *byte == b':')
+            .take(MAX_ENTRIES);
+        needs
+            .search
+            .extend(paths.map(|path| PathBuf::from(OsStr::from_bytes(path))));
     }
     Some(needs)
 }
@@ -96,14 +121,18 @@ pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Need
 /// Returns the NUL-terminated string at `at`.
 fn text(bytes: &[u8], at: usize) -> Option<PathBuf> {
     let rest = bytes.get(at..)?;
-    let text =
-        rest[..rest.len().min(MAX_STRING_LEN)].split(|byte| *byte == 0).next().filter(|text| !text.is_empty())?;
+    let text = rest[..rest.len().min(MAX_STRING_LEN)]
+        .split(|byte| *byte == 0)
+        .next()
+        .filter(|text| !text.is_empty())?;
     Some(PathBuf::from(OsStr::from_bytes(text)))
 }
 
 /// Replaces `$ORIGIN` with the file's directory.
 pub fn origin(path: &Path, directory: &Path) -> PathBuf {
-    let rest = ["$ORIGIN", "${ORIGIN}"].into_iter().find_map(|origin| path.strip_prefix(origin).ok());
+    let rest = ["$ORIGIN", "${ORIGIN}"]
+        .into_iter()
+        .find_map(|origin| path.strip_prefix(origin).ok());
     rest.map_or_else(|| path.to_owned(), |rest| directory.join(rest))
 }
 
@@ -125,8 +154,15 @@ mod tests {
         let own = std::fs::read(std::env::current_exe().unwrap()).unwrap();
         let needs = needs_of(&own).unwrap();
         assert!(needs.interpreter.unwrap().to_str().unwrap().contains("ld-"));
-        assert!(needs.libraries.contains(&PathBuf::from("libc.so.6")), "{:?}", needs.libraries);
-        assert_eq!(origin(Path::new("$ORIGIN/../lib"), Path::new("/a/b")), Path::new("/a/b/../lib"));
+        assert!(
+            needs.libraries.contains(&PathBuf::from("libc.so.6")),
+            "{:?}",
+            needs.libraries
+        );
+        assert_eq!(
+            origin(Path::new("$ORIGIN/../lib"), Path::new("/a/b")),
+            Path::new("/a/b/../lib")
+        );
     }
 
     proptest! {

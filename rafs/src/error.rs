@@ -30,7 +30,11 @@ pub enum FormatError {
 
 /// Creates the error for an invalid field.
 pub(crate) fn invalid(what: &'static str, at: u64, why: impl Into<String>) -> FormatError {
-    FormatError::Invalid { what, at, why: why.into() }
+    FormatError::Invalid {
+        what,
+        at,
+        why: why.into(),
+    }
 }
 
 /// An error in decoding stored bytes.

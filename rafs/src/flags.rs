@@ -37,7 +37,11 @@ impl Flags {
     pub(crate) fn check_v5(self, at: u64) -> Result<Self, FormatError> {
         let unknown = self.0 & !KNOWN;
         if unknown != 0 {
-            return Err(invalid("superblock flags", at, format!("bits {unknown:#x} are unknown")));
+            return Err(invalid(
+                "superblock flags",
+                at,
+                format!("bits {unknown:#x} are unknown"),
+            ));
         }
         Ok(self)
     }
@@ -89,6 +93,10 @@ impl Flags {
 
     /// Returns the builder's digest algorithm, BLAKE3 by default.
     pub fn algorithm(self) -> Algorithm {
-        if self.has(HASH_SHA256) && !self.has(HASH_BLAKE3) { Algorithm::Sha256 } else { Algorithm::Blake3 }
+        if self.has(HASH_SHA256) && !self.has(HASH_BLAKE3) {
+            Algorithm::Sha256
+        } else {
+            Algorithm::Blake3
+        }
     }
 }

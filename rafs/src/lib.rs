@@ -1,7 +1,7 @@
 //! The RAFS image format: metadata, chunks and codecs.
 //!
-//! An image has one *bootstrap* (names, attributes, and the chunks of each file) and any number of *blobs* (the compressed chunks). This
-//! crate reads and writes both, and opens no files or connections.
+//! An image has one *bootstrap* (names, attributes, and the chunks of each file) and any number of *blobs* (the
+//! compressed chunks). This crate reads and writes both, and opens no files or connections.
 //!
 //! *Stored* bytes are bytes as they are in a blob; *plain* bytes are bytes as read from a file.
 #![forbid(unsafe_code)]

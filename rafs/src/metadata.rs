@@ -187,7 +187,11 @@ impl BlobInfo {
 
     /// Returns the name of the object that holds the chunk table: the blob itself or its meta blob.
     pub fn table_object(&self) -> BlobId {
-        if self.has(features::SEPARATE) { BlobId::from(self.meta_digest) } else { self.id.clone() }
+        if self.has(features::SEPARATE) {
+            BlobId::from(self.meta_digest)
+        } else {
+            self.id.clone()
+        }
     }
 }
 

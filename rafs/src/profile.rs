@@ -1,6 +1,7 @@
 //! The format of startup profiles: the order in which starts have read their chunks.
 //!
-//! Chunks are identified by a prefix of their digest, so a profile also applies to the chunks that a new image shares with the old one.
+//! Chunks are identified by a prefix of their digest, so a profile also applies to the chunks that a new image shares
+//! with the old one.
 //!
 //! ```text
 //!   "shoalprf"  u32 version (1)  u32 runs, the latest first: { u32 chunks, 8 bytes for each }  u32 CRC-32C of all that
@@ -44,7 +45,10 @@ pub fn key(chunk: &Chunk) -> Option<ChunkKey> {
 pub fn ranks(runs: impl IntoIterator<Item = Run>) -> Ranks {
     let mut ranks = Ranks::new();
     for (rank, key) in runs.into_iter().flat_map(|run| run.into_iter().enumerate()) {
-        ranks.entry(key).and_modify(|known| *known = rank.min(*known)).or_insert(rank);
+        ranks
+            .entry(key)
+            .and_modify(|known| *known = rank.min(*known))
+            .or_insert(rank);
     }
     ranks
 }
@@ -84,7 +88,9 @@ pub fn decode(bytes: &[u8]) -> Option<Vec<Run>> {
     let mut runs = Vec::new();
     for _ in 0..count {
         let (chunks, after) = rest.split_first_chunk::<4>()?;
-        let chunks = usize::try_from(u32::from_le_bytes(*chunks)).ok().filter(|chunks| *chunks <= MAX_CHUNKS)?;
+        let chunks = usize::try_from(u32::from_le_bytes(*chunks))
+            .ok()
+            .filter(|chunks| *chunks <= MAX_CHUNKS)?;
         let (names, after) = after.split_at_checked(chunks.checked_mul(8)?)?;
         runs.push(names.chunks_exact(8).filter_map(|name| name.try_into().ok()).collect());
         rest = after;
@@ -121,7 +127,9 @@ impl File {
 pub fn visit_files(bootstrap: &Bootstrap<Vec<u8>>, mut visit: impl FnMut(File)) -> Result<(), FormatError> {
     let mut keys = HashMap::new();
     for (blob, _) in (0u16..).zip(bootstrap.blobs()) {
-        bootstrap.visit_chunks(blob, |chunk| keys.extend(key(&chunk).map(|key| ((blob, chunk.plain.start), key))))?;
+        bootstrap.visit_chunks(blob, |chunk| {
+            keys.extend(key(&chunk).map(|key| ((blob, chunk.plain.start), key)))
+        })?;
     }
     let mut directories = vec![(bootstrap.root(), PathBuf::from("/"))];
     // A crafted image may contain a directory cycle.
@@ -136,9 +144,16 @@ pub fn visit_files(bootstrap: &Bootstrap<Vec<u8>>, mut visit: impl FnMut(File)) 
                     let mut chunks = Vec::new();
                     for extent in bootstrap.extents(entry.ino, 0..size)? {
                         let extent = extent?;
-                        chunks.extend(keys.get(&(extent.blob, extent.plain.start)).map(|key| (extent.file, *key)));
+                        chunks.extend(
+                            keys.get(&(extent.blob, extent.plain.start))
+                                .map(|key| (extent.file, *key)),
+                        );
                     }
-                    visit(File { path: above.join(entry.name), size, chunks });
+                    visit(File {
+                        path: above.join(entry.name),
+                        size,
+                        chunks,
+                    });
                 }
                 _ => {}
             }

@@ -49,12 +49,15 @@ pub(crate) struct ChunkRecord {
 impl ChunkRecord {
     /// Converts the record at byte `at` of a bootstrap to a chunk of `blob`.
     ///
-    /// For members of batches and gzip streams the codec is incomplete, because only the blob's own table has their position.
+    /// For members of batches and gzip streams the codec is incomplete, because only the blob's own table has their
+    /// position.
     pub(crate) fn chunk(&self, blob: &BlobInfo, at: u64) -> Result<Chunk, FormatError> {
         let bad = |why: String| invalid("chunk record", at, why);
         let (plain_size, stored_size) = (self.plain_size.get(), self.stored_size.get());
         if plain_size == 0 || plain_size > MAX_CHUNK_SIZE {
-            return Err(bad(format!("a chunk has 1 to {MAX_CHUNK_SIZE} bytes, not {plain_size}")));
+            return Err(bad(format!(
+                "a chunk has 1 to {MAX_CHUNK_SIZE} bytes, not {plain_size}"
+            )));
         }
         if stored_size > 2 * MAX_CHUNK_SIZE {
             return Err(bad(format!("{stored_size} stored bytes are too many for a chunk")));
@@ -64,11 +67,14 @@ impl ChunkRecord {
         }
         let range = |start: u64, len: u32| {
             let end = start.checked_add(u64::from(len)).filter(|&end| end <= 1 << 48);
-            end.map(|end| start..end).ok_or_else(|| bad(format!("offset {start} is too large")))
+            end.map(|end| start..end)
+                .ok_or_else(|| bad(format!("offset {start} is too large")))
         };
         let flags = self.flags.get();
         if flags & HOLE != 0 {
-            return Err(FormatError::Unsupported(format!("a chunk that is a hole (record at byte {at})")));
+            return Err(FormatError::Unsupported(format!(
+                "a chunk that is a hole (record at byte {at})"
+            )));
         }
         let codec = if flags & BATCH != 0 {
             Codec::Batch { batch: 0, offset: 0 }

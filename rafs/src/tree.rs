@@ -1,7 +1,7 @@
 //! An owned file tree: the result of parsing a layer, and the input of the bootstrap writers.
 //!
-//! Nodes are stored in an arena. A directory maps names to [`NodeId`]s, so hard links are several names for one node. The arena is
-//! segmented, so that a tree can take over another's nodes without copying them.
+//! Nodes are stored in an arena. A directory maps names to [`NodeId`]s, so hard links are several names for one node.
+//! The arena is segmented, so that a tree can take over another's nodes without copying them.
 
 mod name;
 mod read;
@@ -37,7 +37,8 @@ pub struct Stat {
     pub mtime: i64,
     /// Nanoseconds of the modification time (0 to 999,999,999).
     pub mtime_nsec: u32,
-    /// Hard links that upper layers removed, which an overlay mount still counts. Written but not read back; 0 for directories.
+    /// Hard links that upper layers removed, which an overlay mount still counts. Written but not read back; 0 for
+    /// directories.
     pub hidden_links: u32,
 }
 
@@ -120,8 +121,15 @@ impl Tree {
 
     /// Creates a tree with an empty root directory.
     pub fn new(stat: Stat) -> Self {
-        let root = Node { stat, xattrs: Xattrs::default(), kind: NodeKind::Directory(BTreeMap::new()), implied: true };
-        Self { segments: vec![vec![root]] }
+        let root = Node {
+            stat,
+            xattrs: Xattrs::default(),
+            kind: NodeKind::Directory(BTreeMap::new()),
+            implied: true,
+        };
+        Self {
+            segments: vec![vec![root]],
+        }
     }
 
     /// Adds a node without a name.

@@ -1,7 +1,8 @@
 //! Verification of chunks: the only source of bytes that may be cached or returned to a reader.
 //!
-//! Stored bytes from registries, mirrors, peers and disks are untrusted. Every constructor of [`Verified`] except `trusting` checks the
-//! digest from the bootstrap, so a function that takes a `Verified` cannot receive unchecked bytes.
+//! Stored bytes from registries, mirrors, peers and disks are untrusted. Every constructor of [`Verified`] except
+//! `trusting` checks the digest from the bootstrap, so a function that takes a `Verified` cannot receive unchecked
+//! bytes.
 
 use std::sync::Arc;
 
@@ -75,15 +76,26 @@ impl Decoder {
         if chunk.crc32.is_some_and(|crc| crc != crc32c::crc32c(&bytes)) {
             return Err(ChunkError::Mismatch { chunk: chunk.index });
         }
-        Ok(Verified { chunk, bytes, is_checked: false })
+        Ok(Verified {
+            chunk,
+            bytes,
+            is_checked: false,
+        })
     }
 
     fn plain(&mut self, chunk: &Chunk, stored: &[u8]) -> Result<Vec<u8>, ChunkError> {
         let (wanted, found) = (chunk.stored.end - chunk.stored.start, stored.len() as u64);
         if found != wanted {
-            return Err(ChunkError::StoredLength { chunk: chunk.index, wanted, found });
+            return Err(ChunkError::StoredLength {
+                chunk: chunk.index,
+                wanted,
+                found,
+            });
         }
-        self.unpack(chunk, stored).map_err(|source| ChunkError::Decode { chunk: chunk.index, source })
+        self.unpack(chunk, stored).map_err(|source| ChunkError::Decode {
+            chunk: chunk.index,
+            source,
+        })
     }
 
     fn unpack(&mut self, chunk: &Chunk, stored: &[u8]) -> Result<Vec<u8>, DecodeError> {
@@ -104,7 +116,10 @@ impl Decoder {
         };
         let start = offset as usize;
         let part = whole.get(start..start.saturating_add(len));
-        part.map(<[u8]>::to_vec).ok_or(DecodeError::Length { wanted: len, found: whole.len().saturating_sub(start) })
+        part.map(<[u8]>::to_vec).ok_or(DecodeError::Length {
+            wanted: len,
+            found: whole.len().saturating_sub(start),
+        })
     }
 }
 
@@ -113,7 +128,11 @@ fn open(container: &Container, stored: &[u8]) -> Result<Vec<u8>, DecodeError> {
     match container {
         Container::Batch { batch, codec, cipher } => {
             let decrypted = cipher.as_ref().map(|cipher| cipher.decrypt(stored)).transpose()?;
-            codec::decode(*codec, decrypted.as_deref().unwrap_or(stored), batch.plain_size as usize)
+            codec::decode(
+                *codec,
+                decrypted.as_deref().unwrap_or(stored),
+                batch.plain_size as usize,
+            )
         }
         Container::Point(point) => zran::inflate(point, stored),
         Container::Encrypted(_) => Err(DecodeError::Member),
@@ -123,7 +142,8 @@ fn open(container: &Container, stored: &[u8]) -> Result<Vec<u8>, DecodeError> {
 impl<'c> Verified<'c> {
     /// Decodes a chunk's stored range, and checks the length and digest of the result.
     ///
-    /// For a member of a batch or gzip stream, the range is the whole container. Use a [`Decoder`] to decode that only once.
+    /// For a member of a batch or gzip stream, the range is the whole container. Use a [`Decoder`] to decode that only
+    /// once.
     pub fn decode(chunk: &'c Chunk, stored: &[u8]) -> Result<Self, ChunkError> {
         Decoder::default().decode(chunk, stored)
     }
@@ -135,8 +155,8 @@ impl<'c> Verified<'c> {
 
     /// Decodes stored bytes without checking the digest.
     ///
-    /// This is for images without digests and for operators who disable verification; the caller must log it. The length, and the CRC if
-    /// there is one, are still checked.
+    /// This is for images without digests and for operators who disable verification; the caller must log it. The
+    /// length, and the CRC if there is one, are still checked.
     pub fn trusting(chunk: &'c Chunk, stored: &[u8]) -> Result<Self, ChunkError> {
         Decoder::default().trusting(chunk, stored)
     }
@@ -145,17 +165,27 @@ impl<'c> Verified<'c> {
 impl<'c, B: AsRef<[u8]>> Verified<'c, B> {
     /// Like [`Verified::check`], for bytes in any kind of buffer.
     pub fn check_in(chunk: &'c Chunk, bytes: B) -> Result<Self, ChunkError> {
-        let Some(digest) = chunk.digest else { return Err(ChunkError::NoDigest { chunk: chunk.index }) };
+        let Some(digest) = chunk.digest else {
+            return Err(ChunkError::NoDigest { chunk: chunk.index });
+        };
         let plain = bytes.as_ref();
         if plain.len() as u64 != chunk.plain_len() || chunk.algorithm.digest(plain) != digest {
             return Err(ChunkError::Mismatch { chunk: chunk.index });
         }
-        Ok(Self { chunk, bytes, is_checked: true })
+        Ok(Self {
+            chunk,
+            bytes,
+            is_checked: true,
+        })
     }
 
     /// Moves the bytes into another kind of buffer.
     pub fn into_buffer<C: From<B>>(self) -> Verified<'c, C> {
-        Verified { chunk: self.chunk, bytes: self.bytes.into(), is_checked: self.is_checked }
+        Verified {
+            chunk: self.chunk,
+            bytes: self.bytes.into(),
+            is_checked: self.is_checked,
+        }
     }
 
     /// Returns the plain bytes.
@@ -205,7 +235,10 @@ mod tests {
     fn bit_flips_and_truncation_are_detected() {
         for algorithm in [Algorithm::Blake3, Algorithm::Sha256] {
             let (chunk, stored) = chunk(&b"shoal ".repeat(40), algorithm);
-            assert_eq!(Verified::decode(&chunk, &stored).expect("intact").bytes(), b"shoal ".repeat(40));
+            assert_eq!(
+                Verified::decode(&chunk, &stored).expect("intact").bytes(),
+                b"shoal ".repeat(40)
+            );
             for at in 0..stored.len() {
                 for bit in 0..8 {
                     let mut bad = stored.clone();
@@ -225,8 +258,15 @@ mod tests {
         let parts: [&[u8]; 3] = [b"first", b"second, longer", b"third"];
         let whole = parts.concat();
         let (codec, stored) = codec::encode(Compressor::Zstd, &whole);
-        let batch = crate::blob::table::Batch { stored_size: stored.len() as u32, plain_size: whole.len() as u32 };
-        let container = Arc::new(Container::Batch { batch, codec, cipher: None });
+        let batch = crate::blob::table::Batch {
+            stored_size: stored.len() as u32,
+            plain_size: whole.len() as u32,
+        };
+        let container = Arc::new(Container::Batch {
+            batch,
+            codec,
+            cipher: None,
+        });
         let mut decoder = Decoder::default();
         let mut offset = 0;
         for (number, part) in (0u64..).zip(parts) {
@@ -243,7 +283,11 @@ mod tests {
             };
             offset += part.len() as u32;
             // Zeros would not decode, so the later members must come from the cache.
-            let bytes = if number == 0 { stored.to_vec() } else { vec![0; stored.len()] };
+            let bytes = if number == 0 {
+                stored.to_vec()
+            } else {
+                vec![0; stored.len()]
+            };
             assert_eq!(decoder.decode(&chunk, &bytes).expect("its bytes").bytes(), part);
         }
     }
@@ -253,9 +297,15 @@ mod tests {
         let (mut chunk, stored) = chunk(b"some bytes that do not compress", Algorithm::Blake3);
         assert_eq!(chunk.codec, Codec::Plain);
         chunk.digest = Some(Digest([9; 32]));
-        assert!(matches!(Verified::decode(&chunk, &stored), Err(ChunkError::Mismatch { .. })));
+        assert!(matches!(
+            Verified::decode(&chunk, &stored),
+            Err(ChunkError::Mismatch { .. })
+        ));
         chunk.digest = None;
-        assert!(matches!(Verified::decode(&chunk, &stored), Err(ChunkError::NoDigest { .. })));
+        assert!(matches!(
+            Verified::decode(&chunk, &stored),
+            Err(ChunkError::NoDigest { .. })
+        ));
         assert!(Verified::trusting(&chunk, &stored).is_ok());
         chunk.crc32 = Some(1);
         assert!(Verified::trusting(&chunk, &stored).is_err());

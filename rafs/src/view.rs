@@ -18,7 +18,11 @@ impl<'a> View<'a> {
         let end = at.checked_add(len).filter(|&end| end <= self.len());
         match (usize::try_from(at), end.map(usize::try_from)) {
             (Ok(start), Some(Ok(end))) => Ok(&self.0[start..end]),
-            _ => Err(FormatError::Truncated { what, at, len: self.len() }),
+            _ => Err(FormatError::Truncated {
+                what,
+                at,
+                len: self.len(),
+            }),
         }
     }
 
@@ -28,7 +32,11 @@ impl<'a> View<'a> {
         T: FromBytes + KnownLayout + Immutable + Unaligned,
     {
         let bytes = self.bytes(what, at, size_of::<T>() as u64)?;
-        T::ref_from_bytes(bytes).map_err(|_| FormatError::Truncated { what, at, len: self.len() })
+        T::ref_from_bytes(bytes).map_err(|_| FormatError::Truncated {
+            what,
+            at,
+            len: self.len(),
+        })
     }
 
     /// Returns the `count` structures that begin at `at`.
@@ -36,7 +44,11 @@ impl<'a> View<'a> {
     where
         T: FromBytes + KnownLayout + Immutable + Unaligned,
     {
-        let truncated = || FormatError::Truncated { what, at, len: self.len() };
+        let truncated = || FormatError::Truncated {
+            what,
+            at,
+            len: self.len(),
+        };
         let len = count.checked_mul(size_of::<T>() as u64).ok_or_else(truncated)?;
         let bytes = self.bytes(what, at, len)?;
         <[T]>::ref_from_bytes(bytes).map_err(|_| truncated())

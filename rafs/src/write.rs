@@ -26,8 +26,8 @@ pub fn write<C: AsRef<[Chunk]>>(
     Ok(out.into_inner())
 }
 
-/// Writes a tree to an empty file with little buffering, and returns its size. For each of `blobs`, `chunks` holds at least the chunks that
-/// the tree refers to.
+/// Writes a tree to an empty file with little buffering, and returns its size. For each of `blobs`, `chunks` holds at
+/// least the chunks that the tree refers to.
 ///
 /// # Errors
 ///

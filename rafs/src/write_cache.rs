@@ -1,7 +1,7 @@
 //! A write-back cache for random writes to a file.
 //!
-//! Bootstrap writers write inodes out of order, but mostly close together. A few windows of the file are cached and the least recently used
-//! one is evicted, so a bootstrap of any size takes 2 MiB.
+//! Bootstrap writers write inodes out of order, but mostly close together. A few windows of the file are cached and the
+//! least recently used one is evicted, so a bootstrap of any size takes 2 MiB.
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 
@@ -30,7 +30,12 @@ struct Window {
 
 impl<F: Read + Write + Seek> WriteCache<F> {
     pub(crate) fn new(file: F) -> Self {
-        Self { file, len: 0, file_len: 0, windows: Vec::new() }
+        Self {
+            file,
+            len: 0,
+            file_len: 0,
+            windows: Vec::new(),
+        }
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -81,7 +86,9 @@ impl<F: Read + Write + Seek> WriteCache<F> {
         if let Some(window) = &window {
             self.write_back(window)?;
         }
-        let mut bytes = window.take().map_or_else(|| vec![0; WINDOW_SIZE as usize], |window| window.bytes);
+        let mut bytes = window
+            .take()
+            .map_or_else(|| vec![0; WINDOW_SIZE as usize], |window| window.bytes);
         let start = number * WINDOW_SIZE;
         let on_disk = self.file_len.saturating_sub(start).min(WINDOW_SIZE) as usize;
         if on_disk > 0 {

@@ -1,8 +1,9 @@
 //! Inflates a gzip stream from a seek point.
 //!
-//! A point has the stored range, the preceding deflate window, and the number of upper bits of the previous byte that belong to it. zlib
-//! can set the window and the bits directly, but the inflater's safe interface cannot. The same state is reached by prepending deflate
-//! blocks: a stored block with the window, and empty blocks whose lengths add up to the bit offset.
+//! A point has the stored range, the preceding deflate window, and the number of upper bits of the previous byte that
+//! belong to it. zlib can set the window and the bits directly, but the inflater's safe interface cannot. The same
+//! state is reached by prepending deflate blocks: a stored block with the window, and empty blocks whose lengths add up
+//! to the bit offset.
 
 use flate2::{Decompress, FlushDecompress, Status};
 
@@ -32,7 +33,10 @@ pub(crate) fn inflate(point: &Point, stored: &[u8]) -> Result<Vec<u8>, DecodeErr
         }
     }
     if plain.len() != wanted {
-        return Err(DecodeError::Length { wanted: wanted - skip, found: plain.len().saturating_sub(skip) });
+        return Err(DecodeError::Length {
+            wanted: wanted - skip,
+            found: plain.len().saturating_sub(skip),
+        });
     }
     plain.drain(..skip);
     Ok(plain)
@@ -43,7 +47,10 @@ fn step(inflater: &mut Decompress, input: &[u8], plain: &mut Vec<u8>) -> Result<
     let before = inflater.total_in();
     let status = inflater
         .decompress_vec(input, plain, FlushDecompress::None)
-        .map_err(|source| DecodeError::Invalid { codec: "deflate", source: source.into() })?;
+        .map_err(|source| DecodeError::Invalid {
+            codec: "deflate",
+            source: source.into(),
+        })?;
     // Never more than the length of the input.
     Ok(((inflater.total_in() - before) as usize, status))
 }
@@ -194,8 +201,10 @@ mod tests {
     #[test]
     fn point_spans_gzip_members() {
         let member = |text: &[u8]| {
-            let mut gzip =
-                flate2::GzBuilder::new().filename("n").extra(vec![1, 2]).write(Vec::new(), flate2::Compression::best());
+            let mut gzip = flate2::GzBuilder::new()
+                .filename("n")
+                .extra(vec![1, 2])
+                .write(Vec::new(), flate2::Compression::best());
             gzip.write_all(text).expect("memory");
             gzip.finish().expect("memory")
         };
@@ -210,7 +219,10 @@ mod tests {
             bits: 0,
         };
         assert_eq!(inflate(&point, deflate).expect("valid"), b"one two three");
-        let longer = Point { plain_size: 14, ..point };
+        let longer = Point {
+            plain_size: 14,
+            ..point
+        };
         assert!(inflate(&longer, deflate).is_err());
     }
 }

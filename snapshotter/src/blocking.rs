@@ -23,5 +23,7 @@ pub(crate) async fn on<S: Send + Sync + 'static, T: Send + 'static>(
     work: impl FnOnce(&S) -> Result<T, SnapshotError> + Send + 'static,
 ) -> Result<T, SnapshotError> {
     let shared = shared.clone();
-    spawn(move || work(&shared)).await.map_err(|error| SnapshotError::Task(error.to_string()))?
+    spawn(move || work(&shared))
+        .await
+        .map_err(|error| SnapshotError::Task(error.to_string()))?
 }

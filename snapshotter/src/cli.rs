@@ -58,7 +58,11 @@ struct RetiredFlag {
 }
 
 const fn retired(name: &'static str, takes_value: bool, replacement: Option<&'static str>) -> RetiredFlag {
-    RetiredFlag { name, takes_value, replacement }
+    RetiredFlag {
+        name,
+        takes_value,
+        replacement,
+    }
 }
 
 const RETIRED: [RetiredFlag; 18] = [
@@ -91,7 +95,11 @@ pub fn normalize_go_flags(args: impl IntoIterator<Item = OsString>) -> Result<Ve
     go_flags::normalized(args, |word| {
         let Word::Flag(name) = word else { return None };
         if let Some(retired) = RETIRED.iter().find(|flag| flag.name == name) {
-            return Some(if retired.takes_value { Takes::Value } else { Takes::OwnValue });
+            return Some(if retired.takes_value {
+                Takes::Value
+            } else {
+                Takes::OwnValue
+            });
         }
         let named = |arg: &&clap::Arg| {
             let short = arg.get_short().is_some_and(|short| name == short.to_string());
@@ -139,7 +147,9 @@ pub fn without_retired(args: impl IntoIterator<Item = OsString>) -> (Vec<OsStrin
                 }
             }
             None => {
-                warnings.push(format!("flag --{name} is retired and ignored: see the keys of the configuration file"));
+                warnings.push(format!(
+                    "flag --{name} is retired and ignored: see the keys of the configuration file"
+                ));
             }
         }
     }
@@ -151,7 +161,9 @@ mod tests {
     use super::*;
 
     fn parsed(args: &[&str]) -> (Cli, Vec<String>) {
-        let args = std::iter::once("containerd-nydus-grpc").chain(args.iter().copied()).map(OsString::from);
+        let args = std::iter::once("containerd-nydus-grpc")
+            .chain(args.iter().copied())
+            .map(OsString::from);
         let (kept, warnings) = without_retired(normalize_go_flags(args).expect("good flags"));
         (Cli::try_parse_from(kept).expect("accepted"), warnings)
     }
@@ -167,7 +179,10 @@ mod tests {
             "/r",
         ]);
         assert_eq!(cli.nydusd_config, Some("/etc/nydus/config.json".into()));
-        assert_eq!((cli.log_to_stdout, cli.log_level.as_deref()), (Some(true), Some("debug")));
+        assert_eq!(
+            (cli.log_to_stdout, cli.log_level.as_deref()),
+            (Some(true), Some("debug"))
+        );
         assert!(warnings.is_empty());
         let (old, _) = parsed(&["--config-path", "/x", "--log-to-stdout=false"]);
         assert_eq!((old.nydusd_config, old.log_to_stdout), (Some("/x".into()), Some(false)));
@@ -175,10 +190,22 @@ mod tests {
 
     #[test]
     fn go_style_flags_parse() {
-        let (cli, warnings) = parsed(&["-root", "/r", "-log-to-stdout=1", "-log-level=warning", "--version=false"]);
-        assert_eq!((cli.root, cli.log_to_stdout, cli.version), (Some("/r".into()), Some(true), false));
+        let (cli, warnings) = parsed(&[
+            "-root",
+            "/r",
+            "-log-to-stdout=1",
+            "-log-level=warning",
+            "--version=false",
+        ]);
+        assert_eq!(
+            (cli.root, cli.log_to_stdout, cli.version),
+            (Some("/r".into()), Some(true), false)
+        );
         assert_eq!((cli.log_level.as_deref(), warnings.len()), (Some("warning"), 0));
-        assert_eq!(parsed(&["-shared-daemon", "-nydusd-path", "/x"]).0.nydusd, Some("/x".into()));
+        assert_eq!(
+            parsed(&["-shared-daemon", "-nydusd-path", "/x"]).0.nydusd,
+            Some("/x".into())
+        );
         assert!(normalize_go_flags(["x", "--version=maybe"].map(OsString::from)).is_err());
     }
 
@@ -187,7 +214,11 @@ mod tests {
         for flag in &RETIRED {
             let long = format!("--{}", flag.name);
             let mut ways = vec![vec![format!("{long}=true")]];
-            ways.push(if flag.takes_value { vec![long, "value".to_owned()] } else { vec![long] });
+            ways.push(if flag.takes_value {
+                vec![long, "value".to_owned()]
+            } else {
+                vec![long]
+            });
             for way in ways {
                 let way: Vec<&str> = way.iter().map(String::as_str).chain(["--root", "/r"]).collect();
                 let (cli, warnings) = parsed(&way);
@@ -200,7 +231,10 @@ mod tests {
 
     #[test]
     fn renamed_flags_still_work() {
-        assert_eq!(parsed(&["--nydusd-path", "/x/nydusd"]).0.nydusd, Some("/x/nydusd".into()));
+        assert_eq!(
+            parsed(&["--nydusd-path", "/x/nydusd"]).0.nydusd,
+            Some("/x/nydusd".into())
+        );
         assert_eq!(parsed(&["--shared-daemon"]).0.daemon_mode.as_deref(), Some("shared"));
         assert_eq!(parsed(&["--shared-daemon=false"]).0.daemon_mode, None);
     }

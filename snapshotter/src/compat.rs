@@ -28,13 +28,16 @@ pub mod credentials {
 
     /// Returns the credential in the labels, or else that of Docker's configuration for `registry`.
     pub fn find(from_labels: Option<&crate::labels::PullSecret>, registry: &str) -> Option<Found> {
-        from_labels.map(Found::from).or_else(|| find_other(&[], registry, &[])).or_else(|| {
-            tracing::warn!(
-                registry,
-                "no credentials in the pull's labels or Docker's configuration; accessing the registry anonymously"
-            );
-            None
-        })
+        from_labels
+            .map(Found::from)
+            .or_else(|| find_other(&[], registry, &[]))
+            .or_else(|| {
+                tracing::warn!(
+                    registry,
+                    "no credentials in the pull's labels or Docker's configuration; accessing the registry anonymously"
+                );
+                None
+            })
     }
 }
 

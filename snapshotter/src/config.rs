@@ -1,6 +1,7 @@
 //! The configuration. Flags override config.toml, which overrides the defaults.
 //!
-//! The file has the upstream snapshotter's format. An unknown key causes a warning; a wrong type or an unsupported value is an error.
+//! The file has the upstream snapshotter's format. An unknown key causes a warning; a wrong type or an unsupported
+//! value is an error.
 
 use std::path::{Path, PathBuf};
 
@@ -187,30 +188,44 @@ impl Settings {
     #[doc(hidden)]
     pub fn forecaster(&self) -> plain::Forecaster {
         let layout = Layout::new(&self.config.root);
-        plain::Forecaster { options: self.plain.clone(), layout, mirror: self.mirror.clone() }
+        plain::Forecaster {
+            options: self.plain.clone(),
+            layout,
+            mirror: self.mirror.clone(),
+        }
     }
 
     /// Like [`Config::load`].
     pub fn load(cli: &Cli) -> Result<(Self, Vec<String>), ConfigError> {
-        let Some(path) = &cli.config else { return Config::resolve(cli, Table::new()) };
-        let text = input::read_text(path, input::MAX_CONFIG)
-            .map_err(|source| ConfigError::Read { path: path.clone(), source })?;
+        let Some(path) = &cli.config else {
+            return Config::resolve(cli, Table::new());
+        };
+        let text = input::read_text(path, input::MAX_CONFIG).map_err(|source| ConfigError::Read {
+            path: path.clone(),
+            source,
+        })?;
         Self::parse(&text, path, cli)
     }
 
     /// Like [`Config::parse`].
     pub fn parse(text: &str, path: &Path, cli: &Cli) -> Result<(Self, Vec<String>), ConfigError> {
-        let table: Table = from_toml(text)
-            .map_err(|source| ConfigError::Syntax { path: path.to_owned(), source: Box::new(source) })?;
+        let table: Table = from_toml(text).map_err(|source| ConfigError::Syntax {
+            path: path.to_owned(),
+            source: Box::new(source),
+        })?;
         match table.get("version").map(toml::Value::as_integer) {
             Some(Some(1)) => Config::resolve(cli, table),
-            _ => Err(value("version", "must be 1: add the line `version = 1` at the top of the file")),
+            _ => Err(value(
+                "version",
+                "must be 1: add the line `version = 1` at the top of the file",
+            )),
         }
     }
 }
 
 impl Config {
-    /// Reads the file that `cli` names, if any, and applies the flags. Warnings are returned because the log is not open yet.
+    /// Reads the file that `cli` names, if any, and applies the flags. Warnings are returned because the log is not
+    /// open yet.
     pub fn load(cli: &Cli) -> Result<(Self, Vec<String>), ConfigError> {
         Settings::load(cli).map(|(settings, warnings)| (settings.config, warnings))
     }
@@ -229,7 +244,11 @@ impl Config {
         check_root(&root)?;
         let address = path(&cli.address, "address", ADDRESS);
         check_socket("address", &address)?;
-        let fs_driver = cli.fs_driver.as_deref().or(keys.text("daemon.fs_driver")).unwrap_or("fusedev");
+        let fs_driver = cli
+            .fs_driver
+            .as_deref()
+            .or(keys.text("daemon.fs_driver"))
+            .unwrap_or("fusedev");
         match fs_driver {
             "fusedev" => {}
             "fscache" => warnings.push(
@@ -238,7 +257,10 @@ impl Config {
                     .into(),
             ),
             "blockdev" | "nodev" | "proxy" => {
-                return Err(value("fs_driver", format!("{fs_driver:?} is not supported yet: use \"fusedev\"")));
+                return Err(value(
+                    "fs_driver",
+                    format!("{fs_driver:?} is not supported yet: use \"fusedev\""),
+                ));
             }
             other => return Err(value("fs_driver", format!("unknown value {other:?}: use \"fusedev\""))),
         }
@@ -248,10 +270,16 @@ impl Config {
             Some("dedicated" | "multiple") if fs_driver == "fscache" => Mode::Shared,
             Some("dedicated" | "multiple") => Mode::Dedicated,
             Some("none") => {
-                return Err(value("daemon_mode", "\"none\" is not supported yet: use \"shared\" or \"dedicated\""));
+                return Err(value(
+                    "daemon_mode",
+                    "\"none\" is not supported yet: use \"shared\" or \"dedicated\"",
+                ));
             }
             Some(other) => {
-                return Err(value("daemon_mode", format!("unknown value {other:?}: use \"shared\" or \"dedicated\"")));
+                return Err(value(
+                    "daemon_mode",
+                    format!("unknown value {other:?}: use \"shared\" or \"dedicated\""),
+                ));
             }
         };
         let recovery = match keys.text("daemon.recover_policy") {
@@ -268,7 +296,12 @@ impl Config {
         let threads = match keys.number("daemon.threads_number") {
             None | Some(0) => None,
             Some(count @ 1..=1024) => Some(u32::try_from(count).expect("at most 1024")),
-            Some(other) => return Err(value("daemon.threads_number", format!("{other} is not between 1 and 1024"))),
+            Some(other) => {
+                return Err(value(
+                    "daemon.threads_number",
+                    format!("{other} is not between 1 and 1024"),
+                ));
+            }
         };
         let log_rotation = match keys.number("daemon.log_rotation_size") {
             // Upstream treats zero as unset.
@@ -285,7 +318,10 @@ impl Config {
         let log_to = if cli.log_to_stdout.or(keys.flag("log.log_to_stdout")).unwrap_or(false) {
             LogTo::Stdout
         } else {
-            LogTo::Directory(keys.text("log.dir").map_or_else(|| Layout::new(&root).logs(), PathBuf::from))
+            LogTo::Directory(
+                keys.text("log.dir")
+                    .map_or_else(|| Layout::new(&root).logs(), PathBuf::from),
+            )
         };
         let system = match keys.flag("system.enable") {
             Some(true) => {
@@ -295,18 +331,25 @@ impl Config {
             }
             _ => None,
         };
-        let image_service = keys
-            .flag("remote.auth.enable_cri_keychain")
-            .unwrap_or(false)
-            .then(|| keys.text("remote.auth.image_service_address").unwrap_or(IMAGE_SERVICE).into());
+        let image_service = keys.flag("remote.auth.enable_cri_keychain").unwrap_or(false).then(|| {
+            keys.text("remote.auth.image_service_address")
+                .unwrap_or(IMAGE_SERVICE)
+                .into()
+        });
         let config = Self {
             address,
             owner: owner(&keys, "uid", "gid")?,
             log_to,
             log_level,
             template: path(&cli.nydusd_config, "daemon.nydusd_config", NYDUSD_CONFIG),
-            nydusd: cli.nydusd.clone().or_else(|| keys.text("daemon.nydusd_path").map(PathBuf::from)),
-            nydus_image: cli.nydus_image.clone().or_else(|| keys.text("daemon.nydusimage_path").map(PathBuf::from)),
+            nydusd: cli
+                .nydusd
+                .clone()
+                .or_else(|| keys.text("daemon.nydusd_path").map(PathBuf::from)),
+            nydus_image: cli
+                .nydus_image
+                .clone()
+                .or_else(|| keys.text("daemon.nydusimage_path").map(PathBuf::from)),
             estargz: keys.flag("experimental.enable_stargz").unwrap_or(true),
             mode,
             recovery,
@@ -326,7 +369,10 @@ impl Config {
                 let place = |key: &str| {
                     let text = keys.text(key).filter(|text| !text.is_empty());
                     text.map(PathBuf::from).ok_or_else(|| {
-                        value(key, "is missing: use the value of kubelet's matching --image-credential-provider flag")
+                        value(
+                            key,
+                            "is missing: use the value of kubelet's matching --image-credential-provider flag",
+                        )
                     })
                 };
                 Some([
@@ -337,12 +383,15 @@ impl Config {
             _ => None,
         };
         let sync_remove = keys.flag("snapshot.sync_remove").unwrap_or(false);
-        let containerd =
-            keys.text("containerd.address").map(|text| text.strip_prefix("unix://").unwrap_or(text).into());
+        let containerd = keys
+            .text("containerd.address")
+            .map(|text| text.strip_prefix("unix://").unwrap_or(text).into());
         let kubernetes = kubernetes::Settings {
             kubeconfig: keys.text("remote.auth.kubeconfig_path").unwrap_or(KUBECONFIG).into(),
             watches_secrets: keys.flag("remote.auth.enable_kubeconfig_keychain").unwrap_or(false),
-            event_node: (keys.flag("kubernetes.events") == Some(true)).then(|| node_name(&keys)).transpose()?,
+            event_node: (keys.flag("kubernetes.events") == Some(true))
+                .then(|| node_name(&keys))
+                .transpose()?,
         };
         let plain = plain::Options {
             index_keys: index_keys(&keys, cli.config.as_deref())?,
@@ -358,9 +407,14 @@ impl Config {
             containerd: (config.address == Path::new(ADDRESS)).then(|| IMAGE_SERVICE.into()),
         };
         let shares_content = keys.flag("mirror.share_content").unwrap_or(true);
-        let helper = path(&cli.nydus_overlayfs_path, "snapshot.nydus_overlayfs_path", "nydus-overlayfs");
-        let helper =
-            (keys.flag("snapshot.enable_nydus_overlayfs") == Some(true)).then(|| helper_name(&helper)).transpose()?;
+        let helper = path(
+            &cli.nydus_overlayfs_path,
+            "snapshot.nydus_overlayfs_path",
+            "nydus-overlayfs",
+        );
+        let helper = (keys.flag("snapshot.enable_nydus_overlayfs") == Some(true))
+            .then(|| helper_name(&helper))
+            .transpose()?;
         Ok((
             Settings {
                 config,
@@ -390,7 +444,9 @@ pub(crate) fn check_root(root: &Path) -> Result<(), ConfigError> {
     }
     let max = Layout::longest_root();
     if root.as_os_str().len() > max {
-        return bad(&format!("is too long for the sockets below it: use at most {max} bytes"));
+        return bad(&format!(
+            "is too long for the sockets below it: use at most {max} bytes"
+        ));
     }
     Ok(())
 }
@@ -399,12 +455,18 @@ pub(crate) fn check_root(root: &Path) -> Result<(), ConfigError> {
 fn node_name(keys: &Keys) -> Result<String, ConfigError> {
     let key = "kubernetes.node_name";
     let host = || nix::sys::utsname::uname().map(|host| host.nodename().to_string_lossy().to_lowercase());
-    keys.text(key).map(str::to_owned).map_or_else(host, Ok).map_err(|error| value(key, format!("is needed: {error}")))
+    keys.text(key)
+        .map(str::to_owned)
+        .map_or_else(host, Ok)
+        .map_err(|error| value(key, format!("is needed: {error}")))
 }
 
 fn check_socket(key: &str, path: &Path) -> Result<(), ConfigError> {
     if !fits_socket(path) {
-        return Err(value(key, format!("{} is too long for a socket: use at most 107 bytes", path.display())));
+        return Err(value(
+            key,
+            format!("{} is too long for a socket: use at most 107 bytes", path.display()),
+        ));
     }
     Ok(())
 }
@@ -413,9 +475,14 @@ fn owner(keys: &Keys, user: &str, group: &str) -> Result<SocketOwner, ConfigErro
     let id = |key: &str| match keys.number(key) {
         // Upstream treats zero as unset, and the snapshotter runs as root anyway.
         None | Some(0) => Ok(None),
-        Some(id) => u32::try_from(id).map(Some).map_err(|_| value(key, format!("{id} is not a user or group id"))),
+        Some(id) => u32::try_from(id)
+            .map(Some)
+            .map_err(|_| value(key, format!("{id} is not a user or group id"))),
     };
-    Ok(SocketOwner { user: id(user)?, group: id(group)? })
+    Ok(SocketOwner {
+        user: id(user)?,
+        group: id(group)?,
+    })
 }
 
 fn parse_level(text: &str) -> Option<tracing::Level> {
@@ -431,20 +498,33 @@ fn parse_level(text: &str) -> Option<tracing::Level> {
 fn index_keys(keys: &Keys, config: Option<&Path>) -> Result<Vec<PublicKey>, ConfigError> {
     const KEY: &str = "image.index_keys";
     let folder = config.and_then(Path::parent).unwrap_or(Path::new(""));
-    let files: Result<Vec<_>, _> = keys.texts(KEY).map(|file| PublicKey::read_all(&folder.join(file))).collect();
+    let files: Result<Vec<_>, _> = keys
+        .texts(KEY)
+        .map(|file| PublicKey::read_all(&folder.join(file)))
+        .collect();
     Ok(files.map_err(|error| value(KEY, error.to_string()))?.concat())
 }
 
 /// Checks the mount helper's path, which containerd joins to the source with `#`, and `mount.fuse` hands to a shell.
 fn helper_name(path: &Path) -> Result<String, ConfigError> {
-    let is_plain = |text: &&str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-+".contains(&byte));
-    let name = path.to_str().filter(is_plain).filter(|text| path.is_absolute() || !text.contains('/'));
+    let is_plain = |text: &&str| {
+        text.bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"/._-+".contains(&byte))
+    };
+    let name = path
+        .to_str()
+        .filter(is_plain)
+        .filter(|text| path.is_absolute() || !text.contains('/'));
     let why = "must be a program's name or absolute path, of letters, digits and `/._-+`";
-    name.map(str::to_owned).ok_or_else(|| value("snapshot.nydus_overlayfs_path", why))
+    name.map(str::to_owned)
+        .ok_or_else(|| value("snapshot.nydus_overlayfs_path", why))
 }
 
 fn value(key: impl Into<String>, why: impl Into<String>) -> ConfigError {
-    ConfigError::Value { key: key.into(), why: why.into() }
+    ConfigError::Value {
+        key: key.into(),
+        why: why.into(),
+    }
 }
 
 #[cfg(test)]

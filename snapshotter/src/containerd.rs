@@ -1,4 +1,5 @@
-//! The snapshotter's calls to containerd: image records, their documents, events about them, and the unpacking of a layer.
+//! The snapshotter's calls to containerd: image records, their documents, events about them, and the unpacking of a
+//! layer.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -95,8 +96,14 @@ impl Containerd {
     /// Returns the content store's directory of SHA-256 blobs, unless the store is a proxy plugin.
     pub(crate) async fn blob_directory(&self) -> Result<Option<PathBuf>, Status> {
         let filters = vec![r#"type=="io.containerd.content.v1""#.to_owned()];
-        let found: Plugins =
-            self.0.call(&service("introspection.v1.Introspection/Plugins"), None, Filters { filters }).await?;
+        let found: Plugins = self
+            .0
+            .call(
+                &service("introspection.v1.Introspection/Plugins"),
+                None,
+                Filters { filters },
+            )
+            .await?;
         let root = found.all.iter().find_map(|plugin| plugin.exports.get("root"));
         Ok(root.map(|root| Path::new(root).join("blobs/sha256")))
     }
@@ -106,12 +113,23 @@ impl Containerd {
         let found: Names = self.0.call(&service("namespaces.v1.Namespaces/List"), None, ()).await?;
         let mut images = Vec::new();
         for Named { name: namespace } in found.all {
-            let found: Images = self.0.call(&service("images.v1.Images/List"), Some(&namespace), ()).await?;
+            let found: Images = self
+                .0
+                .call(&service("images.v1.Images/List"), Some(&namespace), ())
+                .await?;
             images.extend(found.all.into_iter().filter_map(|record| {
-                let messages::Image { name, target, updated_at } = record;
+                let messages::Image {
+                    name,
+                    target,
+                    updated_at,
+                } = record;
                 Some(Image {
                     name,
-                    target: Target { namespace: namespace.clone(), digest: target?.digest, updated_at },
+                    target: Target {
+                        namespace: namespace.clone(),
+                        digest: target?.digest,
+                        updated_at,
+                    },
                 })
             }));
         }
@@ -120,8 +138,12 @@ impl Containerd {
 
     /// Returns the digest of the index or manifest that has this name.
     pub(crate) async fn target(&self, namespace: &str, name: &str) -> Result<Option<String>, Status> {
-        let found: Option<Images> =
-            unless_absent(self.0.call(&service("images.v1.Images/Get"), Some(namespace), named(name))).await?;
+        let found: Option<Images> = unless_absent(self.0.call(
+            &service("images.v1.Images/Get"),
+            Some(namespace),
+            named(name),
+        ))
+        .await?;
         Ok(found.and_then(|found| Some(found.all.into_iter().next()?.target?.digest)))
     }
 
@@ -129,35 +151,57 @@ impl Containerd {
     pub(crate) async fn manifests(&self, namespace: &str) -> Result<Vec<Blob>, Status> {
         let filters = vec![r#"labels."containerd.io/gc.ref.content.config""#.to_owned()];
         let method = service("content.v1.Content/List");
-        Ok(self.0.call::<Blobs>(&method, Some(namespace), Filters { filters }).await?.all)
+        Ok(self
+            .0
+            .call::<Blobs>(&method, Some(namespace), Filters { filters })
+            .await?
+            .all)
     }
 
     /// Returns the labels of a blob; none if it is absent.
     pub(crate) async fn labels(&self, namespace: &str, digest: &str) -> Result<HashMap<String, String>, Status> {
-        Ok(self.blob(namespace, digest).await?.map(|blob| blob.labels).unwrap_or_default())
+        Ok(self
+            .blob(namespace, digest)
+            .await?
+            .map(|blob| blob.labels)
+            .unwrap_or_default())
     }
 
     pub(crate) async fn blob(&self, namespace: &str, digest: &str) -> Result<Option<Blob>, Status> {
-        let found: Option<Blobs> =
-            unless_absent(self.0.call(&service("content.v1.Content/Info"), Some(namespace), named(digest))).await?;
+        let found: Option<Blobs> = unless_absent(self.0.call(
+            &service("content.v1.Content/Info"),
+            Some(namespace),
+            named(digest),
+        ))
+        .await?;
         Ok(found.and_then(|mut found| found.all.pop()))
     }
 
     pub(crate) async fn has_container(&self, namespace: &str, id: &str) -> Result<bool, Status> {
         let method = service("containers.v1.Containers/Get");
-        Ok(unless_absent(self.0.call::<()>(&method, Some(namespace), named(id))).await?.is_some())
+        Ok(unless_absent(self.0.call::<()>(&method, Some(namespace), named(id)))
+            .await?
+            .is_some())
     }
 
     /// Returns the labels of a container or a sandbox; none if there is no such.
     pub(crate) async fn container_labels(&self, namespace: &str, id: &str) -> Result<HashMap<String, String>, Status> {
         let method = service("containers.v1.Containers/Get");
         let found: Option<Containers> = unless_absent(self.0.call(&method, Some(namespace), named(id))).await?;
-        Ok(found.into_iter().flat_map(|found| found.all).flat_map(|container| container.labels).collect())
+        Ok(found
+            .into_iter()
+            .flat_map(|found| found.all)
+            .flat_map(|container| container.labels)
+            .collect())
     }
 
     pub(crate) async fn has_blob(&self, namespace: &str, digest: &str) -> Result<bool, Status> {
         let method = service("content.v1.Content/Info");
-        Ok(unless_absent(self.0.call::<()>(&method, Some(namespace), named(digest))).await?.is_some())
+        Ok(
+            unless_absent(self.0.call::<()>(&method, Some(namespace), named(digest)))
+                .await?
+                .is_some(),
+        )
     }
 
     /// Adds a file to the content store, which checks its digest.
@@ -168,8 +212,18 @@ impl Containerd {
             loop {
                 let mut data = Vec::new();
                 let length = (&mut file).take(WRITE_SIZE).read_to_end(&mut data).await?;
-                let (action, expected) = if length == 0 { (COMMIT, digest.to_owned()) } else { (WRITE, String::new()) };
-                let request = WriteBlob { action, name: format!("shoal-{digest}"), expected, offset, data };
+                let (action, expected) = if length == 0 {
+                    (COMMIT, digest.to_owned())
+                } else {
+                    (WRITE, String::new())
+                };
+                let request = WriteBlob {
+                    action,
+                    name: format!("shoal-{digest}"),
+                    expected,
+                    offset,
+                    data,
+                };
                 // If containerd has stopped listening, its response says why.
                 if sender.send(request).await.is_err() || action == COMMIT {
                     return Ok::<_, Status>(());
@@ -179,8 +233,10 @@ impl Containerd {
         };
         let receive = async {
             let method = service("content.v1.Content/Write");
-            let mut responses =
-                self.0.exchange::<_, ()>(&method, Some(namespace), ReceiverStream::new(requests)).await?;
+            let mut responses = self
+                .0
+                .exchange::<_, ()>(&method, Some(namespace), ReceiverStream::new(requests))
+                .await?;
             while responses.message().await?.is_some() {}
             Ok(())
         };
@@ -200,19 +256,35 @@ impl Containerd {
         let now = SystemTime::now();
         let id = format!("shoal-{digest}-{}", humantime::format_rfc3339_nanos(now));
         let expiry = humantime::format_rfc3339_seconds(now + LEASE_LIFETIME).to_string();
-        let lease = Lease { id: id.clone(), labels: [("containerd.io/gc.expire".to_owned(), expiry)].into() };
-        self.0.call::<()>(&service("leases.v1.Leases/Create"), Some(namespace), lease).await?;
-        let resource = Resource { id: digest.to_owned(), kind: "content".to_owned() };
+        let lease = Lease {
+            id: id.clone(),
+            labels: [("containerd.io/gc.expire".to_owned(), expiry)].into(),
+        };
+        self.0
+            .call::<()>(&service("leases.v1.Leases/Create"), Some(namespace), lease)
+            .await?;
+        let resource = Resource {
+            id: digest.to_owned(),
+            kind: "content".to_owned(),
+        };
         // The request that adds a resource has the same fields.
-        let request = DeleteResource { lease: id.clone(), resource: Some(resource) };
-        self.0.call::<()>(&service("leases.v1.Leases/AddResource"), Some(namespace), request).await?;
+        let request = DeleteResource {
+            lease: id.clone(),
+            resource: Some(resource),
+        };
+        self.0
+            .call::<()>(&service("leases.v1.Leases/AddResource"), Some(namespace), request)
+            .await?;
         let outcome = work.await;
         let request = Delete { name: id, sync: false };
-        self.0.call::<()>(&service("leases.v1.Leases/Delete"), Some(namespace), request).await?;
+        self.0
+            .call::<()>(&service("leases.v1.Leases/Delete"), Some(namespace), request)
+            .await?;
         Ok(outcome)
     }
 
-    /// Unpacks a layer of the content store into `mount`, as a pull does, and returns its diff ID. There is no time limit.
+    /// Unpacks a layer of the content store into `mount`, as a pull does, and returns its diff ID. There is no time
+    /// limit.
     pub(crate) async fn unpack(
         &self,
         namespace: &str,
@@ -220,11 +292,23 @@ impl Containerd {
         size: u64,
         mount: Mount,
     ) -> Result<String, Status> {
-        let layer = Descriptor { media_type: ANY_LAYER.to_owned(), digest: digest.to_owned(), size };
-        let request = Apply { layer: Some(layer), mounts: vec![mount] };
-        let mut response = self.0.open::<Apply>(&service("diff.v1.Diff/Apply"), Some(namespace), request).await?;
+        let layer = Descriptor {
+            media_type: ANY_LAYER.to_owned(),
+            digest: digest.to_owned(),
+            size,
+        };
+        let request = Apply {
+            layer: Some(layer),
+            mounts: vec![mount],
+        };
+        let mut response = self
+            .0
+            .open::<Apply>(&service("diff.v1.Diff/Apply"), Some(namespace), request)
+            .await?;
         let applied = response.message().await?.and_then(|response| response.layer);
-        applied.map(|tar| tar.digest).ok_or_else(|| Status::internal("containerd has not named the layer's diff ID"))
+        applied
+            .map(|tar| tar.digest)
+            .ok_or_else(|| Status::internal("containerd has not named the layer's diff ID"))
     }
 
     /// Returns an index, manifest or configuration, truncated to `limit` bytes; `None` if it is absent.
@@ -234,8 +318,13 @@ impl Containerd {
 
     /// Calls `changed` whenever an image record is created or updated, until containerd ends the stream.
     pub(crate) async fn watch_images(&self, changed: impl Fn()) -> Result<(), Status> {
-        let filters = ["create", "update"].map(|verb| format!(r#"topic=="/images/{verb}""#)).into();
-        let mut events = self.0.open::<()>(&service("events.v1.Events/Subscribe"), None, Filters { filters }).await?;
+        let filters = ["create", "update"]
+            .map(|verb| format!(r#"topic=="/images/{verb}""#))
+            .into();
+        let mut events = self
+            .0
+            .open::<()>(&service("events.v1.Events/Subscribe"), None, Filters { filters })
+            .await?;
         while events.message().await?.is_some() {
             changed();
         }
@@ -251,7 +340,8 @@ async fn unless_absent<T>(call: impl Future<Output = Result<T, Status>>) -> Resu
     }
 }
 
-/// Returns the namespace of a snapshot's key; none if containerd is not the caller. Its keys are `NAMESPACE/NUMBER/NAME`.
+/// Returns the namespace of a snapshot's key; none if containerd is not the caller. Its keys are
+/// `NAMESPACE/NUMBER/NAME`.
 pub(crate) fn namespace_of(key: &str) -> Option<&str> {
     let (namespace, rest) = key.split_once('/')?;
     let (number, _) = rest.split_once('/')?;

@@ -1,14 +1,16 @@
 //! The nydusd processes and the images that they mount.
 //!
-//! By default one shared daemon runs from the start and mounts each image as soon as it is pulled. In dedicated mode, an
-//! image's daemon starts when the first snapshot on the image is prepared. An image stays mounted until its bootstrap snapshot is removed,
-//! with or without containers. If a daemon dies, a successor takes over its mount (`daemon`).
+//! By default one shared daemon runs from the start and mounts each image as soon as it is pulled. In dedicated mode,
+//! an image's daemon starts when the first snapshot on the image is prepared. An image stays mounted until its
+//! bootstrap snapshot is removed, with or without containers. If a daemon dies, a successor takes over its mount
+//! (`daemon`).
 //!
-//! Concurrent requests for an image share one mount attempt. Each waits at most 19 seconds; the attempt continues, so a retry finds it
-//! further along. A daemon mounts images concurrently, and only its start and stop are exclusive.
+//! Concurrent requests for an image share one mount attempt. Each waits at most 19 seconds; the attempt continues, so a
+//! retry finds it further along. A daemon mounts images concurrently, and only its start and stop are exclusive.
 //!
-//! The intent to mount an image is recorded first, then nydusd mounts, then the image is recorded as live. After a kill at any point, the
-//! database therefore lists every mount that nydusd may have. At startup, running daemons are adopted and dead ones restarted.
+//! The intent to mount an image is recorded first, then nydusd mounts, then the image is recorded as live. After a kill
+//! at any point, the database therefore lists every mount that nydusd may have. At startup, running daemons are adopted
+//! and dead ones restarted.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -76,7 +78,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest delay between attempts to restart a daemon.
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(5);
 
-/// How long a call waits for its image, including the start of nydusd. The whole call, with database and directories, has 20 s.
+/// How long a call waits for its image, including the start of nydusd. The whole call, with database and directories,
+/// has 20 s.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(19);
 
 /// Name of the daemon that serves all images.
@@ -160,7 +163,9 @@ struct Inner {
 impl std::fmt::Debug for Inner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // The template may hold credentials.
-        f.debug_struct("Daemons").field("settings", &self.settings).finish_non_exhaustive()
+        f.debug_struct("Daemons")
+            .field("settings", &self.settings)
+            .finish_non_exhaustive()
     }
 }
 
@@ -189,7 +194,9 @@ struct Prepared {
 impl Daemons {
     /// Starts nothing; [`Daemons::begin_recovery`] finds the daemons of the previous run.
     pub fn new(layout: Layout, settings: Settings, template: Template, meta: Arc<Meta>) -> Self {
-        let Settings { keychain, skip_verify, .. } = &settings;
+        let Settings {
+            keychain, skip_verify, ..
+        } = &settings;
         let repositories = Arc::new(Repositories::new(meta.clone(), keychain.clone()));
         let locations = Arc::new(Locations::new(
             layout.clone(),
@@ -198,7 +205,12 @@ impl Daemons {
             meta.clone(),
             repositories.clone(),
         ));
-        let credentials = Arc::new(Credentials::new(layout.clone(), meta.clone(), keychain.clone(), locations.clone()));
+        let credentials = Arc::new(Credentials::new(
+            layout.clone(),
+            meta.clone(),
+            keychain.clone(),
+            locations.clone(),
+        ));
         let routes = Routes {
             layout: layout.clone(),
             settings: settings.clone(),
@@ -248,9 +260,11 @@ impl Daemons {
         &self.inner.caches
     }
 
-    /// Locks the daemons of the previous run. The returned future adopts or restarts them, and mounts every recorded image.
+    /// Locks the daemons of the previous run. The returned future adopts or restarts them, and mounts every recorded
+    /// image.
     ///
-    /// Requests may be served as soon as this returns: each waits until its daemon is recovered, and then only for its own image.
+    /// Requests may be served as soon as this returns: each waits until its daemon is recovered, and then only for its
+    /// own image.
     pub async fn begin_recovery(&self) -> BoxFuture<'static, ()> {
         let inner = &self.inner;
         let instances = match inner.meta.instances() {
@@ -338,8 +352,8 @@ impl Daemons {
         self.inner.lowers().show(image, map).await
     }
 
-    /// Returns the backend section of the image that the daemon `name` has at `mountpoint`, with a credential that was not rejected if
-    /// there is one; `None` if there is no such image.
+    /// Returns the backend section of the image that the daemon `name` has at `mountpoint`, with a credential that was
+    /// not rejected if there is one; `None` if there is no such image.
     pub async fn backend(&self, name: String, mountpoint: String) -> Result<Option<Value>, SnapshotError> {
         self.inner.credentials.renew(name, mountpoint).await
     }
@@ -356,7 +370,8 @@ impl Daemons {
         }
     }
 
-    /// Mounts the image of a bootstrap snapshot in the background. A failure is retried, and returned, when a container needs the image.
+    /// Mounts the image of a bootstrap snapshot in the background. A failure is retried, and returned, when a container
+    /// needs the image.
     pub fn mount_ahead(&self, record: &Record) {
         if self.inner.premounts() {
             let (image, attempt) = (record.id, self.inner.attempt(record));
@@ -377,7 +392,13 @@ impl Daemons {
         {
             return;
         }
-        let Some(daemon) = self.inner.daemon_of(image).filter(|daemon| daemon.serving(image).is_some()) else { return };
+        let Some(daemon) = self
+            .inner
+            .daemon_of(image)
+            .filter(|daemon| daemon.serving(image).is_some())
+        else {
+            return;
+        };
         let setting = [("local_first".to_owned(), "true".to_owned())].into();
         if let Err(error) = daemon.client().set_config(Some(&daemon.path_of(image)), &setting).await {
             tracing::warn!(image, %error, "nydusd will read the downloaded blobs of an image only when its registry fails");
@@ -433,7 +454,11 @@ impl Daemons {
                 images.sort_unstable();
                 Report {
                     name: daemon.name.clone(),
-                    pid: state.process.as_ref().filter(|process| process.alive()).map(|process| process.pid()),
+                    pid: state
+                        .process
+                        .as_ref()
+                        .filter(|process| process.alive())
+                        .map(|process| process.pid()),
                     socket: daemon.socket.clone(),
                     mountpoint: daemon.mountpoint.clone(),
                     images,
@@ -449,7 +474,9 @@ impl Daemons {
     /// # Errors
     /// Stops at the first daemon whose upgrade fails.
     pub async fn upgrade(&self, program: &Path) -> Result<(), String> {
-        let program = program.canonicalize().map_err(|error| format!("{}: {error}", program.display()))?;
+        let program = program
+            .canonicalize()
+            .map_err(|error| format!("{}: {error}", program.display()))?;
         version(&program).await?;
         // Set first, so that a daemon that starts meanwhile runs it.
         let previous = self.inner.set_program(program.clone());
@@ -554,7 +581,11 @@ impl Inner {
 
     fn lowers(&self) -> Lowers<'_> {
         let has_small_inode_numbers = self.template.extensions().small_inode_numbers;
-        Lowers { layout: &self.layout, mode: self.mode(), has_small_inode_numbers }
+        Lowers {
+            layout: &self.layout,
+            mode: self.mode(),
+            has_small_inode_numbers,
+        }
     }
 
     /// Only shared mode starts and mounts ahead, because a process for every image that may never run costs too much.
@@ -610,7 +641,9 @@ impl Inner {
         if !is_mounted(&daemon.mountpoint).unwrap_or(false) {
             return;
         }
-        let found = self.users_of(daemon).unwrap_or_else(|error| vec![format!("unknown ({})", error.full_text())]);
+        let found = self
+            .users_of(daemon)
+            .unwrap_or_else(|error| vec![format!("unknown ({})", error.full_text())]);
         if !found.is_empty() {
             tracing::error!(
                 daemon = daemon.name,
@@ -622,7 +655,11 @@ impl Inner {
 
     /// Returns the snapshot keys of the containers on a daemon's images.
     fn users_of(&self, daemon: &Daemon) -> Result<Vec<String>, SnapshotError> {
-        let instances = self.meta.instances()?.into_iter().filter(|instance| instance.daemon == daemon.name);
+        let instances = self
+            .meta
+            .instances()?
+            .into_iter()
+            .filter(|instance| instance.daemon == daemon.name);
         let images: Vec<u64> = instances.map(|instance| instance.id).collect();
         Ok(self.meta.containers(&images)?.concat())
     }
@@ -645,7 +682,10 @@ impl Inner {
             let (mut template, labels) = if no_reference {
                 local_blobs::resolve_source(template, &meta, &layout, image, found.blobs.as_deref())?
             } else if let Some(blobs) = &found.blobs {
-                (local_blobs::prefer_downloaded(template, &meta, &layout, &record, blobs)?, labels)
+                (
+                    local_blobs::prefer_downloaded(template, &meta, &layout, &record, blobs)?,
+                    labels,
+                )
             } else {
                 (template, labels)
             };
@@ -664,16 +704,30 @@ impl Inner {
                 Some(&file),
             )?;
             template::write(&file, &filled.text)?;
-            let instance = Instance { id: image, daemon, image: filled.image, blobs: found.blobs, stage };
+            let instance = Instance {
+                id: image,
+                daemon,
+                image: filled.image,
+                blobs: found.blobs,
+                stage,
+            };
             meta.set_instance(&instance)?;
-            Ok(Prepared { instance, bootstrap: found.path, config: filled.text })
+            Ok(Prepared {
+                instance,
+                bootstrap: found.path,
+                config: filled.text,
+            })
         });
         work.await.map_err(|error| ServeError::Records(error.to_string()))?
     }
 
     /// Mounts a prepared image in a running daemon, and records it as live.
     async fn finish(&self, daemon: &Daemon, prepared: Prepared) -> Result<Owner, ServeError> {
-        let Prepared { mut instance, bootstrap, config } = prepared;
+        let Prepared {
+            mut instance,
+            bootstrap,
+            config,
+        } = prepared;
         let image = instance.id;
         if daemon.serves == Scope::All {
             let request = Arc::new(MountRequest::rafs(bootstrap.to_string_lossy(), config));
@@ -693,7 +747,9 @@ impl Inner {
         let meta = self.meta.clone();
         let (reference, blobs) = (instance.image.clone(), instance.blobs.as_ref().map_or(0, Vec::len));
         let recorded = blocking::spawn(move || meta.set_instance(&instance)).await;
-        if let Err(error) = recorded.map_err(|error| ServeError::Records(error.to_string())).and_then(|done| Ok(done?))
+        if let Err(error) = recorded
+            .map_err(|error| ServeError::Records(error.to_string()))
+            .and_then(|done| Ok(done?))
         {
             // The snapshot was removed meanwhile, so nothing else would unmount the image.
             if daemon.serves == Scope::All
@@ -721,11 +777,17 @@ impl Inner {
                 return;
             }
         };
-        let images = instances.into_iter().filter(|found| found.daemon == daemon.name).map(|found| found.id);
+        let images = instances
+            .into_iter()
+            .filter(|found| found.daemon == daemon.name)
+            .map(|found| found.id);
         let (inner, daemon, present) = (&self, &daemon, &present);
         futures::stream::iter(images)
             .for_each_concurrent(MAX_CONCURRENT_REMOUNTS, async |image| {
-                match inner.remount(daemon, image, present.contains_key(&format!("/{image}"))).await {
+                match inner
+                    .remount(daemon, image, present.contains_key(&format!("/{image}")))
+                    .await
+                {
                     Ok(true) => {}
                     Ok(false) => tracing::debug!(image, "bootstrap missing; image not remounted"),
                     // The next request for the image retries and returns the error.
@@ -747,7 +809,9 @@ impl Inner {
     }
 
     async fn unmount(&self, image: u64) -> Result<(), ServeError> {
-        let Some(instance) = self.meta.instance(image)? else { return Ok(()) };
+        let Some(instance) = self.meta.instance(image)? else {
+            return Ok(());
+        };
         let daemon = self.daemon(&instance.daemon);
         match daemon.serves {
             Scope::All => {
@@ -788,12 +852,19 @@ impl Inner {
     fn sweep(&self, instances: &[Instance]) {
         // The snapshotter creates only numeric names.
         let unused = |image: &str, daemon: &str| {
-            let recorded = |id| instances.iter().any(|instance| instance.daemon == daemon && instance.id == id);
+            let recorded = |id| {
+                instances
+                    .iter()
+                    .any(|instance| instance.daemon == daemon && instance.id == id)
+            };
             image.parse().is_ok_and(|id: u64| !recorded(id))
         };
         for daemon in directories_in(&self.layout.configurations()) {
             let directory = self.layout.daemon_config(&daemon);
-            for image in directories_in(&directory).into_iter().filter(|image| unused(image, &daemon)) {
+            for image in directories_in(&directory)
+                .into_iter()
+                .filter(|image| unused(image, &daemon))
+            {
                 let path = directory.join(image);
                 if let Err(error) = std::fs::remove_dir_all(&path) {
                     tracing::warn!(path = %path.display(), %error, "cannot delete unused nydusd configuration");
@@ -845,7 +916,8 @@ impl Inner {
                     self.upgrade_if_outdated(&daemon).await;
                 }
                 if let Err(error) = self.restart(&daemon, op_lock).await {
-                    // Plain images must still work. A request for one of this daemon's images retries the start and returns the error.
+                    // Plain images must still work. A request for one of this daemon's images retries the start and
+                    // returns the error.
                     tracing::error!(daemon = daemon.name, %error, "cannot restart nydusd");
                     self.watch(&daemon);
                 }
@@ -869,7 +941,11 @@ impl Inner {
             self.finish(daemon, prepared).await?;
             return Ok(());
         }
-        let wanted = self.meta.instances()?.iter().any(|instance| instance.daemon == daemon.name);
+        let wanted = self
+            .meta
+            .instances()?
+            .iter()
+            .any(|instance| instance.daemon == daemon.name);
         if !wanted {
             daemon.stop().await;
             return Ok(());
@@ -984,7 +1060,12 @@ impl Inner {
             return;
         }
         match daemon.replace(&program, &self.layout).await {
-            Ok(()) => tracing::info!(daemon = daemon.name, from, to, "nydusd upgraded under running containers"),
+            Ok(()) => tracing::info!(
+                daemon = daemon.name,
+                from,
+                to,
+                "nydusd upgraded under running containers"
+            ),
             Err(error) => tracing::warn!(daemon = daemon.name, from, to, error, "nydusd upgrade failed"),
         }
     }
@@ -996,7 +1077,10 @@ impl Inner {
         }
         let _guard = daemon.op_lock.write().await;
         if !self.is_used(daemon) && std::mem::take(&mut daemon.lock().outdated) {
-            tracing::info!(daemon = daemon.name, "stopping outdated nydusd: its last image was removed");
+            tracing::info!(
+                daemon = daemon.name,
+                "stopping outdated nydusd: its last image was removed"
+            );
             daemon.stop().await;
         }
     }
@@ -1014,5 +1098,7 @@ fn log_removal_error(result: std::io::Result<()>, path: &Path) {
 fn directories_in(directory: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let directories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    directories.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+    directories
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .collect()
 }

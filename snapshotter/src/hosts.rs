@@ -62,7 +62,9 @@ struct Saved {
 impl Saved {
     /// Without the file, the settings are found when containerd calls.
     fn read(file: &Path) -> Self {
-        let saved = input::read(file, input::MAX_STATE).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let saved = input::read(file, input::MAX_STATE)
+            .ok()
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok());
         saved.unwrap_or_default()
     }
 }
@@ -100,7 +102,9 @@ struct State {
 
 impl std::fmt::Debug for Watcher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Watcher").field("file", &self.file).finish_non_exhaustive()
+        f.debug_struct("Watcher")
+            .field("file", &self.file)
+            .finish_non_exhaustive()
     }
 }
 
@@ -114,7 +118,11 @@ impl Watcher {
     ) -> Arc<Self> {
         let Saved { hosts, cri } = Saved::read(&file);
         let runtime = Mutex::new(cri.runtime.clone());
-        let state = Mutex::new(State { cri, survey: Survey::saved(hosts), ..State::default() });
+        let state = Mutex::new(State {
+            cri,
+            survey: Survey::saved(hosts),
+            ..State::default()
+        });
         hosts::follow(file.clone());
         let watcher = Arc::new(Self {
             options,
@@ -130,7 +138,10 @@ impl Watcher {
         watcher.update();
         tokio::spawn(watcher.clone().run());
         let own = watcher.clone();
-        let view = move || View { hosts: hosts::of_node().unwrap_or_default(), socket: lock(&own.socket).clone() };
+        let view = move || View {
+            hosts: hosts::of_node().unwrap_or_default(),
+            socket: lock(&own.socket).clone(),
+        };
         tokio::spawn(witness::serve(watcher.mirror.clone(), view));
         watcher
     }
@@ -184,13 +195,21 @@ impl Watcher {
         if is_outdated {
             let survey = Survey::take(&self.options.directories, &state.cri, &state.survey.hosts);
             let is_new = |problem: &&String| !state.survey.hosts.problems.contains(problem);
-            survey.hosts.problems.iter().filter(is_new).for_each(|problem| tracing::warn!("{problem}"));
+            survey
+                .hosts
+                .problems
+                .iter()
+                .filter(is_new)
+                .for_each(|problem| tracing::warn!("{problem}"));
             tracing::debug!(hosts = ?survey.hosts, "hosts of registries read");
             *lock(&self.handover) = Some(Handover::of(&survey.hosts, self.options.lends));
             state.survey = survey;
         }
         if is_outdated || !state.is_saved {
-            let saved = Saved { hosts: state.survey.hosts.clone(), cri: state.cri.clone() };
+            let saved = Saved {
+                hosts: state.survey.hosts.clone(),
+                cri: state.cri.clone(),
+            };
             let written = layout::replace_file(&self.file, &serde_json::to_string(&saved).expect("all keys are text"));
             state.is_saved = written.is_ok();
             if let (Err(error), true) = (written, is_outdated) {
@@ -201,7 +220,9 @@ impl Watcher {
     }
 
     async fn tell_mirror(&self) {
-        let Some(handover) = lock(&self.handover).clone() else { return };
+        let Some(handover) = lock(&self.handover).clone() else {
+            return;
+        };
         let outcome = handover.send(&self.mirror).await;
         let was_failing = self.is_mirror_failing.swap(outcome.is_err(), Ordering::Relaxed);
         if let (Err(error), false) = (outcome, was_failing) {
@@ -230,13 +251,19 @@ pub struct Handover {
 impl Handover {
     /// Without `lends`, the mirror learns only that there are accounts and other secrets. It always gets the proxy's.
     pub fn of(hosts: &Hosts, lends: bool) -> Self {
-        let mut hosts = Hosts { problems: Vec::new(), ..hosts.clone() };
+        let mut hosts = Hosts {
+            problems: Vec::new(),
+            ..hosts.clone()
+        };
         if !lends {
             hosts.registries.values_mut().flatten().for_each(Host::strip);
             hosts.accounts.values_mut().for_each(String::clear);
         }
         let body = serde_json::to_vec(&hosts).expect("all keys are text");
-        Self { sha256: Algorithm::Sha256.digest(&body).to_string(), body: body.into() }
+        Self {
+            sha256: Algorithm::Sha256.digest(&body).to_string(),
+            body: body.into(),
+        }
     }
 
     /// Does nothing if the mirror has them, does not answer, or is of an earlier release.

@@ -50,7 +50,11 @@ impl Pod {
     /// Reads the labels of a container or a sandbox.
     pub(crate) fn of(labels: &HashMap<String, String>) -> Option<Self> {
         let label = |name: &str| labels.get(&format!("io.kubernetes.pod.{name}")).cloned();
-        Some(Self { namespace: label("namespace")?, name: label("name")?, uid: label("uid")? })
+        Some(Self {
+            namespace: label("namespace")?,
+            name: label("name")?,
+            uid: label("uid")?,
+        })
     }
 }
 
@@ -71,7 +75,10 @@ pub(crate) async fn create_event(
     };
     let namespace = pod.map(|pod| &*pod.namespace);
     let event = Event {
-        metadata: ObjectMeta { generate_name: Some(format!("{name}-")), ..ObjectMeta::default() },
+        metadata: ObjectMeta {
+            generate_name: Some(format!("{name}-")),
+            ..ObjectMeta::default()
+        },
         involved_object: ObjectReference {
             kind: named(kind),
             namespace: namespace.and_then(named),
@@ -82,7 +89,10 @@ pub(crate) async fn create_event(
         type_: named("Warning"),
         reason: named(reason),
         message: Some(text::printable(message).chars().take(MAX_MESSAGE).collect()),
-        source: Some(EventSource { component: named("nydus-snapshotter"), host: named(node) }),
+        source: Some(EventSource {
+            component: named("nydus-snapshotter"),
+            host: named(node),
+        }),
         count: Some(1),
         first_timestamp: now.clone(),
         last_timestamp: now,

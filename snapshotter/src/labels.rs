@@ -1,6 +1,7 @@
 //! Parses the labels of a snapshot.
 //!
-//! containerd passes a flat map of strings, which is parsed here. The database keeps the map unchanged, because containerd reads it back.
+//! containerd passes a flat map of strings, which is parsed here. The database keeps the map unchanged, because
+//! containerd reads it back.
 
 use std::collections::BTreeMap;
 
@@ -71,7 +72,8 @@ pub(crate) const ORIGIN: [&str; 5] = [IMAGE_REF, STARGZ_REF, MANIFEST_DIGEST, PU
 pub enum Content {
     /// An ordinary layer, or a container's writable layer.
     Files,
-    /// A layer that was announced as a RAFS data blob, and skipped. It is a placeholder, until something needs its files.
+    /// A layer that was announced as a RAFS data blob, and skipped. It is a placeholder, until something needs its
+    /// files.
     Data,
     /// A RAFS bootstrap, from which the image is mounted.
     Bootstrap,
@@ -122,7 +124,10 @@ pub struct PullSecret {
 
 impl PullSecret {
     /// Stands for a pull without a credential.
-    pub(crate) const ANONYMOUS: Self = Self { user: String::new(), secret: String::new() };
+    pub(crate) const ANONYMOUS: Self = Self {
+        user: String::new(),
+        secret: String::new(),
+    };
 }
 
 impl std::fmt::Debug for PullSecret {
@@ -172,7 +177,10 @@ pub enum LabelError {
 /// If an ID mapping is incomplete or malformed. All other labels are optional free text.
 pub fn parse(labels: &Labels) -> Result<Layer, LabelError> {
     let text = |key: &str| labels.get(key).filter(|value| !value.is_empty()).cloned();
-    let secret = text(PULL_SECRET).map(|secret| PullSecret { user: text(PULL_USER).unwrap_or_default(), secret });
+    let secret = text(PULL_SECRET).map(|secret| PullSecret {
+        user: text(PULL_USER).unwrap_or_default(),
+        secret,
+    });
     Ok(Layer {
         content: content(labels),
         target: text(TARGET),
@@ -202,7 +210,9 @@ pub fn content(labels: &Labels) -> Content {
 pub(crate) fn set_unpacked(labels: &mut Labels, content: Content) {
     labels.remove(NYDUS_BLOB);
     if content == Content::Bootstrap {
-        labels.entry(NYDUS_BOOTSTRAP.to_owned()).or_insert_with(|| "true".to_owned());
+        labels
+            .entry(NYDUS_BOOTSTRAP.to_owned())
+            .or_insert_with(|| "true".to_owned());
     } else {
         labels.remove(NYDUS_BOOTSTRAP);
     }
@@ -231,11 +241,17 @@ pub(crate) fn reference(labels: &Labels) -> Option<Reference> {
 
 /// Returns that reference as the client has sent it.
 pub(crate) fn image(labels: &Labels) -> Option<&String> {
-    [IMAGE_REF, STARGZ_REF].iter().filter_map(|key| labels.get(*key)).find(|value| !value.is_empty())
+    [IMAGE_REF, STARGZ_REF]
+        .iter()
+        .filter_map(|key| labels.get(*key))
+        .find(|value| !value.is_empty())
 }
 
 fn table(labels: &Labels) -> Option<Toc> {
-    Some(Toc { layer: indexed_blob(labels)?, toc: toc_digest(labels)? })
+    Some(Toc {
+        layer: indexed_blob(labels)?,
+        toc: toc_digest(labels)?,
+    })
 }
 
 pub(crate) fn toc_digest(labels: &Labels) -> Option<Digest> {
@@ -245,35 +261,63 @@ pub(crate) fn toc_digest(labels: &Labels) -> Option<Digest> {
 /// Parses the label that overrides `complete_after`; the error is its text.
 pub(crate) fn complete_after(labels: &Labels) -> Option<Result<Option<u32>, &str>> {
     // An eStargz or plain layer is shared by images that have no say in its annotations.
-    labels.get(COMPLETE_AFTER).filter(|_| content(labels) != Content::Indexed).map(|value| parse_complete_after(value))
+    labels
+        .get(COMPLETE_AFTER)
+        .filter(|_| content(labels) != Content::Indexed)
+        .map(|value| parse_complete_after(value))
 }
 
 pub(crate) fn parse_complete_after(value: &str) -> Result<Option<u32>, &str> {
     let value = value.trim();
-    if value.eq_ignore_ascii_case("never") { Ok(None) } else { value.parse().map(Some).map_err(|_| value) }
+    if value.eq_ignore_ascii_case("never") {
+        Ok(None)
+    } else {
+        value.parse().map(Some).map_err(|_| value)
+    }
 }
 
 /// Returns the hex part of a SHA-256 digest.
 pub(crate) fn hex_of(digest: &str) -> Option<String> {
     let hex = digest.strip_prefix("sha256:")?;
-    (hex.len() == 64 && hex.bytes().all(|byte| byte.is_ascii_hexdigit() && !byte.is_ascii_uppercase()))
-        .then(|| hex.to_owned())
+    (hex.len() == 64
+        && hex
+            .bytes()
+            .all(|byte| byte.is_ascii_hexdigit() && !byte.is_ascii_uppercase()))
+    .then(|| hex.to_owned())
 }
 
 fn id_map(labels: &Labels) -> Result<Option<IdMap>, LabelError> {
     let (users, groups) = match (labels.get(UID_MAP), labels.get(GID_MAP)) {
         (None, None) => return Ok(None),
-        (Some(users), None) => return Err(LabelError::IdMap { label: UID_MAP, value: users.clone() }),
-        (None, Some(groups)) => return Err(LabelError::IdMap { label: GID_MAP, value: groups.clone() }),
+        (Some(users), None) => {
+            return Err(LabelError::IdMap {
+                label: UID_MAP,
+                value: users.clone(),
+            });
+        }
+        (None, Some(groups)) => {
+            return Err(LabelError::IdMap {
+                label: GID_MAP,
+                value: groups.clone(),
+            });
+        }
         (Some(users), Some(groups)) => (users, groups),
     };
     for (label, value) in [(UID_MAP, users), (GID_MAP, groups)] {
         if Owners::parse(value, value).is_none() {
-            return Err(LabelError::IdMap { label, value: value.clone() });
+            return Err(LabelError::IdMap {
+                label,
+                value: value.clone(),
+            });
         }
     }
     let (root_user, root_group) = Owners::parse(users, groups).expect("each is a mapping").root();
-    Ok(Some(IdMap { users: users.clone(), groups: groups.clone(), root_user, root_group }))
+    Ok(Some(IdMap {
+        users: users.clone(),
+        groups: groups.clone(),
+        root_user,
+        root_group,
+    }))
 }
 
 #[cfg(test)]
@@ -281,7 +325,10 @@ mod tests {
     use super::*;
 
     fn labels(pairs: &[(&str, &str)]) -> Labels {
-        pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+        pairs
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+            .collect()
     }
 
     #[test]
@@ -316,16 +363,29 @@ mod tests {
     fn blob_id_requires_sha256() {
         let hex = "ab".repeat(32);
         let digest = format!("sha256:{hex}");
-        assert_eq!(data_blob(&labels(&[(NYDUS_BLOB, "true"), (LAYER_DIGEST, &digest)])), Some(hex));
-        assert_eq!(data_blob(&labels(&[(LAYER_DIGEST, &digest)])), None, "an ordinary layer has no blob");
+        assert_eq!(
+            data_blob(&labels(&[(NYDUS_BLOB, "true"), (LAYER_DIGEST, &digest)])),
+            Some(hex)
+        );
+        assert_eq!(
+            data_blob(&labels(&[(LAYER_DIGEST, &digest)])),
+            None,
+            "an ordinary layer has no blob"
+        );
         for bad in ["sha256:../../etc", "sha512:ab", "ab", ""] {
-            assert_eq!(data_blob(&labels(&[(NYDUS_BLOB, "true"), (LAYER_DIGEST, bad)])), None, "{bad}");
+            assert_eq!(
+                data_blob(&labels(&[(NYDUS_BLOB, "true"), (LAYER_DIGEST, bad)])),
+                None,
+                "{bad}"
+            );
         }
     }
 
     #[test]
     fn id_map_requires_both_maps_and_root() {
-        let map = parse(&labels(&[(UID_MAP, "0:1000:65536"), (GID_MAP, "0:2000:65536")])).expect("valid").id_map;
+        let map = parse(&labels(&[(UID_MAP, "0:1000:65536"), (GID_MAP, "0:2000:65536")]))
+            .expect("valid")
+            .id_map;
         assert_eq!(map.map(|map| (map.root_user, map.root_group)), Some((1000, 2000)));
         let several = [(UID_MAP, "1:7:9,0:5:1"), (GID_MAP, "0:6:1,1:100:65535")];
         let map = parse(&labels(&several)).expect("valid").id_map;

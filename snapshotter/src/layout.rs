@@ -225,8 +225,8 @@ impl Layout {
         self.root.join("cache")
     }
 
-    /// Returns the maximum length of a root, in bytes. The snapshotter's socket below it has clients that support only short paths; those
-    /// of daemons may be longer ([`nydusd::api::address`]).
+    /// Returns the maximum length of a root, in bytes. The snapshotter's socket below it has clients that support only
+    /// short paths; those of daemons may be longer ([`nydusd::api::address`]).
     pub fn longest_root() -> usize {
         SOCKET_PATH_LIMIT - Layout::new(Path::new("/")).own_socket().as_os_str().len()
     }
@@ -247,7 +247,12 @@ pub(crate) fn replace_file(path: &Path, text: &str) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     // The rename is atomic: a kill leaves the old file or the new one.
     let fresh = path.with_extension("json.new");
-    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&fresh)?;
+    let mut file = fs::OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&fresh)?;
     file.write_all(text.as_bytes())?;
     fs::rename(&fresh, path)
 }
@@ -262,7 +267,17 @@ mod tests {
     #[test]
     fn open_directories_become_private() {
         let root = tempfile::tempdir().expect("a directory");
-        let names = ["snapshots", "ids", "socket", "config", "logs", "index", "cache", "mnt", "foreign"];
+        let names = [
+            "snapshots",
+            "ids",
+            "socket",
+            "config",
+            "logs",
+            "index",
+            "cache",
+            "mnt",
+            "foreign",
+        ];
         let paths = names.map(|name| root.path().join(name));
         for path in &paths {
             fs::create_dir(path).expect("made");

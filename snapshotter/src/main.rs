@@ -16,7 +16,11 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-#[expect(clippy::print_stdout, clippy::print_stderr, reason = "the version and startup errors go to the terminal")]
+#[expect(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "the version and startup errors go to the terminal"
+)]
 fn main() -> ExitCode {
     if let Some(exit) = nydus_package::generate_if_requested(Cli::command) {
         return exit;
@@ -54,7 +58,10 @@ fn start(cli: &Cli, mut warnings: Vec<String>) -> Result<()> {
     }
     // Each blocking thread would otherwise leave its freed buffers in an arena of its own.
     nydus_host::heap::limit_arenas(1);
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .context("starting the runtime")?;
     let result = runtime.block_on(run::serve_all(settings));
     // A blocked file system must not prevent the exit.
     runtime.shutdown_background();
@@ -67,27 +74,43 @@ fn start(cli: &Cli, mut warnings: Vec<String>) -> Result<()> {
 
 fn open_log(config: &Config) -> Result<()> {
     // Libraries log every frame at debug level, so only their warnings are kept.
-    let own_crates =
-        ["nydus_snapshotter", "containerd_nydus_grpc", "nydus_control", "nydus_host", "nydus_registry", "nydusd"];
+    let own_crates = [
+        "nydus_snapshotter",
+        "containerd_nydus_grpc",
+        "nydus_control",
+        "nydus_host",
+        "nydus_registry",
+        "nydusd",
+    ];
     let filter = Targets::new()
         .with_default(LevelFilter::from_level(config.log_level).min(LevelFilter::WARN))
         .with_targets(own_crates.map(|target| (target, config.log_level)));
     let log = tracing_subscriber::fmt::layer().with_ansi(false);
     let registry = tracing_subscriber::registry();
     match &config.log_to {
-        LogTo::Stdout => registry.with(log.with_writer(|| OneLine::new(std::io::stdout())).with_filter(filter)).init(),
+        LogTo::Stdout => registry
+            .with(log.with_writer(|| OneLine::new(std::io::stdout())).with_filter(filter))
+            .init(),
         LogTo::Directory(directory) => {
             let path = directory.join("nydus-snapshotter.log");
             let opened =
                 private::create_dir(directory).and_then(|()| private::options().create(true).append(true).open(&path));
             // Only a running snapshotter can free space.
             if opened.as_ref().is_err_and(private::is_full) {
-                open_log(&Config { log_to: LogTo::Stdout, ..config.clone() })?;
+                open_log(&Config {
+                    log_to: LogTo::Stdout,
+                    ..config.clone()
+                })?;
                 tracing::warn!(path = %path.display(), "disk is full: logging to standard output instead");
                 return Ok(());
             }
             let file = opened.with_context(|| format!("opening the log {}", path.display()))?;
-            registry.with(log.with_writer(std::sync::Mutex::new(OneLine::new(file))).with_filter(filter)).init();
+            registry
+                .with(
+                    log.with_writer(std::sync::Mutex::new(OneLine::new(file)))
+                        .with_filter(filter),
+                )
+                .init();
             private::tighten(&path);
         }
     }

@@ -11,9 +11,9 @@
 //! counters      "next"                -> the next ID
 //! ```
 //!
-//! Every call is one transaction, durable when it returns. Only the ID of an uncommitted transaction is reused, so an existing
-//! directory for a new ID is a leftover. Removals succeed on a full disk; if no space could be reserved for them, they
-//! become durable with the first later write that finds some.
+//! Every call is one transaction, durable when it returns. Only the ID of an uncommitted transaction is reused, so an
+//! existing directory for a new ID is a leftover. Removals succeed on a full disk; if no space could be reserved for
+//! them, they become durable with the first later write that finds some.
 
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -41,7 +41,8 @@ const INSTANCES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("instanc
 const GARBAGE: TableDefinition<'_, &str, ()> = TableDefinition::new("garbage");
 const COUNTERS: TableDefinition<'_, &str, u64> = TableDefinition::new("counters");
 
-/// Begins the name of a layer that containerd does not know, and must not see. No namespace of containerd begins with a dot.
+/// Begins the name of a layer that containerd does not know, and must not see. No namespace of containerd begins with a
+/// dot.
 pub(crate) const HIDDEN: &str = ".hidden/";
 
 type Result<T> = std::result::Result<T, SnapshotError>;
@@ -58,7 +59,9 @@ impl Meta {
     /// # Errors
     /// If another process keeps it open for more than four seconds, or it cannot be read.
     pub fn open(path: &Path) -> Result<Self> {
-        let meta = Self { db: Database::open(path)? };
+        let meta = Self {
+            db: Database::open(path)?,
+        };
         meta.db.write_reserved(|txn| {
             // Creates missing tables, so that readers can rely on them.
             txn.open_table(SNAPSHOTS)?;
@@ -72,7 +75,8 @@ impl Meta {
         Ok(meta)
     }
 
-    /// Records a new view or active snapshot. `make` receives its ID and runs before the commit; if it fails, nothing is recorded.
+    /// Records a new view or active snapshot. `make` receives its ID and runs before the commit; if it fails, nothing
+    /// is recorded.
     ///
     /// # Errors
     /// `NotFound` or `InvalidArgument` for the parent, `AlreadyExists` for the key, or the error of `make`.
@@ -107,11 +111,11 @@ impl Meta {
         })
     }
 
-    /// Records a layer that needs no download as committed, named `target` if that name is free. Removes the active snapshot `leftover`, if
-    /// any, and returns its ID.
+    /// Records a layer that needs no download as committed, named `target` if that name is free. Removes the active
+    /// snapshot `leftover`, if any, and returns its ID.
     ///
-    /// An existing layer with the same parent and target is reused. If the name belongs to a layer with another parent, the new record gets
-    /// a derived name; containerd finds it by its labels and accepts any name.
+    /// An existing layer with the same parent and target is reused. If the name belongs to a layer with another parent,
+    /// the new record gets a derived name; containerd finds it by its labels and accepts any name.
     ///
     /// # Errors
     /// Like [`Meta::create`], except that a taken name is no error.
@@ -178,7 +182,9 @@ impl Meta {
             }
             let mut record = get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))?;
             if record.kind != Kind::Active {
-                return Err(SnapshotError::FailedPrecondition(format!("snapshot {key:?} is not active")));
+                return Err(SnapshotError::FailedPrecondition(format!(
+                    "snapshot {key:?} is not active"
+                )));
             }
             let now = now();
             record.kind = Kind::Committed;
@@ -198,9 +204,15 @@ impl Meta {
     pub fn remove(&self, key: &str) -> Result<Record> {
         self.db.write_reserved(|txn| {
             let record = get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))?;
-            let based = txn.open_table(CHILDREN)?.range((record.id, 0)..=(record.id, u64::MAX))?.next().is_some();
+            let based = txn
+                .open_table(CHILDREN)?
+                .range((record.id, 0)..=(record.id, u64::MAX))?
+                .next()
+                .is_some();
             if based {
-                return Err(SnapshotError::FailedPrecondition(format!("cannot remove snapshot {key:?} with child")));
+                return Err(SnapshotError::FailedPrecondition(format!(
+                    "cannot remove snapshot {key:?} with child"
+                )));
             }
             delete(txn, key, &record)?;
             if let Some(blob) = labels::data_blob(&record.labels) {
@@ -210,9 +222,10 @@ impl Meta {
         })
     }
 
-    /// Updates labels: all of them for no field or the field `labels`, and one for `labels.KEY`. As in containerd, an empty value removes a
-    /// label. [`labels::STARGZ_LAYER`] is preserved, because containerd does not know it. A layer of a pull also keeps
-    /// the labels that say what it is and where it came from: containerd has those that an image has claimed, which may be false.
+    /// Updates labels: all of them for no field or the field `labels`, and one for `labels.KEY`. As in containerd, an
+    /// empty value removes a label. [`labels::STARGZ_LAYER`] is preserved, because containerd does not know it. A layer
+    /// of a pull also keeps the labels that say what it is and where it came from: containerd has those that an image
+    /// has claimed, which may be false.
     ///
     /// # Errors
     /// `NotFound`, or `InvalidArgument` for an immutable field.
@@ -225,7 +238,10 @@ impl Meta {
             } else {
                 &[labels::STARGZ_LAYER]
             };
-            let kept: Labels = fixed.iter().filter_map(|label| record.labels.remove_entry(*label)).collect();
+            let kept: Labels = fixed
+                .iter()
+                .filter_map(|label| record.labels.remove_entry(*label))
+                .collect();
             if fields.is_empty() {
                 record.labels = wanted.clone();
             }
@@ -233,7 +249,9 @@ impl Meta {
                 if field == "labels" {
                     record.labels = wanted.clone();
                 } else if let Some(label) = field.strip_prefix("labels.") {
-                    record.labels.insert(label.to_owned(), wanted.get(label).cloned().unwrap_or_default());
+                    record
+                        .labels
+                        .insert(label.to_owned(), wanted.get(label).cloned().unwrap_or_default());
                 } else {
                     return Err(SnapshotError::InvalidArgument(format!(
                         "cannot update {field:?} field on snapshot {key:?}"
@@ -264,8 +282,8 @@ impl Meta {
         })
     }
 
-    /// Gives a layer without a parent new layers below it, with these labels, the lowest first. Their names begin with [`HIDDEN`].
-    /// `make` receives the ID of each. Does nothing if the layer has a parent.
+    /// Gives a layer without a parent new layers below it, with these labels, the lowest first. Their names begin with
+    /// [`HIDDEN`]. `make` receives the ID of each. Does nothing if the layer has a parent.
     pub(crate) fn insert_below(&self, key: &str, layers: Vec<Labels>, make: impl Fn(u64) -> Result<()>) -> Result<()> {
         self.write(|txn| {
             let mut top = get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))?;
@@ -276,7 +294,15 @@ impl Meta {
             for labels in layers {
                 let id = next_id(txn)?;
                 let name = format!("{HIDDEN}{id:020}");
-                put(txn, &name, &Record { id, labels, ..top.clone() })?;
+                put(
+                    txn,
+                    &name,
+                    &Record {
+                        id,
+                        labels,
+                        ..top.clone()
+                    },
+                )?;
                 link(txn, parent_id.replace(id), id)?;
                 make(id)?;
                 top.parent = name;
@@ -289,8 +315,12 @@ impl Meta {
     /// Stores the disk usage of a committed snapshot, if it still exists.
     pub fn measured(&self, id: u64, usage: Usage) -> Result<()> {
         self.write(|txn| {
-            let Some(name) = txn.open_table(NAMES)?.get(id)?.map(|name| name.value().to_owned()) else { return Ok(()) };
-            let Some(mut record) = get(txn, &name)? else { return Ok(()) };
+            let Some(name) = txn.open_table(NAMES)?.get(id)?.map(|name| name.value().to_owned()) else {
+                return Ok(());
+            };
+            let Some(mut record) = get(txn, &name)? else {
+                return Ok(());
+            };
             if record.kind == Kind::Committed {
                 record.usage = Some(usage);
                 put(txn, &name, &record)?;
@@ -347,7 +377,9 @@ impl Meta {
                     None => return Err(SnapshotError::NotFound(name)),
                 };
                 if record.kind != Kind::Committed {
-                    return Err(SnapshotError::InvalidArgument(format!("parent {name:?} is not a committed snapshot")));
+                    return Err(SnapshotError::InvalidArgument(format!(
+                        "parent {name:?} is not a committed snapshot"
+                    )));
                 }
                 // Only the kind of layer matters; an ancestor's ID mapping no longer applies.
                 let content = labels::content(&record.labels);
@@ -358,7 +390,8 @@ impl Meta {
         })
     }
 
-    /// Returns, for each bootstrap snapshot, the keys of the active snapshots and views on it, also of those on local layers above it.
+    /// Returns, for each bootstrap snapshot, the keys of the active snapshots and views on it, also of those on local
+    /// layers above it.
     pub(crate) fn containers(&self, images: &[u64]) -> Result<Vec<Vec<String>>> {
         self.db.read(|txn| {
             let (snapshots, names) = (txn.open_table(SNAPSHOTS)?, txn.open_table(NAMES)?);
@@ -367,8 +400,12 @@ impl Meta {
                 let (mut keys, mut parents) = (Vec::new(), vec![*image]);
                 while let Some(parent) = parents.pop() {
                     for row in children.range((parent, 0)..=(parent, u64::MAX))? {
-                        let Some(key) = names.get(row?.0.value().1)? else { continue };
-                        let Some(value) = snapshots.get(key.value())? else { continue };
+                        let Some(key) = names.get(row?.0.value().1)? else {
+                            continue;
+                        };
+                        let Some(value) = snapshots.get(key.value())? else {
+                            continue;
+                        };
                         let record: Record = decode(key.value(), value.value())?;
                         if record.kind != Kind::Committed {
                             keys.push(key.value().to_owned());
@@ -402,8 +439,10 @@ impl Meta {
     pub fn forget_instance(&self, id: u64) -> Result<()> {
         self.db.write_reserved(|txn| {
             let mut instances = txn.open_table(INSTANCES)?;
-            let gone: Option<Instance> =
-                instances.remove(id)?.map(|value| decode("an instance", value.value())).transpose()?;
+            let gone: Option<Instance> = instances
+                .remove(id)?
+                .map(|value| decode("an instance", value.value()))
+                .transpose()?;
             let mut garbage = txn.open_table(GARBAGE)?;
             for blob in gone.and_then(|instance| instance.blobs).into_iter().flatten() {
                 garbage.insert(blob.as_str(), ())?;
@@ -418,7 +457,10 @@ impl Meta {
             let Some(name) = txn.open_table(NAMES)?.get(id)?.map(|name| name.value().to_owned()) else {
                 return Ok(None);
             };
-            txn.open_table(SNAPSHOTS)?.get(name.as_str())?.map(|value| decode(&name, value.value())).transpose()
+            txn.open_table(SNAPSHOTS)?
+                .get(name.as_str())?
+                .map(|value| decode(&name, value.value()))
+                .transpose()
         })
     }
 
@@ -426,7 +468,10 @@ impl Meta {
     pub fn instance(&self, id: u64) -> Result<Option<Instance>> {
         self.db.read(|txn| {
             let table = txn.open_table(INSTANCES)?;
-            table.get(id)?.map(|value| decode("an instance", value.value())).transpose()
+            table
+                .get(id)?
+                .map(|value| decode("an instance", value.value()))
+                .transpose()
         })
     }
 
@@ -438,8 +483,8 @@ impl Meta {
         })
     }
 
-    /// Runs `work` under the write lock, so that no snapshot or image is recorded meanwhile. The blobs that it returns are removed from the
-    /// garbage table.
+    /// Runs `work` under the write lock, so that no snapshot or image is recorded meanwhile. The blobs that it returns
+    /// are removed from the garbage table.
     pub fn frozen(&self, work: impl FnOnce(&Frozen) -> Vec<String>) -> Result<()> {
         self.db.write_reserved(|txn| {
             let mut frozen = Frozen::default();
@@ -472,7 +517,9 @@ fn committed_parent(txn: &WriteTransaction, parent: &str) -> Result<Option<u64>>
     }
     let record = get(txn, parent)?.ok_or_else(|| SnapshotError::NotFound(parent.to_owned()))?;
     if record.kind != Kind::Committed {
-        return Err(SnapshotError::InvalidArgument(format!("parent {parent:?} is not a committed snapshot")));
+        return Err(SnapshotError::InvalidArgument(format!(
+            "parent {parent:?} is not a committed snapshot"
+        )));
     }
     Ok(Some(record.id))
 }
@@ -497,7 +544,11 @@ fn delete(txn: &WriteTransaction, key: &str, record: &Record) -> Result<()> {
     txn.open_table(SNAPSHOTS)?.remove(key)?;
     txn.open_table(NAMES)?.remove(record.id)?;
     sources::forget(txn, record.id)?;
-    if let Some(parent) = (!record.parent.is_empty()).then(|| get(txn, &record.parent)).transpose()?.flatten() {
+    if let Some(parent) = (!record.parent.is_empty())
+        .then(|| get(txn, &record.parent))
+        .transpose()?
+        .flatten()
+    {
         txn.open_table(CHILDREN)?.remove((parent.id, record.id))?;
     }
     Ok(())
@@ -518,11 +569,17 @@ fn next_id(txn: &WriteTransaction) -> Result<u64> {
 }
 
 fn encode<T: Serialize>(what: &str, value: &T) -> Result<Vec<u8>> {
-    serde_json::to_vec(value).map_err(|source| SnapshotError::BadRecord { what: what.to_owned(), source })
+    serde_json::to_vec(value).map_err(|source| SnapshotError::BadRecord {
+        what: what.to_owned(),
+        source,
+    })
 }
 
 fn decode<'a, T: Deserialize<'a>>(what: &str, bytes: &'a [u8]) -> Result<T> {
-    serde_json::from_slice(bytes).map_err(|source| SnapshotError::BadRecord { what: what.to_owned(), source })
+    serde_json::from_slice(bytes).map_err(|source| SnapshotError::BadRecord {
+        what: what.to_owned(),
+        source,
+    })
 }
 
 fn now() -> u64 {

@@ -1,9 +1,9 @@
 //! The repositories from which this node has pulled each lazy image.
 //!
-//! A snapshot's labels name the first pull only: containerd reuses the snapshot for every other name without a call. So its
-//! image records are scanned in the background whenever one changes. A name belongs to every snapshot whose chain ID is among
-//! those of its image, in any namespace, which is how containerd itself shares snapshots. A name that was only tagged or
-//! loaded does not count: its registry has never served the image.
+//! A snapshot's labels name the first pull only: containerd reuses the snapshot for every other name without a call. So
+//! its image records are scanned in the background whenever one changes. A name belongs to every snapshot whose chain
+//! ID is among those of its image, in any namespace, which is how containerd itself shares snapshots. A name that was
+//! only tagged or loaded does not count: its registry has never served the image.
 
 pub(crate) mod descriptions;
 mod listing;
@@ -209,7 +209,8 @@ impl Repositories {
     /// The same for an image whose labels name no registry.
     pub(crate) async fn refresh_for_loaded(self: &Arc<Self>) {
         let is_located = matches!(self.blocking(Meta::containerd).await, Ok(Some(_)));
-        self.refresh_within(if is_located { SCAN_TIMEOUT } else { FIRST_SCAN_TIMEOUT }).await;
+        self.refresh_within(if is_located { SCAN_TIMEOUT } else { FIRST_SCAN_TIMEOUT })
+            .await;
     }
 
     async fn refresh_within(self: &Arc<Self>, limit: Duration) {
@@ -266,10 +267,19 @@ impl Repositories {
 
     /// Whether containerd has a record of the container; `None` if no containerd is found.
     pub(crate) async fn has_container(&self, namespace: &str, id: &str) -> Result<Option<bool>, SnapshotError> {
-        let Some(containerd) = self.client().await else { return Ok(None) };
-        containerd.has_container(namespace, id).await.map(Some).map_err(|status| {
-            SnapshotError::Unavailable(format!("cannot ask containerd about container {id}: {}", status.message()))
-        })
+        let Some(containerd) = self.client().await else {
+            return Ok(None);
+        };
+        containerd
+            .has_container(namespace, id)
+            .await
+            .map(Some)
+            .map_err(|status| {
+                SnapshotError::Unavailable(format!(
+                    "cannot ask containerd about container {id}: {}",
+                    status.message()
+                ))
+            })
     }
 
     /// Scans once; concurrent callers share a scan that began after their call.
@@ -307,7 +317,8 @@ impl Repositories {
         Ok(containerd)
     }
 
-    /// Finds containerd and records its location, because after a restart of the snapshotter it calls only when it needs a snapshot.
+    /// Finds containerd and records its location, because after a restart of the snapshotter it calls only when it
+    /// needs a snapshot.
     async fn connect(&self, caller: Option<i32>) -> Result<Containerd, ScanError> {
         let recorded = self.blocking(Meta::containerd).await?;
         let address = self.address.get();
@@ -347,36 +358,65 @@ impl Repositories {
     ) -> Result<(), ScanError> {
         let images = &listing.records;
         let chain_ids = |layers: &[Description]| layers.iter().map(|layer| layer.chain_id.clone()).collect();
-        let chains: HashMap<&Target, BTreeSet<String>> =
-            listing.images.iter().map(|image| (&image.target, chain_ids(&image.layers))).collect();
+        let chains: HashMap<&Target, BTreeSet<String>> = listing
+            .images
+            .iter()
+            .map(|image| (&image.target, chain_ids(&image.layers)))
+            .collect();
         // CRI also names each image by its ID, which would parse as a repository of Docker Hub.
         let named = images.iter().filter(|image| !image.name.starts_with("sha256:"));
-        let named: Vec<(&Image, Reference)> =
-            named.filter_map(|image| Some((image, image.name.parse().ok()?))).collect();
+        let named: Vec<(&Image, Reference)> = named
+            .filter_map(|image| Some((image, image.name.parse().ok()?)))
+            .collect();
         let mut names: HashMap<&String, Vec<&(&Image, Reference)>> = HashMap::new();
         for name in &named {
-            chains.get(&name.0.target).into_iter().flatten().for_each(|id| names.entry(id).or_default().push(name));
+            chains
+                .get(&name.0.target)
+                .into_iter()
+                .flatten()
+                .for_each(|id| names.entry(id).or_default().push(name));
         }
 
         let mut by_digest: HashMap<&str, Vec<Name>> = HashMap::new();
-        for Image { name, target: Target { digest, .. } } in images {
-            by_digest.entry(digest).or_default().push(Name { name: name.clone(), digest: digest.clone() });
+        for Image {
+            name,
+            target: Target { digest, .. },
+        } in images
+        {
+            by_digest.entry(digest).or_default().push(Name {
+                name: name.clone(),
+                digest: digest.clone(),
+            });
         }
         let names_of = |snapshot: &LazySnapshot| {
             let images = names.get(&snapshot.chain).into_iter().flatten();
-            (snapshot.id, images.flat_map(|(image, _)| &by_digest[image.target.digest.as_str()]).cloned().collect())
+            (
+                snapshot.id,
+                images
+                    .flat_map(|(image, _)| &by_digest[image.target.digest.as_str()])
+                    .cloned()
+                    .collect(),
+            )
         };
         *lock(&self.names) = snapshots.iter().map(names_of).collect();
         let lazy: HashSet<&String> = snapshots.iter().map(|snapshot| &snapshot.chain).collect();
         let mut layers = HashMap::new();
         for (target, ids) in chains.iter().filter(|(_, ids)| ids.iter().any(|id| lazy.contains(id))) {
-            let cri_ids = by_digest[target.digest.as_str()].iter().filter(|name| name.name.starts_with("sha256:"));
+            let cri_ids = by_digest[target.digest.as_str()]
+                .iter()
+                .filter(|name| name.name.starts_with("sha256:"));
             layers.extend(cri_ids.map(|id| (id.name.clone(), ids.clone())));
         }
         *lock(&self.layers) = layers;
 
         let mut changed = Vec::new();
-        for LazySnapshot { id, chain, repositories: before, .. } in snapshots {
+        for LazySnapshot {
+            id,
+            chain,
+            repositories: before,
+            ..
+        } in snapshots
+        {
             let mut repositories = before.clone();
             for (image, reference) in names.get(chain).into_iter().flatten() {
                 let name = name_of(reference);
@@ -406,7 +446,9 @@ impl Repositories {
         work: impl FnOnce(&Meta) -> Result<T, SnapshotError> + Send + 'static,
     ) -> Result<T, SnapshotError> {
         let meta = self.meta.clone();
-        blocking::spawn(move || work(&meta)).await.map_err(|error| SnapshotError::Task(error.to_string()))?
+        blocking::spawn(move || work(&meta))
+            .await
+            .map_err(|error| SnapshotError::Task(error.to_string()))?
     }
 }
 
@@ -414,13 +456,19 @@ async fn probe(socket: PathBuf) -> Result<(Containerd, Location), ScanError> {
     let containerd = Containerd::at(&socket);
     match containerd.blob_directory().await {
         Ok(blobs) => Ok((containerd, Location { socket, blobs })),
-        Err(status) => Err(ScanError::Connect { socket, why: status.message().to_owned() }),
+        Err(status) => Err(ScanError::Connect {
+            socket,
+            why: status.message().to_owned(),
+        }),
     }
 }
 
 /// containerd commits a layer as `NAMESPACE/NUMBER/CHAIN_ID`.
 pub(crate) fn chain_id<'r>(key: &'r str, record: &'r Record) -> &'r str {
-    record.labels.get(labels::TARGET).map_or_else(|| key.rsplit('/').next().unwrap_or_default(), String::as_str)
+    record
+        .labels
+        .get(labels::TARGET)
+        .map_or_else(|| key.rsplit('/').next().unwrap_or_default(), String::as_str)
 }
 
 fn lazy_snapshots(meta: &Meta) -> Result<Vec<LazySnapshot>, SnapshotError> {
@@ -445,7 +493,10 @@ fn lazy_snapshots(meta: &Meta) -> Result<Vec<LazySnapshot>, SnapshotError> {
 /// Whether the labels of an image's target say that it was pulled by this name. They have the host without its port.
 pub(crate) fn was_pulled(name: &str, reference: &Reference, labels: &HashMap<String, String>) -> bool {
     let registry = name.split('/').next().unwrap_or_default();
-    let host = registry.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(registry, |(host, _)| host);
+    let host = registry
+        .rsplit_once(':')
+        .filter(|(_, port)| !port.ends_with(']'))
+        .map_or(registry, |(host, _)| host);
     let label = labels.get(&format!("{PULLED_FROM}{}", host.trim_matches(['[', ']'])));
     label.is_some_and(|pulled| pulled.split(',').any(|repository| repository == reference.repository()))
 }
@@ -460,7 +511,13 @@ mod tests {
         let labels =
             labels.map(|(host, pulled)| (format!("containerd.io/distribution.source.{host}"), pulled.to_owned()));
         let pulled = |name: &str| was_pulled(name, &name.parse().expect("a reference"), &labels.clone().into());
-        for name in ["r.example/a/b:1", "r.example:5000/c:1", "docker.io/library/app:1", "[::1]:5000/d", "[::1]/d"] {
+        for name in [
+            "r.example/a/b:1",
+            "r.example:5000/c:1",
+            "docker.io/library/app:1",
+            "[::1]:5000/d",
+            "[::1]/d",
+        ] {
             assert!(pulled(name), "{name}");
         }
         for name in ["r.example/a:1", "other.example/c:1", "docker.io/library/tagged:1"] {

@@ -77,9 +77,14 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     config.root = canonical(&config.root)?;
     config::check_root(&config.root).context("the root is a symbolic link to an unusable path")?;
     let layout = Layout::new(&config.root);
-    layout.make_private().with_context(|| format!("creating the directories in {}", config.root.display()))?;
+    layout
+        .make_private()
+        .with_context(|| format!("creating the directories in {}", config.root.display()))?;
     let template = Template::load(&config.template).with_context(|| {
-        format!("loading the nydusd template {} (set by --nydusd-config)", config.template.display())
+        format!(
+            "loading the nydusd template {} (set by --nydusd-config)",
+            config.template.display()
+        )
     })?;
     if template::has_unscoped_credential(&template) {
         tracing::warn!(
@@ -94,7 +99,9 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     let meta = Arc::new(Meta::open(&layout.records()).context("opening the snapshot database")?);
 
     let (work_dir, exclusive) = work_dir(&config, &template, &layout);
-    let lent = providers.as_ref().map(|[config, programs]| Arc::new(Providers::new(config, programs)));
+    let lent = providers
+        .as_ref()
+        .map(|[config, programs]| Arc::new(Providers::new(config, programs)));
     let keychain = Keychain::with_providers(providers.map(|[config, programs]| Providers::new(&config, &programs)));
     let settings = daemons::Settings {
         nydusd,
@@ -134,16 +141,31 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     tokio::spawn(daemons::failures::keep_reporting(daemons.clone(), mirror.clone()));
     let (repositories, mirror) = (daemons.repositories().clone(), Mirror::at(&mirror));
     let is_indexing = plain.cluster_index;
-    let plain =
-        PlainImages::start(plain, indexer.clone(), mirror.clone(), layout.clone(), meta.clone(), daemons.clone());
+    let plain = PlainImages::start(
+        plain,
+        indexer.clone(),
+        mirror.clone(),
+        layout.clone(),
+        meta.clone(),
+        daemons.clone(),
+    );
     jobs::spawn(registries::keep_reporting(mirror.clone(), repositories.changes()));
     if shares_content || is_indexing {
         let name = shares_content.then(|| Name::of(layout.root()));
-        jobs::spawn(Sharing { mirror, meta: meta.clone(), plain: plain.clone(), name }.run(repositories.changes()));
+        jobs::spawn(
+            Sharing {
+                mirror,
+                meta: meta.clone(),
+                plain: plain.clone(),
+                name,
+            }
+            .run(repositories.changes()),
+        );
     }
-    jobs::spawn(
-        repositories.clone().follow(Address { configured: containerd, fallback: config.image_service.clone() }),
-    );
+    jobs::spawn(repositories.clone().follow(Address {
+        configured: containerd,
+        fallback: config.image_service.clone(),
+    }));
 
     if kubernetes.watches_secrets {
         tokio::spawn(keychain.secrets().clone().watch(kubernetes.kubeconfig.clone()));
@@ -176,13 +198,23 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     }
     jobs::spawn(snapshots.backfill().run(repositories.changes()));
 
-    let sources = Sources { daemons: daemons.clone(), meta, layout, metrics: metrics.clone(), cache };
+    let sources = Sources {
+        daemons: daemons.clone(),
+        meta,
+        layout,
+        metrics: metrics.clone(),
+        cache,
+    };
     let sizes = Arc::new(ImageSizes::new(sources.clone(), snapshots.clone()));
     tokio::spawn(crate::api::refuted::watch(sources.clone(), event_target));
     // Before any nydusd starts: its first read may need a new credential.
     serve_own_socket(sources.clone()).await?;
     if let Some((listener, address)) = metrics_listener.zip(config.metrics.clone()) {
-        tokio::spawn(server::serve_metrics(listener, address, system_api::metrics(sources.clone())));
+        tokio::spawn(server::serve_metrics(
+            listener,
+            address,
+            system_api::metrics(sources.clone()),
+        ));
     }
     if let Some(listener) = system_listener {
         tokio::spawn(axum::serve(listener, system_api::system(sources)).into_future());
@@ -194,8 +226,8 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         Some(listener) => listener,
         None => server::bind(&config.address, config.owner).await?,
     };
-    // Recovery continues in the background: containerd drops images from CRI's list if the snapshotter is unreachable, and plain images
-    // need no nydusd.
+    // Recovery continues in the background: containerd drops images from CRI's list if the snapshotter is unreachable,
+    // and plain images need no nydusd.
     let recovering = daemons.begin_recovery().await;
     let cleaner = snapshots.clone();
     jobs::spawn(async move {
@@ -215,21 +247,30 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
 
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let v1 = config.image_service.clone().map(|socket| {
-        ImageService::<false>::new(socket, keychain.clone()).with_sizes(&sizes).with_downloads(&snapshots)
+        ImageService::<false>::new(socket, keychain.clone())
+            .with_sizes(&sizes)
+            .with_downloads(&snapshots)
     });
-    let alpha = config
-        .image_service
-        .clone()
-        .map(|socket| ImageService::<true>::new(socket, keychain).with_sizes(&sizes).with_downloads(&snapshots));
+    let alpha = config.image_service.clone().map(|socket| {
+        ImageService::<true>::new(socket, keychain)
+            .with_sizes(&sizes)
+            .with_downloads(&snapshots)
+    });
     let router = tonic::transport::Server::builder().add_service(service);
-    let server = router.add_optional_service(v1).add_optional_service(alpha).serve_with_incoming_shutdown(
-        UnixListenerStream::new(listener)
-            .map(|accepted| accepted.inspect(|stream| repositories.record_caller(stream)).map(Connection::new)),
-        async {
-            // A dropped sender also means stop.
-            drop(stopped.await);
-        },
-    );
+    let server = router
+        .add_optional_service(v1)
+        .add_optional_service(alpha)
+        .serve_with_incoming_shutdown(
+            UnixListenerStream::new(listener).map(|accepted| {
+                accepted
+                    .inspect(|stream| repositories.record_caller(stream))
+                    .map(Connection::new)
+            }),
+            async {
+                // A dropped sender also means stop.
+                drop(stopped.await);
+            },
+        );
     tokio::pin!(server);
     tokio::select! {
         ended = &mut server => {
@@ -255,7 +296,8 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     Ok(())
 }
 
-/// Serves nydusd and nydusctl. On a full disk it keeps trying in the background, because only a running snapshotter can free space.
+/// Serves nydusd and nydusctl. On a full disk it keeps trying in the background, because only a running snapshotter can
+/// free space.
 async fn serve_own_socket(sources: Sources) -> Result<()> {
     let path = sources.layout.own_socket();
     let mut bound = server::bind(&path, SocketOwner::default()).await;
@@ -291,7 +333,8 @@ fn private_directory(path: &Path) -> Result<()> {
 }
 
 fn canonical(path: &Path) -> Result<PathBuf> {
-    path.canonicalize().with_context(|| format!("resolving {}", path.display()))
+    path.canonicalize()
+        .with_context(|| format!("resolving {}", path.display()))
 }
 
 /// The upstream snapshotter has another database format, but the same snapshot directories.
@@ -314,8 +357,12 @@ fn nydusd(config: &Config) -> Result<PathBuf> {
     let name = config.nydusd.clone().unwrap_or_else(|| PathBuf::from("nydusd"));
     let own = std::env::current_exe().ok();
     let search = std::env::var_os("PATH");
-    find_program(&name, own.as_deref(), search.as_deref())
-        .with_context(|| format!("{} not found next to the snapshotter or on PATH: set --nydusd", name.display()))
+    find_program(&name, own.as_deref(), search.as_deref()).with_context(|| {
+        format!(
+            "{} not found next to the snapshotter or on PATH: set --nydusd",
+            name.display()
+        )
+    })
 }
 
 /// Returns the indexer of eStargz layers, whose settings also serve for plain ones.
@@ -332,7 +379,10 @@ fn indexer(
     {
         return Err(error).with_context(|| format!("clearing {}", scratch.display()));
     }
-    let name = config.nydus_image.clone().unwrap_or_else(|| PathBuf::from("nydus-image"));
+    let name = config
+        .nydus_image
+        .clone()
+        .unwrap_or_else(|| PathBuf::from("nydus-image"));
     let own = std::env::current_exe().ok();
     let builder = find_program(&name, own.as_deref(), std::env::var_os("PATH").as_deref());
     if builder.is_none() && config.nydus_image.is_some() {

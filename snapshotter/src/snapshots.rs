@@ -1,7 +1,8 @@
 //! The snapshot operations: carries out each [`plan`] on the database, the directories and the daemons.
 //!
-//! Each call is one database transaction ([`Meta`]). Directories are created before the commit and removed after it, so a kill leaves at
-//! most a directory without a record, which [`Snapshots::cleanup`] removes. Blocking work runs on tokio's blocking threads.
+//! Each call is one database transaction ([`Meta`]). Directories are created before the commit and removed after it, so
+//! a kill leaves at most a directory without a record, which [`Snapshots::cleanup`] removes. Blocking work runs on
+//! tokio's blocking threads.
 
 mod admission;
 mod backfill;
@@ -104,7 +105,8 @@ struct Inner {
     downloads: Arc<Downloads>,
     bases: Option<Arc<Bases>>,
     walks: Walks,
-    /// Serializes the removal of directory trees in request order. [`Snapshots::cleanup`] queues behind pending removals.
+    /// Serializes the removal of directory trees in request order. [`Snapshots::cleanup`] queues behind pending
+    /// removals.
     removal_lock: Mutex<()>,
     /// Whether [`Snapshots::remove`] waits for the removal.
     sync_remove: AtomicBool,
@@ -142,7 +144,10 @@ impl Snapshots {
             always_volatile,
             daemons,
             cache,
-            Options { indexer, ..Options::default() },
+            Options {
+                indexer,
+                ..Options::default()
+            },
         )
     }
 
@@ -153,11 +158,22 @@ impl Snapshots {
         always_volatile: bool,
         daemons: Daemons,
         cache: Arc<Cache>,
-        Options { indexer, plain, watcher, helper }: Options,
+        Options {
+            indexer,
+            plain,
+            watcher,
+            helper,
+        }: Options,
     ) -> Self {
         let runtime = RuntimeSettings(watcher);
-        let directories = Directories { layout: layout.clone(), meta: meta.clone() };
-        let images = LazyImages { daemons: daemons.clone(), plain: plain.clone() };
+        let directories = Directories {
+            layout: layout.clone(),
+            meta: meta.clone(),
+        };
+        let images = LazyImages {
+            daemons: daemons.clone(),
+            plain: plain.clone(),
+        };
         let skipper = Skipper {
             layout: layout.clone(),
             meta: meta.clone(),
@@ -175,13 +191,23 @@ impl Snapshots {
             plain,
             placeholders: placeholders.clone(),
         });
-        let downloads = Arc::new(Downloads::new(layout.clone(), meta.clone(), daemons.clone(), plain.clone()));
+        let downloads = Arc::new(Downloads::new(
+            layout.clone(),
+            meta.clone(),
+            daemons.clone(),
+            plain.clone(),
+        ));
         let bases = plain
             .clone()
             .map(|plain| Bases::new(layout.clone(), meta.clone(), daemons.clone(), plain, downloads.clone()));
         let inner = Inner {
             skipper: Arc::new(skipper),
-            probes: Arc::new(Probes::new(layout.clone(), meta.clone(), cache.clone(), daemons.routes().clone())),
+            probes: Arc::new(Probes::new(
+                layout.clone(),
+                meta.clone(),
+                cache.clone(),
+                daemons.routes().clone(),
+            )),
             pulls: Pulls::new(daemons.repositories().clone()),
             placeholders,
             admission: admission.map(Arc::new),
@@ -227,8 +253,19 @@ impl Snapshots {
     }
 
     pub(crate) fn backfill(&self) -> Backfill {
-        let Inner { layout, meta, daemons, runtime, .. } = &*self.inner;
-        Backfill { layout: layout.clone(), meta: meta.clone(), daemons: daemons.clone(), runtime: runtime.clone() }
+        let Inner {
+            layout,
+            meta,
+            daemons,
+            runtime,
+            ..
+        } = &*self.inner;
+        Backfill {
+            layout: layout.clone(),
+            meta: meta.clone(),
+            daemons: daemons.clone(),
+            runtime: runtime.clone(),
+        }
     }
 
     /// Sets whether [`Snapshots::remove`] waits until the disk space is free.
@@ -260,7 +297,9 @@ impl Snapshots {
         let is_confirmed = origin.is_some();
         let layer = self.layer_of(&parent, &labels).await?;
         if layer.target.is_some() && namespace_of(&key).is_none_or(|namespace| namespace == CRI_NAMESPACE) {
-            self.routes().keychain().note_unpacking(labels::reference(&labels).as_ref());
+            self.routes()
+                .keychain()
+                .note_unpacking(labels::reference(&labels).as_ref());
         }
         match (&layer.target, &layer.image) {
             (Some(_), Some(image)) => self.inner.daemons.expect(image),
@@ -279,7 +318,11 @@ impl Snapshots {
         let probe = self.inner.probes.probe(&labels, &lineage.records());
         for skip in skips {
             if let Some((target, skipped)) = self.inner.skipper.skip(skip, &labels, top).await {
-                return Err(self.inner.skipper.supply(target, key, parent, labels, skipped, is_confirmed).await);
+                return Err(self
+                    .inner
+                    .skipper
+                    .supply(target, key, parent, labels, skipped, is_confirmed)
+                    .await);
             }
         }
         if let Some(probe) = &probe {
@@ -289,7 +332,10 @@ impl Snapshots {
         // A bootstrap hides the layers below it. Its commit shows whether it is one.
         let is_announced = kind == Kind::Active && layer.content == Content::Bootstrap;
         if lineage.has_placeholders() && !is_announced {
-            self.inner.placeholders.fill_for(namespace_of(&key), &lineage.0[0], &labels, origin).await?;
+            self.inner
+                .placeholders
+                .fill_for(namespace_of(&key), &lineage.0[0], &labels, origin)
+                .await?;
             lineage = self.lineage(&parent).await?;
         }
         // A layer that is unpacked on a false one stays its child, so it is enough to judge containers and views.
@@ -300,7 +346,12 @@ impl Snapshots {
         let served = match chain.image {
             Some(image) => {
                 let map = layer.id_map.as_ref();
-                Some(self.inner.images.serve(image, &lineage.records(), map, Use::New(&labels)).await?)
+                Some(
+                    self.inner
+                        .images
+                        .serve(image, &lineage.records(), map, Use::New(&labels))
+                        .await?,
+                )
             }
             None => None,
         };
@@ -311,13 +362,15 @@ impl Snapshots {
                 let made = inner.directories.make_directories(id, kind == Kind::Active, owner);
                 let made = made.and_then(|()| inner.directories.mark_lower(id, lower.as_ref()));
                 let made = made.and_then(|()| inner.mark_layer(id, is_confirmed, lineage.has_placeholders()));
-                let made = made.and_then(|()| inner.directories.mount_idmapped(id, &layer, &chain)).and_then(|()| {
-                    if gone.is_cancelled() {
-                        let text = format!("request for snapshot {key:?} was cancelled by the caller");
-                        return Err(SnapshotError::Unavailable(text));
-                    }
-                    Ok(())
-                });
+                let made = made
+                    .and_then(|()| inner.directories.mount_idmapped(id, &layer, &chain))
+                    .and_then(|()| {
+                        if gone.is_cancelled() {
+                            let text = format!("request for snapshot {key:?} was cancelled by the caller");
+                            return Err(SnapshotError::Unavailable(text));
+                        }
+                        Ok(())
+                    });
                 if made.is_err() {
                     inner.directories.unmount_idmapped_or_warn(id);
                     inner.directories.discard_or_warn(id);
@@ -342,7 +395,9 @@ impl Snapshots {
         let owned_key = key.clone();
         let record = self.blocking(move |inner| inner.meta.stat(&owned_key)).await?;
         if record.kind == Kind::Committed {
-            return Err(SnapshotError::FailedPrecondition(format!("snapshot {key:?} is neither active nor a view")));
+            return Err(SnapshotError::FailedPrecondition(format!(
+                "snapshot {key:?} is neither active nor a view"
+            )));
         }
         let requested = self.layer_of(&record.parent, &record.labels).await?;
         let lineage = self.lineage(&record.parent).await?;
@@ -356,18 +411,27 @@ impl Snapshots {
         let served = match chain.image {
             None => None,
             Some(image) => {
-                let was_on_erofs = self.blocking(move |inner| Ok(inner.layout.erofs_mark(record.id).exists())).await?;
+                let was_on_erofs = self
+                    .blocking(move |inner| Ok(inner.layout.erofs_mark(record.id).exists()))
+                    .await?;
                 Some(
                     self.inner
                         .images
-                        .serve(image, &lineage.records(), layer.id_map.as_ref(), Use::Again { was_on_erofs })
+                        .serve(
+                            image,
+                            &lineage.records(),
+                            layer.id_map.as_ref(),
+                            Use::Again { was_on_erofs },
+                        )
                         .await?,
                 )
             }
         };
         let (served, lower) = served.unzip();
         self.blocking(move |inner| {
-            inner.directories.restore_directories(&record, &requested, &chain, served)?;
+            inner
+                .directories
+                .restore_directories(&record, &requested, &chain, served)?;
             inner.directories.mark_lower(record.id, lower.as_ref())?;
             inner.directories.mount_idmapped(record.id, &layer, &chain)?;
             overlay::forget_volatile(&inner.layout.upper(record.id), &inner.layout.work(record.id))
@@ -383,14 +447,17 @@ impl Snapshots {
         // An annotation could otherwise choose the owner of the root for all images with this layer.
         if let Some(map) = layer.id_map.take().filter(|_| layer.target.is_none()) {
             let parent = parent.to_owned();
-            layer.id_map = self.blocking(move |inner| Ok((!inner.is_mapped(&parent, &map)?).then_some(map))).await?;
+            layer.id_map = self
+                .blocking(move |inner| Ok((!inner.is_mapped(&parent, &map)?).then_some(map)))
+                .await?;
         }
         Ok(layer)
     }
 
     async fn lineage(&self, parent: &str) -> Result<Lineage> {
         let parent = parent.to_owned();
-        self.blocking(move |inner| Lineage::read(&inner.meta, &inner.layout, &parent)).await
+        self.blocking(move |inner| Lineage::read(&inner.meta, &inner.layout, &parent))
+            .await
     }
 
     /// The transaction checks this again. Here it avoids a needless mount.
@@ -416,11 +483,12 @@ impl Snapshots {
         Ok(lineage)
     }
 
-    /// Commits an active snapshot. Its disk usage is measured in the background, because containerd holds its database lock during the
-    /// call.
+    /// Commits an active snapshot. Its disk usage is measured in the background, because containerd holds its database
+    /// lock during the call.
     ///
     /// # Errors
-    /// If it has the bootstrap of an image that nydusd cannot read, or lacks the one that was announced. See also [`Meta::commit`].
+    /// If it has the bootstrap of an image that nydusd cannot read, or lacks the one that was announced. See also
+    /// [`Meta::commit`].
     pub async fn commit(&self, name: String, key: String, labels: Labels) -> Result<()> {
         check_not_empty("name", &name)?;
         let mut labels = labels;
@@ -462,8 +530,9 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Removes a snapshot and its files, and unmounts its image if it is a bootstrap. Unless [`Snapshots::wait_for_removals`] is set, the
-    /// space is freed in the background, because containerd blocks other operations while it collects garbage.
+    /// Removes a snapshot and its files, and unmounts its image if it is a bootstrap. Unless
+    /// [`Snapshots::wait_for_removals`] is set, the space is freed in the background, because containerd blocks other
+    /// operations while it collects garbage.
     ///
     /// # Errors
     /// See [`Meta::remove`].
@@ -477,8 +546,8 @@ impl Snapshots {
             let daemons = self.inner.daemons.clone();
             wait_for_release(async move { daemons.release(record.id).await }).await;
         }
-        // The record is gone, so the call has succeeded, and an error would abort containerd's garbage collection. The next cleanup removes
-        // any leftovers.
+        // The record is gone, so the call has succeeded, and an error would abort containerd's garbage collection. The
+        // next cleanup removes any leftovers.
         self.blocking(move |inner| {
             inner.directories.unmount_idmapped_or_warn(record.id);
             inner.directories.move_to_trash_or_warn(record.id);
@@ -487,7 +556,12 @@ impl Snapshots {
         .await?;
         let snapshots = self.clone();
         let freed = jobs::spawn(async move {
-            let Inner { removal_lock, cache, meta, .. } = &*snapshots.inner;
+            let Inner {
+                removal_lock,
+                cache,
+                meta,
+                ..
+            } = &*snapshots.inner;
             let guard = removal_lock.lock().await;
             let mut freed = snapshots
                 .blocking(move |inner| {
@@ -514,7 +588,8 @@ impl Snapshots {
     /// # Errors
     /// `NotFound`.
     pub async fn stat(&self, key: String) -> Result<Record> {
-        self.blocking(move |inner| inner.meta.stat(&key).map(|record| inner.shown(record))).await
+        self.blocking(move |inner| inner.meta.stat(&key).map(|record| inner.shown(record)))
+            .await
     }
 
     /// Changes labels.
@@ -522,7 +597,13 @@ impl Snapshots {
     /// # Errors
     /// See [`Meta::update`].
     pub async fn update(&self, key: String, labels: Labels, fields: Vec<String>) -> Result<Record> {
-        self.blocking(move |inner| inner.meta.update(&key, &labels, &fields).map(|record| inner.shown(record))).await
+        self.blocking(move |inner| {
+            inner
+                .meta
+                .update(&key, &labels, &fields)
+                .map(|record| inner.shown(record))
+        })
+        .await
     }
 
     /// Returns the snapshots that match one of the filters, sorted by key.
@@ -545,7 +626,8 @@ impl Snapshots {
         Ok(all)
     }
 
-    /// Returns the disk usage of a snapshot without its parents; for a data layer, that of its cached and downloaded blobs.
+    /// Returns the disk usage of a snapshot without its parents; for a data layer, that of its cached and downloaded
+    /// blobs.
     ///
     /// # Errors
     /// `NotFound`, or an unreadable directory.
@@ -555,19 +637,27 @@ impl Snapshots {
             (Kind::Committed, Some(stored)) => stored,
             (Kind::Committed, None) => self.measured(record.id).await?,
             (Kind::Active | Kind::View, _) => {
-                self.inner.walks.join(record.id, self.blocking(move |inner| inner.walk(record.id))).await?
+                self.inner
+                    .walks
+                    .join(record.id, self.blocking(move |inner| inner.walk(record.id)))
+                    .await?
             }
         };
         if let Some(blob) = labels::data_blob(&record.labels) {
             usage += self.blocking(move |inner| Ok(inner.cache.usage(&blob))).await?;
         }
-        usage += self.blocking(move |inner| downloaded_usage(&inner.layout, &record)).await?;
+        usage += self
+            .blocking(move |inner| downloaded_usage(&inner.layout, &record))
+            .await?;
         Ok(usage)
     }
 
     /// Measures a committed snapshot. Concurrent callers share one walk.
     async fn measured(&self, id: u64) -> Result<Usage> {
-        self.inner.walks.join(id, self.blocking(move |inner| inner.measure(id))).await
+        self.inner
+            .walks
+            .join(id, self.blocking(move |inner| inner.measure(id)))
+            .await
     }
 
     /// Removes unreferenced directories, mounts and cached blobs. Their space is free when it returns.
@@ -576,7 +666,12 @@ impl Snapshots {
     /// If the database or the directory of snapshots cannot be read.
     pub async fn cleanup(&self) -> Result<()> {
         // containerd cannot remove the layers that it does not know. The topmost of them comes first.
-        for (key, _) in self.blocking(|inner| inner.meta.starting_with(HIDDEN)).await?.into_iter().rev() {
+        for (key, _) in self
+            .blocking(|inner| inner.meta.starting_with(HIDDEN))
+            .await?
+            .into_iter()
+            .rev()
+        {
             match self.remove(key).await {
                 Ok(()) | Err(SnapshotError::FailedPrecondition(_) | SnapshotError::NotFound(_)) => {}
                 Err(error) => return Err(error),
@@ -632,8 +727,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Returns the labels with which the active snapshot `key` is committed as `name`. A layer of an image gets those that its files and
-    /// its Prepare have confirmed, because containerd repeats the image's annotations.
+    /// Returns the labels with which the active snapshot `key` is committed as `name`. A layer of an image gets those
+    /// that its files and its Prepare have confirmed, because containerd repeats the image's annotations.
     fn committed_labels(&self, name: &str, key: &str, labels: Labels) -> Result<Labels> {
         let active = match self.meta.stat(key) {
             Ok(active) if active.kind == Kind::Active => active,
@@ -642,7 +737,10 @@ impl Inner {
             Err(error) => return Err(error),
         };
         let is_pulled = unpacked_chain_id(key, &active.labels).is_some();
-        let mut layer = Record { labels, ..active.clone() };
+        let mut layer = Record {
+            labels,
+            ..active.clone()
+        };
         if is_pulled {
             layer
                 .labels
@@ -650,7 +748,10 @@ impl Inner {
         }
         if is_pulled || lineage::is_chain_id(chain_id(name, &layer)) {
             let below = Lineage::read(&self.meta, &self.layout, &active.parent)?;
-            labels::set_unpacked(&mut layer.labels, lineage::content_of(&self.layout.upper(active.id), &below.0)?);
+            labels::set_unpacked(
+                &mut layer.labels,
+                lineage::content_of(&self.layout.upper(active.id), &below.0)?,
+            );
         }
         if labels::content(&layer.labels) != Content::Bootstrap && self.layout.placeholders_mark(active.id).exists() {
             return Err(SnapshotError::Image(
@@ -661,11 +762,13 @@ impl Inner {
         Ok(layer.labels)
     }
 
-    /// Whether containerd has already mapped the IDs, as it does if the proxy plugin lacks the capability `remap-ids`. The labels are the
-    /// same then, but the parent is a separate snapshot whose root belongs to the namespace's root.
+    /// Whether containerd has already mapped the IDs, as it does if the proxy plugin lacks the capability `remap-ids`.
+    /// The labels are the same then, but the parent is a separate snapshot whose root belongs to the namespace's root.
     fn is_mapped(&self, parent: &str, map: &IdMap) -> Result<bool> {
         let ancestors = self.meta.ancestors(parent)?;
-        let Some((_, record)) = ancestors.first().filter(|(_, record)| !record.labels.contains_key(labels::TARGET))
+        let Some((_, record)) = ancestors
+            .first()
+            .filter(|(_, record)| !record.labels.contains_key(labels::TARGET))
         else {
             return Ok(false);
         };
@@ -682,7 +785,11 @@ impl Inner {
             id_map: layer.id_map.as_ref(),
         };
         let mut mounts = mounts::on(subject, &chain.local, image, &self.layout, self.overlay);
-        mounts::add_options(&mut mounts, self.runtime.current().overlayfs.mount_options, image.is_some());
+        mounts::add_options(
+            &mut mounts,
+            self.runtime.current().overlayfs.mount_options,
+            image.is_some(),
+        );
         if let Some((kind, id)) = self.helper.zip(chain.image.filter(|_| image.is_some())) {
             mounts
                 .iter_mut()
@@ -707,10 +814,13 @@ impl Inner {
     }
 }
 
-/// Waits briefly for an unmount, so that a starting or unresponsive nydusd does not block containerd. A later cleanup removes what stays
-/// mounted.
+/// Waits briefly for an unmount, so that a starting or unresponsive nydusd does not block containerd. A later cleanup
+/// removes what stays mounted.
 async fn wait_for_release(release: impl Future<Output = ()> + Send + 'static) {
-    if tokio::time::timeout(RELEASE_TIMEOUT, jobs::spawn(release)).await.is_err() {
+    if tokio::time::timeout(RELEASE_TIMEOUT, jobs::spawn(release))
+        .await
+        .is_err()
+    {
         tracing::warn!("unmounting unused images is slow; continuing in the background");
     }
 }
@@ -737,7 +847,9 @@ fn warn_missing_labels() {
 /// Rejects the empty name, which means "no parent".
 fn check_not_empty(what: &str, name: &str) -> Result<()> {
     match name {
-        "" => Err(SnapshotError::InvalidArgument(format!("the {what} of a snapshot must not be empty"))),
+        "" => Err(SnapshotError::InvalidArgument(format!(
+            "the {what} of a snapshot must not be empty"
+        ))),
         _ => Ok(()),
     }
 }

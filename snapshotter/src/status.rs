@@ -1,7 +1,8 @@
 //! The errors of snapshot calls, and their gRPC codes.
 //!
-//! containerd branches on the code alone: `NotFound`, `AlreadyExists`, `FailedPrecondition` and `Unimplemented` change what it does next,
-//! and any other is a plain failure. The variants therefore follow the codes, and only this file maps them.
+//! containerd branches on the code alone: `NotFound`, `AlreadyExists`, `FailedPrecondition` and `Unimplemented` change
+//! what it does next, and any other is a plain failure. The variants therefore follow the codes, and only this file
+//! maps them.
 
 use std::path::{Path, PathBuf};
 
@@ -137,6 +138,9 @@ mod tests {
     #[test]
     fn message_names_path_and_cause() {
         let error = SnapshotError::io("creating", "/x/y")(std::io::Error::from_raw_os_error(28));
-        assert_eq!(Status::from(error).message(), "creating /x/y: No space left on device (os error 28)");
+        assert_eq!(
+            Status::from(error).message(),
+            "creating /x/y: No space left on device (os error 28)"
+        );
     }
 }

@@ -30,13 +30,17 @@ pub fn of(root: &Path) -> io::Result<Usage> {
     let mut seen = HashSet::new();
     let mut waiting: Vec<PathBuf> = vec![root.to_path_buf()];
     while let Some(path) = waiting.pop() {
-        let Some(found) = present(fs::symlink_metadata(&path))? else { continue };
+        let Some(found) = present(fs::symlink_metadata(&path))? else {
+            continue;
+        };
         if seen.insert((found.dev(), found.ino())) {
             usage.inodes += 1;
             usage.size += found.blocks() * 512;
         }
         if found.is_dir() {
-            let Some(entries) = present(fs::read_dir(&path))? else { continue };
+            let Some(entries) = present(fs::read_dir(&path))? else {
+                continue;
+            };
             for entry in entries {
                 waiting.push(entry?.path());
             }
@@ -79,6 +83,9 @@ mod tests {
 
     #[test]
     fn missing_directory_uses_nothing() {
-        assert_eq!(of(Path::new("/nonexistent/x")).expect("nothing to walk"), Usage::default());
+        assert_eq!(
+            of(Path::new("/nonexistent/x")).expect("nothing to walk"),
+            Usage::default()
+        );
     }
 }

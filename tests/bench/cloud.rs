@@ -46,7 +46,12 @@ pub(crate) fn run(rounds: usize, interrupted: &AtomicBool) -> Result<()> {
     let mebibytes = env_amount("MIB", 1024)?;
     let scratch = Scratch::new("cloud")?;
     let dir = env_dir("IMAGE_DIR")?.unwrap_or_else(|| scratch.path().to_owned());
-    let images = Images::new(dir, mebibytes, env_amount("READER_MIB", 64)?, env_amount("RANDOM_BITS", 8)?)?;
+    let images = Images::new(
+        dir,
+        mebibytes,
+        env_amount("READER_MIB", 64)?,
+        env_amount("RANDOM_BITS", 8)?,
+    )?;
     for profile in profiles {
         if profile.protocol == Protocol::Http2 && program("nginx").is_none() {
             println!("\ncloud: skipped {profile}, because nginx is not installed");
@@ -58,8 +63,17 @@ pub(crate) fn run(rounds: usize, interrupted: &AtomicBool) -> Result<()> {
             for Line { row, this, other } in &mut lines {
                 let measure = |programs| {
                     ensure!(!interrupted.load(Ordering::Relaxed), "interrupted");
-                    let round = Round { row: *row, origin: &origin, images: &images, programs, age, disk_rate };
-                    round.measure().with_context(|| format!("`{}` of {}, {profile}", row.key, programs.display()))
+                    let round = Round {
+                        row: *row,
+                        origin: &origin,
+                        images: &images,
+                        programs,
+                        age,
+                        disk_rate,
+                    };
+                    round
+                        .measure()
+                        .with_context(|| format!("`{}` of {}, {profile}", row.key, programs.display()))
                 };
                 this.push(measure(&this_build)?);
                 if let Some(programs) = other_build.as_ref().filter(|_| row.work != Work::Ranges) {

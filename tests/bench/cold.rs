@@ -1,4 +1,5 @@
-//! Cold start of a program on nydusd alone, over the link: the I/O share of a container start. `OTHER_NYDUSD` is measured in alternation.
+//! Cold start of a program on nydusd alone, over the link: the I/O share of a container start. `OTHER_NYDUSD` is
+//! measured in alternation.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -54,8 +55,18 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
             "| | first, seconds | again | cached | learned | MB | requests | learned: MB | nydusd's CPU seconds |"
         );
         println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |");
-        for Alternative { name, first, second, cached, learned, megabytes, learned_megabytes, requests, cpu, .. } in
-            &alternatives
+        for Alternative {
+            name,
+            first,
+            second,
+            cached,
+            learned,
+            megabytes,
+            learned_megabytes,
+            requests,
+            cpu,
+            ..
+        } in &alternatives
         {
             println!(
                 "| {name} | {first} | {second} | {cached} | {learned} | {megabytes} | {requests} | {learned_megabytes} | {cpu} |"
@@ -68,12 +79,32 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
 
 impl Alternative {
     fn new(name: &'static str, program: PathBuf) -> Self {
-        let [first, second, cached, learned, megabytes, learned_megabytes, requests, cpu] =
-            std::array::from_fn(|_| Series::default());
-        Self { name, program, first, second, cached, learned, megabytes, learned_megabytes, requests, cpu }
+        let [
+            first,
+            second,
+            cached,
+            learned,
+            megabytes,
+            learned_megabytes,
+            requests,
+            cpu,
+        ] = std::array::from_fn(|_| Series::default());
+        Self {
+            name,
+            program,
+            first,
+            second,
+            cached,
+            learned,
+            megabytes,
+            learned_megabytes,
+            requests,
+            cpu,
+        }
     }
 
-    /// Mounts with an empty cache and runs the command twice. Returns the wait times of reads, if this nydusd has traces.
+    /// Mounts with an empty cache and runs the command twice. Returns the wait times of reads, if this nydusd has
+    /// traces.
     async fn start(
         &mut self,
         fixture: &Fixture,
@@ -95,7 +126,11 @@ impl Alternative {
         let api = Client::new(&mounted.socket);
         let records = api.record_trace(true).await.is_ok();
         self.first.push(time_workload(&mounted.path, workload)?);
-        let mut trace = if records { api.trace().await? } else { serde_json::Value::Null };
+        let mut trace = if records {
+            api.trace().await?
+        } else {
+            serde_json::Value::Null
+        };
         if let Some(path) = std::env::var_os("TRACE").filter(|_| records) {
             std::fs::write(path, trace.to_string())?;
         }
@@ -125,7 +160,8 @@ impl Alternative {
                 std::fs::write(path, trace.to_string())?;
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
-            self.learned_megabytes.push((fixture.throttle.traffic() - before).bytes as f64 / 1e6);
+            self.learned_megabytes
+                .push((fixture.throttle.traffic() - before).bytes as f64 / 1e6);
             drop(mounted);
             let mounted = Mounted::launch(Command::new(&self.program), bootstrap, &config, &again)?;
             self.cached.push(time_workload(&mounted.path, workload)?);
@@ -140,7 +176,10 @@ pub(crate) fn time_workload(root: &Path, workload: &Workload) -> Result<f64> {
         mount -t overlay -o \"lowerdir=$lower,upperdir=upper,workdir=work\" none root; mkdir -p root/dev root/proc
         mount --rbind /dev root/dev; mount -t proc proc root/proc; exec chroot root \"$@\"";
     let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-c", script]).arg(root).args(&workload.command);
+    command
+        .args(["--mount", "sh", "-c", script])
+        .arg(root)
+        .args(&workload.command);
     let begin = Instant::now();
     run_command(&mut command).with_context(|| format!("running `{}`", workload.name))?;
     Ok(begin.elapsed().as_secs_f64())

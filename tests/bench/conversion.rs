@@ -1,5 +1,5 @@
-//! Wall time, CPU time and peak memory of converting an image, a directory and a tar, optionally in alternation with another `nydusify` and
-//! `nydus-image`.
+//! Wall time, CPU time and peak memory of converting an image, a directory and a tar, optionally in alternation with
+//! another `nydusify` and `nydus-image`.
 //!
 //! Other converters do not verify their output, so `--no-verify` is measured too.
 
@@ -42,7 +42,10 @@ pub(crate) fn run(fixture: &Fixture) -> Result<()> {
 /// `nydusify convert` from and to the registry.
 fn whole(fixture: &Fixture, other: Option<&Path>, builder: Option<&Path>) -> Result<()> {
     let own = bin("nydusify")?;
-    let mut programs = vec![("Shoal", own.as_path(), vec![]), ("Shoal, --no-verify", &own, vec!["--no-verify".into()])];
+    let mut programs = vec![
+        ("Shoal", own.as_path(), vec![]),
+        ("Shoal, --no-verify", &own, vec!["--no-verify".into()]),
+    ];
     if let Some(other) = other {
         let builder: Option<Vec<OsString>> = builder.map(|path| vec!["--nydus-image".into(), path.into()]);
         programs.push(("OTHER_NYDUSIFY", other, builder.unwrap_or_default()));
@@ -53,7 +56,14 @@ fn whole(fixture: &Fixture, other: Option<&Path>, builder: Option<&Path>) -> Res
             // A new repository, so that no blob exists yet.
             let target = format!("{}/converted/{number}-{round}:1", fixture.registry.host);
             let mut command = Command::new(program);
-            command.args(["convert", "--source", fixture.source(), "--target", &target, "--work-dir"]);
+            command.args([
+                "convert",
+                "--source",
+                fixture.source(),
+                "--target",
+                &target,
+                "--work-dir",
+            ]);
             command
                 .arg(fixture.dir(&format!("work-{number}-{round}"))?)
                 .args(["--source-insecure", "--target-insecure"]);
@@ -68,18 +78,38 @@ fn whole(fixture: &Fixture, other: Option<&Path>, builder: Option<&Path>) -> Res
 fn create(fixture: &Fixture, other: Option<&Path>) -> Result<()> {
     let own = bin("nydus-image")?;
     let (directory, tar) = largest_layer(fixture)?;
-    let programs: Vec<_> =
-        [Some(("Shoal", own.as_path())), other.map(|path| ("OTHER_NYDUS_IMAGE", path))].into_iter().flatten().collect();
-    for (kind, compressor, source) in
-        [("directory", "zstd", &directory), ("directory", "lz4_block", &directory), ("tar-rafs", "zstd", &tar)]
-    {
+    let programs: Vec<_> = [
+        Some(("Shoal", own.as_path())),
+        other.map(|path| ("OTHER_NYDUS_IMAGE", path)),
+    ]
+    .into_iter()
+    .flatten()
+    .collect();
+    for (kind, compressor, source) in [
+        ("directory", "zstd", &directory),
+        ("directory", "lz4_block", &directory),
+        ("tar-rafs", "zstd", &tar),
+    ] {
         let mut table = Table::of(programs.iter().map(|(name, _)| *name), other.map(|_| 1));
         for round in 0..fixture.rounds {
             for ((_, program), row) in programs.iter().zip(&mut table.rows) {
                 let out = fixture.dir(&format!("create-{kind}-{compressor}-{round}-{}", row.name))?;
                 let mut command = Command::new(program);
-                command.args(["create", "--type", kind, "--fs-version", "6", "--compressor", compressor]);
-                command.arg("--blob-dir").arg(&out).arg("--bootstrap").arg(out.join("bootstrap")).arg(source);
+                command.args([
+                    "create",
+                    "--type",
+                    kind,
+                    "--fs-version",
+                    "6",
+                    "--compressor",
+                    compressor,
+                ]);
+                command
+                    .arg("--blob-dir")
+                    .arg(&out)
+                    .arg("--bootstrap")
+                    .arg(out.join("bootstrap"))
+                    .arg(source);
                 row.add(&mut command)?;
                 std::fs::remove_dir_all(out)?;
             }
@@ -94,20 +124,34 @@ fn largest_layer(fixture: &Fixture) -> Result<(PathBuf, PathBuf)> {
     let layout = fixture.dir("layout")?;
     let mut copy = Command::new(bin("nydusify")?);
     copy.args(["copy", "--source", fixture.source(), "--source-insecure", "--target"]);
-    copy.arg(format!("file://{}", layout.display())).arg("--work-dir").arg(fixture.dir("copying")?);
+    copy.arg(format!("file://{}", layout.display()))
+        .arg("--work-dir")
+        .arg(fixture.dir("copying")?);
     run_quietly(&mut copy)?;
     let mut blobs: Vec<_> = std::fs::read_dir(layout.join("blobs/sha256"))?.collect::<std::io::Result<_>>()?;
     blobs.sort_by_key(|blob| blob.metadata().map(|metadata| metadata.len()).unwrap_or_default());
     let largest = blobs.pop().context("an image without layers")?.path();
     let (directory, tar) = (fixture.dir("layer")?, fixture.dir("tar")?.join("layer.tar"));
     run_quietly(Command::new("tar").arg("-xf").arg(largest).arg("-C").arg(&directory))?;
-    run_quietly(Command::new("tar").arg("-cf").arg(&tar).arg("-C").arg(&directory).arg("."))?;
+    run_quietly(
+        Command::new("tar")
+            .arg("-cf")
+            .arg(&tar)
+            .arg("-C")
+            .arg(&directory)
+            .arg("."),
+    )?;
     Ok((directory, tar))
 }
 
 impl Table {
     fn of<'n>(names: impl Iterator<Item = &'n str>, against: Option<usize>) -> Self {
-        let rows = names.map(|name| Row { name: name.to_owned(), ..Row::default() }).collect();
+        let rows = names
+            .map(|name| Row {
+                name: name.to_owned(),
+                ..Row::default()
+            })
+            .collect();
         Self { rows, against }
     }
 
@@ -119,11 +163,18 @@ impl Table {
             let ratio = match self.against.filter(|&against| against != number) {
                 Some(other) => {
                     let other = &self.rows[other];
-                    format!("{:.2}x | {:.2}x", row.seconds.ratio(&other.seconds), row.cpu.ratio(&other.cpu))
+                    format!(
+                        "{:.2}x | {:.2}x",
+                        row.seconds.ratio(&other.seconds),
+                        row.cpu.ratio(&other.cpu)
+                    )
                 }
                 None => "|".to_owned(),
             };
-            println!("| {} | {} | {} | {} | {ratio} |", row.name, row.seconds, row.cpu, row.peak);
+            println!(
+                "| {} | {} | {} | {} | {ratio} |",
+                row.name, row.seconds, row.cpu, row.peak
+            );
         }
     }
 }
@@ -135,7 +186,9 @@ impl Row {
         let before = children_cpu()?;
         let begin = Instant::now();
         let command = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let mut child = command.spawn().with_context(|| format!("starting {}", program.display()))?;
+        let mut child = command
+            .spawn()
+            .with_context(|| format!("starting {}", program.display()))?;
         let mut peak = 0.0_f64;
         let status = loop {
             peak = peak.max(memory_usage(child.id(), Memory::Peak).unwrap_or(0) as f64 / 1e6);

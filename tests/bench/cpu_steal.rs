@@ -27,7 +27,11 @@ pub(crate) struct StealMonitor {
 impl StealMonitor {
     pub(crate) fn start() -> Result<Self> {
         let all = sched_getaffinity(Pid::from_raw(0))?;
-        let mut monitor = Self { stop: Arc::default(), stolen: Arc::default(), threads: Vec::new() };
+        let mut monitor = Self {
+            stop: Arc::default(),
+            stolen: Arc::default(),
+            threads: Vec::new(),
+        };
         for cpu in (0..CpuSet::count()).filter(|cpu| all.is_set(*cpu).unwrap_or(false)) {
             let (stop, stolen) = (monitor.stop.clone(), monitor.stolen.clone());
             let (sender, receiver) = std::sync::mpsc::channel();
@@ -44,7 +48,9 @@ impl StealMonitor {
                     }
                 }
             }));
-            receiver.recv()?.with_context(|| format!("could not monitor CPU {cpu}: this needs CAP_SYS_NICE"))?;
+            receiver
+                .recv()?
+                .with_context(|| format!("could not monitor CPU {cpu}: this needs CAP_SYS_NICE"))?;
         }
         Ok(monitor)
     }

@@ -53,14 +53,20 @@ pub(crate) async fn run(rounds: usize, interrupted: &Arc<AtomicBool>) -> Result<
         let fixture = Fixture::new(Arc::clone(interrupted)).await?;
         Converted::pull(&image::client(&fixture.registry.host)?, "image", "nydus", &image).await?;
     }
-    let workload = Workload { name: "import numpy", command: vec!["python3".to_owned(), "/app/main.py".to_owned()] };
+    let workload = Workload {
+        name: "import numpy",
+        command: vec!["python3".to_owned(), "/app/main.py".to_owned()],
+    };
 
     println!("\n## Crowds: blobs of {mebibytes} MiB, {rounds} rounds, medians (min-max), counts per round\n");
     println!("| nodes x Mbit/s | egress | limit | slowest, s | median, s | notes | pieces by cause | incidents |");
     println!("| --- | ---: | ---: | ---: | ---: | --- | --- | --- |");
     let mut seed = 0;
     for rows in rows.chunk_by(Row::shares_cluster) {
-        let odd = other.as_ref().filter(|_| rows[0].kind == Kind::Mixed).unwrap_or(&this_build);
+        let odd = other
+            .as_ref()
+            .filter(|_| rows[0].kind == Kind::Mixed)
+            .unwrap_or(&this_build);
         let mut crowds = vec![start(rows[0], [&this_build, odd])?];
         crowds.extend(other.as_ref().map(|other| start(rows[0], [other, other])).transpose()?);
         for row in rows {
@@ -84,7 +90,12 @@ pub(crate) async fn run(rounds: usize, interrupted: &Arc<AtomicBool>) -> Result<
                     results.push(round.with_context(|| format!("measuring {row}"))?);
                 }
             }
-            print(&row.to_string(), row.limit(), &results[0], results.get(1).map(Vec::as_slice));
+            print(
+                &row.to_string(),
+                row.limit(),
+                &results[0],
+                results.get(1).map(Vec::as_slice),
+            );
             if let Some(other) = results.get(1) {
                 print("… `OTHER_PROGRAMS`", None, other, None);
             }
@@ -106,7 +117,10 @@ fn start(row: Row, programs: [&Path; 2]) -> Result<Crowd> {
             Kind::Zones => "a",
             _ => "",
         };
-        Member { programs: programs[node % 2].to_owned(), zone }
+        Member {
+            programs: programs[node % 2].to_owned(),
+            zone,
+        }
     };
     let crowd = Crowd::start((0..row.nodes).map(member).collect())?;
     if row.kind == Kind::Zones {
@@ -117,7 +131,10 @@ fn start(row: Row, programs: [&Path; 2]) -> Result<Crowd> {
 
 fn print(name: &str, limit: Option<f64>, rounds: &[Round], other: Option<&[Round]>) {
     let part = |rounds: &[Round], of: fn(&Series) -> f64| -> Series {
-        rounds.iter().map(|round| of(&round.seconds.iter().copied().collect())).collect()
+        rounds
+            .iter()
+            .map(|round| of(&round.seconds.iter().copied().collect()))
+            .collect()
     };
     let slowest = |rounds| part(rounds, |seconds| seconds.quantile(1.0));
     let egress: Series = rounds.iter().map(|round| round.egress).collect();
@@ -125,7 +142,14 @@ fn print(name: &str, limit: Option<f64>, rounds: &[Round], other: Option<&[Round
         format!("{limit:.2}{}", if egress.median() > limit { " **missed**" } else { "" })
     });
     let figure = |(index, (unit, _)): (usize, &(&str, f64))| {
-        format!("{:.2} {unit}", rounds.iter().map(|round| round.figures[index].1).collect::<Series>().median())
+        format!(
+            "{:.2} {unit}",
+            rounds
+                .iter()
+                .map(|round| round.figures[index].1)
+                .collect::<Series>()
+                .median()
+        )
     };
     let mut notes: Vec<String> = rounds[0].figures.iter().enumerate().map(figure).collect();
     notes.extend(other.map(|other| format!("{:.2}x the other's time", slowest(rounds).ratio(&slowest(other)))));
@@ -142,9 +166,13 @@ fn print(name: &str, limit: Option<f64>, rounds: &[Round], other: Option<&[Round
 fn means(rounds: &[Round], counts: fn(&Round) -> &BTreeMap<String, u64>) -> String {
     let mut sums = BTreeMap::<&str, u64>::new();
     // Among incidents, `alone` is a second name of `registry_fallback`.
-    let has_alias = rounds.iter().any(|round| counts(round).contains_key("registry_fallback"));
-    for (label, count) in
-        rounds.iter().flat_map(counts).filter(|(label, count)| **count > 0 && !(has_alias && *label == "alone"))
+    let has_alias = rounds
+        .iter()
+        .any(|round| counts(round).contains_key("registry_fallback"));
+    for (label, count) in rounds
+        .iter()
+        .flat_map(counts)
+        .filter(|(label, count)| **count > 0 && !(has_alias && *label == "alone"))
     {
         *sums.entry(label).or_default() += count;
     }

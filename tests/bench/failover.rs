@@ -33,7 +33,11 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
     let blobs = scratch.dir("blobs")?;
     let bootstrap = scratch.path().join("bootstrap");
     let mut create = Command::new(bin("nydus-image")?);
-    create.args(["create", "--fs-version", "6", "--bootstrap"]).arg(&bootstrap).arg("--blob-dir").arg(&blobs);
+    create
+        .args(["create", "--fs-version", "6", "--bootstrap"])
+        .arg(&bootstrap)
+        .arg("--blob-dir")
+        .arg(&blobs);
     run_command(create.arg(&source))?;
     println!("\nthe longest request when nydusd is killed, seconds");
     for images in IMAGES {
@@ -70,7 +74,13 @@ impl Daemon {
         let (mount, socket) = (dir.join("mnt"), dir.join("api.sock"));
         std::fs::create_dir_all(&mount)?;
         let mut command = Command::new(bin("nydusd")?);
-        command.arg("fuse").arg("--mountpoint").arg(&mount).arg("--apisock").arg(&socket).env(VARIABLE, ON);
+        command
+            .arg("fuse")
+            .arg("--mountpoint")
+            .arg(&mount)
+            .arg("--apisock")
+            .arg(&socket)
+            .env(VARIABLE, ON);
         let mut nydusd = Process::start("nydusd", command, &dir.join("log"))?;
         nydusd.wait_until(|| std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
         let backend = json!({"type": "localfs", "config": {"dir": blobs}});
@@ -81,13 +91,24 @@ impl Daemon {
             let request = MountRequest::rafs(bootstrap.to_string_lossy(), config.to_string());
             client.mount(&format!("/{number}"), &request).await?;
         }
-        Ok(Self { mount, dir: dir.to_owned(), holder: HolderClient::of(&socket), socket, _first: nydusd })
+        Ok(Self {
+            mount,
+            dir: dir.to_owned(),
+            holder: HolderClient::of(&socket),
+            socket,
+            _first: nydusd,
+        })
     }
 
     /// Reports the number of containers of the first `images`, as the snapshotter does.
     pub(crate) async fn report(&self, images: usize, containers: u32) -> Result<()> {
         let containers = (0..images).map(|number| (format!("/{number}"), containers)).collect();
-        Ok(Client::new(&self.socket).change_cache(&CacheChange { containers, ..CacheChange::default() }).await?)
+        Ok(Client::new(&self.socket)
+            .change_cache(&CacheChange {
+                containers,
+                ..CacheChange::default()
+            })
+            .await?)
     }
 
     pub(crate) fn pid(&self) -> Result<u32> {
@@ -100,18 +121,29 @@ impl Daemon {
         kill(Pid::from_raw(old), Signal::SIGKILL)?;
         let (mut longest, begin) = (Duration::ZERO, Instant::now());
         // The kernel never answers statfs from its cache.
-        while !self.holder.status().is_ok_and(|status| status.serving && status.pid != Some(old)) {
+        while !self
+            .holder
+            .status()
+            .is_ok_and(|status| status.serving && status.pid != Some(old))
+        {
             let sent = Instant::now();
             statvfs(&self.mount)?;
             longest = longest.max(sent.elapsed());
-            ensure!(begin.elapsed() < wait::PATIENCE, "no successor took over; the log is in {}", self.dir.display());
+            ensure!(
+                begin.elapsed() < wait::PATIENCE,
+                "no successor took over; the log is in {}",
+                self.dir.display()
+            );
         }
         Ok(longest.as_secs_f64())
     }
 
     pub(crate) async fn stop(self) -> Result<()> {
         kill(Pid::from_raw(self.pid()?.cast_signed()), Signal::SIGTERM)?;
-        wait::until_async("the end of nydusd", async || self.holder.status().is_err() && !self.socket.exists()).await?;
+        wait::until_async("the end of nydusd", async || {
+            self.holder.status().is_err() && !self.socket.exists()
+        })
+        .await?;
         kill_all_below(&self.dir);
         Ok(())
     }

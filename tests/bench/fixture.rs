@@ -21,7 +21,10 @@ use nydus_tests::scratch::Scratch;
 use serde_json::json;
 
 /// The link between the nodes and the registry.
-pub(crate) const LINK: LinkSpeed = LinkSpeed { bits_per_second: 200_000_000, round_trip: Duration::from_millis(20) };
+pub(crate) const LINK: LinkSpeed = LinkSpeed {
+    bits_per_second: 200_000_000,
+    round_trip: Duration::from_millis(20),
+};
 
 /// A command that is timed until it exits.
 pub(crate) struct Workload {
@@ -46,7 +49,9 @@ pub(crate) struct Fixture {
 /// Returns the number of rounds per measurement.
 pub(crate) fn rounds() -> Result<usize> {
     let rounds = match std::env::var("ROUNDS") {
-        Ok(text) => text.parse().with_context(|| format!("`ROUNDS` is `{text}`, not a number"))?,
+        Ok(text) => text
+            .parse()
+            .with_context(|| format!("`ROUNDS` is `{text}`, not a number"))?,
         Err(_) => 5,
     };
     ensure!((1..=100).contains(&rounds), "`ROUNDS` is {rounds}; use 1 to 100");
@@ -72,8 +77,14 @@ impl Fixture {
                 let copy = nydusify("copy", &image, &source, &scratch.dir("copy")?)?;
                 run_visibly(copy, &interrupted)?;
                 let mut workloads = vec![
-                    Workload { name: "SHORT", command: shell("SHORT", "true") },
-                    Workload { name: "LONG", command: shell("LONG", "cat /usr/bin/* | wc -c") },
+                    Workload {
+                        name: "SHORT",
+                        command: shell("SHORT", "true"),
+                    },
+                    Workload {
+                        name: "LONG",
+                        command: shell("LONG", "cat /usr/bin/* | wc -c"),
+                    },
                 ];
                 workloads.retain(|workload| !workload.command[2].is_empty());
                 workloads
@@ -83,16 +94,38 @@ impl Fixture {
                     "==> making an image of Debian packages: a minimal system, python3 with numpy, an application"
                 );
                 layers = debian::python(&scratch.dir("image")?)?;
-                image::push(&client, "image", "source", &layers, json!({"Cmd": ["python3", "/app/main.py"]})).await?;
+                image::push(
+                    &client,
+                    "image",
+                    "source",
+                    &layers,
+                    json!({"Cmd": ["python3", "/app/main.py"]}),
+                )
+                .await?;
                 let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
                 vec![
-                    Workload { name: "python3 -V", command: words(&["python3", "-V"]) },
-                    Workload { name: "import numpy", command: words(&["python3", "/app/main.py"]) },
+                    Workload {
+                        name: "python3 -V",
+                        command: words(&["python3", "-V"]),
+                    },
+                    Workload {
+                        name: "import numpy",
+                        command: words(&["python3", "/app/main.py"]),
+                    },
                 ]
             }
         };
         let throttle = ThrottlingProxy::open(&registry.host, LINK)?;
-        let fixture = Self { registry, throttle, rounds, workloads, layers, interrupted, source, scratch };
+        let fixture = Self {
+            registry,
+            throttle,
+            rounds,
+            workloads,
+            layers,
+            interrupted,
+            source,
+            scratch,
+        };
         println!("==> nydusify convert");
         fixture.convert(&fixture.source, "nydus", &[])?;
         Ok(fixture)
@@ -100,8 +133,17 @@ impl Fixture {
 
     pub(crate) fn convert(&self, source: &str, tag: &str, flags: &[&str]) -> Result<()> {
         let mut convert = Command::new(bin("nydusify")?);
-        convert.args(["convert", "--source", source, "--target", &format!("{}/image:{tag}", self.registry.host)]);
-        convert.args(flags).arg("--work-dir").arg(self.scratch.path().join("work"));
+        convert.args([
+            "convert",
+            "--source",
+            source,
+            "--target",
+            &format!("{}/image:{tag}", self.registry.host),
+        ]);
+        convert
+            .args(flags)
+            .arg("--work-dir")
+            .arg(self.scratch.path().join("work"));
         run_visibly(convert, &self.interrupted)
     }
 
@@ -119,12 +161,19 @@ impl Fixture {
         let mounted = Mounted::localfs(&now.bootstrap, &now.blobs, &dir)?;
         let tar = dir.join("rootfs.tar");
         let mut pack = Command::new("tar");
-        pack.args(["--create", "--numeric-owner", "--mtime=2026-01-01", "--file"]).arg(&tar);
+        pack.args(["--create", "--numeric-owner", "--mtime=2026-01-01", "--file"])
+            .arg(&tar);
         run(pack.arg("--directory").arg(&mounted.path).arg("."))?;
         drop(mounted);
-        let config = now.manifest["config"]["digest"].as_str().context("an image has a configuration")?;
+        let config = now.manifest["config"]["digest"]
+            .as_str()
+            .context("an image has a configuration")?;
         let size = client.blob_size("image", config).await?;
-        let config = client.blob("image", config, &BlobRequest::default()).await?.read(size).await?;
+        let config = client
+            .blob("image", config, &BlobRequest::default())
+            .await?
+            .read(size)
+            .await?;
         let config: serde_json::Value = serde_json::from_slice(&config)?;
         let layer = image::Layer::new(&std::fs::read(&tar)?)?;
         image::push(&client, "image", "next-source", &[layer], config["config"].clone()).await?;
@@ -135,7 +184,10 @@ impl Fixture {
     /// Prints the hardware, the kernel and the load.
     pub(crate) fn print_machine(&self) -> Result<()> {
         let cpu = std::fs::read_to_string("/proc/cpuinfo")?;
-        let model = cpu.lines().find_map(|line| line.strip_prefix("model name")).unwrap_or("unknown");
+        let model = cpu
+            .lines()
+            .find_map(|line| line.strip_prefix("model name"))
+            .unwrap_or("unknown");
         let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease")?;
         let load = std::fs::read_to_string("/proc/loadavg")?;
         let cores = std::thread::available_parallelism()?;
@@ -167,7 +219,10 @@ impl Fixture {
 
     /// Returns the setup of a node behind the link.
     pub(crate) fn setup(&self) -> Setup {
-        Setup { log_level: "info", ..Setup::new(&self.throttle.host, self.pause()) }
+        Setup {
+            log_level: "info",
+            ..Setup::new(&self.throttle.host, self.pause())
+        }
     }
 
     fn pause(&self) -> String {
@@ -182,8 +237,13 @@ impl Fixture {
 
     /// Connects a client to a containerd.
     pub(crate) async fn runner(&self, containerd: &Containerd, snapshotter: &'static str) -> Result<Runner> {
-        let runner =
-            Runner::new(containerd, snapshotter, &containerd.dir.join("client-logs"), &self.interrupted).await?;
+        let runner = Runner::new(
+            containerd,
+            snapshotter,
+            &containerd.dir.join("client-logs"),
+            &self.interrupted,
+        )
+        .await?;
         runner.warm_up(&self.pause()).await?;
         Ok(runner)
     }

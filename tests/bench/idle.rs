@@ -17,8 +17,11 @@ pub(crate) async fn run() -> Result<()> {
     let net = VirtualNet::new(1)?;
     let memory = || memory_usage(std::process::id(), Memory::Anonymous).context("this process has memory");
     let before = memory()?;
-    let sockets =
-        net.inside(0, || Ok((0..MEMBERS).map(|_| UdpSocket::bind("127.0.0.1:0")).collect::<Result<_, _>>()?))?;
+    let sockets = net.inside(0, || {
+        Ok((0..MEMBERS)
+            .map(|_| UdpSocket::bind("127.0.0.1:0"))
+            .collect::<Result<_, _>>()?)
+    })?;
     let crowd = Crowd::start(sockets).await?;
     let begin = Instant::now();
     let mut rates = sample(&net).await?;
@@ -29,9 +32,17 @@ pub(crate) async fn run() -> Result<()> {
         if settled {
             break;
         }
-        ensure!(begin.elapsed() < SETTLE_TIMEOUT, "members still send {:.0} bytes/s each", rates[1]);
+        ensure!(
+            begin.elapsed() < SETTLE_TIMEOUT,
+            "members still send {:.0} bytes/s each",
+            rates[1]
+        );
     }
-    ensure!(crowd.fewest_known() == MEMBERS, "a member knows only {} members", crowd.fewest_known());
+    ensure!(
+        crowd.fewest_known() == MEMBERS,
+        "a member knows only {} members",
+        crowd.fewest_known()
+    );
     println!(
         "\n{MEMBERS} idle members, each: {:.1} packets/s, {:.0} bytes/s sent, {:.0} KiB of memory",
         rates[0],
@@ -52,7 +63,10 @@ async fn sample(net: &VirtualNet) -> Result<[f64; 2]> {
 /// Returns the packets and bytes, including IP headers, sent over the node's loopback.
 fn sent(net: &VirtualNet) -> Result<[u64; 2]> {
     let table = net.inside(0, || Ok(std::fs::read_to_string("/proc/thread-self/net/dev")?))?;
-    let line = table.lines().find_map(|line| line.trim().strip_prefix("lo:")).context("a line of the loopback")?;
+    let line = table
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("lo:"))
+        .context("a line of the loopback")?;
     let field = |at: usize| -> Result<u64> { Ok(line.split_whitespace().nth(at).context("a counter")?.parse()?) };
     Ok([field(9)?, field(8)?])
 }

@@ -59,22 +59,36 @@ fn build(dir: &Path, blobs: &Path, image: usize, files: usize) -> Result<PathBuf
         header.set_uid(0);
         header.set_gid(0);
         header.set_mtime(0);
-        tar.append_data(&mut header, format!("{}/file-{file}.js", file / 500), content.as_bytes())?;
+        tar.append_data(
+            &mut header,
+            format!("{}/file-{file}.js", file / 500),
+            content.as_bytes(),
+        )?;
     }
     tar.into_inner()?.into_inner()?;
     let mut create = Command::new(bin("nydus-image")?);
-    create.args(["create", "--type", "tar-rafs", "--fs-version", "6", "--bootstrap"]).arg(&bootstrap);
+    create
+        .args(["create", "--type", "tar-rafs", "--fs-version", "6", "--bootstrap"])
+        .arg(&bootstrap);
     run_command(create.arg("--blob-dir").arg(blobs).arg(&layer))?;
     Ok(bootstrap)
 }
 
 fn descriptors(pid: u32) -> Result<Vec<PathBuf>> {
-    std::fs::read_dir(format!("/proc/{pid}/fd"))?.map(|entry| Ok(entry?.path())).collect()
+    std::fs::read_dir(format!("/proc/{pid}/fd"))?
+        .map(|entry| Ok(entry?.path()))
+        .collect()
 }
 
 /// Returns the allocated bytes of the memory file that nydusd shares with its holder.
 fn shared_memory(pid: u32) -> Result<u64> {
-    let is_shared = |path: &PathBuf| path.read_link().is_ok_and(|to| to.to_string_lossy().contains("nydusd-requests"));
-    let file = descriptors(pid)?.into_iter().find(is_shared).context("nydusd has a memory file")?;
+    let is_shared = |path: &PathBuf| {
+        path.read_link()
+            .is_ok_and(|to| to.to_string_lossy().contains("nydusd-requests"))
+    };
+    let file = descriptors(pid)?
+        .into_iter()
+        .find(is_shared)
+        .context("nydusd has a memory file")?;
     Ok(std::os::unix::fs::MetadataExt::blocks(&file.metadata()?) * 512)
 }

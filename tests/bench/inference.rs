@@ -1,4 +1,5 @@
-//! A real inference image on an empty node in a cloud: from the pull to the first token, beside a containerd that is tuned for that.
+//! A real inference image on an empty node in a cloud: from the pull to the first token, beside a containerd that is
+//! tuned for that.
 //!
 //! docs/dev/benches.md has the variables and the rows.
 
@@ -77,7 +78,10 @@ struct Bench {
 
 pub(crate) async fn run(rounds: usize, interrupted: &AtomicBool) -> Result<()> {
     let rows = select()?;
-    let (first_byte, rate) = (Duration::from_millis(env_amount("FIRST_BYTE_MS", 60)?), env_amount("MBPS", 80)?);
+    let (first_byte, rate) = (
+        Duration::from_millis(env_amount("FIRST_BYTE_MS", 60)?),
+        env_amount("MBPS", 80)?,
+    );
     ensure!(
         !custom_binaries().is_empty(),
         "set `SHOAL_CONTAINERD` to containerd 2.2 or newer, which pulls in parallel"
@@ -87,19 +91,37 @@ pub(crate) async fn run(rounds: usize, interrupted: &AtomicBool) -> Result<()> {
     let images = Images::prepare(&dir, rows.iter().any(|row| row.1.is_lazy())).await?;
     let origin = PacedServer::start(Storage::Registry(images.storage.clone()), first_byte, rate as f64 * 1e6)?;
     let command = std::env::var("COMMAND").map(|script| vec!["/bin/sh".into(), "-c".into(), script]);
-    let bench = Bench { images, origin, command: command.unwrap_or_default() };
+    let bench = Bench {
+        images,
+        origin,
+        command: command.unwrap_or_default(),
+    };
     let mut all = Vec::from_iter(rows.iter().map(|_| Figures::default()));
     for _ in 0..rounds {
         for (row, figures) in rows.iter().zip(&mut all) {
             ensure!(!interrupted.load(Ordering::Relaxed), "interrupted");
-            bench.measure(row, Scratch::new("inference-node")?.path(), figures).with_context(|| row.0)?;
+            bench
+                .measure(row, Scratch::new("inference-node")?.path(), figures)
+                .with_context(|| row.0)?;
         }
     }
     println!("\n## From the pull to the answer: {first_byte:?} to the first byte, {rate} MB/s for each connection\n");
     println!("| row | seconds | of the warm start | target | second container | origin, MB | memory, MiB |");
     println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: |");
-    for ((key, .., target), Figures { total, again, megabytes, memory }) in rows.iter().zip(&all) {
-        let (ratio, target) = (total.ratio(&all[0].again), target.map(|it| format!("{it:.1}")).unwrap_or_default());
+    for (
+        (key, .., target),
+        Figures {
+            total,
+            again,
+            megabytes,
+            memory,
+        },
+    ) in rows.iter().zip(&all)
+    {
+        let (ratio, target) = (
+            total.ratio(&all[0].again),
+            target.map(|it| format!("{it:.1}")).unwrap_or_default(),
+        );
         let (again, megabytes, memory) = (again.median(), megabytes.median(), memory.median());
         println!("| {key} | {total} | {ratio:.2} | {target} | {again:.2} | {megabytes:.0} | {memory:.0} |");
     }
@@ -108,10 +130,15 @@ pub(crate) async fn run(rounds: usize, interrupted: &AtomicBool) -> Result<()> {
 }
 
 fn select() -> Result<Vec<Row>> {
-    let Ok(keys) = std::env::var("INFERENCE") else { return Ok(ROWS.to_vec()) };
+    let Ok(keys) = std::env::var("INFERENCE") else {
+        return Ok(ROWS.to_vec());
+    };
     let row = |key| match ROWS.iter().find(|row| row.0 == key) {
         Some(row) => Ok(*row),
-        None => bail!("`INFERENCE` names `{key}`; there are {}", ROWS.map(|row| row.0).join(", ")),
+        None => bail!(
+            "`INFERENCE` names `{key}`; there are {}",
+            ROWS.map(|row| row.0).join(", ")
+        ),
     };
     keys.split(',').map(row).collect()
 }
@@ -123,23 +150,44 @@ impl Bench {
         let binary = custom_binaries().pop();
         let is_tuned = place == Place::Tuned;
         if is_tuned || place == Place::Overlayfs {
-            let containerd = Containerd::start(dir, &Options { binary, is_tuned, ..Options::plain(&host) })?;
+            let containerd = Containerd::start(
+                dir,
+                &Options {
+                    binary,
+                    is_tuned,
+                    ..Options::plain(&host)
+                },
+            )?;
             return self.start(&containerd, "overlayfs", &image, figures);
         }
         let is_unpacking = place == Place::Unpacking;
         let setup = Setup {
             containerd: binary,
             direct: place == Place::Direct,
-            index_keys: if is_unpacking { Vec::new() } else { vec![self.images.key.public.clone()] },
+            index_keys: if is_unpacking {
+                Vec::new()
+            } else {
+                vec![self.images.key.public.clone()]
+            },
             shares_content: is_unpacking,
             log_level: "info",
             ..Setup::new(&host, "")
         };
         let (mut nodes, mut seeds) = (Vec::new(), Vec::new());
         for name in if setup.direct { &["a"][..] } else { &["a", "b"] } {
-            let member = if setup.direct { None } else { Some(SwarmSettings::new(dir, &seeds)?) };
+            let member = if setup.direct {
+                None
+            } else {
+                Some(SwarmSettings::new(dir, &seeds)?)
+            };
             seeds.extend(member.as_ref().map(|member| member.listen.clone()));
-            nodes.push(Node::start(&dir.join(name), &Setup { member, ..setup.clone() })?);
+            nodes.push(Node::start(
+                &dir.join(name),
+                &Setup {
+                    member,
+                    ..setup.clone()
+                },
+            )?);
         }
         if !setup.direct {
             nodes.iter().try_for_each(|node| node.mirror.wait_for_members(2))?;
@@ -147,12 +195,17 @@ impl Bench {
         if place == Place::Second {
             self.start(&nodes[1].containerd, "nydus", &image, &mut Figures::default())?;
             let profiles = nodes[1].dir.join("cache/profiles");
-            nodes[1].snapshotter.wait_until(|| nydus_tests::node::cache::has_profile(&profiles))?;
+            nodes[1]
+                .snapshotter
+                .wait_until(|| nydus_tests::node::cache::has_profile(&profiles))?;
         }
         self.start(&nodes[0].containerd, "nydus", &image, figures)?;
-        let daemons =
-            nodes.iter().flat_map(|node| [node.nydusd_pids(), vec![node.mirror.pid(), node.snapshotter.pid()]]);
-        let peaks = daemons.flatten().filter_map(|pid| memory_usage(pid.as_raw().cast_unsigned(), Memory::Peak));
+        let daemons = nodes
+            .iter()
+            .flat_map(|node| [node.nydusd_pids(), vec![node.mirror.pid(), node.snapshotter.pid()]]);
+        let peaks = daemons
+            .flatten()
+            .filter_map(|pid| memory_usage(pid.as_raw().cast_unsigned(), Memory::Peak));
         figures.memory.push((peaks.max().unwrap_or(0) >> 20) as f64);
         Ok(())
     }
@@ -169,7 +222,8 @@ impl Bench {
         self.origin.reset();
         let begin = Instant::now();
         let mut pull = containerd.ctr();
-        pull.args(["images", "pull", "--snapshotter", snapshotter, "--hosts-dir"]).arg(containerd.dir.join("certs.d"));
+        pull.args(["images", "pull", "--snapshotter", snapshotter, "--hosts-dir"])
+            .arg(containerd.dir.join("certs.d"));
         output(pull.arg(image))?;
         container("first")?;
         figures.total.push(begin.elapsed().as_secs_f64());

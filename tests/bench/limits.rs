@@ -1,5 +1,5 @@
-//! Measures the time limits of docs/dev/guarantees.md against a registry that never responds. Tests do not assert them, because a loaded machine
-//! would exceed them.
+//! Measures the time limits of docs/dev/guarantees.md against a registry that never responds. Tests do not assert them,
+//! because a loaded machine would exceed them.
 
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
@@ -28,7 +28,9 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
     }
     let bootstrap = scratch.path().join("bootstrap");
     let mut create = Command::new(bin("nydus-image")?);
-    create.args(["create", "--fs-version", "6", "--bootstrap"]).arg(&bootstrap);
+    create
+        .args(["create", "--fs-version", "6", "--bootstrap"])
+        .arg(&bootstrap);
     run_command(create.arg("--blob-dir").arg(scratch.dir("blobs")?).arg(&source))?;
     let silent = silent_registry()?;
 
@@ -36,13 +38,23 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
     println!("| | limit, s | seconds |\n| --- | ---: | ---: |");
     let (mut dead, mut ended) = ([Series::default(), Series::default()], Series::default());
     for round in 0..rounds {
-        readers(&scratch.dir(&format!("n{round}"))?, &silent, &bootstrap, &mut dead, &mut ended).await?;
+        readers(
+            &scratch.dir(&format!("n{round}"))?,
+            &silent,
+            &bootstrap,
+            &mut dead,
+            &mut ended,
+        )
+        .await?;
     }
     for ((name, _), series) in READ_MODES.iter().zip(&dead) {
         println!("| a killed reader exits ({name}) | 1 | {series} |");
     }
     println!("| nydusd exits with reads in flight | 5 | {ended} |");
-    println!("| the mirror answers or gives up | 5 | {} |", mirror(&scratch.dir("mirror")?, &silent, rounds)?);
+    println!(
+        "| the mirror answers or gives up | 5 | {} |",
+        mirror(&scratch.dir("mirror")?, &silent, rounds)?
+    );
     Ok(())
 }
 
@@ -66,14 +78,24 @@ async fn readers(
     let (mount, socket) = (dir.join("mnt"), dir.join("api.sock"));
     std::fs::create_dir_all(&mount)?;
     let mut command = Command::new(bin("nydusd")?);
-    command.arg("fuse").arg("--mountpoint").arg(&mount).arg("--apisock").arg(&socket);
+    command
+        .arg("fuse")
+        .arg("--mountpoint")
+        .arg(&mount)
+        .arg("--apisock")
+        .arg(&socket);
     let mut nydusd = Process::start("nydusd", command, &dir.join("log"))?;
     nydusd.wait_until(|| std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
     let backend = json!({"type": "registry", "config": {"scheme": "http", "host": registry, "repo": "silent"}});
     let cache = json!({"type": "blobcache", "config": {"work_dir": dir, "keep_free": "0%"}});
     let config = json!({"device": {"backend": backend, "cache": cache}, "mode": "direct"});
     let client = Client::new(&socket);
-    client.mount("/1", &MountRequest::rafs(bootstrap.to_string_lossy(), config.to_string())).await?;
+    client
+        .mount(
+            "/1",
+            &MountRequest::rafs(bootstrap.to_string_lossy(), config.to_string()),
+        )
+        .await?;
     // One file per reader: the kernel requests a page only once, even if its first reader has died.
     for ((name, options), series) in READ_MODES.iter().zip(dead) {
         let mut reader = reader(&client, &mount.join("1").join(name), options).await?;
@@ -94,9 +116,19 @@ async fn readers(
 async fn reader(client: &Client, file: &Path, options: &[&str]) -> Result<Child> {
     let before = client.inflight().await?.len();
     let mut command = Command::new("dd");
-    command.arg(format!("if={}", file.display())).args(["of=/dev/null", "bs=64k"]).args(options);
-    let reader = command.stdin(Stdio::null()).stderr(Stdio::null()).spawn().context("starting dd")?;
-    wait::until_async("the request", async || anyhow::Ok(client.inflight().await?.len() > before)).await?;
+    command
+        .arg(format!("if={}", file.display()))
+        .args(["of=/dev/null", "bs=64k"])
+        .args(options);
+    let reader = command
+        .stdin(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .context("starting dd")?;
+    wait::until_async("the request", async || {
+        anyhow::Ok(client.inflight().await?.len() > before)
+    })
+    .await?;
     Ok(reader)
 }
 

@@ -1,15 +1,19 @@
-//! `make bench`: latencies and costs, as ratios within one run. The compared programs alternate, so that load affects all alike.
+//! `make bench`: latencies and costs, as ratios within one run. The compared programs alternate, so that load affects
+//! all alike.
 //!
-//! The parts are container [`starts`] over 200 Mbit/s and 20 ms, [`six_starts`], [`updates`], those of [`plain`] images, their I/O share ([`cold`]), [`warm`] reads against overlayfs,
-//! [`bulk`] data, also from a [`cloud`], an [`inference`] image, [`conversion`], the P2P mirror ([`swarm`], [`crowds`], [`preheat`], [`sources`], [`small_files`], [`models`]), a [`reboot`], [`failover`], [`idle_images`], and the
-//! documented [`limits`].
+//! The parts are container [`starts`] over 200 Mbit/s and 20 ms, [`six_starts`], [`updates`], those of [`plain`]
+//! images, their I/O share ([`cold`]), [`warm`] reads against overlayfs, [`bulk`] data, also from a [`cloud`], an
+//! [`inference`] image, [`conversion`], the P2P mirror ([`swarm`], [`crowds`], [`preheat`], [`sources`],
+//! [`small_files`], [`models`]), a [`reboot`], [`failover`], [`idle_images`], and the documented [`limits`].
 //!
 //! * `ROUNDS`: repetitions, 5 by default.
-//! * `ONLY=starts,updates,rebuilt,six,preheat,plain,signed,bulk,cloud,cold,warm,conversion,swarm,crowds,uneven,sources,small_files,models,many_blobs,reboot,failover,idle,limits`: the parts to run.
-//!   `large_model` ([`models::large`]) and `inference` run only if they are named.
+//! *
+//!   `ONLY=starts,updates,rebuilt,six,preheat,plain,signed,bulk,cloud,cold,warm,conversion,swarm,crowds,uneven,sources,small_files,models,many_blobs,reboot,failover,idle,limits`: the parts to run. `large_model` ([`models::large`]) and `inference`
+//!   run only if they are named.
 //! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
 //! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
-//! * `OTHER_NYDUSD`: a nydusd to compare with in `cold`, `updates` and `rebuilt` and, with `OTHER_SNAPSHOTTER`, in `starts`.
+//! * `OTHER_NYDUSD`: a nydusd to compare with in `cold`, `updates` and `rebuilt` and, with `OTHER_SNAPSHOTTER`, in
+//!   `starts`.
 //! * `CHART`: the SVG file that `six` draws, such as `docs/starts.svg`.
 //! * `TRACE`: the file for the trace of the last start in `cold`, for ui.perfetto.dev.
 //!
@@ -109,8 +113,14 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     const SOAK: &str = "large_model";
     let parts = std::env::var("ONLY").unwrap_or_else(|_| PARTS.join(","));
     let parts: Vec<&str> = parts.split(',').collect();
-    if let Some(unknown) = parts.iter().find(|part| !PARTS.contains(part) && ![SOAK, "inference"].contains(part)) {
-        bail!("`ONLY` names `{unknown}`; there are {}, inference and {SOAK}", PARTS.join(", "));
+    if let Some(unknown) = parts
+        .iter()
+        .find(|part| !PARTS.contains(part) && ![SOAK, "inference"].contains(part))
+    {
+        bail!(
+            "`ONLY` names `{unknown}`; there are {}, inference and {SOAK}",
+            PARTS.join(", ")
+        );
     }
     // These do not need the image, which takes a minute to build.
     if parts.contains(&"bulk") {
@@ -166,7 +176,19 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     }
     let parts: Vec<&str> = parts
         .into_iter()
-        .filter(|part| ["starts", "rebuilt", "six", "plain", "signed", "cold", "warm", "conversion"].contains(part))
+        .filter(|part| {
+            [
+                "starts",
+                "rebuilt",
+                "six",
+                "plain",
+                "signed",
+                "cold",
+                "warm",
+                "conversion",
+            ]
+            .contains(part)
+        })
         .collect();
     if parts.is_empty() {
         return Ok(());

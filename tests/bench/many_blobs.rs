@@ -23,7 +23,9 @@ const CALLERS: usize = 8;
 const SETTLE_TIME: Duration = Duration::from_secs(12);
 
 pub(crate) fn run() -> Result<()> {
-    let count = std::env::var("BLOBS").map_or(Ok(BLOBS), |count| count.parse()).context("`BLOBS`")?;
+    let count = std::env::var("BLOBS")
+        .map_or(Ok(BLOBS), |count| count.parse())
+        .context("`BLOBS`")?;
     let registry = MockRegistry::start();
     let put = |number: usize| registry.put(Bytes::from(format!("{number:BLOB_SIZE$}")));
     let digests: Vec<String> = (0..count).map(put).collect();
@@ -36,13 +38,16 @@ pub(crate) fn run() -> Result<()> {
         let mut mirror = start(dir, &registry.host, in_cluster)?;
         read_all(&mirror.listen, &digests)?;
         std::thread::sleep(SETTLE_TIME);
-        let megabytes = |mirror: &Mirror| -> Result<f64> {
-            Ok(memory_usage(mirror.pid().as_raw().unsigned_abs(), Memory::Anonymous).context("the mirror has ended")?
-                as f64
-                / 1e6)
-        };
-        let (descriptors, memory) =
-            (std::fs::read_dir(format!("/proc/{}/fd", mirror.pid()))?.count(), megabytes(&mirror)?);
+        let megabytes =
+            |mirror: &Mirror| -> Result<f64> {
+                Ok(memory_usage(mirror.pid().as_raw().unsigned_abs(), Memory::Anonymous)
+                    .context("the mirror has ended")? as f64
+                    / 1e6)
+            };
+        let (descriptors, memory) = (
+            std::fs::read_dir(format!("/proc/{}/fd", mirror.pid()))?.count(),
+            megabytes(&mirror)?,
+        );
         mirror.stop()?;
         let du = run_command(Command::new("du").args(["-s", "-B1"]).arg(dir.join("data")))?;
         let disk: f64 = du.split_whitespace().next().context("du prints a number")?.parse()?;
@@ -55,7 +60,10 @@ pub(crate) fn run() -> Result<()> {
         std::thread::sleep(SETTLE_TIME);
         let restarted = megabytes(&mirror)?;
         read_all(&mirror.listen, &digests)?;
-        ensure!(registry.take_sent().is_empty(), "blobs were fetched again after the restart");
+        ensure!(
+            registry.take_sent().is_empty(),
+            "blobs were fetched again after the restart"
+        );
         let ratio = disk / (count * BLOB_SIZE) as f64;
         println!(
             "| {name} | {descriptors} | {memory:.0} | {:.0} | {ratio:.1} | {seconds:.2} | {restarted:.0} |",
@@ -71,7 +79,9 @@ fn start(dir: &Path, registry: &str, in_cluster: bool) -> Result<Mirror> {
         config = config.swarm(SECRET, &[], "");
     }
     let mut command = Command::new("prlimit");
-    command.arg(format!("--nofile={DESCRIPTORS}:{DESCRIPTORS}")).arg(bin("nydus-p2p")?);
+    command
+        .arg(format!("--nofile={DESCRIPTORS}:{DESCRIPTORS}"))
+        .arg(bin("nydus-p2p")?);
     Mirror::start(command, dir, &config)
 }
 
@@ -79,14 +89,18 @@ fn read_all(address: &str, digests: &[String]) -> Result<()> {
     std::thread::scope(|scope| {
         let shares = digests.chunks(digests.len().div_ceil(CALLERS).max(1));
         let callers: Vec<_> = shares.map(|share| scope.spawn(move || read(address, share))).collect();
-        callers.into_iter().try_for_each(|caller| caller.join().ok().context("a caller panicked")?)
+        callers
+            .into_iter()
+            .try_for_each(|caller| caller.join().ok().context("a caller panicked")?)
     })
 }
 
 fn read(address: &str, digests: &[String]) -> Result<()> {
     let mut stream = BufReader::new(TcpStream::connect(address)?);
     for digest in digests {
-        stream.get_mut().write_all(format!("GET /v2/many/blobs/{digest} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes())?;
+        stream
+            .get_mut()
+            .write_all(format!("GET /v2/many/blobs/{digest} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes())?;
         let mut head = String::new();
         while stream.read_line(&mut head)? > "\r\n".len() {}
         ensure!(head.starts_with("HTTP/1.1 200"), "{digest}: {head}");

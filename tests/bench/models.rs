@@ -1,6 +1,8 @@
-//! A model as an image volume on a later node, with links of 1 Gbit/s, against `nydusctl get` of the same files from the same peer.
+//! A model as an image volume on a later node, with links of 1 Gbit/s, against `nydusctl get` of the same files from
+//! the same peer.
 //!
-//! `MODEL_MB` is its size, 4000 by default. Each round has a new later node with default settings; the first node has read the model.
+//! `MODEL_MB` is its size, 4000 by default. Each round has a new later node with default settings; the first node has
+//! read the model.
 
 pub(crate) mod large;
 pub(crate) mod revision;
@@ -68,7 +70,9 @@ pub(crate) fn run(rounds: usize) -> Result<()> {
     let dir = lab.scratch.dir("first")?;
     let _first = lab.mirror(0, &dir, Config::default_ports())?;
     let begin = Instant::now();
-    lab.image = run_command(nydusctl(&dir, &["image", "hf://org/model"])?.arg("--mirror-dir=p2p"))?.trim().to_owned();
+    lab.image = run_command(nydusctl(&dir, &["image", "hf://org/model"])?.arg("--mirror-dir=p2p"))?
+        .trim()
+        .to_owned();
     let (proof, mut rows) = (begin.elapsed().as_secs_f64(), Rows::default());
     for _ in 0..rounds {
         lab.later(|dir| {
@@ -79,8 +83,20 @@ pub(crate) fn run(rounds: usize) -> Result<()> {
         })?;
         lab.later(|dir| lab.volumes(dir, &mut rows))?;
     }
-    ensure!(lab.hub.sent() <= lab.size * 105 / 100, "the hub sent {} bytes", lab.hub.sent());
-    let Rows { download, pull, tensor, demand, whole, memory, disk } = &rows;
+    ensure!(
+        lab.hub.sent() <= lab.size * 105 / 100,
+        "the hub sent {} bytes",
+        lab.hub.sent()
+    );
+    let Rows {
+        download,
+        pull,
+        tensor,
+        demand,
+        whole,
+        memory,
+        disk,
+    } = &rows;
     println!(
         "\n## A model of {megabytes} MB on a later node, {rounds} rounds; the first node took {proof:.1} s on loopback\n"
     );
@@ -99,7 +115,11 @@ pub(crate) fn run(rounds: usize) -> Result<()> {
 
 /// Counts the chunks that readers have waited for. Each has 1 MiB.
 fn demanded(trace: &Value) -> f64 {
-    let reads = trace["traceEvents"].as_array().into_iter().flatten().filter(|event| event["cat"] == "reader");
+    let reads = trace["traceEvents"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|event| event["cat"] == "reader");
     let chunks = reads.filter_map(|read| {
         let (first, last) = read["args"]["chunks"].as_str()?.split_once('-')?;
         Some((first.parse::<u64>().ok()?..=last.parse().ok()?).map(|chunk| (read["args"]["blob"].as_str(), chunk)))
@@ -121,7 +141,14 @@ impl Lab {
         let files =
             Vec::from_iter((0..count).map(|at| (format!("{at}.safetensors"), Content::noise(at, size / count))));
         hub.push("org/model", &files);
-        Ok(Self { hub, net, scratch: Scratch::new("models")?, size, files, image: String::new() })
+        Ok(Self {
+            hub,
+            net,
+            scratch: Scratch::new("models")?,
+            size,
+            files,
+            image: String::new(),
+        })
     }
 
     fn mirror(&self, node: usize, dir: &Path, config: Config) -> Result<Mirror> {
@@ -158,8 +185,12 @@ impl Lab {
         };
         let map = |volume: &Path| {
             (0..FILES).try_for_each(|at| {
-                python(MAP, &volume.join(format!("{at}.safetensors")), &[(self.size / FILES).to_string(), "1".into()])
-                    .map(drop)
+                python(
+                    MAP,
+                    &volume.join(format!("{at}.safetensors")),
+                    &[(self.size / FILES).to_string(), "1".into()],
+                )
+                .map(drop)
             })
         };
         let socket = dir.join("stack/snap/socket/shared/api.sock");
@@ -179,7 +210,9 @@ impl Lab {
         rows.whole.push(begin.elapsed().as_secs_f64());
 
         for (number, volume) in volumes.iter().enumerate().skip(1) {
-            stack.mount_volume(&chain_id, &format!("volume{number}"), volume).and_then(|()| map(volume))?;
+            stack
+                .mount_volume(&chain_id, &format!("volume{number}"), volume)
+                .and_then(|()| map(volume))?;
         }
         let copies = |dirs: &[&str], measure: fn(&Path) -> Result<u64>| {
             let files = dirs
@@ -189,13 +222,19 @@ impl Lab {
                 .flatten()
                 .map(|file| file.path());
             anyhow::Ok(
-                files.filter(|path| path.is_file()).map(|path| measure(&path)).sum::<Result<u64>>()? as f64
+                files
+                    .filter(|path| path.is_file())
+                    .map(|path| measure(&path))
+                    .sum::<Result<u64>>()? as f64
                     / self.size as f64,
             )
         };
-        let (caches, on_disk) = (["stack/snap/cache", "p2p/blobs"], |file: &Path| Ok(file.metadata()?.blocks() * 512));
+        let (caches, on_disk) = (["stack/snap/cache", "p2p/blobs"], |file: &Path| {
+            Ok(file.metadata()?.blocks() * 512)
+        });
         // Every volume shows the pages of the one mount below them.
-        rows.memory.push(copies(&[caches[0], caches[1], "stack/snap/mnt/1"], resident)?);
+        rows.memory
+            .push(copies(&[caches[0], caches[1], "stack/snap/mnt/1"], resident)?);
         let is_offloaded = || {
             std::fs::read_to_string(dir.join("p2p.log"))
                 .is_ok_and(|log| log.matches("offloaded").count() as u64 >= FILES)

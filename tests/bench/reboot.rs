@@ -39,7 +39,10 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
             if node.images > 0 {
                 // Without a request, this image would be mounted last.
                 node.client
-                    .mounts(MountsRequest { snapshotter: String::new(), key: format!("c{}", IMAGES - 1) })
+                    .mounts(MountsRequest {
+                        snapshotter: String::new(),
+                        key: format!("c{}", IMAGES - 1),
+                    })
                     .await?;
                 first.push(begin.elapsed().as_secs_f64());
                 node.wait_for_all()?;
@@ -49,7 +52,11 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
     }
     println!("\nafter a reboot, seconds");
     println!("serves, with no image          {}", serves[1]);
-    println!("serves, with {IMAGES} images        {}  {:.2}x", serves[0], serves[0].ratio(&serves[1]));
+    println!(
+        "serves, with {IMAGES} images        {}  {:.2}x",
+        serves[0],
+        serves[0].ratio(&serves[1])
+    );
     println!("the image of a container that starts at once  {first}");
     println!("all {IMAGES} images are mounted     {all}");
     Ok(())
@@ -69,15 +76,29 @@ impl Node {
             "mode": "direct", "enable_xattr": true,
         });
         std::fs::write(dir.join("template.json"), template.to_string())?;
-        Ok(Self { dir: dir.to_owned(), client: snapshots(&dir.join("s.sock")), snapshotter: None, images: 0 })
+        Ok(Self {
+            dir: dir.to_owned(),
+            client: snapshots(&dir.join("s.sock")),
+            snapshotter: None,
+            images: 0,
+        })
     }
 
     /// Starts the snapshotter and waits until it responds.
     async fn start(&mut self) -> Result<()> {
         let socket = self.dir.join("s.sock");
         let mut command = Command::new(bin("containerd-nydus-grpc")?);
-        command.arg("--root").arg(self.dir.join("r")).arg("--address").arg(&socket).arg("--log-to-stdout");
-        command.arg("--nydusd-config").arg(self.dir.join("template.json")).arg("--nydusd").arg(bin("nydusd")?);
+        command
+            .arg("--root")
+            .arg(self.dir.join("r"))
+            .arg("--address")
+            .arg(&socket)
+            .arg("--log-to-stdout");
+        command
+            .arg("--nydusd-config")
+            .arg(self.dir.join("template.json"))
+            .arg("--nydusd")
+            .arg(bin("nydusd")?);
         self.snapshotter = Some(Process::start("containerd-nydus-grpc", command, &self.dir.join("log"))?);
         let begin = Instant::now();
         loop {
@@ -123,7 +144,14 @@ impl Node {
             let layer = PathBuf::from(&mounts.first().context("a snapshot has a mount")?.source);
             std::fs::create_dir(layer.join("image"))?;
             std::fs::copy(bootstrap, layer.join("image/image.boot"))?;
-            self.client.commit(CommitSnapshotRequest { snapshotter: text(), name: name.clone(), key, labels }).await?;
+            self.client
+                .commit(CommitSnapshotRequest {
+                    snapshotter: text(),
+                    name: name.clone(),
+                    key,
+                    labels,
+                })
+                .await?;
             let request = PrepareSnapshotRequest {
                 snapshotter: text(),
                 key: format!("c{number}"),
@@ -139,8 +167,10 @@ impl Node {
     fn wait_for_all(&mut self) -> Result<()> {
         let mounts = self.dir.join("r/mnt");
         let snapshotter = self.snapshotter.as_mut().context("the snapshotter runs")?;
-        wait::promptly("all mounts", || std::fs::read_dir(&mounts).is_ok_and(|found| found.count() >= IMAGES))
-            .with_context(|| snapshotter.log())
+        wait::promptly("all mounts", || {
+            std::fs::read_dir(&mounts).is_ok_and(|found| found.count() >= IMAGES)
+        })
+        .with_context(|| snapshotter.log())
     }
 }
 

@@ -31,7 +31,10 @@ impl Series {
         let mut sorted = self.0.clone();
         sorted.sort_by(f64::total_cmp);
         let at = (sorted.len() as f64 * quantile) as usize;
-        sorted.get(at.min(sorted.len().saturating_sub(1))).copied().unwrap_or(0.0)
+        sorted
+            .get(at.min(sorted.len().saturating_sub(1)))
+            .copied()
+            .unwrap_or(0.0)
     }
 
     /// Returns the ratio of the medians.

@@ -7,32 +7,49 @@ use crate::fixture::{Fixture, Variant};
 use crate::series::Series;
 
 pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
-    let (images, setup) = ([Variant::Source, Variant::Nydus].map(|it| fixture.throttled_name(it)), fixture.setup());
+    let (images, setup) = (
+        [Variant::Source, Variant::Nydus].map(|it| fixture.throttled_name(it)),
+        fixture.setup(),
+    );
     let workload = &fixture.workloads[fixture.workloads.len() - 1];
     let (images, interrupted) = (images.each_ref().map(String::as_str), &fixture.interrupted);
     let (starts, mut rows) = (
-        SixStarts { setup: &setup, images, command: &workload.command, interrupted },
+        SixStarts {
+            setup: &setup,
+            images,
+            command: &workload.command,
+            interrupted,
+        },
         [(); 6].map(|()| Series::default()),
     );
     for round in 0..fixture.rounds {
         let seconds = starts.measure(&fixture.dir(&format!("six-{round}"))?).await?;
-        rows.iter_mut().zip(seconds).for_each(|(row, seconds)| row.push(seconds));
+        rows.iter_mut()
+            .zip(seconds)
+            .for_each(|(row, seconds)| row.push(seconds));
     }
     println!(
         "\n## The six starts, until `{}` exits\n\n| | seconds | of the first row |\n| --- | ---: | ---: |",
         workload.name
     );
-    NAMES.iter().zip(&rows).for_each(|(name, row)| println!("| {name} | {row} | {:.2} |", row.ratio(&rows[0])));
-    std::env::var_os("CHART")
-        .map_or(Ok(()), |path| Ok(std::fs::write(path, chart(rows.each_ref().map(Series::median)))?))
+    NAMES
+        .iter()
+        .zip(&rows)
+        .for_each(|(name, row)| println!("| {name} | {row} | {:.2} |", row.ratio(&rows[0])));
+    std::env::var_os("CHART").map_or(Ok(()), |path| {
+        Ok(std::fs::write(path, chart(rows.each_ref().map(Series::median)))?)
+    })
 }
 
 /// Its colors suit a light page and a dark one.
 fn chart(seconds: [f64; 6]) -> String {
     let longest = seconds.into_iter().fold(f64::MIN_POSITIVE, f64::max);
     let bar = |(row, (name, seconds)): (u32, (&str, f64))| {
-        let (top, width, color) =
-            (30 + 26 * row, 380.0 * seconds / longest, if row == 0 { "#8892a0" } else { "#2f81f7" });
+        let (top, width, color) = (
+            30 + 26 * row,
+            380.0 * seconds / longest,
+            if row == 0 { "#8892a0" } else { "#2f81f7" },
+        );
         let (line, end) = (top + 14, 186.0 + width);
         format!(
             "<text x=\"172\" y=\"{line}\" text-anchor=\"end\">{name}</text>\

@@ -39,7 +39,10 @@ pub(crate) fn run(rounds: usize) -> Result<()> {
     let words = ["current/bin/hf", "download", "org/many", "--include", "*0.json"];
     let begin = Instant::now();
     User::new()?.run(&words, &[("HF_ENDPOINT", &hub.server.url())])?;
-    println!("| `hf download`, directly | {:.0} | |", f64::from(FILES / 10) / begin.elapsed().as_secs_f64());
+    println!(
+        "| `hf download`, directly | {:.0} | |",
+        f64::from(FILES / 10) / begin.elapsed().as_secs_f64()
+    );
     Ok(())
 }
 
@@ -50,18 +53,26 @@ fn get(hub: &Hub, nodes: usize, files: &[(String, Content)]) -> Result<Duration>
     let mut mirrors = Vec::new();
     for node in 0..nodes {
         let swarm = SwarmSettings::new(scratch.path(), &seeds)?;
-        let config = Config::stable_ports()?.source("hub", "huggingface", &hub.server.url()).text(&swarm.section());
+        let config = Config::stable_ports()?
+            .source("hub", "huggingface", &hub.server.url())
+            .text(&swarm.section());
         seeds.push(swarm.listen);
         mirrors.push(start_mirror(&scratch.dir(&node.to_string())?, config, &[])?);
     }
     mirrors.iter().try_for_each(|mirror| mirror.wait_for_members(nodes))?;
     let mut command = Command::new(bin("nydusctl")?);
-    command.current_dir(scratch.path()).env_remove("HF_TOKEN").args(["get", "hf://org/many", "--mirror-dir=0/p2p"]);
+    command
+        .current_dir(scratch.path())
+        .env_remove("HF_TOKEN")
+        .args(["get", "hf://org/many", "--mirror-dir=0/p2p"]);
     let begin = Instant::now();
     run_command(&mut command)?;
     let took = begin.elapsed();
     for (name, content) in files {
-        ensure!(std::fs::read(scratch.path().join("many").join(name))? == content.bytes(), "{name} has wrong bytes");
+        ensure!(
+            std::fs::read(scratch.path().join("many").join(name))? == content.bytes(),
+            "{name} has wrong bytes"
+        );
     }
     Ok(took)
 }

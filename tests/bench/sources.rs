@@ -1,7 +1,8 @@
-//! Models, wheels and small files from an origin of 200 Mbit/s to nodes with links of 1 Gbit/s, with and without mirrors.
+//! Models, wheels and small files from an origin of 200 Mbit/s to nodes with links of 1 Gbit/s, with and without
+//! mirrors.
 //!
-//! `SIZES=1000,800,5000` are the MB of the model, the MB of all wheels, and the number of small files. Each round has new mirrors with
-//! default settings. Clients without mirrors wait only for the origin's link, and are measured once.
+//! `SIZES=1000,800,5000` are the MB of the model, the MB of all wheels, and the number of small files. Each round has
+//! new mirrors with default settings. Clients without mirrors wait only for the origin's link, and are measured once.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -57,13 +58,25 @@ pub(crate) fn run(rounds: usize, interrupted: &AtomicBool) -> Result<()> {
     (0..=NODES).try_for_each(|node| net.shape(node, if node == ORIGIN { "200mbit" } else { "1gbit" }))?;
     let ip = net.address(ORIGIN).into();
     let (hub, index) = net.inside(ORIGIN, || Ok((Hub::start(ip)?, Index::start(ip)?)))?;
-    let lab = Lab { hub, index, net, interrupted };
+    let lab = Lab {
+        hub,
+        index,
+        net,
+        interrupted,
+    };
 
     let part = |seed, megabytes: u64| Content::noise(seed, megabytes * 1_000_000 / PARTS);
-    let model: Files = (0..PARTS).map(|at| (format!("model-{at}.safetensors"), part(at, model_mb))).collect();
+    let model: Files = (0..PARTS)
+        .map(|at| (format!("model-{at}.safetensors"), part(at, model_mb)))
+        .collect();
     lab.hub.push("org/model", &model);
-    let wheel = |at| lab.index.publish(&format!("part{at}"), "1.0", &[], &part(at, wheels_mb));
-    let wheels: Files = (0..PARTS).map(|at| (format!("part{at}-1.0-py3-none-any.whl"), wheel(at))).collect();
+    let wheel = |at| {
+        lab.index
+            .publish(&format!("part{at}"), "1.0", &[], &part(at, wheels_mb))
+    };
+    let wheels: Files = (0..PARTS)
+        .map(|at| (format!("part{at}-1.0-py3-none-any.whl"), wheel(at)))
+        .collect();
 
     println!("\n## Sources: the slowest client, {rounds} rounds, medians (min-max)\n");
     println!("| download | readers of nodes | without Shoal, s | with Shoal, s | ratio | limit | egress |");
@@ -125,7 +138,10 @@ impl Lab<'_> {
             ),
         };
         // The mock announces Xet as the hub does, but does not serve it.
-        let variables = [("HF_ENDPOINT", &*endpoint), ("HF_HUB_DISABLE_XET", if is_mirrored { "0" } else { "1" })];
+        let variables = [
+            ("HF_ENDPOINT", &*endpoint),
+            ("HF_HUB_DISABLE_XET", if is_mirrored { "0" } else { "1" }),
+        ];
         let begin = Instant::now();
         let users = self.on_nodes(readers, || {
             let user = User::new()?;
@@ -136,7 +152,10 @@ impl Lab<'_> {
         for (path, content) in files {
             let bytes = content.bytes();
             for user in &users {
-                ensure!(std::fs::read(user.home.path().join(path))? == bytes, "a client saved a wrong {path}");
+                ensure!(
+                    std::fs::read(user.home.path().join(path))? == bytes,
+                    "a client saved a wrong {path}"
+                );
             }
         }
         Ok(seconds)
@@ -144,11 +163,15 @@ impl Lab<'_> {
 
     /// Sends the requests of `snapshot_download` itself: the time of Python would hide that of the mirror.
     fn small_files(&self, count: u64, rounds: usize) -> Result<()> {
-        let files: Files =
-            (0..count).map(|at| (format!("{}/{at}.json", at % 50), Content::noise(at, SMALL_FILE))).collect();
+        let files: Files = (0..count)
+            .map(|at| (format!("{}/{at}.json", at % 50), Content::noise(at, SMALL_FILE)))
+            .collect();
         let commit = self.hub.push("org/small", &files);
         let read = |endpoint: &str| {
-            for document in ["revision/main".into(), format!("tree/{commit}?recursive=true&expand=false")] {
+            for document in [
+                "revision/main".into(),
+                format!("tree/{commit}?recursive=true&expand=false"),
+            ] {
                 let answer = Answer::to("GET", &format!("{endpoint}/api/models/org/small/{document}"), &[])?;
                 ensure!(answer.status == 200, "{document}: {answer:?}");
             }
@@ -160,7 +183,10 @@ impl Lab<'_> {
                     Answer::to("HEAD", &url, &[])?;
                 }
                 let answer = Answer::to("GET", &url, &[])?;
-                ensure!(answer.status == 200 && answer.body == content.bytes(), "{path}: {answer:?}");
+                ensure!(
+                    answer.status == 200 && answer.body == content.bytes(),
+                    "{path}: {answer:?}"
+                );
                 Ok(begin.elapsed().as_secs_f64() * 1e3)
             };
             files.iter().map(time).collect::<Result<Vec<f64>>>()
@@ -168,8 +194,11 @@ impl Lab<'_> {
         println!("\n| {count} files of {SMALL_FILE} bytes, HEAD and GET | p50, ms | p99, ms | p99 / p50 | limit |");
         println!("| --- | ---: | ---: | ---: | ---: |");
         for (readers, nodes) in [(NODES, 0), (NODES, NODES), (1, 1), (1, NODES)] {
-            let (endpoint, mut p50, mut p99) =
-                (self.endpoint(Client::Hf, nodes > 0), Series::default(), Series::default());
+            let (endpoint, mut p50, mut p99) = (
+                self.endpoint(Client::Hf, nodes > 0),
+                Series::default(),
+                Series::default(),
+            );
             for _ in 0..if nodes == 0 { 1 } else { rounds } {
                 let times = self.with_mirrors(nodes, || self.on_nodes(readers, || read(&endpoint)))?;
                 let times: Series = times.into_iter().flatten().collect();

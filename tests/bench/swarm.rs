@@ -1,9 +1,10 @@
 //! Overhead and savings of the P2P mirror, each against the simplest equivalent program.
 //!
 //! * Hits of 1 MiB, alternating with a bare HTTP file server, on one persistent connection each.
-//! * Misses: the time that the mirrors add to the registry's own, alternating with a TCP relay. Measured for 1 MiB pieces of an authorized
-//!   blob, and for new blobs of 64 KiB.
-//! * Four nodes with 1 Gbit/s read 64 MiB from a registry behind 1 Gbit/s and 20 ms: without P2P, with TLS between peers, and without TLS.
+//! * Misses: the time that the mirrors add to the registry's own, alternating with a TCP relay. Measured for 1 MiB
+//!   pieces of an authorized blob, and for new blobs of 64 KiB.
+//! * Four nodes with 1 Gbit/s read 64 MiB from a registry behind 1 Gbit/s and 20 ms: without P2P, with TLS between
+//!   peers, and without TLS.
 
 use std::fmt;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -46,11 +47,28 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
     if !met(&[NETNS, &[Need::Program("docker-registry"), Need::Program("openssl")]].concat()) {
         return Ok(());
     }
-    let slow = LinkSpeed { bits_per_second: 1_000_000_000, round_trip: Duration::from_millis(20) };
+    let slow = LinkSpeed {
+        bits_per_second: 1_000_000_000,
+        round_trip: Duration::from_millis(20),
+    };
     // The packaged log level, since logging costs time.
     let log = "info";
-    let swarm = |keys| ClusterOptions { keys: Some(keys), speed: slow, seeds: Seeds::Address, log };
-    let alone = Cluster::start_with(4, ClusterOptions { keys: None, speed: slow, seeds: Seeds::None, log }).await?;
+    let swarm = |keys| ClusterOptions {
+        keys: Some(keys),
+        speed: slow,
+        seeds: Seeds::Address,
+        log,
+    };
+    let alone = Cluster::start_with(
+        4,
+        ClusterOptions {
+            keys: None,
+            speed: slow,
+            seeds: Seeds::None,
+            log,
+        },
+    )
+    .await?;
     let tls = Cluster::start_with(4, swarm("")).await?;
     let plain = Cluster::start_with(4, swarm("tls = false")).await?;
     let begin = Instant::now();
@@ -92,7 +110,10 @@ impl Connection {
                 break;
             }
         }
-        ensure!(status.contains(" 206") && remaining == length, "{status}, {remaining} bytes");
+        ensure!(
+            status.contains(" 206") && remaining == length,
+            "{status}, {remaining} bytes"
+        );
         let mut rest = vec![0; 256 << 10];
         while remaining > 0 {
             let most = rest.len().min(remaining);
@@ -107,7 +128,11 @@ impl Connection {
 /// Serves ranges of one file.
 fn file_server(path: PathBuf, listener: std::net::TcpListener) -> Result<()> {
     async fn serve(path: PathBuf, request: Request) -> std::io::Result<Response> {
-        let range = request.headers().get(RANGE).and_then(|range| range.to_str().ok()).unwrap_or_default();
+        let range = request
+            .headers()
+            .get(RANGE)
+            .and_then(|range| range.to_str().ok())
+            .unwrap_or_default();
         let (begin, end) = range.trim_start_matches("bytes=").split_once('-').unwrap_or_default();
         let (begin, end) = (begin.parse().unwrap_or(0), end.parse::<u64>().unwrap_or(0) + 1);
         let file = std::sync::Arc::new(std::fs::File::open(path)?);
@@ -132,9 +157,10 @@ fn file_server(path: PathBuf, listener: std::net::TcpListener) -> Result<()> {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
         response.headers_mut().insert(CONTENT_LENGTH, (end - begin).into());
         let content_range = format!("bytes {begin}-{}/{size}", end - 1);
-        response
-            .headers_mut()
-            .insert(CONTENT_RANGE, HeaderValue::try_from(content_range).map_err(std::io::Error::other)?);
+        response.headers_mut().insert(
+            CONTENT_RANGE,
+            HeaderValue::try_from(content_range).map_err(std::io::Error::other)?,
+        );
         Ok(response)
     }
     listener.set_nonblocking(true)?;
@@ -143,7 +169,11 @@ fn file_server(path: PathBuf, listener: std::net::TcpListener) -> Result<()> {
     });
     let router = Router::new().fallback(move |request: Request| {
         let path = path.clone();
-        async move { serve(path, request).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR) }
+        async move {
+            serve(path, request)
+                .await
+                .map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
+        }
     });
     tokio::spawn(async move { axum::serve(listener, router).await });
     Ok(())
@@ -152,10 +182,16 @@ fn file_server(path: PathBuf, listener: std::net::TcpListener) -> Result<()> {
 async fn hits(cluster: &Cluster) -> Result<()> {
     let (path, bytes) = cluster.push(31, 32 << 20).await?;
     cluster.read(0, &path, "")?;
-    let file = cluster.dir(0).join("data/blobs").join(name(&path)?).with_extension("data");
+    let file = cluster
+        .dir(0)
+        .join("data/blobs")
+        .join(name(&path)?)
+        .with_extension("data");
     // Both servers run on the client's node.
     let address = cluster.net.address(0);
-    let listener = cluster.net.inside(0, || Ok(std::net::TcpListener::bind((address, 0))?))?;
+    let listener = cluster
+        .net
+        .inside(0, || Ok(std::net::TcpListener::bind((address, 0))?))?;
     let bare = listener.local_addr()?.to_string();
     file_server(file, listener)?;
     let (mirror_ms, bare_ms) = cluster.net.inside(0, || {
@@ -184,7 +220,10 @@ async fn misses(clusters: &[(&str, &Cluster)]) -> Result<()> {
         for seed in 0..MISSES as u64 {
             new.push((cluster.push(1000 + seed, MISS).await?.0, 0));
         }
-        for (kind, ranges, size) in [("1 MiB of a known blob", known, PIECE), ("new blobs of 64 KiB", new, MISS)] {
+        for (kind, ranges, size) in [
+            ("1 MiB of a known blob", known, PIECE),
+            ("new blobs of 64 KiB", new, MISS),
+        ] {
             let [relay, mirrors] = added(cluster, &ranges, size)?;
             println!("  {what:<20} {kind:<22} {relay}   {mirrors}");
         }
@@ -213,7 +252,8 @@ impl fmt::Display for Added {
     }
 }
 
-/// Reads `size` bytes at each of `ranges`, alternately through a relay and the mirror. Returns the time not spent in the registry.
+/// Reads `size` bytes at each of `ranges`, alternately through a relay and the mirror. Returns the time not spent in
+/// the registry.
 fn added(cluster: &Cluster, ranges: &[(String, usize)], size: usize) -> Result<[Added; 2]> {
     let monitor = StealMonitor::start()?;
     cluster.net.inside(0, || {
@@ -223,8 +263,10 @@ fn added(cluster: &Cluster, ranges: &[(String, usize)], size: usize) -> Result<[
             cluster.host(Endpoint::Public),
             LinkSpeed::default(),
         )?;
-        let mut routes =
-            [Connection::open(&relay.host)?, Connection::open(&format!("{}:4001", cluster.net.address(0)))?];
+        let mut routes = [
+            Connection::open(&relay.host)?,
+            Connection::open(&format!("{}:4001", cluster.net.address(0)))?,
+        ];
         let mut took = [Vec::new(), Vec::new()];
         for (round, (path, at)) in ranges.iter().enumerate() {
             for (route, took) in routes.iter_mut().zip(&mut took) {
@@ -274,7 +316,10 @@ async fn crowds(rounds: usize, clusters: &[(&str, &Cluster)]) -> Result<()> {
         "\nFour nodes read 64 MiB at once (/v2/{REPOSITORY}): seconds of the slowest, and egress as a multiple of the blob:"
     );
     for ((what, _), (time, egress)) in clusters.iter().zip(&times) {
-        println!("  {what:<20} {time:<24} {egress:<24} {:.2}x of the time without a swarm", time.ratio(&times[0].0));
+        println!(
+            "  {what:<20} {time:<24} {egress:<24} {:.2}x of the time without a swarm",
+            time.ratio(&times[0].0)
+        );
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! What the next version of an image or a model costs a node that has the last one, and what the search for one costs a node that has none.
+//! What the next version of an image or a model costs a node that has the last one, and what the search for one costs a
+//! node that has none.
 
 pub(crate) mod python;
 
@@ -49,7 +50,9 @@ pub(crate) fn settled(count: impl Fn() -> Result<u64>) -> Result<u64> {
 }
 
 fn push(version: &Version, registry: &MockRegistry, repository: &str, scratch: &Scratch, name: &str) -> Result<Built> {
-    version.build(Format::Converted(&[]), &scratch.dir(name)?)?.pushed(registry, repository)
+    version
+        .build(Format::Converted(&[]), &scratch.dir(name)?)?
+        .pushed(registry, repository)
 }
 
 async fn scattered(rounds: usize) -> Result<()> {
@@ -57,7 +60,10 @@ async fn scattered(rounds: usize) -> Result<()> {
     let registry = MockRegistry::start();
     let old = Version::new(1, 3000, 100_000);
     let new = old.changed(2, 30);
-    let built = [push(&old, &registry, APP, &scratch, "old")?, push(&new, &registry, APP, &scratch, "new")?];
+    let built = [
+        push(&old, &registry, APP, &scratch, "old")?,
+        push(&new, &registry, APP, &scratch, "new")?,
+    ];
     let sent = || settled(|| Ok(registry.sent() as u64));
     println!("\n## 30 files of 100 KB change in a layer of 300 MB, and all is read, on loopback\n");
     println!("| | MB | limit | seconds |\n| --- | ---: | ---: | ---: |");
@@ -91,7 +97,10 @@ async fn first_start(rounds: usize) -> Result<()> {
     let link = ThrottlingProxy::open(&registry.host, LINK)?;
     let mut nodes = Vec::new();
     for (name, program) in programs()? {
-        nodes.push((name, SharedNydusd::launch(Command::new(program), &scratch.dir(name)?, &link.host, None)?));
+        nodes.push((
+            name,
+            SharedNydusd::launch(Command::new(program), &scratch.dir(name)?, &link.host, None)?,
+        ));
     }
     for image in 0..IMAGES {
         let version = Version::new(image, 1000, 100);
@@ -121,7 +130,10 @@ async fn first_start(rounds: usize) -> Result<()> {
                 node.wait_until_cached(&name).await?;
             }
         }
-        nodes.iter().zip(times).for_each(|((name, _), series)| println!("| {name} | {row} | {series} |"));
+        nodes
+            .iter()
+            .zip(times)
+            .for_each(|((name, _), series)| println!("| {name} | {row} | {series} |"));
     }
     Ok(())
 }

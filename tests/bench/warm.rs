@@ -1,4 +1,5 @@
-//! Walks, reads and a start-up on a completely cached image, with a warm and a cold kernel: containerd's overlayfs, FUSE and EROFS in turn.
+//! Walks, reads and a start-up on a completely cached image, with a warm and a cold kernel: containerd's overlayfs,
+//! FUSE and EROFS in turn.
 
 use std::collections::HashMap;
 use std::fs;
@@ -45,14 +46,29 @@ struct Files {
 pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
     let setup = fixture.setup();
     let plain = setup.plain_containerd(&fixture.dir("warm-plain")?)?;
-    fixture.runner(&plain, "overlayfs").await?.pull(&fixture.throttled_name(Variant::Source)).await?;
+    fixture
+        .runner(&plain, "overlayfs")
+        .await?
+        .pull(&fixture.throttled_name(Variant::Source))
+        .await?;
     let command = &fixture.workloads.last().context("there is no workload")?.command;
-    let (mut mounts, mut nodes) = (vec![Mount::new(&plain, "overlayfs", &fixture.dir("warm-overlay")?)?], Vec::new());
+    let (mut mounts, mut nodes) = (
+        vec![Mount::new(&plain, "overlayfs", &fixture.dir("warm-overlay")?)?],
+        Vec::new(),
+    );
     for erofs in [false, true] {
-        let node =
-            Node::start(&fixture.dir(&format!("warm-{erofs}"))?, &Setup { prefetch: true, erofs, ..setup.clone() })?;
-        let (runner, image) =
-            (fixture.runner(&node.containerd, "nydus").await?, fixture.throttled_name(Variant::Nydus));
+        let node = Node::start(
+            &fixture.dir(&format!("warm-{erofs}"))?,
+            &Setup {
+                prefetch: true,
+                erofs,
+                ..setup.clone()
+            },
+        )?;
+        let (runner, image) = (
+            fixture.runner(&node.containerd, "nydus").await?,
+            fixture.throttled_name(Variant::Nydus),
+        );
         runner.pull(&image).await?;
         let is_complete =
             |report: &serde_json::Value| report["directories"][0]["complete"].to_string().contains("true");
@@ -61,15 +77,30 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
             let is_mounted = !erofs || !mounts_below(&node.dir.join("snap/erofs")).is_empty();
             anyhow::Ok(is_mounted && node.nydusd("/api/v1/cache")?.iter().any(is_complete))
         };
-        wait::until_async("the complete image", is_ready).await.with_context(|| node.snapshotter.log())?;
-        mounts.push(Mount::new(&node.containerd, "nydus", &fixture.dir(&format!("warm-root-{erofs}"))?)?);
+        wait::until_async("the complete image", is_ready)
+            .await
+            .with_context(|| node.snapshotter.log())?;
+        mounts.push(Mount::new(
+            &node.containerd,
+            "nydus",
+            &fixture.dir(&format!("warm-root-{erofs}"))?,
+        )?);
         nodes.push(node);
     }
-    let all: Vec<Files> = mounts.iter().map(|mount| Files::of(&mount.0, command)).collect::<Result<_>>()?;
-    ensure!(all.iter().all(|files| files.small.len() == all[0].small.len()), "the mounts hold different files");
+    let all: Vec<Files> = mounts
+        .iter()
+        .map(|mount| Files::of(&mount.0, command))
+        .collect::<Result<_>>()?;
+    ensure!(
+        all.iter().all(|files| files.small.len() == all[0].small.len()),
+        "the mounts hold different files"
+    );
     for (kernel, repeats) in [("Warm", REPEATS), ("Cold", 1)] {
         println!("\n## {kernel} kernel, milliseconds\n");
-        println!("| | overlayfs | FUSE | ratio | EROFS | ratio |\n| --- |{}", " ---: |".repeat(5));
+        println!(
+            "| | overlayfs | FUSE | ratio | EROFS | ratio |\n| --- |{}",
+            " ---: |".repeat(5)
+        );
         for (name, measure) in MEASURES {
             let mut times = [(); 3].map(|()| Series::default());
             if kernel == "Warm" {
@@ -83,7 +114,11 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
                 times[series].push(measure(files)?);
             }
             let [plain, fuse, erofs] = &times;
-            println!("| {name} | {plain} | {fuse} | {:.2} | {erofs} | {:.2} |", fuse.ratio(plain), erofs.ratio(plain));
+            println!(
+                "| {name} | {plain} | {fuse} | {:.2} | {erofs} | {:.2} |",
+                fuse.ratio(plain),
+                erofs.ratio(plain)
+            );
         }
     }
     drop(mounts);
@@ -98,7 +133,9 @@ impl Mount {
         for namespace in ["default", "k8s.io"] {
             let snapshots = |arguments: &[&str]| {
                 let mut command = containerd.ctr();
-                command.args(["-n", namespace, "snapshots", "--snapshotter", snapshotter]).args(arguments);
+                command
+                    .args(["-n", namespace, "snapshots", "--snapshotter", snapshotter])
+                    .args(arguments);
                 run_command(&mut command)
             };
             let listed = snapshots(&["ls"])?;
@@ -137,11 +174,20 @@ impl Drop for Mount {
 
 impl Files {
     fn of(root: &Path, command: &[String]) -> Result<Self> {
-        let mut files = Self { root: root.to_owned(), command: command.to_vec(), small: Vec::new(), large: Vec::new() };
+        let mut files = Self {
+            root: root.to_owned(),
+            command: command.to_vec(),
+            small: Vec::new(),
+            large: Vec::new(),
+        };
         let mut seen = std::collections::HashSet::new();
         visit(root, &mut |path, metadata| {
             if metadata.is_file() && seen.insert(metadata.ino()) {
-                let list = if metadata.len() < LARGE { &mut files.small } else { &mut files.large };
+                let list = if metadata.len() < LARGE {
+                    &mut files.small
+                } else {
+                    &mut files.large
+                };
                 list.push(path.to_owned());
             }
         })?;
@@ -176,8 +222,13 @@ fn walk(files: &Files) -> Result<f64> {
 
 fn start_up(files: &Files) -> Result<f64> {
     timed(|| {
-        run_command(Command::new("chroot").arg(&files.root).args(&files.command).env("PATH", "/usr/sbin:/usr/bin:/bin"))
-            .map(drop)
+        run_command(
+            Command::new("chroot")
+                .arg(&files.root)
+                .args(&files.command)
+                .env("PATH", "/usr/sbin:/usr/bin:/bin"),
+        )
+        .map(drop)
     })
 }
 

@@ -39,7 +39,11 @@ impl CacheEvictor {
         let mode = Arc::new(Mutex::new(Mode::Idle));
         let (shared, own) = (Arc::clone(&mode), dir.to_owned());
         let thread = std::thread::spawn(move || work(&own, &shared, Rng::new(seed), truncates));
-        Self { dir: dir.to_owned(), mode, thread: Some(thread) }
+        Self {
+            dir: dir.to_owned(),
+            mode,
+            thread: Some(thread),
+        }
     }
 
     /// Changes the mode. The old mode has stopped when this returns.
@@ -93,7 +97,9 @@ fn filler_path(dir: &Path) -> PathBuf {
 }
 
 fn fill(dir: &Path) {
-    let Ok(mut file) = File::options().create(true).append(true).open(filler_path(dir)) else { return };
+    let Ok(mut file) = File::options().create(true).append(true).open(filler_path(dir)) else {
+        return;
+    };
     let bytes = vec![0xa5; 64 << 10];
     // Large writes first, then single blocks.
     while file.write_all(&bytes).is_ok() {}

@@ -1,7 +1,7 @@
 //! Records reads and faults, and checks the campaign's invariants.
 //!
-//! The *window* of a fault lasts from its injection until recovery: every reader has completed a correct read since the fault ended, and
-//! every file that failed has been read correctly. The campaign fails on
+//! The *window* of a fault lasts from its injection until recovery: every reader has completed a correct read since the
+//! fault ended, and every file that failed has been read correctly. The campaign fails on
 //!
 //! * a wrong byte at any time;
 //! * an error outside a window, or during a fault that must be invisible to readers;
@@ -121,7 +121,12 @@ impl Checker {
     pub(crate) fn open(logs: &Path, limit: Duration) -> Result<Self> {
         let path = logs.join("events.log");
         let events = File::create(&path).with_context(|| format!("making {}", path.display()))?;
-        Ok(Self { limit, started: Instant::now(), state: Mutex::default(), events: Mutex::new(events) })
+        Ok(Self {
+            limit,
+            started: Instant::now(),
+            state: Mutex::default(),
+            events: Mutex::new(events),
+        })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -155,7 +160,11 @@ impl Checker {
     pub(crate) fn verdict(&self) -> Result<()> {
         let violations = self.violations();
         let first = violations[..violations.len().min(10)].join("\n  ");
-        ensure!(violations.is_empty(), "{} violations, starting with: {first}", violations.len());
+        ensure!(
+            violations.is_empty(),
+            "{} violations, starting with: {first}",
+            violations.len()
+        );
         Ok(())
     }
 
@@ -169,12 +178,21 @@ impl Checker {
     }
 
     pub(crate) fn begin_read(&self, reader: usize, read_mode: ReadMode, file: usize) {
-        self.state().inflight.insert(reader, InflightRead { read_mode, file, began: Instant::now() });
+        self.state().inflight.insert(
+            reader,
+            InflightRead {
+                read_mode,
+                file,
+                began: Instant::now(),
+            },
+        );
     }
 
     pub(crate) fn end_read(&self, reader: usize, ended: Outcome) {
         let mut state = self.state();
-        let Some(read) = state.inflight.remove(&reader) else { return };
+        let Some(read) = state.inflight.remove(&reader) else {
+            return;
+        };
         state.reads += 1;
         let took = read.began.elapsed().as_secs_f64();
         if state.window.as_ref().is_some_and(|window| window.kind.kills_nydusd()) && matches!(ended, Outcome::Correct) {
@@ -201,8 +219,10 @@ impl Checker {
             (Outcome::Failed(what), Some(window)) => {
                 window.errors += 1;
                 window.broken.insert(read.file);
-                let text =
-                    format!("reader {reader} {:?} file {} failed after {took:.1} s: {what}", read.read_mode, read.file);
+                let text = format!(
+                    "reader {reader} {:?} file {} failed after {took:.1} s: {what}",
+                    read.read_mode, read.file
+                );
                 if window.kind.allows_errors() {
                     text
                 } else {
@@ -228,32 +248,51 @@ impl Checker {
     pub(crate) fn broken(&self) -> Vec<usize> {
         let state = self.state();
         let cleared = state.window.as_ref().filter(|window| window.cleared.is_some());
-        cleared.map(|window| window.broken.iter().copied().collect()).unwrap_or_default()
+        cleared
+            .map(|window| window.broken.iter().copied().collect())
+            .unwrap_or_default()
     }
 
     pub(crate) fn open_window(&self, kind: Kind) {
         let mut state = self.state();
         state.stats_by_kind.entry(kind).or_default().injected += 1;
-        state.window =
-            Some(Window { kind, began: Instant::now(), cleared: None, errors: 0, correct: 0, broken: BTreeSet::new() });
+        state.window = Some(Window {
+            kind,
+            began: Instant::now(),
+            cleared: None,
+            errors: 0,
+            correct: 0,
+            broken: BTreeSet::new(),
+        });
     }
 
     /// Returns the failed reads of the window, and the correct reads that started in it.
     pub(crate) fn in_window(&self) -> (u64, u64) {
-        self.state().window.as_ref().map_or((0, 0), |window| (window.errors, window.correct))
+        self.state()
+            .window
+            .as_ref()
+            .map_or((0, 0), |window| (window.errors, window.correct))
     }
 
     /// Records that the fault ended at `at`.
     pub(crate) fn clear(&self, at: Instant) {
         if let Some(window) = &mut self.state().window {
-            window.cleared = Some(Cleared { at, from: Instant::now(), missing: (0..Readers::COUNT).collect() });
+            window.cleared = Some(Cleared {
+                at,
+                from: Instant::now(),
+                missing: (0..Readers::COUNT).collect(),
+            });
         }
     }
 
     pub(crate) fn has_recovered(&self) -> bool {
         let state = self.state();
         let Some(window) = &state.window else { return true };
-        window.broken.is_empty() && window.cleared.as_ref().is_some_and(|cleared| cleared.missing.is_empty())
+        window.broken.is_empty()
+            && window
+                .cleared
+                .as_ref()
+                .is_some_and(|cleared| cleared.missing.is_empty())
     }
 
     /// Closes the window and records whether the system recovered.
@@ -261,7 +300,10 @@ impl Checker {
         let recovered = self.has_recovered();
         let mut state = self.state();
         let Some(window) = state.window.take() else { return };
-        let took = window.cleared.as_ref().map_or(Duration::ZERO, |cleared| cleared.at.elapsed());
+        let took = window
+            .cleared
+            .as_ref()
+            .map_or(Duration::ZERO, |cleared| cleared.at.elapsed());
         let stats = state.stats_by_kind.entry(window.kind).or_default();
         stats.hit += u64::from(hit);
         stats.errors += window.errors;
@@ -345,7 +387,13 @@ impl Checker {
             "fault", "injected", "hit", "recovered", "errors", "longest recovery"
         );
         for (kind, stats) in &state.stats_by_kind {
-            let Stats { injected, hit, recovered, errors, longest } = stats;
+            let Stats {
+                injected,
+                hit,
+                recovered,
+                errors,
+                longest,
+            } = stats;
             let longest = longest.as_secs_f64();
             // Writing to a string does not fail.
             let _ = writeln!(
@@ -363,10 +411,17 @@ impl Checker {
             state.hung,
         );
         if !state.killed.is_empty() {
-            let killed: Vec<String> =
-                state.killed.iter().map(|(victim, times)| format!("{} {times}", victim.name())).collect();
+            let killed: Vec<String> = state
+                .killed
+                .iter()
+                .map(|(victim, times)| format!("{} {times}", victim.name()))
+                .collect();
             let stall = state.stall.as_secs_f64();
-            let _ = write!(text, "\nkilled: {}; the longest read meanwhile took {stall:.2} s", killed.join(", "));
+            let _ = write!(
+                text,
+                "\nkilled: {}; the longest read meanwhile took {stall:.2} s",
+                killed.join(", ")
+            );
         }
         text
     }

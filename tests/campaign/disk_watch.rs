@@ -34,7 +34,10 @@ impl DiskWatch {
                 let nydusd =
                     statvfs(&cache).map_or(u64::MAX, |fs| (fs.blocks() - fs.blocks_free()) * fs.fragment_size());
                 // A walk may count a piece and the one that replaced it.
-                let sizes = [("nydusd", nydusd), ("the mirror", allocated(&mirror).min(allocated(&mirror)))];
+                let sizes = [
+                    ("nydusd", nydusd),
+                    ("the mirror", allocated(&mirror).min(allocated(&mirror))),
+                ];
                 for (peak, (name, size)) in peaks.iter_mut().zip(sizes) {
                     *peak = size.max(*peak);
                     if size > QUOTA + SLACK {
@@ -51,13 +54,24 @@ impl DiskWatch {
     /// Returns a line for the report.
     pub(crate) fn finish(self) -> String {
         self.stop.store(true, Ordering::Relaxed);
-        let [nydusd, mirror] = self.thread.join().expect("the watch does not panic").map(|bytes| bytes >> 10);
-        format!("most on disk, with quotas of {} KiB: nydusd {nydusd} KiB, the mirror {mirror} KiB", QUOTA >> 10)
+        let [nydusd, mirror] = self
+            .thread
+            .join()
+            .expect("the watch does not panic")
+            .map(|bytes| bytes >> 10);
+        format!(
+            "most on disk, with quotas of {} KiB: nydusd {nydusd} KiB, the mirror {mirror} KiB",
+            QUOTA >> 10
+        )
     }
 }
 
 /// Files that are deleted meanwhile count as 0.
 pub(crate) fn allocated(path: &Path) -> u64 {
-    let below = std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| allocated(&entry.path()));
+    let below = std::fs::read_dir(path)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| allocated(&entry.path()));
     path.symlink_metadata().map_or(0, |file| file.blocks() * 512) + below.sum::<u64>()
 }

@@ -36,7 +36,11 @@ impl ActiveFault {
         let pause = Duration::from_millis(rng.below(400));
         let proxy = &testbed.fixture.proxy;
         let inject = |response_fault: ResponseFault| {
-            let injector = if half { proxy.registry_faults() } else { proxy.store_faults() };
+            let injector = if half {
+                proxy.registry_faults()
+            } else {
+                proxy.store_faults()
+            };
             injector.set(response_fault);
         };
         // Count before injecting, so that no hit is missed.
@@ -47,13 +51,19 @@ impl ActiveFault {
             Kind::RegistryWedged => kill(testbed.fixture.registry.process.pid(), Signal::SIGSTOP)?,
             Kind::StoreSilent => proxy.store_faults().set(ResponseFault::Hang),
             Kind::ServerErrors => {
-                inject(ResponseFault::Status(StatusCode::from_u16(*rng.pick(&[500, 502, 503, 504]))?));
+                inject(ResponseFault::Status(StatusCode::from_u16(
+                    *rng.pick(&[500, 502, 503, 504]),
+                )?));
             }
             Kind::TooManyRequests => inject(ResponseFault::RetryAfter(1 + rng.below(2))),
             Kind::CutBodies => {
-                proxy.store_faults().set(ResponseFault::Truncated(usize::try_from(rng.below(64 << 10))?));
+                proxy
+                    .store_faults()
+                    .set(ResponseFault::Truncated(usize::try_from(rng.below(64 << 10))?));
             }
-            Kind::SlowBodies => proxy.store_faults().set(ResponseFault::Slow((16 << 10) + rng.below(128 << 10))),
+            Kind::SlowBodies => proxy
+                .store_faults()
+                .set(ResponseFault::Slow((16 << 10) + rng.below(128 << 10))),
             Kind::WrongLengths => proxy.store_faults().set(ResponseFault::Short),
             Kind::WrongBytes => proxy.store_faults().set(ResponseFault::Flipped(Audience::All)),
             Kind::WrongBytesFromMirror => proxy.store_faults().set(ResponseFault::Flipped(Audience::Mirrors)),
@@ -273,7 +283,11 @@ impl ActiveFault {
 
     /// Starts a new container if the fault may have broken the old one, as a user would.
     pub(crate) async fn recover(&self, testbed: &mut Testbed, deadline: Instant) -> Result<()> {
-        if self.fault.kind.needs_container() { testbed.move_readers(deadline).await } else { Ok(()) }
+        if self.fault.kind.needs_container() {
+            testbed.move_readers(deadline).await
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -295,7 +309,10 @@ fn damage(testbed: &Testbed, rng: &mut Rng) -> Result<()> {
     for path in &files {
         match rng.below(4) {
             0 => punch(path, rng)?,
-            1 => std::fs::File::options().write(true).open(path)?.set_len(rng.below(1 << 20))?,
+            1 => std::fs::File::options()
+                .write(true)
+                .open(path)?
+                .set_len(rng.below(1 << 20))?,
             2 => drop(std::fs::copy(rng.pick(&files), path)?),
             _ => {}
         }

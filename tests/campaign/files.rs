@@ -36,10 +36,19 @@ pub(crate) fn layers(work: &Path) -> Result<(Vec<Layer>, Vec<File>)> {
         let mut entries = Vec::new();
         let mut add = |path: String, mode, bytes: &[u8], output| {
             entries.push(rawtar::file(&path, bytes).mode(mode));
-            files.push(File { path, sum: Algorithm::Sha256.digest(bytes).to_string(), output });
+            files.push(File {
+                path,
+                sum: Algorithm::Sha256.digest(bytes).to_string(),
+                output,
+            });
         };
         for at in 0..FILES {
-            add(format!("cold/{number}-{at}"), 0o644, &noise((number * FILES + at) as u64, BYTES), None);
+            add(
+                format!("cold/{number}-{at}"),
+                0o644,
+                &noise((number * FILES + at) as u64, BYTES),
+                None,
+            );
         }
         if number % 2 == 0 {
             let (binary, output) = program(work, number)?;
@@ -71,8 +80,8 @@ fn program(work: &Path, number: usize) -> Result<(Vec<u8>, String)> {
         .arg(&source);
     run(&mut cc).context("compiling a program")?;
     // FNV-1a.
-    let sum = table
-        .iter()
-        .fold(0xcbf2_9ce4_8422_2325_u64, |sum, byte| (sum ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3));
+    let sum = table.iter().fold(0xcbf2_9ce4_8422_2325_u64, |sum, byte| {
+        (sum ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
+    });
     Ok((std::fs::read(&binary)?, format!("{sum:016x}")))
 }

@@ -1,7 +1,8 @@
-//! A random life of one node: three workers pull, import, run and remove images, and compare each container's tree with overlayfs's.
+//! A random life of one node: three workers pull, import, run and remove images, and compare each container's tree with
+//! overlayfs's.
 //!
-//! In the first half the daemons restart. That would hide leaks, so they live through the second half, after which an empty node
-//! must use no more than it did before.
+//! In the first half the daemons restart. That would hide leaks, so they live through the second half, after which an
+//! empty node must use no more than it did before.
 
 mod catalog;
 mod levels;
@@ -47,7 +48,13 @@ pub(crate) fn run(checker: &Checker, seed: u64, time: Duration, logs: &Path) -> 
     let mut node = Node::start(&scratch.dir("n")?, &setup)?;
     let workers = Workers::new(&catalog, checker, &node)?;
 
-    let outcome = Life { node: &mut node, workers: &workers, checker, rng: Rng::new(seed) }.live(time);
+    let outcome = Life {
+        node: &mut node,
+        workers: &workers,
+        checker,
+        rng: Rng::new(seed),
+    }
+    .live(time);
     keep_logs(&node, logs);
     println!("{}", workers.table());
     outcome
@@ -101,7 +108,8 @@ impl Life<'_> {
             workers.end();
         });
         self.checker.verdict()?;
-        self.empty().with_context(|| format!("emptying the node after the phase {name}"))
+        self.empty()
+            .with_context(|| format!("emptying the node after the phase {name}"))
     }
 
     fn pass(&mut self, time: Duration, restarts: &[Restart]) -> Result<()> {
@@ -115,7 +123,9 @@ impl Life<'_> {
                 // The moment of a restart is random.
                 std::thread::sleep(Duration::from_millis(rng.below(10_000)));
                 self.checker.log(&format!("{restart:?}"));
-                restart.apply(self.node, &self.workers.outages).with_context(|| format!("{restart:?}"))?;
+                restart
+                    .apply(self.node, &self.workers.outages)
+                    .with_context(|| format!("{restart:?}"))?;
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -135,7 +145,10 @@ impl Life<'_> {
                 }
             }
             left.extend(nydus_tests::node::cache::data_files(&dir.join("cache")));
-            ensure!(left.is_empty() || left == [dir.join("snap/mnt")], "only nydusd's mount may be left: {left:#?}");
+            ensure!(
+                left.is_empty() || left == [dir.join("snap/mnt")],
+                "only nydusd's mount may be left: {left:#?}"
+            );
             Ok(())
         })
     }

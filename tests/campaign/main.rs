@@ -1,7 +1,8 @@
 //! `bin-campaign`: injects faults in a seeded random order while readers verify files.
 //!
-//! The readers use `read`, `mmap` and `exec` on an overlay of the image, and `O_DIRECT` on the nydusd mount itself. An evictor keeps
-//! truncating the cache, so that they always need a source; with `--quota` nydusd's own eviction does that. The checker records the effect of each fault and reports violations.
+//! The readers use `read`, `mmap` and `exec` on an overlay of the image, and `O_DIRECT` on the nydusd mount itself. An
+//! evictor keeps truncating the cache, so that they always need a source; with `--quota` nydusd's own eviction does
+//! that. The checker records the effect of each fault and reports violations.
 #![forbid(unsafe_code)]
 #![expect(clippy::print_stdout, reason = "prints results")]
 
@@ -62,10 +63,12 @@ struct Cli {
     /// Give nydusd a quota of half the files, check both caches' size, and inject only faults that fail no read
     #[arg(long)]
     quota: bool,
-    /// Read a complete image on EROFS, and inject only kills: other faults do not reach it, or are outside its guarantees
+    /// Read a complete image on EROFS, and inject only kills: other faults do not reach it, or are outside its
+    /// guarantees
     #[arg(long, conflicts_with = "quota")]
     erofs: bool,
-    /// Pull, import, run and remove images of every kind instead: for half of the time while daemons restart, and then to find leaks
+    /// Pull, import, run and remove images of every kind instead: for half of the time while daemons restart, and then
+    /// to find leaks
     #[arg(long, conflicts_with_all = ["only", "dedicated", "quota", "erofs"])]
     life: bool,
     /// Scale the durations of faults and of the pauses between them, in percent
@@ -78,10 +81,15 @@ struct Cli {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    let seed = cli
-        .seed
-        .unwrap_or_else(|| SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |age| age.as_secs()));
-    let logs = cli.logs.clone().unwrap_or_else(|| std::env::temp_dir().join(format!("shoal-campaign-logs-{seed}")));
+    let seed = cli.seed.unwrap_or_else(|| {
+        SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .map_or(0, |age| age.as_secs())
+    });
+    let logs = cli
+        .logs
+        .clone()
+        .unwrap_or_else(|| std::env::temp_dir().join(format!("shoal-campaign-logs-{seed}")));
     println!("campaign: seed {seed}, {} s, logs in {}", cli.seconds, logs.display());
     let result = tokio::runtime::Runtime::new()
         .context("starting a runtime")
@@ -100,9 +108,19 @@ fn main() -> ExitCode {
 }
 
 async fn campaign(cli: &Cli, seed: u64, logs: &Path) -> Result<()> {
-    let Cli { only, dedicated, quota, erofs, pace, .. } = cli;
+    let Cli {
+        only,
+        dedicated,
+        quota,
+        erofs,
+        pace,
+        ..
+    } = cli;
     let time = Duration::from_secs(cli.seconds);
-    ensure!(met(CONTAINERD) && met(&[Need::Program("openssl"), Need::Program("python3")]), "a requirement is missing");
+    ensure!(
+        met(CONTAINERD) && met(&[Need::Program("openssl"), Need::Program("python3")]),
+        "a requirement is missing"
+    );
     let named = |kind: &Kind| only.iter().any(|part| kind.name().contains(part));
     // A dedicated nydusd cannot mount further images.
     let possible = |kind: &Kind| !(*dedicated && *kind == Kind::NydusdKilledDuringMounts);
@@ -166,14 +184,23 @@ async fn stop_on_signal(checker: Arc<Checker>) {
 async fn run_fault(fault: Fault, testbed: &mut Testbed, checker: &Checker) -> Result<()> {
     wait(checker, fault.pause, || false).await;
     let (kind, duration) = (fault.kind, fault.duration);
-    checker.log(&format!("{} for {:.1} s, salt {:#x}", kind.name(), duration.as_secs_f64(), fault.salt));
+    checker.log(&format!(
+        "{} for {:.1} s, salt {:#x}",
+        kind.name(),
+        duration.as_secs_f64(),
+        fault.salt
+    ));
     checker.open_window(kind);
-    let active = ActiveFault::begin(fault, testbed).await.with_context(|| format!("injecting \"{}\"", kind.name()))?;
+    let active = ActiveFault::begin(fault, testbed)
+        .await
+        .with_context(|| format!("injecting \"{}\"", kind.name()))?;
     wait(checker, duration, || false).await;
     wait(checker, HIT_TIMEOUT, || active.is_hit(testbed, checker)).await;
     let met = active.is_hit(testbed, checker);
     let cleared = Instant::now();
-    active.end(testbed).with_context(|| format!("ending \"{}\"", kind.name()))?;
+    active
+        .end(testbed)
+        .with_context(|| format!("ending \"{}\"", kind.name()))?;
     checker.clear(cleared);
     if let Err(error) = with_timeout_checks(checker, active.recover(testbed, cleared + checker.limit)).await {
         checker.fail(format!("after \"{}\": {error:#}", kind.name()));

@@ -16,10 +16,18 @@ use crate::testbed::Testbed;
 
 /// Mounts and unmounts the image under other names, and kills nydusd at a random time during each call.
 pub(crate) async fn mount_and_unmount(testbed: &Testbed, rng: &mut Rng) -> Result<()> {
-    let socket = testbed.node.nydusd_sockets().into_iter().next().context("nydusd has no socket")?;
+    let socket = testbed
+        .node
+        .nydusd_sockets()
+        .into_iter()
+        .next()
+        .context("nydusd has no socket")?;
     let client = Client::new(socket);
     let rafs = testbed.shared.paths.read().expect("no reader panics").rafs.clone();
-    let id = rafs.file_name().and_then(|name| name.to_str()?.parse().ok()).context("an image has no number")?;
+    let id = rafs
+        .file_name()
+        .and_then(|name| name.to_str()?.parse().ok())
+        .context("an image has no number")?;
     let layout = Layout::new(testbed.node.dir.join("snap"));
     let config = std::fs::read_to_string(layout.image_config("shared", id))?;
     let source = layout.upper(id).join(bootstrap::PATH);
@@ -49,13 +57,23 @@ async fn set_mounted(client: &Client, name: &str, request: &MountRequest, wanted
     let begin = Instant::now();
     let path = format!("/{name}");
     wait::until_async("the change of the mount", async || {
-        let answer = if wanted { client.mount(&path, request).await } else { client.umount(&path).await };
+        let answer = if wanted {
+            client.mount(&path, request).await
+        } else {
+            client.umount(&path).await
+        };
         let info = client.info().await;
-        let mounted = info.as_ref().ok().and_then(|info| Some(info.backend_collection.as_ref()?.contains_key(&path)));
+        let mounted = info
+            .as_ref()
+            .ok()
+            .and_then(|info| Some(info.backend_collection.as_ref()?.contains_key(&path)));
         if mounted == Some(wanted) {
             return Ok(true);
         }
-        ensure!(begin.elapsed() < LIMIT, "nydusd responded {answer:?}, and then {info:?}");
+        ensure!(
+            begin.elapsed() < LIMIT,
+            "nydusd responded {answer:?}, and then {info:?}"
+        );
         Ok(false)
     })
     .await
@@ -64,8 +82,12 @@ async fn set_mounted(client: &Client, name: &str, request: &MountRequest, wanted
 async fn read(path: &Path, sum: &str) -> Result<()> {
     let own = path.to_owned();
     let reading = tokio::task::spawn_blocking(move || std::fs::read(own));
-    let bytes = tokio::time::timeout(LIMIT, reading).await.with_context(|| format!("{} hangs", path.display()))??;
-    let found = Algorithm::Sha256.digest(&bytes.with_context(|| path.display().to_string())?).to_string();
+    let bytes = tokio::time::timeout(LIMIT, reading)
+        .await
+        .with_context(|| format!("{} hangs", path.display()))??;
+    let found = Algorithm::Sha256
+        .digest(&bytes.with_context(|| path.display().to_string())?)
+        .to_string();
     ensure!(found == sum, "{} gave {found}, not {sum}", path.display());
     Ok(())
 }

@@ -32,8 +32,14 @@ pub(crate) enum ReadMode {
 }
 
 /// Some modes appear twice, so that readers often wait for each other's chunks.
-const READ_MODES: [ReadMode; 6] =
-    [ReadMode::Read, ReadMode::Read, ReadMode::Map, ReadMode::Exec, ReadMode::Direct, ReadMode::Direct];
+const READ_MODES: [ReadMode; 6] = [
+    ReadMode::Read,
+    ReadMode::Read,
+    ReadMode::Map,
+    ReadMode::Exec,
+    ReadMode::Direct,
+    ReadMode::Direct,
+];
 
 /// The pause between two reads of one reader, which leaves CPU time for the rest.
 const PAUSE: Duration = Duration::from_millis(15);
@@ -85,7 +91,10 @@ impl Workers {
 
     /// Sends SIGURG, which is ignored until the handler is installed, to every reader; returns their number.
     pub(crate) fn signal_all(&self) -> usize {
-        self.all().values().filter(|(pid, _)| kill(*pid, Signal::SIGURG).is_ok()).count()
+        self.all()
+            .values()
+            .filter(|(pid, _)| kill(*pid, Signal::SIGURG).is_ok())
+            .count()
     }
 
     /// Kills a reader's process, which is then restarted. Returns false if it has none.
@@ -113,7 +122,11 @@ impl Readers {
         let script = dir.join("reader.py");
         std::fs::write(&script, include_str!("reader.py"))?;
         let stop = Arc::new(AtomicBool::new(false));
-        let mut readers = Self { stop: Arc::clone(&stop), shared: Arc::clone(shared), threads: Vec::new() };
+        let mut readers = Self {
+            stop: Arc::clone(&stop),
+            shared: Arc::clone(shared),
+            threads: Vec::new(),
+        };
         for (number, read_mode) in READ_MODES.into_iter().enumerate() {
             let reader = Reader {
                 number,
@@ -184,7 +197,8 @@ impl Reader {
         }
     }
 
-    /// Picks a file: one that failed and was not read since, or else with even odds the one that other readers pick now.
+    /// Picks a file: one that failed and was not read since, or else with even odds the one that other readers pick
+    /// now.
     fn choose(&mut self) -> usize {
         let files = &self.shared.files;
         let fits = |at: &usize| self.read_mode != ReadMode::Exec || files[*at].output.is_some();
@@ -204,13 +218,21 @@ impl Reader {
         let file = &self.shared.files[at];
         let path = {
             let paths = self.shared.paths.read().expect("no writer panics");
-            if self.read_mode == ReadMode::Direct { &paths.rafs } else { &paths.overlay }.join(&file.path)
+            if self.read_mode == ReadMode::Direct {
+                &paths.rafs
+            } else {
+                &paths.overlay
+            }
+            .join(&file.path)
         };
         let mut worker = match self.worker.take() {
             Some(worker) => worker,
             None => {
                 let worker = Worker::start(&self.script)?;
-                self.shared.workers.all().insert(self.number, (worker.pid(), Status::Running));
+                self.shared
+                    .workers
+                    .all()
+                    .insert(self.number, (worker.pid(), Status::Running));
                 worker
             }
         };
@@ -227,8 +249,11 @@ impl Reader {
             });
         };
         self.worker = Some(worker);
-        let wanted =
-            if self.read_mode == ReadMode::Exec { file.output.as_deref().unwrap_or_default() } else { &file.sum };
+        let wanted = if self.read_mode == ReadMode::Exec {
+            file.output.as_deref().unwrap_or_default()
+        } else {
+            &file.sum
+        };
         Ok(match answer.split_at_checked(2) {
             Some(("= ", sum)) if sum == wanted => Outcome::Correct,
             Some(("= ", sum)) => Outcome::Wrong(format!("{} gave {sum:?}, not {wanted:?}", path.display())),
@@ -241,7 +266,12 @@ impl Reader {
 impl Worker {
     fn start(script: &Path) -> Result<Self> {
         let mut command = Command::new(program("python3").context("python3 is not installed")?);
-        command.arg("-I").arg(script).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        command
+            .arg("-I")
+            .arg(script)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null());
         let mut child = command.spawn().context("starting a reader")?;
         let stdin = child.stdin.take().context("a reader has an input")?;
         let stdout = BufReader::new(child.stdout.take().context("a reader has an output")?);

@@ -27,7 +27,11 @@ pub(crate) struct Schedule {
 
 impl Schedule {
     pub(crate) fn new(seed: u64, kinds: &[Kind]) -> Self {
-        Self { rng: Rng::new(seed), kinds: kinds.to_vec(), round: Vec::new() }
+        Self {
+            rng: Rng::new(seed),
+            kinds: kinds.to_vec(),
+            round: Vec::new(),
+        }
     }
 }
 
@@ -58,7 +62,11 @@ mod tests {
 
     #[test]
     fn seeded_rounds_contain_every_kind_once() {
-        let of = |seed| Schedule::new(seed, Kind::ALL).take(3 * Kind::ALL.len()).collect::<Vec<_>>();
+        let of = |seed| {
+            Schedule::new(seed, Kind::ALL)
+                .take(3 * Kind::ALL.len())
+                .collect::<Vec<_>>()
+        };
         assert_eq!(of(7), of(7));
         assert_ne!(of(7), of(8));
         for round in of(7).chunks(Kind::ALL.len()) {

@@ -64,8 +64,14 @@ impl Testbed {
         let dir = fixture.scratch.dir("n")?;
         let cache = fixture.scratch.dir("n/cache")?;
         // A separate file system, which can be filled safely.
-        mount(Some("campaign"), &cache, Some("tmpfs"), MsFlags::empty(), Some("size=128m"))
-            .context("mounting a disk for the cache")?;
+        mount(
+            Some("campaign"),
+            &cache,
+            Some("tmpfs"),
+            MsFlags::empty(),
+            Some("size=128m"),
+        )
+        .context("mounting a disk for the cache")?;
         let setup = Setup {
             read_deadline: Some(READ_DEADLINE),
             mirror_quota: Some(QUOTA),
@@ -79,7 +85,12 @@ impl Testbed {
         let cri = fixture.pull(&node).await?;
         let mut testbed = Self {
             evictor: CacheEvictor::start(&cache, seed, !has_quota && !erofs),
-            shared: Arc::new(Shared { files, paths: Default::default(), checker, workers: Default::default() }),
+            shared: Arc::new(Shared {
+                files,
+                paths: Default::default(),
+                checker,
+                workers: Default::default(),
+            }),
             cri,
             container: None,
             started: 0,
@@ -125,7 +136,11 @@ impl Testbed {
     }
 
     fn holders(&self) -> Vec<HolderClient> {
-        self.node.nydusd_sockets().iter().map(|socket| HolderClient::of(socket)).collect()
+        self.node
+            .nydusd_sockets()
+            .iter()
+            .map(|socket| HolderClient::of(socket))
+            .collect()
     }
 
     /// Waits until nydusd serves and its holder responds.
@@ -133,15 +148,19 @@ impl Testbed {
         // A holder reports `serving` until it notices that nydusd has died.
         let killed = lock(&self.killed).clone();
         let lives = |status: HolderStatus| status.serving && !killed.iter().any(|pid| status.pid == Some(pid.as_raw()));
-        wait::until_async("a new holder", async || self.holders().iter().any(|holder| holder.status().is_ok_and(lives)))
-            .await
+        wait::until_async("a new holder", async || {
+            self.holders().iter().any(|holder| holder.status().is_ok_and(lives))
+        })
+        .await
     }
 
     /// Replaces nydusd, as an upgrade does.
     pub(crate) async fn replace_nydusd(&self) -> Result<()> {
         self.wait_for_holder().await?;
         let program = bin("nydusd")?;
-        self.holders().iter().try_for_each(|holder| holder.replace(&program).map(drop))?;
+        self.holders()
+            .iter()
+            .try_for_each(|holder| holder.replace(&program).map(drop))?;
         self.shared.checker.count_kill(Victim::Replaced);
         Ok(())
     }
@@ -149,10 +168,20 @@ impl Testbed {
     /// Sends SIGTERM to nydusd and optionally to its holder, as `systemctl kill` does; waits for the successor.
     pub(crate) async fn terminate_nydusd(&self, with_holder: bool) -> Result<()> {
         self.wait_for_holder().await?;
-        let serving: Vec<Pid> =
-            self.holders().iter().filter_map(|holder| Some(Pid::from_raw(holder.status().ok()?.pid?))).collect();
-        let holders = if with_holder { self.node.holder_pids() } else { Vec::new() };
-        serving.iter().chain(&holders).try_for_each(|pid| kill(*pid, Signal::SIGTERM))?;
+        let serving: Vec<Pid> = self
+            .holders()
+            .iter()
+            .filter_map(|holder| Some(Pid::from_raw(holder.status().ok()?.pid?)))
+            .collect();
+        let holders = if with_holder {
+            self.node.holder_pids()
+        } else {
+            Vec::new()
+        };
+        serving
+            .iter()
+            .chain(&holders)
+            .try_for_each(|pid| kill(*pid, Signal::SIGTERM))?;
         *lock(&self.killed) = serving;
         self.shared.checker.count_kill(Victim::Nydusd);
         self.wait_for_holder().await
@@ -162,7 +191,11 @@ impl Testbed {
     pub(crate) async fn fail_over_without_files(&self, by_upgrade: bool) -> Result<()> {
         self.wait_for_holder().await?;
         let dir = &self.node.dir;
-        let files = [self.fixture.authority.ca(), dir.join("nydusd-config.json"), dir.join("snap/config")];
+        let files = [
+            self.fixture.authority.ca(),
+            dir.join("nydusd-config.json"),
+            dir.join("snap/config"),
+        ];
         let aside = |file: &PathBuf| file.with_extension("aside");
         files.iter().try_for_each(|file| std::fs::rename(file, aside(file)))?;
         std::fs::rename(dir.join("snap/logs"), tempfile::tempdir_in(dir)?.path()).context("removing the logs")?;
@@ -198,10 +231,16 @@ impl Testbed {
 
     fn start(&mut self) -> impl Future<Output = Result<Container>> + Send + 'static {
         self.started += 1;
-        let (cri, image, name) = (self.cri.clone(), self.fixture.image(), format!("reader-{}", self.started));
+        let (cri, image, name) = (
+            self.cri.clone(),
+            self.fixture.image(),
+            format!("reader-{}", self.started),
+        );
         async move {
             let start = cri.start(&name, &image, &["/bin/sleep", "1000000"]);
-            tokio::time::timeout(WAIT_TIMEOUT, start).await.context("containerd does not answer")?
+            tokio::time::timeout(WAIT_TIMEOUT, start)
+                .await
+                .context("containerd does not answer")?
         }
     }
 
@@ -233,8 +272,15 @@ impl Testbed {
         };
         let container = wait::until_async("a new container", start).await?;
         let overlay = container.root(&self.node.containerd.dir);
-        let paths = Paths { overlay, rafs: image_below(&self.node.dir.join("snap/mnt"))? };
-        ensure!(mounts_below(&paths.overlay).len() == 1, "{} is not mounted", paths.overlay.display());
+        let paths = Paths {
+            overlay,
+            rafs: image_below(&self.node.dir.join("snap/mnt"))?,
+        };
+        ensure!(
+            mounts_below(&paths.overlay).len() == 1,
+            "{} is not mounted",
+            paths.overlay.display()
+        );
         *self.shared.paths.write().expect("no reader panics") = paths;
         if let Some(old) = self.container.replace(container) {
             let cri = self.cri.clone();
@@ -251,7 +297,10 @@ impl Testbed {
         for task in self.removals.drain(..) {
             task.await?;
         }
-        wait::until_ok_async("the removal of all containers", async || self.node.containerd.remove_containers()).await
+        wait::until_ok_async("the removal of all containers", async || {
+            self.node.containerd.remove_containers()
+        })
+        .await
     }
 }
 
@@ -277,6 +326,9 @@ async fn remove(cri: &Cri, container: Container) {
 /// Finds the image's directory among those that nydusd serves.
 fn image_below(mounts: &Path) -> Result<PathBuf> {
     let entries = std::fs::read_dir(mounts).with_context(|| format!("listing {}", mounts.display()))?;
-    let found = entries.flatten().map(|entry| entry.path()).find(|path| path.join("cold").is_dir());
+    let found = entries
+        .flatten()
+        .map(|entry| entry.path())
+        .find(|path| path.join("cold").is_dir());
     found.with_context(|| format!("no image is mounted below {}", mounts.display()))
 }

@@ -28,7 +28,11 @@ impl Swarm {
             let name = format!("s{number}");
             let member = SwarmSettings::new(scratch.path(), &seeds)?;
             seeds.push(member.listen.clone());
-            let setup = Setup { upstream_mirrors: Vec::new(), member: Some(member), ..setup.clone() };
+            let setup = Setup {
+                upstream_mirrors: Vec::new(),
+                member: Some(member),
+                ..setup.clone()
+            };
             let setup = Setup {
                 shares_content: true,
                 idle_indexing: false,
@@ -36,12 +40,19 @@ impl Swarm {
                 ..setup
             };
             let node = Node::start(&scratch.dir(&name)?, &setup)?;
-            let runner =
-                Runner::new(&node.containerd, "nydus", &scratch.dir(&format!("{name}/logs"))?, interrupted).await?;
+            let runner = Runner::new(
+                &node.containerd,
+                "nydus",
+                &scratch.dir(&format!("{name}/logs"))?,
+                interrupted,
+            )
+            .await?;
             runner.warm_up(&setup.pause).await?;
             nodes.push((node, runner));
         }
-        nodes.iter().try_for_each(|(node, _)| node.mirror.wait_for_members(NODES))?;
+        nodes
+            .iter()
+            .try_for_each(|(node, _)| node.mirror.wait_for_members(NODES))?;
         Ok(Self { nodes })
     }
 
@@ -79,10 +90,18 @@ impl Swarm {
                     scope.spawn(move || runtime.block_on(Row::of_member(name, command, runner, node, image)))
                 })
                 .collect();
-            threads.into_iter().map(|thread| thread.join().expect("no node panics")).collect()
+            threads
+                .into_iter()
+                .map(|thread| thread.join().expect("no node panics"))
+                .collect()
         });
         let mut rows = ended.into_iter().collect::<Result<Vec<_>>>()?;
-        rows.push(Row::of_all(format!("swarm of {NODES} together"), begin.elapsed(), before, throttle.traffic()));
+        rows.push(Row::of_all(
+            format!("swarm of {NODES} together"),
+            begin.elapsed(),
+            before,
+            throttle.traffic(),
+        ));
         Ok(rows)
     }
 }

@@ -42,7 +42,16 @@ async fn on_first_node(stage: &Stage, node: &Node) -> Result<Vec<Row>> {
     let mut rows = vec![
         Row::measure("nydus", &stage.short, &runner, &stage.link, Some(node), &image, true).await?,
         Row::measure("nydus", &stage.long, &runner, &stage.link, Some(node), &image, false).await?,
-        Row::measure("nydus again", &stage.long, &runner, &stage.link, Some(node), &image, false).await?,
+        Row::measure(
+            "nydus again",
+            &stage.long,
+            &runner,
+            &stage.link,
+            Some(node),
+            &image,
+            false,
+        )
+        .await?,
     ];
     if let Some(layers) = &stage.python {
         stage.step("an update on that node: the layer of Python is rebuilt with one more module, and converted")?;
@@ -57,13 +66,34 @@ async fn on_first_node(stage: &Stage, node: &Node) -> Result<Vec<Row>> {
 
 async fn on_second_node(stage: &Stage, first: &Node) -> Result<Vec<Row>> {
     stage.step("a second node, with the first node's mirror as its upstream")?;
-    let setup = Setup { upstream_mirrors: vec![first.mirror_url.clone()], ..stage.setup.clone() };
+    let setup = Setup {
+        upstream_mirrors: vec![first.mirror_url.clone()],
+        ..stage.setup.clone()
+    };
     let node = Node::start(&stage.scratch.dir("n2")?, &setup)?;
     let runner = stage.runner(&node.containerd, "nydus").await?;
     let image = stage.image("nydus");
     Ok(vec![
-        Row::measure("second node", &stage.short, &runner, &stage.link, Some(&node), &image, true).await?,
-        Row::measure("second node", &stage.long, &runner, &stage.link, Some(&node), &image, false).await?,
+        Row::measure(
+            "second node",
+            &stage.short,
+            &runner,
+            &stage.link,
+            Some(&node),
+            &image,
+            true,
+        )
+        .await?,
+        Row::measure(
+            "second node",
+            &stage.long,
+            &runner,
+            &stage.link,
+            Some(&node),
+            &image,
+            false,
+        )
+        .await?,
     ])
 }
 
@@ -73,6 +103,10 @@ async fn in_cluster(stage: &Stage) -> Result<Vec<Row>> {
     let mut rows = swarm.run(&stage.long, &stage.link, &stage.image("nydus"))?;
 
     stage.step("the unconverted image: one of them unpacks and indexes it, and another starts it lazily")?;
-    rows.extend(swarm.run_plain(&stage.long, &stage.image("oci"), &stage.descriptors).await?);
+    rows.extend(
+        swarm
+            .run_plain(&stage.long, &stage.image("oci"), &stage.descriptors)
+            .await?,
+    );
     Ok(rows)
 }

@@ -1,7 +1,9 @@
-//! `make demo`: converts a real image, runs it lazily, and compares six kinds of start. `CROWD=1` adds an update and a cluster.
+//! `make demo`: converts a real image, runs it lazily, and compares six kinds of start. `CROWD=1` adds an update and a
+//! cluster.
 //!
-//! Everything runs in one directory below /tmp and on free ports of 127.0.0.1, and is removed at the end, also after a failure or Ctrl-C.
-//! The registry is behind a link of 200 Mbit/s and 20 ms, because lazy loading gains nothing on loopback; `LINK=none` removes the limit.
+//! Everything runs in one directory below /tmp and on free ports of 127.0.0.1, and is removed at the end, also after a
+//! failure or Ctrl-C. The registry is behind a link of 200 Mbit/s and 20 ms, because lazy loading gains nothing on
+//! loopback; `LINK=none` removes the limit.
 #![expect(clippy::print_stdout, reason = "prints results")]
 
 mod cluster;
@@ -72,10 +74,19 @@ async fn demo(interrupted: Arc<AtomicBool>) -> Result<()> {
 }
 
 fn check_machine() -> Result<()> {
-    ensure!(Need::Root.is_met(), "it mounts file systems and runs containers, so run it as root");
-    ensure!(Need::Fuse.is_met(), "/dev/fuse is missing: run `modprobe fuse`, or give your container that device");
+    ensure!(
+        Need::Root.is_met(),
+        "it mounts file systems and runs containers, so run it as root"
+    );
+    ensure!(
+        Need::Fuse.is_met(),
+        "/dev/fuse is missing: run `modprobe fuse`, or give your container that device"
+    );
     for name in ["containerd", "runc", "docker-registry", "cc"] {
-        ensure!(program(name).is_some(), "{name} is not on PATH: start the demo with `make demo`, which provides it");
+        ensure!(
+            program(name).is_some(),
+            "{name} is not on PATH: start the demo with `make demo`, which provides it"
+        );
     }
     Ok(())
 }
@@ -92,7 +103,11 @@ async fn run_lazy_container(stage: &Stage) -> Result<()> {
     let output = runner.run(&image, &stage.long.1).await?;
     let fetched = (stage.link.traffic() - before).bytes;
     println!("    `{}` prints: {}", stage.long.0, output.trim());
-    println!("    the node has fetched {}; an ordinary pull fetches {}", megabytes(fetched), megabytes(stage.size()));
+    println!(
+        "    the node has fetched {}; an ordinary pull fetches {}",
+        megabytes(fetched),
+        megabytes(stage.size())
+    );
     Ok(())
 }
 
@@ -109,11 +124,18 @@ async fn compare_starts(stage: &Stage) -> Result<()> {
     let seconds = starts.measure(&stage.scratch.dir("six")?).await?;
 
     let slowest = seconds.into_iter().fold(0.0, f64::max);
-    println!("\nFrom the pull until `{}` exits. The link to the registry: {}.", stage.long.0, stage.describe_link());
+    println!(
+        "\nFrom the pull until `{}` exits. The link to the registry: {}.",
+        stage.long.0,
+        stage.describe_link()
+    );
     for (name, time) in six_starts::NAMES.iter().zip(seconds) {
         let bar = "#".repeat((LONGEST_BAR * time / slowest) as usize);
         println!("{name:<26}{time:>6.2} s  {bar}");
     }
-    println!("The programs have cargo's profile `{}`. docs/reference/performance.md measures releases.\n", profile()?);
+    println!(
+        "The programs have cargo's profile `{}`. docs/reference/performance.md measures releases.\n",
+        profile()?
+    );
     Ok(())
 }

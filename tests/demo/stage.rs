@@ -59,7 +59,10 @@ impl Stage {
             stage.python = Some(layers);
         }
         let manifest: Value = serde_json::from_slice(&client.manifest(REPOSITORY, "oci").await?.bytes)?;
-        stage.descriptors = manifest["layers"].as_array().context("the image has no layers")?.clone();
+        stage.descriptors = manifest["layers"]
+            .as_array()
+            .context("the image has no layers")?
+            .clone();
 
         stage.convert("oci", "nydus")?;
         Ok(stage)
@@ -71,7 +74,10 @@ impl Stage {
         let registry = Registry::start(&scratch.dir("registry")?)?;
         let speed = match std::env::var("LINK").as_deref() {
             Ok("none") => LinkSpeed::default(),
-            _ => LinkSpeed { bits_per_second: 200_000_000, round_trip: Duration::from_millis(20) },
+            _ => LinkSpeed {
+                bits_per_second: 200_000_000,
+                round_trip: Duration::from_millis(20),
+            },
         };
         let link = ThrottlingProxy::open(&registry.host, speed)?;
         let setup = Setup::new(&link.host, format!("{}/pause:1", link.host));
@@ -125,7 +131,9 @@ impl Stage {
 
     pub(crate) async fn push_python(&self, tag: &str, layers: &[Layer]) -> Result<()> {
         let client = image::client(&self.registry.host)?;
-        image::push(&client, REPOSITORY, tag, layers, json!({"Cmd": ["python3"]})).await.map(drop)
+        image::push(&client, REPOSITORY, tag, layers, json!({"Cmd": ["python3"]}))
+            .await
+            .map(drop)
     }
 
     pub(crate) fn convert(&self, source_tag: &str, target_tag: &str) -> Result<()> {
@@ -148,8 +156,14 @@ fn commands(is_own_image: bool) -> [Command; 2] {
     let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
     if is_own_image {
         let script = std::env::var("COMMAND").unwrap_or_else(|_| "cat /usr/bin/* | wc -c".to_owned());
-        [("sh -c true", words(&["/bin/sh", "-c", "true"])), ("COMMAND", words(&["/bin/sh", "-c", &script]))]
+        [
+            ("sh -c true", words(&["/bin/sh", "-c", "true"])),
+            ("COMMAND", words(&["/bin/sh", "-c", &script])),
+        ]
     } else {
-        [("python3 -V", words(&["python3", "-V"])), ("import numpy", words(&["python3", "/app/main.py"]))]
+        [
+            ("python3 -V", words(&["python3", "-V"])),
+            ("import numpy", words(&["python3", "/app/main.py"])),
+        ]
     }
 }

@@ -57,7 +57,10 @@ impl Row {
             pulled = Some(begin.elapsed());
         }
         let at_pull = throttle.traffic() - before;
-        let output = runner.run(image, command).await.with_context(|| format!("running {command:?} in {image}"))?;
+        let output = runner
+            .run(image, command)
+            .await
+            .with_context(|| format!("running {command:?} in {image}"))?;
         let answer = begin.elapsed();
         let traffic = throttle.traffic() - before;
         println!("    {name}: {:.2} s: {}", answer.as_secs_f64(), output.trim());
@@ -75,7 +78,8 @@ impl Row {
 }
 
 impl Row {
-    /// Pulls and runs on one cluster member. Its registry bytes come from its mirror's counters, because other nodes share the link.
+    /// Pulls and runs on one cluster member. Its registry bytes come from its mirror's counters, because other nodes
+    /// share the link.
     pub(crate) async fn of_member(
         name: String,
         command: &[String],
@@ -84,12 +88,18 @@ impl Row {
         image: &str,
     ) -> Result<Self> {
         let bytes = || node.mirror.metric(r#"nydus_p2p_source_bytes_total{source="registry"}"#);
-        let requests = || node.mirror.metric(r#"nydus_p2p_upstream_requests_total{source="registry"}"#);
+        let requests = || {
+            node.mirror
+                .metric(r#"nydus_p2p_upstream_requests_total{source="registry"}"#)
+        };
         let (before, begin) = ((bytes()?, requests()?, lazy(node)?), Instant::now());
         runner.pull(image).await.with_context(|| format!("pulling {image}"))?;
         let pull = begin.elapsed();
         let pull_bytes = bytes()? - before.0;
-        runner.run(image, command).await.with_context(|| format!("running {command:?} in {image}"))?;
+        runner
+            .run(image, command)
+            .await
+            .with_context(|| format!("running {command:?} in {image}"))?;
         let answer = begin.elapsed();
         println!("    {name}: {:.2} s", answer.as_secs_f64());
         Ok(Self {
@@ -106,16 +116,35 @@ impl Row {
     /// Returns a row for the traffic of all members.
     pub(crate) fn of_all(name: String, answer: Duration, before: Traffic, after: Traffic) -> Self {
         let traffic = after - before;
-        Self { name, pull: None, pull_bytes: 0, answer, bytes: traffic.bytes, requests: traffic.requests, lazy: None }
+        Self {
+            name,
+            pull: None,
+            pull_bytes: 0,
+            answer,
+            bytes: traffic.bytes,
+            requests: traffic.requests,
+            lazy: None,
+        }
     }
 }
 
 /// Reads the counters of a node's nydusd and mirror.
 fn lazy(node: &Node) -> Result<Lazy> {
-    let from = |source: &str| node.mirror.metric(&format!("nydus_p2p_source_bytes_total{{source={source:?}}}"));
-    let mut counted = Lazy { from_mirrors: from("mirror")? + from("peer")?, ..Lazy::default() };
+    let from = |source: &str| {
+        node.mirror
+            .metric(&format!("nydus_p2p_source_bytes_total{{source={source:?}}}"))
+    };
+    let mut counted = Lazy {
+        from_mirrors: from("mirror")? + from("peer")?,
+        ..Lazy::default()
+    };
     for daemon in node.nydusd("/api/v1/daemon")? {
-        for mount in daemon["backend_collection"].as_object().into_iter().flatten().map(|(mount, _)| mount) {
+        for mount in daemon["backend_collection"]
+            .as_object()
+            .into_iter()
+            .flatten()
+            .map(|(mount, _)| mount)
+        {
             let number = |path: &str, key: &str| -> Result<u64> {
                 let answers = node.nydusd(&format!("/api/v1/metrics/{path}?id={mount}"))?;
                 Ok(answers.iter().filter_map(|answer| answer[key].as_u64()).sum())
@@ -141,17 +170,33 @@ impl Table {
     pub(crate) fn print(&self) {
         println!(
             "{}",
-            line("", ["pull", "answer", "at pull", "registry", "requests", "demand", "prefetch", "other node"])
+            line(
+                "",
+                [
+                    "pull",
+                    "answer",
+                    "at pull",
+                    "registry",
+                    "requests",
+                    "demand",
+                    "prefetch",
+                    "other node"
+                ]
+            )
         );
         println!("{}", line("", ["s", "s", "MB", "MB", "", "MB", "MB", "MB"]));
         for row in &self.rows {
-            let pull = row.pull.map_or_else(|| "-".to_owned(), |time| format!("{:.2}", time.as_secs_f64()));
+            let pull = row
+                .pull
+                .map_or_else(|| "-".to_owned(), |time| format!("{:.2}", time.as_secs_f64()));
             let lazy = |pick: fn(Lazy) -> u64| row.lazy.map_or_else(|| "-".to_owned(), |lazy| mb(pick(lazy)));
             let (answer, requests) = (format!("{:.2}", row.answer.as_secs_f64()), row.requests.to_string());
             let (at_pull, registry) = (mb(row.pull_bytes), mb(row.bytes));
             let (demand, prefetch) = (lazy(|lazy| lazy.demand), lazy(|lazy| lazy.prefetch));
             let mirrors = lazy(|lazy| lazy.from_mirrors);
-            let cells = [&pull, &answer, &at_pull, &registry, &requests, &demand, &prefetch, &mirrors];
+            let cells = [
+                &pull, &answer, &at_pull, &registry, &requests, &demand, &prefetch, &mirrors,
+            ];
             println!("{}", line(&row.name, cells.map(String::as_str)));
         }
         println!(

@@ -103,13 +103,30 @@ pub struct Cluster {
 impl Cluster {
     /// Starts a cluster; `keys` are additional keys of `[swarm]`.
     pub async fn start(nodes: usize, keys: &str) -> Result<Self> {
-        let speed = LinkSpeed { bits_per_second: 0, round_trip: Duration::from_millis(20) };
-        Self::start_with(nodes, ClusterOptions { keys: Some(keys), speed, seeds: Seeds::Address, log: DEBUG_LOG }).await
+        let speed = LinkSpeed {
+            bits_per_second: 0,
+            round_trip: Duration::from_millis(20),
+        };
+        Self::start_with(
+            nodes,
+            ClusterOptions {
+                keys: Some(keys),
+                speed,
+                seeds: Seeds::Address,
+                log: DEBUG_LOG,
+            },
+        )
+        .await
     }
 
     /// Starts a cluster with the given options.
     pub async fn start_with(nodes: usize, options: ClusterOptions<'_>) -> Result<Self> {
-        let ClusterOptions { keys, speed, seeds, log } = options;
+        let ClusterOptions {
+            keys,
+            speed,
+            seeds,
+            log,
+        } = options;
         let scratch = Scratch::new("swarm")?;
         let net = VirtualNet::new(nodes)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
@@ -118,13 +135,26 @@ impl Cluster {
         let proxy = AuthProxy::start_at(net.gateway(), &registry.host, &authority, speed).await?;
 
         if seeds == Seeds::Names {
-            std::fs::write(scratch.path().join("resolv.conf"), format!("nameserver {}\n", net.gateway()))?;
+            std::fs::write(
+                scratch.path().join("resolv.conf"),
+                format!("nameserver {}\n", net.gateway()),
+            )?;
             dns::serve(net.gateway(), net.address(0), net.address(1), 4011).context("starting the DNS server")?;
         }
         let nodes = std::iter::repeat_with(|| None).take(nodes).collect();
         let keys = keys.map(str::to_owned);
-        let mut cluster =
-            Self { nodes, proxy, throttle, authority, registry, net, scratch, keys, seeds, log: log.to_owned() };
+        let mut cluster = Self {
+            nodes,
+            proxy,
+            throttle,
+            authority,
+            registry,
+            net,
+            scratch,
+            keys,
+            seeds,
+            log: log.to_owned(),
+        };
         cluster.start_all()?;
         Ok(cluster)
     }
@@ -137,7 +167,11 @@ impl Cluster {
     fn start_all(&mut self) -> Result<()> {
         let all = self.all_nodes();
         all.iter().try_for_each(|node| self.start_node(*node))?;
-        if self.keys.is_some() { self.wait_converged() } else { Ok(()) }
+        if self.keys.is_some() {
+            self.wait_converged()
+        } else {
+            Ok(())
+        }
     }
 
     /// Restarts all nodes with empty caches.
@@ -170,7 +204,14 @@ impl Cluster {
             let seed = match self.seeds {
                 Seeds::None => None,
                 Seeds::Address => Some(self.net.address(usize::from(node == 0)).to_string()),
-                Seeds::Names => Some(if node.is_multiple_of(2) { dns::SERVICE } else { dns::HOST }.to_owned()),
+                Seeds::Names => Some(
+                    if node.is_multiple_of(2) {
+                        dns::SERVICE
+                    } else {
+                        dns::HOST
+                    }
+                    .to_owned(),
+                ),
             };
             config = config.swarm(SECRET, seed.as_slice(), keys);
         }
@@ -186,15 +227,26 @@ impl Cluster {
     /// Wraps a command so that it uses the cluster's DNS server.
     fn with_dns(&self, command: &Command) -> Command {
         let mut wrapped = Command::new("unshare");
-        wrapped.args(["--mount", "sh", "-c", "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\""]);
-        wrapped.arg(self.scratch.path().join("resolv.conf")).arg(command.get_program()).args(command.get_args());
+        wrapped.args([
+            "--mount",
+            "sh",
+            "-c",
+            "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\"",
+        ]);
+        wrapped
+            .arg(self.scratch.path().join("resolv.conf"))
+            .arg(command.get_program())
+            .args(command.get_args());
         wrapped
     }
 
     /// Returns a command of `nydusctl` for a node's mirror.
     pub fn nydusctl(&self, node: usize, verb: &str) -> Result<Command> {
         let mut command = Command::new(bin("nydusctl")?);
-        command.args([verb, "--mirror-dir"]).arg(self.dir(node).join("data")).env("DOCKER_CONFIG", self.dir(node));
+        command
+            .args([verb, "--mirror-dir"])
+            .arg(self.dir(node).join("data"))
+            .env("DOCKER_CONFIG", self.dir(node));
         Ok(command)
     }
 
@@ -203,7 +255,8 @@ impl Cluster {
         self.nodes[node].take().context("the node is not running")
     }
 
-    /// Waits until every node has listed all members for a while: after a partition, stale membership gossip circulates once more.
+    /// Waits until every node has listed all members for a while: after a partition, stale membership gossip circulates
+    /// once more.
     pub fn wait_converged(&self) -> Result<()> {
         self.wait_for_members(self.nodes.len())
     }
@@ -241,9 +294,16 @@ impl Cluster {
                 |name: &str| name.starts_with("nydus_p2p_swarm_decisions") || name.starts_with("nydus_p2p_source");
             let shown = metrics.samples().iter().filter(|sample| is_shown(&sample.name));
             let lines = shown.map(|sample| format!("{}{:?} {}", sample.name, sample.labels, sample.value));
-            format!("node {node}: {}", lines.collect::<Vec<_>>().join(", ").replace("nydus_p2p_", ""))
+            format!(
+                "node {node}: {}",
+                lines.collect::<Vec<_>>().join(", ").replace("nydus_p2p_", "")
+            )
         };
-        self.all_nodes().into_iter().map(describe).collect::<Vec<_>>().join("\n")
+        self.all_nodes()
+            .into_iter()
+            .map(describe)
+            .collect::<Vec<_>>()
+            .join("\n")
     }
 
     /// Returns `host:port` of an endpoint.
@@ -257,7 +317,10 @@ impl Cluster {
     /// Returns the registry's egress so far.
     pub fn traffic(&self) -> Traffic {
         let (public, private) = (self.throttle.traffic(), self.proxy.traffic());
-        Traffic { requests: public.requests + private.requests, bytes: public.bytes + private.bytes }
+        Traffic {
+            requests: public.requests + private.requests,
+            bytes: public.bytes + private.bytes,
+        }
     }
 
     /// Returns how long the public endpoint was busy since the last call, including the round trip.
@@ -269,7 +332,9 @@ impl Cluster {
     pub async fn push(&self, seed: u64, size: usize) -> Result<(String, Vec<u8>)> {
         let bytes = noise(seed, size);
         let digest = format!("sha256:{}", Algorithm::Sha256.digest(&bytes));
-        image::client(&self.registry.host)?.push_blob(REPOSITORY, &digest, bytes.clone().into()).await?;
+        image::client(&self.registry.host)?
+            .push_blob(REPOSITORY, &digest, bytes.clone().into())
+            .await?;
         Ok((format!("/v2/{REPOSITORY}/blobs/{digest}"), bytes))
     }
 
@@ -287,16 +352,25 @@ impl Cluster {
 
     /// Returns headers with a token that the private endpoint rejects.
     pub fn invalid_auth_headers(&self) -> String {
-        format!("X-Dragonfly-Registry: https://{}\r\nAuthorization: Bearer invalid-token\r\n", self.proxy.host)
+        format!(
+            "X-Dragonfly-Registry: https://{}\r\nAuthorization: Bearer invalid-token\r\n",
+            self.proxy.host
+        )
     }
 
     /// Sends a GET request to a node; returns the status and the body.
     pub fn get(&self, node: usize, port: u16, path: &str, headers: &str) -> Result<(u16, Vec<u8>)> {
         let mut stream = TcpStream::connect((self.net.address(node), port))?;
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\n{headers}Connection: close\r\n\r\n")?;
+        write!(
+            stream,
+            "GET {path} HTTP/1.1\r\nHost: x\r\n{headers}Connection: close\r\n\r\n"
+        )?;
         let mut response = Vec::new();
         stream.read_to_end(&mut response)?;
-        let head = response.windows(4).position(|window| window == b"\r\n\r\n").context("the response has no head")?;
+        let head = response
+            .windows(4)
+            .position(|window| window == b"\r\n\r\n")
+            .context("the response has no head")?;
         let status = std::str::from_utf8(response.get(9..12).context("a status line")?)?.parse()?;
         Ok((status, response.split_off(head + 4)))
     }
@@ -304,7 +378,11 @@ impl Cluster {
     /// Reads `path` through a node's mirror, and expects status 200.
     pub fn read(&self, node: usize, path: &str, headers: &str) -> Result<Vec<u8>> {
         let (status, body) = self.get(node, 4001, path, headers)?;
-        ensure!(status == 200, "node {node} answers {status} to {path}: {}", String::from_utf8_lossy(&body));
+        ensure!(
+            status == 200,
+            "node {node} answers {status} to {path}: {}",
+            String::from_utf8_lossy(&body)
+        );
         Ok(body)
     }
 
@@ -318,7 +396,9 @@ impl Cluster {
             let work = &work;
             let working: Vec<_> = nodes.iter().map(|node| scope.spawn(move || work(*node))).collect();
             let done = meanwhile();
-            working.into_iter().try_for_each(|worker| worker.join().expect("a worker does not panic"))?;
+            working
+                .into_iter()
+                .try_for_each(|worker| worker.join().expect("a worker does not panic"))?;
             done
         })
     }
@@ -339,7 +419,11 @@ impl Cluster {
     ) -> Result<()> {
         let read = |node: usize| {
             let got = self.read(node, path, &self.auth_headers(endpoint))?;
-            ensure!(got == bytes, "node {node} returned {} bytes with wrong content", got.len());
+            ensure!(
+                got == bytes,
+                "node {node} returned {} bytes with wrong content",
+                got.len()
+            );
             Ok(())
         };
         Self::in_parallel(nodes, read, meanwhile)
@@ -380,7 +464,11 @@ impl Cluster {
     pub fn containerd(&self, node: usize, endpoint: Endpoint, round: &str) -> Result<Containerd> {
         let mut options = Options::plain(self.host(endpoint));
         if endpoint == Endpoint::Private {
-            options.private = options.plain_http.drain(..).map(|host| (host, self.authority.ca().to_owned())).collect();
+            options.private = options
+                .plain_http
+                .drain(..)
+                .map(|host| (host, self.authority.ca().to_owned()))
+                .collect();
         }
         options.mirror = Some(format!("http://{}:4001", self.net.address(node)));
         options.network = Some(self.net.network(node));
@@ -391,14 +479,18 @@ impl Cluster {
     pub fn pull(&self, containerd: &Containerd, endpoint: Endpoint, tag: &str) -> Result<Table> {
         let image = format!("{}/{REPOSITORY}:{tag}", self.host(endpoint));
         let mut pull = containerd.ctr();
-        pull.args(["images", "pull", "--snapshotter", "overlayfs", "--hosts-dir"]).arg(containerd.dir.join("certs.d"));
+        pull.args(["images", "pull", "--snapshotter", "overlayfs", "--hosts-dir"])
+            .arg(containerd.dir.join("certs.d"));
         if endpoint == Endpoint::Private {
             pull.args(["--user", &format!("{USER}:{PASSWORD}")]);
         }
         run(pull.arg(&image))?;
         let root = containerd.dir.join("unpacked");
         std::fs::create_dir_all(&root)?;
-        run(containerd.ctr().args(["images", "mount", "--snapshotter", "overlayfs", &image]).arg(&root))?;
+        run(containerd
+            .ctr()
+            .args(["images", "mount", "--snapshotter", "overlayfs", &image])
+            .arg(&root))?;
         let table = tree::read(&root);
         run(containerd.ctr().args(["images", "unmount"]).arg(&root))?;
         table.context("reading what containerd unpacked")
@@ -410,7 +502,9 @@ pub fn noise(seed: u64, size: usize) -> Vec<u8> {
     let mut state = seed;
     let mut bytes = Vec::with_capacity(size + 8);
     while bytes.len() < size {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         bytes.extend_from_slice(&(state ^ (state >> 29)).to_le_bytes());
     }
     bytes.truncate(size);

@@ -57,20 +57,35 @@ impl Layer {
     fn compressed(tar: &[u8], level: Compression) -> Result<Self> {
         let mut gzip = GzBuilder::new().mtime(0).write(Vec::new(), level);
         gzip.write_all(tar)?;
-        Ok(Self { diff_id: Algorithm::Sha256.digest(tar), gzip: gzip.finish()?, annotations: BTreeMap::new() })
+        Ok(Self {
+            diff_id: Algorithm::Sha256.digest(tar),
+            gzip: gzip.finish()?,
+            annotations: BTreeMap::new(),
+        })
     }
 }
 
 /// Returns a client for a plain HTTP registry without authentication.
 pub fn client(host: &str) -> Result<Client> {
-    Client::new(host, ClientOptions { scheme: Scheme::Http, ..ClientOptions::default() }).context("making a client")
+    Client::new(
+        host,
+        ClientOptions {
+            scheme: Scheme::Http,
+            ..ClientOptions::default()
+        },
+    )
+    .context("making a client")
 }
 
 /// Pushes an image of `layers` with the command and environment of `config`; returns its compressed size.
 pub async fn push(client: &Client, repo: &str, tag: &str, layers: &[Layer], config: serde_json::Value) -> Result<u64> {
     let diff_ids: Vec<String> = layers.iter().map(|layer| format!("sha256:{}", layer.diff_id)).collect();
     let history: Vec<_> = layers.iter().map(|_| json!({"created_by": "layer"})).collect();
-    let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+    let architecture = if cfg!(target_arch = "aarch64") {
+        "arm64"
+    } else {
+        "amd64"
+    };
     let config = serde_json::to_vec(&json!({
         "architecture": architecture, "os": "linux", "config": config,
         "rootfs": {"type": "layers", "diff_ids": diff_ids}, "history": history,
@@ -98,10 +113,17 @@ pub async fn push(client: &Client, repo: &str, tag: &str, layers: &[Layer], conf
 
 async fn put(client: &Client, repo: &str, bytes: &[u8]) -> Result<String> {
     let digest = format!("sha256:{}", Algorithm::Sha256.digest(bytes));
-    client.push_blob(repo, &digest, bytes.to_vec().into()).await.context("pushing a blob")?;
+    client
+        .push_blob(repo, &digest, bytes.to_vec().into())
+        .await
+        .context("pushing a blob")?;
     Ok(digest)
 }
 
 fn descriptor(media_type: &str, digest: &str, size: usize) -> BTreeMap<&'static str, serde_json::Value> {
-    BTreeMap::from([("mediaType", json!(media_type)), ("digest", json!(digest)), ("size", json!(size))])
+    BTreeMap::from([
+        ("mediaType", json!(media_type)),
+        ("digest", json!(digest)),
+        ("size", json!(size)),
+    ])
 }

@@ -1,7 +1,7 @@
 //! The harness of the system tests, the benchmarks, the fault campaign and the demo.
 //!
-//! It runs the real programs (this workspace's binaries, containerd, a registry) in private directories and on private ports. Dropping a
-//! handle kills its processes by PID, and unmounts only below its directory.
+//! It runs the real programs (this workspace's binaries, containerd, a registry) in private directories and on private
+//! ports. Dropping a handle kills its processes by PID, and unmounts only below its directory.
 #![forbid(unsafe_code)]
 #![expect(clippy::print_stdout, reason = "reports cleanup errors and seeds")]
 

@@ -130,8 +130,11 @@ impl Setup {
 
     /// Starts only a containerd with overlayfs, for plain images.
     pub fn plain_containerd(&self, dir: &Path) -> Result<Containerd> {
-        let options =
-            Options { pause: self.pause.clone(), binary: self.containerd.clone(), ..Options::plain(&self.registry) };
+        let options = Options {
+            pause: self.pause.clone(),
+            binary: self.containerd.clone(),
+            ..Options::plain(&self.registry)
+        };
         Containerd::start(dir, &options).context("starting a containerd without snapshotter")
     }
 }
@@ -163,15 +166,37 @@ impl SwarmSettings {
             nydus_backend::private::write(&key, nydus_rafs::Digest(secret).to_string())
                 .context("writing the cluster's key")?;
         }
-        let (listen, gossip) = (format!("127.0.0.1:{}", free_port()?), format!("127.0.0.1:{}", free_port()?));
-        Ok(Self { key, listen, gossip, seeds: seeds.to_vec(), upload_rate: 0, download_rate: 0 })
+        let (listen, gossip) = (
+            format!("127.0.0.1:{}", free_port()?),
+            format!("127.0.0.1:{}", free_port()?),
+        );
+        Ok(Self {
+            key,
+            listen,
+            gossip,
+            seeds: seeds.to_vec(),
+            upload_rate: 0,
+            download_rate: 0,
+        })
     }
 
     /// Returns the section of the mirror's configuration.
     pub fn section(&self) -> String {
-        let Self { key, listen, gossip, seeds, upload_rate, download_rate } = self;
-        let rates = [("upload", upload_rate), ("download", download_rate)].into_iter().filter(|(_, rate)| **rate > 0);
-        let rate = rates.map(|(way, rate)| format!("{way}_rate = \"{rate}\"\n")).collect::<Vec<_>>().concat();
+        let Self {
+            key,
+            listen,
+            gossip,
+            seeds,
+            upload_rate,
+            download_rate,
+        } = self;
+        let rates = [("upload", upload_rate), ("download", download_rate)]
+            .into_iter()
+            .filter(|(_, rate)| **rate > 0);
+        let rate = rates
+            .map(|(way, rate)| format!("{way}_rate = \"{rate}\"\n"))
+            .collect::<Vec<_>>()
+            .concat();
         format!(
             "[swarm]\ncluster_key_file = {key:?}\nlisten = {listen:?}\ngossip_listen = {gossip:?}\nseeds = {seeds:?}\n{rate}"
         )
@@ -228,10 +253,17 @@ impl Node {
             .image_service
             .then(|| format!("\n[remote.auth]\nenable_cri_keychain = true\nimage_service_address = {containerd:?}\n"));
         let eager = Path::new(env!("CARGO_MANIFEST_DIR")).join("harness/node/eager-nydus-image.sh");
-        let builder = if setup.idle_indexing { String::new() } else { format!("nydusimage_path = {eager:?}\n") };
+        let builder = if setup.idle_indexing {
+            String::new()
+        } else {
+            format!("nydusimage_path = {eager:?}\n")
+        };
         let mut sections = image_service.unwrap_or_default();
-        let own_mirror =
-            format!("[mirror]\ndata_dir = {:?}\nshare_content = {}\n", dir.join("p2p"), setup.shares_content);
+        let own_mirror = format!(
+            "[mirror]\ndata_dir = {:?}\nshare_content = {}\n",
+            dir.join("p2p"),
+            setup.shares_content
+        );
         sections.extend((setup.shares_content || setup.alternative.is_none()).then_some(own_mirror));
         if let Some(private) = setup.private.as_ref().filter(|private| private.lazy_ca != private.ca) {
             // Hides containerd's CA.
@@ -243,8 +275,18 @@ impl Node {
             )?;
             sections += &format!("[remote.mirrors_config]\ndir = {:?}\n", dir.join("hosts"));
         }
-        sections.extend(setup.metrics.as_ref().map(|address| format!("[metrics]\naddress = {address:?}\n")));
-        sections.extend(setup.index_keys.first().map(|_| format!("[image]\nindex_keys = {:?}\n", setup.index_keys)));
+        sections.extend(
+            setup
+                .metrics
+                .as_ref()
+                .map(|address| format!("[metrics]\naddress = {address:?}\n")),
+        );
+        sections.extend(
+            setup
+                .index_keys
+                .first()
+                .map(|_| format!("[image]\nindex_keys = {:?}\n", setup.index_keys)),
+        );
         sections.extend((!setup.estargz || !setup.experimental.is_empty()).then_some("[experimental]\n"));
         sections.extend((!setup.estargz).then_some("enable_stargz = false\n"));
         sections.extend(setup.experimental.iter().map(|key| format!("{key} = true\n")));
@@ -262,16 +304,29 @@ impl Node {
         )?;
         let docker_config = setup.private.as_ref().map(|private| private.docker_config.clone());
         let environment = [&setup.environment[..], &setup.snapshotter_environment].concat();
-        let snapshotter =
-            start_snapshotter(&program, dir, &snapshotter_config, docker_config.as_deref(), &environment)?;
+        let snapshotter = start_snapshotter(
+            &program,
+            dir,
+            &snapshotter_config,
+            docker_config.as_deref(),
+            &environment,
+        )?;
         let containerd = Containerd::start(
             &dir.join("ctd"),
             &Options {
                 cri_snapshotter: setup.cri_snapshotter,
                 snapshotter: Some(dir.join("snap.sock")),
                 pause: setup.pause.clone(),
-                plain_http: if setup.private.is_some() { Vec::new() } else { vec![setup.registry.clone()] },
-                private: setup.private.iter().map(|private| (setup.registry.clone(), private.ca.clone())).collect(),
+                plain_http: if setup.private.is_some() {
+                    Vec::new()
+                } else {
+                    vec![setup.registry.clone()]
+                },
+                private: setup
+                    .private
+                    .iter()
+                    .map(|private| (setup.registry.clone(), private.ca.clone()))
+                    .collect(),
                 mirror: setup.member.is_some().then(|| mirror_url.clone()),
                 binary: setup.containerd.clone(),
                 ..Options::plain(&setup.registry)
@@ -319,8 +374,12 @@ impl Node {
         std::fs::write(&config, [others, &section, own].concat())?;
         self.snapshotter.crash()?;
         self.restart_snapshotter()?;
-        let prepare =
-            || run(self.containerd.ctr().args(["snapshots", "--snapshotter", "nydus", "prepare", "connected"]));
+        let prepare = || {
+            run(self
+                .containerd
+                .ctr()
+                .args(["snapshots", "--snapshotter", "nydus", "prepare", "connected"]))
+        };
         wait::until_ok("containerd's new connection", prepare)?;
         Ok(())
     }
@@ -339,16 +398,22 @@ impl Node {
 
     /// Returns the log files of all nydusd daemons, joined.
     pub fn nydusd_log(&self) -> String {
-        let Ok(dirs) = std::fs::read_dir(self.dir.join("snap/logs")) else { return String::new() };
-        dirs.flatten().filter_map(|dir| std::fs::read_to_string(dir.path().join("nydusd.log")).ok()).collect()
+        let Ok(dirs) = std::fs::read_dir(self.dir.join("snap/logs")) else {
+            return String::new();
+        };
+        dirs.flatten()
+            .filter_map(|dir| std::fs::read_to_string(dir.path().join("nydusd.log")).ok())
+            .collect()
     }
 
     /// Requests `path` from the API of every nydusd, and returns the responses.
     pub fn nydusd(&self, path: &str) -> Result<Vec<Value>> {
         let mut responses = Vec::new();
         for socket in self.nydusd_sockets() {
-            let text =
-                run(Command::new("curl").args(["-sS", "--unix-socket"]).arg(&socket).arg(format!("http://d{path}")))?;
+            let text = run(Command::new("curl")
+                .args(["-sS", "--unix-socket"])
+                .arg(&socket)
+                .arg(format!("http://d{path}")))?;
             responses.push(serde_json::from_str(&text).with_context(|| format!("{path} answered {text:?}"))?);
         }
         Ok(responses)
@@ -356,8 +421,13 @@ impl Node {
 
     /// Returns the API sockets of the node's nydusd daemons.
     pub fn nydusd_sockets(&self) -> Vec<PathBuf> {
-        let Ok(dirs) = std::fs::read_dir(self.dir.join("snap/socket")) else { return Vec::new() };
-        dirs.flatten().map(|dir| dir.path().join("api.sock")).filter(|socket| socket.exists()).collect()
+        let Ok(dirs) = std::fs::read_dir(self.dir.join("snap/socket")) else {
+            return Vec::new();
+        };
+        dirs.flatten()
+            .map(|dir| dir.path().join("api.sock"))
+            .filter(|socket| socket.exists())
+            .collect()
     }
 
     /// Returns the process ids of the node's nydusd daemons.
@@ -373,7 +443,9 @@ impl Node {
             let read = |name| std::fs::read(entry.path().join(name)).unwrap_or_default();
             read("comm") == b"nydus-holder\n" && String::from_utf8_lossy(&read("environ")).contains(&prefix)
         });
-        holders.filter_map(|entry| Some(Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))).collect()
+        holders
+            .filter_map(|entry| Some(Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)))
+            .collect()
     }
 
     /// Waits for a moment at which neither the snapshotter, nor nydusd, nor the mirror has background work.
@@ -392,12 +464,19 @@ impl Node {
 
     /// Waits until the snapshotter has indexed the layers of a manifest, or has found that they get no index.
     pub fn wait_for_indexes(&mut self, layers: &[Value]) -> Result<()> {
-        let (path, digests) = (self.dir.join("snapshotter.log"), layers.iter().filter_map(|it| it["digest"].as_str()));
+        let (path, digests) = (
+            self.dir.join("snapshotter.log"),
+            layers.iter().filter_map(|it| it["digest"].as_str()),
+        );
         let digests: Vec<&str> = digests.map(|digest| digest.trim_start_matches("sha256:")).collect();
         self.snapshotter.wait_until(|| {
             let log = std::fs::read_to_string(&path).unwrap_or_default();
-            let ended = log.lines().filter(|line| line.contains("layer indexed") || line.contains("gets no index"));
-            digests.iter().all(|digest| ended.clone().any(|line| line.contains(digest)))
+            let ended = log
+                .lines()
+                .filter(|line| line.contains("layer indexed") || line.contains("gets no index"));
+            digests
+                .iter()
+                .all(|digest| ended.clone().any(|line| line.contains(digest)))
         })
     }
 }

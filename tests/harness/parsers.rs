@@ -64,12 +64,20 @@ fn bootstrap(bytes: &[u8]) {
     let prefetch = bootstrap.prefetch().unwrap_or_default();
     let Ok(reading) = Reading::of(&bootstrap) else { return };
     for (&ino, &id) in &reading.nodes {
-        for name in reading.tree.children(id).into_iter().flat_map(|children| children.keys()) {
+        for name in reading
+            .tree
+            .children(id)
+            .into_iter()
+            .flat_map(|children| children.keys())
+        {
             let _ = bootstrap.lookup(ino, name);
         }
     }
     if let Ok(chunks) = chunks {
-        let prefetch: Vec<_> = prefetch.iter().filter_map(|ino| reading.nodes.get(ino).copied()).collect();
+        let prefetch: Vec<_> = prefetch
+            .iter()
+            .filter_map(|ino| reading.nodes.get(ino).copied())
+            .collect();
         for version in [Version::V5, Version::V6] {
             let options = Options {
                 version,
@@ -85,14 +93,20 @@ fn bootstrap(bytes: &[u8]) {
 
 /// Input: eight bytes of blob metadata, then one half chunk table and one half stored chunks.
 fn blob_table(bytes: &[u8]) {
-    let Some((words, rest)) = bytes.split_first_chunk::<8>() else { return };
+    let Some((words, rest)) = bytes.split_first_chunk::<8>() else {
+        return;
+    };
     let (table, stored) = rest.split_at(rest.len() / 2);
     let compressor = Compressor::from_code(u32::from(words[0] % 4)).unwrap_or(Compressor::None);
     let mut info = BlobInfo::new("blob".parse().expect("a valid blob ID"), compressor, Algorithm::Blake3);
     info.features |= u32::from(u16::from_le_bytes([words[1], words[2]])) & 0xffe;
     info.chunk_count = u32::from(words[3]);
     let plain_size = u64::from(u32::from_le_bytes([words[4], words[5], words[6], words[7]]));
-    info.table = Some(TableLocation { stored: 0..table.len() as u64, plain_size, compressor });
+    info.table = Some(TableLocation {
+        stored: 0..table.len() as u64,
+        plain_size,
+        compressor,
+    });
     // The header must repeat these values, which a fuzzer would not guess.
     let mut header = vec![0; usize::try_from(TABLE_HEADER_SIZE).expect("the header is one page")];
     header[..4].copy_from_slice(&0xb10b_b10b_u32.to_le_bytes());
@@ -149,7 +163,9 @@ fn tar(bytes: &[u8]) {
 
 /// Indexes the input as a gzip or plain layer, and checks that the chunks decode at their recorded positions.
 fn layer(bytes: &[u8]) {
-    let Ok(referred) = reference::read(bytes, Rules::Upper, 4096) else { return };
+    let Ok(referred) = reference::read(bytes, Rules::Upper, 4096) else {
+        return;
+    };
     let chunks = reference::with_points(&referred.reference.chunks, &referred.reference.points);
     for chunk in chunks.iter().take(16) {
         let place = |at| usize::try_from(at).expect("the offset fits a usize");
@@ -162,10 +178,13 @@ fn layer(bytes: &[u8]) {
     }
 }
 
-/// Parses the input as the end of an eStargz layer, as the gzip member of a TOC, and as a TOC, from which it builds an image.
+/// Parses the input as the end of an eStargz layer, as the gzip member of a TOC, and as a TOC, from which it builds an
+/// image.
 fn estargz(bytes: &[u8]) {
     let size = bytes.len() as u64;
-    let footer = &bytes[bytes.len().saturating_sub(usize::try_from(ends::FOOTER_SIZE).expect("51"))..];
+    let footer = &bytes[bytes
+        .len()
+        .saturating_sub(usize::try_from(ends::FOOTER_SIZE).expect("51"))..];
     if let Ok(at) = ends::toc_position(footer, size) {
         let member = &bytes[usize::try_from(at).expect("the offset fits a usize")..];
         let _ = ends::toc(member, Algorithm::Sha256.digest(b""));
@@ -174,11 +193,18 @@ fn estargz(bytes: &[u8]) {
     for rules in [Rules::Lowest, Rules::Upper, Rules::Alone] {
         let Ok(toc) = LayerToc::parse(bytes) else { return };
         let Ok(chunk_size) = toc.chunk_size(None) else { return };
-        let Ok(raw) = toc.layer(rules, "blob".parse().expect("a valid blob ID"), 1 << 20) else { continue };
+        let Ok(raw) = toc.layer(rules, "blob".parse().expect("a valid blob ID"), 1 << 20) else {
+            continue;
+        };
         let blobs: Vec<BlobInfo> = raw.info.into_iter().collect();
         let chunks = [ChunkTable::new(raw.chunks)];
         for version in [Version::V5, Version::V6] {
-            let options = Options { version, chunk_size, compressor: Compressor::Gzip, ..Options::default() };
+            let options = Options {
+                version,
+                chunk_size,
+                compressor: Compressor::Gzip,
+                ..Options::default()
+            };
             if let Ok(image) = write(&raw.layer.tree, &blobs, &chunks[..blobs.len()], &options) {
                 bootstrap(&image);
             }
@@ -188,7 +214,9 @@ fn estargz(bytes: &[u8]) {
 
 /// Input: six bytes of access point metadata, then the dictionary and the gzip stream from that point.
 fn zran(bytes: &[u8]) {
-    let Some((words, rest)) = bytes.split_first_chunk::<6>() else { return };
+    let Some((words, rest)) = bytes.split_first_chunk::<6>() else {
+        return;
+    };
     let (dictionary, stored) = rest.split_at(rest.len().min(usize::from(u16::from_le_bytes([words[2], words[3]]))));
     let plain_size = u32::from(u16::from_le_bytes([words[4], words[5]])) + 1;
     let point = Point {
@@ -205,15 +233,27 @@ fn zran(bytes: &[u8]) {
 
 /// Input: four bytes of batch metadata, then the stored bytes.
 fn batch(bytes: &[u8]) {
-    let Some((words, stored)) = bytes.split_first_chunk::<4>() else { return };
+    let Some((words, stored)) = bytes.split_first_chunk::<4>() else {
+        return;
+    };
     let batch = Batch {
         stored_size: u32::try_from(stored.len()).expect("short"),
         plain_size: u32::from(u16::from_le_bytes([words[1], words[2]])) << (words[0] >> 4),
     };
     let compressor = Compressor::from_code(u32::from(words[0] % 4)).unwrap_or(Compressor::None);
-    let cipher = (words[0] & 4 != 0).then_some(Cipher { key: [7; 32], iv: [9; 16] });
-    let container = Container::Batch { batch, codec: compressor.codec(), cipher };
-    let codec = Codec::Batch { batch: 0, offset: u32::from(words[3]) };
+    let cipher = (words[0] & 4 != 0).then_some(Cipher {
+        key: [7; 32],
+        iv: [9; 16],
+    });
+    let container = Container::Batch {
+        batch,
+        codec: compressor.codec(),
+        cipher,
+    };
+    let codec = Codec::Batch {
+        batch: 0,
+        offset: u32::from(words[3]),
+    };
     let _ = Verified::trusting(&part(codec, container, u32::from(words[3]) + 1, stored), stored);
 }
 
@@ -248,7 +288,13 @@ fn labels(bytes: &[u8]) {
     ];
     let text = String::from_utf8_lossy(bytes);
     let pairs = text.lines().filter_map(|line| line.split_once('='));
-    let named = |key: &str| key.parse().ok().and_then(|at: usize| known.get(at).copied()).unwrap_or(key).to_owned();
+    let named = |key: &str| {
+        key.parse()
+            .ok()
+            .and_then(|at: usize| known.get(at).copied())
+            .unwrap_or(key)
+            .to_owned()
+    };
     let all: Labels = pairs.map(|(key, value)| (named(key), value.to_owned())).collect();
     let _ = labels::parse(&all);
     let _ = labels::content(&all);
@@ -275,13 +321,16 @@ fn config(bytes: &[u8]) {
     let _ = nydus_backend::mirror::config::Config::parse(text, path).and_then(|config| config.checked());
 }
 
-/// Input: a line `METHOD TARGET`, then the body of a nydusd API request. The configuration of a mount request is parsed too.
+/// Input: a line `METHOD TARGET`, then the body of a nydusd API request. The configuration of a mount request is parsed
+/// too.
 fn api(bytes: &[u8]) {
     let line = bytes.iter().position(|&byte| byte == b'\n').unwrap_or(bytes.len());
     let (head, body) = (&bytes[..line], bytes.get(line + 1..).unwrap_or_default());
     let head = String::from_utf8_lossy(head);
     let (method, target) = head.split_once(' ').unwrap_or((&head, ""));
-    let Ok(method) = Method::from_bytes(method.as_bytes()) else { return };
+    let Ok(method) = Method::from_bytes(method.as_bytes()) else {
+        return;
+    };
     if server::is_valid_request(&method, target, body)
         && let Ok(mount) = serde_json::from_slice::<MountRequest>(body)
     {
@@ -291,7 +340,9 @@ fn api(bytes: &[u8]) {
 
 /// Parses the input as a cluster protocol message; the first byte selects the protocol.
 fn node(bytes: &[u8]) {
-    let Some((port, bytes)) = bytes.split_first() else { return };
+    let Some((port, bytes)) = bytes.split_first() else {
+        return;
+    };
     match port % 5 {
         0 => fuzz::records(bytes),
         1 => fuzz::packet(bytes),
@@ -305,7 +356,11 @@ fn node(bytes: &[u8]) {
 fn swarm(bytes: &[u8]) {
     fn read<M: Message + PartialEq + std::fmt::Debug>(bytes: &[u8]) {
         if let Ok(message) = M::decode(bytes) {
-            assert_eq!(M::decode(&message.encode()).as_ref(), Ok(&message), "the round trip changed the message");
+            assert_eq!(
+                M::decode(&message.encode()).as_ref(),
+                Ok(&message),
+                "the round trip changed the message"
+            );
         }
     }
     read::<PieceRequest>(bytes);

@@ -22,7 +22,12 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 pub fn cpu_seconds(pid: Pid) -> Result<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let fields = stat.rsplit(") ").next().unwrap_or_default();
-    let ticks: Vec<f64> = fields.split(' ').skip(11).take(2).filter_map(|field| field.parse().ok()).collect();
+    let ticks: Vec<f64> = fields
+        .split(' ')
+        .skip(11)
+        .take(2)
+        .filter_map(|field| field.parse().ok())
+        .collect();
     // `USER_HZ` is 100 regardless of the kernel's tick rate.
     Ok(ticks.iter().sum::<f64>() / 100.0)
 }
@@ -36,15 +41,19 @@ pub(crate) fn running_below(program: &str, dir: &Path) -> Vec<Pid> {
     found.into_iter().map(Pid::from_raw).collect()
 }
 
-/// Kills the processes that belong to `dir`: those with a path below it on their command line, their failover holders, and containers whose
-/// root file system is built from it.
+/// Kills the processes that belong to `dir`: those with a path below it on their command line, their failover holders,
+/// and containers whose root file system is built from it.
 pub fn kill_all_below(dir: &Path) {
     let dir = format!("{}/", dir.display());
     let me = std::process::id().to_string();
     let ended = wait::within(KILL_TIMEOUT, "the end of killed processes", || {
         let mut left = 0;
         for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
-            let Some(pid) = entry.file_name().to_str().filter(|name| **name != *me).and_then(|name| name.parse().ok())
+            let Some(pid) = entry
+                .file_name()
+                .to_str()
+                .filter(|name| **name != *me)
+                .and_then(|name| name.parse().ok())
             else {
                 continue;
             };
@@ -70,42 +79,63 @@ fn is_holder_below(process: &Path, dir: &str) -> bool {
 /// Returns whether a process's root mount refers to `dir`, as the overlay of a container does.
 fn has_root_below(process: &Path, dir: &str) -> bool {
     let table = fs::read_to_string(process.join("mountinfo")).unwrap_or_default();
-    table.lines().any(|line| line.split(' ').nth(4) == Some("/") && line.contains(dir))
+    table
+        .lines()
+        .any(|line| line.split(' ').nth(4) == Some("/") && line.contains(dir))
 }
 
 /// Returns the path of a workspace binary, next to the running executable.
 pub fn bin(name: &str) -> Result<PathBuf> {
     let me = std::env::current_exe()?;
-    let found = me.ancestors().skip(1).take(2).map(|dir| dir.join(name)).find(|file| file.is_file());
+    let found = me
+        .ancestors()
+        .skip(1)
+        .take(2)
+        .map(|dir| dir.join(name))
+        .find(|file| file.is_file());
     found.with_context(|| format!("`{name}` is not built; run `cargo build --workspace --bins` first"))
 }
 
 /// Returns the command `nydusify VERB` from `source` to `target`, with the work directory `work`.
 pub fn nydusify(verb: &str, source: &str, target: &str, work: &Path) -> Result<Command> {
     let mut command = Command::new(bin("nydusify")?);
-    command.args([verb, "--source", source, "--target", target, "--work-dir"]).arg(work);
+    command
+        .args([verb, "--source", source, "--target", target, "--work-dir"])
+        .arg(work);
     Ok(command)
 }
 
 /// Returns the directory of the workspace's binaries.
 pub fn programs() -> Result<PathBuf> {
-    Ok(bin("nydus-p2p")?.parent().context("a binary has a parent directory")?.to_owned())
+    Ok(bin("nydus-p2p")?
+        .parent()
+        .context("a binary has a parent directory")?
+        .to_owned())
 }
 
 /// Returns the directory name of the binaries' cargo profile: `debug`, `release` or `demo`.
 pub fn profile() -> Result<String> {
     let program = bin("nydusd")?;
-    let dir = program.parent().and_then(Path::file_name).context("a binary has a parent directory")?;
+    let dir = program
+        .parent()
+        .and_then(Path::file_name)
+        .context("a binary has a parent directory")?;
     Ok(dir.to_string_lossy().into_owned())
 }
 
 /// Runs a command and returns its standard output. Fails unless it succeeds.
 pub fn run(command: &mut Command) -> Result<String> {
-    let output =
-        command.stdin(Stdio::null()).output().with_context(|| format!("starting {:?}", command.get_program()))?;
+    let output = command
+        .stdin(Stdio::null())
+        .output()
+        .with_context(|| format!("starting {:?}", command.get_program()))?;
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
     if !output.status.success() {
-        bail!("{command:?} ended with {}:\n{printed}{}", output.status, String::from_utf8_lossy(&output.stderr));
+        bail!(
+            "{command:?} ended with {}:\n{printed}{}",
+            output.status,
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
     Ok(printed)
 }

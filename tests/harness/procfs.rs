@@ -5,7 +5,8 @@ use std::fs;
 /// In the flags of `/proc/PID/stat`: forked, and has not called `exec` (`linux/sched.h`).
 const PF_FORKNOEXEC: u32 = 0x40;
 
-/// Returns the processes whose command line `matches`, without the forks that inherited it: nydusd forks for each mount.
+/// Returns the processes whose command line `matches`, without the forks that inherited it: nydusd forks for each
+/// mount.
 pub(crate) fn find(matches: impl Fn(&[&str]) -> bool) -> Vec<i32> {
     let entries = fs::read_dir("/proc").expect("/proc is mounted").flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -30,7 +31,10 @@ mod tests {
     fn find_ignores_forks() {
         let mark = format!("forked-{}", std::process::id());
         let mut command = Command::new("sh");
-        command.args(["-c", "(echo; read line); exit", &mark]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command
+            .args(["-c", "(echo; read line); exit", &mark])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut shell = command.spawn().unwrap();
         shell.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
         let found = super::find(|words| words.contains(&mark.as_str()));

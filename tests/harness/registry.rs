@@ -58,7 +58,11 @@ impl Registry {
 
     fn collect(&self, flags: &[&str]) -> Result<()> {
         let mut command = Command::new(program("docker-registry").context("docker-registry is not installed")?);
-        run(command.arg("garbage-collect").args(flags).arg(self.dir.join("registry.yml"))).map(drop)
+        run(command
+            .arg("garbage-collect")
+            .args(flags)
+            .arg(self.dir.join("registry.yml")))
+        .map(drop)
     }
 
     fn start_at(dir: &Path, port: u16) -> Result<Self> {
@@ -75,6 +79,11 @@ impl Registry {
         command.arg("serve").arg(&config);
         let mut process = Process::start("docker-registry", command, &dir.join("registry.log"))?;
         process.wait_until(|| std::net::TcpStream::connect(&host).is_ok())?;
-        Ok(Self { process, host, dir: dir.to_owned(), port })
+        Ok(Self {
+            process,
+            host,
+            dir: dir.to_owned(),
+            port,
+        })
     }
 }

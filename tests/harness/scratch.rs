@@ -15,7 +15,9 @@ pub struct Scratch {
 impl Scratch {
     /// Creates a directory below `TMPDIR`, which `tests/run.py` removes even if the test was killed.
     pub fn new(purpose: &str) -> io::Result<Self> {
-        let dir = tempfile::Builder::new().prefix(&format!("shoal-{purpose}-")).tempdir()?;
+        let dir = tempfile::Builder::new()
+            .prefix(&format!("shoal-{purpose}-"))
+            .tempdir()?;
         Ok(Self { path: dir.keep() })
     }
 
@@ -45,7 +47,9 @@ impl Drop for Scratch {
 
 /// Lists the mount points below `dir` that the calling thread sees, the deepest first.
 pub fn mounts_below(dir: &Path) -> Vec<PathBuf> {
-    let Ok(table) = fs::read_to_string("/proc/thread-self/mountinfo") else { return Vec::new() };
+    let Ok(table) = fs::read_to_string("/proc/thread-self/mountinfo") else {
+        return Vec::new();
+    };
     let mut points: Vec<PathBuf> = table
         .lines()
         .filter_map(|line| line.split(' ').nth(4))

@@ -23,7 +23,8 @@ use crate::process::{Process, free_port};
 const NAMES: &str = "DNS:localhost,DNS:registry.test,DNS:inner.test,DNS:registry.shoal.test,DNS:registry.example.com";
 const NEW_KEY: &str = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
 
-/// A CA in `ca.pem`, and a server's `server.pem` and `server.key` for one address, `localhost` and a few names that do not resolve.
+/// A CA in `ca.pem`, and a server's `server.pem` and `server.key` for one address, `localhost` and a few names that do
+/// not resolve.
 #[derive(Debug, Clone)]
 pub struct Authority {
     dir: PathBuf,
@@ -36,7 +37,10 @@ impl Authority {
         met(&[Need::Program("openssl")]).then(|| {
             let temporary = tempfile::tempdir().expect("a temporary directory");
             let authority = Self::generate(temporary.path()).expect("openssl creates certificates");
-            Self { _temporary: Some(Arc::new(temporary)), ..authority }
+            Self {
+                _temporary: Some(Arc::new(temporary)),
+                ..authority
+            }
         })
     }
 
@@ -51,7 +55,10 @@ impl Authority {
         let names =
             format!("subjectAltName=IP:{address},{NAMES}\nextendedKeyUsage=serverAuth\nbasicConstraints=CA:FALSE\n");
         std::fs::write(dir.join("names"), names)?;
-        let authority = Self { dir: dir.to_owned(), _temporary: None };
+        let authority = Self {
+            dir: dir.to_owned(),
+            _temporary: None,
+        };
         authority.issue_all(NEW_KEY)?;
         Ok(authority)
     }
@@ -86,14 +93,19 @@ impl Authority {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.ca())?)?;
         let provider = Arc::new(crypto::ring::default_provider());
-        self.acceptor_with(&[], WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build()?)
+        self.acceptor_with(
+            &[],
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build()?,
+        )
     }
 
     /// Adds `client.cert`, `client.key` and `ca.crt`, which makes its directory a folder in Docker's layout.
     pub fn issue_client(&self) -> Result<()> {
         std::fs::copy(self.ca(), self.file("ca.crt"))?;
         std::fs::write(self.file("usage"), "extendedKeyUsage=clientAuth\n")?;
-        self.openssl(&format!("req {NEW_KEY} -keyout client.key -out client.csr -subj /CN=node"))?;
+        self.openssl(&format!(
+            "req {NEW_KEY} -keyout client.key -out client.csr -subj /CN=node"
+        ))?;
         self.openssl("x509 -req -in client.csr -CA ca.pem -CAkey ca.key -days 2 -extfile usage -out client.cert")
     }
 
@@ -122,7 +134,8 @@ impl Authority {
             while let Ok((stream, _)) = listener.accept().await {
                 let handshake = acceptor.accept(stream);
                 tokio::spawn(async move {
-                    // Go's servers answer a plain request with a message; others close the connection, as this one does.
+                    // Go's servers answer a plain request with a message; others close the connection, as this one
+                    // does.
                     let mut outer = handshake.await?;
                     tokio::io::copy_bidirectional(&mut outer, &mut TcpStream::connect(inner).await?).await
                 });
@@ -131,7 +144,8 @@ impl Authority {
         Ok(host)
     }
 
-    /// Starts OpenSSL's server, which has algorithms that rustls lacks, and returns its `host:port`. It answers GET with a page.
+    /// Starts OpenSSL's server, which has algorithms that rustls lacks, and returns its `host:port`. It answers GET
+    /// with a page.
     pub fn openssl_server(&self, options: &str) -> Result<(Process, String)> {
         let host = format!("127.0.0.1:{}", free_port()?);
         let arguments = format!("s_server -www -accept {host} -cert server.pem -key server.key {options}");
@@ -143,21 +157,32 @@ impl Authority {
     }
 
     fn issue_all(&self, new_key: &str) -> Result<()> {
-        self.openssl(&format!("req -x509 {new_key} -keyout ca.key -out ca.pem -days 2 -subj /CN=shoal-authority"))?;
+        self.openssl(&format!(
+            "req -x509 {new_key} -keyout ca.key -out ca.pem -days 2 -subj /CN=shoal-authority"
+        ))?;
         self.issue(new_key)
     }
 
     fn issue(&self, new_key: &str) -> Result<()> {
-        self.openssl(&format!("req {new_key} -keyout server.key -out server.csr -subj /CN=registry"))?;
+        self.openssl(&format!(
+            "req {new_key} -keyout server.key -out server.csr -subj /CN=registry"
+        ))?;
         self.openssl(
             "x509 -req -in server.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -extfile names -out server.pem",
         )
     }
 
     fn openssl(&self, arguments: &str) -> Result<()> {
-        let output = Command::new("openssl").args(arguments.split(' ')).current_dir(&self.dir).output();
+        let output = Command::new("openssl")
+            .args(arguments.split(' '))
+            .current_dir(&self.dir)
+            .output();
         let output = output.context("could not run openssl")?;
-        ensure!(output.status.success(), "openssl {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+        ensure!(
+            output.status.success(),
+            "openssl {arguments}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         Ok(())
     }
 }

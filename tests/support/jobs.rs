@@ -1,6 +1,7 @@
 //! Waits until programs have settled, which means that they have no background work left.
 //!
-//! Work that a periodic timer starts is seen only once it has begun. A test waits for its first effect, and settles afterwards.
+//! Work that a periodic timer starts is seen only once it has begun. A test waits for its first effect, and settles
+//! afterwards.
 
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -50,7 +51,10 @@ pub fn of_snapshotter(root: &Path) -> Result<Vec<Value>> {
 
 fn is_no_daemon(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, NotADirectory, NotFound, UnexpectedEof};
-    matches!(error.kind(), NotFound | NotADirectory | ConnectionRefused | ConnectionReset | BrokenPipe | UnexpectedEof)
+    matches!(
+        error.kind(),
+        NotFound | NotADirectory | ConnectionRefused | ConnectionReset | BrokenPipe | UnexpectedEof
+    )
 }
 
 pub(crate) fn parse(answer: &Answer) -> Result<Value> {

@@ -5,12 +5,17 @@ use std::path::Path;
 /// Returns the names of the modules in a directory.
 pub fn modules(dir: &Path) -> Vec<String> {
     let names = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name());
-    names.filter_map(|name| Some(name.to_str()?.strip_suffix(".rs")?.to_owned())).collect()
+    names
+        .filter_map(|name| Some(name.to_str()?.strip_suffix(".rs")?.to_owned()))
+        .collect()
 }
 
 /// Panics unless each module in `src` is in one of the `layers`, the lowest first, and imports only from lower ones.
 pub fn assert_layers(src: &Path, layers: &[&[&str]]) {
-    for module in modules(src).iter().filter(|module| !["lib", "main"].contains(&module.as_str())) {
+    for module in modules(src)
+        .iter()
+        .filter(|module| !["lib", "main"].contains(&module.as_str()))
+    {
         let layer = layers.iter().position(|layer| layer.contains(&module.as_str()));
         let layer = layer.unwrap_or_else(|| panic!("`{module}` is in no layer"));
         assert_imports(src, module, &layers[..layer].concat());
@@ -20,7 +25,10 @@ pub fn assert_layers(src: &Path, layers: &[&[&str]]) {
 /// Panics if the module `layer` in `src` imports anything but itself and the `allowed` ones.
 pub fn assert_imports(src: &Path, layer: &str, allowed: &[&str]) {
     for module in imports(&src.join(layer), 1) {
-        assert!(module == layer || allowed.contains(&&*module), "{layer} imports `crate::{module}`");
+        assert!(
+            module == layer || allowed.contains(&&*module),
+            "{layer} imports `crate::{module}`"
+        );
     }
 }
 
@@ -33,11 +41,21 @@ fn imports(module: &Path, depth: usize) -> Vec<String> {
     let paths = code.flat_map(|line| line.split("crate::").skip(1).chain(line.strip_prefix(&root)));
     let mut found = Vec::new();
     for path in paths {
-        let group = path.strip_prefix('{').map_or(vec![path], |group| group.split(", ").collect());
-        found.extend(group.iter().map(|path| path.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()));
+        let group = path
+            .strip_prefix('{')
+            .map_or(vec![path], |group| group.split(", ").collect());
+        found.extend(
+            group
+                .iter()
+                .map(|path| path.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()),
+        );
     }
     if module.is_dir() {
-        found.extend(modules(module).iter().flat_map(|child| imports(&module.join(child), depth + 1)));
+        found.extend(
+            modules(module)
+                .iter()
+                .flat_map(|child| imports(&module.join(child), depth + 1)),
+        );
     }
     found
 }

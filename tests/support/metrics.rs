@@ -26,7 +26,9 @@ impl Metrics {
     pub fn parse(text: &str) -> Result<Self> {
         let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
         let samples = lines.map(|line| parse_sample(line).with_context(|| format!("{line:?} is not a sample")));
-        Ok(Self { samples: samples.collect::<Result<_>>()? })
+        Ok(Self {
+            samples: samples.collect::<Result<_>>()?,
+        })
     }
 
     /// Returns all samples.
@@ -55,7 +57,11 @@ impl Metrics {
 fn parse_sample(line: &str) -> Option<Sample> {
     let (series, value) = line.rsplit_once(' ')?;
     let (name, labels) = parse_series(series)?;
-    Some(Sample { name: name.to_owned(), labels, value: value.parse().ok()? })
+    Some(Sample {
+        name: name.to_owned(),
+        labels,
+        value: value.parse().ok()?,
+    })
 }
 
 fn parse_series(series: &str) -> Option<(&str, BTreeMap<String, String>)> {

@@ -68,7 +68,8 @@ impl Mirror {
         Ok(fs::write(self.config_file(), text.replace(part, instead))?)
     }
 
-    /// [Restarts](Self::restart) it as `command --config FILE`. A wrapper such as `prlimit` or `nsenter` must exec the program.
+    /// [Restarts](Self::restart) it as `command --config FILE`. A wrapper such as `prlimit` or `nsenter` must exec the
+    /// program.
     pub fn run(&mut self, mut command: Command) -> Result<()> {
         command.arg("--config").arg(self.config_file());
         self.command = Some(command);
@@ -85,7 +86,9 @@ impl Mirror {
         let ready_line = || {
             let log = self.log();
             let mut lines = log.get(earlier..)?.split_inclusive('\n');
-            lines.find(|line| line.contains(READY) && line.ends_with('\n')).map(str::to_owned)
+            lines
+                .find(|line| line.contains(READY) && line.ends_with('\n'))
+                .map(str::to_owned)
         };
         // Benches time the start.
         let line = wait::promptly(READY, || process.poll(ready_line)).with_context(|| process.tail())?;
@@ -154,13 +157,18 @@ impl Mirror {
             setns(File::open(&network)?, CloneFlags::CLONE_NEWNET)?;
             send()
         };
-        std::thread::scope(|scope| scope.spawn(send_inside).join()).ok().context("the request panicked")?
+        std::thread::scope(|scope| scope.spawn(send_inside).join())
+            .ok()
+            .context("the request panicked")?
     }
 
     /// Scrapes it.
     pub fn metrics(&self) -> Result<Metrics> {
         let answer = self.ask(&self.metrics_listen, "GET", "/metrics", &[])?;
-        ensure!(answer.status == 200 && answer.is_complete, "/metrics answered {answer:?}");
+        ensure!(
+            answer.status == 200 && answer.is_complete,
+            "/metrics answered {answer:?}"
+        );
         Metrics::parse(&answer.text())
     }
 
@@ -186,7 +194,9 @@ impl Mirror {
 
     /// Waits until a metric has this value.
     pub fn wait_for_metric(&self, selector: &str, value: u64) -> Result<()> {
-        self.until(&format!("{selector} to be {value}"), || self.metric(selector).map(|found| found == value))
+        self.until(&format!("{selector} to be {value}"), || {
+            self.metric(selector).map(|found| found == value)
+        })
     }
 
     /// Waits until it counts exactly this many members, itself included.
@@ -196,7 +206,11 @@ impl Mirror {
 
     /// Waits for a line of the log that contains all `words`.
     pub fn wait_for_log(&self, words: &[&str]) -> Result<()> {
-        let is_logged = || self.log().lines().any(|line| words.iter().all(|word| line.contains(word)));
+        let is_logged = || {
+            self.log()
+                .lines()
+                .any(|line| words.iter().all(|word| line.contains(word)))
+        };
         self.until(&format!("{words:?} in the log"), is_logged)
     }
 
@@ -219,6 +233,10 @@ impl Drop for Mirror {
 
 /// Returns the value of `key="value"` in a line of the log.
 fn field(line: &str, key: &str) -> Result<String> {
-    let value = line.split_once(&format!(" {key}=\"")).and_then(|(_, rest)| rest.split('"').next());
-    value.map(str::to_owned).with_context(|| format!("{line:?} has no {key}"))
+    let value = line
+        .split_once(&format!(" {key}=\""))
+        .and_then(|(_, rest)| rest.split('"').next());
+    value
+        .map(str::to_owned)
+        .with_context(|| format!("{line:?} has no {key}"))
 }

@@ -1,7 +1,7 @@
 //! Requirements of tests.
 //!
-//! A test that needs more than a compiler checks that in its first line. If a requirement is missing, the test prints it and
-//! returns; with `CI` set, the test fails.
+//! A test that needs more than a compiler checks that in its first line. If a requirement is missing, the test prints
+//! it and returns; with `CI` set, the test fails.
 
 use std::fmt::Display;
 use std::io::Write as _;
@@ -43,15 +43,23 @@ pub fn met(needs: &[Need]) -> bool {
 ///
 /// If `CI` is set.
 pub fn skip(need: impl Display) {
-    assert!(std::env::var_os("CI").is_none(), "this test needs {need}, and in CI nothing may be skipped");
+    assert!(
+        std::env::var_os("CI").is_none(),
+        "this test needs {need}, and in CI nothing may be skipped"
+    );
     skip_optional(need);
 }
 
 /// Like [`skip`], but passes under `CI`. Only for what `tests/setup.sh` cannot provide on Debian 12.
 pub fn skip_optional(need: impl Display) {
-    let line = format!("\nskipped: {} needs {need}\n", std::thread::current().name().unwrap_or("a test"));
+    let line = format!(
+        "\nskipped: {} needs {need}\n",
+        std::thread::current().name().unwrap_or("a test")
+    );
     // What a passing test prints with `eprintln!` is captured, and never shown.
-    std::io::stderr().write_all(line.as_bytes()).expect("standard error is open");
+    std::io::stderr()
+        .write_all(line.as_bytes())
+        .expect("standard error is open");
 }
 
 impl Need {
@@ -71,5 +79,8 @@ impl Need {
 pub fn program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let system = ["/usr/local/sbin", "/usr/sbin", "/sbin"].map(PathBuf::from);
-    std::env::split_paths(&path).chain(system).map(|dir| dir.join(name)).find(|file| file.is_file())
+    std::env::split_paths(&path)
+        .chain(system)
+        .map(|dir| dir.join(name))
+        .find(|file| file.is_file())
 }

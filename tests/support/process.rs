@@ -52,7 +52,11 @@ impl Process {
             .process_group(0)
             .spawn()
             .with_context(|| format!("starting {name} ({:?})", command.get_program()))?;
-        Ok(Self { name: name.to_owned(), child, log: log.to_owned() })
+        Ok(Self {
+            name: name.to_owned(),
+            child,
+            log: log.to_owned(),
+        })
     }
 
     /// Returns its process id.
@@ -92,7 +96,9 @@ impl Process {
         if self.is_running() {
             kill(self.pid(), signal)?;
         }
-        wait::until(&format!("the end of {}", self.name), || anyhow::Ok(self.child.try_wait()?))
+        wait::until(&format!("the end of {}", self.name), || {
+            anyhow::Ok(self.child.try_wait()?)
+        })
     }
 
     /// Kills it with SIGKILL.
@@ -137,8 +143,8 @@ pub fn reserve(name: &str) -> Option<UnixListener> {
     UnixListener::bind_addr(&SocketAddr::from_abstract_name(format!("shoal-{name}")).ok()?).ok()
 }
 
-/// Returns a port that stays free even while its program restarts: it is below the ephemeral range, in a block that this process has
-/// reserved.
+/// Returns a port that stays free even while its program restarts: it is below the ephemeral range, in a block that
+/// this process has reserved.
 pub fn free_port() -> io::Result<u16> {
     const BLOCK: u16 = 64;
     static RESERVED: Mutex<(Vec<UnixListener>, Range<u16>)> = Mutex::new((Vec::new(), 0..0));
@@ -148,11 +154,14 @@ pub fn free_port() -> io::Result<u16> {
     let offset = std::process::id() as usize % all.len();
     let mut blocks = all.clone().skip(offset).chain(all.take(offset));
     loop {
-        // Probe by connecting: a listener could leak into a child that another thread is forking, and block the port briefly.
+        // Probe by connecting: a listener could leak into a child that another thread is forking, and block the port
+        // briefly.
         if let Some(port) = ports.find(|port| TcpStream::connect(("127.0.0.1", *port)).is_err()) {
             return Ok(port);
         }
-        let first = blocks.next().ok_or_else(|| io::Error::other("other tests have reserved all ports"))?;
+        let first = blocks
+            .next()
+            .ok_or_else(|| io::Error::other("other tests have reserved all ports"))?;
         if let Some(lock) = reserve(&format!("ports-{first}")) {
             locks.push(lock);
             *ports = first..first + BLOCK;
@@ -160,14 +169,18 @@ pub fn free_port() -> io::Result<u16> {
     }
 }
 
-/// Stops a process, and waits until none of its threads can run. They go on until the one that takes the signal is scheduled.
+/// Stops a process, and waits until none of its threads can run. They go on until the one that takes the signal is
+/// scheduled.
 pub fn suspend(pid: Pid) -> Result<()> {
     kill(pid, Signal::SIGSTOP)?;
     let can_run = |thread: fs::DirEntry| {
         // A thread may have ended meanwhile.
         let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-        stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with(['R', 'S']))
+        stat.rsplit_once(") ")
+            .is_some_and(|(_, fields)| fields.starts_with(['R', 'S']))
     };
     let threads = format!("/proc/{pid}/task");
-    wait::until("the stop of all threads", || fs::read_dir(&threads).is_ok_and(|all| !all.flatten().any(can_run)))
+    wait::until("the stop of all threads", || {
+        fs::read_dir(&threads).is_ok_and(|all| !all.flatten().any(can_run))
+    })
 }

@@ -1,5 +1,5 @@
-//! A mock registry: the pull side of the distribution spec, with faults on demand and a record of its traffic. With a [`Profile`] it
-//! imitates a real service, and takes pushes.
+//! A mock registry: the pull side of the distribution spec, with faults on demand and a record of its traffic. With a
+//! [`Profile`] it imitates a real service, and takes pushes.
 //!
 //! It validates nothing, so it also serves images that a real registry would reject when they are pushed.
 
@@ -92,9 +92,20 @@ impl MockRegistry {
     pub fn start_at(ip: Ipv4Addr) -> io::Result<Self> {
         let any_port = SocketAddr::from((ip, 0));
         let shared = Arc::<Shared>::default();
-        let (server, addresses) = Server::start(Addresses { registry: any_port, tokens: any_port }, shared.clone())?;
+        let (server, addresses) = Server::start(
+            Addresses {
+                registry: any_port,
+                tokens: any_port,
+            },
+            shared.clone(),
+        )?;
         shared.state().access.realm = format!("http://{}/token", addresses.tokens);
-        Ok(Self { host: addresses.registry.to_string(), addresses, shared, server: Some(server) })
+        Ok(Self {
+            host: addresses.registry.to_string(),
+            addresses,
+            shared,
+            server: Some(server),
+        })
     }
 
     /// Starts one that has this blob in every repository.
@@ -110,7 +121,9 @@ impl MockRegistry {
         for file in dir.read_dir()? {
             let file = file?;
             let place = format!("blobs/sha256:{}", file.file_name().to_string_lossy());
-            registry.repository(repository).insert(&place, BLOB, std::fs::read(file.path())?.into());
+            registry
+                .repository(repository)
+                .insert(&place, BLOB, std::fs::read(file.path())?.into());
         }
         Ok(registry)
     }
@@ -142,12 +155,16 @@ impl MockRegistry {
 
     /// Returns a handle that builds images from descriptors.
     pub fn repository(&self, name: &str) -> Repository {
-        Repository { name: name.to_owned(), shared: self.shared.clone() }
+        Repository {
+            name: name.to_owned(),
+            shared: self.shared.clone(),
+        }
     }
 
     /// Adds a blob; returns its path.
     pub fn blob(&self, repository: &str, bytes: &[u8]) -> String {
-        self.repository(repository).insert(&format!("blobs/{}", digest(bytes)), BLOB, Bytes::copy_from_slice(bytes))
+        self.repository(repository)
+            .insert(&format!("blobs/{}", digest(bytes)), BLOB, Bytes::copy_from_slice(bytes))
     }
 
     /// Adds a manifest under a tag and its digest; returns the path with the digest.
@@ -160,7 +177,8 @@ impl MockRegistry {
 
     /// Lists no referrers of a digest; returns the path.
     pub fn referrers(&self, repository: &str, digest: &str) -> String {
-        self.repository(repository).insert(&format!("referrers/{digest}"), INDEX, "{}".into())
+        self.repository(repository)
+            .insert(&format!("referrers/{digest}"), INDEX, "{}".into())
     }
 
     /// Adds a blob to every repository, without a copy; returns its digest.
@@ -177,20 +195,32 @@ impl MockRegistry {
 
     /// Sends these bytes for every blob that it does not have.
     pub fn answer_any_digest(&self, bytes: &[u8]) {
-        self.repository(ANY).insert(&format!("blobs/{ANY}"), BLOB, Bytes::copy_from_slice(bytes));
+        self.repository(ANY)
+            .insert(&format!("blobs/{ANY}"), BLOB, Bytes::copy_from_slice(bytes));
     }
 
     /// Makes a repository private: it accepts this `Authorization` and no other.
     pub fn only(&self, repository: &str, authorization: &str) {
-        self.shared.state().access.accepted.insert(repository.into(), vec![authorization.into()]);
+        self.shared
+            .state()
+            .access
+            .accepted
+            .insert(repository.into(), vec![authorization.into()]);
     }
 
     /// Accepts one more `Authorization`.
     pub fn also(&self, repository: &str, authorization: &str) {
-        self.shared.state().access.accepted.entry(repository.into()).or_default().push(authorization.into());
+        self.shared
+            .state()
+            .access
+            .accepted
+            .entry(repository.into())
+            .or_default()
+            .push(authorization.into());
     }
 
-    /// Has the token service give `token` to all, or to those whose `Authorization` is `login`. Until then it answers 503.
+    /// Has the token service give `token` to all, or to those whose `Authorization` is `login`. Until then it
+    /// answers 503.
     pub fn issue_token(&self, token: &str, login: Option<&str>) {
         let access = &mut self.shared.state().access;
         access.token = Some(token.into());
@@ -214,7 +244,10 @@ impl MockRegistry {
 
     /// Behaves as this service from now on, in place of its access rules. Anyone may pull, and [`LOGIN`] may push.
     pub fn imitate(&self, profile: Profile) {
-        self.shared.state().service = Some(Service { profile, addresses: self.addresses });
+        self.shared.state().service = Some(Service {
+            profile,
+            addresses: self.addresses,
+        });
     }
 
     /// Returns the `host:port` to which a [`Profile`] redirects. Its requests are among [`Self::token_requests`].
@@ -259,12 +292,21 @@ impl MockRegistry {
 
     /// Counts the requests with this method.
     pub fn count(&self, method: &str) -> usize {
-        self.shared.state().requests.iter().filter(|request| request.method == method).count()
+        self.shared
+            .state()
+            .requests
+            .iter()
+            .filter(|request| request.method == method)
+            .count()
     }
 
     /// Returns the [ranges](Request::range) that were requested with GET.
     pub fn gets(&self) -> Vec<(u64, u64)> {
-        self.requests().iter().filter(|request| request.method == "GET").filter_map(Request::range).collect()
+        self.requests()
+            .iter()
+            .filter(|request| request.method == "GET")
+            .filter_map(Request::range)
+            .collect()
     }
 
     /// Returns the length of the body of each response with content, which is 0 for HEAD.
@@ -272,7 +314,8 @@ impl MockRegistry {
         self.shared.state().lengths.clone()
     }
 
-    /// Returns the bytes of content that it has sent. A client that hangs up was sent what fits into the sockets' buffers.
+    /// Returns the bytes of content that it has sent. A client that hangs up was sent what fits into the sockets'
+    /// buffers.
     pub fn sent(&self) -> usize {
         self.shared.state().sent.iter().map(|sent| sent.length).sum()
     }

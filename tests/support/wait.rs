@@ -9,7 +9,8 @@ pub const PATIENCE: Duration = Duration::from_secs(120);
 const MIN_PAUSE: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_millis(200);
 
-/// What a condition returns: a `bool`, an `Option` with what it has found, or either in a `Result`, whose error ends the wait.
+/// What a condition returns: a `bool`, an `Option` with what it has found, or either in a `Result`, whose error ends
+/// the wait.
 pub trait Outcome {
     /// What the wait returns.
     type Found;
@@ -77,7 +78,11 @@ pub fn until_ok<T>(what: &str, mut probe: impl FnMut() -> Result<T>) -> Result<T
 /// Like [`until_ok`], and lets the runtime's other tasks run meanwhile.
 pub async fn until_ok_async<T>(what: &str, mut probe: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     let mut last = String::new();
-    until_async(what, async || probe().await.map_err(|error| last = format!("{error:#}")).ok()).await.context(last)
+    until_async(what, async || {
+        probe().await.map_err(|error| last = format!("{error:#}")).ok()
+    })
+    .await
+    .context(last)
 }
 
 fn poll<O: Outcome>(

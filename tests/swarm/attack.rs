@@ -58,7 +58,12 @@ impl World<'_> {
             return true;
         };
         let mask = request.mask;
-        let everything = || Frame::Map(HaveMap { have: Pieces::from(0..self.scenario.pieces), ..HaveMap::default() });
+        let everything = || {
+            Frame::Map(HaveMap {
+                have: Pieces::from(0..self.scenario.pieces),
+                ..HaveMap::default()
+            })
+        };
         match attack {
             Attack::WrongBytes | Attack::FalseAttestation | Attack::Floods => return false,
             Attack::FalseMaps => {
@@ -68,7 +73,12 @@ impl World<'_> {
                 self.end_call(id, End::Finished);
             }
             Attack::Referrals => {
-                let holder = |peer| Holder { peer, have: Mask::ALL, coming: Mask::NONE, backlog: 0 };
+                let holder = |peer| Holder {
+                    peer,
+                    have: Mask::ALL,
+                    coming: Mask::NONE,
+                    backlog: 0,
+                };
                 let made_up = made_up(&mut self.rng);
                 let other = peer(self.rng.usize(..self.nodes.len()));
                 let holders = vec![holder(peer(attacker)), holder(other), holder(made_up)];
@@ -80,26 +90,58 @@ impl World<'_> {
                 for peer in &names {
                     self.notify(self.now, requester, Event::Introduced { outgoing, peer: *peer });
                 }
-                let holder = |peer: &Peer| Holder { peer: *peer, have: Mask::ALL, coming: Mask::NONE, backlog: 0 };
+                let holder = |peer: &Peer| Holder {
+                    peer: *peer,
+                    have: Mask::ALL,
+                    coming: Mask::NONE,
+                    backlog: 0,
+                };
                 let have = Pieces::from(0..self.scenario.pieces);
-                let other = |peer: &Peer| Other { peer: *peer, have: have.clone(), backlog: 0 };
+                let other = |peer: &Peer| Other {
+                    peer: *peer,
+                    have: have.clone(),
+                    backlog: 0,
+                };
                 let others = names[..MAX_HOLDERS].iter().map(other).collect();
-                self.send_frame(id, Frame::Map(HaveMap { have: have.clone(), others, ..HaveMap::default() }));
+                self.send_frame(
+                    id,
+                    Frame::Map(HaveMap {
+                        have: have.clone(),
+                        others,
+                        ..HaveMap::default()
+                    }),
+                );
                 let holders = names[MAX_HOLDERS..2 * MAX_HOLDERS].iter().map(holder).collect();
                 self.send_frame(id, Frame::Refer { mask, holders });
                 self.end_call(id, End::Finished);
             }
             Attack::Stalls => {}
             Attack::Busy => {
-                self.send_frame(id, Frame::Busy { mask, holders: Vec::new() });
+                self.send_frame(
+                    id,
+                    Frame::Busy {
+                        mask,
+                        holders: Vec::new(),
+                    },
+                );
                 self.end_call(id, End::Finished);
             }
             Attack::Promises => {
                 for turn in 0..100 {
-                    let frame = Frame::Pending { mask, depth: Some(0), retry_after: 0 };
+                    let frame = Frame::Pending {
+                        mask,
+                        depth: Some(0),
+                        retry_after: 0,
+                    };
                     self.schedule(
                         self.now + self.scenario.latency + turn * 100_000,
-                        SimEvent::Work(requester, Job::Frame { call: id, frame: Box::new(frame) }),
+                        SimEvent::Work(
+                            requester,
+                            Job::Frame {
+                                call: id,
+                                frame: Box::new(frame),
+                            },
+                        ),
                     );
                 }
             }
@@ -109,7 +151,14 @@ impl World<'_> {
                         let at = self.now + self.scenario.latency + u64::from(turn) * 200_000;
                         self.schedule(
                             at,
-                            SimEvent::Work(requester, Job::Drip { call: id, piece, got: (turn + 1) * 100 }),
+                            SimEvent::Work(
+                                requester,
+                                Job::Drip {
+                                    call: id,
+                                    piece,
+                                    got: (turn + 1) * 100,
+                                },
+                            ),
                         );
                     }
                 }

@@ -23,7 +23,8 @@ pub(crate) const CONNECT_TIMEOUT: u64 = 3_000_000;
 pub(crate) const WRITE_TIMEOUT: u64 = 10_000_000;
 
 impl World<'_> {
-    /// Counts a request or an answer to it, unless the requester floods: it could cause any number of both, whatever the schedulers decide.
+    /// Counts a request or an answer to it, unless the requester floods: it could cause any number of both, whatever
+    /// the schedulers decide.
     fn count_message(&mut self, requester: Option<usize>) {
         if requester.is_none_or(|node| self.nodes[node].attack != Some(Attack::Floods)) {
             self.outcome.messages += 1;
@@ -45,7 +46,10 @@ impl World<'_> {
                 return;
             }
             // The peer is invented, or the driver has no address for it.
-            let event = Event::Ended { outgoing, end: End::Refused };
+            let event = Event::Ended {
+                outgoing,
+                end: End::Refused,
+            };
             self.notify(self.now + self.scenario.latency, from, event);
             return;
         };
@@ -60,7 +64,11 @@ impl World<'_> {
             promised: Mask::NONE,
             dismissed: Mask::NONE,
             is_bulk: self.nodes[from].scheduler.requests_in_bulk(request.object),
-            request: Some(Box::new(if self.scenario.encode { recode(&request) } else { request })),
+            request: Some(Box::new(if self.scenario.encode {
+                recode(&request)
+            } else {
+                request
+            })),
             left: false,
             closed: false,
         };
@@ -81,24 +89,39 @@ impl World<'_> {
     /// Sends a packet after which `left` more come before the response; the requester sends the even ones.
     fn send_flight(&mut self, id: u64, left: u8) {
         let Some(call) = self.calls.get(&id) else { return };
-        let (from, to) = if left.is_multiple_of(2) { (call.from, call.to) } else { (call.to, call.from) };
-        self.schedule(self.now + self.delay(Some(from), Some(to)), SimEvent::Flight { call: id, left });
+        let (from, to) = if left.is_multiple_of(2) {
+            (call.from, call.to)
+        } else {
+            (call.to, call.from)
+        };
+        self.schedule(
+            self.now + self.delay(Some(from), Some(to)),
+            SimEvent::Flight { call: id, left },
+        );
     }
 
     pub(crate) fn flight_arrives(&mut self, id: u64, left: u8) {
-        let Some(&Call { from, to, .. }) = self.calls.get(&id) else { return };
+        let Some(&Call { from, to, .. }) = self.calls.get(&id) else {
+            return;
+        };
         if !self.reaches(from, to) {
             // A dead process refuses connections; a dead or partitioned host is silent.
             let refuses = self.nodes[to].side == self.nodes[from].side && !self.nodes[to].silent;
             if refuses || left > 0 {
-                let (after, end) =
-                    if refuses { (self.delay(None, Some(from)), End::Refused) } else { (CONNECT_TIMEOUT, End::Broken) };
+                let (after, end) = if refuses {
+                    (self.delay(None, Some(from)), End::Refused)
+                } else {
+                    (CONNECT_TIMEOUT, End::Broken)
+                };
                 self.schedule(self.now + after, SimEvent::Work(from, Job::Closed { call: id, end }));
             }
         } else if left == SYN {
             self.send_flight(id, left - 1);
         } else {
-            self.work(if left.is_multiple_of(2) { to } else { from }, Job::Flight { call: id, left });
+            self.work(
+                if left.is_multiple_of(2) { to } else { from },
+                Job::Flight { call: id, left },
+            );
         }
     }
 
@@ -111,9 +134,14 @@ impl World<'_> {
             return self.send_flight(id, left - 1);
         }
         let Some(call) = self.calls.get_mut(&id) else { return };
-        let Some(request) = call.request.take().map(|request| *request) else { return };
+        let Some(request) = call.request.take().map(|request| *request) else {
+            return;
+        };
         let (from, to) = (call.from, call.to);
-        self.streams.insert(id, Box::new(Stream::new(Source::Peer(to), from, call.object, self.scenario.segment)));
+        self.streams.insert(
+            id,
+            Box::new(Stream::new(Source::Peer(to), from, call.object, self.scenario.segment)),
+        );
         self.nodes[to].requests_received += 1;
         if call.is_bulk {
             self.nodes[to].scheduler.mark_as_bulk(IncomingId(id));
@@ -123,7 +151,14 @@ impl World<'_> {
         let attack = self.nodes[to].attack;
         match attack {
             Some(attack) if self.attack_response(attack, id, to, &request) => {}
-            _ => self.step(to, Event::Requested { from: peer(from), incoming: IncomingId(id), request }),
+            _ => self.step(
+                to,
+                Event::Requested {
+                    from: peer(from),
+                    incoming: IncomingId(id),
+                    request,
+                },
+            ),
         }
     }
 
@@ -138,7 +173,10 @@ impl World<'_> {
                 Frame::Refer { .. } => "refer",
                 Frame::Busy { mask, .. } => {
                     let Some(c) = self.calls.get(&incoming.0) else { return };
-                    if mask.pieces(c.group).all(|p| self.nodes[_by].disk.contains_key(&(c.object, p))) {
+                    if mask
+                        .pieces(c.group)
+                        .all(|p| self.nodes[_by].disk.contains_key(&(c.object, p)))
+                    {
                         "busy have"
                     } else {
                         "busy coming"
@@ -159,14 +197,20 @@ impl World<'_> {
 
     /// Checks for referrals to a node that deleted the object and announced that long enough ago.
     fn check_referral(&mut self, id: u64, holders: &[Holder]) {
-        let Some(object) = self.calls.get(&id).map(|call| call.object) else { return };
+        let Some(object) = self.calls.get(&id).map(|call| call.object) else {
+            return;
+        };
         for holder in holders {
-            let Some(to) = number_of(&holder.peer, self.nodes.len()) else { continue };
+            let Some(to) = number_of(&holder.peer, self.nodes.len()) else {
+                continue;
+            };
             let deleted = self.nodes[to].unlinked.get(&object).copied();
             let there = self.nodes[to].disk.keys().any(|(other, _)| *other == object);
             if deleted.is_some_and(|at| self.now > at + 500_000) && !there && self.nodes[to].alive {
                 let now = self.now;
-                self.outcome.violation(format!("{now} us: referral to node {to}, which announced that it deleted it"));
+                self.outcome.violation(format!(
+                    "{now} us: referral to node {to}, which announced that it deleted it"
+                ));
             }
         }
     }
@@ -210,7 +254,9 @@ impl World<'_> {
     /// The driver adds the addresses of referred peers, which the receiver's view may lack.
     fn introduce(&mut self, by: usize, to: usize, outgoing: OutgoingId, frame: &Frame) {
         for peer in self.nodes[by].scheduler.new_in(frame) {
-            let Some(other) = number_of(&peer, self.nodes.len()) else { continue };
+            let Some(other) = number_of(&peer, self.nodes.len()) else {
+                continue;
+            };
             if !self.knows(to, other) && self.knows(by, other) {
                 self.nodes[to].known_peers.insert(other);
                 self.step(to, Event::Introduced { outgoing, peer });
@@ -220,7 +266,11 @@ impl World<'_> {
 
     /// Ends a response after what is queued.
     pub(crate) fn end_call(&mut self, id: u64, end: End) {
-        if self.calls.get_mut(&id).is_some_and(|call| !std::mem::replace(&mut call.closed, true)) {
+        if self
+            .calls
+            .get_mut(&id)
+            .is_some_and(|call| !std::mem::replace(&mut call.closed, true))
+        {
             self.queue(id, Part::Small(Packet::End(end)));
         }
     }
@@ -234,7 +284,16 @@ impl World<'_> {
     /// Notifies the requester that a call has ended.
     pub(crate) fn closed(&mut self, id: u64, end: End) {
         self.streams.remove(&id);
-        let Some(Call { from, to, outgoing, left: false, .. }) = self.calls.remove(&id) else { return };
+        let Some(Call {
+            from,
+            to,
+            outgoing,
+            left: false,
+            ..
+        }) = self.calls.remove(&id)
+        else {
+            return;
+        };
         if end == End::Finished {
             self.nodes[from].pools.entry(to).or_default().put(self.now);
         }
@@ -243,8 +302,10 @@ impl World<'_> {
     }
 
     fn release(&mut self, from: usize, to: usize, outgoing: OutgoingId) {
-        let id =
-            self.by_exchange.remove(&(from, outgoing.0)).filter(|_| self.nodes[from].attack != Some(Attack::Floods));
+        let id = self
+            .by_exchange
+            .remove(&(from, outgoing.0))
+            .filter(|_| self.nodes[from].attack != Some(Attack::Floods));
         if let Some(next) = id.and_then(|id| self.nodes[from].pools.entry(to).or_default().release(id)) {
             self.connect(next);
         }
@@ -252,14 +313,19 @@ impl World<'_> {
 
     /// The requester cancels a call, which closes its connection.
     pub(crate) fn leave(&mut self, from: usize, outgoing: OutgoingId) {
-        let Some(id) = self.by_exchange.get(&(from, outgoing.0)).copied() else { return };
+        let Some(id) = self.by_exchange.get(&(from, outgoing.0)).copied() else {
+            return;
+        };
         let Some(call) = self.calls.get_mut(&id) else { return };
         call.left = true;
         let to = call.to;
         if call.request.is_some() {
             self.calls.remove(&id);
         } else if self.reaches(from, to) {
-            self.schedule(self.now + self.delay(Some(from), Some(to)), SimEvent::Work(to, Job::Hung { call: id }));
+            self.schedule(
+                self.now + self.delay(Some(from), Some(to)),
+                SimEvent::Work(to, Job::Hung { call: id }),
+            );
         }
         self.release(from, to, outgoing);
     }
@@ -267,29 +333,52 @@ impl World<'_> {
     pub(crate) fn hung(&mut self, id: u64) {
         self.streams.remove(&id);
         let Some(call) = self.calls.get_mut(&id) else { return };
-        let (to, was_open) = (call.to, call.request.is_none() && !std::mem::replace(&mut call.closed, true));
+        let (to, was_open) = (
+            call.to,
+            call.request.is_none() && !std::mem::replace(&mut call.closed, true),
+        );
         // Otherwise the requester has yet to give up.
         if call.left {
             self.calls.remove(&id);
         }
         if was_open && self.nodes[to].attack.is_none_or(|attack| !silent(attack)) {
-            self.step(to, Event::Disconnected { incoming: IncomingId(id) });
+            self.step(
+                to,
+                Event::Disconnected {
+                    incoming: IncomingId(id),
+                },
+            );
         }
     }
 
     pub(crate) fn report(&mut self, from: usize, to: Peer, report: Report) {
         self.outcome.messages += 1;
         *self.outcome.kinds.entry("report").or_default() += 1;
-        let Some(to) = number_of(&to, self.nodes.len()).filter(|to| self.reaches(from, *to)) else { return };
+        let Some(to) = number_of(&to, self.nodes.len()).filter(|to| self.reaches(from, *to)) else {
+            return;
+        };
         let (there, back) = (self.delay(Some(from), Some(to)), self.delay(Some(to), Some(from)));
         let pool = self.nodes[from].pools.entry(to).or_default();
         let begin = self.now.max(pool.reported);
-        let arrives = begin + there + if pool.take(begin) { 0 } else { u64::from(HANDSHAKE / 2) * (there + back) };
+        let arrives = begin
+            + there
+            + if pool.take(begin) {
+                0
+            } else {
+                u64::from(HANDSHAKE / 2) * (there + back)
+            };
         pool.reported = arrives + back;
         pool.put(arrives + back);
         if self.nodes[to].attack.is_none_or(|attack| !silent(attack)) {
             let report = if self.scenario.encode { recode(&report) } else { report };
-            self.notify(arrives, to, Event::Reported { from: peer(from), report });
+            self.notify(
+                arrives,
+                to,
+                Event::Reported {
+                    from: peer(from),
+                    report,
+                },
+            );
         }
     }
 }

@@ -20,7 +20,10 @@ impl World<'_> {
         piece: u32,
     ) {
         let culprit = number(&peer);
-        let guilty = matches!(self.nodes[culprit].attack, Some(Attack::WrongBytes | Attack::FalseAttestation));
+        let guilty = matches!(
+            self.nodes[culprit].attack,
+            Some(Attack::WrongBytes | Attack::FalseAttestation)
+        );
         // Accusations by nodes that sign false attestations prove nothing.
         if !guilty && self.nodes[by].attack != Some(Attack::FalseAttestation) {
             let what = format!(

@@ -17,7 +17,9 @@ impl World<'_> {
 
     /// Returns how many pieces wait for the disk of a node.
     fn unwritten(&self, node: usize) -> u64 {
-        self.write_time().map_or(0, |each| self.nodes[node].written_at.saturating_sub(self.now).div_ceil(each))
+        self.write_time().map_or(0, |each| {
+            self.nodes[node].written_at.saturating_sub(self.now).div_ceil(each)
+        })
     }
 
     pub(crate) fn is_disk_behind(&self, node: usize) -> bool {

@@ -20,12 +20,15 @@ impl World<'_> {
         match fault {
             Fault::Kill { nodes, homes } => self.kill(*nodes, *homes),
             Fault::Pause { nodes, length } => {
-                let mut awake: Vec<usize> =
-                    (0..self.nodes.len()).filter(|number| self.nodes[*number].asleep <= self.now).collect();
+                let mut awake: Vec<usize> = (0..self.nodes.len())
+                    .filter(|number| self.nodes[*number].asleep <= self.now)
+                    .collect();
                 self.rng.shuffle(&mut awake);
                 let sleepers: BTreeSet<usize> = awake.into_iter().take(*nodes).collect();
                 self.count_as_lost(|number| sleepers.contains(&number));
-                sleepers.into_iter().for_each(|number| self.nodes[number].asleep = self.now + length);
+                sleepers
+                    .into_iter()
+                    .for_each(|number| self.nodes[number].asleep = self.now + length);
             }
             Fault::HangDisks(hangs) => {
                 for node in 0..self.nodes.len() {
@@ -55,8 +58,9 @@ impl World<'_> {
             }
             Fault::Evict { node } => self.evict(*node),
             Fault::EvictDone { share } => {
-                let done: Vec<usize> =
-                    (0..self.nodes.len()).filter(|number| self.nodes[*number].done.is_some()).collect();
+                let done: Vec<usize> = (0..self.nodes.len())
+                    .filter(|number| self.nodes[*number].done.is_some())
+                    .collect();
                 let count = (done.len() as f64 * share) as usize;
                 done.into_iter().take(count).for_each(|number| self.evict(number));
             }
@@ -65,22 +69,33 @@ impl World<'_> {
 
     /// Returns, per piece, the most bytes that one of these live nodes holds.
     fn there(&self, of: impl Fn(usize) -> bool) -> Vec<u64> {
-        let nodes =
-            || self.nodes.iter().enumerate().filter(|(number, node)| node.alive && of(*number)).map(|(_, node)| node);
+        let nodes = || {
+            self.nodes
+                .iter()
+                .enumerate()
+                .filter(|(number, node)| node.alive && of(*number))
+                .map(|(_, node)| node)
+        };
         let at = |node: &Node, key: (u32, u32)| {
             let coming = node.coming.get(&key).copied().unwrap_or(0);
             if node.disk.contains_key(&key) { PIECE } else { coming }
         };
         let pieces =
             (0..self.scenario.objects).flat_map(|name| (0..self.scenario.pieces).map(move |piece| (name, piece)));
-        pieces.map(|key| nodes().map(|node| at(node, key)).max().unwrap_or(0)).collect()
+        pieces
+            .map(|key| nodes().map(|node| at(node, key)).max().unwrap_or(0))
+            .collect()
     }
 
     /// Records the bytes that only these nodes hold as unavailable.
     fn count_as_lost(&mut self, with: impl Fn(usize) -> bool) {
         let awake = |number: usize| self.nodes[number].asleep <= self.now;
         let (before, after) = (self.there(awake), self.there(|number| awake(number) && !with(number)));
-        self.outcome.unavoidable += before.iter().zip(&after).map(|(before, after)| before - after).sum::<u64>();
+        self.outcome.unavoidable += before
+            .iter()
+            .zip(&after)
+            .map(|(before, after)| before - after)
+            .sum::<u64>();
     }
 
     /// Returns the additional bytes that the two sides of a partition must read because they cannot share.
@@ -105,7 +120,11 @@ impl World<'_> {
                 .filter_map(|group| self.view.homes(&peer(0), &object(0), group).all.first().map(number))
                 .collect();
             self.rng.shuffle(&mut all);
-            victims.extend(all.into_iter().filter(|number| self.nodes[*number].alive).take(count.div_ceil(2)));
+            victims.extend(
+                all.into_iter()
+                    .filter(|number| self.nodes[*number].alive)
+                    .take(count.div_ceil(2)),
+            );
         }
         while victims.len() < count {
             let number = self.rng.usize(..self.nodes.len());
@@ -135,7 +154,10 @@ impl World<'_> {
                     let after = if silent { WRITE_TIMEOUT } else { self.scenario.latency };
                     self.schedule(self.now + after, SimEvent::Work(to, Job::Hung { call: id }));
                 } else if self.streams.remove(&id).is_some() && !silent {
-                    let reset = Job::Closed { call: id, end: End::Broken };
+                    let reset = Job::Closed {
+                        call: id,
+                        end: End::Broken,
+                    };
                     self.schedule(self.now + self.delay(None, Some(from)), SimEvent::Work(from, reset));
                 }
             }
@@ -148,8 +170,12 @@ impl World<'_> {
     /// Calls across a partition go silent; the serving node notices later.
     pub(crate) fn break_cut(&mut self) {
         let across = |call: &Call| self.nodes[call.from].side != self.nodes[call.to].side;
-        let affected: Vec<_> =
-            self.calls.iter().filter(|(_, call)| across(call)).map(|(id, call)| (*id, call.to)).collect();
+        let affected: Vec<_> = self
+            .calls
+            .iter()
+            .filter(|(_, call)| across(call))
+            .map(|(id, call)| (*id, call.to))
+            .collect();
         for (call, to) in affected {
             self.schedule(self.now + WRITE_TIMEOUT, SimEvent::Work(to, Job::Hung { call }));
         }
@@ -159,7 +185,10 @@ impl World<'_> {
         for number in 0..self.nodes.len() {
             for (reading, stream) in std::mem::take(&mut self.nodes[number].readings) {
                 self.streams.remove(&stream);
-                let event = Event::ReadEnded { reading: RegistryReadId(reading), end: ReadEnd::Failed };
+                let event = Event::ReadEnded {
+                    reading: RegistryReadId(reading),
+                    end: ReadEnd::Failed,
+                };
                 self.notify(self.now + self.scenario.latency, number, event);
             }
         }

@@ -33,7 +33,8 @@ pub(crate) enum Cost {
 }
 
 impl Cost {
-    /// The costs of bytes are fitted to the time of eight real nodes at 1 Gbit/s on two cores; the others are estimates.
+    /// The costs of bytes are fitted to the time of eight real nodes at 1 Gbit/s on two cores; the others are
+    /// estimates.
     fn microseconds(self) -> u64 {
         match self {
             Self::Step => 15,
@@ -59,7 +60,12 @@ pub(crate) struct Cores {
 impl Cores {
     pub(crate) fn new(host: Host, nodes: usize) -> Self {
         let jobs = (0..nodes).map(|_| None).collect();
-        Self { idle: host.cores, runnable: (nodes..nodes + host.busy).collect(), jobs, spent: 0 }
+        Self {
+            idle: host.cores,
+            runnable: (nodes..nodes + host.busy).collect(),
+            jobs,
+            spent: 0,
+        }
     }
 }
 
@@ -72,7 +78,9 @@ impl World<'_> {
         if self.nodes[node].asleep > self.now {
             return self.schedule(self.nodes[node].asleep, SimEvent::Work(node, job));
         }
-        let Some(cores) = &mut self.cores else { return self.run_job(node, job) };
+        let Some(cores) = &mut self.cores else {
+            return self.run_job(node, job);
+        };
         if cores.jobs[node].is_none() {
             cores.runnable.push_back(node);
         }
@@ -92,7 +100,13 @@ impl World<'_> {
             && let Some(process) = cores.runnable.pop_front()
         {
             cores.idle -= 1;
-            self.schedule(self.now, SimEvent::Run { process, until: self.now + SLICE });
+            self.schedule(
+                self.now,
+                SimEvent::Run {
+                    process,
+                    until: self.now + SLICE,
+                },
+            );
         }
     }
 

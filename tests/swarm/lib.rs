@@ -1,11 +1,11 @@
 //! Simulates a cluster in one process: the daemon's scheduler, and models of everything else.
 //!
-//! Each node is a [`Scheduler`](nydus_scheduler::Scheduler), the same code as in `nydus-p2p`, driven by a [`world`] that has
-//! a clock of integer microseconds, links with queues ([`net`]), TCP connections with buffers and handshakes, processes that wait for a
-//! processor ([`host`]), the daemon's [`reader`], and a registry with an uplink, a latency and failure modes.
-//! Bodies carry a corruption marker instead of bytes. Control
-//! messages are really encoded and decoded. A [`scenario`] sets start times and faults; the same seed gives the
-//! same run, event for event, so that a seed that fails is a test.
+//! Each node is a [`Scheduler`](nydus_scheduler::Scheduler), the same code as in `nydus-p2p`, driven by a [`world`]
+//! that has a clock of integer microseconds, links with queues ([`net`]), TCP connections with buffers and handshakes,
+//! processes that wait for a processor ([`host`]), the daemon's [`reader`], and a registry with an uplink, a latency
+//! and failure modes. Bodies carry a corruption marker instead of bytes. Control messages are really encoded and
+//! decoded. A [`scenario`] sets start times and faults; the same seed gives the same run, event for event, so that a
+//! seed that fails is a test.
 
 pub mod attack;
 pub mod call;

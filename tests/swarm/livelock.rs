@@ -21,7 +21,10 @@ impl LivelockDetector {
     /// Counts an event, named by `what`; describes the loop if this instant has too many.
     pub fn note(&mut self, now: u64, nodes: usize, what: impl FnOnce() -> String) -> Option<String> {
         if self.at != now {
-            *self = Self { at: now, ..Self::default() };
+            *self = Self {
+                at: now,
+                ..Self::default()
+            };
         }
         self.events += 1;
         let beyond = self.events.checked_sub(Self::MAX_EVENTS * nodes.max(1) as u64)?;
@@ -29,8 +32,16 @@ impl LivelockDetector {
         (beyond >= SAMPLE_SIZE).then(|| {
             let mut seen: Vec<(&u64, &String)> = self.seen.iter().map(|(what, count)| (count, what)).collect();
             seen.sort_unstable_by(|a, b| b.cmp(a));
-            let often = seen.iter().take(3).map(|(count, what)| format!("{count} times {what}")).collect::<Vec<_>>();
-            format!("{now} us: livelock after {} events; most frequent: {}", self.events, often.join(", "))
+            let often = seen
+                .iter()
+                .take(3)
+                .map(|(count, what)| format!("{count} times {what}"))
+                .collect::<Vec<_>>();
+            format!(
+                "{now} us: livelock after {} events; most frequent: {}",
+                self.events,
+                often.join(", ")
+            )
         })
     }
 }

@@ -35,7 +35,8 @@ struct Options {
     /// Runs every scenario whose name contains this.
     #[arg(long)]
     scenario: Option<String>,
-    /// Plots the time of a crowd from ten nodes to `--nodes` into this file and prints the table, instead of running scenarios.
+    /// Plots the time of a crowd from ten nodes to `--nodes` into this file and prints the table, instead of running
+    /// scenarios.
     #[arg(long)]
     plot: Option<PathBuf>,
     /// Bytes per second of each node's link.
@@ -63,7 +64,11 @@ fn main() -> ExitCode {
             .into_iter()
             // This is slow for many nodes, so it must be selected by name.
             .chain((!name.is_empty() || options.nodes <= 10).then(|| Scenario::many_objects(options.nodes)))
-            .chain(Scenario::benches(options.nodes).into_iter().filter(|_| !name.is_empty()))
+            .chain(
+                Scenario::benches(options.nodes)
+                    .into_iter()
+                    .filter(|_| !name.is_empty()),
+            )
             .chain((!name.is_empty()).then(|| Scenario::cloud(options.nodes, 4096)))
             .chain((!name.is_empty()).then(|| Scenario::uneven(options.nodes, 100, Sickness::Slow(5))))
             .filter(|scenario| scenario.name.contains(name.as_str()))
@@ -102,7 +107,10 @@ fn main() -> ExitCode {
                 println!("  {:?}", outcome.kinds);
             }
             if scenario.connection_rate.is_some() {
-                println!("  the second half used {:.0} % of the link", 100.0 * scenario.link_used(&outcome));
+                println!(
+                    "  the second half used {:.0} % of the link",
+                    100.0 * scenario.link_used(&outcome)
+                );
             }
             if scenario.zones > 1 {
                 println!("  {:.2} times the bytes went between zones", outcome.crossings());
@@ -127,7 +135,11 @@ fn sick(options: &Options) -> ExitCode {
         let case = options.fault.map_or(case, |sickness| case.with(sickness));
         let case = options.pieces.map_or(case, |pieces| case.with_pieces(pieces));
         let healthy = case.scenario(false).run(seed);
-        let sick = Scenario { trace: options.trace, ..case.scenario(true) }.run(seed);
+        let sick = Scenario {
+            trace: options.trace,
+            ..case.scenario(true)
+        }
+        .run(seed);
         sick.trace.iter().for_each(|line| println!("{line}"));
         println!(
             "seed {seed}, {case:?}: {:.2} s and {:.2}x, healthy {:.2} s and {:.2}x",
@@ -155,7 +167,10 @@ fn plot(path: &Path, largest: usize, seeds: u64) -> ExitCode {
         let seeds = if nodes > 1000 { 1 } else { seeds };
         let outcomes: Vec<_> = (0..seeds).map(|seed| scenario.run(seed)).collect();
         let worst = |figure: fn(&Outcome) -> f64| outcomes.iter().map(figure).fold(0.0, f64::max);
-        let (median, slowest) = (worst(|outcome| outcome.median as f64 / 1e6), worst(Outcome::slowest_seconds));
+        let (median, slowest) = (
+            worst(|outcome| outcome.median as f64 / 1e6),
+            worst(Outcome::slowest_seconds),
+        );
         println!(
             "| {nodes} | {:.3}x | {} | {slowest:.2} s | {:.1} s | {:.1} | {} |",
             worst(Outcome::egress_ratio),
@@ -168,7 +183,10 @@ fn plot(path: &Path, largest: usize, seeds: u64) -> ExitCode {
     }
     let scenario = Scenario::crowd(10);
     let least = f64::from(scenario.pieces) * f64::from(1 << 20) / scenario.rate as f64;
-    match std::fs::write(path, nydus_swarm::plot::growth(&points, least, nydus_swarm::limits::CROWD.seconds)) {
+    match std::fs::write(
+        path,
+        nydus_swarm::plot::growth(&points, least, nydus_swarm::limits::CROWD.seconds),
+    ) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             println!("could not write {}: {error}", path.display());

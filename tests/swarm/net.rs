@@ -24,7 +24,11 @@ pub struct Link {
 impl Link {
     /// Returns an idle link.
     pub fn new(rate: u64) -> Self {
-        Self { rate, free: 0, carried: 0 }
+        Self {
+            rate,
+            free: 0,
+            carried: 0,
+        }
     }
 
     fn time_for(&self, bytes: u64) -> u64 {

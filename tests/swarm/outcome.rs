@@ -32,7 +32,8 @@ pub struct Outcome {
     pub median: u64,
     /// Microseconds from the first node's start to the last one's last piece.
     pub last: u64,
-    /// Control messages: requests, responses without data, reports. The requests of a flooding node and their responses do not count.
+    /// Control messages: requests, responses without data, reports. The requests of a flooding node and their responses
+    /// do not count.
     pub messages: u64,
     /// The same by kind.
     pub kinds: BTreeMap<&'static str, u64>,

@@ -29,8 +29,14 @@ pub fn growth(points: &[Point], least: f64, limit: f64) -> String {
     let mut add = |text: String| svg.push_str(&text);
     for tenths in (0..=24).step_by(5) {
         let (seconds, at) = (f64::from(tenths) / 10.0, y(f64::from(tenths) / 10.0));
-        add(format!("<line x1=\"{LEFT}\" x2=\"{WIDTH}\" y1=\"{at:.0}\" y2=\"{at:.0}\" stroke=\"#ddd\"/>\n"));
-        add(format!("<text x=\"{}\" y=\"{:.0}\" text-anchor=\"end\">{seconds:.1} s</text>\n", LEFT - 6.0, at + 4.0));
+        add(format!(
+            "<line x1=\"{LEFT}\" x2=\"{WIDTH}\" y1=\"{at:.0}\" y2=\"{at:.0}\" stroke=\"#ddd\"/>\n"
+        ));
+        add(format!(
+            "<text x=\"{}\" y=\"{:.0}\" text-anchor=\"end\">{seconds:.1} s</text>\n",
+            LEFT - 6.0,
+            at + 4.0
+        ));
     }
     for (seconds, name) in [(limit, "limit"), (least, "least possible")] {
         let at = y(seconds);
@@ -43,21 +49,32 @@ pub fn growth(points: &[Point], least: f64, limit: f64) -> String {
     }
     for (nodes, ..) in points {
         let at = x(*nodes);
-        add(format!("<text x=\"{at:.0}\" y=\"{:.0}\" text-anchor=\"middle\">{nodes} nodes</text>\n", HEIGHT - 8.0));
+        add(format!(
+            "<text x=\"{at:.0}\" y=\"{:.0}\" text-anchor=\"middle\">{nodes} nodes</text>\n",
+            HEIGHT - 8.0
+        ));
     }
-    let lines: [(&str, &str, Pick); 2] =
-        [("slowest node", "#b03030", |point| point.2), ("median node", "#2060a0", |point| point.1)];
+    let lines: [(&str, &str, Pick); 2] = [
+        ("slowest node", "#b03030", |point| point.2),
+        ("median node", "#2060a0", |point| point.1),
+    ];
     for (name, color, seconds) in lines {
         let mut path = String::new();
         for point in points {
             let (at, up) = (x(point.0), y(seconds(point)));
             let _ = write!(path, "{at:.1},{up:.1} ");
-            add(format!("<circle cx=\"{at:.1}\" cy=\"{up:.1}\" r=\"3\" fill=\"{color}\"/>\n"));
+            add(format!(
+                "<circle cx=\"{at:.1}\" cy=\"{up:.1}\" r=\"3\" fill=\"{color}\"/>\n"
+            ));
         }
-        add(format!("<polyline points=\"{path}\" fill=\"none\" stroke=\"{color}\" stroke-width=\"1.5\"/>\n"));
+        add(format!(
+            "<polyline points=\"{path}\" fill=\"none\" stroke=\"{color}\" stroke-width=\"1.5\"/>\n"
+        ));
         if let Some(last) = points.last() {
             let (at, up) = (x(last.0) + 8.0, y(seconds(last)) + 4.0);
-            add(format!("<text x=\"{at:.0}\" y=\"{up:.0}\" fill=\"{color}\">{name}</text>\n"));
+            add(format!(
+                "<text x=\"{at:.0}\" y=\"{up:.0}\" fill=\"{color}\">{name}</text>\n"
+            ));
         }
     }
     svg.push_str("</svg>\n");

@@ -44,7 +44,11 @@ impl Pool {
     /// Takes an idle connection, if there is one.
     pub(crate) fn take(&mut self, now: u64) -> bool {
         self.idle.retain(|since| now < since + IDLE_TIMEOUT);
-        self.idle.iter().rposition(|since| *since <= now).map(|at| self.idle.remove(at)).is_some()
+        self.idle
+            .iter()
+            .rposition(|since| *since <= now)
+            .map(|at| self.idle.remove(at))
+            .is_some()
     }
 
     pub(crate) fn put(&mut self, since: u64) {

@@ -1,5 +1,5 @@
-//! Simulated readers. Like the daemon's, each takes the pieces of a blob in order, holds the next few in memory, and has
-//! further ones fetched into the cache.
+//! Simulated readers. Like the daemon's, each takes the pieces of a blob in order, holds the next few in memory, and
+//! has further ones fetched into the cache.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -105,7 +105,13 @@ impl World<'_> {
             room: CACHE_SIZE,
         };
         let ahead = ReadAhead::new(reading, true, &mut node.windows);
-        node.readers.insert(name, BlobReader { ahead, ..BlobReader::default() });
+        node.readers.insert(
+            name,
+            BlobReader {
+                ahead,
+                ..BlobReader::default()
+            },
+        );
         // Until its caller is authorized, a reader wants only the first group.
         self.want(number, name, 0..GROUP.min(self.scenario.pieces));
     }
@@ -113,7 +119,10 @@ impl World<'_> {
     /// Subscribes to pieces.
     fn want(&mut self, number: usize, name: u32, pieces: Range<u32>) {
         let want = self.reader_id(name);
-        self.nodes[number].readers.entry(name).and_modify(|reader| reader.wants.push((want, pieces.clone())));
+        self.nodes[number]
+            .readers
+            .entry(name)
+            .and_modify(|reader| reader.wants.push((want, pieces.clone())));
         // The disk may have some of the first group.
         pieces.clone().for_each(|piece| self.receive(number, name, piece));
         self.add_reader(number, name, want, pieces);
@@ -122,9 +131,28 @@ impl World<'_> {
     fn read_ahead(&mut self, number: usize, name: u32) {
         let want = self.reader_id(name);
         let node = &mut self.nodes[number];
-        let Some(BlobReader { ahead: Some(ahead), wants, next, .. }) = node.readers.get_mut(&name) else { return };
-        let cache = CachedBlob { disk: &node.disk, name, wants, is_full: node.full };
-        let changes = ahead.advance(&mut node.scheduler, &mut node.windows, &cache, Time(self.now), (*next).into());
+        let Some(BlobReader {
+            ahead: Some(ahead),
+            wants,
+            next,
+            ..
+        }) = node.readers.get_mut(&name)
+        else {
+            return;
+        };
+        let cache = CachedBlob {
+            disk: &node.disk,
+            name,
+            wants,
+            is_full: node.full,
+        };
+        let changes = ahead.advance(
+            &mut node.scheduler,
+            &mut node.windows,
+            &cache,
+            Time(self.now),
+            (*next).into(),
+        );
         if changes.wanted.is_some() {
             ahead.add_reader(want);
         }
@@ -144,16 +172,29 @@ impl World<'_> {
 
     fn add_reader(&mut self, number: usize, name: u32, want: ReaderId, pieces: Range<u32>) {
         let scenario = self.scenario;
-        let Some(authorized) = self.nodes[number].readers.get(&name).map(|reader| reader.granted) else { return };
-        let caller: Caller = scenario.tokens.then(|| [u8::try_from(number % 251).unwrap_or(0) + 1; 32]);
-        let reader = Reader { caller, authorized, verifies: scenario.verify, ..Reader::default() };
+        let Some(authorized) = self.nodes[number].readers.get(&name).map(|reader| reader.granted) else {
+            return;
+        };
+        let caller: Caller = scenario
+            .tokens
+            .then(|| [u8::try_from(number % 251).unwrap_or(0) + 1; 32]);
+        let reader = Reader {
+            caller,
+            authorized,
+            verifies: scenario.verify,
+            ..Reader::default()
+        };
         let want = Event::Want {
             want,
             object: object(name),
             size: Some(u64::from(scenario.pieces) * PIECE),
             origin: ORIGIN.into(),
             pieces,
-            urgency: if scenario.is_urgent(name) { Urgency::Demand } else { scenario.urgency },
+            urgency: if scenario.is_urgent(name) {
+                Urgency::Demand
+            } else {
+                scenario.urgency
+            },
             order: Order::InOrder,
             reader,
         };
@@ -162,10 +203,14 @@ impl World<'_> {
 
     pub(crate) fn granted(&mut self, number: usize, want: ReaderId) {
         if !self.nodes[number].authorized {
-            self.outcome.violation(format!("node {number} serves an unauthorized reader"));
+            self.outcome
+                .violation(format!("node {number} serves an unauthorized reader"));
         }
         let name = (want.0 >> 32) as u32;
-        if self.nodes[number].readers.get_mut(&name).is_some_and(|reader| !std::mem::replace(&mut reader.granted, true))
+        if self.nodes[number]
+            .readers
+            .get_mut(&name)
+            .is_some_and(|reader| !std::mem::replace(&mut reader.granted, true))
         {
             self.schedule(self.now, SimEvent::Work(number, Job::Advance(name)));
         }
@@ -176,11 +221,14 @@ impl World<'_> {
         let node = &mut self.nodes[number];
         if let Some(outgoing) = from {
             let Some(arrived) = node.arrived.remove(&(outgoing.0, piece)) else {
-                self.outcome.violation(format!("node {number} keeps piece {piece} that never arrived"));
+                self.outcome
+                    .violation(format!("node {number} keeps piece {piece} that never arrived"));
                 return;
             };
             if sum(arrived.taint) != arrived.attestation.sum {
-                self.outcome.violation(format!("node {number} keeps piece {piece} although its hash does not match"));
+                self.outcome.violation(format!(
+                    "node {number} keeps piece {piece} although its hash does not match"
+                ));
             }
             node.disk.insert((object, piece), arrived);
         }
@@ -191,10 +239,21 @@ impl World<'_> {
             node.scheduler.cannot_store(Time(now));
 
             // It is passed on from memory for a while.
-            self.notify(now + 500_000, number, Event::Lost { object: crate::world::object(object), piece });
+            self.notify(
+                now + 500_000,
+                number,
+                Event::Lost {
+                    object: crate::world::object(object),
+                    piece,
+                },
+            );
         }
         self.unblock(number, (object, piece));
-        if self.nodes[number].readers.get(&object).is_some_and(|reader| reader.wants(piece)) {
+        if self.nodes[number]
+            .readers
+            .get(&object)
+            .is_some_and(|reader| reader.wants(piece))
+        {
             self.receive(number, object, piece);
             self.schedule(now, SimEvent::Work(number, Job::Advance(object)));
         }
@@ -203,13 +262,18 @@ impl World<'_> {
     /// Hands a piece to the reader, if it is on the disk.
     fn receive(&mut self, number: usize, name: u32, piece: u32) {
         let node = &mut self.nodes[number];
-        let Some((stored, reader)) = node.disk.get(&(name, piece)).zip(node.readers.get_mut(&name)) else { return };
+        let Some((stored, reader)) = node.disk.get(&(name, piece)).zip(node.readers.get_mut(&name)) else {
+            return;
+        };
         // The reader rejects it on a digest mismatch; an attacker's reader accepts its own node's corruption.
         if stored.taint > 0 && self.scenario.verify && node.attack.is_none() {
             self.notify(
                 self.now,
                 number,
-                Event::Corrupt { object: object(name), pieces: Pieces::from(piece..piece + 1) },
+                Event::Corrupt {
+                    object: object(name),
+                    pieces: Pieces::from(piece..piece + 1),
+                },
             );
         } else {
             reader.received.extend(&Pieces::from(piece..piece + 1));
@@ -221,7 +285,9 @@ impl World<'_> {
         let (now, scenario) = (self.now, self.scenario);
         loop {
             let node = &mut self.nodes[number];
-            let Some(reader) = node.readers.get_mut(&name).filter(|reader| reader.granted) else { return };
+            let Some(reader) = node.readers.get_mut(&name).filter(|reader| reader.granted) else {
+                return;
+            };
             while reader.received.has(reader.next) {
                 reader.next += 1;
                 if reader.next <= scenario.pieces.div_ceil(2) {
@@ -234,16 +300,23 @@ impl World<'_> {
                 self.outcome.longest_blob_stall = self.outcome.longest_blob_stall.max(waited);
             }
             let (next, received) = (reader.next, &reader.received);
-            let done: Vec<_> =
-                reader.wants.extract_if(.., |(_, wanted)| wanted.clone().all(|p| received.has(p))).collect();
+            let done: Vec<_> = reader
+                .wants
+                .extract_if(.., |(_, wanted)| wanted.clone().all(|p| received.has(p)))
+                .collect();
             let is_new = |piece: &u32| !reader.received.has(*piece) && !reader.wants(*piece);
             let start = (next..scenario.pieces.min(next + WINDOW / 2 + 1)).find(is_new);
             // A run ends before the next cached piece.
             let run = start.map(|start| {
                 let is_absent = |piece: &u32| is_new(piece) && !node.disk.contains_key(&(name, *piece));
-                start..start + (start..scenario.pieces.min(start + WINDOW)).take_while(is_absent).count() as u32
+                start
+                    ..start
+                        + (start..scenario.pieces.min(start + WINDOW))
+                            .take_while(is_absent)
+                            .count() as u32
             });
-            done.into_iter().for_each(|(want, _)| self.step(number, Event::Unwant { want }));
+            done.into_iter()
+                .for_each(|(want, _)| self.step(number, Event::Unwant { want }));
             match run {
                 Some(run) if run.is_empty() => self.take_cached(number, name, run.start),
                 Some(run) => self.want(number, name, run),
@@ -270,22 +343,33 @@ impl World<'_> {
             self.outcome.urgent = self.outcome.urgent.max(self.now - node.began.unwrap_or(self.now));
         }
         if node.opened < scenario.objects {
-            match scenario.interval.map(|interval| node.began.unwrap_or(self.now) + interval) {
+            match scenario
+                .interval
+                .map(|interval| node.began.unwrap_or(self.now) + interval)
+            {
                 Some(start) => self.schedule(start, SimEvent::Work(number, Job::Begin)),
                 None => self.begin_blob(number),
             }
         } else if node.readers.is_empty() {
             self.finish_reader(number);
         }
-        ahead.into_iter().for_each(|want| self.step(number, Event::Unwant { want }));
+        ahead
+            .into_iter()
+            .for_each(|want| self.step(number, Event::Unwant { want }));
     }
 
     /// Verifies a complete blob against its digest.
     pub(crate) fn verify_blob(&mut self, number: usize, object: Object) {
         let name = object_number(&object);
-        let bad = self.nodes[number].disk.range((name, 0)..(name + 1, 0)).any(|(_, stored)| stored.taint > 0);
+        let bad = self.nodes[number]
+            .disk
+            .range((name, 0)..(name + 1, 0))
+            .any(|(_, stored)| stored.taint > 0);
         let event = if bad {
-            Event::Corrupt { object, pieces: (0..self.scenario.pieces).collect() }
+            Event::Corrupt {
+                object,
+                pieces: (0..self.scenario.pieces).collect(),
+            }
         } else {
             Event::Verified { object }
         };
@@ -302,7 +386,9 @@ impl World<'_> {
             self.unfinished -= 1;
         }
         for BlobReader { wants, ahead, .. } in std::mem::take(&mut node.readers).into_values() {
-            let ahead = ahead.map(|ahead| ahead.finish(&mut self.nodes[number].windows)).unwrap_or_default();
+            let ahead = ahead
+                .map(|ahead| ahead.finish(&mut self.nodes[number].windows))
+                .unwrap_or_default();
             for want in wants.into_iter().map(|(want, _)| want).chain(ahead) {
                 self.notify(self.now, number, Event::Unwant { want });
             }

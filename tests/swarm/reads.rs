@@ -33,22 +33,38 @@ impl World<'_> {
     }
 
     pub(crate) fn read(&mut self, node: usize, request: ReadRequest) {
-        let ReadRequest { reading, object, pieces, offset, credential, .. } = request;
+        let ReadRequest {
+            reading,
+            object,
+            pieces,
+            offset,
+            credential,
+            ..
+        } = request;
         let (object, first, offset) = (object_number(&object), pieces.start, u64::from(offset));
         let sickness = self.nodes[node].sickness;
         self.nodes[node].open_reads.insert(reading.0);
         self.schedule(self.now + QUIET, SimEvent::Work(node, Job::WatchRead(reading.0)));
         if sickness == Some(Sickness::NoRoute) {
-            return self.notify(self.now + CONNECT_TIMEOUT, node, Event::ReadEnded { reading, end: ReadEnd::Failed });
+            return self.notify(
+                self.now + CONNECT_TIMEOUT,
+                node,
+                Event::ReadEnded {
+                    reading,
+                    end: ReadEnd::Failed,
+                },
+            );
         }
         if sickness.is_some() {
-            self.read_by_sick_nodes.extend(pieces.clone().map(|piece| (object, piece)));
+            self.read_by_sick_nodes
+                .extend(pieces.clone().map(|piece| (object, piece)));
         }
         self.registry.requests += 1;
         let there = self.nodes[node].coming.get(&(object, first)).copied().unwrap_or(0);
         if offset > there {
-            self.outcome
-                .violation(format!("node {node} resumes piece {first} at {offset}, but has {there} bytes of it"));
+            self.outcome.violation(format!(
+                "node {node} resumes piece {first} at {offset}, but has {there} bytes of it"
+            ));
         }
         let end = match (self.registry.mode, credential) {
             (RegistryMode::Down, _) => Some(ReadEnd::Failed),
@@ -63,7 +79,11 @@ impl World<'_> {
             _ => None,
         };
         if let Some(end) = end {
-            return self.notify(self.now + self.registry_round_trip(node), node, Event::ReadEnded { reading, end });
+            return self.notify(
+                self.now + self.registry_round_trip(node),
+                node,
+                Event::ReadEnded { reading, end },
+            );
         }
         if sickness == Some(Sickness::StuckRoute) {
             let end = ReadEnd::TimedOut;
@@ -73,24 +93,35 @@ impl World<'_> {
         if self.registry.mode == RegistryMode::Pausing {
             stream.pause_after = Some(PIECE / 2);
         }
-        let pieces = pieces.map(|piece| Part::Piece { piece, offset: if piece == first { offset } else { 0 } });
-        stream.parts.extend(pieces.chain([Part::Small(Packet::End(End::Finished))]));
+        let pieces = pieces.map(|piece| Part::Piece {
+            piece,
+            offset: if piece == first { offset } else { 0 },
+        });
+        stream
+            .parts
+            .extend(pieces.chain([Part::Small(Packet::End(End::Finished))]));
         self.next += 1;
         self.streams.insert(self.next, Box::new(stream));
         self.nodes[node].readings.insert(reading.0, self.next);
         let open = self.nodes.iter().map(|node| node.readings.len()).sum();
         self.outcome.open_requests = self.outcome.open_requests.max(open);
-        self.schedule(self.now + self.delay(Some(node), None) + self.registry.latency, SimEvent::Open(self.next));
+        self.schedule(
+            self.now + self.delay(Some(node), None) + self.registry.latency,
+            SimEvent::Open(self.next),
+        );
     }
 
-    /// Checks whether the registry takes a connection if a read keeps peers waiting, as the mirror's `transfer/reach.rs` does.
+    /// Checks whether the registry takes a connection if a read keeps peers waiting, as the mirror's
+    /// `transfer/reach.rs` does.
     pub(crate) fn watch_read(&mut self, number: usize, reading: u64) {
         let now = self.now;
         let node = &mut self.nodes[number];
         if !node.open_reads.contains(&reading) {
             return;
         }
-        let is_quiet = node.scheduler.keeps_peers_waiting(RegistryReadId(reading), Time(now - QUIET));
+        let is_quiet = node
+            .scheduler
+            .keeps_peers_waiting(RegistryReadId(reading), Time(now - QUIET));
         if is_quiet && node.next_connect_check <= now {
             node.next_connect_check = now + CHECK_INTERVAL;
             if node.sickness == Some(Sickness::NoRoute) {
@@ -114,21 +145,44 @@ impl World<'_> {
         let (reading, piece) = (RegistryReadId(reading), key.1);
         self.nodes[node].coming.insert(key, got);
         if reports {
-            self.step(node, Event::ReadBytes { reading, piece, got: u32::try_from(got).unwrap_or(u32::MAX) });
+            self.step(
+                node,
+                Event::ReadBytes {
+                    reading,
+                    piece,
+                    got: u32::try_from(got).unwrap_or(u32::MAX),
+                },
+            );
         }
         if got == PIECE {
             let taint = u8::from(self.nodes[node].attack == Some(Attack::FalseAttestation));
-            let attestation = PieceAttestation { by: peer(node), sum: sum(taint) };
+            let attestation = PieceAttestation {
+                by: peer(node),
+                sum: sum(taint),
+            };
             self.nodes[node].disk.insert(key, Stored { taint, attestation });
             self.nodes[node].coming.remove(&key);
             self.charge(Cost::Signature);
-            self.step(node, Event::ReadPiece { reading, piece, sum: sum(taint) });
+            self.step(
+                node,
+                Event::ReadPiece {
+                    reading,
+                    piece,
+                    sum: sum(taint),
+                },
+            );
         }
         self.unblock(node, key);
     }
 
     pub(crate) fn read_ends(&mut self, node: usize, reading: u64) {
         self.stop_read(node, reading);
-        self.step(node, Event::ReadEnded { reading: RegistryReadId(reading), end: ReadEnd::Finished });
+        self.step(
+            node,
+            Event::ReadEnded {
+                reading: RegistryReadId(reading),
+                end: ReadEnd::Finished,
+            },
+        );
     }
 }

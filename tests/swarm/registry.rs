@@ -36,12 +36,21 @@ pub struct Registry {
 impl Registry {
     /// Returns a healthy registry.
     pub fn new(rate: u64, latency: u64) -> Self {
-        Self { link: Link::new(rate), latency, mode: RegistryMode::Healthy, requests: 0, refused: 0, second: (0, 0) }
+        Self {
+            link: Link::new(rate),
+            latency,
+            mode: RegistryMode::Healthy,
+            requests: 0,
+            refused: 0,
+            second: (0, 0),
+        }
     }
 
     /// Counts a request, and returns whether it exceeds the rate limit.
     pub fn is_rate_limited(&mut self, now: u64) -> bool {
-        let RegistryMode::RateLimited(limit) = self.mode else { return false };
+        let RegistryMode::RateLimited(limit) = self.mode else {
+            return false;
+        };
         if self.second.0 != now / 1_000_000 {
             self.second = (now / 1_000_000, 0);
         }

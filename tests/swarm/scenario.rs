@@ -76,7 +76,8 @@ pub struct Scenario {
     pub objects: u32,
     /// Objects that a node reads at a time.
     pub at_once: u32,
-    /// Microseconds between the starts of objects that are read one at a time. With this, a node's time is that of its last object.
+    /// Microseconds between the starts of objects that are read one at a time. With this, a node's time is that of its
+    /// last object.
     pub interval: Option<u64>,
     /// Nodes that read nothing, the outliers first.
     pub idle: usize,
@@ -146,7 +147,8 @@ pub struct Scenario {
 pub const SECOND: u64 = 1_000_000;
 
 impl Scenario {
-    /// Returns a crowd that starts within a second: 100 MiB, links of 1 Gbit/s, and a registry of 10 Gbit/s with 30 ms latency.
+    /// Returns a crowd that starts within a second: 100 MiB, links of 1 Gbit/s, and a registry of 10 Gbit/s with 30 ms
+    /// latency.
     pub fn crowd(nodes: usize) -> Self {
         let epoch = 100 * SECOND;
         Self {
@@ -192,8 +194,8 @@ impl Scenario {
         }
     }
 
-    /// Returns a row of the benchmark of real processes: 32 MiB, read at once by nodes that share two cores with `busy` other
-    /// processes, and a registry beside them.
+    /// Returns a row of the benchmark of real processes: 32 MiB, read at once by nodes that share two cores with `busy`
+    /// other processes, and a registry beside them.
     pub fn bench(nodes: usize, megabits: u64, busy: usize) -> Self {
         let crowd = Self::crowd(nodes);
         Self {
@@ -211,7 +213,8 @@ impl Scenario {
         }
     }
 
-    /// Returns a row of the benchmark with a sick node, which reads nothing. The others read one blob before the fault, and one with it.
+    /// Returns a row of the benchmark with a sick node, which reads nothing. The others read one blob before the fault,
+    /// and one with it.
     pub fn uneven(nodes: usize, megabits: u64, sickness: Sickness) -> Self {
         let bench = Self::bench(nodes, megabits, 0);
         // The first blob has arrived by then, and its connections are still open.
@@ -235,42 +238,107 @@ impl Scenario {
     /// Returns the benchmark's rows for `nodes` nodes.
     pub fn benches(nodes: usize) -> Vec<Self> {
         let rows = |busy| [25, 100, 1000].map(|megabits| Self::bench(nodes, megabits, busy));
-        let variant = |name: &str| Self { name: format!("bench 100 Mbit/s, {name}"), ..Self::bench(nodes, 100, 0) };
-        let kill = Fault::Kill { nodes: nodes / 3, homes: false };
-        let variants =
-            [Self { faults: vec![(3 * SECOND / 2, kill)], ..variant("kill") }, Self { zones: 2, ..variant("zones") }];
+        let variant = |name: &str| Self {
+            name: format!("bench 100 Mbit/s, {name}"),
+            ..Self::bench(nodes, 100, 0)
+        };
+        let kill = Fault::Kill {
+            nodes: nodes / 3,
+            homes: false,
+        };
+        let variants = [
+            Self {
+                faults: vec![(3 * SECOND / 2, kill)],
+                ..variant("kill")
+            },
+            Self {
+                zones: 2,
+                ..variant("zones")
+            },
+        ];
         [0, 4].into_iter().flat_map(rows).chain(variants).collect()
     }
 
     /// Returns every scenario for `nodes` nodes, the plain crowd first.
     pub fn all(nodes: usize) -> Vec<Self> {
-        let crowd = |name: &str| Self { name: name.to_owned(), ..Self::crowd(nodes) };
+        let crowd = |name: &str| Self {
+            name: name.to_owned(),
+            ..Self::crowd(nodes)
+        };
         let some = |share: usize| (nodes / share).max(1);
-        let attacker =
-            |attack: Attack| Self { attack: Some(attack), outliers: some(20), ..crowd(&format!("lie: {attack:?}")) };
+        let attacker = |attack: Attack| Self {
+            attack: Some(attack),
+            outliers: some(20),
+            ..crowd(&format!("lie: {attack:?}"))
+        };
         let mut all = vec![
             crowd("crowd"),
-            Self { spread: 0, ..crowd("same instant") },
+            Self {
+                spread: 0,
+                ..crowd("same instant")
+            },
             // The first one reads alone for a while, from a registry that answers nearly as soon as homes do.
-            Self { spread: 20 * SECOND, registry_latency: 1000, ..crowd("one by one") },
-            Self { loss: 0.01, ..crowd("loss") },
-            Self { zones: 3, ..crowd("zones") },
-            Self { urgency: Urgency::Prefetch, ..crowd("prefetch") },
-            Self { faults: vec![(SECOND / 2, Fault::Kill { nodes: some(20), homes: false })], ..crowd("kill") },
+            Self {
+                spread: 20 * SECOND,
+                registry_latency: 1000,
+                ..crowd("one by one")
+            },
+            Self {
+                loss: 0.01,
+                ..crowd("loss")
+            },
+            Self {
+                zones: 3,
+                ..crowd("zones")
+            },
+            Self {
+                urgency: Urgency::Prefetch,
+                ..crowd("prefetch")
+            },
+            Self {
+                faults: vec![(
+                    SECOND / 2,
+                    Fault::Kill {
+                        nodes: some(20),
+                        homes: false,
+                    },
+                )],
+                ..crowd("kill")
+            },
             Self {
                 faults: vec![
-                    (SECOND / 2, Fault::Kill { nodes: some(20).max(2), homes: true }),
+                    (
+                        SECOND / 2,
+                        Fault::Kill {
+                            nodes: some(20).max(2),
+                            homes: true,
+                        },
+                    ),
                     (17 * SECOND, Fault::UpdateViews),
                 ],
                 ..crowd("kill homes")
             },
             Self {
-                faults: vec![(SECOND / 10, Fault::Kill { nodes: some(20).max(2), homes: true })],
+                faults: vec![(
+                    SECOND / 10,
+                    Fault::Kill {
+                        nodes: some(20).max(2),
+                        homes: true,
+                    },
+                )],
                 ..crowd("kill homes early")
             },
             Self {
                 faults: (1..6)
-                    .map(|turn| (turn * SECOND / 5, Fault::Pause { nodes: some(20), length: SECOND }))
+                    .map(|turn| {
+                        (
+                            turn * SECOND / 5,
+                            Fault::Pause {
+                                nodes: some(20),
+                                length: SECOND,
+                            },
+                        )
+                    })
                     .collect(),
                 ..crowd("naps")
             },
@@ -279,9 +347,18 @@ impl Scenario {
                 ..crowd("partition")
             },
             // All nodes have just started, so home nodes first look for copies on their peers.
-            Self { epoch: 10 * SECOND, ..crowd("new cluster") },
+            Self {
+                epoch: 10 * SECOND,
+                ..crowd("new cluster")
+            },
             // The same with a third of a second for each round trip.
-            Self { epoch: 10 * SECOND, latency: 150_000, pieces: 32, spread: SECOND / 5, ..crowd("long distances") },
+            Self {
+                epoch: 10 * SECOND,
+                latency: 150_000,
+                pieces: 32,
+                spread: SECOND / 5,
+                ..crowd("long distances")
+            },
             Self {
                 settled: (nodes / 10).clamp(1, 10),
                 storm: 5 * SECOND,
@@ -289,9 +366,22 @@ impl Scenario {
                 faults: (1..8).map(|second| (second * SECOND, Fault::UpdateViews)).collect(),
                 ..crowd("join storm")
             },
-            Self { slow: Some(GIGABIT / 20), outliers: some(20), ..crowd("slow nodes") },
-            Self { registry_rate: GIGABIT / 2, registry_latency: 300_000, ..crowd("slow registry") },
-            Self { registry_latency: 15 * SECOND, pieces: 16, limit: 200 * SECOND, ..crowd("late registry") },
+            Self {
+                slow: Some(GIGABIT / 20),
+                outliers: some(20),
+                ..crowd("slow nodes")
+            },
+            Self {
+                registry_rate: GIGABIT / 2,
+                registry_latency: 300_000,
+                ..crowd("slow registry")
+            },
+            Self {
+                registry_latency: 15 * SECOND,
+                pieces: 16,
+                limit: 200 * SECOND,
+                ..crowd("late registry")
+            },
             Self {
                 registry_latency: 15 * SECOND,
                 pieces: 16,
@@ -309,7 +399,10 @@ impl Scenario {
                 faults: vec![(SECOND / 5, Fault::RegistryRate(20 * MEGABIT))],
                 ..crowd("registry slows down")
             },
-            Self { registry_mode: RegistryMode::RateLimited(10), ..crowd("429") },
+            Self {
+                registry_mode: RegistryMode::RateLimited(10),
+                ..crowd("429")
+            },
             Self {
                 registry_rate: GIGABIT / 2,
                 faults: vec![
@@ -318,7 +411,11 @@ impl Scenario {
                 ],
                 ..crowd("registry down")
             },
-            Self { registry_mode: RegistryMode::RequiresToken, tokens: true, ..crowd("tokens") },
+            Self {
+                registry_mode: RegistryMode::RequiresToken,
+                tokens: true,
+                ..crowd("tokens")
+            },
             Self {
                 registry_mode: RegistryMode::RequiresToken,
                 tokens: true,
@@ -326,10 +423,21 @@ impl Scenario {
                 outliers: some(10),
                 ..crowd("strangers")
             },
-            Self { views: 3, ..crowd("split views") },
-            Self { full: true, outliers: some(5), ..crowd("full disks") },
-            Self { faults: vec![(SECOND / 2, Fault::Evict { node: 1 })], ..crowd("eviction") },
-            // Half of the early nodes evict the blob after eight seconds and delete it ten seconds later, when the last nodes start.
+            Self {
+                views: 3,
+                ..crowd("split views")
+            },
+            Self {
+                full: true,
+                outliers: some(5),
+                ..crowd("full disks")
+            },
+            Self {
+                faults: vec![(SECOND / 2, Fault::Evict { node: 1 })],
+                ..crowd("eviction")
+            },
+            // Half of the early nodes evict the blob after eight seconds and delete it ten seconds later, when the last
+            // nodes start.
             Self {
                 spread: 24 * SECOND,
                 faults: vec![(8 * SECOND, Fault::EvictDone { share: 0.5 })],
@@ -338,10 +446,27 @@ impl Scenario {
             Self {
                 registry_mode: RegistryMode::RequiresToken,
                 tokens: true,
-                faults: (1..6).map(|turn| (turn * SECOND / 5, Fault::Kill { nodes: some(20), homes: false })).collect(),
+                faults: (1..6)
+                    .map(|turn| {
+                        (
+                            turn * SECOND / 5,
+                            Fault::Kill {
+                                nodes: some(20),
+                                homes: false,
+                            },
+                        )
+                    })
+                    .collect(),
                 ..crowd("tokens, kill")
             },
-            Self { spread: 0, config: Config { queue: 4, ..Config::default() }, ..crowd("busy homes") },
+            Self {
+                spread: 0,
+                config: Config {
+                    queue: 4,
+                    ..Config::default()
+                },
+                ..crowd("busy homes")
+            },
             Self {
                 objects: 3,
                 pieces: 32,
@@ -356,7 +481,17 @@ impl Scenario {
                 spread: 0,
                 pieces: 24,
                 rate: GIGABIT / 10,
-                faults: (1..8).map(|turn| (turn * SECOND / 2, Fault::Kill { nodes: some(20), homes: false })).collect(),
+                faults: (1..8)
+                    .map(|turn| {
+                        (
+                            turn * SECOND / 2,
+                            Fault::Kill {
+                                nodes: some(20),
+                                homes: false,
+                            },
+                        )
+                    })
+                    .collect(),
                 ..crowd("weak links")
             },
         ];
@@ -371,8 +506,8 @@ impl Scenario {
         all
     }
 
-    /// Returns GPU nodes that read a file of weights at once: links of 25 Gbit/s, and an object store that takes 100 ms to the first
-    /// byte and sends 80 MB/s on each connection.
+    /// Returns GPU nodes that read a file of weights at once: links of 25 Gbit/s, and an object store that takes 100 ms
+    /// to the first byte and sends 80 MB/s on each connection.
     pub fn cloud(nodes: usize, pieces: u32) -> Self {
         Self {
             name: "cloud".to_owned(),
@@ -391,7 +526,12 @@ impl Scenario {
 
     /// Returns a few nodes that read a thousand small objects.
     pub fn many_objects(nodes: usize) -> Self {
-        Self { name: "a thousand objects".to_owned(), objects: 1000, pieces: 1, ..Self::crowd(nodes) }
+        Self {
+            name: "a thousand objects".to_owned(),
+            objects: 1000,
+            pieces: 1,
+            ..Self::crowd(nodes)
+        }
     }
 
     /// Returns the part of its link that the slowest reader has used for the second half of a blob.

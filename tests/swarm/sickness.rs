@@ -56,7 +56,9 @@ impl FromStr for Sickness {
             "stuck" => Some(Self::StuckRoute),
             "429" => Some(Self::RateLimited),
             "503" => Some(Self::ServerErrors),
-            _ => megabits("route").map(Self::SlowRoute).or(megabits("holder").map(Self::SlowHolder)),
+            _ => megabits("route")
+                .map(Self::SlowRoute)
+                .or(megabits("holder").map(Self::SlowHolder)),
         };
         sickness.ok_or_else(|| "expected stuck, 429, 503, routeMBIT or holderMBIT".to_owned())
     }
@@ -111,12 +113,20 @@ impl Case {
     /// Returns the same cluster with one blob of this size.
     #[must_use]
     pub fn with_pieces(self, pieces: u32) -> Self {
-        Self { pieces, has_small_blobs: false, ..self }
+        Self {
+            pieces,
+            has_small_blobs: false,
+            ..self
+        }
     }
 
     /// Returns its scenario, or that of the same cluster without the fault. The registry has a link like a node's.
     pub fn scenario(&self, is_sick: bool) -> Scenario {
-        let (objects, pieces) = if self.has_small_blobs { (48, 1) } else { (1, self.pieces) };
+        let (objects, pieces) = if self.has_small_blobs {
+            (48, 1)
+        } else {
+            (1, self.pieces)
+        };
         let crowd = Scenario::crowd(self.nodes);
         Scenario {
             name: format!("{self:?}"),
@@ -128,7 +138,11 @@ impl Case {
             registry_rate: 200 * MEGABIT,
             registry_latency: 5000,
             segment: 16 << 10,
-            registry_mode: if self.has_tokens { RegistryMode::RequiresToken } else { crowd.registry_mode },
+            registry_mode: if self.has_tokens {
+                RegistryMode::RequiresToken
+            } else {
+                crowd.registry_mode
+            },
             tokens: self.has_tokens,
             outliers: 1,
             idle: self.nodes - self.readers - usize::from(self.sick_node_reads),
@@ -148,7 +162,9 @@ impl Case {
         ];
         let exceeded = figures.into_iter().filter(|(_, value, limit)| value > limit);
         let exceeded = exceeded.map(|(what, value, limit)| format!("{value:.2} {what}, at most {limit:.2}"));
-        exceeded.chain(healthy.violations.iter().chain(&sick.violations).cloned()).collect()
+        exceeded
+            .chain(healthy.violations.iter().chain(&sick.violations).cloned())
+            .collect()
     }
 }
 
@@ -183,13 +199,27 @@ impl World<'_> {
     }
 
     fn fill_cache(&mut self, node: usize) {
-        let attestation = PieceAttestation { by: peer(node), sum: sum(0) };
+        let attestation = PieceAttestation {
+            by: peer(node),
+            sum: sum(0),
+        };
         let all = 0..self.scenario.pieces;
         let size = Some(u64::from(all.end) * PIECE);
         for name in 0..self.scenario.objects {
-            self.nodes[node].disk.extend(all.clone().map(|piece| ((name, piece), Stored { taint: 0, attestation })));
+            self.nodes[node].disk.extend(
+                all.clone()
+                    .map(|piece| ((name, piece), Stored { taint: 0, attestation })),
+            );
             let pieces = all.clone().map(|piece| (piece, attestation)).collect();
-            self.step(node, Event::Restored { object: object(name), size, pieces, sealed: true });
+            self.step(
+                node,
+                Event::Restored {
+                    object: object(name),
+                    size,
+                    pieces,
+                    sealed: true,
+                },
+            );
         }
     }
 

@@ -4,8 +4,9 @@
 //!   parts ──write──▶ socket ──window──▶ links ──reorder──▶ received ──read──▶ scheduler
 //! ```
 //!
-//! Writing and reading need the process to run; the rest is the kernel's. Everything stays in order, so a frame waits for the piece
-//! before it. A full queue halves the window instead of dropping a packet: on real links, recovery rarely needs a timeout.
+//! Writing and reading need the process to run; the rest is the kernel's. Everything stays in order, so a frame waits
+//! for the piece before it. A full queue halves the window instead of dropping a packet: on real links, recovery rarely
+//! needs a timeout.
 
 use std::collections::VecDeque;
 
@@ -14,7 +15,8 @@ use nydus_scheduler::protocol::Frame;
 
 use crate::node::Stored;
 
-/// Bytes that a sender accepts beyond the transmitted ones: what the HTTP server holds, and the unsent bytes of a socket.
+/// Bytes that a sender accepts beyond the transmitted ones: what the HTTP server holds, and the unsent bytes of a
+/// socket.
 const SEND_BUFFER: u64 = 384 << 10;
 /// Ten packets.
 const INITIAL_WINDOW: u64 = 16 << 10;
@@ -53,7 +55,11 @@ pub(crate) enum Packet {
 impl Packet {
     /// Returns its bytes; small packets count as none.
     pub(crate) fn length(&self) -> u64 {
-        if let Self::Segment { length, .. } = self { *length } else { 0 }
+        if let Self::Segment { length, .. } = self {
+            *length
+        } else {
+            0
+        }
     }
 }
 
@@ -113,7 +119,11 @@ impl Stream {
 
     /// Returns the sending node; none is the registry.
     pub(crate) fn from(&self) -> Option<usize> {
-        if let Source::Peer(node) = self.source { Some(node) } else { None }
+        if let Source::Peer(node) = self.source {
+            Some(node)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn has_room(&self) -> bool {
@@ -157,7 +167,11 @@ impl Stream {
     pub(crate) fn acknowledge(&mut self, sequence: u64, length: u64, congested: bool) {
         self.in_flight -= length;
         if !congested {
-            let increase = if self.reduced_at.is_some() { length * self.segment / self.window / 4 } else { length };
+            let increase = if self.reduced_at.is_some() {
+                length * self.segment / self.window / 4
+            } else {
+                length
+            };
             self.window = (self.window + increase).min(MAX_WINDOW.max(2 * self.segment));
         } else if self.reduced_at.is_none_or(|reduced_at| sequence >= reduced_at) {
             self.window = (self.window / 2).max(INITIAL_WINDOW);

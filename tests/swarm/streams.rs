@@ -34,7 +34,9 @@ impl World<'_> {
             None => !node.coming.contains_key(&(object, piece)),
         };
         if unverified && !node.full {
-            self.outcome.violation(format!("node {from} uploads piece {piece}, which is missing or unverified"));
+            self.outcome.violation(format!(
+                "node {from} uploads piece {piece}, which is missing or unverified"
+            ));
         }
         self.send_frame(incoming.0, map);
         self.queue(incoming.0, Part::Piece { piece, offset });
@@ -42,7 +44,9 @@ impl World<'_> {
 
     /// Appends a part to a response.
     pub(crate) fn queue(&mut self, id: u64, part: Part) {
-        let Some(stream) = self.streams.get_mut(&id) else { return };
+        let Some(stream) = self.streams.get_mut(&id) else {
+            return;
+        };
         stream.parts.push_back(part);
         if !stream.writing {
             self.write(id);
@@ -55,18 +59,28 @@ impl World<'_> {
         let sends = move |stream: &Stream| {
             (stream.from(), stream.object) == (Some(from), object) && stream.parts.iter().any(is_piece)
         };
-        self.streams.iter().filter(move |(_, stream)| sends(stream)).map(|(id, _)| *id)
+        self.streams
+            .iter()
+            .filter(move |(_, stream)| sends(stream))
+            .map(|(id, _)| *id)
     }
 
     pub(crate) fn is_being_sent(&self, from: usize, object: u32, piece: u32) -> bool {
         self.uploads_of(from, object, piece).next().is_some()
     }
 
-    /// Breaks the connections that carry a discarded piece, as the mirror does when it cannot read the rest of that piece.
+    /// Breaks the connections that carry a discarded piece, as the mirror does when it cannot read the rest of that
+    /// piece.
     pub(crate) fn break_uploads(&mut self, from: usize, object: u32, piece: u32) {
         for id in Vec::from_iter(self.uploads_of(from, object, piece)) {
             self.abort_call(id);
-            self.notify(self.now, from, Event::Disconnected { incoming: IncomingId(id) });
+            self.notify(
+                self.now,
+                from,
+                Event::Disconnected {
+                    incoming: IncomingId(id),
+                },
+            );
         }
     }
 
@@ -78,7 +92,10 @@ impl World<'_> {
     }
 
     fn resume_writing(&mut self, id: u64) {
-        let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.writing && !stream.parts.is_empty())
+        let Some(stream) = self
+            .streams
+            .get_mut(&id)
+            .filter(|stream| !stream.writing && !stream.parts.is_empty())
         else {
             return;
         };
@@ -91,7 +108,9 @@ impl World<'_> {
 
     /// Writes a batch, as far as the bytes are there and the buffer has room.
     pub(crate) fn write(&mut self, id: u64) {
-        let Some(stream) = self.streams.get_mut(&id) else { return };
+        let Some(stream) = self.streams.get_mut(&id) else {
+            return;
+        };
         stream.writing = false;
         let (from, object, mut written, mut sent) = (stream.from(), stream.object, 0, Vec::new());
         while written < BATCH
@@ -106,7 +125,11 @@ impl World<'_> {
             };
             let (there, stored) = from.map_or((PIECE, None), |from| self.nodes[from].offers((object, piece)));
             let hangs = stored.is_some() && from.is_some_and(|from| self.nodes[from].disk_hangs);
-            let end = if hangs { offset } else { there.min(offset + self.scenario.segment) };
+            let end = if hangs {
+                offset
+            } else {
+                there.min(offset + self.scenario.segment)
+            };
             if end <= offset || !stream.has_room() {
                 if let Some(from) = from.filter(|_| end <= offset) {
                     self.nodes[from].blocked.entry((object, piece)).or_default().insert(id);
@@ -114,7 +137,12 @@ impl World<'_> {
                 stream.parts.push_front(part);
                 break;
             }
-            stream.write(Packet::Segment { piece, length: end - offset, end, stored });
+            stream.write(Packet::Segment {
+                piece,
+                length: end - offset,
+                end,
+                stored,
+            });
             written += end - offset;
             if end < PIECE {
                 stream.parts.push_front(Part::Piece { piece, offset: end });
@@ -126,7 +154,14 @@ impl World<'_> {
         if let Some(from) = from {
             self.charge(Cost::Send(written));
             for piece in sent {
-                self.notify(self.now, from, Event::Sent { incoming: IncomingId(id), piece });
+                self.notify(
+                    self.now,
+                    from,
+                    Event::Sent {
+                        incoming: IncomingId(id),
+                        piece,
+                    },
+                );
             }
         }
         if written > 0 {
@@ -140,7 +175,13 @@ impl World<'_> {
             && let Some((sequence, length)) = stream.transmit()
         {
             let (from, to) = (stream.from(), stream.to);
-            let mut segment = Segment { stream: id, to, sequence, length, congested: false };
+            let mut segment = Segment {
+                stream: id,
+                to,
+                sequence,
+                length,
+                congested: false,
+            };
             if length == 0 {
                 self.schedule(self.now + self.delay(from, Some(to)), SimEvent::Landed(segment));
                 continue;
@@ -169,7 +210,11 @@ impl World<'_> {
             let through = through.max(stream.paced_until);
             let lost = self.scenario.loss > 0.0 && self.rng.f64() < self.scenario.loss;
             // A lost segment comes a round trip and a bit later.
-            let delay = if lost { 3 * self.scenario.latency + 1000 } else { self.scenario.latency };
+            let delay = if lost {
+                3 * self.scenario.latency + 1000
+            } else {
+                self.scenario.latency
+            };
             self.schedule(through + delay, SimEvent::Reached(segment));
         }
     }
@@ -185,8 +230,16 @@ impl World<'_> {
     }
 
     pub(crate) fn landed(&mut self, segment: Segment) {
-        let Segment { stream: id, to, sequence, length, .. } = segment;
-        let Some(from) = self.streams.get(&id).map(|stream| stream.from()) else { return };
+        let Segment {
+            stream: id,
+            to,
+            sequence,
+            length,
+            ..
+        } = segment;
+        let Some(from) = self.streams.get(&id).map(|stream| stream.from()) else {
+            return;
+        };
         if !self.reaches(from.unwrap_or(to), to) {
             return;
         }
@@ -197,8 +250,19 @@ impl World<'_> {
         self.resume_reading(id);
     }
 
-    pub(crate) fn acknowledged(&mut self, Segment { stream: id, sequence, length, congested, .. }: Segment) {
-        let Some(stream) = self.streams.get_mut(&id) else { return };
+    pub(crate) fn acknowledged(
+        &mut self,
+        Segment {
+            stream: id,
+            sequence,
+            length,
+            congested,
+            ..
+        }: Segment,
+    ) {
+        let Some(stream) = self.streams.get_mut(&id) else {
+            return;
+        };
         let had_room = stream.has_room();
         stream.acknowledge(sequence, length, congested);
         self.transmit(id);
@@ -208,7 +272,11 @@ impl World<'_> {
     }
 
     fn resume_reading(&mut self, id: u64) {
-        if let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.reading && stream.is_readable()) {
+        if let Some(stream) = self
+            .streams
+            .get_mut(&id)
+            .filter(|stream| !stream.reading && stream.is_readable())
+        {
             stream.reading = true;
             let to = stream.to;
             self.work(to, Job::Read(id));
@@ -248,15 +316,31 @@ impl World<'_> {
     }
 
     fn peer_bytes(&mut self, id: u64, piece: u32, got: u64, reports: bool, stored: Option<Stored>) {
-        let Some(call) = self.calls.get(&id).filter(|call| !call.left) else { return };
+        let Some(call) = self.calls.get(&id).filter(|call| !call.left) else {
+            return;
+        };
         let (from, to, outgoing) = (call.to, call.from, call.outgoing);
         if reports {
-            self.step(to, Event::Bytes { outgoing, piece, got: u32::try_from(got).unwrap_or(u32::MAX) });
+            self.step(
+                to,
+                Event::Bytes {
+                    outgoing,
+                    piece,
+                    got: u32::try_from(got).unwrap_or(u32::MAX),
+                },
+            );
         }
-        let Some(call) = self.calls.get_mut(&id).filter(|call| got == PIECE && !call.left) else { return };
+        let Some(call) = self.calls.get_mut(&id).filter(|call| got == PIECE && !call.left) else {
+            return;
+        };
         call.promised = call.promised.without(Mask::of(piece));
-        let mut stored =
-            stored.unwrap_or(Stored { taint: 0, attestation: PieceAttestation { by: peer(from), sum: sum(0) } });
+        let mut stored = stored.unwrap_or(Stored {
+            taint: 0,
+            attestation: PieceAttestation {
+                by: peer(from),
+                sum: sum(0),
+            },
+        });
         if self.nodes[from].attack == Some(Attack::WrongBytes) {
             stored.taint = 2;
         }
@@ -264,7 +348,12 @@ impl World<'_> {
         self.charge(Cost::Signature);
         self.step(
             to,
-            Event::Arrived { outgoing, piece, sum: sum(stored.taint), attestation: Some(stored.attestation) },
+            Event::Arrived {
+                outgoing,
+                piece,
+                sum: sum(stored.taint),
+                attestation: Some(stored.attestation),
+            },
         );
     }
 }

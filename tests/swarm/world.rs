@@ -94,7 +94,10 @@ impl<'s> World<'s> {
     fn describe(&self, event: &SimEvent) -> String {
         match event {
             SimEvent::Alarm(number) => {
-                format!("node {number} wakes for {}", self.nodes[*number].scheduler.alarm().unwrap_or_default())
+                format!(
+                    "node {number} wakes for {}",
+                    self.nodes[*number].scheduler.alarm().unwrap_or_default()
+                )
             }
             SimEvent::Work(number, Job::Event(event)) => format!("node {number} receives {:.60}", format!("{event:?}")),
             other => format!("{:.60}", format!("{other:?}")),
@@ -142,7 +145,10 @@ impl<'s> World<'s> {
         let mut outliers: Vec<usize> = (0..scenario.nodes).collect();
         world.rng.shuffle(&mut outliers);
         if let Some(attack) = scenario.attack {
-            outliers.iter().take(scenario.outliers).for_each(|node| world.nodes[*node].attack = Some(attack));
+            outliers
+                .iter()
+                .take(scenario.outliers)
+                .for_each(|node| world.nodes[*node].attack = Some(attack));
         }
         for node in outliers.iter().take(scenario.outliers) {
             world.nodes[*node].full = scenario.full;
@@ -152,7 +158,10 @@ impl<'s> World<'s> {
                 (world.up[*node].rate, world.down[*node].rate) = (rate, rate);
             }
         }
-        outliers.iter().take(scenario.idle).for_each(|node| world.nodes[*node].idle = true);
+        outliers
+            .iter()
+            .take(scenario.idle)
+            .for_each(|node| world.nodes[*node].idle = true);
         world.begin();
         world
     }
@@ -161,12 +170,22 @@ impl<'s> World<'s> {
         let scenario = self.scenario;
         self.update_views(true);
         for number in 0..scenario.nodes {
-            let within = if scenario.spread > 0 { self.rng.u64(..scenario.spread) } else { 0 };
+            let within = if scenario.spread > 0 {
+                self.rng.u64(..scenario.spread)
+            } else {
+                0
+            };
             let join = self.joins(number);
             // A holder reports to the home nodes first.
-            let reports =
-                if matches!(scenario.sickness, Some(Sickness::SlowHolder(_))) { crate::scenario::SECOND } else { 0 };
-            self.schedule(scenario.epoch + join + reports + within, SimEvent::Work(number, Job::Begin));
+            let reports = if matches!(scenario.sickness, Some(Sickness::SlowHolder(_))) {
+                crate::scenario::SECOND
+            } else {
+                0
+            };
+            self.schedule(
+                scenario.epoch + join + reports + within,
+                SimEvent::Work(number, Job::Begin),
+            );
             self.unfinished += usize::from(self.nodes[number].counts());
         }
         for (at, _) in scenario.faults.iter().enumerate() {
@@ -200,7 +219,11 @@ impl<'s> World<'s> {
         let member = |number: usize| Member {
             peer: peer(number),
             zone: scenario.zone(number),
-            since: Time(if number < scenario.settled { 0 } else { scenario.epoch + self.joins(number) }),
+            since: Time(if number < scenario.settled {
+                0
+            } else {
+                scenario.epoch + self.joins(number)
+            }),
             home: true,
         };
         let joined = |world: &Self, number: usize| {
@@ -306,7 +329,13 @@ impl<'s> World<'s> {
             }
             Command::Attest { .. } | Command::Trust { .. } | Command::PeerSize { .. } | Command::Drained => {}
             Command::Answer { incoming, frame } => self.answer(number, incoming, frame),
-            Command::Send { incoming, object, piece, offset, map } => {
+            Command::Send {
+                incoming,
+                object,
+                piece,
+                offset,
+                map,
+            } => {
                 self.send(number, incoming, object_number(&object), piece, u64::from(offset), map);
             }
             Command::Abort { incoming } => self.abort_call(incoming.0),
@@ -314,7 +343,14 @@ impl<'s> World<'s> {
             Command::Read(request) => self.read(number, request),
             Command::StopRead { reading } => self.stop_read(number, reading.0),
             Command::Check { access } if self.nodes[number].sickness == Some(Sickness::NoRoute) => {
-                self.notify(self.now + CONNECT_TIMEOUT, number, Event::Checked { access, verdict: Verdict::Unknown });
+                self.notify(
+                    self.now + CONNECT_TIMEOUT,
+                    number,
+                    Event::Checked {
+                        access,
+                        verdict: Verdict::Unknown,
+                    },
+                );
             }
             Command::Check { access } => {
                 let may = self.nodes[number].authorized;
@@ -324,14 +360,20 @@ impl<'s> World<'s> {
                     _ if !may => Verdict::Denied,
                     _ => Verdict::Granted,
                 };
-                self.notify(self.now + self.registry_round_trip(number), number, Event::Checked { access, verdict });
+                self.notify(
+                    self.now + self.registry_round_trip(number),
+                    number,
+                    Event::Checked { access, verdict },
+                );
             }
             Command::Grant { want } => self.granted(number, want),
             Command::Fail { want, why, pieces } => {
                 if self.nodes[number].authorized && self.nodes[number].sickness != Some(Sickness::NoRoute) {
                     let now = self.now;
-                    self.outcome
-                        .violation(format!("{now} us: node {number} failed want {} for {pieces:?}: {why:?}", want.0));
+                    self.outcome.violation(format!(
+                        "{now} us: node {number} failed want {} for {pieces:?}: {why:?}",
+                        want.0
+                    ));
                 }
                 self.finish_reader(number);
             }
@@ -344,7 +386,12 @@ impl<'s> World<'s> {
                 node.disk.retain(|(other, _), _| *other != object);
                 node.unlinked.insert(object, now);
             }
-            Command::Quarantine { peer, misbehavior, object, piece } => {
+            Command::Quarantine {
+                peer,
+                misbehavior,
+                object,
+                piece,
+            } => {
                 self.check_quarantine(number, peer, misbehavior, object, piece);
             }
             Command::Verify { object } => self.verify_blob(number, object),
@@ -354,12 +401,19 @@ impl<'s> World<'s> {
 
     /// Gossip reaches only a few dozen nodes, at once; requests go to one holder of many anyway.
     pub(crate) fn gossip(&mut self, from: usize, summary: Summary) {
-        let summary = if self.scenario.encode { recode(&summary) } else { summary };
+        let summary = if self.scenario.encode {
+            recode(&summary)
+        } else {
+            summary
+        };
         let count = self.nodes.len().min(32);
         for _ in 0..count {
             let to = self.rng.usize(..self.nodes.len());
             if to != from && self.reaches(from, to) {
-                let event = Event::Summarized { from: peer(from), summary: summary.clone() };
+                let event = Event::Summarized {
+                    from: peer(from),
+                    summary: summary.clone(),
+                };
                 let delay = self.rng.u64(100_000..1_000_000);
                 self.notify(self.now + delay, to, event);
             }
@@ -402,7 +456,9 @@ impl<'s> World<'s> {
             Job::WatchRead(reading) => self.watch_read(number, reading),
             Job::CanConnect => self.nodes[number].scheduler.can_connect(&ORIGIN.into()),
             Job::CannotConnect => {
-                let commands = self.nodes[number].scheduler.cannot_connect(Time(self.now), &ORIGIN.into());
+                let commands = self.nodes[number]
+                    .scheduler
+                    .cannot_connect(Time(self.now), &ORIGIN.into());
                 self.apply_commands(number, commands);
             }
             Job::Begin => self.begin_reader(number),
@@ -414,7 +470,12 @@ impl<'s> World<'s> {
             Job::Hung { call } => self.hung(call),
             Job::Frame { call, frame } => self.frame_arrives(call, *frame),
             Job::Drip { call, piece, got } => {
-                if let Some(outgoing) = self.calls.get(&call).filter(|call| !call.left).map(|call| call.outgoing) {
+                if let Some(outgoing) = self
+                    .calls
+                    .get(&call)
+                    .filter(|call| !call.left)
+                    .map(|call| call.outgoing)
+                {
                     self.step(number, Event::Bytes { outgoing, piece, got });
                 }
             }
@@ -437,9 +498,14 @@ impl<'s> World<'s> {
                     self.outcome.last = self.outcome.last.max(done - scenario.epoch);
                 }
                 _ => {
-                    let next = node.readers.first_key_value().map(|(name, reader)| (*name, reader.next));
+                    let next = node
+                        .readers
+                        .first_key_value()
+                        .map(|(name, reader)| (*name, reader.next));
                     let fetch = next.and_then(|(name, piece)| node.scheduler.explain(&object(name), piece));
-                    self.outcome.violation(format!("node {number} is stranded at (object, piece) {next:?}; {fetch:?}"));
+                    self.outcome.violation(format!(
+                        "node {number} is stranded at (object, piece) {next:?}; {fetch:?}"
+                    ));
                 }
             }
         }

@@ -16,8 +16,13 @@ impl AgedDisk {
     pub(crate) fn mount(at: &Path, mib: u64) -> Result<Self> {
         let image = at.with_extension("ext4");
         File::create(&image)?.set_len(mib << 20)?;
-        run(Command::new("mkfs.ext4").args(["-q", "-m0", "-N", "5000", "-O", "^has_journal"]).arg(&image))?;
-        run(Command::new("mount").args(["-o", "loop,noinit_itable"]).arg(&image).arg(at))?;
+        run(Command::new("mkfs.ext4")
+            .args(["-q", "-m0", "-N", "5000", "-O", "^has_journal"])
+            .arg(&image))?;
+        run(Command::new("mount")
+            .args(["-o", "loop,noinit_itable"])
+            .arg(&image)
+            .arg(at))?;
         let disk = Self(at.to_owned());
         disk.leave_free(18.0)?;
         Ok(disk)

@@ -25,13 +25,22 @@ fn has_helm() -> bool {
 fn helm(command: &str, values: &str) -> Result<String> {
     let chart = Path::new(env!("CARGO_MANIFEST_DIR")).join("../config/kubernetes");
     let values = format!("--set=image=images.example/shoal:1,{values}");
-    run(Command::new("helm").env("KUBECONFIG", "/dev/null").arg(command).arg(chart).arg(values))
+    run(Command::new("helm")
+        .env("KUBECONFIG", "/dev/null")
+        .arg(command)
+        .arg(chart)
+        .arg(values))
 }
 
 /// Returns a JSON file of a ConfigMap.
 fn file(rendered: &str, name: &str) -> Result<Value> {
-    let (_, rest) = rendered.split_once(&format!("  {name}: |\n")).with_context(|| format!("no {name}"))?;
-    Ok(serde_json::Deserializer::from_str(rest).into_iter().next().context("an empty file")??)
+    let (_, rest) = rendered
+        .split_once(&format!("  {name}: |\n"))
+        .with_context(|| format!("no {name}"))?;
+    Ok(serde_json::Deserializer::from_str(rest)
+        .into_iter()
+        .next()
+        .context("an empty file")??)
 }
 
 #[test]
@@ -46,11 +55,26 @@ fn chart_lints_and_configures_the_mirror() -> Result<()> {
         let file = tempfile::NamedTempFile::new()?;
         std::fs::write(&file, &text)?;
         nydus_backend::mirror::ExtraConfig::load(file.path())?;
-        ensure!(text.contains("relay_challenges = true") == (values == EVERYTHING), "{text}");
+        ensure!(
+            text.contains("relay_challenges = true") == (values == EVERYTHING),
+            "{text}"
+        );
         ensure!(text.contains("pod_listen") == (values == EVERYTHING), "{text}");
-        ensure!(config.registries.iter().any(|registry| registry.name == "images.example"), "{text}");
-        ensure!(config.registries.iter().any(|registry| registry.name == "*") == (values == EVERYTHING), "{text}");
-        ensure!((config.swarm.context("no swarm")?.window == 7) == (values == EVERYTHING), "{text}");
+        ensure!(
+            config
+                .registries
+                .iter()
+                .any(|registry| registry.name == "images.example"),
+            "{text}"
+        );
+        ensure!(
+            config.registries.iter().any(|registry| registry.name == "*") == (values == EVERYTHING),
+            "{text}"
+        );
+        ensure!(
+            (config.swarm.context("no swarm")?.window == 7) == (values == EVERYTHING),
+            "{text}"
+        );
     }
     Ok(())
 }
@@ -70,8 +94,13 @@ fn listed_registries_are_mirrored_unless_a_value_says_no() -> Result<()> {
             ensure!((node["mirroredPulls"]["images.example"] == "") == listed, "{values}");
             ensure!(node["mirrorsAllPulls"] == all, "{values}");
         }
-        let node =
-            file(&helm("template", "registries[0].name=r.example,registries[0].url=http://r.example")?, "node.json")?;
+        let node = file(
+            &helm(
+                "template",
+                "registries[0].name=r.example,registries[0].url=http://r.example",
+            )?,
+            "node.json",
+        )?;
         ensure!(node["mirroredPulls"]["r.example"] == "http://r.example", "{node}");
     }
     Ok(())
@@ -83,14 +112,19 @@ fn mirror_lends_its_role_only_on_request() -> Result<()> {
         let source =
             "sources[0].name=b,sources[0].kind=files,sources[0].url=https://b.example,sources[0].lend.role=true";
         ensure!(helm("template", source).is_err(), "it has no region");
-        let rendered =
-            helm("template", &format!("{source},sources[0].lend.s3Region=r,mirror.serviceAccountAnnotations.a=ARN"))?;
+        let rendered = helm(
+            "template",
+            &format!("{source},sources[0].lend.s3Region=r,mirror.serviceAccountAnnotations.a=ARN"),
+        )?;
         let mirror = file(&rendered, "mirror.json")?;
         ensure!(
             mirror["source"][0]["lend"] == serde_json::json!({"pods": true, "role": true, "s3_region": "r"}),
             "{mirror}"
         );
-        ensure!(rendered.matches("ARN").count() == 1 && !rendered.contains("shoal-accounts"), "{rendered}");
+        ensure!(
+            rendered.matches("ARN").count() == 1 && !rendered.contains("shoal-accounts"),
+            "{rendered}"
+        );
     }
     Ok(())
 }
@@ -98,8 +132,15 @@ fn mirror_lends_its_role_only_on_request() -> Result<()> {
 #[test]
 fn nodes_are_taken_over_only_on_request() -> Result<()> {
     if has_helm() {
-        for (values, wanted) in [("", false), ("containerd.takeOver=null", false), ("containerd.takeOver=true", true)] {
-            ensure!(file(&helm("template", values)?, "node.json")?["containerd"]["takeOver"] == wanted, "{values}");
+        for (values, wanted) in [
+            ("", false),
+            ("containerd.takeOver=null", false),
+            ("containerd.takeOver=true", true),
+        ] {
+            ensure!(
+                file(&helm("template", values)?, "node.json")?["containerd"]["takeOver"] == wanted,
+                "{values}"
+            );
         }
     }
     Ok(())
@@ -116,7 +157,10 @@ fn estargz_is_off_unless_a_value_or_the_node_has_it() -> Result<()> {
             ("snapshotter.config.experimental.enable_stargz=false", false, false),
         ] {
             let snapshotter = &file(&helm("template", values)?, "node.json")?["snapshotter"];
-            ensure!(snapshotter["files"]["config.toml"]["experimental"]["enable_stargz"] == is_on, "{values}");
+            ensure!(
+                snapshotter["files"]["config.toml"]["experimental"]["enable_stargz"] == is_on,
+                "{values}"
+            );
             ensure!(snapshotter["keepsEstargz"] == node_decides, "{values}");
         }
     }
@@ -129,13 +173,30 @@ fn default_values_grant_the_cluster_only_events() -> Result<()> {
         return Ok(());
     }
     let (default, all) = (helm("template", "")?, helm("template", EVERYTHING)?);
-    for word in ["- watch", "PodMonitor", "ShoalReadsFail", "grafana_dashboard", "--nodes=3"] {
+    for word in [
+        "- watch",
+        "PodMonitor",
+        "ShoalReadsFail",
+        "grafana_dashboard",
+        "--nodes=3",
+    ] {
         ensure!(all.contains(word) && !default.contains(word), "{word}");
     }
-    let roles = Vec::from_iter(default.split("---").filter(|object| object.contains("\nkind: ClusterRole\n")));
-    let rules =
-        Vec::from_iter(roles.iter().flat_map(|role| role.split("rules:").skip(1)).flat_map(str::split_whitespace));
-    ensure!(rules.join(" ") == r#"- apiGroups: - "" resources: - events verbs: - create"#, "{rules:?}");
+    let roles = Vec::from_iter(
+        default
+            .split("---")
+            .filter(|object| object.contains("\nkind: ClusterRole\n")),
+    );
+    let rules = Vec::from_iter(
+        roles
+            .iter()
+            .flat_map(|role| role.split("rules:").skip(1))
+            .flat_map(str::split_whitespace),
+    );
+    ensure!(
+        rules.join(" ") == r#"- apiGroups: - "" resources: - events verbs: - create"#,
+        "{rules:?}"
+    );
     let silent = helm("template", "snapshotter.events=false")?;
     ensure!(!silent.contains("ClusterRole") && !silent.contains("automountServiceAccountToken: true"));
     ensure!(file(&default, "node.json")?["snapshotter"]["kubelet"] == true);
@@ -146,11 +207,22 @@ fn default_values_grant_the_cluster_only_events() -> Result<()> {
 fn every_pod_takes_labels_annotations_and_resources() -> Result<()> {
     if has_helm() {
         let limits = ["installer", "mirror", "hooks", "preheat"].map(|part| format!("{part}.resources.limits.cpu=77"));
-        let rendered =
-            helm("template", &format!("{EVERYTHING},podLabels.a=LABEL,podAnnotations.b=NOTE,{}", limits.join(",")))?;
+        let rendered = helm(
+            "template",
+            &format!(
+                "{EVERYTHING},podLabels.a=LABEL,podAnnotations.b=NOTE,{}",
+                limits.join(",")
+            ),
+        )?;
         let count = |text: &str| rendered.matches(text).count();
-        ensure!([count("LABEL"), count("\"NOTE\"")] == [count("hostNetwork: true"); 2], "{rendered}");
-        ensure!(count(r#"{"limits":{"cpu":77},"requests":{"cpu""#) == count("imagePullPolicy:"), "{rendered}");
+        ensure!(
+            [count("LABEL"), count("\"NOTE\"")] == [count("hostNetwork: true"); 2],
+            "{rendered}"
+        );
+        ensure!(
+            count(r#"{"limits":{"cpu":77},"requests":{"cpu""#) == count("imagePullPolicy:"),
+            "{rendered}"
+        );
     }
     Ok(())
 }
@@ -160,8 +232,14 @@ fn two_renderings_are_equal_and_hold_no_key() -> Result<()> {
     if has_helm() {
         for (values, makes_key) in [("", true), (EVERYTHING, true), ("mirror.existingSecret=key", false)] {
             let first = helm("template", values)?;
-            ensure!(helm("template", values)? == first && !first.contains("cluster.key:"), "{values}");
-            ensure!(first.matches("kind: Secret").count() == usize::from(makes_key), "{values}");
+            ensure!(
+                helm("template", values)? == first && !first.contains("cluster.key:"),
+                "{values}"
+            );
+            ensure!(
+                first.matches("kind: Secret").count() == usize::from(makes_key),
+                "{values}"
+            );
             for word in ["SHOAL_MAKE_KEY", "- secrets", "serviceAccountToken"] {
                 ensure!(first.contains(word) == makes_key, "{values}: {word}");
             }
@@ -184,7 +262,9 @@ fn absent_state_renders_no_hook() -> Result<()> {
 fn any_release_name_gives_valid_services() -> Result<()> {
     if has_helm() {
         let chart = Path::new(env!("CARGO_MANIFEST_DIR")).join("../config/kubernetes");
-        let rendered = run(Command::new("helm").args(["template", "1st.lazy", "--set=image=shoal"]).arg(chart))?;
+        let rendered = run(Command::new("helm")
+            .args(["template", "1st.lazy", "--set=image=shoal"])
+            .arg(chart))?;
         ensure!(rendered.contains("name: shoal-1st-lazy-mirror\n"), "{rendered}");
     }
     Ok(())
@@ -203,7 +283,12 @@ fn bad_values_are_refused_by_name() {
         ("registries[0].name=https://registry.example", "registries"),
     ] {
         let error = format!("{:#}", helm("template", values).unwrap_err());
-        assert!(error.split_once("Error:").is_some_and(|(_, reason)| reason.contains(named)), "{error}");
+        assert!(
+            error
+                .split_once("Error:")
+                .is_some_and(|(_, reason)| reason.contains(named)),
+            "{error}"
+        );
     }
 }
 

@@ -1,4 +1,5 @@
-//! Models, artifacts and puts as directories: `nydusctl` and containerd against real mirrors with default settings, and mock origins.
+//! Models, artifacts and puts as directories: `nydusctl` and containerd against real mirrors with default settings, and
+//! mock origins.
 
 mod busy_disk;
 mod get;
@@ -54,12 +55,20 @@ struct Member {
 impl Site {
     fn new(purpose: &str) -> Result<Self> {
         let ip = Ipv4Addr::LOCALHOST.into();
-        Ok(Self { hub: Hub::start(ip)?, files: Files::start(ip)?, seeds: Vec::new(), scratch: Scratch::new(purpose)? })
+        Ok(Self {
+            hub: Hub::start(ip)?,
+            files: Files::start(ip)?,
+            seeds: Vec::new(),
+            scratch: Scratch::new(purpose)?,
+        })
     }
 
     /// Starts a cluster with a node for each text, which precedes the sources in its configuration.
     fn cluster<const N: usize>(&mut self, settings: [&str; N]) -> Result<[Member; N]> {
-        let members = settings.iter().map(|settings| self.join(settings)).collect::<Result<Vec<_>>>()?;
+        let members = settings
+            .iter()
+            .map(|settings| self.join(settings))
+            .collect::<Result<Vec<_>>>()?;
         members.iter().try_for_each(|member| member.await_members(N))?;
         members.try_into().ok().context("as many members as settings")
     }
@@ -75,13 +84,19 @@ impl Site {
             .text(&swarm.section());
         self.seeds.push(swarm.listen);
         let mirror = start_mirror(&dir, config, &[])?;
-        let member = Member { host: mirror.listen.clone(), mirror, dir };
+        let member = Member {
+            host: mirror.listen.clone(),
+            mirror,
+            dir,
+        };
         member.await_members(1)?;
         Ok(member)
     }
 
     fn set(&self, fault: Option<Fault>) {
-        [&self.hub.server, &self.hub.cdn, &self.files.server].iter().for_each(|server| server.state().fault = fault);
+        [&self.hub.server, &self.hub.cdn, &self.files.server]
+            .iter()
+            .for_each(|server| server.state().fault = fault);
     }
 }
 
@@ -109,7 +124,11 @@ impl Member {
     /// Returns `nydusctl` for this node, in its directory.
     fn command(&self, words: &[&str]) -> Result<Command> {
         let mut command = Command::new(bin("nydusctl")?);
-        isolate(&mut command).current_dir(&self.dir).args(words).env_remove("HF_TOKEN").env("DOCKER_CONFIG", &self.dir);
+        isolate(&mut command)
+            .current_dir(&self.dir)
+            .args(words)
+            .env_remove("HF_TOKEN")
+            .env("DOCKER_CONFIG", &self.dir);
         match words[0] {
             "umount" => command.args(["--work-dir", "mounts"]),
             "mount" => command.args(["--work-dir", "mounts", "--mirror-dir", "p2p"]),
@@ -154,12 +173,17 @@ impl Member {
     /// Returns the names in a directory below its own.
     fn entries(&self, dir: &str) -> Vec<String> {
         let entries = std::fs::read_dir(self.dir.join(dir)).into_iter().flatten().flatten();
-        entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+        entries
+            .map(|entry| entry.file_name().to_string_lossy().into_owned())
+            .collect()
     }
 
     #[track_caller]
     fn until(&self, reached: impl Fn(&Self) -> bool) -> Result<()> {
-        self.mirror.until(&format!("the condition at {}", std::panic::Location::caller()), || reached(self))
+        self.mirror
+            .until(&format!("the condition at {}", std::panic::Location::caller()), || {
+                reached(self)
+            })
     }
 }
 
@@ -185,11 +209,21 @@ fn write(dir: &Path, files: &[(String, Content)]) -> Result<()> {
 
 /// Fails unless `dir` has these files and no others.
 fn ensure_tree(dir: &Path, files: &[(String, Content)]) -> Result<()> {
-    let name = |path: &Path| path.to_string_lossy().trim_start_matches("./").trim_start_matches('/').to_owned();
+    let name = |path: &Path| {
+        path.to_string_lossy()
+            .trim_start_matches("./")
+            .trim_start_matches('/')
+            .to_owned()
+    };
     let table = tree::read(dir).with_context(|| format!("reading {}", dir.display()))?;
-    let found: BTreeMap<_, _> =
-        table.iter().filter_map(|(path, record)| Some((name(path), record.content?.to_string()))).collect();
-    let wanted: BTreeMap<_, _> = files.iter().map(|(path, content)| (path.clone(), content.sha256())).collect();
+    let found: BTreeMap<_, _> = table
+        .iter()
+        .filter_map(|(path, record)| Some((name(path), record.content?.to_string())))
+        .collect();
+    let wanted: BTreeMap<_, _> = files
+        .iter()
+        .map(|(path, content)| (path.clone(), content.sha256()))
+        .collect();
     ensure!(found == wanted, "{} has {found:?}, not {wanted:?}", dir.display());
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! System tests against the real kernel, containerd and registries. They are one binary, because they share most of their code.
+//! System tests against the real kernel, containerd and registries. They are one binary, because they share most of
+//! their code.
 
 mod aged_disk;
 mod chart;

@@ -10,8 +10,15 @@ use nydus_tests::process::{bin, run};
 use crate::promises::read;
 
 /// All but `nydus-overlayfs`, which only `mount` calls.
-const PROGRAMS: [&str; 7] =
-    ["containerd-nydus-grpc", "nydus-image", "nydus-p2p", "nydusctl", "nydusd", "nydusify", "shoal-node"];
+const PROGRAMS: [&str; 7] = [
+    "containerd-nydus-grpc",
+    "nydus-image",
+    "nydus-p2p",
+    "nydusctl",
+    "nydusd",
+    "nydusify",
+    "shoal-node",
+];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -44,7 +51,10 @@ fn help(words: &[&str]) -> Result<String> {
     let text = run(Command::new(bin(words[0])?).args(&words[1..]).arg("--help").env_clear())?;
     let lines: Vec<_> = text.trim_end().lines().map(str::trim_end).collect();
     let mut page = format!("```text\n{}\n```\n", lines.join("\n"));
-    let listed = lines.iter().skip_while(|line| **line != "Commands:").take_while(|line| !line.is_empty());
+    let listed = lines
+        .iter()
+        .skip_while(|line| **line != "Commands:")
+        .take_while(|line| !line.is_empty());
     // Unsupported subcommands refuse every argument.
     let listed = listed.filter(|line| !line.contains("Not supported"));
     let names = listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
@@ -59,16 +69,23 @@ fn help(words: &[&str]) -> Result<String> {
 fn command_pages_equal_help() -> Result<()> {
     for program in PROGRAMS {
         let path = format!("docs/reference/commands/{program}.md");
-        let page = format!("# {program}\n\nThis page is generated from `{program} --help`.\n\n{}", help(&[program])?);
+        let page = format!(
+            "# {program}\n\nThis page is generated from `{program} --help`.\n\n{}",
+            help(&[program])?
+        );
         if std::env::var_os("SHOAL_UPDATE").is_some() {
             std::fs::write(root().join(&path), &page)?;
         }
-        ensure!(read(&path)? == page, "{path} is stale; run this test with SHOAL_UPDATE=1");
+        ensure!(
+            read(&path)? == page,
+            "{path} is stale; run this test with SHOAL_UPDATE=1"
+        );
     }
     Ok(())
 }
 
-/// Returns the field names of the structs that derive `Deserialize` in these modules. Most are private, so this reads their source.
+/// Returns the field names of the structs that derive `Deserialize` in these modules. Most are private, so this reads
+/// their source.
 fn serde_keys(modules: &[&str]) -> Result<BTreeSet<String>> {
     let mut keys = BTreeSet::new();
     for file in files(modules, 1, "rs")? {
@@ -83,7 +100,9 @@ fn serde_keys(modules: &[&str]) -> Result<BTreeSet<String>> {
                 if line.starts_with("#[serde") {
                     attribute = line;
                 } else if let Some((field, _)) = line.split_once(": ").filter(|_| !line.starts_with(['/', '#'])) {
-                    let renamed = attribute.split_once("rename = \"").and_then(|(_, rest)| rest.split('"').next());
+                    let renamed = attribute
+                        .split_once("rename = \"")
+                        .and_then(|(_, rest)| rest.split('"').next());
                     if !matches!(attribute, "#[serde(skip)]" | "#[serde(flatten)]") {
                         keys.extend(renamed.or(field.rsplit(' ').next()).map(str::to_owned));
                     }
@@ -98,8 +117,12 @@ fn serde_keys(modules: &[&str]) -> Result<BTreeSet<String>> {
 /// Returns a program's section of the configuration reference.
 fn section(heading: &str) -> Result<String> {
     let page = read("docs/reference/configuration.md")?;
-    let found = page.split("\n## ").find(|section| section.lines().next() == Some(heading));
-    found.map(str::to_owned).with_context(|| format!("no section {heading}"))
+    let found = page
+        .split("\n## ")
+        .find(|section| section.lines().next() == Some(heading));
+    found
+        .map(str::to_owned)
+        .with_context(|| format!("no section {heading}"))
 }
 
 /// `least` guards against a scan that no longer finds the keys.
@@ -112,18 +135,30 @@ fn ensure_entries(keys: &BTreeSet<String>, least: usize, entries: &BTreeSet<Stri
 
 /// Returns the parts of the dotted keys that a page names.
 fn key_parts(page: &str) -> BTreeSet<String> {
-    quoted(page).iter().flat_map(|key| key.split(|c| !is_word(c))).map(str::to_owned).collect()
+    quoted(page)
+        .iter()
+        .flat_map(|key| key.split(|c| !is_word(c)))
+        .map(str::to_owned)
+        .collect()
 }
 
 #[test]
 fn mirror_keys_have_entries() -> Result<()> {
-    let modules = ["p2p-backend/src/settings.rs", "p2p-backend/src/settings", "p2p-backend/src/cluster/config.rs"];
+    let modules = [
+        "p2p-backend/src/settings.rs",
+        "p2p-backend/src/settings",
+        "p2p-backend/src/cluster/config.rs",
+    ];
     ensure_entries(&serde_keys(&modules)?, 80, &key_parts(&section("Mirror")?))
 }
 
 #[test]
 fn nydusd_keys_have_entries() -> Result<()> {
-    let modules = ["nydusd/src/config", "p2p-backend/registry/src/config.rs", "p2p-backend/registry/src/config"];
+    let modules = [
+        "nydusd/src/config",
+        "p2p-backend/registry/src/config.rs",
+        "p2p-backend/registry/src/config",
+    ];
     let pages = section("nydusd")? + &read("docs/reference/buckets.md")?;
     ensure_entries(&serde_keys(&modules)?, 80, &key_parts(&pages))
 }
@@ -132,7 +167,10 @@ fn nydusd_keys_have_entries() -> Result<()> {
 fn snapshotter_keys_have_entries() -> Result<()> {
     let table = read("snapshotter/src/config/keys.rs")?;
     let supported = table.lines().filter(|line| line.ends_with("Supported),"));
-    let keys = supported.filter_map(|line| line.split('"').nth(1)).map(str::to_owned).collect();
+    let keys = supported
+        .filter_map(|line| line.split('"').nth(1))
+        .map(str::to_owned)
+        .collect();
     ensure_entries(&keys, 40, &quoted(&section("Snapshotter")?))
 }
 
@@ -140,7 +178,9 @@ fn snapshotter_keys_have_entries() -> Result<()> {
 fn chart_values_have_entries() -> Result<()> {
     let (text, mut path, mut values) = (read("config/kubernetes/values.yaml")?, Vec::new(), BTreeSet::new());
     for line in text.lines() {
-        let Some((indented, _)) = line.split_once(':') else { continue };
+        let Some((indented, _)) = line.split_once(':') else {
+            continue;
+        };
         let key = indented.trim_start();
         if key.chars().all(is_word) {
             path.truncate((indented.len() - key.len()) / 2);
@@ -153,7 +193,11 @@ fn chart_values_have_entries() -> Result<()> {
         }
     }
     let entries = quoted(&read("docs/reference/chart.md")?);
-    let entries = entries.iter().filter_map(|entry| entry.split('[').next()).map(str::to_owned).collect();
+    let entries = entries
+        .iter()
+        .filter_map(|entry| entry.split('[').next())
+        .map(str::to_owned)
+        .collect();
     ensure_entries(&values, 40, &entries)
 }
 
@@ -164,7 +208,10 @@ fn snapshotter_metrics_have_entries() -> Result<()> {
     let is_metric =
         |text: &&str| (text.starts_with("snapshotter_") || text.starts_with("nydusd_")) && text.chars().all(is_word);
     let family = |name: &str| name.trim_end_matches("_total").to_owned();
-    let entries = key_parts(&read("docs/reference/metrics.md")?).iter().map(|name| family(name)).collect();
+    let entries = key_parts(&read("docs/reference/metrics.md")?)
+        .iter()
+        .map(|name| family(name))
+        .collect();
     ensure_entries(&source.split('"').filter(is_metric).map(family).collect(), 15, &entries)
 }
 
@@ -172,11 +219,18 @@ fn snapshotter_metrics_have_entries() -> Result<()> {
 fn programs_and_chart_have_one_version() -> Result<()> {
     let (version, chart) = (env!("CARGO_PKG_VERSION"), read("config/kubernetes/Chart.yaml")?);
     for key in ["version", "appVersion"] {
-        ensure!(chart.contains(&format!("\n{key}: {version}\n")), "{key} in Chart.yaml is not {version}");
+        ensure!(
+            chart.contains(&format!("\n{key}: {version}\n")),
+            "{key} in Chart.yaml is not {version}"
+        );
     }
     for program in PROGRAMS {
         let said = run(Command::new(bin(program)?).arg("--version"))?;
-        ensure!(said.split(|c: char| !c.is_ascii_digit() && c != '.').any(|word| word == version), "{program}: {said}");
+        ensure!(
+            said.split(|c: char| !c.is_ascii_digit() && c != '.')
+                .any(|word| word == version),
+            "{program}: {said}"
+        );
     }
     Ok(())
 }
@@ -197,13 +251,21 @@ fn links_and_anchors_exist() -> Result<()> {
         let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
         for link in links.filter(|link| !link.contains("://")) {
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-            let target = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
+            let target = if file.is_empty() {
+                page.clone()
+            } else {
+                page.with_file_name(file)
+            };
             if !target.exists() || !(anchor.is_empty() || has_anchor(&std::fs::read_to_string(target)?, anchor)) {
                 broken.push(format!("{name}: {link}"));
             }
             count += 1;
         }
     }
-    ensure!(count > 100 && broken.is_empty(), "of {count} links, these are broken:\n{}", broken.join("\n"));
+    ensure!(
+        count > 100 && broken.is_empty(),
+        "of {count} links, these are broken:\n{}",
+        broken.join("\n")
+    );
     Ok(())
 }

@@ -19,7 +19,9 @@ use serde_json::{Value, json};
 use crate::runtime::doctor::doctor;
 
 fn chart_file(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../config/kubernetes").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../config/kubernetes")
+        .join(name)
 }
 
 /// Returns the title and the query of each of the dashboard's graphs.
@@ -28,7 +30,10 @@ fn queries() -> Result<Vec<(String, String)>> {
     let mut all = Vec::new();
     for panel in dashboard["panels"].as_array().context("no panels")? {
         for target in panel["targets"].as_array().context("no targets")? {
-            all.push((panel["title"].to_string(), target["expr"].as_str().context("no query")?.to_owned()));
+            all.push((
+                panel["title"].to_string(),
+                target["expr"].as_str().context("no query")?.to_owned(),
+            ));
         }
     }
     Ok(all)
@@ -52,18 +57,49 @@ impl Site {
         let registry = Registry::start(&scratch.dir("registry")?)?;
         let (host, mut layers) = (&registry.host, smoke::layers()?);
         layers.push(smoke::noise("cold", &noise(1, 6 << 20), 6 << 20)?);
-        image::push(&image::client(host)?, "app", "oci", &layers, json!({"Cmd": ["/bin/sh"]})).await?;
-        run(&mut nydusify("convert", &format!("{host}/app:oci"), &format!("{host}/app:1"), &scratch.dir("work")?)?)?;
+        image::push(
+            &image::client(host)?,
+            "app",
+            "oci",
+            &layers,
+            json!({"Cmd": ["/bin/sh"]}),
+        )
+        .await?;
+        run(&mut nydusify(
+            "convert",
+            &format!("{host}/app:oci"),
+            &format!("{host}/app:1"),
+            &scratch.dir("work")?,
+        )?)?;
         let (mut nodes, mut seeds) = (Vec::new(), Vec::new());
         for name in ["a", "b"] {
-            let (member, metrics) =
-                (SwarmSettings::new(scratch.path(), &seeds)?, format!("127.0.0.1:{}", free_port()?));
+            let (member, metrics) = (
+                SwarmSettings::new(scratch.path(), &seeds)?,
+                format!("127.0.0.1:{}", free_port()?),
+            );
             seeds.push(member.listen.clone());
-            let setup = Setup { member: Some(member), metrics: Some(metrics.clone()), ..Setup::new(host, "") };
-            nodes.push((Node::start(&scratch.dir(name)?, &Setup { read_deadline: Some(5), ..setup })?, metrics));
+            let setup = Setup {
+                member: Some(member),
+                metrics: Some(metrics.clone()),
+                ..Setup::new(host, "")
+            };
+            nodes.push((
+                Node::start(
+                    &scratch.dir(name)?,
+                    &Setup {
+                        read_deadline: Some(5),
+                        ..setup
+                    },
+                )?,
+                metrics,
+            ));
         }
         nodes.iter().try_for_each(|(node, _)| node.mirror.wait_for_members(2))?;
-        Ok(Self { nodes, registry, scratch })
+        Ok(Self {
+            nodes,
+            registry,
+            scratch,
+        })
     }
 
     /// Both nodes pull the image. Then the registry loses its last layer, so the image starts, but a read fails.
@@ -71,21 +107,42 @@ impl Site {
         let (host, name) = (&self.registry.host, format!("{}/app:1", self.registry.host));
         let shell = |node: &Node, script: &str| {
             let mut ctr = node.containerd.ctr();
-            ctr.args(["-n", "k8s.io", "run", "--rm", "--snapshotter", "nydus", "--cgroup", "", &name]);
+            ctr.args([
+                "-n",
+                "k8s.io",
+                "run",
+                "--rm",
+                "--snapshotter",
+                "nydus",
+                "--cgroup",
+                "",
+                &name,
+            ]);
             run(ctr.args([&format!("c{}", free_port()?), "/bin/sh", "-c", script]))
         };
         let manifest: Value = serde_json::from_slice(&image::client(host)?.manifest("app", "1").await?.bytes)?;
-        let cold = manifest["layers"].as_array().and_then(|all| all.iter().rev().nth(1)?["digest"].as_str());
+        let cold = manifest["layers"]
+            .as_array()
+            .and_then(|all| all.iter().rev().nth(1)?["digest"].as_str());
         // A pull may notice a missing blob, and fail.
         for (node, _) in &self.nodes {
             node.cri().await?.pull(&name).await?;
         }
-        Answer::to("DELETE", &format!("http://{host}/v2/app/blobs/{}", cold.context("no layer")?), &[])?;
+        Answer::to(
+            "DELETE",
+            &format!("http://{host}/v2/app/blobs/{}", cold.context("no layer")?),
+            &[],
+        )?;
         for (node, _) in &self.nodes {
             shell(node, "true")?;
         }
         let failed = shell(&self.nodes[0].0, "/bin/busybox md5sum /noise/cold-0");
-        ensure!(failed.as_ref().is_err_and(|error| format!("{error:#}").contains("rror")), "{failed:?}");
+        ensure!(
+            failed
+                .as_ref()
+                .is_err_and(|error| format!("{error:#}").contains("rror")),
+            "{failed:?}"
+        );
         Ok(())
     }
 }
@@ -106,19 +163,25 @@ async fn dashboard_and_rules_name_existing_metrics() -> Result<()> {
         scraped.push(node.mirror.metrics()?);
         scraped.push(Metrics::parse(&get(snapshotter, "/v1/metrics")?)?);
     }
-    let existing: BTreeSet<&str> =
-        scraped.iter().flat_map(Metrics::samples).map(|sample| sample.name.as_str()).collect();
+    let existing: BTreeSet<&str> = scraped
+        .iter()
+        .flat_map(Metrics::samples)
+        .map(|sample| sample.name.as_str())
+        .collect();
     let texts = queries()?.into_iter().map(|(_, query)| query + " ").collect::<String>()
         + &std::fs::read_to_string(chart_file("alerts.yaml"))?;
     let words = texts.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    let named: BTreeSet<&str> =
-        words.filter(|word| word.starts_with("nydus") || word.starts_with("snapshotter")).collect();
+    let named: BTreeSet<&str> = words
+        .filter(|word| word.starts_with("nydus") || word.starts_with("snapshotter"))
+        .collect();
     let missing: Vec<_> = named.difference(&existing).collect();
     ensure!(named.len() > 20 && missing.is_empty(), "no node has {missing:?}");
 
     let (node, name) = (&site.nodes[1].0, format!("{}/app:1", site.registry.host));
     let mut top = Command::new(bin("nydusctl")?);
-    let top = run(top.current_dir(&node.dir).args(["top", "--root", "snap", "--mirror-dir", "p2p"]))?;
+    let top = run(top
+        .current_dir(&node.dir)
+        .args(["top", "--root", "snap", "--mirror-dir", "p2p"]))?;
     ensure!(
         top.split_once("IMAGE ON THIS NODE")
             .is_some_and(|(mirror, own)| mirror.contains("/app@sha256:") && own.contains(&name)),
@@ -142,11 +205,21 @@ fn ensure_failure_is_shown(site: &Site, image: &str) -> Result<()> {
     let own = top(failing)?;
     ensure!(own.contains("FAILED READS") && !own.contains("Healthy"), "{own}");
     let report = doctor(failing, None)?;
-    ensure!(report.contains("I/O errors, the last") && report.contains("repository app"), "{report}");
+    ensure!(
+        report.contains("I/O errors, the last") && report.contains("repository app"),
+        "{report}"
+    );
     let page = nydus_test_support::wait::until("the problem on another node's page", || {
-        get(&other.mirror.metrics_listen, "/status.json").ok().filter(|page| page.contains("I/O errors (missing)"))
+        get(&other.mirror.metrics_listen, "/status.json")
+            .ok()
+            .filter(|page| page.contains("I/O errors (missing)"))
     })?;
-    ensure!(!serde_json::from_str::<Value>(&page)?["problems"].to_string().contains("app"), "{page}");
+    ensure!(
+        !serde_json::from_str::<Value>(&page)?["problems"]
+            .to_string()
+            .contains("app"),
+        "{page}"
+    );
     ensure!(top(other)?.contains(&format!("affected: {image}")));
     ensure!(failing.mirror.metric("nydus_p2p_unreadable_images")? == 1);
     Ok(())
@@ -161,8 +234,11 @@ async fn each_panel_has_data_and_a_failed_read_alerts() -> Result<()> {
     };
     let (site, address) = (Site::start().await?, format!("127.0.0.1:{}", free_port()?));
     let job = |name, path, targets: Vec<String>| json!({"job_name": name, "metrics_path": path, "static_configs": [{"targets": targets}]});
-    let (mirrors, snapshotters) =
-        site.nodes.iter().map(|(node, own)| (node.mirror.metrics_listen.clone(), own.clone())).unzip();
+    let (mirrors, snapshotters) = site
+        .nodes
+        .iter()
+        .map(|(node, own)| (node.mirror.metrics_listen.clone(), own.clone()))
+        .unzip();
     let config = json!({
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
         "rule_files": [chart_file("alerts.yaml")],
@@ -184,13 +260,17 @@ async fn each_panel_has_data_and_a_failed_read_alerts() -> Result<()> {
         let answer = get(&address, &format!("/api/v1/query?query={encoded}")).unwrap_or_default();
         let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
         let all = answer["data"]["result"].as_array().into_iter().flatten();
-        all.filter_map(|it| it["value"][1].as_str()?.parse().ok()).filter(|value: &f64| value.is_finite()).collect()
+        all.filter_map(|it| it["value"][1].as_str()?.parse().ok())
+            .filter(|value: &f64| value.is_finite())
+            .collect()
     };
     server.wait_until(|| values("sum(up)") == [4.0])?;
     ensure!(values("ALERTS").is_empty(), "an alert on idle nodes");
     site.work().await?;
     for (title, query) in queries()? {
-        server.wait_until(|| !values(&query).is_empty()).with_context(|| format!("{title}: {query}"))?;
+        server
+            .wait_until(|| !values(&query).is_empty())
+            .with_context(|| format!("{title}: {query}"))?;
     }
     server.wait_until(|| values("count(ALERTS{alertname='ShoalReadsFail', alertstate='firing'})") == [1.0])?;
     let rules: Value = serde_json::from_str(&get(&address, "/api/v1/rules")?)?;

@@ -1,4 +1,5 @@
-//! Plain images: shared from containerd's content store, lazy by a signed index or the cluster's, and lazy by a Nydus image beside them.
+//! Plain images: shared from containerd's content store, lazy by a signed index or the cluster's, and lazy by a Nydus
+//! image beside them.
 
 mod detect;
 mod equivalents;
@@ -45,7 +46,12 @@ impl Site {
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
         let link = ThrottlingProxy::open(&registry.host, LinkSpeed::default())?;
-        Ok(Some(Self { link, registry, seeds: Vec::new(), scratch }))
+        Ok(Some(Self {
+            link,
+            registry,
+            seeds: Vec::new(),
+            scratch,
+        }))
     }
 
     async fn push(&self, repository: &str, layers: &[Layer]) -> Result<String> {
@@ -68,11 +74,20 @@ impl Site {
         let member = SwarmSettings::new(self.scratch.path(), &self.seeds)?;
         self.seeds.push(member.listen.clone());
         let dir = self.scratch.path().join(format!("n{}", self.seeds.len()));
-        Node::start(&dir, &Setup { member: Some(member), ..setup.clone() })
+        Node::start(
+            &dir,
+            &Setup {
+                member: Some(member),
+                ..setup.clone()
+            },
+        )
     }
 
     fn cluster<const N: usize>(&mut self, setups: [&Setup; N]) -> Result<[Node; N]> {
-        let nodes: Vec<Node> = setups.into_iter().map(|setup| self.join(setup)).collect::<Result<_>>()?;
+        let nodes: Vec<Node> = setups
+            .into_iter()
+            .map(|setup| self.join(setup))
+            .collect::<Result<_>>()?;
         nodes.iter().try_for_each(|node| node.mirror.wait_for_members(N))?;
         nodes.try_into().ok().context("one node for each setup")
     }
@@ -96,7 +111,16 @@ fn has(node: &Node, layer: &Layer) -> Result<bool> {
 fn detach(node: &Node, image: &str, script: &str) -> Result<String> {
     let name = format!("c{}", nydus_tests::process::free_port()?);
     let mut ctr = node.containerd.ctr();
-    ctr.args(["-n", "k8s.io", "run", "--detach", "--snapshotter", "nydus", "--cgroup", ""]);
+    ctr.args([
+        "-n",
+        "k8s.io",
+        "run",
+        "--detach",
+        "--snapshotter",
+        "nydus",
+        "--cgroup",
+        "",
+    ]);
     ctr.args([image, &name, "/bin/sh", "-c", script]);
     run(&mut ctr).with_context(|| node.snapshotter.log())
 }
@@ -106,8 +130,21 @@ fn output(node: &Node, image: &str, script: &str) -> Result<String> {
     let name = format!("c{}", nydus_tests::process::free_port()?);
     let mut ctr = node.containerd.ctr();
     ctr.args(["-n", "k8s.io"]);
-    container_output(ctr, &["--snapshotter", "nydus", "--cgroup", "", image, &name, "/bin/sh", "-c", script])
-        .with_context(|| node.snapshotter.log())
+    container_output(
+        ctr,
+        &[
+            "--snapshotter",
+            "nydus",
+            "--cgroup",
+            "",
+            image,
+            &name,
+            "/bin/sh",
+            "-c",
+            script,
+        ],
+    )
+    .with_context(|| node.snapshotter.log())
 }
 
 /// Waits until the snapshotter has logged `text` this often.
@@ -125,6 +162,7 @@ fn until(node: &Node, reached: impl FnMut() -> Result<bool>) -> Result<()> {
 /// Calls the mirror's control socket.
 fn control(node: &Node, path: &str, words: &[&str]) -> Result<String> {
     let mut curl = std::process::Command::new("curl");
-    curl.args(["-sS", "--fail-with-body", "--unix-socket"]).arg(node.dir.join("p2p/control.sock"));
+    curl.args(["-sS", "--fail-with-body", "--unix-socket"])
+        .arg(node.dir.join("p2p/control.sock"));
     run(curl.arg(format!("http://m{path}")).args(words))
 }

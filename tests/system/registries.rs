@@ -1,4 +1,5 @@
-//! Push, pull, lazy read and a crowd against imitations of real registries. skopeo and containerd show that each imitation can be used.
+//! Push, pull, lazy read and a crowd against imitations of real registries. skopeo and containerd show that each
+//! imitation can be used.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -20,7 +21,12 @@ use nydus_tests::process::{bin, nydusify, run};
 use nydus_tests::scratch::Scratch;
 use serde_json::{Value, json};
 
-const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::Program("containerd"), Need::Program("skopeo")];
+const NEEDS: &[Need] = &[
+    Need::Root,
+    Need::Fuse,
+    Need::Program("containerd"),
+    Need::Program("skopeo"),
+];
 /// What is left of it after an interruption is more than a part of GHCR.
 const SIZE: usize = 5 << 20;
 const BEFORE_INTERRUPTION: usize = 100_000;
@@ -43,7 +49,12 @@ impl Fixture {
         let client = image::client(&registry.host)?;
         client.set_credential(Credential::from_auth(LOGIN)?);
         image::push(&client, "app", "oci", std::slice::from_ref(&layer), json!({})).await?;
-        Ok(Self { registry, data, layer: layer.gzip, scratch: Scratch::new("registries")? })
+        Ok(Self {
+            registry,
+            data,
+            layer: layer.gzip,
+            scratch: Scratch::new("registries")?,
+        })
     }
 
     fn name(&self, image: &str) -> String {
@@ -54,8 +65,15 @@ impl Fixture {
     fn convert(&self, docker: &Value) -> Result<String> {
         let dir = self.scratch.path();
         fs::write(dir.join("config.json"), docker.to_string())?;
-        let mut command = nydusify("convert", &self.name("app:oci"), &self.name("lazy:1"), &dir.join("work"))?;
-        run(command.env("DOCKER_CONFIG", dir).env("PATH", format!("{}:/usr/bin:/bin", dir.display())))
+        let mut command = nydusify(
+            "convert",
+            &self.name("app:oci"),
+            &self.name("lazy:1"),
+            &dir.join("work"),
+        )?;
+        run(command
+            .env("DOCKER_CONFIG", dir)
+            .env("PATH", format!("{}:/usr/bin:/bin", dir.display())))
     }
 
     fn convert_with_helper(&self, script: &str) -> Result<String> {
@@ -64,16 +82,27 @@ impl Fixture {
         fs::write(&text, format!("#!/bin/sh\ncat >/dev/null\n{script}\n{answer}\n"))?;
         fs::set_permissions(&text, fs::Permissions::from_mode(0o755))?;
         // A file that this process has written may still be open in a child of another test, and could then not be run.
-        run(Command::new("cp").arg(text).arg(self.scratch.path().join("docker-credential-test")))?;
+        run(Command::new("cp")
+            .arg(text)
+            .arg(self.scratch.path().join("docker-credential-test")))?;
         self.convert(&json!({"credsStore": "test"}))
     }
 
     fn push(&self, profile: Profile) -> Result<()> {
         let mut skopeo = Command::new("skopeo");
-        skopeo.args(["--insecure-policy", "copy", "--src-tls-verify=false", "--dest-tls-verify=false"]);
+        skopeo.args([
+            "--insecure-policy",
+            "copy",
+            "--src-tls-verify=false",
+            "--dest-tls-verify=false",
+        ]);
         skopeo.args(["--src-no-creds", "--dest-creds=user:secret"]);
         // The login is that of the registry behind a gateway.
-        let host = if profile == Profile::Gateway { self.registry.other_host() } else { self.registry.host.clone() };
+        let host = if profile == Profile::Gateway {
+            self.registry.other_host()
+        } else {
+            self.registry.host.clone()
+        };
         let control = run(skopeo.args(["app:oci", "control:1"].map(|image| format!("docker://{host}/{image}"))));
         let docker = json!({"auths": {host: {"auth": LOGIN}}});
         if profile == Profile::Kubernetes {
@@ -86,7 +115,9 @@ impl Fixture {
         self.convert(&docker)?;
         self.registry.imitate(profile);
         let mut check = Command::new(bin("nydusify")?);
-        check.args(["check", "--target", &self.name("lazy:1"), "--work-dir"]).arg(self.scratch.dir("check")?);
+        check
+            .args(["check", "--target", &self.name("lazy:1"), "--work-dir"])
+            .arg(self.scratch.dir("check")?);
         run(check.env("DOCKER_CONFIG", self.scratch.dir("anonymous")?)).map(drop)
     }
 
@@ -95,7 +126,9 @@ impl Fixture {
         let mut mirrors = Vec::new();
         for number in 0..CROWD {
             let swarm = SwarmSettings::new(self.scratch.path(), &seeds)?;
-            let config = Config::stable_ports()?.default_registry(&self.registry.host).text(&swarm.section());
+            let config = Config::stable_ports()?
+                .default_registry(&self.registry.host)
+                .text(&swarm.section());
             seeds.push(swarm.listen);
             mirrors.push(start_mirror(&self.scratch.dir(&format!("n{number}"))?, config, &[])?);
         }
@@ -107,7 +140,12 @@ impl Fixture {
         let before = self.registry.sent();
         let read = async |mirror: &Mirror| {
             let client = image::client(&mirror.listen)?;
-            ensure!(client.blob_range("app", &digest(&self.layer), 0..self.layer.len() as u64).await? == self.layer);
+            ensure!(
+                client
+                    .blob_range("app", &digest(&self.layer), 0..self.layer.len() as u64)
+                    .await?
+                    == self.layer
+            );
             Ok(())
         };
         futures::future::try_join_all(mirrors.iter().map(read)).await?;
@@ -120,7 +158,9 @@ impl Fixture {
     fn pull(&self, mirror: &Mirror) -> Result<()> {
         let fetch = |dir: &str, host: &str| {
             let containerd = Containerd::start(&self.scratch.dir(dir)?, &Options::plain(host))?;
-            run(containerd.ctr().args(["content", "fetch", "--plain-http", &format!("{host}/app:oci")]))
+            run(containerd
+                .ctr()
+                .args(["content", "fetch", "--plain-http", &format!("{host}/app:oci")]))
         };
         fetch("control", &self.registry.host).context("the control")?;
         let before = self.registry.sent();
@@ -142,7 +182,10 @@ impl Fixture {
             let mounted = Mounted::start(&image.bootstrap, &config, &dir)?;
             ensure!(fs::read(mounted.path.join("data")).context(way)? == self.data);
         }
-        ensure!(mirror.metric("nydus_p2p_served_bytes_total")? > before, "the mirror was bypassed");
+        ensure!(
+            mirror.metric("nydus_p2p_served_bytes_total")? > before,
+            "the mirror was bypassed"
+        );
         Ok(())
     }
 }
@@ -205,14 +248,22 @@ async fn helper_is_asked_again_after_a_refusal() -> Result<()> {
 
 #[tokio::test]
 async fn failed_helper_is_blamed_and_not_the_password() -> Result<()> {
-    let outcome = Fixture::new(1).await?.convert_with_helper("echo no session >&2; exit 1");
+    let outcome = Fixture::new(1)
+        .await?
+        .convert_with_helper("echo no session >&2; exit 1");
     let error = format!("{:#}", outcome.err().context("an anonymous push succeeded")?);
-    ensure!(error.contains("no session; repair that") && !error.contains("account's password"), "{error}");
+    ensure!(
+        error.contains("no session; repair that") && !error.contains("account's password"),
+        "{error}"
+    );
     Ok(())
 }
 
 #[tokio::test]
 #[ignore = "slow: waits for a helper that takes 8 s"]
 async fn slow_helper_is_waited_for() -> Result<()> {
-    Fixture::new(1).await?.convert_with_helper("sleep 8; secret=secret").map(drop)
+    Fixture::new(1)
+        .await?
+        .convert_with_helper("sleep 8; secret=secret")
+        .map(drop)
 }

@@ -38,7 +38,13 @@ impl Update {
         let build =
             |version: &Version, format, name| version.build(format, &scratch.dir(name)?)?.pushed(&registry, APP);
         let built = [build(&old, formats[0], "old")?, build(&new, formats[1], "new")?];
-        Ok(Self { registry, old, new, built, scratch })
+        Ok(Self {
+            registry,
+            old,
+            new,
+            built,
+            scratch,
+        })
     }
 
     fn unchanged(&self) -> u64 {
@@ -51,7 +57,8 @@ impl Update {
 
     /// Has a node read all of the old version, and forgets what the registry has sent.
     async fn run_old(&self, node: &SharedNydusd) -> Result<()> {
-        self.old.check(&node.mount("old", &self.built[0].bootstrap, APP).await?)?;
+        self.old
+            .check(&node.mount("old", &self.built[0].bootstrap, APP).await?)?;
         node.wait_until_cached("old").await?;
         wait_for_donor(node, &self.built[0], 1)?;
         self.registry.take_sent();
@@ -69,14 +76,22 @@ impl Update {
 
 /// Lists the cache files of a blob whose extensions begin so.
 fn cache_files(node: &SharedNydusd, built: &Built, extension: &str) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(node.dir.join("cache")).into_iter().flatten().flatten();
+    let entries = std::fs::read_dir(node.dir.join("cache"))
+        .into_iter()
+        .flatten()
+        .flatten();
     let prefix = format!("{}.{extension}", built.id());
-    entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix)).map(|entry| entry.path()).collect()
+    entries
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix))
+        .map(|entry| entry.path())
+        .collect()
 }
 
 fn wait_for_donor(node: &SharedNydusd, built: &Built, repositories: usize) -> Result<()> {
     let is_finished = |path: &&PathBuf| path.extension().is_some_and(|scope| scope.len() == 64);
-    wait::until("a donor", || cache_files(node, built, "donor").iter().filter(is_finished).count() == repositories)
+    wait::until("a donor", || {
+        cache_files(node, built, "donor").iter().filter(is_finished).count() == repositories
+    })
 }
 
 async fn wait_for_reuse(node: &SharedNydusd, name: &str, bytes: u64) -> Result<()> {
@@ -91,18 +106,27 @@ async fn prefetch_and_completion_fetch_only_changes() -> Result<()> {
     let v5 = Format::Converted(&["--fs-version", "5", "--compressor", "lz4_block"]);
     let batches = Format::Converted(&["--batch-size", "0x40000"]);
     // The last number is what one changed file costs.
-    for (formats, cost) in [([v5, V6], FILE), ([V6, batches], 3 * FILE), ([Format::Indexed; 2], 15 * FILE)] {
+    for (formats, cost) in [
+        ([v5, V6], FILE),
+        ([V6, batches], 3 * FILE),
+        ([Format::Indexed; 2], 15 * FILE),
+    ] {
         let update = Update::new(80, FILE, formats)?;
-        for (key, value) in
-            [("complete_after", json!(0)), ("fs_prefetch", json!({"enable": true, "prefetch_all": true}))]
-        {
+        for (key, value) in [
+            ("complete_after", json!(0)),
+            ("fs_prefetch", json!({"enable": true, "prefetch_all": true})),
+        ] {
             let mut node = update.node(key)?;
             update.run_old(&node).await?;
             node.template[key] = value;
             let root = update.mount_new(&node).await?;
             node.wait_until_cached("new").await?;
             update.new.check(&root)?;
-            ensure!(update.sent() <= 2 * cost + FILE / 2, "{formats:?}, {key}: {} bytes", update.sent());
+            ensure!(
+                update.sent() <= 2 * cost + FILE / 2,
+                "{formats:?}, {key}: {} bytes",
+                update.sent()
+            );
             ensure!(node.reused("new").await? == update.unchanged(), "{formats:?}, {key}");
         }
     }
@@ -119,7 +143,9 @@ async fn readers_need_no_registry_for_unchanged_files() -> Result<()> {
     update.run_old(&node).await?;
     update.registry.stop();
     let root = update.mount_new(&node).await?;
-    [0, 1, 3, 4, 5, 7].into_iter().try_for_each(|file| update.new.check_file(&root, file))?;
+    [0, 1, 3, 4, 5, 7]
+        .into_iter()
+        .try_for_each(|file| update.new.check_file(&root, file))?;
     ensure!(node.client.full_cache().await?.reused_bytes == update.unchanged());
     update.registry.restart()?;
     update.new.check(&root)
@@ -135,7 +161,13 @@ async fn daemons_of_one_directory_share_changed_and_unchanged_blobs() -> Result<
     update.run_old(&first).await?;
     // A container keeps the files locked.
     let containers = [("/old".to_owned(), 1)].into();
-    first.client.change_cache(&nydusd::api::cache::CacheChange { containers, ..Default::default() }).await?;
+    first
+        .client
+        .change_cache(&nydusd::api::cache::CacheChange {
+            containers,
+            ..Default::default()
+        })
+        .await?;
     wait::until("the lock", || {
         std::fs::File::open(&cache_files(&first, &update.built[0], "blob.data")[0])
             .is_ok_and(|it| it.try_lock().is_err())

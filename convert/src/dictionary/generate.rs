@@ -1,9 +1,11 @@
 //! Generates a dictionary from the chunks that several images share.
 //!
-//! A chunk that two images share is probably in the next similar image too. A blob is selected if it holds shared chunks that no blob
-//! selected earlier holds. All of its chunks are then listed, since a node that fetches the blob has them all.
+//! A chunk that two images share is probably in the next similar image too. A blob is selected if it holds shared
+//! chunks that no blob selected earlier holds. All of its chunks are then listed, since a node that fetches the blob
+//! has them all.
 //!
-//! The result is an ordinary image with one file per chunk, `/<blob>/<number>`, so any reader can check it and any builder can use it.
+//! The result is an ordinary image with one file per chunk, `/<blob>/<number>`, so any reader can check it and any
+//! builder can use it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -19,7 +21,8 @@ use super::{DictionaryBlob, DictionaryError, check_compatible};
 use crate::bootstrap::{self, Blob, SpooledBootstrap, Style};
 use crate::recipe::Recipe;
 
-/// Features of blobs that are never selected: original layers, external data, and upstream's dictionary blobs, which have no size.
+/// Features of blobs that are never selected: original layers, external data, and upstream's dictionary blobs, which
+/// have no size.
 const UNUSABLE: u32 =
     features::ZRAN | features::SEPARATE | features::TARFS | features::EXTERNAL | features::CHUNKDICT_GENERATED;
 
@@ -65,7 +68,10 @@ impl DictionaryBuilder {
                     *count += usize::from(*last != self.images);
                     *last = self.images;
                 }
-                self.blobs[position].1.entry(chunk.index).or_insert_with(|| chunk.clone());
+                self.blobs[position]
+                    .1
+                    .entry(chunk.index)
+                    .or_insert_with(|| chunk.clone());
             }
         }
         Ok(())
@@ -81,7 +87,10 @@ impl DictionaryBuilder {
         let min_images = self.images.min(2);
         let shared = |chunk: &Chunk| {
             let name = (chunk.digest?, chunk.plain_len());
-            self.holders.get(&name).is_some_and(|&(count, _)| count >= min_images).then_some(name)
+            self.holders
+                .get(&name)
+                .is_some_and(|&(count, _)| count >= min_images)
+                .then_some(name)
         };
         let savings = |chunks: &BTreeMap<ChunkIndex, Chunk>| -> u64 {
             chunks
@@ -98,7 +107,10 @@ impl DictionaryBuilder {
             let before = covered.len();
             covered.extend(chunks.values().filter_map(shared));
             if covered.len() > before {
-                blobs.push(DictionaryBlob { info: info.clone(), chunks: chunks.values().cloned().collect() });
+                blobs.push(DictionaryBlob {
+                    info: info.clone(),
+                    chunks: chunks.values().cloned().collect(),
+                });
             }
         }
         if blobs.len() > MAX_BLOBS {
@@ -128,20 +140,41 @@ impl SharedBlobs {
     ///
     /// If the format cannot hold them, or the file cannot be written.
     pub fn write(&self, dir: &Path, prefetch: &[PathBuf]) -> Result<SpooledBootstrap, WriteError> {
-        let blobs: Vec<Blob<'_>> =
-            self.blobs.iter().map(|blob| Blob { info: blob.info.clone(), chunks: &blob.chunks }).collect();
+        let blobs: Vec<Blob<'_>> = self
+            .blobs
+            .iter()
+            .map(|blob| Blob {
+                info: blob.info.clone(),
+                chunks: &blob.chunks,
+            })
+            .collect();
         bootstrap::write(dir, &self.tree()?, &blobs, self.recipe, prefetch, Style::default())
     }
 
     fn tree(&self) -> Result<Tree, WriteError> {
-        let mut tree = Tree::new(Stat { permissions: 0o755, ..Stat::default() });
+        let mut tree = Tree::new(Stat {
+            permissions: 0o755,
+            ..Stat::default()
+        });
         for (number, blob) in self.blobs.iter().enumerate() {
             let number = u16::try_from(number).map_err(|_| WriteError::TooMany("blobs"))?;
             let dir = add(&mut tree, 0o755, NodeKind::Directory(BTreeMap::new()));
             name(&mut tree, Tree::ROOT, blob.info.id.as_str(), dir);
             for chunk in &blob.chunks {
-                let list = [ChunkRef { blob: number, chunk: chunk.index }].into_iter().collect();
-                let file = add(&mut tree, 0o444, NodeKind::Regular { size: chunk.plain_len(), chunks: list });
+                let list = [ChunkRef {
+                    blob: number,
+                    chunk: chunk.index,
+                }]
+                .into_iter()
+                .collect();
+                let file = add(
+                    &mut tree,
+                    0o444,
+                    NodeKind::Regular {
+                        size: chunk.plain_len(),
+                        chunks: list,
+                    },
+                );
                 name(&mut tree, dir, &chunk.index.0.to_string(), file);
             }
         }
@@ -150,8 +183,16 @@ impl SharedBlobs {
 }
 
 fn add(tree: &mut Tree, permissions: u16, kind: NodeKind) -> NodeId {
-    let stat = Stat { permissions, ..Stat::default() };
-    tree.add(Node { stat, xattrs: Default::default(), kind, implied: false })
+    let stat = Stat {
+        permissions,
+        ..Stat::default()
+    };
+    tree.add(Node {
+        stat,
+        xattrs: Default::default(),
+        kind,
+        implied: false,
+    })
 }
 
 fn name(tree: &mut Tree, dir: NodeId, name: &str, node: NodeId) {

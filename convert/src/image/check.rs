@@ -18,7 +18,9 @@ pub fn check(path: &Path, verbose: bool, out: &mut impl Write, json: Option<&Pat
     let tree = Tree::read(&image).with_context(|| format!("reading the files of {}", path.display()))?;
     for blob in 0..image.blobs().len() {
         let index = u16::try_from(blob).context("too many blobs")?;
-        image.chunks(index).with_context(|| format!("reading the chunks of blob {}", image.blobs()[blob].id))?;
+        image
+            .chunks(index)
+            .with_context(|| format!("reading the chunks of blob {}", image.blobs()[blob].id))?;
     }
     let mut trace = Trace::default();
     trace.took("load_tree_from_bootstrap", start.elapsed());
@@ -31,7 +33,11 @@ pub fn check(path: &Path, verbose: bool, out: &mut impl Write, json: Option<&Pat
     }
     let ids: Vec<BlobId> = image.blobs().iter().map(|blob| blob.id.clone()).collect();
     let version = Version::from_number(image.version()).unwrap_or_default();
-    let compressor = if image.blobs().is_empty() { Compressor::Zstd } else { image.flags().compressor() };
+    let compressor = if image.blobs().is_empty() {
+        Compressor::Zstd
+    } else {
+        image.flags().compressor()
+    };
     Report::new(Some(path), &ids, version, compressor, trace).save_compact(json)
 }
 
@@ -74,7 +80,11 @@ fn line(index: usize, blob: &BlobInfo, chunk_size: u32) -> String {
         (features::ENCRYPTED, "encrypted"),
         (features::CHUNKDICT_GENERATED, "is-chunkdict-generated"),
     ];
-    let found: Vec<_> = names.into_iter().filter(|&(bit, _)| blob.has(bit)).map(|(_, name)| name).collect();
+    let found: Vec<_> = names
+        .into_iter()
+        .filter(|&(bit, _)| blob.has(bit))
+        .map(|(_, name)| name)
+        .collect();
     format!(
         "\t {index}: {}, compressed size {}, uncompressed size {}, chunk size: {chunk_size}, chunk count: {}, features: {}",
         blob.id,

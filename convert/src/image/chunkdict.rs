@@ -35,7 +35,9 @@ pub fn generate(request: &Request) -> anyhow::Result<Report> {
     let output = BootstrapFile::named(request.bootstrap.as_deref(), request.blob_dir.as_deref())?;
     let mut builder = DictionaryBuilder::default();
     for path in &request.sources {
-        builder.add(&open(path)?).with_context(|| format!("using {}", path.display()))?;
+        builder
+            .add(&open(path)?)
+            .with_context(|| format!("using {}", path.display()))?;
     }
     let shared = builder.choose()?;
     trace.took("load_tree_from_bootstrap", start.elapsed());
@@ -46,7 +48,13 @@ pub fn generate(request: &Request) -> anyhow::Result<Report> {
     let path = output.persist(&mut shared.write(&output.spool_dir(), &request.prefetch)?)?;
     trace.took("dump_bootstrap", writing.elapsed());
     let ids: Vec<BlobId> = shared.blobs.iter().map(|blob| blob.info.id.clone()).collect();
-    Ok(Report::new(Some(&path), &ids, shared.recipe.version, shared.recipe.compressor, trace))
+    Ok(Report::new(
+        Some(&path),
+        &ids,
+        shared.recipe.version,
+        shared.recipe.compressor,
+        trace,
+    ))
 }
 
 #[cfg(test)]
@@ -71,8 +79,15 @@ mod tests {
             fs::write(tree.join(file), bytes)?;
         }
         let bootstrap = out.join("bootstrap");
-        let recipe = Recipe { version, chunk_size: 4096, ..Recipe::default() };
-        let report = create(&create::Request { recipe, ..request(Source::Directory(Whiteouts::Oci), &tree, &out) })?;
+        let recipe = Recipe {
+            version,
+            chunk_size: 4096,
+            ..Recipe::default()
+        };
+        let report = create(&create::Request {
+            recipe,
+            ..request(Source::Directory(Whiteouts::Oci), &tree, &out)
+        })?;
         Ok((bootstrap, report.blobs.concat()))
     }
 
@@ -90,22 +105,39 @@ mod tests {
             let generate_from = |sources: &[&PathBuf]| {
                 let sources = sources.iter().map(|&path| path.clone()).collect();
                 let blob_dir = Some(dir.path().to_owned());
-                generate(&Request { sources, blob_dir, ..Request::default() })
+                generate(&Request {
+                    sources,
+                    blob_dir,
+                    ..Request::default()
+                })
             };
             let report = generate_from(&[&three, &two, &one, &four])?;
             assert_eq!(report.blobs, [both]);
             let bytes = fs::read(&report.bootstrap)?;
             let dictionary = Bootstrap::open(&bytes[..])?;
             let (source_chunks, dictionary_chunks) = (open(&one)?.chunks(0)?, dictionary.chunks(0)?);
-            assert_eq!(dictionary_chunks, source_chunks, "all chunks of the blob are named, where they are");
-            assert_eq!(generate_from(&[&four])?.blobs, [other], "one image is a dictionary by itself");
+            assert_eq!(
+                dictionary_chunks, source_chunks,
+                "all chunks of the blob are named, where they are"
+            );
+            assert_eq!(
+                generate_from(&[&four])?.blobs,
+                [other],
+                "one image is a dictionary by itself"
+            );
             assert!(generate_from(&[&one, &four])?.blobs.is_empty(), "nothing is shared");
         }
         let (five, six) = (dir.path().join("both5/bootstrap"), dir.path().join("both6/bootstrap"));
-        let request = Request { sources: vec![five, six], ..Request::default() };
+        let request = Request {
+            sources: vec![five, six],
+            ..Request::default()
+        };
         let error_of = |request: &Request| format!("{:#}", generate(request).expect_err("it cannot be done"));
         assert!(error_of(&request).contains("--bootstrap or --blob-dir is needed"));
-        let request = Request { blob_dir: Some(dir.path().to_owned()), ..request };
+        let request = Request {
+            blob_dir: Some(dir.path().to_owned()),
+            ..request
+        };
         assert!(
             error_of(&request).contains("both6/bootstrap: its RAFS version is 6, expected 5"),
             "{}",

@@ -1,7 +1,7 @@
 //! `nydus-image compact`: drops unreferenced chunks and merges small blobs.
 //!
-//! Chunks are verified and copied as stored. Dictionary blobs are left unchanged, and so are blobs whose chunks cannot be copied
-//! individually: batched and encrypted blobs, and original layers.
+//! Chunks are verified and copied as stored. Dictionary blobs are left unchanged, and so are blobs whose chunks cannot
+//! be copied individually: batched and encrypted blobs, and original layers.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
@@ -48,7 +48,12 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { min_used_ratio: 0, compact_blob_size: 10 << 20, max_compact_size: 100 << 20, layers_to_compact: 0 }
+        Self {
+            min_used_ratio: 0,
+            compact_blob_size: 10 << 20,
+            max_compact_size: 100 << 20,
+            layers_to_compact: 0,
+        }
     }
 }
 
@@ -133,20 +138,33 @@ pub fn compact(
     let mut trace = Trace::default();
     let mut rewriter = Rewriter::of(&image)?;
     let dictionary = request.dictionary.map(super::open).transpose()?;
-    let shared: HashSet<&BlobId> = dictionary.iter().flat_map(Bootstrap::blobs).map(|blob| &blob.id).collect();
+    let shared: HashSet<&BlobId> = dictionary
+        .iter()
+        .flat_map(Bootstrap::blobs)
+        .map(|blob| &blob.id)
+        .collect();
     let mut used = HashSet::new();
     rewriter.each_chunk(|chunk| _ = used.insert(chunk));
     let (mut candidates, mut chunks) = (Vec::new(), Vec::new());
     for (number, info) in (0..).zip(image.blobs()) {
         let table = image.chunks(number)?;
-        let is_used = |chunk: &&Chunk| used.contains(&ChunkRef { blob: number, chunk: chunk.index });
+        let is_used = |chunk: &&Chunk| {
+            used.contains(&ChunkRef {
+                blob: number,
+                chunk: chunk.index,
+            })
+        };
         let own: Vec<Chunk> = table.all().iter().filter(is_used).cloned().collect();
         let used = own.iter().map(|chunk| chunk.stored.end - chunk.stored.start).sum();
         let fixed = info.features & IMMUTABLE != 0 || shared.contains(&info.id);
         let kind = (!fixed).then_some((info.compressor.code(), info.algorithm.code()));
         // The chunk table does not count as data.
         let size = info.table.as_ref().map_or(info.stored_size, |table| table.stored.start);
-        candidates.push(Candidate { used, size: size.max(used), kind });
+        candidates.push(Candidate {
+            used,
+            size: size.max(used),
+            kind,
+        });
         chunks.push(own);
     }
     trace.took("load_tree_from_bootstrap", start.elapsed());
@@ -166,35 +184,74 @@ pub fn compact(
         let members: Vec<u16> = match actions[index] {
             Action::Keep => {
                 for chunk in &chunks[index] {
-                    let from = ChunkRef { blob: u16::try_from(index)?, chunk: chunk.index };
-                    moves.insert(from, ChunkRef { blob: to, chunk: chunk.index });
+                    let from = ChunkRef {
+                        blob: u16::try_from(index)?,
+                        chunk: chunk.index,
+                    };
+                    moves.insert(
+                        from,
+                        ChunkRef {
+                            blob: to,
+                            chunk: chunk.index,
+                        },
+                    );
                 }
                 blobs.push((info.clone(), chunks[index].clone()));
                 continue;
             }
-            action @ Action::Into(leader) if leader == index => {
-                (0..).zip(&actions).filter(|&(_, other)| *other == action).map(|(number, _)| number).collect()
-            }
+            action @ Action::Into(leader) if leader == index => (0..)
+                .zip(&actions)
+                .filter(|&(_, other)| *other == action)
+                .map(|(number, _)| number)
+                .collect(),
             Action::Drop | Action::Into(_) => continue,
         };
-        let chunks =
-            || members.iter().flat_map(|&blob| chunks[usize::from(blob)].iter().map(move |chunk| (blob, chunk)));
+        let chunks = || {
+            members
+                .iter()
+                .flat_map(|&blob| chunks[usize::from(blob)].iter().map(move |chunk| (blob, chunk)))
+        };
         let aligned = chunks().all(|(_, chunk)| chunk.plain.start.is_multiple_of(PAGE));
-        let options = Options { version, aligned, ..Options::new(Form::Plain, info.compressor, info.algorithm) };
+        let options = Options {
+            version,
+            aligned,
+            ..Options::new(Form::Plain, info.compressor, info.algorithm)
+        };
         let mut copy = Copy::begin(&mut contents, options, request.blob_dir)?;
         for (blob, chunk) in chunks() {
-            let from = ChunkRef { blob, chunk: chunk.index };
-            moves.insert(from, ChunkRef { blob: to, chunk: copy.copy_chunk(from)? });
+            let from = ChunkRef {
+                blob,
+                chunk: chunk.index,
+            };
+            moves.insert(
+                from,
+                ChunkRef {
+                    blob: to,
+                    chunk: copy.copy_chunk(from)?,
+                },
+            );
         }
         blobs.push(copy.finish()?);
     }
     rewriter.remap(|from| moves.get(&from).copied())?;
-    let entries: Vec<Blob<'_>> = blobs.iter().map(|(info, chunks)| Blob { info: info.clone(), chunks }).collect();
+    let entries: Vec<Blob<'_>> = blobs
+        .iter()
+        .map(|(info, chunks)| Blob {
+            info: info.clone(),
+            chunks,
+        })
+        .collect();
     let output = BootstrapFile::Named(request.output);
     let path = output.persist(&mut rewriter.write(&output.spool_dir(), &entries)?)?;
     trace.took("compact", writing.elapsed());
     let ids: Vec<BlobId> = blobs.into_iter().map(|(info, _)| info.id).collect();
-    Ok(Some(Report::new(Some(&path), &ids, version, rewriter.recipe.compressor, trace)))
+    Ok(Some(Report::new(
+        Some(&path),
+        &ids,
+        version,
+        rewriter.recipe.compressor,
+        trace,
+    )))
 }
 
 #[cfg(test)]
@@ -202,25 +259,68 @@ mod tests {
     use super::*;
 
     fn blob(used: u64, size: u64) -> Candidate {
-        Candidate { used, size, kind: Some((0, 0)) }
+        Candidate {
+            used,
+            size,
+            kind: Some((0, 0)),
+        }
     }
 
     #[test]
     fn plan_merges_rewrites_and_drops_blobs() {
         use Action::{Drop, Into, Keep};
-        let limits = Limits { min_used_ratio: 50, compact_blob_size: 100, max_compact_size: 150, layers_to_compact: 2 };
-        let fixed = |used, size| Candidate { kind: None, ..blob(used, size) };
-        let other = |used, size| Candidate { kind: Some((3, 0)), ..blob(used, size) };
+        let limits = Limits {
+            min_used_ratio: 50,
+            compact_blob_size: 100,
+            max_compact_size: 150,
+            layers_to_compact: 2,
+        };
+        let fixed = |used, size| Candidate {
+            kind: None,
+            ..blob(used, size)
+        };
+        let other = |used, size| Candidate {
+            kind: Some((3, 0)),
+            ..blob(used, size)
+        };
         let cases: [(&str, &[Candidate], &[Action]); 9] = [
             ("one blob is too few", &[blob(1, 99)], &[Keep]),
             ("large ones stay", &[blob(100, 100), blob(500, 500)], &[Keep, Keep]),
-            ("small ones go together, into the smallest", &[blob(60, 60), blob(50, 50)], &[Into(1), Into(1)]),
-            ("no more than fits", &[blob(90, 90), blob(70, 70), blob(80, 80)], &[Keep, Into(1), Into(1)]),
-            ("a single small one stays", &[blob(60, 60), blob(500, 500)], &[Keep, Keep]),
-            ("unused blobs are dropped", &[blob(0, 500), fixed(0, 10), blob(500, 500)], &[Drop, Drop, Keep]),
-            ("underused blobs are rewritten", &[blob(249, 500), blob(250, 500)], &[Into(0), Keep]),
-            ("and merged if little is left", &[blob(20, 500), blob(60, 60)], &[Into(0), Into(0)]),
-            ("immutable and unlike blobs stay", &[fixed(1, 90), blob(60, 60), other(5, 5)], &[Keep, Keep, Keep]),
+            (
+                "small ones go together, into the smallest",
+                &[blob(60, 60), blob(50, 50)],
+                &[Into(1), Into(1)],
+            ),
+            (
+                "no more than fits",
+                &[blob(90, 90), blob(70, 70), blob(80, 80)],
+                &[Keep, Into(1), Into(1)],
+            ),
+            (
+                "a single small one stays",
+                &[blob(60, 60), blob(500, 500)],
+                &[Keep, Keep],
+            ),
+            (
+                "unused blobs are dropped",
+                &[blob(0, 500), fixed(0, 10), blob(500, 500)],
+                &[Drop, Drop, Keep],
+            ),
+            (
+                "underused blobs are rewritten",
+                &[blob(249, 500), blob(250, 500)],
+                &[Into(0), Keep],
+            ),
+            (
+                "and merged if little is left",
+                &[blob(20, 500), blob(60, 60)],
+                &[Into(0), Into(0)],
+            ),
+            (
+                "immutable and unlike blobs stay",
+                &[fixed(1, 90), blob(60, 60), other(5, 5)],
+                &[Keep, Keep, Keep],
+            ),
         ];
         for (name, blobs, expected) in cases {
             assert_eq!(plan(blobs, limits), expected, "{name}");

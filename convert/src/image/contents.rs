@@ -36,15 +36,26 @@ struct Fetched {
 impl Contents {
     /// Opens the backend and reads the chunk tables that the bootstrap lacks.
     pub(crate) fn open(image: Bootstrap<Vec<u8>>, backend: &(impl Clone + Into<Backend>)) -> anyhow::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()?;
         let route = {
             let _inside = runtime.enter();
             Route::to(&backend.clone().into(), RouteOptions::default())?
         };
-        let mut contents = Self { image, route, runtime, tables: Vec::new(), last: None };
+        let mut contents = Self {
+            image,
+            route,
+            runtime,
+            tables: Vec::new(),
+            last: None,
+        };
         for index in 0..contents.image.blobs().len() {
             let index = u16::try_from(index).context("too many blobs")?;
-            let table = contents.table(index).with_context(|| format!("reading the chunks of blob number {index}"))?;
+            let table = contents
+                .table(index)
+                .with_context(|| format!("reading the chunks of blob number {index}"))?;
             contents.tables.push(table);
         }
         Ok(contents)
@@ -58,11 +69,14 @@ impl Contents {
         }
     }
 
-    /// Returns all chunks of a blob; only referenced ones have a digest. Without a table, only the referenced ones are known.
+    /// Returns all chunks of a blob; only referenced ones have a digest. Without a table, only the referenced ones are
+    /// known.
     fn whole_table(&self, index: u16) -> anyhow::Result<ChunkTable> {
         let info: &BlobInfo = &self.image.blobs()[usize::from(index)];
         let referenced = self.image.chunks(index)?;
-        let Some(location) = &info.table else { return Ok(referenced) };
+        let Some(location) = &info.table else {
+            return Ok(referenced);
+        };
         let stored = self.read(&info.table_object(), location.with_header())?;
         Ok(BlobTable::read(info, &stored)?.with_digests(&referenced)?)
     }
@@ -81,7 +95,8 @@ impl Contents {
         Ok(())
     }
 
-    /// Visits all plain bytes of a blob with their offsets, including unreferenced chunks. Verifies each chunk that has a digest.
+    /// Visits all plain bytes of a blob with their offsets, including unreferenced chunks. Verifies each chunk that has
+    /// a digest.
     pub(super) fn blob(
         &mut self,
         index: u16,
@@ -107,7 +122,11 @@ impl Contents {
         let chunks = self.tables.get(usize::from(reference.blob))?.all();
         // In most blobs the chunks are sorted by index.
         let at = chunks.binary_search_by_key(&reference.chunk, |chunk| chunk.index).ok();
-        at.map_or_else(|| chunks.iter().find(|chunk| chunk.index == reference.chunk), |at| chunks.get(at)).cloned()
+        at.map_or_else(
+            || chunks.iter().find(|chunk| chunk.index == reference.chunk),
+            |at| chunks.get(at),
+        )
+        .cloned()
     }
 
     /// Fetches and verifies a chunk, and returns its stored and plain bytes.
@@ -126,13 +145,22 @@ impl Contents {
     }
 
     fn decode(&mut self, blob: u16, chunk: &Chunk) -> anyhow::Result<Vec<u8>> {
-        let fetched = match self.last.take().filter(|last| last.blob == blob && last.stored == chunk.stored) {
+        let fetched = match self
+            .last
+            .take()
+            .filter(|last| last.blob == blob && last.stored == chunk.stored)
+        {
             Some(fetched) => fetched,
             None => {
                 let id = &self.image.blobs()[usize::from(blob)].id;
                 let stored = chunk.stored.clone();
                 let bytes = self.read(id, stored.clone())?;
-                Fetched { blob, stored, bytes, decoder: Decoder::default() }
+                Fetched {
+                    blob,
+                    stored,
+                    bytes,
+                    decoder: Decoder::default(),
+                }
             }
         };
         let fetched = self.last.insert(fetched);

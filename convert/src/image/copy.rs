@@ -30,14 +30,24 @@ impl<'c> Copy<'c> {
         let (out, _) = open_blob(&BlobTarget::Directory(dir.to_owned()))?;
         let (compressor, algorithm) = (options.compressor, options.algorithm);
         let to = BlobWriter::new(BufWriter::with_capacity(256 << 10, out), options);
-        Ok(Self { from, to, dir: dir.to_owned(), compressor, algorithm, written: HashMap::new() })
+        Ok(Self {
+            from,
+            to,
+            dir: dir.to_owned(),
+            compressor,
+            algorithm,
+            written: HashMap::new(),
+        })
     }
 
     /// Verifies a chunk and appends it unless it is a duplicate. Returns its index.
     pub(super) fn copy_chunk(&mut self, from: ChunkRef) -> anyhow::Result<ChunkIndex> {
         let id = &self.from.image.blobs()[usize::from(from.blob)].id;
         let label = format!("chunk {} of blob {id}", from.chunk.0);
-        let chunk = self.from.chunk_at(from).with_context(|| format!("{label} is missing"))?;
+        let chunk = self
+            .from
+            .chunk_at(from)
+            .with_context(|| format!("{label} is missing"))?;
         let (stored, plain) = self.from.fetch(from.blob, &chunk).with_context(|| label.clone())?;
         let digest = match chunk.digest {
             Some(digest) if chunk.algorithm == self.algorithm => digest,
@@ -52,7 +62,13 @@ impl<'c> Copy<'c> {
             false => codec::encode(self.compressor, &plain),
         };
         let plain_len = u32::try_from(plain.len()).context("a chunk")?;
-        let stored = StoredChunk { digest, crc32: chunk.crc32, plain_len, codec, bytes: &bytes };
+        let stored = StoredChunk {
+            digest,
+            crc32: chunk.crc32,
+            plain_len,
+            codec,
+            bytes: &bytes,
+        };
         let index = self.to.append(stored).with_context(|| format!("writing {label}"))?;
         self.written.insert((digest, plain.len()), index);
         Ok(index)

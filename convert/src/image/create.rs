@@ -137,8 +137,17 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
             let toc = estargz::Toc::parse(&json).with_context(context)?;
             drop(json);
             let wanted = chunk_size.or_else(|| below.as_ref().map(Bootstrap::chunk_size));
-            let recipe = Recipe { chunk_size: toc.chunk_size(wanted)?, ..request.recipe };
-            (Some(toc), &Request { recipe, ..request.clone() })
+            let recipe = Recipe {
+                chunk_size: toc.chunk_size(wanted)?,
+                ..request.recipe
+            };
+            (
+                Some(toc),
+                &Request {
+                    recipe,
+                    ..request.clone()
+                },
+            )
         }
         _ => (None, request),
     };
@@ -155,16 +164,31 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
     let dictionary = Arc::new(dictionary);
     let (out, blob_dir) = open_blob(&request.blob)?;
     let lowest = parent.is_none();
-    let Packed { mut layer, sealed, info, chunks } = match (toc, request.source) {
+    let Packed {
+        mut layer,
+        sealed,
+        info,
+        chunks,
+    } = match (toc, request.source) {
         (Some(toc), Source::Toc { data_size, image, .. }) => {
             let rules = match (image, lowest) {
                 (false, _) => Rules::Alone,
                 (true, true) => Rules::Lowest,
                 (true, false) => Rules::Upper,
             };
-            let id = request.blob_id.clone().context("--blob-id is needed: the name of the layer")?;
-            let raw = toc.layer(rules, id, data_size).with_context(|| format!("reading {}", request.path.display()))?;
-            Packed { layer: raw.layer, sealed: None, info: raw.info, chunks: raw.chunks }
+            let id = request
+                .blob_id
+                .clone()
+                .context("--blob-id is needed: the name of the layer")?;
+            let raw = toc
+                .layer(rules, id, data_size)
+                .with_context(|| format!("reading {}", request.path.display()))?;
+            Packed {
+                layer: raw.layer,
+                sealed: None,
+                info: raw.info,
+                chunks: raw.chunks,
+            }
         }
         _ => read(request, &dictionary, lowest, BufWriter::with_capacity(256 << 10, out))?,
     };
@@ -176,21 +200,35 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
     let inline = request.bootstrap == BootstrapTarget::Inline;
     let mark_implied = !matches!(request.source, Source::Toc { image: true, .. });
     let (tree, used) = merge_with_parent(layer, parent, &dictionary, mark_implied)?;
-    let own = info.as_ref().map(|info| Blob { info: info.clone(), chunks: &chunks });
+    let own = info.as_ref().map(|info| Blob {
+        info: info.clone(),
+        chunks: &chunks,
+    });
     let mut blobs = Vec::new();
     for number in used {
         blobs.push(match number.checked_sub(1) {
             None => own.clone().context("a file refers to a blob without data")?,
             Some(known) => {
                 let known = &dictionary.blobs()[usize::from(known)];
-                Blob { info: known.info.clone(), chunks: &known.chunks }
+                Blob {
+                    info: known.info.clone(),
+                    chunks: &known.chunks,
+                }
             }
         });
     }
     patterns::warn_of_unmatched(&request.prefetch, &tree);
-    let prefetch = if request.prefetch_policy == PrefetchPolicy::Table { &request.prefetch[..] } else { &[] };
+    let prefetch = if request.prefetch_policy == PrefetchPolicy::Table {
+        &request.prefetch[..]
+    } else {
+        &[]
+    };
     let tarfs = request.source == Source::RawTar;
-    let style = Style { repeatable: request.repeatable, tarfs, merged: false };
+    let style = Style {
+        repeatable: request.repeatable,
+        tarfs,
+        merged: false,
+    };
     let mut boot = bootstrap::write(&request.spool_dir(), &tree, &blobs, request.recipe, prefetch, style)?;
     drop(tree);
     trace.took("dump_bootstrap", writing.elapsed());
@@ -199,8 +237,13 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
     if let Some(sealed) = sealed {
         let len = boot.len();
         let finished = boot.read().and_then(|boot| sealed.finish_from(boot, len));
-        let Finished { out, size, builder_id, .. } = finished.context("writing the blob")?;
-        let out = out.into_inner().map_err(io::IntoInnerError::into_error).context("writing the blob")?;
+        let Finished {
+            out, size, builder_id, ..
+        } = finished.context("writing the blob")?;
+        let out = out
+            .into_inner()
+            .map_err(io::IntoInnerError::into_error)
+            .context("writing the blob")?;
         // An inlined bootstrap has a placeholder for the ID of the blob, or of the object with the chunk table.
         let name = if request.source == Source::Reference || inline || info.is_none() {
             builder_id.into()
@@ -214,7 +257,9 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
         }
         if let (BlobTarget::Cache(dir), Output::Named(file)) = (&request.blob, &out) {
             if let Some(info) = &info {
-                let layer = (request.source == Source::Reference).then(|| File::open(&request.path)).transpose()?;
+                let layer = (request.source == Source::Reference)
+                    .then(|| File::open(&request.path))
+                    .transpose()?;
                 cache::persist(dir, layer.as_ref().unwrap_or(file), file, info, &chunks)?;
             }
         } else {
@@ -231,7 +276,13 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
     trace.took("total_build", start.elapsed());
     let size: u64 = chunks.iter().map(|chunk| chunk.plain.end - chunk.plain.start).sum();
     trace.registered_events.insert("blob_uncompressed_size", size.into());
-    Ok(Report::new(bootstrap_path.as_deref(), &ids, request.recipe.version, request.recipe.compressor, trace))
+    Ok(Report::new(
+        bootstrap_path.as_deref(),
+        &ids,
+        request.recipe.version,
+        request.recipe.compressor,
+        trace,
+    ))
 }
 
 /// Loads the lower image and adds its blobs to the dictionary.
@@ -251,11 +302,14 @@ fn parent(
             chunks.iter_mut().for_each(|chunk| chunk.blob += 1);
         }
     }
-    Ok(Parent { layer, blobs: image.blobs().len() })
+    Ok(Parent {
+        layer,
+        blobs: image.blobs().len(),
+    })
 }
 
-/// Merges the new layer onto its parent, if any, and renumbers the blobs in use. Without a parent, `mark_implied` marks the implied
-/// directories for a later merge.
+/// Merges the new layer onto its parent, if any, and renumbers the blobs in use. Without a parent, `mark_implied` marks
+/// the implied directories for a later merge.
 ///
 /// Returns the tree and the old blob numbers in the new order.
 fn merge_with_parent(
@@ -298,13 +352,26 @@ fn read<W: Write>(request: &Request, dictionary: &Arc<Dictionary>, lowest: bool,
             let (info, chunks) = (sealed.info().cloned(), sealed.take_chunks());
             let info = info.map(|info| match info.meta_size {
                 0 => info,
-                _ => BlobInfo { meta_digest: sealed.builder_id(), ..info },
+                _ => BlobInfo {
+                    meta_digest: sealed.builder_id(),
+                    ..info
+                },
             });
-            Ok(Packed { layer: indexed.layer, sealed: Some(sealed), info, chunks })
+            Ok(Packed {
+                layer: indexed.layer,
+                sealed: Some(sealed),
+                info,
+                chunks,
+            })
         }
         Source::RawTar => {
             let raw = reference::read_raw(open()?, Rules::Alone, chunk_size).with_context(context)?;
-            Ok(Packed { layer: raw.layer, sealed: None, info: raw.info, chunks: raw.chunks })
+            Ok(Packed {
+                layer: raw.layer,
+                sealed: None,
+                info: raw.info,
+                chunks: raw.chunks,
+            })
         }
         Source::Toc { .. } => unreachable!("a table of contents is read before the layers below"),
         Source::Directory(_) | Source::Tar => {
@@ -333,7 +400,12 @@ fn read<W: Write>(request: &Request, dictionary: &Arc<Dictionary>, lowest: bool,
                 BootstrapTarget::File(_) | BootstrapTarget::Directory => BlobInfo { id, ..info },
             });
             let chunks = sealed.take_chunks();
-            Ok(Packed { layer, sealed: Some(sealed), info, chunks })
+            Ok(Packed {
+                layer,
+                sealed: Some(sealed),
+                info,
+                chunks,
+            })
         }
     }
 }

@@ -30,7 +30,9 @@ pub fn export(
     write_atomic_with(output, |file| {
         let size = write_device(&mut contents, &device, file)?;
         let verity = verity.then(|| Verity::append(file, device.block, size / device.block));
-        verity.transpose().with_context(|| format!("writing the hashes of {}", output.display()))
+        verity
+            .transpose()
+            .with_context(|| format!("writing the hashes of {}", output.display()))
     })
 }
 

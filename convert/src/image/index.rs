@@ -1,7 +1,8 @@
 //! `nydus-image index`: the index of a plain gzip layer, and the bootstrap of an image from those of its layers.
 //!
-//! An index has the entries of the tar, not a tree. So one index serves at any place in any image, and the merge follows the same rules as
-//! a conversion. The snapshotter runs these commands as children, because their input is untrusted.
+//! An index has the entries of the tar, not a tree. So one index serves at any place in any image, and the merge
+//! follows the same rules as a conversion. The snapshotter runs these commands as children, because their input is
+//! untrusted.
 
 mod check;
 mod format;
@@ -70,10 +71,15 @@ pub fn build(layer: impl Read, output: &Path, other: Option<&Path>) -> anyhow::R
     let mut layer = Hashing::new(Filling(layer));
     let index = Index::of_layer(&mut layer);
     io::copy(&mut layer, &mut io::sink()).context("reading the layer")?;
-    let mut built = Built { layer: layer.digest().to_string(), ..Built::default() };
+    let mut built = Built {
+        layer: layer.digest().to_string(),
+        ..Built::default()
+    };
     match index {
         Ok(index) => {
-            index.write(output).with_context(|| format!("writing {}", output.display()))?;
+            index
+                .write(output)
+                .with_context(|| format!("writing {}", output.display()))?;
             built.diff_id = Some(index.diff_id().to_string());
             if let Some(other) = other {
                 built.is_equal = index.says_the_same(&read(other)?);
@@ -103,10 +109,15 @@ pub fn extract(layer: impl Read, digest: Digest, output: &Path) -> anyhow::Resul
     let mut layer = Hashing::new(layer);
     let members = bundle::members(&mut layer, MAX_TABLES)?;
     io::copy(&mut layer, &mut io::sink()).context("reading the layer")?;
-    ensure!(layer.digest() == digest, "the bootstrap layer does not match its digest");
+    ensure!(
+        layer.digest() == digest,
+        "the bootstrap layer does not match its digest"
+    );
     let mut has_bootstrap = false;
     for (name, bytes) in members {
-        let Some(name) = name.strip_prefix("image/").filter(|name| !name.contains('/')) else { continue };
+        let Some(name) = name.strip_prefix("image/").filter(|name| !name.contains('/')) else {
+            continue;
+        };
         if name == BOOTSTRAP {
             Bootstrap::open(&bytes[..]).context("reading the bootstrap")?;
             has_bootstrap = true;

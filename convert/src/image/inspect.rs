@@ -51,7 +51,10 @@ pub struct Inspector {
 impl Inspector {
     /// Starts in the root directory.
     pub fn new(image: Bootstrap<Vec<u8>>) -> Self {
-        Self { image, cwd: PathBuf::from("/") }
+        Self {
+            image,
+            cwd: PathBuf::from("/"),
+        }
     }
 
     /// Runs one command and returns its text output followed by its JSON output, which is `null` for text commands.
@@ -78,7 +81,9 @@ impl Inspector {
         loop {
             write!(out, "Inspecting RAFS :> ")?;
             out.flush()?;
-            let Some(line) = lines.next().transpose()? else { return Ok(()) };
+            let Some(line) = lines.next().transpose()? else {
+                return Ok(());
+            };
             match line.trim() {
                 "exit" | "q" => return Ok(()),
                 "" => {}
@@ -121,7 +126,10 @@ impl Inspector {
                 if paths.is_empty() {
                     bail!("there is no inode {}", ino.0);
                 }
-                Ok((paths.iter().map(|(path, _)| format!("{}\n", path.display())).collect(), Value::Null))
+                Ok((
+                    paths.iter().map(|(path, _)| format!("{}\n", path.display())).collect(),
+                    Value::Null,
+                ))
             }
             other => Err(InspectError::Command(other.to_owned()).into()),
         }
@@ -129,7 +137,11 @@ impl Inspector {
 
     /// Resolves a path against the current directory.
     fn resolve(&self, to: &str) -> PathBuf {
-        let mut path = if to.starts_with('/') { PathBuf::from("/") } else { self.cwd.clone() };
+        let mut path = if to.starts_with('/') {
+            PathBuf::from("/")
+        } else {
+            self.cwd.clone()
+        };
         for part in to.split('/') {
             match part {
                 "" | "." => {}
@@ -143,7 +155,10 @@ impl Inspector {
     fn find(&self, path: &Path) -> anyhow::Result<Ino> {
         let mut ino = self.image.root();
         for part in path.iter().skip(1) {
-            let found = self.image.lookup(ino, part).with_context(|| format!("looking up {}", path.display()))?;
+            let found = self
+                .image
+                .lookup(ino, part)
+                .with_context(|| format!("looking up {}", path.display()))?;
             ino = found.with_context(|| format!("there is no {}", path.display()))?;
         }
         Ok(ino)
@@ -166,8 +181,11 @@ impl Inspector {
         let paths = self.paths()?;
         let mut found = Vec::new();
         for ino in self.image.prefetch()? {
-            let slash =
-                if self.image.attr(ino)?.kind == Kind::Directory && ino != self.image.root() { "/" } else { "" };
+            let slash = if self.image.attr(ino)?.kind == Kind::Directory && ino != self.image.root() {
+                "/"
+            } else {
+                ""
+            };
             let of_ino = paths.iter().filter(|(_, other)| *other == ino);
             let names: Vec<String> = of_ino.map(|(path, _)| format!("{}{slash}", path.display())).collect();
             found.push(json!({ "inode": ino.0, "path": names }));
@@ -214,8 +232,17 @@ impl Inspector {
             "Mode:               {mode:#X}\nPermissions:        {mode:o}\nNlink:              {}",
             attr.nlink
         )?;
-        writeln!(text, "UID:                {}\nGID:                {}", attr.uid.unwrap_or(0), attr.gid.unwrap_or(0))?;
-        writeln!(text, "Mtime:              {}\nMtimeNsec:          {}", attr.mtime, attr.mtime_nsec)?;
+        writeln!(
+            text,
+            "UID:                {}\nGID:                {}",
+            attr.uid.unwrap_or(0),
+            attr.gid.unwrap_or(0)
+        )?;
+        writeln!(
+            text,
+            "Mtime:              {}\nMtimeNsec:          {}",
+            attr.mtime, attr.mtime_nsec
+        )?;
         writeln!(text, "Blocks:             {}", attr.size.div_ceil(512))?;
         if attr.kind == Kind::Symlink {
             writeln!(text, "Symlink:            {:?}", self.image.readlink(ino)?)?;
@@ -240,18 +267,27 @@ impl Inspector {
         let mut text = String::new();
         let paths = self.paths()?;
         for (number, info) in (0..).zip(self.image.blobs()) {
-            for chunk in self.image.chunks(number)?.all().iter().filter(|chunk| chunk.stored.start == offset) {
+            for chunk in self
+                .image
+                .chunks(number)?
+                .all()
+                .iter()
+                .filter(|chunk| chunk.stored.start == offset)
+            {
                 writeln!(
                     text,
                     "blob {} index {} digest {} stored {:?} plain {:?}",
                     info.id,
                     chunk.index.0,
-                    chunk.digest.map_or_else(|| "none".to_owned(), |digest| digest.to_string()),
+                    chunk
+                        .digest
+                        .map_or_else(|| "none".to_owned(), |digest| digest.to_string()),
                     chunk.stored,
                     chunk.plain
                 )?;
-                for (path, ino) in
-                    paths.iter().filter(|(_, ino)| self.image.attr(*ino).is_ok_and(|attr| attr.kind == Kind::Regular))
+                for (path, ino) in paths
+                    .iter()
+                    .filter(|(_, ino)| self.image.attr(*ino).is_ok_and(|attr| attr.kind == Kind::Regular))
                 {
                     let mut extents = self.image.extents(*ino, 0..u64::MAX)?;
                     if extents
@@ -290,7 +326,12 @@ mod tests {
 
     fn inspector() -> Inspector {
         let mut tree = Tree::new(Stat::default());
-        let node = |kind| Node { stat: Stat::default(), xattrs: Default::default(), kind, implied: false };
+        let node = |kind| Node {
+            stat: Stat::default(),
+            xattrs: Default::default(),
+            kind,
+            implied: false,
+        };
         let link = tree.add(node(NodeKind::Symlink("to".into())));
         let dir = tree.add(node(NodeKind::Directory([("link".into(), link)].into())));
         tree.node_mut(Tree::ROOT).kind = NodeKind::Directory([("dir".into(), dir)].into());
@@ -306,9 +347,20 @@ mod tests {
         assert_eq!(ask("prefetch").unwrap(), "[]");
         assert_eq!(ask("icheck 128").unwrap(), "/\nnull");
         let listed = ask("ls").unwrap();
-        assert!(listed.starts_with("d    ") && listed.ends_with("\"dir\"\nnull"), "{listed}");
+        assert!(
+            listed.starts_with("d    ") && listed.ends_with("\"dir\"\nnull"),
+            "{listed}"
+        );
         assert!(ask("stat dir/link").unwrap().contains("Symlink:            \"to\""));
-        for wrong in ["help", "bogus", "stat", "stat nothing", "chunk x", "icheck 5", "cd dir/link"] {
+        for wrong in [
+            "help",
+            "bogus",
+            "stat",
+            "stat nothing",
+            "chunk x",
+            "icheck 5",
+            "cd dir/link",
+        ] {
             assert!(ask(wrong).is_err(), "{wrong}");
         }
     }
@@ -316,7 +368,9 @@ mod tests {
     #[test]
     fn interactive_session_runs_until_quit() {
         let mut output = Vec::new();
-        inspector().converse(&b"cd dir\nls\nbogus\ncd ..\nls\nq\nls\n"[..], &mut output).unwrap();
+        inspector()
+            .converse(&b"cd dir\nls\nbogus\ncd ..\nls\nq\nls\n"[..], &mut output)
+            .unwrap();
         let output = String::from_utf8(output).unwrap();
         assert_eq!(output.matches("Inspecting RAFS :> ").count(), 6);
         assert!(

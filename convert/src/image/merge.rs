@@ -80,14 +80,21 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
         images.push(open(path)?);
     }
     let parent = request.parent.as_deref().map(open).transpose()?;
-    let (recipe, flags) = parent.iter().chain(&images).next().map(settings).context("nothing to merge")?;
+    let (recipe, flags) = parent
+        .iter()
+        .chain(&images)
+        .next()
+        .map(settings)
+        .context("nothing to merge")?;
     for image in &images {
         let (own, own_flags) = settings(image);
         check_compatible(recipe, flags, own, own_flags)?;
     }
     let mut dictionary = Dictionary::default();
     if let (Some(path), Some(image)) = (&request.parent, &parent) {
-        dictionary.add(image, recipe).with_context(|| format!("using {} as parent", path.display()))?;
+        dictionary
+            .add(image, recipe)
+            .with_context(|| format!("using {} as parent", path.display()))?;
     }
     if let Some(path) = &request.dictionary {
         let context = || format!("using {} as a chunk dictionary", path.display());
@@ -99,7 +106,9 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
     }
     for (index, (path, image)) in request.sources.iter().zip(&images).enumerate() {
         let context = || format!("reading {}", path.display());
-        let infos = request.complete_blobs(index, image.blobs(), &dictionary).with_context(context)?;
+        let infos = request
+            .complete_blobs(index, image.blobs(), &dictionary)
+            .with_context(context)?;
         parts.push(load_layer(image, &infos, &dictionary).with_context(context)?);
     }
     trace.took("load_tree_from_bootstrap", start.elapsed());
@@ -113,21 +122,44 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
     let parts = parts.into_iter().map(|part| (Some(part.layer), part.blob));
     for (index, (layer, blob)) in parts.chain(known).enumerate() {
         let index = u16::try_from(index).context("at most 65,535 layers can be merged")?;
-        canonical.push(blob.as_ref().map_or(index, |blob| *by_id.entry(blob.info.id.clone()).or_insert(index)));
+        canonical.push(
+            blob.as_ref()
+                .map_or(index, |blob| *by_id.entry(blob.info.id.clone()).or_insert(index)),
+        );
         layers.extend(layer);
         blobs.push(blob);
     }
     let mut merged = overlay::merge(layers)?;
     let mut used = Vec::new();
     for index in bootstrap::number_blobs(&mut merged.tree, &canonical, &[]) {
-        used.push(blobs[usize::from(index)].take().context("a file refers to a layer without data")?);
+        used.push(
+            blobs[usize::from(index)]
+                .take()
+                .context("a file refers to a layer without data")?,
+        );
     }
-    let entries: Vec<Blob<'_>> =
-        used.iter().map(|blob| Blob { info: blob.info.clone(), chunks: &blob.chunks }).collect();
-    let style = Style { repeatable: !flags.has(Flags::EXPLICIT_IDS), tarfs: flags.has(Flags::TARFS), merged: true };
+    let entries: Vec<Blob<'_>> = used
+        .iter()
+        .map(|blob| Blob {
+            info: blob.info.clone(),
+            chunks: &blob.chunks,
+        })
+        .collect();
+    let style = Style {
+        repeatable: !flags.has(Flags::EXPLICIT_IDS),
+        tarfs: flags.has(Flags::TARFS),
+        merged: true,
+    };
     let output = BootstrapFile::named(request.bootstrap.as_deref(), request.blob_dir.as_deref())?;
     patterns::warn_of_unmatched(&request.prefetch, &merged.tree);
-    let mut boot = bootstrap::write(&output.spool_dir(), &merged.tree, &entries, recipe, &request.prefetch, style)?;
+    let mut boot = bootstrap::write(
+        &output.spool_dir(),
+        &merged.tree,
+        &entries,
+        recipe,
+        &request.prefetch,
+        style,
+    )?;
     let path = output.persist(&mut boot)?;
     trace.took("dump_bootstrap", writing.elapsed());
     let ids: Vec<BlobId> = used.into_iter().map(|blob| blob.info.id).collect();
@@ -149,7 +181,10 @@ fn load_layer(image: &Bootstrap<Vec<u8>>, infos: &[BlobInfo], dictionary: &Dicti
                     infos.len()
                 );
             }
-            blob = Some(DictionaryBlob { info: info.clone(), chunks: image.chunks(index)?.all().to_vec() });
+            blob = Some(DictionaryBlob {
+                info: info.clone(),
+                chunks: image.chunks(index)?.all().to_vec(),
+            });
         }
     }
     for id in nodes(&layer.tree) {
@@ -169,12 +204,24 @@ fn check_compatible(one: Recipe, one_flags: Flags, other: Recipe, other_flags: F
         ("chunk_size", other.chunk_size.to_string(), one.chunk_size.to_string()),
         ("explicit_uidgid", ids(other_flags), ids(one_flags)),
         ("tarfs_mode", tarfs(other_flags), tarfs(one_flags)),
-        ("version", other.version.number().to_string(), one.version.number().to_string()),
+        (
+            "version",
+            other.version.number().to_string(),
+            one.version.number().to_string(),
+        ),
     ];
     // RAFS v5 has one digest algorithm and one compressor for all blobs.
     let of_v5 = [
-        ("digester", format!("{:?}", other.algorithm), format!("{:?}", one.algorithm)),
-        ("compressor", format!("{:?}", other.compressor), format!("{:?}", one.compressor)),
+        (
+            "digester",
+            format!("{:?}", other.algorithm),
+            format!("{:?}", one.algorithm),
+        ),
+        (
+            "compressor",
+            format!("{:?}", other.compressor),
+            format!("{:?}", one.compressor),
+        ),
     ];
     let of_v5 = of_v5.into_iter().filter(|_| one.version == Version::V5);
     match pairs.into_iter().chain(of_v5).find(|(_, one, other)| one != other) {

@@ -1,7 +1,8 @@
-//! `nydus-image optimize`: copies the chunks that an image reads at startup into a separate blob, and points the files to it.
+//! `nydus-image optimize`: copies the chunks that an image reads at startup into a separate blob, and points the files
+//! to it.
 //!
-//! nydusd fetches that blob first, in few requests. Every copied chunk is verified. Chunks of original layers, batches and encrypted blobs
-//! are decoded, and encrypted data is encrypted again with a new key.
+//! nydusd fetches that blob first, in few requests. Every copied chunk is verified. Chunks of original layers, batches
+//! and encrypted blobs are decoded, and encrypted data is encrypted again with a new key.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -54,8 +55,12 @@ pub fn optimize(
     let mut rewriter = Rewriter::of(&image)?;
     let (mut selected, whole) = select_chunks(&rewriter, request.hot);
     // Chunks that are already in a prefetch blob stay there.
-    selected
-        .retain(|from| image.blobs().get(usize::from(from.blob)).is_none_or(|blob| !blob.has(features::PREFETCH_BLOB)));
+    selected.retain(|from| {
+        image
+            .blobs()
+            .get(usize::from(from.blob))
+            .is_none_or(|blob| !blob.has(features::PREFETCH_BLOB))
+    });
     let mut blobs: Vec<(BlobInfo, Vec<Chunk>)> = Vec::new();
     for (number, info) in (0..).zip(image.blobs()) {
         blobs.push((info.clone(), image.chunks(number)?.all().to_vec()));
@@ -69,7 +74,9 @@ pub fn optimize(
     if selected.is_empty() {
         tracing::warn!("no blob written: the prefetch files are not in the image, or already optimized");
     } else {
-        let encrypt = selected.iter().any(|from| blobs[usize::from(from.blob)].0.cipher.is_some());
+        let encrypt = selected
+            .iter()
+            .any(|from| blobs[usize::from(from.blob)].0.cipher.is_some());
         let aligned = |from: &ChunkRef| Some(contents.chunk_at(*from)?.plain.start.is_multiple_of(4096));
         let aligned = selected.iter().all(|from| aligned(from).unwrap_or(true));
         let options = recipe(rewriter.recipe, encrypt, aligned).options(Form::Plain)?;
@@ -90,18 +97,39 @@ pub fn optimize(
     // Other files with the same chunks use the new blob too.
     rewriter.remap(|from| Some(moves.get(&from).copied().unwrap_or(from)))?;
     rewriter.prefetch_first(whole);
-    let entries: Vec<Blob<'_>> = blobs.iter().map(|(info, chunks)| Blob { info: info.clone(), chunks }).collect();
+    let entries: Vec<Blob<'_>> = blobs
+        .iter()
+        .map(|(info, chunks)| Blob {
+            info: info.clone(),
+            chunks,
+        })
+        .collect();
     let output = BootstrapFile::Named(request.output);
     let path = output.persist(&mut rewriter.write(&output.spool_dir(), &entries)?)?;
     trace.took("optimize", writing.elapsed());
     let ids: Vec<BlobId> = blobs.into_iter().map(|(info, _)| info.id).collect();
-    Ok(Report::new(Some(&path), &ids, rewriter.recipe.version, rewriter.recipe.compressor, trace))
+    Ok(Report::new(
+        Some(&path),
+        &ids,
+        rewriter.recipe.version,
+        rewriter.recipe.compressor,
+        trace,
+    ))
 }
 
 /// Returns the settings of the new blob: the image's, with zstd instead of gzip, which only original layers use.
 fn recipe(image: Recipe, encrypt: bool, aligned: bool) -> Recipe {
-    let compressor = if image.compressor == Compressor::Gzip { Compressor::Zstd } else { image.compressor };
-    Recipe { compressor, encrypt, aligned: aligned || image.version == Version::V6, ..image }
+    let compressor = if image.compressor == Compressor::Gzip {
+        Compressor::Zstd
+    } else {
+        image.compressor
+    };
+    Recipe {
+        compressor,
+        encrypt,
+        aligned: aligned || image.version == Version::V6,
+        ..image
+    }
 }
 
 /// Returns the chunks to prefetch, deduplicated and in list order, and the files that are listed whole.

@@ -69,11 +69,16 @@ pub(super) fn open_stream(path: &Path) -> anyhow::Result<File> {
     file.with_context(|| format!("opening {}", path.display()))
 }
 
-/// Returns the directory for temporary files on their way to `path`: its parent, or the system's if `path` is a pipe or device.
+/// Returns the directory for temporary files on their way to `path`: its parent, or the system's if `path` is a pipe or
+/// device.
 pub(super) fn temp_dir_for(path: &Path) -> PathBuf {
     match fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
         true => std::env::temp_dir(),
-        false => path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")).to_owned(),
+        false => path
+            .parent()
+            .filter(|dir| !dir.as_os_str().is_empty())
+            .unwrap_or(Path::new("."))
+            .to_owned(),
     }
 }
 
@@ -82,7 +87,10 @@ pub(super) fn open_blob(target: &BlobTarget) -> anyhow::Result<(Output, Option<&
         BlobTarget::File(path) => Ok((Output::Named(open_stream(path)?), None)),
         BlobTarget::Directory(dir) => {
             let file = tempfile::Builder::new().prefix(".blob-").tempfile_in(dir);
-            Ok((Output::Unnamed(file.with_context(|| format!("creating a file in {}", dir.display()))?), Some(dir)))
+            Ok((
+                Output::Unnamed(file.with_context(|| format!("creating a file in {}", dir.display()))?),
+                Some(dir),
+            ))
         }
         BlobTarget::Cache(dir) => {
             let file = tempfile::tempfile_in(dir).with_context(|| format!("creating a file in {}", dir.display()))?;
@@ -95,7 +103,9 @@ pub(super) fn open_blob(target: &BlobTarget) -> anyhow::Result<(Output, Option<&
 pub(super) fn persist_blob(out: Output, dir: Option<&Path>, id: &BlobId, wrote: bool) -> anyhow::Result<()> {
     if let (Output::Unnamed(file), Some(dir), true) = (out, dir, wrote) {
         let path = dir.join(id.as_str());
-        file.persist(&path).map_err(|error| error.error).with_context(|| format!("writing {}", path.display()))?;
+        file.persist(&path)
+            .map_err(|error| error.error)
+            .with_context(|| format!("writing {}", path.display()))?;
     }
     Ok(())
 }
@@ -142,7 +152,10 @@ impl<'p> BootstrapFile<'p> {
 pub(super) fn write_atomic(path: &Path, mut bytes: impl Read) -> anyhow::Result<()> {
     let context = || format!("writing {}", path.display());
     if fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
-        let copied = File::options().write(true).open(path).and_then(|mut file| io::copy(&mut bytes, &mut file));
+        let copied = File::options()
+            .write(true)
+            .open(path)
+            .and_then(|mut file| io::copy(&mut bytes, &mut file));
         return copied.map(|_| ()).with_context(context);
     }
     let mut file = temp_file_for(path).with_context(context)?;
@@ -155,7 +168,11 @@ pub(super) fn write_atomic(path: &Path, mut bytes: impl Read) -> anyhow::Result<
 pub(super) fn write_atomic_with<T>(path: &Path, write: impl FnOnce(&File) -> anyhow::Result<T>) -> anyhow::Result<T> {
     let context = || format!("writing {}", path.display());
     if fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
-        let file = File::options().read(true).write(true).open(path).with_context(context)?;
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .open(path)
+            .with_context(context)?;
         return write(&file);
     }
     let file = temp_file_for(path).with_context(context)?;
@@ -167,5 +184,7 @@ pub(super) fn write_atomic_with<T>(path: &Path, write: impl FnOnce(&File) -> any
 /// Creates a temporary file that can be renamed to `path`.
 fn temp_file_for(path: &Path) -> io::Result<tempfile::NamedTempFile> {
     let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o644);
-    tempfile::Builder::new().permissions(permissions).tempfile_in(temp_dir_for(path))
+    tempfile::Builder::new()
+        .permissions(permissions)
+        .tempfile_in(temp_dir_for(path))
 }

@@ -18,7 +18,13 @@ use crate::tar::Archive;
 use crate::tar::builder::{Item, TarBuilder, item};
 
 /// Attributes, xattrs, kind without chunks, contents, and the first path of the same node.
-type PathInfo = (Stat, BTreeMap<std::ffi::OsString, Vec<u8>>, Option<NodeKind>, Vec<u8>, PathBuf);
+type PathInfo = (
+    Stat,
+    BTreeMap<std::ffi::OsString, Vec<u8>>,
+    Option<NodeKind>,
+    Vec<u8>,
+    PathBuf,
+);
 
 /// Lists a tar as a standalone layer.
 fn listing(tar: &[u8]) -> BTreeMap<PathBuf, PathInfo> {
@@ -41,7 +47,14 @@ fn listing(tar: &[u8]) -> BTreeMap<PathBuf, PathInfo> {
         body.map(|body| bodies[body].clone()).unwrap_or_default()
     };
     let mut seen = BTreeMap::new();
-    walk(&layer.tree, Tree::ROOT, PathBuf::new(), &content, &mut HashMap::new(), &mut seen);
+    walk(
+        &layer.tree,
+        Tree::ROOT,
+        PathBuf::new(),
+        &content,
+        &mut HashMap::new(),
+        &mut seen,
+    );
     seen
 }
 
@@ -57,11 +70,17 @@ fn walk(
     let alias = first.entry(id).or_insert_with(|| path.clone()).clone();
     let kind = match &node.kind {
         NodeKind::Directory(_) => None,
-        NodeKind::Regular { size, .. } => Some(NodeKind::Regular { size: *size, chunks: ChunkList::new() }),
+        NodeKind::Regular { size, .. } => Some(NodeKind::Regular {
+            size: *size,
+            chunks: ChunkList::new(),
+        }),
         other => Some(other.clone()),
     };
     if !path.as_os_str().is_empty() {
-        seen.insert(path.clone(), (node.stat.clone(), node.xattrs.clone().into(), kind, content(id), alias));
+        seen.insert(
+            path.clone(),
+            (node.stat.clone(), node.xattrs.clone().into(), kind, content(id), alias),
+        );
     }
     for (name, &child) in tree.children(id).into_iter().flatten() {
         walk(tree, child, path.join(name), content, first, seen);
@@ -84,8 +103,14 @@ fn path() -> impl Strategy<Value = String> {
 }
 
 fn with_attributes(item: impl Strategy<Value = Item>) -> impl Strategy<Value = Item> {
-    (item, 0u32..0o10000, (0u32..3000, 0u32..3000), 0u64..1 << 33, prop::option::of((0u32..1000, content()))).prop_map(
-        |(mut item, mode, ids, mtime, extra)| {
+    (
+        item,
+        0u32..0o10000,
+        (0u32..3000, 0u32..3000),
+        0u64..1 << 33,
+        prop::option::of((0u32..1000, content())),
+    )
+        .prop_map(|(mut item, mode, ids, mtime, extra)| {
             (item.mode, item.ids, item.mtime) = (mode, ids, mtime);
             match extra {
                 Some((nanoseconds, value)) => item
@@ -93,8 +118,7 @@ fn with_attributes(item: impl Strategy<Value = Item>) -> impl Strategy<Value = I
                     .record("SCHILY.xattr.user.x", &value[..value.len().min(300)]),
                 None => item,
             }
-        },
-    )
+        })
 }
 
 /// Generates an entry whose name cannot collide with a parent directory.
@@ -119,7 +143,12 @@ fn tars() -> impl Strategy<Value = Vec<u8>> {
         for (entry, second) in items {
             let name = String::from_utf8(entry.name.clone()).unwrap();
             let file = entry.kind == b'0';
-            let mut again = Item { name: Vec::new(), kind: b'1', body: Vec::new(), ..entry.clone() };
+            let mut again = Item {
+                name: Vec::new(),
+                kind: b'1',
+                body: Vec::new(),
+                ..entry.clone()
+            };
             all.push(entry);
             if let Some(second) = second.filter(|_| file) {
                 again.name = format!("{second}.h").into_bytes();
@@ -131,19 +160,45 @@ fn tars() -> impl Strategy<Value = Vec<u8>> {
 }
 
 fn recipes() -> impl Strategy<Value = (Recipe, bool)> {
-    let compressor = prop_oneof![Just(Compressor::None), Just(Compressor::Lz4Block), Just(Compressor::Zstd)];
+    let compressor = prop_oneof![
+        Just(Compressor::None),
+        Just(Compressor::Lz4Block),
+        Just(Compressor::Zstd)
+    ];
     let v6 = (prop::option::of(Just(4096)), any::<bool>(), any::<bool>());
     (compressor, any::<bool>(), prop::option::of(v6)).prop_map(|(compressor, aligned, v6)| {
-        let recipe = Recipe { compressor, aligned, chunk_size: 4096, ..Recipe::default() };
+        let recipe = Recipe {
+            compressor,
+            aligned,
+            chunk_size: 4096,
+            ..Recipe::default()
+        };
         match v6 {
-            None => (Recipe { version: Version::V5, ..recipe }, false),
-            Some((batch_size, encrypt, toc)) => (Recipe { batch_size, encrypt, ..recipe }, toc),
+            None => (
+                Recipe {
+                    version: Version::V5,
+                    ..recipe
+                },
+                false,
+            ),
+            Some((batch_size, encrypt, toc)) => (
+                Recipe {
+                    batch_size,
+                    encrypt,
+                    ..recipe
+                },
+                toc,
+            ),
         }
     })
 }
 
 fn request(source: Source, path: &Path, dir: &Path, recipe: Recipe, toc: bool) -> Request {
-    Request { recipe, toc, ..super::create::tests::request(source, path, dir) }
+    Request {
+        recipe,
+        toc,
+        ..super::create::tests::request(source, path, dir)
+    }
 }
 
 fn unpacked(bootstrap: &Path, blobs: &Path) -> Vec<u8> {
@@ -205,7 +260,11 @@ type Overlay = BTreeMap<String, (u32, Option<Vec<u8>>)>;
 /// The reference model: applies a layer's changes one by one.
 fn apply(overlay: &mut Overlay, layer: &BTreeMap<String, Change>) {
     let below = |overlay: &Overlay, path: &str| -> Vec<String> {
-        overlay.keys().filter(|key| key.starts_with(&format!("{path}/"))).cloned().collect()
+        overlay
+            .keys()
+            .filter(|key| key.starts_with(&format!("{path}/")))
+            .cloned()
+            .collect()
     };
     for (path, change) in layer {
         let with_all = match change {
@@ -223,7 +282,11 @@ fn apply(overlay: &mut Overlay, layer: &BTreeMap<String, Change>) {
     for (path, change) in layer {
         // Implied directories keep the attributes from the lower layers.
         let parts: Vec<&str> = path.split('/').collect();
-        let needed = if matches!(change, Change::Opaque) { parts.len() } else { parts.len() - 1 };
+        let needed = if matches!(change, Change::Opaque) {
+            parts.len()
+        } else {
+            parts.len() - 1
+        };
         for len in 1..=needed {
             let parent = parts[..len].join("/");
             if overlay.get(&parent).is_none_or(|(_, content)| content.is_some()) {
@@ -245,16 +308,20 @@ fn apply(overlay: &mut Overlay, layer: &BTreeMap<String, Change>) {
     }
 }
 
-/// Returns whether a layer has an implied directory whose path crosses a file or whiteout in a lower layer. Its attributes are undefined,
-/// and containerd fails too.
+/// Returns whether a layer has an implied directory whose path crosses a file or whiteout in a lower layer. Its
+/// attributes are undefined, and containerd fails too.
 fn has_unresolvable_parent(below: &[BTreeMap<String, Change>], layer: &BTreeMap<String, Change>) -> bool {
     let blocks = |(at, lower): (usize, &BTreeMap<String, Change>), path: &str| match lower.get(path) {
         Some(Change::File(..)) => true,
         Some(Change::Whiteout) => at > 0,
         _ => false,
     };
-    let parents = layer.keys().flat_map(|path| path.match_indices('/').map(|(at, _)| &path[..at]));
-    parents.into_iter().any(|parent| below.iter().enumerate().any(|lower| blocks(lower, parent)))
+    let parents = layer
+        .keys()
+        .flat_map(|path| path.match_indices('/').map(|(at, _)| &path[..at]));
+    parents
+        .into_iter()
+        .any(|parent| below.iter().enumerate().any(|lower| blocks(lower, parent)))
 }
 
 /// Generates layers without internal conflicts: no entry is below a file.
@@ -271,8 +338,11 @@ fn layers() -> impl Strategy<Value = Vec<BTreeMap<String, Change>>> {
         layer
     });
     // Adds files below the listed directories.
-    let deeper = (layer, prop::collection::vec((any::<prop::sample::Index>(), content()), 0..4)).prop_map(
-        |(mut layer, files)| {
+    let deeper = (
+        layer,
+        prop::collection::vec((any::<prop::sample::Index>(), content()), 0..4),
+    )
+        .prop_map(|(mut layer, files)| {
             let directories: Vec<String> = layer
                 .iter()
                 .filter(|(_, change)| matches!(change, Change::Directory(_) | Change::Opaque))
@@ -284,15 +354,15 @@ fn layers() -> impl Strategy<Value = Vec<BTreeMap<String, Change>>> {
                 }
             }
             layer
-        },
-    );
+        });
     prop::collection::vec(deeper, 1..5)
 }
 
 fn layer_tar(layer: &BTreeMap<String, Change>) -> Vec<u8> {
     let items = layer.iter().map(|(path, change)| {
-        let (dir, name) =
-            path.rsplit_once('/').map_or((String::new(), path.as_str()), |(dir, name)| (format!("{dir}/"), name));
+        let (dir, name) = path
+            .rsplit_once('/')
+            .map_or((String::new(), path.as_str()), |(dir, name)| (format!("{dir}/"), name));
         match change {
             Change::Directory(mode) => item(path, b'5').mode(*mode),
             Change::File(mode, body) => item(path, b'0').mode(*mode).body(body),

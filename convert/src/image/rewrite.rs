@@ -35,7 +35,11 @@ impl Rewriter {
                 tree.node_mut(id).stat.hidden_links = image.attr(ino)?.nlink.saturating_sub(names);
             }
         }
-        let wanted: Vec<NodeId> = image.prefetch()?.iter().filter_map(|ino| nodes.get(ino).copied()).collect();
+        let wanted: Vec<NodeId> = image
+            .prefetch()?
+            .iter()
+            .filter_map(|ino| nodes.get(ino).copied())
+            .collect();
         let prefetch = paths(&tree, &wanted);
         let flags = image.flags();
         let style = Style {
@@ -43,7 +47,12 @@ impl Rewriter {
             tarfs: flags.has(Flags::TARFS),
             merged: flags.has(Flags::HAS_XATTR),
         };
-        Ok(Self { tree, recipe: Recipe::of(image), prefetch, style })
+        Ok(Self {
+            tree,
+            recipe: Recipe::of(image),
+            prefetch,
+            style,
+        })
     }
 
     /// Visits every chunk reference, in file order within each file.
@@ -60,7 +69,10 @@ impl Rewriter {
         for id in nodes(&self.tree) {
             if let NodeKind::Regular { chunks, .. } = &mut self.tree.node_mut(id).kind {
                 for chunk in chunks {
-                    let ChunkRef { blob, chunk: ChunkIndex(number) } = *chunk;
+                    let ChunkRef {
+                        blob,
+                        chunk: ChunkIndex(number),
+                    } = *chunk;
                     *chunk = map(*chunk).with_context(|| {
                         format!("a file refers to chunk {number} of blob number {blob}, which is missing from the chunk table")
                     })?;
@@ -70,7 +82,8 @@ impl Rewriter {
         Ok(())
     }
 
-    /// Puts `files` at the front of the prefetch table. Drops the root, which means "everything" only as the sole entry.
+    /// Puts `files` at the front of the prefetch table. Drops the root, which means "everything" only as the sole
+    /// entry.
     pub(super) fn prefetch_first(&mut self, mut files: Vec<PathBuf>) {
         if !files.is_empty() {
             files.extend(self.prefetch.drain(..).filter(|path| path != Path::new("/")));
@@ -80,14 +93,25 @@ impl Rewriter {
 
     /// Writes the bootstrap. A large one is spooled in `dir`.
     pub(super) fn write(&self, dir: &Path, blobs: &[Blob<'_>]) -> anyhow::Result<SpooledBootstrap> {
-        Ok(bootstrap::write(dir, &self.tree, blobs, self.recipe, &self.prefetch, self.style)?)
+        Ok(bootstrap::write(
+            dir,
+            &self.tree,
+            blobs,
+            self.recipe,
+            &self.prefetch,
+            self.style,
+        )?)
     }
 }
 
 /// Returns the first path of each node, in tree order.
 fn paths(tree: &Tree, wanted: &[NodeId]) -> Vec<PathBuf> {
     let mut found: HashMap<NodeId, PathBuf> = HashMap::new();
-    let mut open = if wanted.is_empty() { Vec::new() } else { vec![(Tree::ROOT, PathBuf::from("/"))] };
+    let mut open = if wanted.is_empty() {
+        Vec::new()
+    } else {
+        vec![(Tree::ROOT, PathBuf::from("/"))]
+    };
     while let Some((id, path)) = open.pop() {
         for (name, &child) in tree.children(id).into_iter().flatten().rev() {
             open.push((child, path.join(name)));
@@ -107,7 +131,10 @@ mod tests {
 
     /// Returns an image of one file with one chunk, which prefetches everything.
     fn image() -> anyhow::Result<Bootstrap<Vec<u8>>> {
-        let place = ChunkRef { blob: 0, chunk: ChunkIndex(0) };
+        let place = ChunkRef {
+            blob: 0,
+            chunk: ChunkIndex(0),
+        };
         let chunk = Chunk {
             index: place.chunk,
             plain: 0..5,
@@ -120,15 +147,31 @@ mod tests {
             crc32: None,
         };
         let mut tree = Tree::new(Stat::default());
-        let kind = NodeKind::Regular { size: 5, chunks: [place].into_iter().collect() };
-        let file = tree.add(Node { stat: Stat::default(), xattrs: Default::default(), kind, implied: false });
+        let kind = NodeKind::Regular {
+            size: 5,
+            chunks: [place].into_iter().collect(),
+        };
+        let file = tree.add(Node {
+            stat: Stat::default(),
+            xattrs: Default::default(),
+            kind,
+            implied: false,
+        });
         if let NodeKind::Directory(children) = &mut tree.node_mut(Tree::ROOT).kind {
             children.insert(std::ffi::OsStr::new("file").into(), file);
         }
         let mut info = BlobInfo::new("b".parse()?, Compressor::Zstd, Algorithm::Blake3);
         (info.chunk_count, info.plain_size, info.stored_size) = (1, 4096, 5);
-        let options = write::Options { prefetch: vec![Tree::ROOT], ..write::Options::default() };
-        Ok(Bootstrap::open(write::write(&tree, &[info], &[vec![chunk]], &options)?)?)
+        let options = write::Options {
+            prefetch: vec![Tree::ROOT],
+            ..write::Options::default()
+        };
+        Ok(Bootstrap::open(write::write(
+            &tree,
+            &[info],
+            &[vec![chunk]],
+            &options,
+        )?)?)
     }
 
     #[test]
@@ -139,7 +182,13 @@ mod tests {
         rewriter.remap(|from| Some(ChunkRef { blob: 7, ..from }))?;
         let mut visited = Vec::new();
         rewriter.each_chunk(|chunk| visited.push(chunk));
-        assert_eq!(visited, [ChunkRef { blob: 7, chunk: ChunkIndex(0) }]);
+        assert_eq!(
+            visited,
+            [ChunkRef {
+                blob: 7,
+                chunk: ChunkIndex(0)
+            }]
+        );
         Ok(())
     }
 

@@ -54,10 +54,17 @@ struct Counts {
 /// Counts the contents of the `base` bootstraps and of `target`.
 pub fn stat(base: &[PathBuf], target: Option<&Path>) -> anyhow::Result<Statistics> {
     let (empty, mut known) = (ChunkSet::new(), ChunkSet::new());
-    let mut statistics = Statistics { base_image: Counts::new(), target_image: Counts::new(), ..Statistics::default() };
+    let mut statistics = Statistics {
+        base_image: Counts::new(),
+        target_image: Counts::new(),
+        ..Statistics::default()
+    };
     for path in base {
         let context = || format!("reading {}", path.display());
-        statistics.base_image.add(&open(path)?, &empty, &mut known).with_context(context)?;
+        statistics
+            .base_image
+            .add(&open(path)?, &empty, &mut known)
+            .with_context(context)?;
     }
     if let Some(path) = target {
         (statistics.dedup_enabled, statistics.target_enabled) = (true, true);
@@ -72,16 +79,22 @@ pub fn stat(base: &[PathBuf], target: Option<&Path>) -> anyhow::Result<Statistic
 
 impl Counts {
     fn new() -> Self {
-        Self { file_sizes: vec![0; 45], ..Self::default() }
+        Self {
+            file_sizes: vec![0; 45],
+            ..Self::default()
+        }
     }
 
     /// Counts an image. A chunk is shared if it is in `base`, and otherwise counted once as the image's own.
     fn add(&mut self, image: &Bootstrap<Vec<u8>>, base: &ChunkSet, own: &mut ChunkSet) -> anyhow::Result<()> {
         let tree = Tree::read(image)?;
-        let tables: Vec<ChunkTable> =
-            (0..image.blobs().len()).map(|blob| image.chunks(blob as u16)).collect::<Result<_, _>>()?;
-        let by_index: Vec<HashMap<_, _>> =
-            tables.iter().map(|table| table.all().iter().map(|chunk| (chunk.index, chunk)).collect()).collect();
+        let tables: Vec<ChunkTable> = (0..image.blobs().len())
+            .map(|blob| image.chunks(blob as u16))
+            .collect::<Result<_, _>>()?;
+        let by_index: Vec<HashMap<_, _>> = tables
+            .iter()
+            .map(|table| table.all().iter().map(|chunk| (chunk.index, chunk)).collect())
+            .collect();
         let mut open = vec![Tree::ROOT];
         let mut counted = HashSet::new();
         while let Some(id) = open.pop() {
@@ -98,7 +111,9 @@ impl Counts {
                     }
                     self.file(*size);
                     for chunk in chunks {
-                        let of_blob = by_index.get(usize::from(chunk.blob)).context("a file refers to no blob")?;
+                        let of_blob = by_index
+                            .get(usize::from(chunk.blob))
+                            .context("a file refers to no blob")?;
                         let chunk = of_blob.get(&chunk.chunk).context("a file refers to no chunk")?;
                         let (stored, plain) = (chunk.stored.end - chunk.stored.start, chunk.plain_len());
                         self.chunk(stored, plain);

@@ -24,7 +24,12 @@ use crate::tar::write::{self, Header};
 pub fn unpack(image: Bootstrap<Vec<u8>>, backend: &(impl Clone + Into<Backend>), output: &Path) -> anyhow::Result<()> {
     let mut contents = Contents::open(image, backend)?;
     let out = BufWriter::with_capacity(256 << 10, super::output::open_stream(output)?);
-    let mut unpacker = Unpacker { contents: &mut contents, out, names: HashMap::new(), is_layer: false };
+    let mut unpacker = Unpacker {
+        contents: &mut contents,
+        out,
+        names: HashMap::new(),
+        is_layer: false,
+    };
     unpacker.all()?;
     let context = || format!("writing {}", output.display());
     write::end(&mut unpacker.out).with_context(context)?;
@@ -33,7 +38,12 @@ pub fn unpack(image: Bootstrap<Vec<u8>>, backend: &(impl Clone + Into<Backend>),
 
 /// Writes the files of an image as a tar that containerd unpacks to the same tree.
 pub(crate) fn layer(contents: &mut Contents, out: impl Write) -> anyhow::Result<()> {
-    let mut unpacker = Unpacker { contents, out, names: HashMap::new(), is_layer: true };
+    let mut unpacker = Unpacker {
+        contents,
+        out,
+        names: HashMap::new(),
+        is_layer: true,
+    };
     unpacker.all()?;
     write::end(&mut unpacker.out).context("writing the layer")
 }
@@ -56,13 +66,16 @@ impl<W: Write> Unpacker<'_, W> {
             let is_dir = attr.kind == Kind::Directory;
             let defers =
                 is_dir && self.is_layer && self.contents.image.xattrs(ino)?.iter().any(|it| it.0 == acl::DEFAULT);
-            self.entry(attr, &path, defers).with_context(|| format!("unpacking /{}", path.display()))?;
+            self.entry(attr, &path, defers)
+                .with_context(|| format!("unpacking /{}", path.display()))?;
             if is_dir {
                 open.extend(self.children(ino, &path)?);
             }
             again.extend(defers.then_some((attr, path)));
         }
-        again.into_iter().try_for_each(|(attr, path)| self.entry(attr, &path, false))
+        again
+            .into_iter()
+            .try_for_each(|(attr, path)| self.entry(attr, &path, false))
     }
 
     /// Returns the entries of a directory in reverse order.
@@ -89,11 +102,17 @@ impl<W: Write> Unpacker<'_, W> {
             uid: attr.uid.unwrap_or(0),
             gid: attr.gid.unwrap_or(0),
             mtime: (attr.mtime, attr.mtime_nsec),
-            xattrs: xattrs.iter().map(|(name, value)| (name.as_bytes(), &value[..])).collect(),
+            xattrs: xattrs
+                .iter()
+                .map(|(name, value)| (name.as_bytes(), &value[..]))
+                .collect(),
             ..Header::default()
         };
-        let first =
-            if attr.nlink > 1 && attr.kind != Kind::Directory { self.names.get(&attr.ino).cloned() } else { None };
+        let first = if attr.nlink > 1 && attr.kind != Kind::Directory {
+            self.names.get(&attr.ino).cloned()
+        } else {
+            None
+        };
         let target: OsString;
         if let Some(first) = &first {
             (header.kind, header.link) = (b'1', first.as_os_str().as_bytes());

@@ -1,7 +1,8 @@
 //! The dm-verity hash tree of a device (format 1, no salt).
 //!
-//! The SHA-256 of each block is stored in a page of 4,096 bytes, and that of each page in the next level, up to a single page whose digest
-//! is the root hash. The levels follow the device, topmost first. As in upstream, unused slots hold the digest of a zero page.
+//! The SHA-256 of each block is stored in a page of 4,096 bytes, and that of each page in the next level, up to a
+//! single page whose digest is the root hash. The levels follow the device, topmost first. As in upstream, unused slots
+//! hold the digest of a zero page.
 
 use std::fmt;
 use std::fs::File;
@@ -28,7 +29,12 @@ pub struct Verity {
 
 impl fmt::Display for Verity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { block, blocks, at, root } = self;
+        let Self {
+            block,
+            blocks,
+            at,
+            root,
+        } = self;
         write!(
             f,
             "dm-verity options: --no-superblock --format=1 -s \"\" --hash=sha256 --data-block-size={block} \
@@ -58,13 +64,22 @@ impl Verity {
         let mut level = Level { at: 0, block, blocks };
         for (height, &pages) in sizes.iter().enumerate() {
             let above: u64 = sizes[height + 1..].iter().sum();
-            let next = Level { at: at + PAGE * above, block: PAGE, blocks: pages };
+            let next = Level {
+                at: at + PAGE * above,
+                block: PAGE,
+                blocks: pages,
+            };
             level.hash(file, next.at)?;
             level = next;
         }
         let mut last = vec![0; level.block as usize];
         file.read_exact_at(&mut last, level.at)?;
-        Ok(Self { block, blocks, at, root: Algorithm::Sha256.digest(&last) })
+        Ok(Self {
+            block,
+            blocks,
+            at,
+            root: Algorithm::Sha256.digest(&last),
+        })
     }
 }
 

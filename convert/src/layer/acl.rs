@@ -1,4 +1,5 @@
-//! The effects of unpacking on POSIX ACLs: a new file inherits its directory's default ACL, and `chmod` updates the access ACL.
+//! The effects of unpacking on POSIX ACLs: a new file inherits its directory's default ACL, and `chmod` updates the
+//! access ACL.
 //!
 //! ACLs are in the kernel's xattr format: a version, then the tag, permissions and ID of each entry, little-endian.
 
@@ -32,7 +33,9 @@ pub(crate) fn inherited(parent: &Xattrs, directory: bool) -> Xattrs {
 
 /// Updates the access ACL as `chmod` does, and removes it if it is equivalent to the mode.
 pub(crate) fn set_permissions(xattrs: &mut Xattrs, permissions: u16) {
-    let Some(list) = xattrs.get_mut(OsStr::new(ACCESS)) else { return };
+    let Some(list) = xattrs.get_mut(OsStr::new(ACCESS)) else {
+        return;
+    };
     let (entries, rest) = list.get_mut(HEADER..).unwrap_or_default().as_chunks_mut::<ENTRY>();
     if entries.is_empty() || !rest.is_empty() {
         return;
@@ -49,7 +52,10 @@ pub(crate) fn set_permissions(xattrs: &mut Xattrs, permissions: u16) {
         };
         entry[2..4].copy_from_slice(&(permissions >> shift & 7).to_le_bytes());
     }
-    if entries.iter().all(|entry| matches!(tag(entry), USER_OBJ | GROUP_OBJ | OTHER)) {
+    if entries
+        .iter()
+        .all(|entry| matches!(tag(entry), USER_OBJ | GROUP_OBJ | OTHER))
+    {
         xattrs.remove(OsStr::new(ACCESS));
     }
 }

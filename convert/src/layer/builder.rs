@@ -32,7 +32,10 @@ struct ListedDir {
 impl LayerBuilder {
     /// Starts with an empty root directory, mode 0755, owned by root.
     pub fn new(rules: Rules) -> Self {
-        let tree = Tree::new(Stat { permissions: 0o755, ..Stat::default() });
+        let tree = Tree::new(Stat {
+            permissions: 0o755,
+            ..Stat::default()
+        });
         Self {
             layer: Layer {
                 tree,
@@ -85,7 +88,11 @@ impl LayerBuilder {
 
     /// Returns whether the body of `entry` is part of the image; a whiteout's is not.
     pub fn wants_body(entry: &Entry) -> bool {
-        let base = entry.path.rsplit(|&byte| byte == b'/').find(|part| !part.is_empty()).unwrap_or_default();
+        let base = entry
+            .path
+            .rsplit(|&byte| byte == b'/')
+            .find(|part| !part.is_empty())
+            .unwrap_or_default();
         entry.kind == EntryKind::Regular && entry.size > 0 && !base.starts_with(WHITEOUT)
     }
 
@@ -93,30 +100,48 @@ impl LayerBuilder {
     pub fn add(&mut self, entry: Entry, body: Option<BodyId>) -> Result<(), LayerError> {
         let at = entry.at;
         let name = entry.path.clone();
-        let entry_error = |why| LayerError::Entry { name: String::from_utf8_lossy(&name).into_owned(), at, why };
+        let entry_error = |why| LayerError::Entry {
+            name: String::from_utf8_lossy(&name).into_owned(),
+            at,
+            why,
+        };
         self.insert(entry, body).map_err(entry_error)
     }
 
-    /// Handles global headers as containerd does: creates the parents of each header's name, and removes any entry of that name.
+    /// Handles global headers as containerd does: creates the parents of each header's name, and removes any entry of
+    /// that name.
     pub(crate) fn apply_globals(&mut self, globals: Vec<Global>) -> Result<(), LayerError> {
         if self.rules == Rules::Alone {
             return Ok(());
         }
         for Global { path, at } in globals {
-            let entry_error = |why| LayerError::Entry { name: String::from_utf8_lossy(&path).into_owned(), at, why };
+            let entry_error = |why| LayerError::Entry {
+                name: String::from_utf8_lossy(&path).into_owned(),
+                at,
+                why,
+            };
             self.clear(&path).map_err(entry_error)?;
         }
         Ok(())
     }
 
     fn clear(&mut self, name: &[u8]) -> Result<(), EntryError> {
-        let Some((dir, base)) = self.resolve_parent(name)? else { return Ok(()) };
+        let Some((dir, base)) = self.resolve_parent(name)? else {
+            return Ok(());
+        };
         self.children_mut(dir).remove(base.as_os_str());
         if self.rules == Rules::Upper {
             // A lower layer may have an entry of this name.
-            let kind = NodeKind::Regular { size: 0, chunks: ChunkList::new() };
-            let id =
-                self.layer.tree.add(Node { stat: Stat::default(), xattrs: Default::default(), kind, implied: false });
+            let kind = NodeKind::Regular {
+                size: 0,
+                chunks: ChunkList::new(),
+            };
+            let id = self.layer.tree.add(Node {
+                stat: Stat::default(),
+                xattrs: Default::default(),
+                kind,
+                implied: false,
+            });
             self.children_mut(dir).insert(path::whiteout_of(&base).into(), id);
         }
         Ok(())
@@ -163,7 +188,11 @@ impl LayerBuilder {
         let stat = self.stat(&entry);
         if self.rules != Rules::Alone && entry.kind == EntryKind::Directory {
             let mtime = (stat.mtime, stat.mtime_nsec);
-            self.listed_dirs.push(ListedDir { path: entry.path.clone(), at: entry.at, mtime });
+            self.listed_dirs.push(ListedDir {
+                path: entry.path.clone(),
+                at: entry.at,
+                mtime,
+            });
         }
         let existing = self.children(dir).get(base.as_os_str()).copied();
         if entry.kind == EntryKind::Directory
@@ -193,7 +222,10 @@ impl LayerBuilder {
         let number = device_number(entry.device);
         let kind = match entry.kind {
             EntryKind::Directory => NodeKind::Directory(BTreeMap::new()),
-            EntryKind::Regular => NodeKind::Regular { size: entry.size, chunks: ChunkList::new() },
+            EntryKind::Regular => NodeKind::Regular {
+                size: entry.size,
+                chunks: ChunkList::new(),
+            },
             EntryKind::Symlink => {
                 if entry.link.is_empty() || entry.link.len() > 4095 || entry.link.contains(&0) {
                     return Err(EntryError::Target);
@@ -214,7 +246,10 @@ impl LayerBuilder {
                 self.layer.history.record_xattrs(id, &xattrs);
                 let node = self.layer.tree.node_mut(id);
                 let symlink = matches!(node.kind, NodeKind::Symlink(_));
-                node.stat = Stat { permissions: if symlink { 0o777 } else { stat.permissions }, ..stat };
+                node.stat = Stat {
+                    permissions: if symlink { 0o777 } else { stat.permissions },
+                    ..stat
+                };
                 // Every header causes a `chown`, which clears file capabilities.
                 node.xattrs.remove(OsStr::new("security.capability"));
                 node.xattrs.extend(xattrs);
@@ -237,7 +272,12 @@ impl LayerBuilder {
                 all
             }
         };
-        let id = self.layer.tree.add(Node { stat, xattrs: xattrs.into(), kind, implied: false });
+        let id = self.layer.tree.add(Node {
+            stat,
+            xattrs: xattrs.into(),
+            kind,
+            implied: false,
+        });
         if let Some(BodyId(number)) = body {
             self.layer.bodies.resize(number, Tree::ROOT);
             self.layer.bodies.push(id);
@@ -289,7 +329,10 @@ impl LayerBuilder {
                 return Ok(());
             }
             Rules::Upper if !opaque => {
-                let same_name = self.children(dir).get(base.as_os_str()).map(|&id| &self.layer.tree.node(id).kind);
+                let same_name = self
+                    .children(dir)
+                    .get(base.as_os_str())
+                    .map(|&id| &self.layer.tree.node(id).kind);
                 match same_name {
                     _ if self.children(dir).contains_key(hidden.as_os_str()) => return Err(EntryError::WhiteoutOfOwn),
                     None => {}
@@ -305,8 +348,16 @@ impl LayerBuilder {
             Rules::Upper | Rules::Alone => {}
         }
         let stat = self.stat(entry);
-        let kind = NodeKind::Regular { size: 0, chunks: ChunkList::new() };
-        let id = self.layer.tree.add(Node { stat, xattrs: Default::default(), kind, implied: false });
+        let kind = NodeKind::Regular {
+            size: 0,
+            chunks: ChunkList::new(),
+        };
+        let id = self.layer.tree.add(Node {
+            stat,
+            xattrs: Default::default(),
+            kind,
+            implied: false,
+        });
         self.children_mut(dir).insert(base.into(), id);
         Ok(())
     }
@@ -315,8 +366,11 @@ impl LayerBuilder {
     fn remove_implied(&mut self, dir: NodeId) {
         let implied = &self.layer.implied;
         let is_implied = |id: &NodeId| implied.get(id) == Some(&Implied::All);
-        let (removed, kept): (Vec<_>, Vec<_>) =
-            self.children(dir).iter().map(|(name, &id)| (name.clone(), id)).partition(|(_, id)| is_implied(id));
+        let (removed, kept): (Vec<_>, Vec<_>) = self
+            .children(dir)
+            .iter()
+            .map(|(name, &id)| (name.clone(), id))
+            .partition(|(_, id)| is_implied(id));
         for (name, _) in removed {
             self.children_mut(dir).remove(&name);
         }
@@ -385,10 +439,25 @@ impl LayerBuilder {
         // For `chown`, -1 means unchanged, and root created the file.
         let owner = |id: i64| {
             let low = u32::try_from(id & 0xffff_ffff).expect("32 bits");
-            if low == u32::MAX && self.rules != Rules::Alone { 0 } else { low }
+            if low == u32::MAX && self.rules != Rules::Alone {
+                0
+            } else {
+                low
+            }
         };
-        let permissions = if entry.kind == EntryKind::Symlink { 0o777 } else { entry.permissions };
-        Stat { permissions, uid: owner(entry.uid), gid: owner(entry.gid), mtime, mtime_nsec, hidden_links: 0 }
+        let permissions = if entry.kind == EntryKind::Symlink {
+            0o777
+        } else {
+            entry.permissions
+        };
+        Stat {
+            permissions,
+            uid: owner(entry.uid),
+            gid: owner(entry.gid),
+            mtime,
+            mtime_nsec,
+            hidden_links: 0,
+        }
     }
 
     /// Returns the xattrs to keep: those that the kernel accepts, and `trusted.*` only for a standalone tar.
@@ -417,7 +486,12 @@ impl LayerBuilder {
 
 /// Returns an overlayfs whiteout, which has the name of the hidden entry.
 fn overlay_whiteout() -> Node {
-    Node { stat: Stat::default(), xattrs: Default::default(), kind: NodeKind::CharDevice(0), implied: false }
+    Node {
+        stat: Stat::default(),
+        xattrs: Default::default(),
+        kind: NodeKind::CharDevice(0),
+        implied: false,
+    }
 }
 
 /// Returns the number of a device as `stat(2)` encodes it, low 32 bits.

@@ -1,7 +1,7 @@
 //! Builds a layer from a local directory.
 //!
-//! The order of files in the blob is part of the result: first those that match the prefetch patterns, then each directory's files before
-//! its subdirectories. Hard-linked files are read once.
+//! The order of files in the blob is part of the result: first those that match the prefetch patterns, then each
+//! directory's files before its subdirectories. Hard-linked files are read once.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
@@ -54,8 +54,8 @@ pub struct Order<'a> {
 
 /// Packs the directory `root`, and returns its tree, the digests of the file contents, and the blob.
 ///
-/// Blobs are numbered as in [`crate::dictionary::Dictionary`]. The `lowest` layer's whiteouts are dropped; those of other layers stay in
-/// the tree for [`crate::overlay`].
+/// Blobs are numbered as in [`crate::dictionary::Dictionary`]. The `lowest` layer's whiteouts are dropped; those of
+/// other layers stay in the tree for [`crate::overlay`].
 pub fn pack<W: Write>(
     root: &Path,
     whiteouts: Whiteouts,
@@ -64,22 +64,45 @@ pub fn pack<W: Write>(
     chunk_size: u32,
     mut packer: Packer<'_, W>,
 ) -> Result<(Layer, Vec<BodyDigest>, BlobWriter<W>), DirectoryError> {
-    let metadata = fs::metadata(root).map_err(|source| DirectoryError::Read { path: root.to_owned(), source })?;
+    let metadata = fs::metadata(root).map_err(|source| DirectoryError::Read {
+        path: root.to_owned(),
+        source,
+    })?;
     if !metadata.is_dir() {
         let source = io::Error::from(io::ErrorKind::NotADirectory);
-        return Err(DirectoryError::Read { path: root.to_owned(), source });
+        return Err(DirectoryError::Read {
+            path: root.to_owned(),
+            source,
+        });
     }
     // The root's mtime only tells when the directory was created, so it is dropped.
-    let stat = Stat { mtime: 0, mtime_nsec: 0, ..stat_of(&metadata) };
-    let mut scanner =
-        Scanner { tree: Tree::new(stat), whiteouts, lowest, hard_links: HashMap::new(), paths: HashMap::new() };
-    let xattrs = xattrs_of(root).map_err(|source| DirectoryError::Read { path: root.to_owned(), source })?;
+    let stat = Stat {
+        mtime: 0,
+        mtime_nsec: 0,
+        ..stat_of(&metadata)
+    };
+    let mut scanner = Scanner {
+        tree: Tree::new(stat),
+        whiteouts,
+        lowest,
+        hard_links: HashMap::new(),
+        paths: HashMap::new(),
+    };
+    let xattrs = xattrs_of(root).map_err(|source| DirectoryError::Read {
+        path: root.to_owned(),
+        source,
+    })?;
     let node = scanner.tree.node_mut(Tree::ROOT);
     (node.xattrs, node.implied) = (xattrs.into(), false);
     scanner.directory(Tree::ROOT, root)?;
     let Scanner { tree, paths, .. } = scanner;
-    let mut layer =
-        Layer { tree, whiteouts, implied: BTreeMap::new(), bodies: Vec::new(), history: History::default() };
+    let mut layer = Layer {
+        tree,
+        whiteouts,
+        implied: BTreeMap::new(),
+        bodies: Vec::new(),
+        history: History::default(),
+    };
     let mut first = Vec::new();
     for id in layer.tree.prefetch(order.prefetch.iter().map(PathBuf::as_path)) {
         files(&layer.tree, id, &mut first);
@@ -92,7 +115,9 @@ pub fn pack<W: Write>(
         if order.read_ahead && position == mark && mark > 0 {
             packer.mark_read_ahead()?;
         }
-        let NodeKind::Regular { size, .. } = layer.tree.node(id).kind else { continue };
+        let NodeKind::Regular { size, .. } = layer.tree.node(id).kind else {
+            continue;
+        };
         if size == 0 || std::mem::replace(&mut packed[id.0], true) {
             continue;
         }
@@ -102,7 +127,9 @@ pub fn pack<W: Write>(
         packer.placed().for_each(|(body, chunk)| layer.place_chunk(body, chunk));
     }
     let Packed { bodies, placed, blob } = packer.finish()?;
-    placed.into_iter().for_each(|(body, chunk)| layer.place_chunk(body, chunk));
+    placed
+        .into_iter()
+        .for_each(|(body, chunk)| layer.place_chunk(body, chunk));
     Ok((layer, bodies, blob))
 }
 
@@ -125,7 +152,10 @@ fn push<W: Write>(
     size: u64,
     chunk_size: u32,
 ) -> Result<(), DirectoryError> {
-    let read = |source| DirectoryError::Read { path: path.to_owned(), source };
+    let read = |source| DirectoryError::Read {
+        path: path.to_owned(),
+        source,
+    };
     let mut file = File::open(path).map_err(read)?;
     let mut left = size;
     while left > 0 {
@@ -152,7 +182,10 @@ struct Scanner {
 
 impl Scanner {
     fn directory(&mut self, dir: NodeId, path: &Path) -> Result<(), DirectoryError> {
-        let read = |path: &Path, source| DirectoryError::Read { path: path.to_owned(), source };
+        let read = |path: &Path, source| DirectoryError::Read {
+            path: path.to_owned(),
+            source,
+        };
         let mut children = BTreeMap::new();
         for entry in fs::read_dir(path).map_err(|source| read(path, source))? {
             let entry = entry.map_err(|source| read(path, source))?;
@@ -168,12 +201,25 @@ impl Scanner {
             }
             children.insert(name.into(), id);
         }
-        let opaque = self.tree.node(dir).xattrs.get(OsStr::new(OVERLAY_OPAQUE)).is_some_and(|value| value == b"y");
+        let opaque = self
+            .tree
+            .node(dir)
+            .xattrs
+            .get(OsStr::new(OVERLAY_OPAQUE))
+            .is_some_and(|value| value == b"y");
         if self.whiteouts == Whiteouts::Overlayfs {
             self.tree.node_mut(dir).xattrs.remove(OsStr::new(OVERLAY_OPAQUE));
             if opaque && !self.lowest {
-                let kind = NodeKind::Regular { size: 0, chunks: ChunkList::new() };
-                let node = Node { stat: Stat::default(), xattrs: Default::default(), kind, implied: false };
+                let kind = NodeKind::Regular {
+                    size: 0,
+                    chunks: ChunkList::new(),
+                };
+                let node = Node {
+                    stat: Stat::default(),
+                    xattrs: Default::default(),
+                    kind,
+                    implied: false,
+                };
                 children.insert(OsStr::from_bytes(OPAQUE).into(), self.tree.add(node));
             }
         }
@@ -212,10 +258,18 @@ impl Scanner {
         } else if kind.is_socket() {
             NodeKind::Socket
         } else {
-            NodeKind::Regular { size: metadata.len(), chunks: ChunkList::new() }
+            NodeKind::Regular {
+                size: metadata.len(),
+                chunks: ChunkList::new(),
+            }
         };
         let xattrs = xattrs_of(path)?;
-        let id = self.tree.add(Node { stat: stat_of(metadata), xattrs: xattrs.into(), kind: node, implied: false });
+        let id = self.tree.add(Node {
+            stat: stat_of(metadata),
+            xattrs: xattrs.into(),
+            kind: node,
+            implied: false,
+        });
         if kind.is_file() {
             self.paths.insert(id, path.to_owned());
         }

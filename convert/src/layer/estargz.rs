@@ -1,7 +1,8 @@
 //! Builds a layer from an eStargz table of contents, without reading the layer itself.
 //!
-//! The table gives each chunk's digest and the gzip member in which it starts. This works only if each chunk has its own member and digest,
-//! and all chunks of a file but the last have the same size. Members that the table does not mention hold tar headers.
+//! The table gives each chunk's digest and the gzip member in which it starts. This works only if each chunk has its
+//! own member and digest, and all chunks of a file but the last have the same size. Members that the table does not
+//! mention hold tar headers.
 //!
 //! The table's times are whole seconds, and the table does not list itself.
 
@@ -154,11 +155,19 @@ impl Toc {
         if document.version != 1 {
             return Err(EstargzError::Version(document.version));
         }
-        let mut toc = Self { items: Vec::new(), split_size: None, largest: 0 };
+        let mut toc = Self {
+            items: Vec::new(),
+            split_size: None,
+            largest: 0,
+        };
         let mut entries = document.entries.into_iter().enumerate().peekable();
         while let Some((number, first)) = entries.next() {
             let name = first.name.clone();
-            let entry_error = |why: String| EstargzError::Entry { name: name.clone(), number, why };
+            let entry_error = |why: String| EstargzError::Entry {
+                name: name.clone(),
+                number,
+                why,
+            };
             if format!("{name}{}", first.link_name).contains(char::REPLACEMENT_CHARACTER) {
                 return Err(entry_error("has a name that is not UTF-8".to_owned()));
             }
@@ -169,9 +178,15 @@ impl Toc {
                 parts.push(first.part(0, size).map_err(entry_error)?);
                 let mut end = parts[0].len;
                 while let Some((number, next)) = entries.next_if(|(_, next)| next.kind == "chunk") {
-                    let entry_error = |why| EstargzError::Entry { name: next.name.clone(), number, why };
+                    let entry_error = |why| EstargzError::Entry {
+                        name: next.name.clone(),
+                        number,
+                        why,
+                    };
                     if next.name != name {
-                        return Err(entry_error(format!("is a chunk of another file than `{name}` before it")));
+                        return Err(entry_error(format!(
+                            "is a chunk of another file than `{name}` before it"
+                        )));
                     }
                     let part = next.part(end, size).map_err(entry_error)?;
                     end += part.len;
@@ -193,17 +208,23 @@ impl Toc {
             self.largest = self.largest.max(part.len);
             return Ok(());
         }
-        let Some((last, before)) = parts.split_last() else { return Ok(()) };
+        let Some((last, before)) = parts.split_last() else {
+            return Ok(());
+        };
         for part in before {
             let split_size = *self.split_size.get_or_insert(part.len);
             if part.len != split_size {
-                return Err(format!("has a chunk of {} bytes where others have {split_size}", part.len));
+                return Err(format!(
+                    "has a chunk of {} bytes where others have {split_size}",
+                    part.len
+                ));
             }
         }
         match self.split_size {
-            Some(split_size) if last.len > split_size => {
-                Err(format!("ends in a chunk of {} bytes where others have {split_size}", last.len))
-            }
+            Some(split_size) if last.len > split_size => Err(format!(
+                "ends in a chunk of {} bytes where others have {split_size}",
+                last.len
+            )),
             _ => Ok(()),
         }
     }
@@ -214,8 +235,9 @@ impl Toc {
     ///
     /// If the layer's chunks do not fit `wanted`, or any valid chunk size.
     pub fn chunk_size(&self, wanted: Option<u32>) -> Result<u32, EstargzError> {
-        if let Some(split_size) =
-            self.split_size.filter(|split_size| !split_size.is_power_of_two() || !CHUNK_SIZES.contains(split_size))
+        if let Some(split_size) = self
+            .split_size
+            .filter(|split_size| !split_size.is_power_of_two() || !CHUNK_SIZES.contains(split_size))
         {
             return Err(EstargzError::Uneven(split_size));
         }
@@ -225,16 +247,25 @@ impl Toc {
             .max(self.largest.checked_next_power_of_two().unwrap_or(u64::MAX));
         let size = match (wanted, self.split_size) {
             (Some(wanted), Some(split_size)) if u64::from(wanted) != split_size => {
-                return Err(EstargzError::ChunkSize { found: split_size, wanted: wanted.into() });
+                return Err(EstargzError::ChunkSize {
+                    found: split_size,
+                    wanted: wanted.into(),
+                });
             }
             (Some(wanted), _) => u64::from(wanted),
             (None, Some(split_size)) => split_size,
             (None, None) => least,
         };
         if self.largest > size {
-            return Err(EstargzError::ChunkSize { found: self.largest, wanted: size });
+            return Err(EstargzError::ChunkSize {
+                found: self.largest,
+                wanted: size,
+            });
         }
-        u32::try_from(size).ok().filter(|_| CHUNK_SIZES.contains(&size)).ok_or(EstargzError::Uneven(size))
+        u32::try_from(size)
+            .ok()
+            .filter(|_| CHUNK_SIZES.contains(&size))
+            .ok_or(EstargzError::Uneven(size))
     }
 
     /// Builds the layer for blob `id`, whose chunks end at offset `data_size`.
@@ -244,9 +275,19 @@ impl Toc {
     /// If an entry cannot be unpacked or a chunk is out of range.
     pub fn layer(self, rules: Rules, id: BlobId, data_size: u64) -> Result<RawLayer, EstargzError> {
         // A member ends at the next offset in the table.
-        let mut offsets: Vec<u64> = self.items.iter().flat_map(|item| &item.parts).map(|part| part.at).collect();
+        let mut offsets: Vec<u64> = self
+            .items
+            .iter()
+            .flat_map(|item| &item.parts)
+            .map(|part| part.at)
+            .collect();
         offsets.sort_unstable();
-        let end = |at: u64| offsets.get(offsets.partition_point(|&begin| begin <= at)).copied().unwrap_or(data_size);
+        let end = |at: u64| {
+            offsets
+                .get(offsets.partition_point(|&begin| begin <= at))
+                .copied()
+                .unwrap_or(data_size)
+        };
         let mut builder = LayerBuilder::new(rules);
         let (mut chunks, mut bodies, mut plain_size) = (Vec::new(), 0, 0_u64);
         let mut by_digest: HashMap<Digest, ChunkIndex> = HashMap::new();
@@ -319,7 +360,9 @@ impl TocEntry {
         let mut xattrs = BTreeMap::new();
         for (name, value) in &self.xattrs {
             let value = value.as_deref().unwrap_or_default();
-            let value = STANDARD.decode(value).map_err(|_| format!("has the attribute {name:?} not in base64"))?;
+            let value = STANDARD
+                .decode(value)
+                .map_err(|_| format!("has the attribute {name:?} not in base64"))?;
             xattrs.insert(OsString::from_vec(name.clone().into_bytes()), value);
         }
         let (mtime, mtime_nsec) = match &*self.modtime {
@@ -347,7 +390,10 @@ impl TocEntry {
 
     /// Converts the entry to a chunk at offset `begin` of a file of `size` bytes.
     fn part(&self, begin: u64, size: u64) -> Result<TocChunk, String> {
-        let left = size.checked_sub(begin).filter(|&left| left > 0).ok_or("has a chunk after its end")?;
+        let left = size
+            .checked_sub(begin)
+            .filter(|&left| left > 0)
+            .ok_or("has a chunk after its end")?;
         if self.chunk_offset != begin {
             return Err(format!("has a chunk at byte {}, expected {begin}", self.chunk_offset));
         }
@@ -360,16 +406,25 @@ impl TocEntry {
         if self.inner_offset != 0 {
             return Err("has a chunk in the middle of a gzip member, which cannot be read separately".into());
         }
-        let digest = self.chunk_digest.strip_prefix("sha256:").and_then(|hex| hex.parse().ok());
+        let digest = self
+            .chunk_digest
+            .strip_prefix("sha256:")
+            .and_then(|hex| hex.parse().ok());
         let digest = digest.ok_or("has a chunk without a sha256 digest of its own")?;
-        Ok(TocChunk { at: self.offset, len, digest })
+        Ok(TocChunk {
+            at: self.offset,
+            len,
+            digest,
+        })
     }
 }
 
 /// Parses an RFC 3339 time into seconds since 1970 and nanoseconds.
 fn parse_rfc3339(text: &str) -> Option<(i64, u32)> {
     let number = |from: usize, to: usize| -> Option<i64> {
-        let digits = text.get(from..to).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_digit()))?;
+        let digits = text
+            .get(from..to)
+            .filter(|digits| digits.bytes().all(|digit| digit.is_ascii_digit()))?;
         digits.parse().ok()
     };
     let marks = [(4, "-"), (7, "-"), (10, "T"), (13, ":"), (16, ":")];
@@ -398,7 +453,11 @@ fn parse_rfc3339(text: &str) -> Option<(i64, u32)> {
         _ => return None,
     };
     // Days since 1970, counted in years that begin in March, so that the leap day is the last.
-    let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
+    let (year, month) = if month > 2 {
+        (year, month - 3)
+    } else {
+        (year - 1, month + 9)
+    };
     let days =
         year * 365 + year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400) + (153 * month + 2) / 5 + day
             - 1

@@ -1,8 +1,8 @@
 //! Records where and when the nodes of a layer were created, which the final tree does not show.
 //!
-//! A new node inherits the default ACL that its directory has *at that time*. An implied directory gets its ACL from the lower layers, so
-//! inheritance is applied at merge time. By then a file may have gained or lost names, and its directory may have been listed with another
-//! ACL.
+//! A new node inherits the default ACL that its directory has *at that time*. An implied directory gets its ACL from
+//! the lower layers, so inheritance is applied at merge time. By then a file may have gained or lost names, and its
+//! directory may have been listed with another ACL.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -61,9 +61,15 @@ impl History {
 
     /// Returns the nodes created in `dir` before it got its own default ACL. `names` are its current children.
     pub(crate) fn created_in(&self, dir: NodeId, names: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
-        let linked_away = self.origin_dirs.iter().filter(|&(_, &created)| created == dir).map(|(&file, _)| file);
+        let linked_away = self
+            .origin_dirs
+            .iter()
+            .filter(|&(_, &created)| created == dir)
+            .map(|(&file, _)| file);
         let own = names.filter(|file| !self.origin_dirs.contains_key(file));
         let until = self.late_default_acls.get(&dir);
-        own.chain(linked_away).filter(|created| until.is_none_or(|until| created < until)).collect()
+        own.chain(linked_away)
+            .filter(|created| until.is_none_or(|until| created < until))
+            .collect()
     }
 }

@@ -92,9 +92,15 @@ impl<R: Read> Read for Stream<R> {
 
 /// Indexes a gzip stream or tar, reading it to its end.
 pub fn read(input: impl Read, rules: Rules, chunk_size: u32) -> Result<IndexedLayer, ReferenceError> {
-    let ((layer, bodies), reference, tar) =
-        scan(input, chunk_size, Reading::default(), |scanner| scanner.layer(rules, true))?;
-    Ok(IndexedLayer { layer, bodies, reference, tar })
+    let ((layer, bodies), reference, tar) = scan(input, chunk_size, Reading::default(), |scanner| {
+        scanner.layer(rules, true)
+    })?;
+    Ok(IndexedLayer {
+        layer,
+        bodies,
+        reference,
+        tar,
+    })
 }
 
 /// An entry of a tar, with the global headers before it and the numbers of its chunks. The last step has no entry.
@@ -130,7 +136,11 @@ pub(crate) fn list(
 fn scan<'s, R: Read, T>(
     input: R,
     chunk_size: u32,
-    Reading { compression, spacing, store }: Reading<'s>,
+    Reading {
+        compression,
+        spacing,
+        store,
+    }: Reading<'s>,
     entries: impl FnOnce(&mut Scanner<'s, BufReader<Hashing<R>>>) -> Result<T, ReferenceError>,
 ) -> Result<(T, Reference, Digest), ReferenceError> {
     if chunk_size > MAX_CHUNK_V2 {
@@ -139,7 +149,10 @@ fn scan<'s, R: Read, T>(
     let mut input = BufReader::with_capacity(256 << 10, Hashing::new(input));
     let start = input.fill_buf().map_err(|source| TarError::Read { at: 0, source })?;
     let (stream, compressor) = match compression.unwrap_or(LayerCompression::of(start)) {
-        LayerCompression::Gzip => (Stream::Gzip(Box::new(Indexer::new(input).with(spacing))), Compressor::Gzip),
+        LayerCompression::Gzip => (
+            Stream::Gzip(Box::new(Indexer::new(input).with(spacing))),
+            Compressor::Gzip,
+        ),
         LayerCompression::Plain => (Stream::Plain(input), Compressor::None),
         LayerCompression::Zstd if store.is_some() => {
             let decoder =
@@ -149,7 +162,10 @@ fn scan<'s, R: Read, T>(
         }
         LayerCompression::Zstd => return Err(ReferenceError::Zstd),
     };
-    let mut scanner = Scanner { store, ..Scanner::new(stream, chunk_size) };
+    let mut scanner = Scanner {
+        store,
+        ..Scanner::new(stream, chunk_size)
+    };
     let entries = entries(&mut scanner)?;
     let Scanner { archive, chunks, .. } = scanner;
     let (stream, tar) = archive.into_inner().finish();
@@ -160,7 +176,14 @@ fn scan<'s, R: Read, T>(
     };
     let (id, stored_size) = finish(input)?;
     let algorithm = Algorithm::Sha256;
-    let reference = Reference { id: id.into(), stored_size, compressor, algorithm, chunks, points };
+    let reference = Reference {
+        id: id.into(),
+        stored_size,
+        compressor,
+        algorithm,
+        chunks,
+        points,
+    };
     Ok((entries, reference, tar))
 }
 
@@ -193,7 +216,9 @@ pub fn read_raw(input: impl Read, rules: Rules, chunk_size: u32) -> Result<RawLa
     let mut scanner = Scanner::new(Stream::Plain(input), chunk_size);
     let (layer, _) = scanner.layer(rules, false)?;
     let Scanner { archive, chunks, .. } = scanner;
-    let (Stream::Plain(input), _) = archive.into_inner().finish() else { unreachable!("it was made of a plain one") };
+    let (Stream::Plain(input), _) = archive.into_inner().finish() else {
+        unreachable!("it was made of a plain one")
+    };
     let (id, size) = finish(input)?;
     let info = (!chunks.is_empty()).then(|| BlobInfo {
         stored_size: size,
@@ -250,8 +275,18 @@ impl<R: Read> Scanner<'_, R> {
             while left > 0 {
                 let len = left.min(u64::from(self.chunk_size));
                 left -= len;
-                let chunk_index = if hashed { self.chunk(len, body)? } else { self.raw_chunk(len)? };
-                builder.place_chunk((body, ChunkRef { blob: 0, chunk: chunk_index }));
+                let chunk_index = if hashed {
+                    self.chunk(len, body)?
+                } else {
+                    self.raw_chunk(len)?
+                };
+                builder.place_chunk((
+                    body,
+                    ChunkRef {
+                        blob: 0,
+                        chunk: chunk_index,
+                    },
+                ));
             }
         }
         self.archive.drain()?;
@@ -268,11 +303,18 @@ impl<R: Read> Scanner<'_, R> {
                     return Err(ReferenceError::Sparse(entry.name()));
                 }
                 for start in (0..entry.size).step_by(self.chunk_size as usize) {
-                    chunks.push(self.chunk((entry.size - start).min(self.chunk_size.into()), BodyId(0))?.0);
+                    chunks.push(
+                        self.chunk((entry.size - start).min(self.chunk_size.into()), BodyId(0))?
+                            .0,
+                    );
                 }
             }
             let is_last = entry.is_none();
-            steps.push(Step { globals: self.archive.take_globals(), entry, chunks });
+            steps.push(Step {
+                globals: self.archive.take_globals(),
+                entry,
+                chunks,
+            });
             if is_last {
                 self.archive.drain()?;
                 return Ok(steps);
@@ -301,8 +343,12 @@ impl<R: Read> Scanner<'_, R> {
             return Ok(index);
         }
         let (codec, stored) = match &mut self.store {
-            Some(store) => store(&plain)
-                .map_err(|source| StreamError::Pack(PackError::Write { chunk: self.chunks.len(), source }))?,
+            Some(store) => store(&plain).map_err(|source| {
+                StreamError::Pack(PackError::Write {
+                    chunk: self.chunks.len(),
+                    source,
+                })
+            })?,
             None => in_layer,
         };
         let (start, crc32) = (self.plain_size, Some(crc32c::crc32c(&plain)));

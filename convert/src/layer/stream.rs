@@ -30,7 +30,8 @@ impl From<TarError> for StreamError {
     }
 }
 
-/// Reads the tar `input` to its end and packs its files. Returns the tree, the digests of the file contents, and the blob.
+/// Reads the tar `input` to its end and packs its files. Returns the tree, the digests of the file contents, and the
+/// blob.
 ///
 /// The tree's files refer to blobs as [`crate::dictionary::Dictionary`] numbers them.
 ///
@@ -64,7 +65,11 @@ pub(crate) struct LayerPacker<'p, W: Write> {
 
 impl<'p, W: Write> LayerPacker<'p, W> {
     pub(crate) fn new(rules: Rules, chunk_size: u32, packer: Packer<'p, W>) -> Self {
-        Self { builder: LayerBuilder::new(rules), chunk_size, packer }
+        Self {
+            builder: LayerBuilder::new(rules),
+            chunk_size,
+            packer,
+        }
     }
 
     /// Adds an entry. `read` fills a buffer with the next bytes of its body.
@@ -73,7 +78,11 @@ impl<'p, W: Write> LayerPacker<'p, W> {
         entry: Entry,
         mut read: impl FnMut(&mut [u8]) -> Result<(), TarError>,
     ) -> Result<(), StreamError> {
-        let Self { builder, chunk_size, packer } = self;
+        let Self {
+            builder,
+            chunk_size,
+            packer,
+        } = self;
         let size = entry.size;
         let body = LayerBuilder::wants_body(&entry).then(|| packer.begin(size));
         // Adds the entry first, so that an invalid one fails before its data is processed.

@@ -69,9 +69,23 @@ fn missing_parents_are_implied_until_listed() {
 #[test]
 fn global_header_clears_its_path() {
     let global = |name: &str| item(name, b'g').body(crate::tar::builder::record(b"comment", b"x"));
-    let items = || [item("f", b'0'), item("d/f", b'0'), global("a/b/GlobalHead.1"), global("f"), global("./d")];
+    let items = || {
+        [
+            item("f", b'0'),
+            item("d/f", b'0'),
+            global("a/b/GlobalHead.1"),
+            global("f"),
+            global("./d"),
+        ]
+    };
     assert_eq!(listed(Rules::Lowest, items()), ["d755i /a", "d755i /a/b"]);
-    let hidden = ["-0 /.wh.d", "-0 /.wh.f", "d755i /a", "d755i /a/b", "-0 /a/b/.wh.GlobalHead.1"];
+    let hidden = [
+        "-0 /.wh.d",
+        "-0 /.wh.f",
+        "d755i /a",
+        "d755i /a/b",
+        "-0 /a/b/.wh.GlobalHead.1",
+    ];
     assert_eq!(listed(Rules::Upper, items()), hidden);
     assert_eq!(listed(Rules::Alone, items()), ["d755i /d", "-644 /d/f", "-644 /f"]);
 }
@@ -125,22 +139,52 @@ fn hard_links_share_node_and_last_header() {
     let find = |path: &str| layer.tree.find(std::path::Path::new(path)).unwrap();
     assert_eq!(find("/b"), find("/d/a"));
     assert_eq!(layer.tree.node(find("/b")).stat.permissions, 0o600);
-    assert!(layer.tree.node(find("/b")).xattrs.is_empty(), "a change of owner takes capabilities away");
+    assert!(
+        layer.tree.node(find("/b")).xattrs.is_empty(),
+        "a change of owner takes capabilities away"
+    );
     assert_eq!(find("/s"), find("/t"));
 }
 
 #[test]
 fn invalid_entries_report_name_and_offset() {
     let link = |target: &str| item("l", b'1').link(target);
-    assert_eq!(error_of(Rules::Upper, [link("missing")]), EntryError::NoTarget("missing".into()));
-    assert_eq!(error_of(Rules::Upper, [item("l", b'0'), link("l")]), EntryError::NoTarget("l".into()));
-    assert_eq!(error_of(Rules::Upper, [item("d", b'5'), link("d")]), EntryError::DirectoryLink);
-    assert_eq!(error_of(Rules::Upper, [item("f", b'0'), item("f/x", b'0')]), PathError::NotADirectory.into());
-    assert_eq!(error_of(Rules::Upper, [item(".wh.f", b'0'), item("f/x", b'0')]), PathError::NotADirectory.into());
-    assert_eq!(error_of(Rules::Upper, [item("l", b'2').link("l"), item("l/x", b'0')]), PathError::TooManyLinks.into());
-    assert_eq!(error_of(Rules::Upper, [item("x", b'0').record("path", vec![b'n'; 256])]), EntryError::NameTooLong);
-    assert_eq!(error_of(Rules::Upper, [item("f", b'0'), item(".wh.f", b'0')]), EntryError::WhiteoutOfOwn);
-    assert_eq!(error_of(Rules::Upper, [item(".wh.f", b'0'), item(".wh.f", b'0')]), EntryError::WhiteoutOfOwn);
+    assert_eq!(
+        error_of(Rules::Upper, [link("missing")]),
+        EntryError::NoTarget("missing".into())
+    );
+    assert_eq!(
+        error_of(Rules::Upper, [item("l", b'0'), link("l")]),
+        EntryError::NoTarget("l".into())
+    );
+    assert_eq!(
+        error_of(Rules::Upper, [item("d", b'5'), link("d")]),
+        EntryError::DirectoryLink
+    );
+    assert_eq!(
+        error_of(Rules::Upper, [item("f", b'0'), item("f/x", b'0')]),
+        PathError::NotADirectory.into()
+    );
+    assert_eq!(
+        error_of(Rules::Upper, [item(".wh.f", b'0'), item("f/x", b'0')]),
+        PathError::NotADirectory.into()
+    );
+    assert_eq!(
+        error_of(Rules::Upper, [item("l", b'2').link("l"), item("l/x", b'0')]),
+        PathError::TooManyLinks.into()
+    );
+    assert_eq!(
+        error_of(Rules::Upper, [item("x", b'0').record("path", vec![b'n'; 256])]),
+        EntryError::NameTooLong
+    );
+    assert_eq!(
+        error_of(Rules::Upper, [item("f", b'0'), item(".wh.f", b'0')]),
+        EntryError::WhiteoutOfOwn
+    );
+    assert_eq!(
+        error_of(Rules::Upper, [item(".wh.f", b'0'), item(".wh.f", b'0')]),
+        EntryError::WhiteoutOfOwn
+    );
     for name in [".wh.", ".wh..", "d/.wh..."] {
         assert_eq!(error_of(Rules::Upper, [item(name, b'0')]), EntryError::Whiteout);
     }
@@ -150,8 +194,18 @@ fn invalid_entries_report_name_and_offset() {
 
 #[test]
 fn whiteouts_apply_only_in_lowest_layer() {
-    let items = || vec![item("d/f", b'0'), item("d/.wh.g", b'0'), item("d/g", b'0'), item(".wh.x", b'0')];
-    assert_eq!(listed(Rules::Upper, items()), ["-644 /.wh.x", "d755i /d", "-644 /d/f", "-644 /d/g"]);
+    let items = || {
+        vec![
+            item("d/f", b'0'),
+            item("d/.wh.g", b'0'),
+            item("d/g", b'0'),
+            item(".wh.x", b'0'),
+        ]
+    };
+    assert_eq!(
+        listed(Rules::Upper, items()),
+        ["-644 /.wh.x", "d755i /d", "-644 /d/f", "-644 /d/g"]
+    );
     let items = || {
         vec![
             item("d/f", b'0'),
@@ -169,13 +223,26 @@ fn attributes_match_unpacked_files() {
     let long = |value: &str| item("f", b'0').record("mtime", value);
     let stat = |rules, item| {
         let layer = layer(rules, [item]).unwrap();
-        layer.tree.node(layer.tree.find(std::path::Path::new("/f")).unwrap()).stat.clone()
+        layer
+            .tree
+            .node(layer.tree.find(std::path::Path::new("/f")).unwrap())
+            .stat
+            .clone()
     };
-    assert_eq!((stat(Rules::Upper, long("-5.5")).mtime, stat(Rules::Upper, long("-5.5")).mtime_nsec), (0, 0));
+    assert_eq!(
+        (
+            stat(Rules::Upper, long("-5.5")).mtime,
+            stat(Rules::Upper, long("-5.5")).mtime_nsec
+        ),
+        (0, 0)
+    );
     assert_eq!(stat(Rules::Upper, long("9223372037")).mtime, 0);
     assert_eq!(stat(Rules::Upper, long("7.000000001")).mtime_nsec, 1);
     assert_eq!(stat(Rules::Upper, item("f", b'0').record("uid", "4294967295")).uid, 0);
-    assert_eq!(stat(Rules::Upper, item("f", b'0').record("uid", "4294967294")).uid, 4_294_967_294);
+    assert_eq!(
+        stat(Rules::Upper, item("f", b'0').record("uid", "4294967294")).uid,
+        4_294_967_294
+    );
     let xattrs = |rules| {
         let with = item("f", b'0')
             .record("SCHILY.xattr.trusted.a", "1")
@@ -183,7 +250,13 @@ fn attributes_match_unpacked_files() {
             .record("SCHILY.xattr.odd", "3");
         let layer = layer(rules, [with]).unwrap();
         let id = layer.tree.find(std::path::Path::new("/f")).unwrap();
-        layer.tree.node(id).xattrs.keys().map(|name| name.display().to_string()).collect::<Vec<_>>()
+        layer
+            .tree
+            .node(id)
+            .xattrs
+            .keys()
+            .map(|name| name.display().to_string())
+            .collect::<Vec<_>>()
     };
     assert_eq!(xattrs(Rules::Upper), ["user.b"]);
     assert_eq!(xattrs(Rules::Alone), ["trusted.a", "user.b"]);
@@ -191,11 +264,29 @@ fn attributes_match_unpacked_files() {
 
 #[test]
 fn device_numbers_are_encoded() {
-    let items =
-        [item("p", b'6'), Item { device: (259, 70000), ..item("c", b'3') }, Item { device: (7, 1), ..item("b", b'4') }];
+    let items = [
+        item("p", b'6'),
+        Item {
+            device: (259, 70000),
+            ..item("c", b'3')
+        },
+        Item {
+            device: (7, 1),
+            ..item("b", b'4')
+        },
+    ];
     let layer = layer(Rules::Upper, items).unwrap();
-    let kind = |path: &str| layer.tree.node(layer.tree.find(std::path::Path::new(path)).unwrap()).kind.clone();
+    let kind = |path: &str| {
+        layer
+            .tree
+            .node(layer.tree.find(std::path::Path::new(path)).unwrap())
+            .kind
+            .clone()
+    };
     assert_eq!(kind("/p"), NodeKind::Fifo);
-    assert_eq!(kind("/c"), NodeKind::CharDevice((70000 & 0xff) | 259 << 8 | (70000 & 0xf_ff00) << 12));
+    assert_eq!(
+        kind("/c"),
+        NodeKind::CharDevice((70000 & 0xff) | 259 << 8 | (70000 & 0xf_ff00) << 12)
+    );
     assert_eq!(kind("/b"), NodeKind::BlockDevice(0x701));
 }

@@ -1,7 +1,7 @@
 //! Artifacts whose layers are files: CNCF ModelPack models, and what `oras push` makes.
 //!
-//! Their layers do not stack as those of an image do: together they fill one directory. So every path belongs to one layer, and nothing
-//! is a whiteout. That also lets several layers share a blob without changing the result.
+//! Their layers do not stack as those of an image do: together they fill one directory. So every path belongs to one
+//! layer, and nothing is a whiteout. That also lets several layers share a blob without changing the result.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -52,25 +52,42 @@ pub(super) struct Group {
 impl Group {
     /// Validates the layers of an artifact, and divides them among at most [`MAX_BLOBS`] groups.
     pub(super) fn all(manifest: &Manifest) -> anyhow::Result<Vec<Self>> {
-        ensure!(!manifest.layers.is_empty(), "the source is an artifact without layers: push it with its files");
+        ensure!(
+            !manifest.layers.is_empty(),
+            "the source is an artifact without layers: push it with its files"
+        );
         let mut paths = Paths::default();
         let mut parts = Vec::new();
         let mut total = 0_i64;
         for layer in &manifest.layers {
-            let part = Part { layer: layer.clone(), content: Content::of(layer).with_context(|| layer.to_string())? };
+            let part = Part {
+                layer: layer.clone(),
+                content: Content::of(layer).with_context(|| layer.to_string())?,
+            };
             total = total
                 .checked_add_unsigned(layer.size)
                 .with_context(|| format!("{part} has an impossible size: push the artifact again"))?;
             if let Content::File(entry) = &part.content {
-                paths.claim(entry, &Arc::from(layer.digest.as_str())).with_context(|| layer.to_string())?;
-                let titled = entry.name().split('/').filter(|name| *name != ".").try_for_each(check_title);
+                paths
+                    .claim(entry, &Arc::from(layer.digest.as_str()))
+                    .with_context(|| layer.to_string())?;
+                let titled = entry
+                    .name()
+                    .split('/')
+                    .filter(|name| *name != ".")
+                    .try_for_each(check_title);
                 titled.map_err(anyhow::Error::msg).with_context(|| layer.to_string())?;
             }
             parts.push(part);
         }
         let paths = Arc::new(Mutex::new(paths));
         let groups = parts.chunks(parts.len().div_ceil(MAX_BLOBS));
-        Ok(groups.map(|parts| Self { parts: parts.to_vec(), paths: Arc::clone(&paths) }).collect())
+        Ok(groups
+            .map(|parts| Self {
+                parts: parts.to_vec(),
+                paths: Arc::clone(&paths),
+            })
+            .collect())
     }
 
     pub(super) fn first(&self) -> &Descriptor {
@@ -114,7 +131,9 @@ impl Group {
                 Content::File(entry) => {
                     let mut at = 0;
                     let read = |chunk: &mut [u8]| {
-                        input.read_exact(chunk).map_err(|source| TarError::Read { at, source })?;
+                        input
+                            .read_exact(chunk)
+                            .map_err(|source| TarError::Read { at, source })?;
                         at += chunk.len() as u64;
                         Ok(())
                     };
@@ -140,20 +159,30 @@ impl Group {
         while let Some(entry) = archive.next_entry()? {
             // A global header, as `git archive` writes, is no file.
             archive.take_globals();
-            if matches!(entry.kind, EntryKind::CharDevice | EntryKind::BlockDevice | EntryKind::Fifo) {
+            if matches!(
+                entry.kind,
+                EntryKind::CharDevice | EntryKind::BlockDevice | EntryKind::Fifo
+            ) {
                 bail!("{:?} is a device or a pipe: push the artifact without it", entry.name());
             }
             // An insertion is complete or has not happened, so a panic elsewhere leaves the table usable.
             lock(&self.paths).claim(&entry, digest)?;
             let permissions = entry.permissions & 0o777;
-            let entry = Entry { permissions, uid: 0, gid: 0, xattrs: Default::default(), ..entry };
+            let entry = Entry {
+                permissions,
+                uid: 0,
+                gid: 0,
+                xattrs: Default::default(),
+                ..entry
+            };
             packer.add(entry, |chunk| archive.read_body_exact(chunk))?;
         }
         Ok(archive.drain()?)
     }
 }
 
-/// Returns whether `manifest` is an artifact of files. Some images have a configuration of an unknown type, but their layers have no names.
+/// Returns whether `manifest` is an artifact of files. Some images have a configuration of an unknown type, but their
+/// layers have no names.
 pub(super) fn is_artifact(manifest: &Manifest) -> bool {
     let config = manifest.config.media_type.as_str();
     let is_file = |layer: &Descriptor| layer.media_type.starts_with(MODEL_LAYER_PREFIX) || path_of(layer).is_some();
@@ -172,16 +201,26 @@ pub(super) fn per_platform(found: FetchedManifest, wanted: &PlatformFilter) -> a
     };
     let mut all: Vec<FetchedManifest> = Vec::new();
     for platform in platforms {
-        ensure!(platform.os == "linux", "an artifact becomes a Linux image: remove {platform} from --platform");
-        let descriptor = Descriptor { platform: Some(platform.clone()), ..found.descriptor.clone() };
+        ensure!(
+            platform.os == "linux",
+            "an artifact becomes a Linux image: remove {platform} from --platform"
+        );
+        let descriptor = Descriptor {
+            platform: Some(platform.clone()),
+            ..found.descriptor.clone()
+        };
         if all.iter().all(|listed| listed.descriptor != descriptor) {
-            all.push(FetchedManifest { descriptor, ..found.clone() });
+            all.push(FetchedManifest {
+                descriptor,
+                ..found.clone()
+            });
         }
     }
     Ok(all)
 }
 
-/// Returns the image configuration of an artifact, without diff IDs. It has no time, so that conversions are reproducible.
+/// Returns the image configuration of an artifact, without diff IDs. It has no time, so that conversions are
+/// reproducible.
 pub(super) fn config(artifact: &Descriptor) -> anyhow::Result<serde_json::Value> {
     let platform = artifact.platform.clone().unwrap_or_else(Platform::host);
     let mut config = serde_json::to_value(platform).context("writing the image's configuration")?;
@@ -190,7 +229,11 @@ pub(super) fn config(artifact: &Descriptor) -> anyhow::Result<serde_json::Value>
 }
 
 fn path_of(layer: &Descriptor) -> Option<&str> {
-    [FILE_PATH, TITLE].into_iter().filter_map(|key| layer.annotations.get(key)).map(String::as_str).next()
+    [FILE_PATH, TITLE]
+        .into_iter()
+        .filter_map(|key| layer.annotations.get(key))
+        .map(String::as_str)
+        .next()
 }
 
 /// A layer of an artifact.
@@ -204,7 +247,9 @@ struct Part {
 impl fmt::Display for Part {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "layer {}", self.layer.digest)?;
-        path_of(&self.layer).iter().try_for_each(|path| write!(f, " ({path:?})"))
+        path_of(&self.layer)
+            .iter()
+            .try_for_each(|path| write!(f, " ({path:?})"))
     }
 }
 
@@ -223,7 +268,10 @@ impl Content {
             Some("tar" | "tar+gzip" | "tar+zstd") => true,
             Some("raw") => false,
             Some(_) => {
-                bail!("unsupported media type {:?}: push it as raw, tar, tar+gzip or tar+zstd", layer.media_type)
+                bail!(
+                    "unsupported media type {:?}: push it as raw, tar, tar+gzip or tar+zstd",
+                    layer.media_type
+                )
             }
             // The media type says nothing: by default, oras calls every file a tar.
             None => layer.annotations.get(UNPACK).is_some_and(|value| value == "true"),
@@ -232,7 +280,10 @@ impl Content {
             return Ok(Self::Tar);
         }
         let Some(path) = path_of(layer) else {
-            bail!("it has no path: push it with the annotation {}", if model.is_some() { FILE_PATH } else { TITLE });
+            bail!(
+                "it has no path: push it with the annotation {}",
+                if model.is_some() { FILE_PATH } else { TITLE }
+            );
         };
         Ok(Self::File(Entry {
             path: path.into(),
@@ -258,10 +309,17 @@ fn permissions(layer: &Descriptor) -> anyhow::Result<u16> {
         #[serde(default)]
         mode: u32,
     }
-    let metadata = layer.annotations.get(FILE_METADATA).map(nydus_host::text::from_json::<Metadata>).transpose();
+    let metadata = layer
+        .annotations
+        .get(FILE_METADATA)
+        .map(nydus_host::text::from_json::<Metadata>)
+        .transpose();
     let metadata = metadata.with_context(|| format!("its annotation {FILE_METADATA} is invalid: fix or remove it"))?;
     // Writers in Go give 0 for a mode that was not set.
-    let mode = metadata.map(|metadata| metadata.mode & 0o777).filter(|&mode| mode != 0).unwrap_or(0o644);
+    let mode = metadata
+        .map(|metadata| metadata.mode & 0o777)
+        .filter(|&mode| mode != 0)
+        .unwrap_or(0o644);
     Ok(u16::try_from(mode).expect("nine bits"))
 }
 
@@ -281,8 +339,11 @@ impl Paths {
     /// Takes the path of `entry` and those of its parents for `layer`. Only directories can be shared.
     fn claim(&mut self, entry: &Entry, layer: &Arc<str>) -> anyhow::Result<()> {
         let path = entry.name();
-        let names: Vec<_> =
-            entry.path.split(|&byte| byte == b'/').filter(|name| !matches!(*name, b"" | b".")).collect();
+        let names: Vec<_> = entry
+            .path
+            .split(|&byte| byte == b'/')
+            .filter(|name| !matches!(*name, b"" | b"."))
+            .collect();
         let is_directory = entry.kind == EntryKind::Directory;
         let faults = [
             (path.starts_with('/'), "is absolute"),
@@ -292,8 +353,14 @@ impl Paths {
                 names.iter().any(|name| name.starts_with(WHITEOUT)),
                 "has a name that begins with `.wh.`, like a whiteout",
             ),
-            (entry.path.len() > MAX_PATH || names.iter().any(|name| name.len() > MAX_NAME), "is too long for Linux"),
-            (!is_directory && (names.is_empty() || path.ends_with('/')), "has no file name"),
+            (
+                entry.path.len() > MAX_PATH || names.iter().any(|name| name.len() > MAX_NAME),
+                "is too long for Linux",
+            ),
+            (
+                !is_directory && (names.is_empty() || path.ends_with('/')),
+                "has no file name",
+            ),
         ];
         if let Some((_, fault)) = faults.into_iter().find(|(found, _)| *found) {
             bail!("the path {path:?} {fault}: push the file under another, relative path");
@@ -302,12 +369,19 @@ impl Paths {
         for (depth, name) in (1..).zip(&names) {
             let is_directory = is_directory || depth < names.len();
             let number = self.0.len() + 1;
-            let new = || Claim { number, is_directory, layer: Arc::clone(layer) };
+            let new = || Claim {
+                number,
+                is_directory,
+                layer: Arc::clone(layer),
+            };
             let claim = self.0.entry((parent, name.to_vec())).or_insert_with(new);
             if claim.number != number && !(claim.is_directory && is_directory) {
                 let taken = names[..depth].join(&b'/');
                 let taken = String::from_utf8_lossy(&taken);
-                bail!("the path {path:?} collides with {taken:?} of layer {}: rename or remove one", claim.layer);
+                bail!(
+                    "the path {path:?} collides with {taken:?} of layer {}: rename or remove one",
+                    claim.layer
+                );
             }
             parent = claim.number;
         }

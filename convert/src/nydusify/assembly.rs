@@ -75,12 +75,24 @@ pub(super) fn merge(
         inherited = members;
     }
     for built in built {
-        let ConvertedLayer { layer, bodies: layer_bodies, info, chunks, file, digest, .. } = built;
+        let ConvertedLayer {
+            layer,
+            bodies: layer_bodies,
+            info,
+            chunks,
+            file,
+            digest,
+            ..
+        } = built;
         layers.push(layer);
         bodies.push(layer_bodies);
         let index = u16::try_from(blob_of.len()).context("an image has at most 65,535 layers")?;
         blob_of.push(*by_digest.entry(digest).or_insert(index));
-        blobs.push(info.map(|info| ImageBlob { info: with_final_digest(info, digest), chunks, built: Some(file) }));
+        blobs.push(info.map(|info| ImageBlob {
+            info: with_final_digest(info, digest),
+            chunks,
+            built: Some(file),
+        }));
     }
     for known in dictionary.blobs() {
         blob_of.push(u16::try_from(blob_of.len()).context("an image has at most 65,535 blobs")?);
@@ -94,10 +106,19 @@ pub(super) fn merge(
     let order = bootstrap::number_blobs(&mut merged.tree, &blob_of, &[]);
     let mut used = Vec::new();
     for index in order {
-        used.push(blobs[usize::from(index)].take().context("a file refers to a layer without data")?);
+        used.push(
+            blobs[usize::from(index)]
+                .take()
+                .context("a file refers to a layer without data")?,
+        );
     }
-    let entries: Vec<Blob<'_>> =
-        used.iter().map(|blob| Blob { info: blob.info.clone(), chunks: blob.chunks.all() }).collect();
+    let entries: Vec<Blob<'_>> = used
+        .iter()
+        .map(|blob| Blob {
+            info: blob.info.clone(),
+            chunks: blob.chunks.all(),
+        })
+        .collect();
     let predicted;
     let prefetch = match prefetch {
         Prefetch::Paths(paths) => {
@@ -107,13 +128,20 @@ pub(super) fn merge(
         Prefetch::Startup(command) => {
             let mut read = |number: usize, range: Range<u64>| {
                 let ImageBlob { info, built, .. } = &used[number];
-                built.as_ref().filter(|_| !info.has(features::SEPARATE)).map(|file| file.read(range)).transpose()
+                built
+                    .as_ref()
+                    .filter(|_| !info.has(features::SEPARATE))
+                    .map(|file| file.read(range))
+                    .transpose()
             };
             predicted = predict::from_blobs(&merged.tree, &entries, recipe.chunk_size, command, &mut read)?;
             &predicted
         }
     };
-    let style = Style { merged: true, ..Style::default() };
+    let style = Style {
+        merged: true,
+        ..Style::default()
+    };
     let mut boot = bootstrap::write(work_dir, &merged.tree, &entries, recipe, prefetch, style)?;
     let source = match verify {
         true => Some(
@@ -132,8 +160,12 @@ pub(super) fn merge(
         }
     }
     members.extend(inherited.into_iter().map(|(name, bytes)| Member::new(name, bytes)));
-    let bundle = bundle::pack_into(out, members)
-        .with_context(|| format!("packing the bootstrap layer in the work directory {}", work_dir.display()))?;
+    let bundle = bundle::pack_into(out, members).with_context(|| {
+        format!(
+            "packing the bootstrap layer in the work directory {}",
+            work_dir.display()
+        )
+    })?;
     let (known, built): (Vec<_>, Vec<_>) = used.into_iter().partition(|blob| blob.built.is_none());
     // Closing a large unnamed file takes milliseconds, so it is done off the critical path.
     tokio::task::spawn_blocking(move || drop(built));
@@ -144,8 +176,14 @@ pub(super) fn merge(
 /// Records a blob's digest: as its ID, or as its meta digest if the ID is that of a referenced layer.
 pub(super) fn with_final_digest(info: BlobInfo, digest: Digest) -> BlobInfo {
     let info = match info.has(features::SEPARATE) {
-        true => BlobInfo { meta_digest: digest, ..info },
-        false => BlobInfo { id: digest.into(), ..info },
+        true => BlobInfo {
+            meta_digest: digest,
+            ..info
+        },
+        false => BlobInfo {
+            id: digest.into(),
+            ..info
+        },
     };
     let id = info.id.clone();
     bootstrap::with_id(info, id)
@@ -153,7 +191,14 @@ pub(super) fn with_final_digest(info: BlobInfo, digest: Digest) -> BlobInfo {
 
 /// Reads a blob's chunk table from `object`, and returns its file name and contents for the bootstrap layer.
 pub(super) fn table_file(info: &BlobInfo, object: &BlobFile) -> anyhow::Result<(String, Vec<u8>)> {
-    let range = info.table.as_ref().context("a blob without a chunk table")?.with_header();
+    let range = info
+        .table
+        .as_ref()
+        .context("a blob without a chunk table")?
+        .with_header();
     let stored = object.read(range).context("reading a chunk table back")?;
-    Ok((format!("image/{}", BlobTable::file_name(&info.table_object())), BlobTable::to_file(info, &stored)?))
+    Ok((
+        format!("image/{}", BlobTable::file_name(&info.table_object())),
+        BlobTable::to_file(info, &stored)?,
+    ))
 }

@@ -42,25 +42,50 @@ impl Base {
         let (_, bytes) = members.remove(at.with_context(|| format!("the bootstrap layer holds no {BOOTSTRAP}"))?);
         let loading = tokio::task::spawn_blocking(move || {
             let image = Bootstrap::open(bytes)?;
-            ensure!(!image.flags().has(Flags::TARFS), "an image of raw tars cannot get further layers");
-            let Rewriter { tree, recipe, prefetch, .. } = Rewriter::of(&image)?;
+            ensure!(
+                !image.flags().has(Flags::TARFS),
+                "an image of raw tars cannot get further layers"
+            );
+            let Rewriter {
+                tree, recipe, prefetch, ..
+            } = Rewriter::of(&image)?;
             // In RAFS v6 each blob has its own compressor, and gzip is that of referenced layers.
             let is_referenced = recipe.version == Version::V6 && recipe.compressor == Compressor::Gzip;
-            let compressor = if is_referenced { wanted.compressor } else { recipe.compressor };
-            let recipe = Recipe { compressor, search: wanted.search, ..recipe };
+            let compressor = if is_referenced {
+                wanted.compressor
+            } else {
+                recipe.compressor
+            };
+            let recipe = Recipe {
+                compressor,
+                search: wanted.search,
+                ..recipe
+            };
             let mut dictionary = Dictionary::default();
             dictionary.add(&image, recipe)?;
             let (implied, history) = (BTreeMap::new(), History::default());
-            let layer = Layer { tree, whiteouts: Whiteouts::None, implied, bodies: Vec::new(), history };
+            let layer = Layer {
+                tree,
+                whiteouts: Whiteouts::None,
+                implied,
+                bodies: Vec::new(),
+                history,
+            };
             let files = adopt(layer, &image, &dictionary, recipe.algorithm)?;
-            Ok(Self { files, recipe, dictionary: Arc::new(dictionary), prefetch, members })
+            Ok(Self {
+                files,
+                recipe,
+                dictionary: Arc::new(dictionary),
+                prefetch,
+                members,
+            })
         });
         loading.await.context("the task that reads the bootstrap failed")?
     }
 }
 
-/// Makes the tree of `image` look like a converted layer: its files get digests from those of their chunks, and its blobs the numbers of
-/// `dictionary`.
+/// Makes the tree of `image` look like a converted layer: its files get digests from those of their chunks, and its
+/// blobs the numbers of `dictionary`.
 pub(super) fn adopt(
     mut layer: Layer,
     image: &Bootstrap<Vec<u8>>,
@@ -71,12 +96,22 @@ pub(super) fn adopt(
     for (blob, info) in (0..).zip(image.blobs()) {
         let number = dictionary.find(info).unwrap_or(0);
         for chunk in image.chunks(blob)?.all() {
-            known.extend(chunk.digest.map(|digest| (ChunkRef { blob, chunk: chunk.index }, (number, digest))));
+            known.extend(chunk.digest.map(|digest| {
+                (
+                    ChunkRef {
+                        blob,
+                        chunk: chunk.index,
+                    },
+                    (number, digest),
+                )
+            }));
         }
     }
     let mut digests = Vec::new();
     for id in nodes(&layer.tree) {
-        let NodeKind::Regular { chunks, .. } = &mut layer.tree.node_mut(id).kind else { continue };
+        let NodeKind::Regular { chunks, .. } = &mut layer.tree.node_mut(id).kind else {
+            continue;
+        };
         let mut body = None;
         for chunk in chunks {
             let &(number, digest) = known.get(chunk).context("the bootstrap has a chunk without a digest")?;

@@ -39,7 +39,11 @@ struct Remote {
 
 impl BlobFile {
     pub(super) fn complete(file: Arc<File>, size: u64) -> Self {
-        Self { file, size, remote: None }
+        Self {
+            file,
+            size,
+            remote: None,
+        }
     }
 
     /// Returns an empty, sparse file for a blob of `location`.
@@ -47,23 +51,52 @@ impl BlobFile {
         let file = tempfile::tempfile_in(work_dir);
         let file = file.with_context(|| format!("writing to the work directory {}", work_dir.display()))?;
         let (location, digest) = (location.clone(), blob.digest.clone());
-        let remote = Remote { location, digest, runtime: Handle::current(), present: Mutex::default() };
-        Ok(Self { file: Arc::new(file), size: blob.size, remote: Some(Arc::new(remote)) })
+        let remote = Remote {
+            location,
+            digest,
+            runtime: Handle::current(),
+            present: Mutex::default(),
+        };
+        Ok(Self {
+            file: Arc::new(file),
+            size: blob.size,
+            remote: Some(Arc::new(remote)),
+        })
     }
 
     /// Downloads what the file lacks of `range`.
     pub(super) fn fill(&self, range: Range<u64>) -> anyhow::Result<()> {
-        ensure!(range.start <= range.end && range.end <= self.size, "bytes {range:?} are outside the blob");
-        let Some(Remote { location, digest, runtime, present }) = self.remote.as_deref() else { return Ok(()) };
+        ensure!(
+            range.start <= range.end && range.end <= self.size,
+            "bytes {range:?} are outside the blob"
+        );
+        let Some(Remote {
+            location,
+            digest,
+            runtime,
+            present,
+        }) = self.remote.as_deref()
+        else {
+            return Ok(());
+        };
         let mut present = lock(present);
-        let missing: Vec<u64> =
-            (range.start / WINDOW..range.end.div_ceil(WINDOW)).filter(|it| !present.contains(it)).collect();
-        for windows in missing.chunk_by(|one, next| one + 1 == *next).flat_map(|run| run.chunks(MAX_WINDOWS)) {
+        let missing: Vec<u64> = (range.start / WINDOW..range.end.div_ceil(WINDOW))
+            .filter(|it| !present.contains(it))
+            .collect();
+        for windows in missing
+            .chunk_by(|one, next| one + 1 == *next)
+            .flat_map(|run| run.chunks(MAX_WINDOWS))
+        {
             let start = windows[0] * WINDOW;
             let len = (windows.len() as u64 * WINDOW).min(self.size - start);
             let bytes = runtime.block_on(location.read(digest, start..start + len))?;
-            ensure!(bytes.len() as u64 == len, "size mismatch: blob {digest} of {location} ends early");
-            self.file.write_all_at(&bytes, start).context("writing to the work directory")?;
+            ensure!(
+                bytes.len() as u64 == len,
+                "size mismatch: blob {digest} of {location} ends early"
+            );
+            self.file
+                .write_all_at(&bytes, start)
+                .context("writing to the work directory")?;
             present.extend(windows);
         }
         Ok(())
@@ -72,13 +105,18 @@ impl BlobFile {
     pub(super) fn read(&self, range: Range<u64>) -> anyhow::Result<Vec<u8>> {
         self.fill(range.clone())?;
         let mut bytes = vec![0; usize::try_from(range.end - range.start)?];
-        self.file.read_exact_at(&mut bytes, range.start).context("reading a blob in the work directory")?;
+        self.file
+            .read_exact_at(&mut bytes, range.start)
+            .context("reading a blob in the work directory")?;
         Ok(bytes)
     }
 
     /// Reads the layer's own bootstrap at the end of the blob.
     pub(super) fn bootstrap(&self) -> anyhow::Result<Vec<u8>> {
-        Ok(nydus_rafs::blob::section::read_bootstrap(&mut Cursor { blob: self, at: 0 })?)
+        Ok(nydus_rafs::blob::section::read_bootstrap(&mut Cursor {
+            blob: self,
+            at: 0,
+        })?)
     }
 }
 

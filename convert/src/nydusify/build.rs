@@ -54,8 +54,16 @@ pub struct Request {
 ///
 /// If a file cannot be read or written, a push fails, or the image differs from the directory.
 pub async fn build(request: &Request, progress: &Progress) -> anyhow::Result<String> {
-    let Request { source_dir, output_dir, name, .. } = request;
-    ensure!(Path::new(name).file_name() == Some(name.as_ref()), "--name `{name}` must be the name of a file");
+    let Request {
+        source_dir,
+        output_dir,
+        name,
+        ..
+    } = request;
+    ensure!(
+        Path::new(name).file_name() == Some(name.as_ref()),
+        "--name `{name}` must be the name of a file"
+    );
     let source = fs::canonicalize(source_dir).with_context(|| format!("--source-dir {}", source_dir.display()))?;
     let output = fs::create_dir_all(output_dir).and_then(|()| fs::canonicalize(output_dir));
     let output = output.with_context(|| format!("--output-dir {}", output_dir.display()))?;
@@ -68,28 +76,55 @@ pub async fn build(request: &Request, progress: &Progress) -> anyhow::Result<Str
     let bar = progress.layer(name, 0);
     bar.set_status("building");
     let owned = request.clone();
-    let (bootstrap, blobs) =
-        tokio::task::spawn_blocking(move || build_files(&owned)).await.context("building stopped")??;
+    let (bootstrap, blobs) = tokio::task::spawn_blocking(move || build_files(&owned))
+        .await
+        .context("building stopped")??;
     bar.end("built");
-    let Some((meta, data)) = request.push.clone() else { return Ok(bootstrap.display().to_string()) };
+    let Some((meta, data)) = request.push.clone() else {
+        return Ok(bootstrap.display().to_string());
+    };
     // The bootstrap goes last, so that no reader finds it before its blobs.
-    Store { bucket: data, force: false }.publish(output_dir, &blobs, progress).await?;
-    let meta = Store { bucket: meta, force: true };
+    Store {
+        bucket: data,
+        force: false,
+    }
+    .publish(output_dir, &blobs, progress)
+    .await?;
+    let meta = Store {
+        bucket: meta,
+        force: true,
+    };
     meta.publish_file(name, &bootstrap, progress).await?;
     Ok(meta.bucket.url(name))
 }
 
 /// Writes the output directory, and returns the bootstrap's path and the IDs of its blobs.
 fn build_files(request: &Request) -> anyhow::Result<(PathBuf, Vec<String>)> {
-    let Request { output_dir, dictionary, .. } = request;
+    let Request {
+        output_dir, dictionary, ..
+    } = request;
     let named = output_dir.join(&request.name);
     let blob = named.with_extension("blob");
-    let bootstrap = if named.extension().is_some() { named } else { named.with_extension("meta") };
-    ensure!(bootstrap != blob, "--name must not end in .blob, which is the blob's extension");
+    let bootstrap = if named.extension().is_some() {
+        named
+    } else {
+        named.with_extension("meta")
+    };
+    ensure!(
+        bootstrap != blob,
+        "--name must not end in .blob, which is the blob's extension"
+    );
     set_aside(&blob).with_context(|| format!("keeping {}", blob.display()))?;
-    let parent = request.parent.as_deref().map(|parent| compacted(request, parent)).transpose()?;
+    let parent = request
+        .parent
+        .as_deref()
+        .map(|parent| compacted(request, parent))
+        .transpose()?;
     // The new bootstrap may replace either file.
-    let (below, shared) = (parent.as_deref().map(open).transpose()?, dictionary.as_deref().map(open).transpose()?);
+    let (below, shared) = (
+        parent.as_deref().map(open).transpose()?,
+        dictionary.as_deref().map(open).transpose()?,
+    );
     let report = create::create(&create::Request {
         source: Source::Directory(Whiteouts::Oci),
         path: request.source_dir.clone(),
@@ -107,7 +142,13 @@ fn build_files(request: &Request) -> anyhow::Result<(PathBuf, Vec<String>)> {
     report.save(Some(&output_dir.join("output.json")))?;
 
     let image = open(&bootstrap)?;
-    let is_known = |id: &BlobId| below.iter().chain(&shared).flat_map(Bootstrap::blobs).any(|known| known.id == *id);
+    let is_known = |id: &BlobId| {
+        below
+            .iter()
+            .chain(&shared)
+            .flat_map(Bootstrap::blobs)
+            .any(|known| known.id == *id)
+    };
     let own = image.blobs().iter().map(|info| &info.id).find(|id| !is_known(id));
     let compared = compare(request, &image, below.as_ref(), own.map(|id| (id, blob.as_path())));
     let entries = compared.context("verification failed: the image differs from the directory; nothing was pushed")?;
@@ -134,11 +175,22 @@ fn set_aside(blob: &Path) -> io::Result<()> {
 
 /// Returns the parent's bootstrap, after a compaction if one is requested and due.
 fn compacted(request: &Request, parent: &Path) -> anyhow::Result<PathBuf> {
-    let Some(limits) = request.compact else { return Ok(parent.to_owned()) };
-    let (_, blobs) = request.push.as_ref().context("--compact reads the parent's blobs, so it needs --backend-push")?;
+    let Some(limits) = request.compact else {
+        return Ok(parent.to_owned());
+    };
+    let (_, blobs) = request
+        .push
+        .as_ref()
+        .context("--compact reads the parent's blobs, so it needs --backend-push")?;
     let (blob_dir, dictionary) = (request.output_dir.as_path(), request.dictionary.as_deref());
     let output = blob_dir.join(format!("{}.compact", request.name));
-    let compaction = compact::Request { backend: blobs.backend(), blob_dir, output: &output, dictionary, limits };
+    let compaction = compact::Request {
+        backend: blobs.backend(),
+        blob_dir,
+        output: &output,
+        dictionary,
+        limits,
+    };
     let report = compact::compact(open(parent)?, &compaction).context("compacting the parent")?;
     Ok(if report.is_some() { output } else { parent.to_owned() })
 }
@@ -150,16 +202,39 @@ fn compare(
     parent: Option<&Bootstrap<Vec<u8>>>,
     own: Option<(&BlobId, &Path)>,
 ) -> anyhow::Result<u64> {
-    let BuildContext { pool, recipe, dictionary, work_dir, .. } =
-        BuildContext::for_digests(request.recipe, &request.output_dir)?;
+    let BuildContext {
+        pool,
+        recipe,
+        dictionary,
+        work_dir,
+        ..
+    } = BuildContext::for_digests(request.recipe, &request.output_dir)?;
     let packer = Packer::new(&pool, recipe, &dictionary, Form::Plain, io::sink())?;
-    let order = Order { prefetch: &[], read_ahead: false };
-    let (layer, digests, _) =
-        directory::pack(&request.source_dir, Whiteouts::Oci, parent.is_none(), order, recipe.chunk_size, packer)?;
+    let order = Order {
+        prefetch: &[],
+        read_ahead: false,
+    };
+    let (layer, digests, _) = directory::pack(
+        &request.source_dir,
+        Whiteouts::Oci,
+        parent.is_none(),
+        order,
+        recipe.chunk_size,
+        packer,
+    )?;
     let (merged, digests) = match parent {
-        None => (overlay::Merged { tree: layer.tree, bodies: vec![layer.bodies] }, vec![digests]),
+        None => (
+            overlay::Merged {
+                tree: layer.tree,
+                bodies: vec![layer.bodies],
+            },
+            vec![digests],
+        ),
         Some(parent) => {
-            let lower = Layer { whiteouts: Whiteouts::None, ..Layer::of_image(parent)? };
+            let lower = Layer {
+                whiteouts: Whiteouts::None,
+                ..Layer::of_image(parent)?
+            };
             let (lower, inherited) = base::adopt(lower, parent, &Dictionary::default(), recipe.algorithm)?;
             let root = layer.tree.node(Tree::ROOT);
             let attributes = (root.stat.clone(), root.xattrs.clone());
@@ -178,5 +253,11 @@ fn compare(
             None => VerifiedBlob::assumed(chunks),
         });
     }
-    Ok(verify::compare(image, &blobs, &mut expected, recipe.algorithm, CompareMode::Everything)?)
+    Ok(verify::compare(
+        image,
+        &blobs,
+        &mut expected,
+        recipe.algorithm,
+        CompareMode::Everything,
+    )?)
 }

@@ -1,7 +1,7 @@
 //! The bootstrap layer: a small tar that the snapshotter unpacks before mounting.
 //!
-//! It holds `image/image.boot` and, for each blob, `image/<digest>.blob.meta`: the chunk table in nydusd's cache format, which saves the
-//! first read a request. The tar is reproducible: it has no times or owners.
+//! It holds `image/image.boot` and, for each blob, `image/<digest>.blob.meta`: the chunk table in nydusd's cache
+//! format, which saves the first read a request. The tar is reproducible: it has no times or owners.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -30,12 +30,20 @@ pub(super) struct Member<'m> {
 
 impl<'m> Member<'m> {
     pub(super) fn new(name: String, bytes: Vec<u8>) -> Self {
-        Self { name, len: bytes.len() as u64, bytes: Box::new(io::Cursor::new(bytes)) }
+        Self {
+            name,
+            len: bytes.len() as u64,
+            bytes: Box::new(io::Cursor::new(bytes)),
+        }
     }
 
     pub(super) fn bootstrap(boot: &'m mut SpooledBootstrap) -> anyhow::Result<Self> {
         let (name, len) = (BOOTSTRAP.to_owned(), boot.len());
-        Ok(Self { name, len, bytes: Box::new(boot.read().context("reading the bootstrap back")?) })
+        Ok(Self {
+            name,
+            len,
+            bytes: Box::new(boot.read().context("reading the bootstrap back")?),
+        })
     }
 }
 
@@ -52,14 +60,25 @@ pub(super) struct Bundle<W> {
 
 /// Packs the members into an unnamed file in `work_dir`.
 pub(super) fn pack_in(work_dir: &Path, members: Vec<Member<'_>>) -> anyhow::Result<Bundle<Arc<File>>> {
-    let error_context = || format!("packing the bootstrap layer in the work directory {}", work_dir.display());
-    Spool::new(work_dir).and_then(|out| pack_into(out, members)).with_context(error_context)
+    let error_context = || {
+        format!(
+            "packing the bootstrap layer in the work directory {}",
+            work_dir.display()
+        )
+    };
+    Spool::new(work_dir)
+        .and_then(|out| pack_into(out, members))
+        .with_context(error_context)
 }
 
 /// Packs the members into a spool file, which may already have readers.
 pub(super) fn pack_into(out: Spool, members: Vec<Member<'_>>) -> io::Result<Bundle<Arc<File>>> {
     let Bundle { out, digest, diff_id } = pack(members, out)?;
-    Ok(Bundle { out: out.end()?, digest, diff_id })
+    Ok(Bundle {
+        out: out.end()?,
+        digest,
+        diff_id,
+    })
 }
 
 fn pack<W: Write>(members: Vec<Member<'_>>, out: W) -> io::Result<Bundle<W>> {
@@ -123,7 +142,8 @@ pub(super) fn bootstrap(gzip: impl Read) -> anyhow::Result<Vec<u8>> {
     bail!("the bootstrap layer holds no {BOOTSTRAP}")
 }
 
-/// Extracts all files with their names. Apart from the bootstrap, headers and bodies are limited to `limit` bytes in total.
+/// Extracts all files with their names. Apart from the bootstrap, headers and bodies are limited to `limit` bytes in
+/// total.
 pub(crate) fn members(gzip: impl Read, limit: u64) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     let mut archive = Archive::new(flate2::read::MultiGzDecoder::new(gzip));
     let (mut members, mut left) = (Vec::new(), limit);
@@ -154,7 +174,9 @@ struct Body<'a, R>(&'a mut Archive<R>);
 
 impl<R: Read> Read for Body<'_, R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        self.0.read_body(into).map_err(|error| io::Error::other(nydus_host::text::report(&error)))
+        self.0
+            .read_body(into)
+            .map_err(|error| io::Error::other(nydus_host::text::report(&error)))
     }
 }
 
@@ -168,32 +190,55 @@ mod tests {
     fn bundle_round_trips_reproducibly() {
         let pack = || {
             let member = |name: &str, bytes| Member::new(name.to_owned(), bytes);
-            let members = vec![member("image/image.boot", vec![7; 5000]), member("image/aa.blob.meta", vec![1; 512])];
+            let members = vec![
+                member("image/image.boot", vec![7; 5000]),
+                member("image/aa.blob.meta", vec![1; 512]),
+            ];
             pack(members, Vec::new()).unwrap()
         };
         let (one, two) = (pack(), pack());
         assert_eq!((&one.out, one.diff_id), (&two.out, two.diff_id));
         assert_eq!(bootstrap(&one.out[..]).unwrap(), vec![7; 5000]);
-        let named = [("image/image.boot", vec![7; 5000]), ("image/aa.blob.meta", vec![1; 512])];
-        assert_eq!(members(&one.out[..], 1024).unwrap(), named.map(|(name, bytes)| (name.to_owned(), bytes)));
+        let named = [
+            ("image/image.boot", vec![7; 5000]),
+            ("image/aa.blob.meta", vec![1; 512]),
+        ];
+        assert_eq!(
+            members(&one.out[..], 1024).unwrap(),
+            named.map(|(name, bytes)| (name.to_owned(), bytes))
+        );
         assert!(members(&one.out[..], 1023).is_err());
         assert_eq!(Algorithm::Sha256.digest(&one.out), one.digest);
         let mut tar = Vec::new();
-        flate2::bufread::MultiGzDecoder::new(&one.out[..]).read_to_end(&mut tar).unwrap();
+        flate2::bufread::MultiGzDecoder::new(&one.out[..])
+            .read_to_end(&mut tar)
+            .unwrap();
         assert_eq!(Algorithm::Sha256.digest(&tar), one.diff_id);
     }
 
     #[test]
     fn zero_bootstrap_is_rejected_early() {
-        let packed = pack(vec![Member::new(BOOTSTRAP.to_owned(), vec![0; 2 << 20])], Vec::new()).unwrap().out;
-        for error in [bootstrap(&packed[..]).unwrap_err(), members(&packed[..], 0).unwrap_err()] {
-            assert!(format!("{error:#}").contains("neither RAFS v5 nor RAFS v6"), "{error:#}");
+        let packed = pack(vec![Member::new(BOOTSTRAP.to_owned(), vec![0; 2 << 20])], Vec::new())
+            .unwrap()
+            .out;
+        for error in [
+            bootstrap(&packed[..]).unwrap_err(),
+            members(&packed[..], 0).unwrap_err(),
+        ] {
+            assert!(
+                format!("{error:#}").contains("neither RAFS v5 nor RAFS v6"),
+                "{error:#}"
+            );
         }
     }
 
     #[test]
     fn short_member_is_rejected() {
-        let member = Member { name: "image/image.boot".into(), len: 3, bytes: Box::new(&b"ab"[..]) };
+        let member = Member {
+            name: "image/image.boot".into(),
+            len: 3,
+            bytes: Box::new(&b"ab"[..]),
+        };
         assert!(pack(vec![member], Vec::new()).is_err());
     }
 }

@@ -1,7 +1,8 @@
 //! The build cache: an image that records which blob each source layer became.
 //!
-//! Its configuration has the records, and its manifest lists their blobs, so that the registry keeps them. A cached layer's tree comes from
-//! the bootstrap at the end of its blob, so the source layer is not read. A cache that fails costs time, never the conversion.
+//! Its configuration has the records, and its manifest lists their blobs, so that the registry keeps them. A cached
+//! layer's tree comes from the bootstrap at the end of its blob, so the source layer is not read. A cache that fails
+//! costs time, never the conversion.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -84,7 +85,11 @@ impl<'c> Cache<'c> {
     /// If the name is that of another kind of image, which saving would replace.
     pub(super) async fn open(settings: &'c BuildCache, store: Option<String>) -> anyhow::Result<Option<Self>> {
         let BuildCache { name, location, .. } = settings;
-        let Location::Repository { client, name: repository } = location else {
+        let Location::Repository {
+            client,
+            name: repository,
+        } = location
+        else {
             bail!("a build cache needs a registry")
         };
         let read = async {
@@ -94,7 +99,10 @@ impl<'c> Cache<'c> {
             }
             let (found, _) = fetch::manifests(location, name.target(), &PlatformFilter::All, true).await?;
             let is_marked = |key: &String| key == ANNOTATION_VERSION || key == ANNOTATION_CACHE;
-            let Some(found) = found.iter().find(|found| found.manifest.annotations.keys().any(is_marked)) else {
+            let Some(found) = found
+                .iter()
+                .find(|found| found.manifest.annotations.keys().any(is_marked))
+            else {
                 return Ok(None);
             };
             let mut config = fetch::config(location, &found.manifest.config).await?;
@@ -107,7 +115,12 @@ impl<'c> Cache<'c> {
             }
         };
         match read.await {
-            Ok(Some(records)) => Ok(Some(Self { settings, store, records, used: Mutex::default() })),
+            Ok(Some(records)) => Ok(Some(Self {
+                settings,
+                store,
+                records,
+                used: Mutex::default(),
+            })),
             Ok(None) => bail!("{name} is an image, not a build cache: name another tag for the cache"),
             Err(error) => {
                 let error = text::report(&*error);
@@ -119,15 +132,33 @@ impl<'c> Cache<'c> {
 
     /// Returns the key of an input's record; `None` if it is no layer of an image.
     pub(super) fn key(&self, build: &BuildContext, input: &Input, rules: Rules) -> Option<String> {
-        let Input::Layer { layer, diff_id } = input else { return None };
-        let Recipe { version, compressor, algorithm, chunk_size, aligned, batch_size, encrypt, search } = build.recipe;
-        let dictionary = build
-            .dictionary
-            .blobs()
-            .iter()
-            .map(|blob| (blob.info.id.as_str(), blob.chunks.iter().map(|chunk| chunk.index.0).collect::<Vec<_>>()));
+        let Input::Layer { layer, diff_id } = input else {
+            return None;
+        };
+        let Recipe {
+            version,
+            compressor,
+            algorithm,
+            chunk_size,
+            aligned,
+            batch_size,
+            encrypt,
+            search,
+        } = build.recipe;
+        let dictionary = build.dictionary.blobs().iter().map(|blob| {
+            (
+                blob.info.id.as_str(),
+                blob.chunks.iter().map(|chunk| chunk.index.0).collect::<Vec<_>>(),
+            )
+        });
         let parts = json!([
-            [env!("CARGO_PKG_VERSION"), &self.settings.version, &layer.digest, &layer.media_type, diff_id],
+            [
+                env!("CARGO_PKG_VERSION"),
+                &self.settings.version,
+                &layer.digest,
+                &layer.media_type,
+                diff_id
+            ],
             format!("{rules:?} {version:?} {compressor:?} {algorithm:?} {search:?}"),
             (chunk_size, aligned, batch_size, encrypt, build.refer, &self.store),
             dictionary.collect::<Vec<_>>(),
@@ -147,10 +178,17 @@ impl<'c> Cache<'c> {
         let loading = async {
             let blob = Descriptor::blob(&record.digest, record.size);
             if !record.is_in_store {
-                target.copy_data(&Blobs::Beside(self.settings.location.clone()), &blob, &build.work_dir).await?;
+                target
+                    .copy_data(&Blobs::Beside(self.settings.location.clone()), &blob, &build.work_dir)
+                    .await?;
             }
             let size = target.blobs().size(&blob.digest).await?;
-            ensure!(size == blob.size, "size mismatch: blob {} has {size} bytes, not {}", blob.digest, blob.size);
+            ensure!(
+                size == blob.size,
+                "size mismatch: blob {} has {size} bytes, not {}",
+                blob.digest,
+                blob.size
+            );
             let file = BlobFile::remote(&target.blobs(), &blob, &build.work_dir)?;
             let (record, original, build) = (record.clone(), build.refer.then(|| layer.clone()), build.clone());
             tokio::task::spawn_blocking(move || load(&record, file, original, &build)).await?
@@ -162,7 +200,11 @@ impl<'c> Cache<'c> {
             }
             Err(error) => {
                 let error = text::report(&*error);
-                tracing::warn!(layer = layer.digest, error, "the build cache's blob is unusable; converting the layer");
+                tracing::warn!(
+                    layer = layer.digest,
+                    error,
+                    "the build cache's blob is unusable; converting the layer"
+                );
                 None
             }
         }
@@ -176,8 +218,13 @@ impl<'c> Cache<'c> {
         file: BlobFile,
         data_size: u64,
     ) -> anyhow::Result<()> {
-        let hashing = move || file.bootstrap().map(|bytes| Algorithm::Sha256.digest(&bytes).to_string());
-        let bootstrap = tokio::task::spawn_blocking(hashing).await?.context("reading the layer's bootstrap back")?;
+        let hashing = move || {
+            file.bootstrap()
+                .map(|bytes| Algorithm::Sha256.digest(&bytes).to_string())
+        };
+        let bootstrap = tokio::task::spawn_blocking(hashing)
+            .await?
+            .context("reading the layer's bootstrap back")?;
         let record = Record {
             key,
             digest: blob.digest,
@@ -192,19 +239,33 @@ impl<'c> Cache<'c> {
 
     /// Pushes the records of this run, whose blobs are in `target`, and as many older ones as the limit allows.
     pub(super) async fn save(self, target: &Destination, work_dir: &Path) {
-        let BuildCache { name, location, max_records, .. } = self.settings;
+        let BuildCache {
+            name,
+            location,
+            max_records,
+            ..
+        } = self.settings;
         let mut records = ignore_poison(self.used.into_inner());
         records.sort_by(|one, other| one.key.cmp(&other.key));
         records.dedup();
         records.truncate(*max_records);
         let own = records.len();
-        let older = self.records.iter().filter(|old| records.iter().all(|new| new.key != old.key));
+        let older = self
+            .records
+            .iter()
+            .filter(|old| records.iter().all(|new| new.key != old.key));
         let older: Vec<_> = older.take(max_records - own).cloned().collect();
         records.extend(older);
         let cache = Destination::new(location.clone(), name.clone(), &target.location);
         let saving = async {
             for record in records[..own].iter().filter(|record| !record.is_in_store) {
-                cache.copy_blob(&target.location, &Descriptor::blob(&record.digest, record.size), work_dir).await?;
+                cache
+                    .copy_blob(
+                        &target.location,
+                        &Descriptor::blob(&record.digest, record.size),
+                        work_dir,
+                    )
+                    .await?;
             }
             match push(&cache, &records, &self.settings.version).await {
                 // The registry refuses a manifest if one of the older blobs was deleted.
@@ -227,29 +288,53 @@ fn load(
 ) -> anyhow::Result<ConvertedLayer> {
     file.fill(record.data_size..record.size)?;
     let bytes = file.bootstrap()?;
-    ensure!(Algorithm::Sha256.digest(&bytes).to_string() == record.bootstrap, "digest mismatch: its bootstrap differs");
+    ensure!(
+        Algorithm::Sha256.digest(&bytes).to_string() == record.bootstrap,
+        "digest mismatch: its bootstrap differs"
+    );
     let image = Bootstrap::open(bytes)?;
-    let (layer, bodies) = base::adopt(Layer::of_image(&image)?, &image, &build.dictionary, build.recipe.algorithm)?;
+    let (layer, bodies) = base::adopt(
+        Layer::of_image(&image)?,
+        &image,
+        &build.dictionary,
+        build.recipe.algorithm,
+    )?;
     let (mut info, mut chunks) = (None, Arc::new(ChunkTable::default()));
-    if let Some((number, own)) = (0..).zip(image.blobs()).find(|(_, info)| build.dictionary.find(info).is_none()) {
+    if let Some((number, own)) = (0..)
+        .zip(image.blobs())
+        .find(|(_, info)| build.dictionary.find(info).is_none())
+    {
         chunks = Arc::new(image.chunks(number)?);
         if let Some(table) = own.table.as_ref().filter(|_| own.has(features::BATCH)) {
             // Only the blob's table says how to decode a member of a batch, and only the bootstrap has its CRC.
             let joined = verify::chunks(own, Arc::clone(&chunks), &file.read(table.with_header())?)?;
             let with_crc = |chunk: &Chunk| {
-                Some(Chunk { crc32: chunks.at(chunk.index, chunk.plain.start)?.crc32, ..chunk.clone() })
+                Some(Chunk {
+                    crc32: chunks.at(chunk.index, chunk.plain.start)?.crc32,
+                    ..chunk.clone()
+                })
             };
             chunks = Arc::new(ChunkTable::new(joined.all().iter().filter_map(with_crc).collect()));
         }
         info = Some(own.clone());
     }
     let digest = record.digest.trim_start_matches("sha256:").parse()?;
-    Ok(ConvertedLayer { layer, bodies, info, chunks, file, digest, original })
+    Ok(ConvertedLayer {
+        layer,
+        bodies,
+        info,
+        chunks,
+        file,
+        digest,
+        original,
+    })
 }
 
 async fn push(cache: &Destination, records: &[Record], version: &str) -> anyhow::Result<()> {
     let listed = records.iter().filter(|record| !record.is_in_store);
-    let layers: Vec<_> = listed.map(|record| Descriptor::blob(&record.digest, record.size)).collect();
+    let layers: Vec<_> = listed
+        .map(|record| Descriptor::blob(&record.digest, record.size))
+        .collect();
     let (Platform { architecture, os, .. }, diff_ids) = (Platform::host(), layers.iter().map(|layer| &layer.digest));
     let rootfs = json!({"type": "layers", "diff_ids": diff_ids.collect::<Vec<_>>()});
     let bytes =
@@ -258,6 +343,15 @@ async fn push(cache: &Destination, records: &[Record], version: &str) -> anyhow:
     cache.push_bytes(&config.digest, bytes).await?;
     let annotations = Annotations::from([(ANNOTATION_VERSION.to_owned(), version.to_owned())]);
     let media_type = names::OCI_MANIFEST.to_owned();
-    let manifest = Manifest { schema_version: 2, media_type, config, layers, subject: None, annotations };
-    cache.tag(names::OCI_MANIFEST, &serde_json::to_vec(&manifest)?.into()).await
+    let manifest = Manifest {
+        schema_version: 2,
+        media_type,
+        config,
+        layers,
+        subject: None,
+        annotations,
+    };
+    cache
+        .tag(names::OCI_MANIFEST, &serde_json::to_vec(&manifest)?.into())
+        .await
 }

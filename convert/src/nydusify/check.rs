@@ -1,7 +1,8 @@
 //! `nydusify check`: checks that an image can be run and has the files of another.
 //!
-//! The manifest of a Nydus image must have what the snapshotter needs, and its bootstrap must be valid, with all of its blobs in the
-//! manifest. Plain layers must match their digests and unpack. If a source is given, every file of both images is read and compared.
+//! The manifest of a Nydus image must have what the snapshotter needs, and its bootstrap must be valid, with all of its
+//! blobs in the manifest. Plain layers must match their digests and unpack. If a source is given, every file of both
+//! images is read and compared.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -70,8 +71,15 @@ pub async fn check_with(request: &Request, stores: &Stores, progress: &Progress)
     save_documents(&request.place, &found, index.as_ref(), &request.work_dir.join("target")).await?;
     // Of an original and its Nydus image in one index, the Nydus image is meant.
     let platform = |found: &FetchedManifest| found.descriptor.platform.as_ref().map(ToString::to_string);
-    let has_twin = |one| found.iter().any(|other| fetch::is_nydus(other) && platform(other) == platform(one));
-    let images: Vec<_> = found.iter().filter(|one| fetch::is_nydus(one) || !has_twin(one)).collect();
+    let has_twin = |one| {
+        found
+            .iter()
+            .any(|other| fetch::is_nydus(other) && platform(other) == platform(one))
+    };
+    let images: Vec<_> = found
+        .iter()
+        .filter(|one| fetch::is_nydus(one) || !has_twin(one))
+        .collect();
     let checked: Vec<_> = images.iter().map(|image| image.descriptor.clone()).collect();
     if let Some(omitted) = copy::omissions(index.as_ref(), &checked) {
         tracing::warn!("not checked in the target's index: {omitted}");
@@ -87,7 +95,10 @@ pub async fn check_with(request: &Request, stores: &Stores, progress: &Progress)
             Some((origin, name)) => {
                 let found = fetch::manifests(origin, name.target(), &wanted, true).await;
                 let (found, index) = found.with_context(|| format!("reading {name}"))?;
-                let source = found.into_iter().min_by_key(fetch::is_nydus).context("the source has no image")?;
+                let source = found
+                    .into_iter()
+                    .min_by_key(fetch::is_nydus)
+                    .context("the source has no image")?;
                 let dir = request.work_dir.join("source");
                 save_documents(origin, std::slice::from_ref(&source), index.as_ref(), &dir).await?;
                 compared.push(source.descriptor.clone());
@@ -137,8 +148,9 @@ async fn check_image(
     };
 
     let source_blobs = Blobs::of(origin, stores.source.as_ref());
-    let mut expected =
-        files::of_image(&build, (origin, &source_blobs), &source, progress).await.context("reading the source")?;
+    let mut expected = files::of_image(&build, (origin, &source_blobs), &source, progress)
+        .await
+        .context("reading the source")?;
     let (algorithm, mode) = (build.recipe.algorithm, CompareMode::Established);
     let is_uniform = |boot: &Bootstrap<_>| boot.blobs().iter().all(|blob| blob.algorithm == algorithm);
     let compared = match boot.filter(|boot| plain.is_empty() && !fetch::is_nydus(&source) && is_uniform(boot)) {
@@ -162,7 +174,9 @@ async fn bootstrap(
     layer: &Descriptor,
     layers: &[Descriptor],
 ) -> anyhow::Result<Bootstrap<Vec<u8>>> {
-    let boot = readback::bootstrap(location, layer).await.context("the bootstrap cannot be read")?;
+    let boot = readback::bootstrap(location, layer)
+        .await
+        .context("the bootstrap cannot be read")?;
     let mut listed: Vec<&str> = layers.iter().map(|layer| layer.digest.as_str()).collect();
     listed.extend(layers.iter().filter_map(|layer| copy::unlisted_original(layer, layers)));
     for blob in boot.blobs() {
@@ -172,7 +186,10 @@ async fn bootstrap(
                 "the bootstrap refers to blob {digest}, and the manifest does not name it; if it is in an object store, add --target-backend-type"
             );
         }
-        blobs.size(&digest).await.with_context(|| format!("the bootstrap needs blob {digest}"))?;
+        blobs
+            .size(&digest)
+            .await
+            .with_context(|| format!("the bootstrap needs blob {digest}"))?;
     }
     Ok(boot)
 }
@@ -193,13 +210,18 @@ async fn save_documents(
         let bootstrap = fetch::split(image)?.0.last();
         let kind = if bootstrap.is_some() { "nydus" } else { "oci" };
         let config = image_config(location, image).await?;
-        write(&format!("{kind}_manifest.json"), &serde_json::to_vec_pretty(&image.manifest)?)?;
+        write(
+            &format!("{kind}_manifest.json"),
+            &serde_json::to_vec_pretty(&image.manifest)?,
+        )?;
         write(&format!("{kind}_config.json"), &serde_json::to_vec_pretty(&config)?)?;
         if let Some(index) = index {
             write(&format!("{kind}_index.json"), &serde_json::to_vec_pretty(index)?)?;
         }
         if let Some(layer) = bootstrap {
-            let members = readback::members(location, layer).await.context("the bootstrap cannot be read")?;
+            let members = readback::members(location, layer)
+                .await
+                .context("the bootstrap cannot be read")?;
             private::tighten(&dir.join("nydus_bootstrap"));
             for (name, bytes) in members {
                 write(&format!("nydus_bootstrap/{name}"), &bytes)?;
@@ -222,7 +244,12 @@ fn manifest(found: &FetchedManifest, config: &serde_json::Value, layers: &[Descr
     diff_ids(config, found.manifest.layers.len())?;
     for layer in &layers[..layers.len().saturating_sub(1)] {
         if layer.media_type != names::NYDUS_BLOB {
-            bail!("layer {} has the media type {}, not {}", layer.digest, layer.media_type, names::NYDUS_BLOB);
+            bail!(
+                "layer {} has the media type {}, not {}",
+                layer.digest,
+                layer.media_type,
+                names::NYDUS_BLOB
+            );
         }
         if !layer.annotations.contains_key(names::ANNOTATION_BLOB) {
             bail!("layer {} lacks the annotation {}", layer.digest, names::ANNOTATION_BLOB);

@@ -56,9 +56,13 @@ pub async fn generate_in(request: &Request, store: Option<&Bucket>, progress: &P
     let mut locations: HashMap<BlobId, &Location> = HashMap::new();
     for (location, name) in &request.sources {
         let context = || format!("reading {name}");
-        let (found, _) =
-            fetch::manifests(location, name.target(), &request.wanted, true).await.with_context(context)?;
-        let mut images = found.iter().filter_map(|found| Some((found, bootstrap_layer(found)?))).peekable();
+        let (found, _) = fetch::manifests(location, name.target(), &request.wanted, true)
+            .await
+            .with_context(context)?;
+        let mut images = found
+            .iter()
+            .filter_map(|found| Some((found, bootstrap_layer(found)?)))
+            .peekable();
         if images.peek().is_none() {
             bail!("{name} is not a nydus image: convert it first");
         }
@@ -73,8 +77,10 @@ pub async fn generate_in(request: &Request, store: Option<&Bucket>, progress: &P
                 .context("the task that reads the chunks failed")?
                 .with_context(|| format!("using {name}"))?;
             if template.is_none() {
-                template =
-                    Some((fetch::config(location, &found.manifest.config).await?, found.manifest.media_type.clone()));
+                template = Some((
+                    fetch::config(location, &found.manifest.config).await?,
+                    found.manifest.media_type.clone(),
+                ));
             }
         }
     }
@@ -87,18 +93,27 @@ pub async fn generate_in(request: &Request, store: Option<&Bucket>, progress: &P
     let mut layers = Vec::new();
     for blob in &shared.blobs {
         let digest = format!("sha256:{}", blob.info.id);
-        let location = *locations.get(&blob.info.id).context("blob not found in any source image")?;
+        let location = *locations
+            .get(&blob.info.id)
+            .context("blob not found in any source image")?;
         if store.is_some() {
             Blobs::of(location, store).size(&digest).await?;
             continue;
         }
-        let size = location.size(&digest).await.with_context(|| format!("blob {digest} is not in {location}"))?;
+        let size = location
+            .size(&digest)
+            .await
+            .with_context(|| format!("blob {digest} is not in {location}"))?;
         let layer = Descriptor::blob(&digest, size);
         let bar = progress.layer(&digest, size);
         bar.set_status("copying");
         let to = Destination::new(request.destination.clone(), request.target.clone(), location);
         let sent = to.copy_blob(location, &layer, &request.work_dir).await;
-        bar.end(if sent.with_context(|| format!("copying blob {digest}"))? { "copied" } else { "was there" });
+        bar.end(if sent.with_context(|| format!("copying blob {digest}"))? {
+            "copied"
+        } else {
+            "was there"
+        });
         layers.push(layer);
     }
     let version = shared.recipe.version;
@@ -114,7 +129,11 @@ pub async fn generate_in(request: &Request, store: Option<&Bucket>, progress: &P
         true => (names::DOCKER_MANIFEST, names::DOCKER_CONFIG),
         false => (names::OCI_MANIFEST, names::OCI_CONFIG),
     };
-    let destination = Destination::new(request.destination.clone(), request.target.clone(), &request.destination);
+    let destination = Destination::new(
+        request.destination.clone(),
+        request.target.clone(),
+        &request.destination,
+    );
     let draft = Draft::complete(&destination, layers, (&bundle, None), version, docker, &mut config).await?;
     let mut annotations = Annotations::new();
     annotations.insert(names::ANNOTATION_FS_VERSION.into(), version.number().to_string());

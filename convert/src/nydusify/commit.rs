@@ -1,7 +1,7 @@
 //! `nydusify commit`: makes a Nydus image of a container.
 //!
-//! The container is paused only while its changes are copied into a tar in the work directory. That tar is then converted as one more
-//! layer of the container's image, whose Nydus blobs are reused.
+//! The container is paused only while its changes are copied into a tar in the work directory. That tar is then
+//! converted as one more layer of the container's image, whose Nydus blobs are reused.
 
 mod changes;
 mod containerd;
@@ -53,22 +53,29 @@ pub struct Request {
     pub work_dir: PathBuf,
 }
 
-/// Commits a container, pushes the image and returns its digest. If `shutdown` completes first, the container is resumed.
+/// Commits a container, pushes the image and returns its digest. If `shutdown` completes first, the container is
+/// resumed.
 ///
 /// # Errors
 ///
-/// If the container's image is no longer in its registry, its files cannot be read, a push fails, or the pushed image differs.
+/// If the container's image is no longer in its registry, its files cannot be read, a push fails, or the pushed image
+/// differs.
 pub async fn commit(
     request: &Request,
     progress: &Progress,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<String> {
     let Request { container, target, .. } = request;
-    ensure!(target.digest().is_none(), "the target {target} names a digest; name a tag");
+    ensure!(
+        target.digest().is_none(),
+        "the target {target} names a digest; name a tag"
+    );
     let mut shutdown = pin!(shutdown);
     let image = until(&mut shutdown, image_of(container, &request.origin)).await?;
-    let earlier =
-        fetch::split(&image)?.0.last().and_then(|layer| layer.annotations.get(names::ANNOTATION_COMMIT_BLOBS));
+    let earlier = fetch::split(&image)?
+        .0
+        .last()
+        .and_then(|layer| layer.annotations.get(names::ANNOTATION_COMMIT_BLOBS));
     let times = earlier.map_or(0, |blobs| blobs.split(',').count());
     if times >= request.maximum_times {
         bail!("its image has {times} commits, which is the limit: raise --maximum-times, or build the image anew");
@@ -109,13 +116,27 @@ async fn until<T>(
 /// Returns the manifest whose layers are below the container's snapshot. Its tag may have moved since the pull.
 async fn image_of(container: &Container, origin: &Location) -> anyhow::Result<FetchedManifest> {
     let name = container.image();
-    let found =
-        fetch::manifests(origin, container.digest.as_deref().unwrap_or(name.target()), &PlatformFilter::All, true);
-    let (found, _) = found.await.with_context(|| format!("reading the container's image {name}"))?;
+    let found = fetch::manifests(
+        origin,
+        container.digest.as_deref().unwrap_or(name.target()),
+        &PlatformFilter::All,
+        true,
+    );
+    let (found, _) = found
+        .await
+        .with_context(|| format!("reading the container's image {name}"))?;
     for found in found {
         let config = fetch::config(origin, &found.manifest.config).await?;
-        let chain = |below, id| format!("sha256:{}", Algorithm::Sha256.digest(format!("{below} {id}").as_bytes()));
-        if fetch::diff_ids(&config, found.manifest.layers.len())?.into_iter().reduce(chain).as_ref()
+        let chain = |below, id| {
+            format!(
+                "sha256:{}",
+                Algorithm::Sha256.digest(format!("{below} {id}").as_bytes())
+            )
+        };
+        if fetch::diff_ids(&config, found.manifest.layers.len())?
+            .into_iter()
+            .reduce(chain)
+            .as_ref()
             == Some(&container.parent)
         {
             return Ok(found);
@@ -127,7 +148,11 @@ async fn image_of(container: &Container, origin: &Location) -> anyhow::Result<Fe
 /// Writes the container's changes as a tar into an unnamed file.
 async fn spool_changes(request: &Request, root: Option<PathBuf>) -> anyhow::Result<Arc<File>> {
     let context = |dir: &Path| format!("writing to the work directory {} (set by --work-dir)", dir.display());
-    let (upper, paths, work_dir) = (request.container.upper.clone(), request.paths.clone(), request.work_dir.clone());
+    let (upper, paths, work_dir) = (
+        request.container.upper.clone(),
+        request.paths.clone(),
+        request.work_dir.clone(),
+    );
     let work = move || {
         let file = tempfile::tempfile_in(&work_dir).with_context(|| context(&work_dir))?;
         let mut out = BufWriter::with_capacity(256 << 10, file);
@@ -137,8 +162,12 @@ async fn spool_changes(request: &Request, root: Option<PathBuf>) -> anyhow::Resu
     };
     // The runtime would wait for a blocking task after an interruption.
     let (sender, spooled) = oneshot::channel();
-    std::thread::Builder::new().spawn(move || drop(sender.send(work()))).context("starting a thread")?;
-    spooled.await.context("the thread that reads the container's files failed")?
+    std::thread::Builder::new()
+        .spawn(move || drop(sender.send(work())))
+        .context("starting a thread")?;
+    spooled
+        .await
+        .context("the thread that reads the container's files failed")?
 }
 
 async fn push(
@@ -155,7 +184,10 @@ async fn push(
         target: request.target.clone(),
         destination: request.destination.clone(),
         wanted: PlatformFilter::All,
-        recipe: Recipe { search: Search::Cached, ..Recipe::default() },
+        recipe: Recipe {
+            search: Search::Cached,
+            ..Recipe::default()
+        },
         work_dir: request.work_dir.clone(),
         dictionary: None,
         refer: false,
@@ -178,6 +210,8 @@ async fn push(
         progress,
     };
     let converted = conversion.run(image, Some(changes), &mut Metrics::default()).await?;
-    destination.tag(&converted.descriptor.media_type, &converted.bytes).await?;
+    destination
+        .tag(&converted.descriptor.media_type, &converted.bytes)
+        .await?;
     Ok(converted.descriptor.digest)
 }

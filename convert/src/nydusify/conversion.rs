@@ -1,11 +1,11 @@
 //! The conversion of one platform.
 //!
-//! The layers are fetched and converted concurrently, largest first, as many as memory allows. If the target repository is empty, each blob
-//! is uploaded while it is built; otherwise only if its digest is missing there. It is read back and verified while other layers are
-//! converted.
+//! The layers are fetched and converted concurrently, largest first, as many as memory allows. If the target repository
+//! is empty, each blob is uploaded while it is built; otherwise only if its digest is missing there. It is read back
+//! and verified while other layers are converted.
 //!
-//! [`crate::overlay`] then merges the trees into the bootstrap, which is also pushed, read back and compared with the source
-//! ([`crate::verify`]).
+//! [`crate::overlay`] then merges the trees into the bootstrap, which is also pushed, read back and compared with the
+//! source ([`crate::verify`]).
 
 use std::fs::File;
 use std::sync::Arc;
@@ -77,7 +77,10 @@ impl Conversion<'_> {
             tracing::info!(source_image = %self.request.source, "already a Nydus image; copying it unchanged");
             let Request { origin, work_dir, .. } = self.request;
             copy::image(origin, self.destination, &source, work_dir, self.progress).await?;
-            return Ok(Converted { descriptor: source.descriptor, bytes: source.bytes });
+            return Ok(Converted {
+                descriptor: source.descriptor,
+                bytes: source.bytes,
+            });
         }
         if nydus.is_empty() {
             lost_profile::warn_of_signed(self.request, &source.descriptor.digest).await;
@@ -93,8 +96,13 @@ impl Conversion<'_> {
             }
         }
         let nydus = nydus.to_vec();
-        let (base, below, mut checked) = self.base(&nydus).await.context("reading the Nydus layers of the source")?;
-        let FetchedManifest { descriptor, manifest, .. } = source;
+        let (base, below, mut checked) = self
+            .base(&nydus)
+            .await
+            .context("reading the Nydus layers of the source")?;
+        let FetchedManifest {
+            descriptor, manifest, ..
+        } = source;
         metrics.source_pull_elapsed += nanos(start.elapsed());
         let start = Instant::now();
         metrics.source_image_size += manifest.layers.iter().map(|layer| layer.size).sum::<u64>();
@@ -106,12 +114,22 @@ impl Conversion<'_> {
             self.assemble((base, below), receivers, &mut config, docker)
         )?;
         checked.extend(built);
-        let Assembled { mut draft, source, top, stored } = assembled;
-        let earlier = nydus.last().and_then(|layer| layer.annotations.get(names::ANNOTATION_COMMIT_BLOBS)).cloned();
+        let Assembled {
+            mut draft,
+            source,
+            top,
+            stored,
+        } = assembled;
+        let earlier = nydus
+            .last()
+            .and_then(|layer| layer.annotations.get(names::ANNOTATION_COMMIT_BLOBS))
+            .cloned();
         let own = top.filter(|_| is_commit);
         let commits: Vec<_> = earlier.into_iter().chain(own).collect();
         if let Some(bootstrap) = draft.layers.last_mut().filter(|_| !commits.is_empty()) {
-            bootstrap.annotations.insert(names::ANNOTATION_COMMIT_BLOBS.into(), commits.join(","));
+            bootstrap
+                .annotations
+                .insert(names::ANNOTATION_COMMIT_BLOBS.into(), commits.join(","));
         }
         metrics.conversion_elapsed += nanos(pushed);
         metrics.target_push_elapsed += nanos(start.elapsed().saturating_sub(pushed));
@@ -125,7 +143,10 @@ impl Conversion<'_> {
                 let image = readback::bootstrap(location, bootstrap).await?;
                 let concurrency = self.build.pool.threads();
                 let options = (self.build.recipe.algorithm, CompareMode::Everything);
-                let checked = checked.into_iter().map(|checked| (checked.id().clone(), checked)).collect();
+                let checked = checked
+                    .into_iter()
+                    .map(|checked| (checked.id().clone(), checked))
+                    .collect();
                 readback::compare(&self.destination.blobs(), image, source, options, concurrency, checked).await
             };
             let (entries, cpu) = verify.await.context(VERIFY_FAILED)?;
@@ -141,18 +162,34 @@ impl Conversion<'_> {
             tracing::warn!("pushed image not verified (--no-verify)");
         }
 
-        let media_type = if docker { names::DOCKER_MANIFEST } else { names::OCI_MANIFEST };
+        let media_type = if docker {
+            names::DOCKER_MANIFEST
+        } else {
+            names::OCI_MANIFEST
+        };
         let config_type = match (self.request.merge_platform, docker) {
             (true, _) => names::NYDUS_CONFIG,
             (false, true) => names::DOCKER_CONFIG,
             (false, false) => names::OCI_CONFIG,
         };
-        let subject = Descriptor { platform: None, ..descriptor.clone() };
+        let subject = Descriptor {
+            platform: None,
+            ..descriptor.clone()
+        };
         let mut annotations = manifest.annotations;
         annotations.insert(names::ANNOTATION_SOURCE_DIGEST.into(), descriptor.digest.clone());
-        annotations.insert(names::ANNOTATION_SOURCE_REFERENCE.into(), self.request.source.to_string());
-        annotations.insert(names::ANNOTATION_FS_VERSION.into(), self.build.recipe.version.number().to_string());
-        annotations.insert(names::ANNOTATION_BUILDER.into(), format!("v{}", env!("CARGO_PKG_VERSION")));
+        annotations.insert(
+            names::ANNOTATION_SOURCE_REFERENCE.into(),
+            self.request.source.to_string(),
+        );
+        annotations.insert(
+            names::ANNOTATION_FS_VERSION.into(),
+            self.build.recipe.version.number().to_string(),
+        );
+        annotations.insert(
+            names::ANNOTATION_BUILDER.into(),
+            format!("v{}", env!("CARGO_PKG_VERSION")),
+        );
         let subject = self.request.referrer.then_some(subject);
         let (mut out, bytes) = draft.manifest((media_type, config_type), subject, annotations)?;
         out.platform = descriptor.platform;
@@ -167,8 +204,17 @@ impl Conversion<'_> {
         &mut self,
         layers: &[Descriptor],
     ) -> anyhow::Result<(Option<Base>, Vec<Descriptor>, Vec<CheckedBlob>)> {
-        let Some((bootstrap, blobs)) = layers.split_last() else { return Ok((None, Vec::new(), Vec::new())) };
-        let Request { origin, work_dir, refer, dictionary, recipe, .. } = self.request;
+        let Some((bootstrap, blobs)) = layers.split_last() else {
+            return Ok((None, Vec::new(), Vec::new()));
+        };
+        let Request {
+            origin,
+            work_dir,
+            refer,
+            dictionary,
+            recipe,
+            ..
+        } = self.request;
         if *refer || dictionary.is_some() {
             bail!("--oci-ref and --chunk-dict need an image of plain layers only: remove the flag");
         }
@@ -187,8 +233,8 @@ impl Conversion<'_> {
         Ok((Some(base), layers, present))
     }
 
-    /// Fetches, converts, pushes and verifies all layers concurrently. The largest goes first, so that its upload and verification overlap
-    /// with the other conversions. Each converted layer is sent to `converted` at once.
+    /// Fetches, converts, pushes and verifies all layers concurrently. The largest goes first, so that its upload and
+    /// verification overlap with the other conversions. Each converted layer is sent to `converted` at once.
     async fn layers(
         &self,
         inputs: &[Input],
@@ -202,11 +248,14 @@ impl Conversion<'_> {
         let mut work: Vec<_> = inputs.iter().zip(converted).enumerate().collect();
         work.sort_by_key(|(_, (input, _))| std::cmp::Reverse(input.size()));
         let priorities = std::iter::once(CpuPriority::Normal).chain(std::iter::repeat(CpuPriority::Low));
-        let work = work.into_iter().zip(priorities).map(|((number, (input, sender)), slot)| {
-            let rules = if number == 0 { lowest } else { Rules::Upper };
-            let work = self.layer(input, (rules, slot), sender, (&converting, &pushing));
-            async { work.await.map_err(|error| input.blame(error)) }
-        });
+        let work = work
+            .into_iter()
+            .zip(priorities)
+            .map(|((number, (input, sender)), slot)| {
+                let rules = if number == 0 { lowest } else { Rules::Upper };
+                let work = self.layer(input, (rules, slot), sender, (&converting, &pushing));
+                async { work.await.map_err(|error| input.blame(error)) }
+            });
         let checked = futures::future::try_join_all(work).await?;
         Ok(checked.into_iter().flatten().collect())
     }
@@ -221,11 +270,15 @@ impl Conversion<'_> {
     ) -> anyhow::Result<Option<CheckedBlob>> {
         let permit = converting.acquire().await.context("stopped")?;
         let bar = self.progress.layer(&input.layer().digest, input.size());
-        let entry = self.cache.and_then(|cache| Some((cache, cache.key(&self.build, input, rules)?)));
+        let entry = self
+            .cache
+            .and_then(|cache| Some((cache, cache.key(&self.build, input, rules)?)));
         if let Some((cache, key)) = &entry
             && let Some(converted) = cache.take(key, input.layer(), &self.build, self.destination).await
         {
-            let BuiltBlob { info, chunks, refers, .. } = BuiltBlob::of(&converted);
+            let BuiltBlob {
+                info, chunks, refers, ..
+            } = BuiltBlob::of(&converted);
             drop((permit, sender.send(converted)));
             if refers {
                 self.copy_original(input.layer()).await?;
@@ -262,8 +315,16 @@ impl Conversion<'_> {
             None => (pushing.acquire().await.context("stopped")?, None),
         };
         if let Some((cache, key)) = entry.filter(|_| blob.is_cacheable) {
-            let data_size = blob.chunks.all().iter().map(|chunk| chunk.stored.end).max().filter(|_| !blob.refers);
-            cache.add(key, blob.descriptor.clone(), blob.file.clone(), data_size.unwrap_or(0)).await?;
+            let data_size = blob
+                .chunks
+                .all()
+                .iter()
+                .map(|chunk| chunk.stored.end)
+                .max()
+                .filter(|_| !blob.refers);
+            cache
+                .add(key, blob.descriptor.clone(), blob.file.clone(), data_size.unwrap_or(0))
+                .await?;
         }
         self.push(input.layer(), blob, begun, &bar).await
     }
@@ -277,7 +338,10 @@ impl Conversion<'_> {
         bar: &LayerBar,
     ) -> anyhow::Result<Option<CheckedBlob>> {
         bar.set_status("pushing");
-        let sent = self.destination.end_data(&blob.descriptor, &blob.file.file, begun).await?;
+        let sent = self
+            .destination
+            .end_data(&blob.descriptor, &blob.file.file, begun)
+            .await?;
         if blob.refers {
             bar.set_status("copying the original layer");
             self.copy_original(layer).await?;
@@ -285,17 +349,24 @@ impl Conversion<'_> {
         let mut checked = None;
         if let (Some(info), true) = (blob.info, self.request.verify) {
             bar.set_status("reading back");
-            checked = Some(readback::blob(&self.destination.blobs(), &info, blob.chunks).await.context(VERIFY_FAILED)?);
+            checked = Some(
+                readback::blob(&self.destination.blobs(), &info, blob.chunks)
+                    .await
+                    .context(VERIFY_FAILED)?,
+            );
         }
         bar.end(if sent { "pushed" } else { "was there" });
         Ok(checked)
     }
 
     async fn copy_original(&self, layer: &Descriptor) -> anyhow::Result<bool> {
-        self.destination.copy_data(&Blobs::Beside(self.request.origin.clone()), layer, &self.build.work_dir).await
+        self.destination
+            .copy_data(&Blobs::Beside(self.request.origin.clone()), layer, &self.build.work_dir)
+            .await
     }
 
-    /// Waits for all layers, then builds and pushes the bootstrap layer and the configuration. `below` are the base's data layers.
+    /// Waits for all layers, then builds and pushes the bootstrap layer and the configuration. `below` are the base's
+    /// data layers.
     async fn assemble(
         &self,
         (base, below): (Option<Base>, Vec<Descriptor>),
@@ -309,8 +380,8 @@ impl Conversion<'_> {
         }
         let mut layers: Vec<Descriptor> = below.into_iter().chain(converted.iter().map(blob_descriptor)).collect();
         let top = layers.last().map(|layer| layer.digest.clone());
-        // A registry deletes the blobs that no manifest lists. They come last, because the digest of an uncompressed layer is its diff ID:
-        // as the lowest layer it would have the chain ID of the original's snapshot.
+        // A registry deletes the blobs that no manifest lists. They come last, because the digest of an uncompressed
+        // layer is its diff ID: as the lowest layer it would have the chain ID of the original's snapshot.
         for original in converted.iter().filter_map(|converted| converted.original.as_ref()) {
             if layers.iter().all(|layer| layer.digest != original.digest) {
                 layers.push(Descriptor::blob(&original.digest, original.size));
@@ -345,9 +416,18 @@ impl Conversion<'_> {
             }
         }
         let version = self.build.recipe.version;
-        let stored = self.destination.store.as_ref().map_or(0, |_| layers.iter().map(|layer| layer.size).sum());
+        let stored = self
+            .destination
+            .store
+            .as_ref()
+            .map_or(0, |_| layers.iter().map(|layer| layer.size).sum());
         let draft = Draft::complete(self.destination, layers, (&bundle, begun), version, docker, config).await?;
-        Ok(Assembled { draft, source, top, stored })
+        Ok(Assembled {
+            draft,
+            source,
+            top,
+            stored,
+        })
     }
 }
 
@@ -369,7 +449,10 @@ impl BuiltBlob {
             descriptor: blob_descriptor(converted),
             file: converted.file.clone(),
             is_cacheable: converted.layer.fits_bootstrap(),
-            info: converted.info.clone().map(|info| assembly::with_final_digest(info, converted.digest)),
+            info: converted
+                .info
+                .clone()
+                .map(|info| assembly::with_final_digest(info, converted.digest)),
             chunks: Arc::clone(&converted.chunks),
             refers: converted.original.is_some(),
         }
@@ -390,7 +473,9 @@ struct Assembled {
 fn blob_descriptor(converted: &ConvertedLayer) -> Descriptor {
     let mut descriptor = Descriptor::blob(&format!("sha256:{}", converted.digest), converted.file.size);
     if let Some(original) = &converted.original {
-        descriptor.annotations.insert(names::ANNOTATION_REF.into(), original.digest.clone());
+        descriptor
+            .annotations
+            .insert(names::ANNOTATION_REF.into(), original.digest.clone());
     }
     descriptor
 }

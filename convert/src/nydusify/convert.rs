@@ -1,4 +1,5 @@
-//! `nydusify convert`: converts an image, or an artifact of files, to RAFS. Source and target are in a registry or an OCI layout.
+//! `nydusify convert`: converts an image, or an artifact of files, to RAFS. Source and target are in a registry or an
+//! OCI layout.
 //!
 //! Each platform is pushed and verified in turn. The manifest is tagged last, so clients never see a partial image.
 
@@ -131,7 +132,9 @@ pub async fn convert_with(
             bail!("--merge-platform would make containerd pull the artifact instead of the image: remove the flag");
         }
     }
-    let found = found.into_iter().map(|found| artifact::per_platform(found, &request.wanted));
+    let found = found
+        .into_iter()
+        .map(|found| artifact::per_platform(found, &request.wanted));
     let found = found.collect::<anyhow::Result<Vec<_>>>()?;
     let mut kept: Vec<_> = found.iter().flatten().map(|found| found.descriptor.clone()).collect();
     let build = BuildContext::of(request).await?;
@@ -140,9 +143,13 @@ pub async fn convert_with(
         None => None,
     };
     let destination = Destination::new(request.destination.clone(), request.target.clone(), &request.origin);
-    let destination = Destination { store: options.store.clone(), ..destination };
+    let destination = Destination {
+        store: options.store.clone(),
+        ..destination
+    };
     let source_blobs = Blobs::of(&request.origin, options.source_store.as_ref());
-    // Uploads start before the digest is known only if the target cannot have the blob yet, and the marker for the next run was written.
+    // Uploads start before the digest is known only if the target cannot have the blob yet, and the marker for the next
+    // run was written.
     let marker = UploadMarker::new(&request.work_dir, &request.destination);
     let may_stream = !request.refer && options.store.is_none();
     let upload_early = may_stream && !marker.exists() && destination.is_new().await && marker.create().is_ok();
@@ -151,14 +158,20 @@ pub async fn convert_with(
     for mut found in found.into_iter().flatten() {
         if request.merge_platform {
             copy::image(&request.origin, &destination, &found, &request.work_dir, progress).await?;
-            destination.put(&found.descriptor.digest, &found.descriptor.media_type, &found.bytes).await?;
+            destination
+                .put(&found.descriptor.digest, &found.descriptor.media_type, &found.bytes)
+                .await?;
             if found.descriptor.platform.is_none() {
                 let config = fetch::config(&request.origin, &found.manifest.config).await?;
                 found.descriptor.platform = serde_json::from_value(config).ok();
             }
             originals.push(found.descriptor.clone());
         }
-        let platform = found.descriptor.platform.as_ref().map_or_else(String::new, Platform::to_string);
+        let platform = found
+            .descriptor
+            .platform
+            .as_ref()
+            .map_or_else(String::new, Platform::to_string);
         let (build, cache) = (build.clone(), cache.as_ref());
         let conversion = Conversion {
             request,
@@ -171,7 +184,11 @@ pub async fn convert_with(
         };
         let converted = conversion.run(found, None, metrics).await;
         manifests.push(converted.with_context(|| {
-            if platform.is_empty() { "converting".to_owned() } else { format!("converting {platform}") }
+            if platform.is_empty() {
+                "converting".to_owned()
+            } else {
+                format!("converting {platform}")
+            }
         })?);
     }
     let pushing = Instant::now();
@@ -181,20 +198,31 @@ pub async fn convert_with(
         None => {}
     }
     // An attestation describes the original, so it stays only where that does.
-    let attestations =
-        copy::attestations(&request.origin, &destination, index.as_ref(), &originals, &request.work_dir, progress)
-            .await?;
+    let attestations = copy::attestations(
+        &request.origin,
+        &destination,
+        index.as_ref(),
+        &originals,
+        &request.work_dir,
+        progress,
+    )
+    .await?;
     kept.extend_from_slice(&attestations);
     copy::name_omissions(index.as_ref(), &kept);
     let (media_type, bytes) = match (manifests.as_slice(), originals.is_empty()) {
         ([one], true) => (one.descriptor.media_type.clone(), one.bytes.clone()),
         (several, _) => {
             for one in several {
-                destination.put(&one.descriptor.digest, &one.descriptor.media_type, &one.bytes).await?;
+                destination
+                    .put(&one.descriptor.digest, &one.descriptor.media_type, &one.bytes)
+                    .await?;
             }
             // The originals come first: clients without Nydus support take the first match for their platform.
             let converted = several.iter().map(|one| match request.merge_platform {
-                true => Descriptor { artifact_type: Some(names::NYDUS_MANIFEST.to_owned()), ..one.descriptor.clone() },
+                true => Descriptor {
+                    artifact_type: Some(names::NYDUS_MANIFEST.to_owned()),
+                    ..one.descriptor.clone()
+                },
                 false => one.descriptor.clone(),
             });
             let entries = originals.into_iter().chain(converted).chain(attestations).collect();

@@ -1,7 +1,8 @@
 //! `nydusify copy`: copies images unchanged.
 //!
-//! Blobs that the target has are skipped, and those in another repository of the same registry are mounted. A layer that references an
-//! original layer is copied together with it. An index of which all platforms are wanted is copied byte for byte, with all its entries.
+//! Blobs that the target has are skipped, and those in another repository of the same registry are mounted. A layer
+//! that references an original layer is copied together with it. An index of which all platforms are wanted is copied
+//! byte for byte, with all its entries.
 
 use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
@@ -64,26 +65,46 @@ pub async fn copy_from(request: &Request, store: Option<&Bucket>, progress: &Pro
             subjects.extend(entries.into_iter().map(|entry| entry.digest));
         }
         for digest in &subjects {
-            name_attachments(&request.origin, digest, "--referrers copies those whose subject keeps its digest").await;
+            name_attachments(
+                &request.origin,
+                digest,
+                "--referrers copies those whose subject keeps its digest",
+            )
+            .await;
         }
     }
     Ok(copied.digest)
 }
 
-/// Like [`copy_from`] between two registries, with the signatures and other referrers of each manifest that keeps its digest.
+/// Like [`copy_from`] between two registries, with the signatures and other referrers of each manifest that keeps its
+/// digest.
 pub async fn copy_with_referrers(
     request: &Request,
     store: Option<&Bucket>,
     progress: &Progress,
 ) -> anyhow::Result<String> {
     let Request { origin, work_dir, .. } = request;
-    Repository::of(origin).and(Repository::of(&request.destination)).context("--referrers")?;
+    Repository::of(origin)
+        .and(Repository::of(&request.destination))
+        .context("--referrers")?;
     let (source, copied) = copy_image(request, store, progress).await?;
     let destination = &Destination::new(request.destination.clone(), request.target.clone(), origin);
     let root = Descriptor::of(&copied.media_type, &copied.bytes);
-    Copier { origin, destination, work_dir, progress }.copy_below(root).await?;
+    Copier {
+        origin,
+        destination,
+        work_dir,
+        progress,
+    }
+    .copy_below(root)
+    .await?;
     if source != copied.digest {
-        name_attachments(origin, &source, "the copy has another digest, which --all-platforms avoids").await;
+        name_attachments(
+            origin,
+            &source,
+            "the copy has another digest, which --all-platforms avoids",
+        )
+        .await;
     }
     Ok(copied.digest)
 }
@@ -94,9 +115,16 @@ async fn copy_image(
     store: Option<&Bucket>,
     progress: &Progress,
 ) -> anyhow::Result<(String, Document)> {
-    let Request { origin, source, work_dir, .. } = request;
+    let Request {
+        origin,
+        source,
+        work_dir,
+        ..
+    } = request;
     let destination = Destination::new(request.destination.clone(), request.target.clone(), origin);
-    let root = fetch::document(origin, source.target()).await.with_context(|| format!("reading {source}"))?;
+    let root = fetch::document(origin, source.target())
+        .await
+        .with_context(|| format!("reading {source}"))?;
     let (media_type, bytes) = if store.is_none() && (request.wanted == PlatformFilter::All || !root.is_index()) {
         contents(origin, &destination, &root, work_dir, progress).await?;
         (root.media_type.clone(), root.bytes.clone())
@@ -117,7 +145,9 @@ async fn copy_image(
             }
             Err(several) => {
                 for FetchedManifest { descriptor, bytes, .. } in &several {
-                    destination.put(&descriptor.digest, &descriptor.media_type, bytes).await?;
+                    destination
+                        .put(&descriptor.digest, &descriptor.media_type, bytes)
+                        .await?;
                 }
                 let mut entries: Vec<_> = several.into_iter().map(|found| found.descriptor).collect();
                 entries.extend(attestations(origin, &destination, index.as_ref(), &entries, work_dir, progress).await?);
@@ -129,7 +159,14 @@ async fn copy_image(
     };
     destination.tag(&media_type, &bytes).await?;
     let digest = Descriptor::of(&media_type, &bytes).digest;
-    Ok((root.digest, Document { bytes, media_type, digest }))
+    Ok((
+        root.digest,
+        Document {
+            bytes,
+            media_type,
+            digest,
+        },
+    ))
 }
 
 /// Copies everything that a manifest or index refers to.
@@ -143,9 +180,18 @@ pub(super) async fn contents(
     let (mut open, mut indexes, mut seen) = (vec![root.clone()], Vec::new(), HashSet::new());
     while let Some(document) = open.pop() {
         if !document.is_index() {
-            image(origin, destination, &FetchedManifest::of(document.clone())?, work_dir, progress).await?;
+            image(
+                origin,
+                destination,
+                &FetchedManifest::of(document.clone())?,
+                work_dir,
+                progress,
+            )
+            .await?;
             if document.digest != root.digest {
-                destination.put(&document.digest, &document.media_type, &document.bytes).await?;
+                destination
+                    .put(&document.digest, &document.media_type, &document.bytes)
+                    .await?;
             }
             continue;
         }
@@ -184,11 +230,16 @@ pub(super) async fn attestations(
 ) -> anyhow::Result<Vec<Descriptor>> {
     let mut copied = Vec::new();
     for entry in index.iter().flat_map(|index| &index.manifests) {
-        if images.iter().any(|image| entry.annotations.get(ATTESTED) == Some(&image.digest)) {
+        if images
+            .iter()
+            .any(|image| entry.annotations.get(ATTESTED) == Some(&image.digest))
+        {
             let copying = async {
                 let document = fetch::document(origin, &entry.digest).await?;
                 contents(origin, destination, &document, work_dir, progress).await?;
-                destination.put(&document.digest, &document.media_type, &document.bytes).await
+                destination
+                    .put(&document.digest, &document.media_type, &document.bytes)
+                    .await
             };
             copying.await.with_context(|| format!("copying {}", describe(entry)))?;
             copied.push(entry.clone());
@@ -207,14 +258,18 @@ pub(super) fn name_omissions(index: Option<&Index>, kept: &[Descriptor]) {
 /// Describes those entries, if there are any.
 pub(super) fn omissions(index: Option<&Index>, kept: &[Descriptor]) -> Option<String> {
     let entries = index.iter().flat_map(|index| &index.manifests);
-    let omitted: Vec<_> =
-        entries.filter(|entry| kept.iter().all(|kept| kept.digest != entry.digest)).map(describe).collect();
+    let omitted: Vec<_> = entries
+        .filter(|entry| kept.iter().all(|kept| kept.digest != entry.digest))
+        .map(describe)
+        .collect();
     (!omitted.is_empty()).then(|| omitted.join(", "))
 }
 
 /// Logs the signatures and other artifacts that refer to the source, which are no part of it.
 async fn name_attachments(origin: &Location, digest: &str, advice: &str) {
-    let Location::Repository { client, name } = origin else { return };
+    let Location::Repository { client, name } = origin else {
+        return;
+    };
     // The tag under which cosign stores signatures.
     let tag = format!("{}.sig", digest.replace(':', "-"));
     match tokio::try_join!(client.referrers(name, digest, None), client.has_manifest(name, &tag)) {
@@ -227,7 +282,10 @@ async fn name_attachments(origin: &Location, digest: &str, advice: &str) {
             });
             let omitted: Vec<_> = referrers.chain(signature.map(|_| tag.clone())).collect();
             if !omitted.is_empty() {
-                tracing::warn!("signatures and referrers of the source are left out: {}; {advice}", omitted.join(", "));
+                tracing::warn!(
+                    "signatures and referrers of the source are left out: {}; {advice}",
+                    omitted.join(", ")
+                );
             }
         }
         Err(error) => {
@@ -255,7 +313,11 @@ pub(super) async fn image(
     progress: &Progress,
 ) -> anyhow::Result<()> {
     let FetchedManifest { manifest, .. } = found;
-    if manifest.layers.first().is_some_and(|lowest| lowest.annotations.contains_key(names::ANNOTATION_BOOTSTRAP)) {
+    if manifest
+        .layers
+        .first()
+        .is_some_and(|lowest| lowest.annotations.contains_key(names::ANNOTATION_BOOTSTRAP))
+    {
         tracing::warn!("blobs in an object store are left out; --source-backend-type makes them layers");
     }
     layers(origin, destination, &manifest.layers, work_dir, progress).await?;
@@ -272,12 +334,24 @@ async fn with_blobs(
     work_dir: &Path,
     progress: &Progress,
 ) -> anyhow::Result<FetchedManifest> {
-    let (bootstrap, listed) = fetch::split(found)?.0.split_last().context("the source has no bootstrap")?;
-    let boot = readback::bootstrap(origin, bootstrap).await.context("the bootstrap cannot be read")?;
+    let (bootstrap, listed) = fetch::split(found)?
+        .0
+        .split_last()
+        .context("the source has no bootstrap")?;
+    let boot = readback::bootstrap(origin, bootstrap)
+        .await
+        .context("the bootstrap cannot be read")?;
     let (blobs, mut manifest) = (Blobs::Store(store.clone()), found.manifest.clone());
     let below = data_layers(&blobs, listed, boot.blobs()).await?;
     data(&blobs, destination, &below, work_dir, progress).await?;
-    layers(origin, destination, &manifest.layers[listed.len()..], work_dir, progress).await?;
+    layers(
+        origin,
+        destination,
+        &manifest.layers[listed.len()..],
+        work_dir,
+        progress,
+    )
+    .await?;
 
     let mut config = fetch::config(origin, &manifest.config).await?;
     let mut diff_ids = fetch::diff_ids(&config, manifest.layers.len())?;
@@ -289,7 +363,15 @@ async fn with_blobs(
     manifest.layers.splice(..listed.len(), below);
     let bytes = Bytes::from(serde_json::to_vec(&manifest).context("writing the manifest")?);
     let Descriptor { digest, size, .. } = Descriptor::of("", &bytes);
-    Ok(FetchedManifest { descriptor: Descriptor { digest, size, ..found.descriptor.clone() }, manifest, bytes })
+    Ok(FetchedManifest {
+        descriptor: Descriptor {
+            digest,
+            size,
+            ..found.descriptor.clone()
+        },
+        manifest,
+        bytes,
+    })
 }
 
 /// Returns the `listed` data layers of an image, and one for each of its `blobs` that they lack.
@@ -303,10 +385,14 @@ pub(super) async fn data_layers(
         let [table, data] = [&info.table_object(), &info.id].map(|id| format!("sha256:{id}"));
         for digest in [&table, &data] {
             if layers.iter().all(|layer| layer.digest != *digest) {
-                let size =
-                    origin.size(digest).await.context("a blob is missing; if it is in an object store, name that")?;
+                let size = origin
+                    .size(digest)
+                    .await
+                    .context("a blob is missing; if it is in an object store, name that")?;
                 let mut layer = Descriptor::blob(digest, size);
-                layer.annotations.extend((*digest != data).then(|| (names::ANNOTATION_REF.to_owned(), data.clone())));
+                layer
+                    .annotations
+                    .extend((*digest != data).then(|| (names::ANNOTATION_REF.to_owned(), data.clone())));
                 layers.push(layer);
             }
         }
@@ -325,7 +411,10 @@ pub(super) async fn data(
     for layer in layers {
         let bar = progress.layer(&layer.digest, layer.size);
         bar.set_status("copying");
-        let sent = destination.copy_data(origin, layer, work_dir).await.with_context(|| format!("copying {layer}"))?;
+        let sent = destination
+            .copy_data(origin, layer, work_dir)
+            .await
+            .with_context(|| format!("copying {layer}"))?;
         bar.end(if sent { "copied" } else { "was there" });
     }
     Ok(())
@@ -347,8 +436,9 @@ pub(super) async fn layers(
             && let Err(error @ LocationError::Layout(LayoutError::Missing { .. })) = origin.size(&layer.digest).await
         {
             let path = layout.path().display();
-            return Err(error)
-                .context(format!("{path} lacks data, which `docker save` omits; make it with `nydusify copy`"));
+            return Err(error).context(format!(
+                "{path} lacks data, which `docker save` omits; make it with `nydusify copy`"
+            ));
         }
         let copy_blob = async |blob: &Descriptor| {
             let named = || format!("copying {blob}");
@@ -356,7 +446,10 @@ pub(super) async fn layers(
         };
         let sent = copy_blob(layer).await?;
         if let Some(original) = unlisted_original(layer, layers) {
-            let size = origin.size(original).await.with_context(|| format!("the original layer {original}"))?;
+            let size = origin
+                .size(original)
+                .await
+                .with_context(|| format!("the original layer {original}"))?;
             copy_blob(&Descriptor::new(names::OCI_LAYER_GZIP, original, size)).await?;
         }
         bar.end(if sent { "copied" } else { "was there" });

@@ -56,9 +56,13 @@ impl ChunkDict {
                 let (found, _) = fetch::manifests(location, name.target(), &wanted, true)
                     .await
                     .with_context(|| format!("reading the chunk dictionary {name}"))?;
-                let layer =
-                    found.iter().filter_map(|found| found.manifest.layers.last()).find(|layer| layer.is_nydus());
-                let Some(layer) = layer else { bail!("the chunk dictionary {name} is not a nydus image") };
+                let layer = found
+                    .iter()
+                    .filter_map(|found| found.manifest.layers.last())
+                    .find(|layer| layer.is_nydus());
+                let Some(layer) = layer else {
+                    bail!("the chunk dictionary {name} is not a nydus image")
+                };
                 readback::bootstrap(location, layer).await?
             }
             (ChunkDictRef::File(path), _) => {
@@ -92,7 +96,10 @@ impl ChunkDict {
         })?;
         let blob = Descriptor::blob(&digest, size);
         if let Some(origin) = place {
-            destination.copy_data(origin, &blob, work_dir).await.with_context(|| format!("copying blob {digest}"))?;
+            destination
+                .copy_data(origin, &blob, work_dir)
+                .await
+                .with_context(|| format!("copying blob {digest}"))?;
         }
         Ok(blob)
     }

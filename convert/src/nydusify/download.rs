@@ -46,7 +46,10 @@ pub(super) async fn fetch(
                         attempt = 0;
                         at += bytes.len() as u64;
                         if at > source.size {
-                            bail!("size mismatch: {location} sent more than the manifest's {} bytes", source.size);
+                            bail!(
+                                "size mismatch: {location} sent more than the manifest's {} bytes",
+                                source.size
+                            );
                         }
                         hash.update(&bytes);
                         bar.add(bytes.len() as u64);
@@ -54,7 +57,10 @@ pub(super) async fn fetch(
                         has_reader = has_reader && download.send(bytes).await;
                     }
                     Ok(None) if at < source.size => {
-                        bail!("size mismatch: {location} has {at} bytes, the manifest says {}", source.size);
+                        bail!(
+                            "size mismatch: {location} has {at} bytes, the manifest says {}",
+                            source.size
+                        );
                     }
                     Ok(None) => break 'retry,
                     Err(error) => break error,
@@ -96,8 +102,14 @@ pub(super) async fn to_file(
     let fetching = tokio::spawn(location.clone().fetch(blob.clone(), download, bar));
     let writing = tokio::task::spawn_blocking(move || io::copy(&mut input, &mut file).map(|_| file));
     let (fetched, written) = tokio::join!(fetching, writing);
-    fetched.context("the download task failed")?.with_context(|| format!("reading blob {}", blob.digest))?;
-    Ok(Arc::new(written.context("the download task failed")?.with_context(error_context)?))
+    fetched
+        .context("the download task failed")?
+        .with_context(|| format!("reading blob {}", blob.digest))?;
+    Ok(Arc::new(
+        written
+            .context("the download task failed")?
+            .with_context(error_context)?,
+    ))
 }
 
 /// Creates a channel from a download to a blocking reader.
@@ -105,8 +117,15 @@ pub(super) fn channel() -> (DownloadSender, DownloadReader) {
     let (sender, receiver) = mpsc::unbounded_channel();
     let capacity = Arc::new(Semaphore::new(MAX_BUFFERED as usize));
     (
-        DownloadSender { sender, capacity: Arc::clone(&capacity) },
-        DownloadReader { receiver, bytes: Bytes::new(), capacity },
+        DownloadSender {
+            sender,
+            capacity: Arc::clone(&capacity),
+        },
+        DownloadReader {
+            receiver,
+            bytes: Bytes::new(),
+            capacity,
+        },
     )
 }
 

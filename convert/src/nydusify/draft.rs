@@ -23,8 +23,8 @@ pub(super) struct Draft {
 }
 
 impl Draft {
-    /// Pushes the bootstrap layer, whose upload may have started, and the configuration with the new diff IDs. Data `layers` that are in
-    /// an object store are not listed.
+    /// Pushes the bootstrap layer, whose upload may have started, and the configuration with the new diff IDs. Data
+    /// `layers` that are in an object store are not listed.
     pub(super) async fn complete(
         destination: &Destination,
         mut layers: Vec<Descriptor>,
@@ -37,14 +37,24 @@ impl Draft {
             layers.clear();
         }
         let diff_ids: Vec<String> = layers.iter().map(|layer| layer.digest.clone()).collect();
-        let media_type = if docker { names::DOCKER_LAYER_GZIP } else { names::OCI_LAYER_GZIP };
+        let media_type = if docker {
+            names::DOCKER_LAYER_GZIP
+        } else {
+            names::OCI_LAYER_GZIP
+        };
         let size = bundle.out.metadata().context("measuring the bootstrap layer")?.len();
         let mut bootstrap = Descriptor::new(media_type, &format!("sha256:{}", bundle.digest), size);
-        bootstrap.annotations.insert(names::ANNOTATION_BOOTSTRAP.into(), "true".into());
-        bootstrap.annotations.insert(names::ANNOTATION_FS_VERSION.into(), version.number().to_string());
+        bootstrap
+            .annotations
+            .insert(names::ANNOTATION_BOOTSTRAP.into(), "true".into());
+        bootstrap
+            .annotations
+            .insert(names::ANNOTATION_FS_VERSION.into(), version.number().to_string());
         // containerd gives a snapshotter the annotations of layers, but not the labels of the configuration.
         if let Some(value) = config["config"]["Labels"][names::LABEL_COMPLETE_AFTER].as_str() {
-            bootstrap.annotations.insert(names::ANNOTATION_COMPLETE_AFTER.into(), value.into());
+            bootstrap
+                .annotations
+                .insert(names::ANNOTATION_COMPLETE_AFTER.into(), value.into());
         }
         layers.push(bootstrap);
 
@@ -80,9 +90,12 @@ impl Draft {
 
 fn extend_config(config: &mut Value, mut diff_ids: Vec<String>, bootstrap: String) -> anyhow::Result<()> {
     diff_ids.push(bootstrap);
-    let object = config.as_object_mut().context("the image's configuration is not an object")?;
+    let object = config
+        .as_object_mut()
+        .context("the image's configuration is not an object")?;
     let mut entry = json!({ "created_by": "Nydus Converter", "comment": BOOTSTRAP_COMMENT });
-    // nerdctl reads the last entry's time without checking that it exists. Using the source's time keeps the image reproducible.
+    // nerdctl reads the last entry's time without checking that it exists. Using the source's time keeps the image
+    // reproducible.
     let created = object.get("created").filter(|created| created.is_string()).cloned();
     entry["created"] = created.unwrap_or_else(|| "1970-01-01T00:00:00Z".into());
     match object.entry("history").or_insert_with(|| json!([])) {
@@ -94,40 +107,66 @@ fn extend_config(config: &mut Value, mut diff_ids: Vec<String>, bootstrap: Strin
 
 /// Adapts the configuration of a Nydus image whose bootstrap and blobs have become one plain layer.
 pub(super) fn reverse_config(config: &mut Value, diff_ids: Vec<String>) -> anyhow::Result<()> {
-    let object = config.as_object_mut().context("the image's configuration is not an object")?;
-    let mut history = object.get_mut("history").and_then(Value::as_array_mut).into_iter().flatten();
+    let object = config
+        .as_object_mut()
+        .context("the image's configuration is not an object")?;
+    let mut history = object
+        .get_mut("history")
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten();
     if let Some(entry) = history.rfind(|entry| entry["comment"] == BOOTSTRAP_COMMENT) {
         (entry["created_by"], entry["comment"]) = ("nydusify convert --reverse".into(), "Unpacked Nydus image".into());
     }
     set_layers(object, diff_ids)
 }
 
-/// Sets the diff IDs. Docker refuses a history with more layers, so its surplus entries are marked as empty: those of replaced
-/// bootstraps, then the oldest.
+/// Sets the diff IDs. Docker refuses a history with more layers, so its surplus entries are marked as empty: those of
+/// replaced bootstraps, then the oldest.
 fn set_layers(config: &mut Map<String, Value>, diff_ids: Vec<String>) -> anyhow::Result<()> {
-    let history = config.get_mut("history").and_then(Value::as_array_mut).into_iter().flatten();
-    let mut layers: Vec<_> = history.filter(|entry| entry.is_object() && entry["empty_layer"] != true).collect();
+    let history = config
+        .get_mut("history")
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten();
+    let mut layers: Vec<_> = history
+        .filter(|entry| entry.is_object() && entry["empty_layer"] != true)
+        .collect();
     let surplus = layers.len().saturating_sub(diff_ids.len());
     layers.pop();
     layers.sort_by_key(|entry| entry["comment"] != BOOTSTRAP_COMMENT);
-    layers.into_iter().take(surplus).for_each(|entry| entry["empty_layer"] = true.into());
+    layers
+        .into_iter()
+        .take(surplus)
+        .for_each(|entry| entry["empty_layer"] = true.into());
     let rootfs = config.entry("rootfs").or_insert_with(|| json!({ "type": "layers" }));
-    let rootfs = rootfs.as_object_mut().context("rootfs of the image's configuration is not an object")?;
+    let rootfs = rootfs
+        .as_object_mut()
+        .context("rootfs of the image's configuration is not an object")?;
     rootfs.insert("diff_ids".into(), diff_ids.into());
     Ok(())
 }
 
 /// Builds an index of `manifests`, with the annotations of the source's image index.
 pub(super) fn join(manifests: Vec<Descriptor>, index: Option<Index>, oci: bool) -> anyhow::Result<(String, Bytes)> {
-    let docker = index.as_ref().is_some_and(|index| index.media_type == names::DOCKER_INDEX);
-    let media_type = if docker && !oci { names::DOCKER_INDEX } else { names::OCI_INDEX };
+    let docker = index
+        .as_ref()
+        .is_some_and(|index| index.media_type == names::DOCKER_INDEX);
+    let media_type = if docker && !oci {
+        names::DOCKER_INDEX
+    } else {
+        names::OCI_INDEX
+    };
     let index = Index {
         schema_version: 2,
         media_type: media_type.to_owned(),
         manifests,
         annotations: index.map(|index| index.annotations).unwrap_or_default(),
     };
-    Ok((media_type.to_owned(), serde_json::to_vec(&index).context("writing the index")?.into()))
+    Ok((
+        media_type.to_owned(),
+        serde_json::to_vec(&index).context("writing the index")?.into(),
+    ))
 }
 
 #[cfg(test)]
@@ -148,7 +187,10 @@ mod tests {
         ] {
             let mut config = source.clone();
             extend_config(&mut config, Vec::new(), "sha256:0".into())?;
-            let last = config["history"].as_array().and_then(|history| history.last()).map(|entry| &entry["created"]);
+            let last = config["history"]
+                .as_array()
+                .and_then(|history| history.last())
+                .map(|entry| &entry["created"]);
             assert_eq!(last, Some(&json!(time)), "from {source}");
         }
         Ok(())

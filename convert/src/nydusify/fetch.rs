@@ -32,16 +32,24 @@ impl FetchedManifest {
     pub(super) fn of(document: Document) -> anyhow::Result<Self> {
         let descriptor = Descriptor::new(&document.media_type, &document.digest, document.bytes.len() as u64);
         let manifest = parse(&document.media_type, &document.bytes)?;
-        Ok(Self { descriptor, manifest, bytes: document.bytes })
+        Ok(Self {
+            descriptor,
+            manifest,
+            bytes: document.bytes,
+        })
     }
 }
 
 /// Reads the manifest or index that a tag or digest names.
 pub(super) async fn document(location: &Location, target: &str) -> anyhow::Result<Document> {
-    with_retry("reading the source's manifest", async || location.manifest(target).await).await
+    with_retry("reading the source's manifest", async || {
+        location.manifest(target).await
+    })
+    .await
 }
 
-/// Reads the manifest of an image, or those of an index that `wanted` selects. Nydus manifests in an index are included if `nydus` is set.
+/// Reads the manifest of an image, or those of an index that `wanted` selects. Nydus manifests in an index are included
+/// if `nydus` is set.
 pub(super) async fn manifests(
     location: &Location,
     target: &str,
@@ -63,7 +71,9 @@ pub(super) async fn select(
     }
     let mut index = parse_index(&document.bytes)?;
     for _ in 0..MAX_DEPTH {
-        let Some(at) = index.manifests.iter().position(Descriptor::is_index) else { break };
+        let Some(at) = index.manifests.iter().position(Descriptor::is_index) else {
+            break;
+        };
         // Replaces a nested index with its entries.
         let inner = index.manifests.remove(at);
         let digest = inner.digest.as_str();
@@ -75,11 +85,19 @@ pub(super) async fn select(
         index.manifests.splice(at..at, listed);
     }
     if let Some(left) = index.manifests.iter().find(|entry| entry.is_index()) {
-        bail!("the source's image index has more than {MAX_DEPTH} nested indexes, including {}", left.digest);
+        bail!(
+            "the source's image index has more than {MAX_DEPTH} nested indexes, including {}",
+            left.digest
+        );
     }
     let mut guessed = Vec::new();
     // Single-image indexes, and those of simple tools, may omit the platform.
-    for entry in index.manifests.iter_mut().filter(|entry| entry.platform.is_none()).take(MAX_PLATFORM_LOOKUPS) {
+    for entry in index
+        .manifests
+        .iter_mut()
+        .filter(|entry| entry.platform.is_none())
+        .take(MAX_PLATFORM_LOOKUPS)
+    {
         entry.platform = platform(location, entry).await;
         guessed.push(entry.digest.clone());
     }
@@ -92,12 +110,19 @@ pub(super) async fn select(
     let mut found = Vec::new();
     for descriptor in chosen {
         let digest = descriptor.digest.as_str();
-        let document = with_retry("reading a manifest of the index", async || location.manifest(digest).await).await?;
+        let document = with_retry("reading a manifest of the index", async || {
+            location.manifest(digest).await
+        })
+        .await?;
         if document.is_index() {
             bail!("{digest} is an index, and the source's image index calls it a manifest: one of the two is damaged");
         }
         let manifest = parse(&document.media_type, &document.bytes)?;
-        found.push(FetchedManifest { descriptor, manifest, bytes: document.bytes });
+        found.push(FetchedManifest {
+            descriptor,
+            manifest,
+            bytes: document.bytes,
+        });
     }
     // Other tools list their artifacts beside the images, and with the same platforms.
     if found.iter().any(|found| has_image_config(&found.manifest)) {
@@ -120,7 +145,9 @@ async fn platform(location: &Location, entry: &Descriptor) -> Option<Platform> {
         let document = location.manifest(&entry.digest).await?;
         let manifest = parse(&document.media_type, &document.bytes)?;
         reject_artifact(&manifest)?;
-        anyhow::Ok(serde_json::from_value::<Platform>(config(location, &manifest.config).await?)?)
+        anyhow::Ok(serde_json::from_value::<Platform>(
+            config(location, &manifest.config).await?,
+        )?)
     };
     match read.await {
         Ok(platform) => Some(platform).filter(|platform| !platform.os.is_empty() && platform.os != "unknown"),
@@ -198,21 +225,34 @@ impl PlatformFilter {
                     || entry.platform.as_ref().is_some_and(|platform| platform.os == "unknown");
                 let is_nydus = entry.artifact_type.as_deref() == Some("application/vnd.nydus.image.manifest.v1+json")
                     || entry.platform.as_ref().is_some_and(|platform| {
-                        platform.os_features.iter().any(|feature| feature == "nydus.remoteimage.v1")
+                        platform
+                            .os_features
+                            .iter()
+                            .any(|feature| feature == "nydus.remoteimage.v1")
                     });
                 !attestation && (nydus || !is_nydus) && entry.platform.is_some()
             })
         };
         let offered = || {
-            let all: Vec<_> = images().filter_map(|entry| entry.platform.as_ref()).map(Platform::to_string).collect();
-            if all.is_empty() { "none".to_owned() } else { all.join(", ") }
+            let all: Vec<_> = images()
+                .filter_map(|entry| entry.platform.as_ref())
+                .map(Platform::to_string)
+                .collect();
+            if all.is_empty() {
+                "none".to_owned()
+            } else {
+                all.join(", ")
+            }
         };
         // A model needs no platform. Next to an image it is an attachment, as signatures are.
         let is_model = |entry: &&Descriptor| entry.artifact_type.as_deref() == Some(names::MODEL_MANIFEST);
         if images().next().is_none()
             && let [model] = index.manifests.iter().filter(is_model).collect::<Vec<_>>()[..]
         {
-            return Ok(vec![Descriptor { platform: None, ..model.clone() }]);
+            return Ok(vec![Descriptor {
+                platform: None,
+                ..model.clone()
+            }]);
         }
         match self {
             Self::All => {
@@ -247,10 +287,14 @@ impl PlatformFilter {
     }
 }
 
-/// Rejects artifacts that are not container images. An unknown configuration type is accepted if all layers are file system layers.
+/// Rejects artifacts that are not container images. An unknown configuration type is accepted if all layers are file
+/// system layers.
 pub(super) fn reject_artifact(manifest: &Manifest) -> anyhow::Result<()> {
     let kind = manifest.config.media_type.as_str();
-    let invalid = manifest.layers.iter().find(|layer| declared_compression(&layer.media_type).is_err());
+    let invalid = manifest
+        .layers
+        .iter()
+        .find(|layer| declared_compression(&layer.media_type).is_err());
     match invalid {
         Some(layer) if !has_image_config(manifest) => bail!(
             "the source is not a container image: its configuration has the type `{kind}`, and layer {} the type `{}`; \
@@ -264,14 +308,19 @@ pub(super) fn reject_artifact(manifest: &Manifest) -> anyhow::Result<()> {
 
 /// Reads an image's configuration.
 pub(super) async fn config(location: &Location, descriptor: &Descriptor) -> anyhow::Result<serde_json::Value> {
-    let bytes = blob(location, descriptor, MAX_CONFIG).await.context("reading the image's configuration")?;
+    let bytes = blob(location, descriptor, MAX_CONFIG)
+        .await
+        .context("reading the image's configuration")?;
     serde_json::from_slice(&bytes).context("the image's configuration is invalid")
 }
 
 /// Reads a blob into memory and checks its digest.
 pub(super) async fn blob(location: &Location, descriptor: &Descriptor, limit: u64) -> anyhow::Result<Bytes> {
     let digest = descriptor.digest.as_str();
-    let bytes = with_retry("reading a blob", async || location.blob(digest, None).await?.read(limit).await).await?;
+    let bytes = with_retry("reading a blob", async || {
+        location.blob(digest, None).await?.read(limit).await
+    })
+    .await?;
     if bytes.len() as u64 != descriptor.size {
         bail!(
             "size mismatch: blob {digest} of {location} has {} bytes, the manifest says {}",
@@ -288,12 +337,19 @@ pub(super) async fn blob(location: &Location, descriptor: &Descriptor, limit: u6
 
 /// Returns the compression if the media type determines it, by containerd's rules.
 pub(super) fn declared_compression(media_type: &str) -> anyhow::Result<Option<LayerCompression>> {
-    let plain = ["application/vnd.oci.image.layer.v1.tar", "application/vnd.oci.image.layer.nondistributable.v1.tar"];
+    let plain = [
+        "application/vnd.oci.image.layer.v1.tar",
+        "application/vnd.oci.image.layer.nondistributable.v1.tar",
+    ];
     if plain.contains(&media_type) {
         return Ok(Some(LayerCompression::Plain));
     }
     let docker = media_type.starts_with("application/vnd.docker.image.rootfs.");
-    if !docker && !plain.iter().any(|plain| media_type.strip_prefix(plain).is_some_and(|rest| rest.starts_with('+'))) {
+    if !docker
+        && !plain
+            .iter()
+            .any(|plain| media_type.strip_prefix(plain).is_some_and(|rest| rest.starts_with('+')))
+    {
         bail!("unsupported layer media type `{media_type}`");
     }
     Ok(None)
@@ -317,13 +373,20 @@ pub(super) fn diff_ids(config: &serde_json::Value, layers: usize) -> anyhow::Res
 
 /// Returns the bootstrap layer of a nydus image.
 pub(super) fn bootstrap_layer(found: &FetchedManifest) -> Option<&Descriptor> {
-    found.manifest.layers.last().filter(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP))
+    found
+        .manifest
+        .layers
+        .last()
+        .filter(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP))
 }
 
-/// Splits the layers of an image into its Nydus part, which is empty or ends in the bootstrap, and the plain layers on top.
+/// Splits the layers of an image into its Nydus part, which is empty or ends in the bootstrap, and the plain layers on
+/// top.
 pub(super) fn split(found: &FetchedManifest) -> anyhow::Result<(&[Descriptor], &[Descriptor])> {
     let layers = &found.manifest.layers;
-    let bootstrap = layers.iter().rposition(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP));
+    let bootstrap = layers
+        .iter()
+        .rposition(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP));
     let (nydus, plain) = layers.split_at(bootstrap.map_or(0, |at| at + 1));
     if let Some(layer) = plain.iter().find(|layer| layer.is_nydus()) {
         bail!(
@@ -343,17 +406,27 @@ pub(super) fn split(found: &FetchedManifest) -> anyhow::Result<(&[Descriptor], &
     Ok((nydus, plain))
 }
 
-/// Marks the data layers of an image whose annotations were dropped, and the next layer as its bootstrap. Returns whether it did.
+/// Marks the data layers of an image whose annotations were dropped, and the next layer as its bootstrap. Returns
+/// whether it did.
 pub(super) fn restore_annotations(found: &mut FetchedManifest) -> bool {
     let layers = &mut found.manifest.layers;
-    let blobs = layers.iter().take_while(|layer| layer.media_type == names::NYDUS_BLOB).count();
-    let is_marked = layers.iter().any(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP));
+    let blobs = layers
+        .iter()
+        .take_while(|layer| layer.media_type == names::NYDUS_BLOB)
+        .count();
+    let is_marked = layers
+        .iter()
+        .any(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP));
     if is_marked || blobs == 0 || blobs == layers.len() {
         return false;
     }
     tracing::warn!("the source's Nydus layers have lost their annotations; restoring them");
     for (number, layer) in layers.iter_mut().enumerate().take(blobs + 1) {
-        let key = if number == blobs { names::ANNOTATION_BOOTSTRAP } else { names::ANNOTATION_BLOB };
+        let key = if number == blobs {
+            names::ANNOTATION_BOOTSTRAP
+        } else {
+            names::ANNOTATION_BLOB
+        };
         layer.annotations.insert(key.into(), "true".into());
     }
     true

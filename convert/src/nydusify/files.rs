@@ -61,8 +61,16 @@ pub(super) async fn of_layers(
         let bar = progress.layer(&input.layer().digest, input.size());
         bar.set_status("reading");
         let out = build.spool()?;
-        let result =
-            layer::convert_layer(build, location, input, (true, rules), CpuPriority::Normal, out, bar.clone()).await;
+        let result = layer::convert_layer(
+            build,
+            location,
+            input,
+            (true, rules),
+            CpuPriority::Normal,
+            out,
+            bar.clone(),
+        )
+        .await;
         let result = result.map_err(|error| input.blame(error))?;
         bar.end("read");
         layers.push(result.layer);
@@ -86,19 +94,29 @@ impl Downloaded {
         work_dir: &Path,
         progress: &Progress,
     ) -> anyhow::Result<Self> {
-        let image = readback::bootstrap(location, bootstrap).await.context("the bootstrap cannot be read")?;
+        let image = readback::bootstrap(location, bootstrap)
+            .await
+            .context("the bootstrap cannot be read")?;
         let context = || format!("writing to the work directory {}", work_dir.display());
         let mut dir = tempfile::Builder::new();
-        let dir = dir.prefix("nydusify-blobs-").permissions(private::directory_permissions());
+        let dir = dir
+            .prefix("nydusify-blobs-")
+            .permissions(private::directory_permissions());
         let dir = dir.tempdir_in(work_dir).with_context(context)?;
-        let ids = image.blobs().iter().flat_map(|blob| [blob.id.to_string(), blob.table_object().to_string()]);
+        let ids = image
+            .blobs()
+            .iter()
+            .flat_map(|blob| [blob.id.to_string(), blob.table_object().to_string()]);
         for id in ids.collect::<BTreeSet<_>>() {
             let digest = format!("sha256:{id}");
             let size = blobs.size(&digest).await?;
             let bar = progress.layer(&digest, size);
             bar.set_status("reading");
-            let file =
-                private::options().write(true).create_new(true).open(dir.path().join(id)).with_context(context)?;
+            let file = private::options()
+                .write(true)
+                .create_new(true)
+                .open(dir.path().join(id))
+                .with_context(context)?;
             download::to_file(blobs, &Descriptor::blob(&digest, size), (file, work_dir), bar.clone()).await?;
             bar.end("read");
         }
@@ -112,7 +130,10 @@ impl Downloaded {
     ) -> anyhow::Result<T> {
         let reading = tokio::task::spawn_blocking(move || {
             let Self { image, dir } = self;
-            work(&mut Contents::open(image, &Config::from_parts("localfs", json!({ "dir": dir.path() }))?)?)
+            work(&mut Contents::open(
+                image,
+                &Config::from_parts("localfs", json!({ "dir": dir.path() }))?,
+            )?)
         });
         reading.await.context("the task that reads the files failed")?
     }
@@ -131,14 +152,25 @@ pub(super) fn list(contents: &mut Contents, recipe: Recipe) -> anyhow::Result<Li
     files.sort_unstable_by_key(|&(first, id, _)| (first, id));
     let mut digests = Vec::new();
     for &(_, _, ino) in &files {
-        let mut hasher = BodyHasher { recipe, chunk: Vec::new(), digest: None };
-        contents.copy(ino, &mut hasher).context("reading the files of the image")?;
+        let mut hasher = BodyHasher {
+            recipe,
+            chunk: Vec::new(),
+            digest: None,
+        };
+        contents
+            .copy(ino, &mut hasher)
+            .context("reading the files of the image")?;
         hasher.end_chunk();
         digests.push(hasher.digest);
     }
     let bodies = files.into_iter().map(|(_, id, _)| id).collect();
-    let layer =
-        Layer { tree, whiteouts: Whiteouts::None, implied: BTreeMap::new(), bodies, history: History::default() };
+    let layer = Layer {
+        tree,
+        whiteouts: Whiteouts::None,
+        implied: BTreeMap::new(),
+        bodies,
+        history: History::default(),
+    };
     Ok((layer, digests))
 }
 
@@ -151,7 +183,11 @@ struct BodyHasher {
 impl BodyHasher {
     fn end_chunk(&mut self) {
         if !self.chunk.is_empty() {
-            self.digest = fold(self.recipe.algorithm, self.digest, self.recipe.algorithm.digest(&self.chunk));
+            self.digest = fold(
+                self.recipe.algorithm,
+                self.digest,
+                self.recipe.algorithm.digest(&self.chunk),
+            );
             self.chunk.clear();
         }
     }

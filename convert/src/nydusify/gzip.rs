@@ -1,5 +1,5 @@
-//! Parallel gzip. Blocks of input are deflated independently and joined into one member, so readers without multi-member support can read
-//! the result.
+//! Parallel gzip. Blocks of input are deflated independently and joined into one member, so readers without
+//! multi-member support can read the result.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -43,7 +43,13 @@ impl<W: Write> Gzip<W> {
     pub(super) fn new(mut out: W) -> io::Result<Self> {
         out.write_all(&HEADER)?;
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        Ok(Self { out, input: Vec::new(), in_flight: VecDeque::new(), threads, crc: Crc::new() })
+        Ok(Self {
+            out,
+            input: Vec::new(),
+            in_flight: VecDeque::new(),
+            threads,
+            crc: Crc::new(),
+        })
     }
 
     /// Ends the stream.
@@ -64,13 +70,18 @@ impl<W: Write> Gzip<W> {
         }
         let input = std::mem::take(&mut self.input);
         let deflate = move || deflate(&input);
-        self.in_flight.push_back(std::thread::Builder::new().name("gzip".into()).spawn(deflate)?);
+        self.in_flight
+            .push_back(std::thread::Builder::new().name("gzip".into()).spawn(deflate)?);
         Ok(())
     }
 
     fn write_oldest(&mut self) -> io::Result<()> {
-        let Some(oldest) = self.in_flight.pop_front() else { return Ok(()) };
-        let done = oldest.join().map_err(|_| io::Error::other("a compression thread failed"))??;
+        let Some(oldest) = self.in_flight.pop_front() else {
+            return Ok(());
+        };
+        let done = oldest
+            .join()
+            .map_err(|_| io::Error::other("a compression thread failed"))??;
         self.crc.combine(&done.crc);
         self.out.write_all(&done.blocks)
     }
@@ -83,7 +94,10 @@ fn deflate(input: &[u8]) -> io::Result<Deflated> {
     encoder.write_all(input)?;
     // Flushes without a final block, since more may follow.
     encoder.flush()?;
-    Ok(Deflated { blocks: std::mem::take(encoder.get_mut()), crc })
+    Ok(Deflated {
+        blocks: std::mem::take(encoder.get_mut()),
+        crc,
+    })
 }
 
 impl<W: Write> Write for Gzip<W> {
@@ -113,13 +127,18 @@ mod tests {
         for len in [0, 1, BLOCK_SIZE - 1, BLOCK_SIZE, BLOCK_SIZE + 1, 5 * BLOCK_SIZE + 7] {
             let plain: Vec<u8> = (0..len).map(|at| (at / 1000 * at % 251) as u8).collect();
             let streams = [1, 2, 9].map(|threads| {
-                let mut gzip = Gzip { threads, ..Gzip::new(Vec::new()).expect("memory") };
+                let mut gzip = Gzip {
+                    threads,
+                    ..Gzip::new(Vec::new()).expect("memory")
+                };
                 gzip.write_all(&plain).expect("memory");
                 gzip.finish().expect("memory")
             });
             assert!(streams[0] == streams[1] && streams[1] == streams[2], "{len} bytes");
             let mut back = Vec::new();
-            flate2::read::GzDecoder::new(&streams[0][..]).read_to_end(&mut back).expect("own bytes");
+            flate2::read::GzDecoder::new(&streams[0][..])
+                .read_to_end(&mut back)
+                .expect("own bytes");
             assert!(back == plain, "{len} bytes");
         }
     }

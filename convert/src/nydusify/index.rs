@@ -90,11 +90,17 @@ pub async fn index_with(
     work_dir: &Path,
     progress: &Progress,
 ) -> anyhow::Result<Vec<Indexed>> {
-    let publisher = Publisher { tagging, ..Publisher::new(image, location, key, progress)? };
+    let publisher = Publisher {
+        tagging,
+        ..Publisher::new(image, location, key, progress)?
+    };
     let (found, _) = fetch::manifests(location, image.target(), wanted, false).await?;
     let mut indexed = Vec::new();
     for found in &found {
-        ensure!(!fetch::is_nydus(found), "it is a Nydus image, which is lazy without a layer index");
+        ensure!(
+            !fetch::is_nydus(found),
+            "it is a Nydus image, which is lazy without a layer index"
+        );
         let config = fetch::config(location, &found.manifest.config).await?;
         ensure!(
             config["rootfs"].is_object() || found.manifest.layers.is_empty(),
@@ -102,7 +108,10 @@ pub async fn index_with(
         );
         let platform = platform(&config);
         if config["os"].as_str().is_some_and(|os| !["", "linux"].contains(&os)) || found.manifest.layers.is_empty() {
-            tracing::warn!(platform, "passing over an image that has no layers, or is not for Linux");
+            tracing::warn!(
+                platform,
+                "passing over an image that has no layers, or is not for Linux"
+            );
             continue;
         }
         let scratch = tempfile::tempdir_in(work_dir)
@@ -114,7 +123,8 @@ pub async fn index_with(
     Ok(indexed)
 }
 
-/// Returns whether each of the `wanted` platforms has an artifact of this key. It reads one manifest, and verifies nothing.
+/// Returns whether each of the `wanted` platforms has an artifact of this key. It reads one manifest, and verifies
+/// nothing.
 ///
 /// # Errors
 ///
@@ -151,16 +161,23 @@ pub async fn is_indexed(
 
 fn is_linux_image(entry: &Descriptor) -> bool {
     entry.platform.as_ref().is_some_and(|platform| platform.os == "linux")
-        && entry.artifact_type.as_deref().is_none_or(|kind| [names::OCI_CONFIG, names::DOCKER_CONFIG].contains(&kind))
+        && entry
+            .artifact_type
+            .as_deref()
+            .is_none_or(|kind| [names::OCI_CONFIG, names::DOCKER_CONFIG].contains(&kind))
 }
 
 /// Whatever else has the artifact's tag holds no signature, and is replaced.
 fn manifest_of(earlier: Option<&Earlier>) -> Manifest {
-    earlier.and_then(|earlier| serde_json::from_slice(&earlier.bytes).ok()).unwrap_or_default()
+    earlier
+        .and_then(|earlier| serde_json::from_slice(&earlier.bytes).ok())
+        .unwrap_or_default()
 }
 
 fn platform(config: &Value) -> String {
-    let parts = ["os", "architecture", "variant"].into_iter().filter_map(|part| config[part].as_str());
+    let parts = ["os", "architecture", "variant"]
+        .into_iter()
+        .filter_map(|part| config[part].as_str());
     Vec::from_iter(parts).join("/")
 }
 
@@ -190,19 +207,44 @@ impl<'p> Publisher<'p> {
         progress: &'p Progress,
     ) -> anyhow::Result<Self> {
         let destination = Destination::new(location.clone(), image.clone(), location);
-        Ok(Self { repository: Repository::of(location)?, destination, key, tagging: Tagging::IfNeeded, progress })
+        Ok(Self {
+            repository: Repository::of(location)?,
+            destination,
+            key,
+            tagging: Tagging::IfNeeded,
+            progress,
+        })
     }
 
     fn run<'r>(&'r self, scratch: &'r Path, command: Option<Command>) -> Run<'r> {
-        let Self { destination, key, progress, .. } = self;
-        Run { publisher: self, destination, key, scratch, progress, command, has_built: false.into() }
+        let Self {
+            destination,
+            key,
+            progress,
+            ..
+        } = self;
+        Run {
+            publisher: self,
+            destination,
+            key,
+            scratch,
+            progress,
+            command,
+            has_built: false.into(),
+        }
     }
 
     fn artifact<'a>(&'a self, subject: &'a str) -> Artifact<'a> {
-        Artifact { repository: self.repository, destination: &self.destination, subject, key: self.key.public() }
+        Artifact {
+            repository: self.repository,
+            destination: &self.destination,
+            subject,
+            key: self.key.public(),
+        }
     }
 
-    /// Indexes one image. `profile` is called once `scratch` has the bootstrap; if it returns none, the image keeps the one that it has.
+    /// Indexes one image. `profile` is called once `scratch` has the bootstrap; if it returns none, the image keeps the
+    /// one that it has.
     pub(super) async fn index(
         &self,
         found: &FetchedManifest,
@@ -211,7 +253,9 @@ impl<'p> Publisher<'p> {
         profile: impl AsyncFnOnce() -> anyhow::Result<Option<Vec<u8>>>,
     ) -> anyhow::Result<Indexed> {
         let diff_ids = fetch::diff_ids(config, found.manifest.layers.len())?;
-        self.run(scratch, Command::of(config)).image(found, &diff_ids, platform(config), profile).await
+        self.run(scratch, Command::of(config))
+            .image(found, &diff_ids, platform(config), profile)
+            .await
     }
 
     /// Returns the platforms of `index` that have no artifact of this key, apart from that of `found`.
@@ -221,7 +265,11 @@ impl<'p> Publisher<'p> {
         index: &Index,
     ) -> anyhow::Result<Vec<Platform>> {
         let mut platforms = Vec::new();
-        for entry in PlatformFilter::All.choose(index, false)?.into_iter().filter(is_linux_image) {
+        for entry in PlatformFilter::All
+            .choose(index, false)?
+            .into_iter()
+            .filter(is_linux_image)
+        {
             if entry.platform != found.descriptor.platform && !self.artifact(&entry.digest).exists().await? {
                 platforms.extend(entry.platform);
             }
@@ -229,13 +277,22 @@ impl<'p> Publisher<'p> {
         Ok(platforms)
     }
 
-    /// Returns the profile that any key has attached to an image. Its signature cannot be checked here, but a valid profile only orders
-    /// the downloads of the image's own chunks.
+    /// Returns the profile that any key has attached to an image. Its signature cannot be checked here, but a valid
+    /// profile only orders the downloads of the image's own chunks.
     async fn profile_of_any_key(&self, image: &str) -> anyhow::Result<Option<Vec<u8>>> {
-        let Some(blob) = self.repository.startup_profile(image).await? else { return Ok(None) };
+        let Some(blob) = self.repository.startup_profile(image).await? else {
+            return Ok(None);
+        };
         let bytes = fetch::blob(&self.destination.location, &blob, profile::MAX_SIZE).await?;
-        ensure!(profile::decode(&bytes).is_some(), "the startup profile {} is damaged", blob.digest);
-        tracing::info!(digest = blob.digest, "taking over the startup profile of another key's artifact");
+        ensure!(
+            profile::decode(&bytes).is_some(),
+            "the startup profile {} is damaged",
+            blob.digest
+        );
+        tracing::info!(
+            digest = blob.digest,
+            "taking over the startup profile of another key's artifact"
+        );
         Ok(Some(bytes.into()))
     }
 
@@ -253,16 +310,24 @@ impl<'p> Publisher<'p> {
             run.read_back(&statement).await?;
             statements.push(statement);
         }
-        let diff_ids = Vec::from_iter(statements.iter().map(|statement| format!("sha256:{}", statement.diff_id)));
+        let diff_ids = Vec::from_iter(
+            statements
+                .iter()
+                .map(|statement| format!("sha256:{}", statement.diff_id)),
+        );
         run.merge(&found.manifest.layers, &diff_ids, &statements).await?;
         let profile = match StartupProfile::verified(&artifact, &image, &keys) {
-            Some(own) => {
-                Some(fetch::blob(&self.destination.location, &descriptor(own.blob), own.blob.size).await?.into())
-            }
+            Some(own) => Some(
+                fetch::blob(&self.destination.location, &descriptor(own.blob), own.blob.size)
+                    .await?
+                    .into(),
+            ),
             None => self.profile_of_any_key(&image).await?,
         };
         if let Some(bytes) = profile {
-            tokio::fs::write(scratch.join(profile::FILE_NAME), bytes).await.context("writing to the work directory")?;
+            tokio::fs::write(scratch.join(profile::FILE_NAME), bytes)
+                .await
+                .context("writing to the work directory")?;
         }
         Ok(())
     }
@@ -300,8 +365,11 @@ impl Run<'_> {
         let mut seen = HashSet::new();
         let distinct = Vec::from_iter(found.manifest.layers.iter().filter(|layer| seen.insert(&layer.digest)));
         let layer = async |layer: &&Descriptor| self.layer(layer, earlier).await.with_context(|| layer.to_string());
-        let mut statements: Vec<Statement> =
-            futures::stream::iter(&distinct).map(layer).buffer_unordered(CONCURRENCY).try_collect().await?;
+        let mut statements: Vec<Statement> = futures::stream::iter(&distinct)
+            .map(layer)
+            .buffer_unordered(CONCURRENCY)
+            .try_collect()
+            .await?;
         statements.sort_by_key(|statement| statement.layer);
         let merged = self.merge(&found.manifest.layers, diff_ids, &statements).await?;
         let startup = self.startup_files(&subject.digest, merged, earlier).await?;
@@ -312,29 +380,48 @@ impl Run<'_> {
             before = artifact.earlier().await?;
         }
         if profile.is_none() && before.is_none() {
-            profile = self.publisher.profile_of_any_key(&subject.digest).await.unwrap_or_else(|error| {
-                tracing::warn!(
-                    "no startup profile of another key is taken over; `nydusify profile` attaches one: {error:#}"
-                );
-                None
-            });
+            profile = self
+                .publisher
+                .profile_of_any_key(&subject.digest)
+                .await
+                .unwrap_or_else(|error| {
+                    tracing::warn!(
+                        "no startup profile of another key is taken over; `nydusify profile` attaches one: {error:#}"
+                    );
+                    None
+                });
         }
-        let profile = self.profile(&subject.digest, profile, &manifest_of(before.as_ref())).await?;
+        let profile = self
+            .profile(&subject.digest, profile, &manifest_of(before.as_ref()))
+            .await?;
 
         let described = serde_json::to_value(&subject)?;
-        let bytes =
-            Bytes::from(signed_index::manifest_with_profile(&described, &statements, startup, profile, self.key));
+        let bytes = Bytes::from(signed_index::manifest_with_profile(
+            &described,
+            &statements,
+            startup,
+            profile,
+            self.key,
+        ));
         let was_there = before.as_ref().is_some_and(|before| before.bytes == bytes);
         let config = Descriptor::of(ARTIFACT_TYPE, signed_index::CONFIG);
-        self.destination.push_bytes(&config.digest, signed_index::CONFIG.into()).await?;
-        let tag = artifact.publish(&bytes, before.as_ref(), self.publisher.tagging).await?;
+        self.destination
+            .push_bytes(&config.digest, signed_index::CONFIG.into())
+            .await?;
+        let tag = artifact
+            .publish(&bytes, before.as_ref(), self.publisher.tagging)
+            .await?;
         Ok(Indexed {
             platform,
             tag: tag.unwrap_or_default(),
             digest: Descriptor::of("", &bytes).digest,
             layers: distinct.iter().map(|layer| layer.size).fold(0, u64::saturating_add),
             indexes: statements.iter().map(|statement| statement.index.size).sum(),
-            chunks: statements.iter().filter_map(|statement| statement.chunks).map(|chunks| chunks.size).sum(),
+            chunks: statements
+                .iter()
+                .filter_map(|statement| statement.chunks)
+                .map(|chunks| chunks.size)
+                .sum(),
             was_there: was_there && !self.has_built.load(Ordering::Relaxed),
         })
     }
@@ -362,21 +449,33 @@ impl Run<'_> {
         let (statement, chunks) = built?;
         bar.set_status("pushing");
         let index = File::open(self.path(statement.layer)).context("reading the work directory")?;
-        for (blob, file) in [(statement.index, index)].into_iter().chain(statement.chunks.zip(Some(chunks))) {
-            self.destination.push(&descriptor(blob).digest, blob.size, &Arc::new(file)).await?;
+        for (blob, file) in [(statement.index, index)]
+            .into_iter()
+            .chain(statement.chunks.zip(Some(chunks)))
+        {
+            self.destination
+                .push(&descriptor(blob).digest, blob.size, &Arc::new(file))
+                .await?;
         }
         self.read_back(&statement).await.context(READING_BACK)?;
         if let Some(chunks) = statement.chunks {
             bar.set_status("reading back");
             self.verify(chunks).await.context(READING_BACK)?;
         }
-        bar.end(if statement.chunks.is_some() { "indexed and recompressed" } else { "indexed" });
+        bar.end(if statement.chunks.is_some() {
+            "indexed and recompressed"
+        } else {
+            "indexed"
+        });
         Ok(statement)
     }
 
     /// Also returns the file of the recompressed chunks.
     async fn build(&self, layer: &Descriptor, recompresses: bool, bar: &LayerBar) -> anyhow::Result<(Statement, File)> {
-        ensure!(!layer.media_type.ends_with("+encrypted"), "it is encrypted, and an index would show its files");
+        ensure!(
+            !layer.media_type.ends_with("+encrypted"),
+            "it is encrypted, and an index would show its files"
+        );
         let compression = fetch::declared_compression(&layer.media_type)?;
         let size = layer.size;
         let index = self.path(sha256(&layer.digest)?);
@@ -384,7 +483,15 @@ impl Run<'_> {
         let (sender, input) = download::channel();
         let fetching = download::fetch(self.destination.location.clone(), layer.clone(), sender, bar.clone());
         let building = tokio::task::spawn_blocking(move || {
-            Pass { size, compression, recompresses, index: &index, chunks: &chunks }.run(input).map(|it| (it, chunks))
+            Pass {
+                size,
+                compression,
+                recompresses,
+                index: &index,
+                chunks: &chunks,
+            }
+            .run(input)
+            .map(|it| (it, chunks))
         });
         let (fetched, built) = tokio::join!(fetching, building);
         // A failed download also breaks the tar.
@@ -396,11 +503,18 @@ impl Run<'_> {
         let damaged = |digest: &str| format!("the registry's blob {digest} is damaged");
         let index = descriptor(statement.index);
         let bytes = blobs.read(&index.digest, 0..index.size).await?;
-        ensure!(Algorithm::Sha256.digest(&bytes) == statement.index.digest, damaged(&index.digest));
-        tokio::fs::write(self.path(statement.layer), bytes).await.context("writing to the work directory")?;
+        ensure!(
+            Algorithm::Sha256.digest(&bytes) == statement.index.digest,
+            damaged(&index.digest)
+        );
+        tokio::fs::write(self.path(statement.layer), bytes)
+            .await
+            .context("writing to the work directory")?;
         if let Some(Descriptor { digest, size, .. }) = statement.chunks.map(descriptor) {
             // Only a read reaches the registry's storage.
-            let end = blobs.read(&digest, size.saturating_sub(size_of::<Digest>() as u64)..size).await?;
+            let end = blobs
+                .read(&digest, size.saturating_sub(size_of::<Digest>() as u64)..size)
+                .await?;
             ensure!(end[..] == statement.layer.0, damaged(&digest));
         }
         Ok(())
@@ -410,8 +524,13 @@ impl Run<'_> {
     async fn verify(&self, blob: Blob) -> anyhow::Result<()> {
         // Without a reader, the bytes are only hashed.
         let (sender, _) = download::channel();
-        let fetched =
-            download::fetch(self.destination.location.clone(), descriptor(blob), sender, LayerBar::hidden()).await;
+        let fetched = download::fetch(
+            self.destination.location.clone(),
+            descriptor(blob),
+            sender,
+            LayerBar::hidden(),
+        )
+        .await;
         fetched.with_context(|| format!("blob sha256:{}", blob.digest))
     }
 
@@ -428,15 +547,22 @@ impl Run<'_> {
                 Err(error) => tracing::warn!("the startup files are predicted again: {error:#}"),
             }
         }
-        let Some(command) = self.command.clone() else { return Ok(None) };
+        let Some(command) = self.command.clone() else {
+            return Ok(None);
+        };
         let blobs = Blobs::Beside(self.destination.location.clone());
         let bytes = startup::list(merged, command, &blobs, self.scratch.to_owned()).await?;
         if bytes.is_empty() {
             return Ok(None);
         }
         self.has_built.store(true, Ordering::Relaxed);
-        let list = Blob { digest: Algorithm::Sha256.digest(&bytes), size: bytes.len() as u64 };
-        self.destination.push_bytes(&descriptor(list).digest, bytes.into()).await?;
+        let list = Blob {
+            digest: Algorithm::Sha256.digest(&bytes),
+            size: bytes.len() as u64,
+        };
+        self.destination
+            .push_bytes(&descriptor(list).digest, bytes.into())
+            .await?;
         self.verify(list).await.context(READING_BACK)?;
         Ok(Some(StartupFiles { image, list }))
     }
@@ -452,12 +578,21 @@ impl Run<'_> {
         let Some(bytes) = new else {
             let Some(kept) = earlier else { return Ok(None) };
             let verified = self.verify(kept.blob).await;
-            return verified.map(|()| earlier).context("reading its startup profile; `nydusify profile` replaces it");
+            return verified
+                .map(|()| earlier)
+                .context("reading its startup profile; `nydusify profile` replaces it");
         };
-        let blob = Blob { digest: Algorithm::Sha256.digest(&bytes), size: bytes.len() as u64 };
-        self.destination.push_bytes(&descriptor(blob).digest, bytes.into()).await?;
+        let blob = Blob {
+            digest: Algorithm::Sha256.digest(&bytes),
+            size: bytes.len() as u64,
+        };
+        self.destination
+            .push_bytes(&descriptor(blob).digest, bytes.into())
+            .await?;
         self.verify(blob).await.context(READING_BACK)?;
-        let revision = earlier.map_or(1, |earlier| earlier.revision.saturating_add((earlier.blob != blob).into()));
+        let revision = earlier.map_or(1, |earlier| {
+            earlier.revision.saturating_add((earlier.blob != blob).into())
+        });
         Ok(Some(StartupProfile { image, blob, revision }))
     }
 
@@ -470,18 +605,28 @@ impl Run<'_> {
         let mut sources = Vec::new();
         for (listed, stated) in layers.iter().zip(diff_ids) {
             let layer = sha256(&listed.digest)?;
-            let diff_id = statements.iter().find(|it| it.layer == layer).context("a layer has no index")?.diff_id;
+            let diff_id = statements
+                .iter()
+                .find(|it| it.layer == layer)
+                .context("a layer has no index")?
+                .diff_id;
             ensure!(
                 sha256(stated)? == diff_id,
                 "{listed} has the diff ID sha256:{diff_id}, and the image claims {stated}; nothing was signed, so build the image again"
             );
-            sources.push(Source { layer, diff_id, path: self.path(layer) });
+            sources.push(Source {
+                layer,
+                diff_id,
+                path: self.path(layer),
+            });
         }
         let output = self.scratch.to_owned();
         let merge = move || {
             let merged = Merged::of(&sources, &output)?;
             merged.write(&[], &output).map(|()| merged)
         };
-        tokio::task::spawn_blocking(merge).await.context("the merging task failed")?
+        tokio::task::spawn_blocking(merge)
+            .await
+            .context("the merging task failed")?
     }
 }

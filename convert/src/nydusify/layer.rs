@@ -1,7 +1,8 @@
 //! Converts one source layer to one blob, in a single streaming pass.
 //!
-//! registry -> digest -> gunzip -> digest -> tar -> chunks -> blob file. The blob is spooled to the work directory, because its digest is
-//! known only at the end and an interrupted upload must restart without the source. The file is unnamed, so a crash leaves nothing behind.
+//! registry -> digest -> gunzip -> digest -> tar -> chunks -> blob file. The blob is spooled to the work directory,
+//! because its digest is known only at the end and an interrupted upload must restart without the source. The file is
+//! unnamed, so a crash leaves nothing behind.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read};
@@ -45,7 +46,8 @@ pub(super) enum Input {
 }
 
 impl Input {
-    /// Returns the image configuration of `source` and its inputs, lowest first. The Nydus part of an image is no input.
+    /// Returns the image configuration of `source` and its inputs, lowest first. The Nydus part of an image is no
+    /// input.
     pub(super) async fn all(
         location: &Location,
         source: &FetchedManifest,
@@ -60,8 +62,20 @@ impl Input {
             reject_artifact(manifest)?;
         }
         let config = config(location, &manifest.config).await?;
-        let layers = manifest.layers.iter().zip(diff_ids(&config, manifest.layers.len())?).skip(below);
-        Ok((config, layers.map(|(layer, diff_id)| Self::Layer { layer: Box::new(layer.clone()), diff_id }).collect()))
+        let layers = manifest
+            .layers
+            .iter()
+            .zip(diff_ids(&config, manifest.layers.len())?)
+            .skip(below);
+        Ok((
+            config,
+            layers
+                .map(|(layer, diff_id)| Self::Layer {
+                    layer: Box::new(layer.clone()),
+                    diff_id,
+                })
+                .collect(),
+        ))
     }
 
     /// Returns the layer, or the first of several.
@@ -160,7 +174,15 @@ pub(super) async fn convert_layer(
         }
         Input::Changes { layer, file } => {
             let (input, weight) = (bar.counting(Arc::clone(file)), layer.size);
-            let work = move || convert(&build, (input, out), Some(LayerCompression::Plain), (rules, weight), false);
+            let work = move || {
+                convert(
+                    &build,
+                    (input, out),
+                    Some(LayerCompression::Plain),
+                    (rules, weight),
+                    false,
+                )
+            };
             while_fetching(async { Ok(()) }, cpu_priority, work).await?.0
         }
         Input::Files(group) => {
@@ -168,7 +190,10 @@ pub(super) async fn convert_layer(
             let (sender, readers) = mpsc::channel(1);
             let fetching = group.clone().fetch(location.clone(), sender, bar.clone());
             let group = group.clone();
-            while_fetching(fetching, cpu_priority, move || convert_files(&build, &group, (readers, out), rules)).await?
+            while_fetching(fetching, cpu_priority, move || {
+                convert_files(&build, &group, (readers, out), rules)
+            })
+            .await?
         }
     };
     bar.done();
@@ -191,7 +216,10 @@ async fn while_fetching<T: Send + 'static>(
         // If the receiver is gone, it reports its own error.
         drop(sender.send(work()));
     };
-    std::thread::Builder::new().name("layer".into()).spawn(work).context("starting a thread")?;
+    std::thread::Builder::new()
+        .name("layer".into())
+        .spawn(work)
+        .context("starting a thread")?;
     let (fetched, converted) = tokio::join!(fetching, converted);
     // A download error comes first, since it explains any conversion error.
     fetched.context("the download task failed")??;
@@ -255,7 +283,12 @@ fn refer(
     rules: Rules,
     original: Descriptor,
 ) -> anyhow::Result<(ConvertedLayer, Option<Digest>)> {
-    let IndexedLayer { layer, bodies, reference, tar } = reference::read(input, rules, build.recipe.chunk_size)?;
+    let IndexedLayer {
+        layer,
+        bodies,
+        reference,
+        tar,
+    } = reference::read(input, rules, build.recipe.chunk_size)?;
     let sealed = Sealed::reference(out, build.form(), reference).with_context(|| build.error_context())?;
     Ok((build.finish(layer, bodies, sealed, Some(original))?, Some(tar)))
 }
@@ -277,10 +310,17 @@ impl BuildContext {
 
     /// Returns a context that only computes the digests of files, with the algorithm and chunk size of `like`.
     pub(super) fn for_digests(like: Recipe, work_dir: &Path) -> anyhow::Result<Self> {
-        let Recipe { algorithm, chunk_size, .. } = like;
+        let Recipe {
+            algorithm, chunk_size, ..
+        } = like;
         Ok(Self {
             pool: Arc::new(Pool::for_this_machine().context("starting worker threads")?),
-            recipe: Recipe { compressor: Compressor::None, algorithm, chunk_size, ..Recipe::default() },
+            recipe: Recipe {
+                compressor: Compressor::None,
+                algorithm,
+                chunk_size,
+                ..Recipe::default()
+            },
             refer: false,
             dictionary: Arc::default(),
             work_dir: Arc::from(work_dir),
@@ -294,12 +334,19 @@ impl BuildContext {
     }
 
     fn error_context(&self) -> String {
-        format!("writing to the work directory {} (set by --work-dir)", self.work_dir.display())
+        format!(
+            "writing to the work directory {} (set by --work-dir)",
+            self.work_dir.display()
+        )
     }
 
     /// RAFS v5 has no table of contents.
     fn form(&self) -> Form {
-        if self.recipe.version == Version::V5 { Form::Inline } else { Form::InlineToc }
+        if self.recipe.version == Version::V5 {
+            Form::Inline
+        } else {
+            Form::InlineToc
+        }
     }
 
     /// Writes the layer's own bootstrap.
@@ -319,7 +366,10 @@ impl BuildContext {
         for number in bootstrap::number_blobs(&mut tree, &same, &[]) {
             blobs.push(match usize::from(number).checked_sub(1) {
                 None => own.clone().context("a file refers to a blob without data")?,
-                Some(index) => Blob { info: known[index].info.clone(), chunks: &known[index].chunks },
+                Some(index) => Blob {
+                    info: known[index].info.clone(),
+                    chunks: &known[index].chunks,
+                },
             });
         }
         Ok(write(&tree, &blobs)?)
@@ -335,15 +385,28 @@ impl BuildContext {
     ) -> anyhow::Result<ConvertedLayer> {
         let (info, chunks) = (sealed.info().cloned(), Arc::new(ChunkTable::new(sealed.take_chunks())));
         layer.mark_implied();
-        let own = info.as_ref().map(|info| Blob { info: info.clone(), chunks: chunks.all() });
+        let own = info.as_ref().map(|info| Blob {
+            info: info.clone(),
+            chunks: chunks.all(),
+        });
         let mut boot = self.bootstrap(&layer, own)?;
         layer.unmark_implied();
         let len = boot.len();
-        let finished =
-            boot.read().and_then(|boot| sealed.finish_from(boot, len)).with_context(|| self.error_context())?;
+        let finished = boot
+            .read()
+            .and_then(|boot| sealed.finish_from(boot, len))
+            .with_context(|| self.error_context())?;
         let Finished { out, digest, size, .. } = finished;
         let file = out.end().with_context(|| self.error_context())?;
         allocator::trim_heap(len);
-        Ok(ConvertedLayer { layer, bodies, info, chunks, file: BlobFile::complete(file, size), digest, original })
+        Ok(ConvertedLayer {
+            layer,
+            bodies,
+            info,
+            chunks,
+            file: BlobFile::complete(file, size),
+            digest,
+            original,
+        })
     }
 }

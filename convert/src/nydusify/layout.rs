@@ -1,10 +1,11 @@
 //! An OCI layout on disk: a directory, or a tar as written by `docker save` and `ctr images export`.
 //!
-//! `oci-layout` identifies the format, `index.json` lists the images, and `blobs/sha256/…` holds manifests, configurations and layers.
-//! Archives of old Docker versions have only a `manifest.json` that lists a configuration and bare tars; a manifest is built from it.
+//! `oci-layout` identifies the format, `index.json` lists the images, and `blobs/sha256/…` holds manifests,
+//! configurations and layers. Archives of old Docker versions have only a `manifest.json` that lists a configuration
+//! and bare tars; a manifest is built from it.
 //!
-//! A tar is scanned once for the offsets of its members, which are then read in place. A compressed tar is not seekable, so it is first
-//! decompressed into the work directory.
+//! A tar is scanned once for the offsets of its members, which are then read in place. A compressed tar is not
+//! seekable, so it is first decompressed into the work directory.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -106,11 +107,13 @@ pub(super) struct Span {
 impl Span {
     fn read_at(&self, at: u64, len: u64) -> Result<Bytes, LayoutError> {
         let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
-        self.file.read_exact_at(&mut bytes, self.range.start + at).map_err(|source| LayoutError::File {
-            what: "reading",
-            path: self.path.clone(),
-            source,
-        })?;
+        self.file
+            .read_exact_at(&mut bytes, self.range.start + at)
+            .map_err(|source| LayoutError::File {
+                what: "reading",
+                path: self.path.clone(),
+                source,
+            })?;
         Ok(bytes.into())
     }
 
@@ -147,7 +150,11 @@ impl Span {
         let len = self.len().saturating_sub(at);
         if len > limit {
             let why = format!("it has {len} bytes, and {limit} is the limit");
-            return Err(LayoutError::Document { path: self.path.clone(), what: "a document".into(), why });
+            return Err(LayoutError::Document {
+                path: self.path.clone(),
+                what: "a document".into(),
+                why,
+            });
         }
         self.read_at(at, len)
     }
@@ -220,13 +227,21 @@ fn blob_name(digest: &str) -> String {
 impl Layout {
     /// Opens a layout to read the image `name`, or its only image.
     pub fn open(path: &Path, name: &Reference, work_dir: &Path) -> Result<Self, LayoutError> {
-        let file = |source| LayoutError::File { what: "opening", path: path.to_owned(), source };
+        let file = |source| LayoutError::File {
+            what: "opening",
+            path: path.to_owned(),
+            source,
+        };
         let state = if std::fs::metadata(path).map_err(file)?.is_dir() {
             State::Directory
         } else {
             State::Archive(members(path, work_dir)?)
         };
-        let mut layout = Self { path: path.to_owned(), root: None, state: Mutex::new(state) };
+        let mut layout = Self {
+            path: path.to_owned(),
+            root: None,
+            state: Mutex::new(state),
+        };
         layout.root = Some(match layout.member("index.json") {
             Ok(span) => layout.choose(layout.document("index.json", &span)?, name)?,
             Err(LayoutError::Missing { .. }) => layout.legacy_root(name)?,
@@ -250,21 +265,36 @@ impl Layout {
     }
 
     fn member(&self, name: &str) -> Result<Span, LayoutError> {
-        let missing = || LayoutError::Missing { path: self.path.clone(), what: format!("`{name}`") };
+        let missing = || LayoutError::Missing {
+            path: self.path.clone(),
+            what: format!("`{name}`"),
+        };
         match &*self.state() {
             State::Archive(members) => {
                 let range = members.span(name).cloned().ok_or_else(missing)?;
-                Ok(Span { file: Arc::clone(&members.file), path: self.path.clone(), range })
+                Ok(Span {
+                    file: Arc::clone(&members.file),
+                    path: self.path.clone(),
+                    range,
+                })
             }
             State::Writing(writer) => writer.span(name).ok_or_else(missing),
             State::Directory => {
                 let path = self.path.join(name);
                 let failed = |source: io::Error| match source.kind() {
                     io::ErrorKind::NotFound => missing(),
-                    _ => LayoutError::File { what: "opening", path: path.clone(), source },
+                    _ => LayoutError::File {
+                        what: "opening",
+                        path: path.clone(),
+                        source,
+                    },
                 };
                 let (file, len) = input::open(&path).map_err(failed)?;
-                Ok(Span { file: Arc::new(file), path, range: 0..len })
+                Ok(Span {
+                    file: Arc::new(file),
+                    path,
+                    range: 0..len,
+                })
             }
         }
     }
@@ -274,7 +304,11 @@ impl Layout {
     }
 
     fn invalid(&self, what: &str, why: String) -> LayoutError {
-        LayoutError::Document { path: self.path.clone(), what: what.to_owned(), why }
+        LayoutError::Document {
+            path: self.path.clone(),
+            what: what.to_owned(),
+            why,
+        }
     }
 
     /// Selects an image from `index.json`.
@@ -288,17 +322,29 @@ impl Layout {
                     .is_some_and(|found| *found == whole || Some(found.as_str()) == name.tag())
         };
         let label = |entry: &Descriptor| {
-            let text = entry.annotations.get(IMAGE_NAME).or_else(|| entry.annotations.get(REF_NAME));
+            let text = entry
+                .annotations
+                .get(IMAGE_NAME)
+                .or_else(|| entry.annotations.get(REF_NAME));
             text.unwrap_or(&entry.digest).clone()
         };
         let named: Vec<_> = index.manifests.iter().filter(|entry| named(entry)).collect();
-        let root =
-            |one: &Descriptor| Root { media_type: one.media_type.clone(), digest: one.digest.clone(), generated: None };
+        let root = |one: &Descriptor| Root {
+            media_type: one.media_type.clone(),
+            digest: one.digest.clone(),
+            generated: None,
+        };
         match (named.as_slice(), index.manifests.as_slice()) {
             ([one], _) => Ok(root(one)),
             (_, [one]) => Ok(root(one)),
-            (_, []) => Err(LayoutError::Missing { path: self.path.clone(), what: "any image".into() }),
-            (_, all) => Err(LayoutError::Several { path: self.path.clone(), names: all.iter().map(label).collect() }),
+            (_, []) => Err(LayoutError::Missing {
+                path: self.path.clone(),
+                what: "any image".into(),
+            }),
+            (_, all) => Err(LayoutError::Several {
+                path: self.path.clone(),
+                names: all.iter().map(label).collect(),
+            }),
         }
     }
 
@@ -311,10 +357,17 @@ impl Layout {
         let images: Vec<DockerSaveEntry> = self.document("manifest.json", &span)?;
         let whole = name.to_string();
         let tags = |image: &DockerSaveEntry| image.repo_tags.clone().unwrap_or_default();
-        let named = images.iter().find(|image| tags(image).iter().any(|tag| whole.ends_with(tag.as_str())));
+        let named = images
+            .iter()
+            .find(|image| tags(image).iter().any(|tag| whole.ends_with(tag.as_str())));
         let image = match (named, images.as_slice()) {
             (Some(image), _) | (None, [image]) => image,
-            (None, []) => return Err(LayoutError::Missing { path: self.path.clone(), what: "any image".into() }),
+            (None, []) => {
+                return Err(LayoutError::Missing {
+                    path: self.path.clone(),
+                    what: "any image".into(),
+                });
+            }
             (None, all) => {
                 return Err(LayoutError::Several {
                     path: self.path.clone(),
@@ -326,9 +379,17 @@ impl Layout {
         let parsed: serde_json::Value =
             text::from_json(&config).map_err(|error| self.invalid(&image.config, error.to_string()))?;
         let diff_ids = parsed.pointer("/rootfs/diff_ids").and_then(serde_json::Value::as_array);
-        let diff_ids: Vec<&str> = diff_ids.into_iter().flatten().filter_map(serde_json::Value::as_str).collect();
+        let diff_ids: Vec<&str> = diff_ids
+            .into_iter()
+            .flatten()
+            .filter_map(serde_json::Value::as_str)
+            .collect();
         if diff_ids.len() != image.layers.len() {
-            let why = format!("it names {} layers, and its configuration {}", image.layers.len(), diff_ids.len());
+            let why = format!(
+                "it names {} layers, and its configuration {}",
+                image.layers.len(),
+                diff_ids.len()
+            );
             return Err(self.invalid("manifest.json", why));
         }
         let digest = |bytes: &[u8]| format!("sha256:{}", Algorithm::Sha256.digest(bytes));
@@ -341,7 +402,11 @@ impl Layout {
             let (media_type, digest) = match LayerCompression::of(&span.read_at(0, span.len().min(BLOCK as u64))?) {
                 LayerCompression::Plain => (names::DOCKER_LAYER.to_owned(), diff_id.to_owned()),
                 compression => {
-                    let kind = if compression == LayerCompression::Gzip { "gzip" } else { "zstd" };
+                    let kind = if compression == LayerCompression::Gzip {
+                        "gzip"
+                    } else {
+                        "zstd"
+                    };
                     (format!("{}.{kind}", names::DOCKER_LAYER), span.digest()?)
                 }
             };
@@ -357,7 +422,11 @@ impl Layout {
         }
         let bytes = manifest.to_string();
         let digest = digest(bytes.as_bytes());
-        Ok(Root { media_type: names::DOCKER_MANIFEST.to_owned(), digest, generated: Some(bytes.into()) })
+        Ok(Root {
+            media_type: names::DOCKER_MANIFEST.to_owned(),
+            digest,
+            generated: Some(bytes.into()),
+        })
     }
 
     /// Reads a manifest or index by digest, or that of the selected image for a tag.
@@ -365,14 +434,20 @@ impl Layout {
         let by_digest = target.contains(':');
         let root = self.root.as_ref();
         let bytes = match root.filter(|root| !by_digest || root.digest == target) {
-            Some(Root { generated: Some(bytes), .. }) => bytes.clone(),
+            Some(Root {
+                generated: Some(bytes), ..
+            }) => bytes.clone(),
             Some(root) => self.blob(&root.digest)?.read(0, MAX_DOCUMENT)?,
             None => self.blob(target)?.read(0, MAX_DOCUMENT)?,
         };
         let declared_compression = root.filter(|_| !by_digest).map_or("", |root| root.media_type.as_str());
         let manifest = Manifest::of(declared_compression, bytes)
             .ok_or_else(|| self.invalid(target, "it is neither a manifest nor an index".to_owned()))?;
-        let wanted = if by_digest { Some(target) } else { root.map(|root| root.digest.as_str()) };
+        let wanted = if by_digest {
+            Some(target)
+        } else {
+            root.map(|root| root.digest.as_str())
+        };
         match wanted.filter(|wanted| *wanted != manifest.digest) {
             Some(wanted) => Err(self.invalid(wanted, format!("it has the digest {}", manifest.digest))),
             None => Ok(manifest),
@@ -382,7 +457,13 @@ impl Layout {
 
 /// Indexes the members of an archive.
 fn members(path: &Path, work_dir: &Path) -> Result<Members, LayoutError> {
-    let failed = |what: &'static str| move |source| LayoutError::File { what, path: path.to_owned(), source };
+    let failed = |what: &'static str| {
+        move |source| LayoutError::File {
+            what,
+            path: path.to_owned(),
+            source,
+        }
+    };
     let (file, _) = input::open(path).map_err(failed("opening"))?;
     let mut start = [0; BLOCK];
     let len = file.read_at(&mut start, 0).map_err(failed("reading"))?;
@@ -391,27 +472,46 @@ fn members(path: &Path, work_dir: &Path) -> Result<Members, LayoutError> {
         let file = Arc::new(file);
         (Arc::clone(&file), Box::new(PositionalReader { file, at: 0 }))
     } else {
-        let plain = tempfile::tempfile_in(work_dir).map(Arc::new).map_err(|source| LayoutError::File {
-            what: "creating a file in the work directory",
-            path: work_dir.to_owned(),
-            source,
-        })?;
-        let input = compression.open(BufReader::with_capacity(256 << 10, file)).map_err(failed("opening"))?;
+        let plain = tempfile::tempfile_in(work_dir)
+            .map(Arc::new)
+            .map_err(|source| LayoutError::File {
+                what: "creating a file in the work directory",
+                path: work_dir.to_owned(),
+                source,
+            })?;
+        let input = compression
+            .open(BufReader::with_capacity(256 << 10, file))
+            .map_err(failed("opening"))?;
         (Arc::clone(&plain), Box::new(TeeReader { input, plain }))
     };
     let mut archive = Archive::new(BufReader::with_capacity(256 << 10, tar));
-    let mut members = Members { file, spans: HashMap::new(), aliases: HashMap::new() };
+    let mut members = Members {
+        file,
+        spans: HashMap::new(),
+        aliases: HashMap::new(),
+    };
     let name = |parts: &[u8]| {
         let parts = crate::path::clean(parts);
-        parts.iter().map(|part| part.to_string_lossy()).collect::<Vec<_>>().join("/")
+        parts
+            .iter()
+            .map(|part| part.to_string_lossy())
+            .collect::<Vec<_>>()
+            .join("/")
     };
-    let read = |source| LayoutError::Archive { path: path.to_owned(), source };
+    let read = |source| LayoutError::Archive {
+        path: path.to_owned(),
+        source,
+    };
     let mut listed = 0;
     while let Some(entry) = archive.next_entry().map_err(read)? {
         listed += (entry.path.len() + entry.link.len()).next_multiple_of(BLOCK).max(BLOCK);
         if listed > MAX_LISTING {
             let why = format!("its headers are larger than the limit of {MAX_LISTING} bytes");
-            return Err(LayoutError::Document { path: path.to_owned(), what: "the list of files".into(), why });
+            return Err(LayoutError::Document {
+                path: path.to_owned(),
+                what: "the list of files".into(),
+                why,
+            });
         }
         let at = archive.position();
         match entry.kind {

@@ -89,7 +89,10 @@ impl Location {
     pub(super) async fn blob(&self, digest: &str, range: Option<Range<u64>>) -> Result<BlobReader, LocationError> {
         match self {
             Self::Repository { client, name } => {
-                let request = BlobRequest { range, ..BlobRequest::default() };
+                let request = BlobRequest {
+                    range,
+                    ..BlobRequest::default()
+                };
                 Ok(BlobReader::Stream(Box::new(client.blob(name, digest, &request).await?)))
             }
             Self::Layout(layout) => {
@@ -140,5 +143,7 @@ impl BlobReader {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, LayoutError> + Send + 'static,
 ) -> Result<T, LayoutError> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|_| Err(LayoutError::Stopped))
+    tokio::task::spawn_blocking(work)
+        .await
+        .unwrap_or_else(|_| Err(LayoutError::Stopped))
 }

@@ -1,4 +1,5 @@
-//! Warns of startup profiles that a new image does not take over. A lookup that fails is logged, and does not fail the command.
+//! Warns of startup profiles that a new image does not take over. A lookup that fails is logged, and does not fail the
+//! command.
 
 use nydus_rafs::profile::FILE_NAME;
 
@@ -9,14 +10,20 @@ use super::readback;
 use super::referrers::Repository;
 use crate::oci::{Descriptor, names};
 
-/// Warns if the signed index of the unconverted manifest `digest` has a profile, whose chunks are not those of a Nydus image.
+/// Warns if the signed index of the unconverted manifest `digest` has a profile, whose chunks are not those of a Nydus
+/// image.
 pub(super) async fn warn_of_signed(request: &Request, digest: &str) {
     // An OCI layout has no signed index.
-    let Ok(repository) = Repository::of(&request.origin) else { return };
+    let Ok(repository) = Repository::of(&request.origin) else {
+        return;
+    };
     let advice = if request.merge_platform {
         "`nydusify profile` without --key records one".to_owned()
     } else {
-        format!("`nydusify profile {} --from-image {} --key FILE` carries it over", request.target, request.source)
+        format!(
+            "`nydusify profile {} --from-image {} --key FILE` carries it over",
+            request.target, request.source
+        )
     };
     match repository.startup_profile(digest).await {
         Ok(Some(_)) => {
@@ -29,7 +36,9 @@ pub(super) async fn warn_of_signed(request: &Request, digest: &str) {
 
 /// Warns if the `bootstrap` layer of an image that becomes a plain one has a profile.
 pub(super) async fn warn_of_reversed(request: &Request, bootstrap: &Descriptor) {
-    let Request { source, target, origin, .. } = request;
+    let Request {
+        source, target, origin, ..
+    } = request;
     match has_profile(origin, bootstrap).await {
         Ok(true) => tracing::warn!(
             "the plain image lacks the source's startup profile; \
@@ -58,8 +67,12 @@ pub(super) async fn warn_of_replaced(request: &Request, sources: &[Descriptor]) 
 /// Returns the digest that the tag has in that case.
 async fn replaced(request: &Request, sources: &[Descriptor]) -> anyhow::Result<Option<String>> {
     let location = &request.destination;
-    let Ok(repository) = Repository::of(location) else { return Ok(None) };
-    let Some(document) = repository.manifest(request.target.target()).await? else { return Ok(None) };
+    let Ok(repository) = Repository::of(location) else {
+        return Ok(None);
+    };
+    let Some(document) = repository.manifest(request.target.target()).await? else {
+        return Ok(None);
+    };
     let (images, _) = fetch::select(location, document.clone(), &PlatformFilter::All, true).await?;
     let has_same_source = |image: &&FetchedManifest| {
         let stated = image.manifest.annotations.get(names::ANNOTATION_SOURCE_DIGEST);
@@ -75,5 +88,7 @@ async fn replaced(request: &Request, sources: &[Descriptor]) -> anyhow::Result<O
 
 async fn has_profile(location: &Location, bootstrap: &Descriptor) -> anyhow::Result<bool> {
     let members = readback::members(location, bootstrap).await?;
-    Ok(members.iter().any(|(name, _)| name.strip_prefix("image/") == Some(FILE_NAME)))
+    Ok(members
+        .iter()
+        .any(|(name, _)| name.strip_prefix("image/") == Some(FILE_NAME)))
 }

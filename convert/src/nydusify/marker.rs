@@ -1,7 +1,7 @@
 //! A marker file which records that blobs were uploaded to a target that has no tag yet.
 //!
-//! The marker is in the work directory and survives a killed conversion. The next conversion then checks each digest before uploading,
-//! although the target looks empty.
+//! The marker is in the work directory and survives a killed conversion. The next conversion then checks each digest
+//! before uploading, although the target looks empty.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

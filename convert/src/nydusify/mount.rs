@@ -63,8 +63,13 @@ pub async fn mount_from(
         .with_context(|| format!("reading {}", request.target))?;
     let bootstrap = found.iter().find_map(bootstrap_layer);
     let bootstrap = bootstrap.with_context(|| format!("{} is not a nydus image", request.target))?;
-    let bytes = readback::bootstrap_bytes(&request.place, bootstrap).await.context("the bootstrap cannot be read")?;
-    let (boot, config) = (request.work_dir.join("image.boot"), request.work_dir.join("nydusd.json"));
+    let bytes = readback::bootstrap_bytes(&request.place, bootstrap)
+        .await
+        .context("the bootstrap cannot be read")?;
+    let (boot, config) = (
+        request.work_dir.join("image.boot"),
+        request.work_dir.join("nydusd.json"),
+    );
     let backend = match store {
         Some(bucket) => serde_json::to_value(bucket.backend())?,
         None => {
@@ -87,7 +92,9 @@ pub async fn mount_from(
     let mut launch = Launch::new(&request.nydusd, &request.mount_path);
     launch.image(&boot, &config);
     launch.log_level("warn");
-    let mut nydusd = launch.attached().with_context(|| format!("starting {}", request.nydusd.display()))?;
+    let mut nydusd = launch
+        .attached()
+        .with_context(|| format!("starting {}", request.nydusd.display()))?;
     tracing::info!(image = %request.target, path = %request.mount_path.display(), "mounting until interrupted");
     tokio::select! {
         ended = nydusd.wait() => {
@@ -100,7 +107,9 @@ pub async fn mount_from(
             .context("ending nydusd")?;
     }
     let ended = tokio::time::timeout(EXIT_TIMEOUT, nydusd.wait()).await;
-    ended.context("nydusd did not stop: the mount is busy")?.context("waiting for nydusd")?;
+    ended
+        .context("nydusd did not stop: the mount is busy")?
+        .context("waiting for nydusd")?;
     Ok(())
 }
 
@@ -111,7 +120,10 @@ pub(super) async fn backend(
     insecure: bool,
     credential: &Credential,
 ) -> anyhow::Result<Value> {
-    let plain = client.is_plain().await.with_context(|| format!("asking {}", client.host()))?;
+    let plain = client
+        .is_plain()
+        .await
+        .with_context(|| format!("asking {}", client.host()))?;
     let auth = credential.basic_header();
     Ok(json!({
         "scheme": if plain { "http" } else { "https" }, "host": client.host(), "repo": repository,

@@ -82,20 +82,33 @@ pub async fn optimize_in(request: &Request, store: Option<&Bucket>, progress: &P
         .with_context(|| format!("reading {}", request.source))?;
     let image = found.iter().find_map(|found| Some((found, bootstrap_layer(found)?)));
     let (found, layer) = image.with_context(|| format!("{} is not a nydus image: convert it first", request.source))?;
-    let mut members = readback::members(&request.origin, layer).await.context("the bootstrap cannot be read")?;
-    let boot = members.iter().position(|(name, _)| name == BOOTSTRAP).map(|at| members.remove(at).1);
+    let mut members = readback::members(&request.origin, layer)
+        .await
+        .context("the bootstrap cannot be read")?;
+    let boot = members
+        .iter()
+        .position(|(name, _)| name == BOOTSTRAP)
+        .map(|at| members.remove(at).1);
     let boot = boot.with_context(|| format!("the bootstrap layer holds no {BOOTSTRAP}"))?;
     let backend = match store {
         Some(bucket) => bucket.backend().clone(),
-        None => Backend::from_parts("registry", backend(client, name, request.insecure, &request.credential).await?)?,
+        None => Backend::from_parts(
+            "registry",
+            backend(client, name, request.insecure, &request.credential).await?,
+        )?,
     };
     let work_dir = request.work_dir.clone();
     let building = tokio::task::spawn_blocking(move || build(boot, &backend, &files, &work_dir));
     let Optimized { bootstrap, info, file } = building.await.context("optimizing stopped")??;
 
     let destination = Destination::new(request.destination.clone(), request.target.clone(), &request.origin);
-    let destination =
-        Destination { store: store.map(|bucket| Store { bucket: bucket.clone(), force: false }), ..destination };
+    let destination = Destination {
+        store: store.map(|bucket| Store {
+            bucket: bucket.clone(),
+            force: false,
+        }),
+        ..destination
+    };
     let mut layers = found.manifest.layers[..found.manifest.layers.len() - 1].to_vec();
     if store.is_none() {
         copy::layers(&request.origin, &destination, &layers, &request.work_dir, progress).await?;
@@ -116,17 +129,28 @@ pub async fn optimize_in(request: &Request, store: Option<&Bucket>, progress: &P
         let members = members.into_iter().map(|(name, bytes)| Member::new(name, bytes));
         move || bundle::pack_in(&work_dir, members.collect())
     });
-    let bundle = bundle.await.context("the task that packs the bootstrap layer failed")??;
+    let bundle = bundle
+        .await
+        .context("the task that packs the bootstrap layer failed")??;
     let version = Recipe::of(&Bootstrap::open(&bootstrap[..])?).version;
     let mut config = fetch::config(&request.origin, &found.manifest.config).await?;
     let docker = found.manifest.media_type == names::DOCKER_MANIFEST;
     let mut draft = Draft::complete(&destination, layers, (&bundle, None), version, docker, &mut config).await?;
     if let Some(built) = draft.layers.last_mut() {
-        built.annotations =
-            layer.annotations.clone().into_iter().chain(std::mem::take(&mut built.annotations)).collect();
-        built.annotations.insert(names::ANNOTATION_PREFETCH_BLOB.into(), info.id.to_string());
+        built.annotations = layer
+            .annotations
+            .clone()
+            .into_iter()
+            .chain(std::mem::take(&mut built.annotations))
+            .collect();
+        built
+            .annotations
+            .insert(names::ANNOTATION_PREFETCH_BLOB.into(), info.id.to_string());
     }
-    let kinds = (found.manifest.media_type.as_str(), found.manifest.config.media_type.as_str());
+    let kinds = (
+        found.manifest.media_type.as_str(),
+        found.manifest.config.media_type.as_str(),
+    );
     let (descriptor, bytes) = draft.manifest(kinds, None, found.manifest.annotations.clone())?;
     destination.tag(&descriptor.media_type, &bytes).await?;
     Ok(descriptor.digest)
@@ -147,7 +171,15 @@ fn build(
         .tempdir_in(work_dir)
         .context("--work-dir")?;
     let output = dir.path().join("bootstrap");
-    optimize::optimize(image, &optimize::Request { backend, hot: files, blob_dir: dir.path(), output: &output })?;
+    optimize::optimize(
+        image,
+        &optimize::Request {
+            backend,
+            hot: files,
+            blob_dir: dir.path(),
+            output: &output,
+        },
+    )?;
     let bootstrap = std::fs::read(&output).context("reading the bootstrap back")?;
     let built = Bootstrap::open(&bootstrap[..]).context("reading the bootstrap back")?;
     let Some(info) = built.blobs().get(before).cloned() else {
@@ -156,5 +188,9 @@ fn build(
         );
     };
     let file = File::open(dir.path().join(info.id.as_str())).context("reading the new blob back")?;
-    Ok(Optimized { bootstrap, info, file: Arc::new(file) })
+    Ok(Optimized {
+        bootstrap,
+        info,
+        file: Arc::new(file),
+    })
 }

@@ -1,7 +1,7 @@
 //! `nydusify profile`: attaches a startup profile to an image in a registry. No data is copied.
 //!
-//! A Nydus image gets the profile as one more file of its bootstrap layer, so that every copy has it. An unconverted image keeps its digest,
-//! and gets the profile in the artifact of its signed index.
+//! A Nydus image gets the profile as one more file of its bootstrap layer, so that every copy has it. An unconverted
+//! image keeps its digest, and gets the profile in the artifact of its signed index.
 
 mod bundle;
 mod container;
@@ -98,25 +98,41 @@ pub async fn attach(request: &Request, progress: &Progress) -> anyhow::Result<At
         let profile = make().await?;
         converted::replace(request, (&document, tag), &found, config.clone(), members, profile).await?
     } else {
-        ensure!(request.tag.is_none(), "an unconverted image keeps its digest and its tags: omit --tag");
+        ensure!(
+            request.tag.is_none(),
+            "an unconverted image keeps its digest and its tags: omit --tag"
+        );
         let publisher = index::Publisher::new(&request.image, &request.location, key(request)?, progress)?;
         if let Some(image_index) = &image_index {
             unindexed = publisher.unindexed_beside(&found, image_index).await?;
         }
-        publisher.index(&found, &config, scratch.path(), async || make().await.map(Some)).await?;
+        publisher
+            .index(&found, &config, scratch.path(), async || make().await.map(Some))
+            .await?;
         document.digest.clone()
     };
-    Ok(Attached { digest, chunks: extent.0, bytes: extent.1, unindexed })
+    Ok(Attached {
+        digest,
+        chunks: extent.0,
+        bytes: extent.1,
+        unindexed,
+    })
 }
 
 fn key(request: &Request) -> anyhow::Result<&SigningKey> {
-    request.key.as_ref().context("it is not converted, so its profile belongs to a signed index: give --key")
+    request
+        .key
+        .as_ref()
+        .context("it is not converted, so its profile belongs to a signed index: give --key")
 }
 
 fn scratch_in(work_dir: &Path) -> anyhow::Result<tempfile::TempDir> {
     let scratch = std::path::absolute(work_dir).and_then(|work_dir| {
         let permissions = nydus_host::private::directory_permissions();
-        tempfile::Builder::new().prefix("nydusify-profile-").permissions(permissions).tempdir_in(work_dir)
+        tempfile::Builder::new()
+            .prefix("nydusify-profile-")
+            .permissions(permissions)
+            .tempdir_in(work_dir)
     });
     scratch.with_context(|| format!("writing to the work directory {}", work_dir.display()))
 }
@@ -128,7 +144,9 @@ async fn select(
     document: nydus_registry::registry::Manifest,
 ) -> anyhow::Result<(FetchedManifest, Option<Index>)> {
     let (found, image_index) = fetch::select(location, document, &request.wanted, true).await?;
-    let found = found.into_iter().min_by_key(|found| fetch::is_nydus(found) == request.key.is_some());
+    let found = found
+        .into_iter()
+        .min_by_key(|found| fetch::is_nydus(found) == request.key.is_some());
     let found = found.context("it has no image")?;
     if !fetch::is_nydus(&found) {
         fetch::reject_artifact(&found.manifest)?;
@@ -153,7 +171,10 @@ async fn make_run(
             inherit(&earlier, &profile::ranks(runs), image)?
         }
     };
-    ensure!(!run.is_empty(), "it has none of the files in the profile, or no digests of their chunks");
+    ensure!(
+        !run.is_empty(),
+        "it has none of the files in the profile, or no digests of their chunks"
+    );
     if run.len() >= MAX_CHUNKS {
         tracing::warn!(
             "a profile has at most {MAX_CHUNKS} chunks; nodes fetch what the start reads after them on demand"
@@ -175,7 +196,9 @@ async fn earlier(
     if fetch::is_nydus(&found) {
         converted::unpack(location, &found, scratch.path()).await?;
     } else {
-        index::Publisher::new(name, location, key(request)?, progress)?.download(&found, scratch.path()).await?;
+        index::Publisher::new(name, location, key(request)?, progress)?
+            .download(&found, scratch.path())
+            .await?;
     }
     let bytes = match nydus_host::input::read(&scratch.path().join(profile::FILE_NAME), MAX_SIZE) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => bail!("it has none: record a start instead"),
@@ -196,5 +219,7 @@ fn stored_bytes(image: &Bootstrap<Vec<u8>>, run: &Run) -> anyhow::Result<u64> {
             }
         })?;
     }
-    Ok(ranges.iter().fold(0, |sum, (_, stored)| sum.saturating_add(stored.end - stored.start)))
+    Ok(ranges
+        .iter()
+        .fold(0, |sum, (_, stored)| sum.saturating_add(stored.end - stored.start)))
 }

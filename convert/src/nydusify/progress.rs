@@ -18,8 +18,15 @@ impl Progress {
     }
 
     pub(crate) fn new(terminal: bool) -> Self {
-        let target = if terminal { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
-        Self { bars: MultiProgress::with_draw_target(target), terminal }
+        let target = if terminal {
+            ProgressDrawTarget::stderr()
+        } else {
+            ProgressDrawTarget::hidden()
+        };
+        Self {
+            bars: MultiProgress::with_draw_target(target),
+            terminal,
+        }
     }
 
     /// Returns the bar of one layer.
@@ -28,9 +35,15 @@ impl Progress {
         let name = hex.get(..12).unwrap_or(hex);
         let style = ProgressStyle::with_template("{prefix} [{bar:32}] {bytes:>10}/{total_bytes:<10} {msg}")
             .unwrap_or_else(|_| ProgressStyle::default_bar());
-        let bar = self.bars.add(ProgressBar::new(size).with_style(style.progress_chars("=> ")));
+        let bar = self
+            .bars
+            .add(ProgressBar::new(size).with_style(style.progress_chars("=> ")));
         bar.set_prefix(name.to_owned());
-        LayerBar { bar, name: name.to_owned(), lines: !self.terminal }
+        LayerBar {
+            bar,
+            name: name.to_owned(),
+            lines: !self.terminal,
+        }
     }
 
     /// Returns a writer for log lines that does not tear the bars.
@@ -49,7 +62,11 @@ pub(super) struct LayerBar {
 
 impl LayerBar {
     pub(super) fn hidden() -> Self {
-        Self { bar: ProgressBar::hidden(), name: String::new(), lines: false }
+        Self {
+            bar: ProgressBar::hidden(),
+            name: String::new(),
+            lines: false,
+        }
     }
 
     pub(super) fn add(&self, bytes: u64) {

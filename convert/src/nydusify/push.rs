@@ -46,7 +46,8 @@ pub(super) struct EarlyUpload {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Referral {
     Done,
-    /// The registry has the referrers API, but has sent no `OCI-Subject`. Quay does so, and up to 3.18.0 may cache its list for 60 s.
+    /// The registry has the referrers API, but has sent no `OCI-Subject`. Quay does so, and up to 3.18.0 may cache its
+    /// list for 60 s.
     Unconfirmed,
 }
 
@@ -64,17 +65,25 @@ impl Destination {
     /// Creates a destination. If `origin` is another repository of the same registry, blobs are mounted from it.
     pub(super) fn new(location: Location, name: Reference, origin: &Location) -> Self {
         let sibling = match (&location, origin) {
-            (Location::Repository { client, name }, Location::Repository { client: other, name: sibling })
-                if client.host() == other.host() && name != sibling =>
-            {
-                Some(sibling.clone())
-            }
+            (
+                Location::Repository { client, name },
+                Location::Repository {
+                    client: other,
+                    name: sibling,
+                },
+            ) if client.host() == other.host() && name != sibling => Some(sibling.clone()),
             _ => None,
         };
         if let Location::Repository { client, .. } = &location {
             client.will_push();
         }
-        Self { location, name, sibling, strategy: Arc::default(), store: None }
+        Self {
+            location,
+            name,
+            sibling,
+            strategy: Arc::default(),
+            store: None,
+        }
     }
 
     fn strategy(&self) -> Strategy {
@@ -115,17 +124,25 @@ impl Destination {
             (None, Blobs::Store(_)) => self.location.size(&blob.digest).await.is_ok(),
             (Some(store), _) => store.has(&blob.digest, blob.size).await?,
         };
-        Ok(!is_there && self.end_data(blob, &download::to_temp_file(origin, blob, work_dir).await?, None).await?)
+        Ok(!is_there
+            && self
+                .end_data(blob, &download::to_temp_file(origin, blob, work_dir).await?, None)
+                .await?)
     }
 
     /// Returns the same destination for blobs that come from `origin`.
     fn with_origin(&self, origin: &Location) -> Self {
-        Self { sibling: Self::new(self.location.clone(), self.name.clone(), origin).sibling, ..self.clone() }
+        Self {
+            sibling: Self::new(self.location.clone(), self.name.clone(), origin).sibling,
+            ..self.clone()
+        }
     }
 
     /// Returns whether the target is a repository without tags, which is assumed to have no blobs.
     pub(super) async fn is_new(&self) -> bool {
-        let Location::Repository { client, name } = &self.location else { return false };
+        let Location::Repository { client, name } = &self.location else {
+            return false;
+        };
         match client.has_tags(name).await {
             Ok(any) => !any,
             Err(error) => {
@@ -136,10 +153,12 @@ impl Destination {
         }
     }
 
-    /// Uploads a blob while it is built; [`Self::end`] commits it under its digest. Returns `None` if the upload must wait for the complete
-    /// blob.
+    /// Uploads a blob while it is built; [`Self::end`] commits it under its digest. Returns `None` if the upload must
+    /// wait for the complete blob.
     pub(super) async fn begin(&self, mut tail: Tail) -> Option<EarlyUpload> {
-        let Location::Repository { client, name } = &self.location else { return None };
+        let Location::Repository { client, name } = &self.location else {
+            return None;
+        };
         // An upload opened long before its first byte would look stalled.
         if self.strategy() != Strategy::Stream || !tail.has_data().await {
             return None;
@@ -212,13 +231,18 @@ impl Destination {
             let begun = Instant::now();
             let outcome = match broken.take() {
                 Some(error) => Err(error),
-                None => self.attempt(client, repository, (digest, size), strategy, file, &mut session).await,
+                None => {
+                    self.attempt(client, repository, (digest, size), strategy, file, &mut session)
+                        .await
+                }
             };
             let error = match outcome {
                 Ok(sent) => return Ok(sent),
                 Err(error) => error,
             };
-            let length = size.saturating_sub(session.as_ref().map_or(0, Upload::sent)).min(strategy.limit());
+            let length = size
+                .saturating_sub(session.as_ref().map_or(0, Upload::sent))
+                .min(strategy.limit());
             let obstacle = Obstacle::of(&error, attempt > 0);
             let next = obstacle.and_then(|obstacle| strategy.after(obstacle, length));
             // Parts only get smaller, so those changes end by themselves.
@@ -300,7 +324,9 @@ impl Destination {
             }
         };
         if strategy == Strategy::Monolithic {
-            upload.finish_with(digest, size, stream_range(Arc::clone(file), 0..size)).await?;
+            upload
+                .finish_with(digest, size, stream_range(Arc::clone(file), 0..size))
+                .await?;
             return Ok(true);
         }
         while upload.sent() < size {
@@ -325,8 +351,10 @@ impl Destination {
         work_dir: &Path,
     ) -> anyhow::Result<bool> {
         if let Location::Repository { client, name } = &self.location {
-            let exists =
-                with_retry("checking for a blob", async || Ok(client.has_blob(name, &blob.digest).await?)).await?;
+            let exists = with_retry("checking for a blob", async || {
+                Ok(client.has_blob(name, &blob.digest).await?)
+            })
+            .await?;
             if exists {
                 return Ok(false);
             }
@@ -350,7 +378,10 @@ impl Destination {
         match &self.location {
             Location::Repository { client, name } => {
                 let what = format!("pushing blob {digest} to {}", self.location);
-                with_retry(&what, async || Ok(client.push_blob(name, digest, bytes.clone()).await?)).await
+                with_retry(&what, async || {
+                    Ok(client.push_blob(name, digest, bytes.clone()).await?)
+                })
+                .await
             }
             Location::Layout(layout) => {
                 let (layout, digest) = (Arc::clone(layout), digest.to_owned());
@@ -374,7 +405,8 @@ impl Destination {
         }
     }
 
-    /// Registers a manifest as a referrer of its subject. Without the referrers API, updates the index under the fallback tag.
+    /// Registers a manifest as a referrer of its subject. Without the referrers API, updates the index under the
+    /// fallback tag.
     pub(super) async fn refer(&self, mut descriptor: Descriptor, bytes: &Bytes) -> anyhow::Result<Referral> {
         let manifest: Referrer = serde_json::from_slice(bytes).context("reading the new manifest")?;
         let (Location::Repository { client, name }, Some(subject)) = (&self.location, &manifest.subject) else {
@@ -387,30 +419,39 @@ impl Destination {
         if listed.await? {
             return Ok(Referral::Done);
         }
-        if Repository::of(&self.location)?.has_referrers_api(&subject.digest).await? {
+        if Repository::of(&self.location)?
+            .has_referrers_api(&subject.digest)
+            .await?
+        {
             return Ok(Referral::Unconfirmed);
         }
-        let known =
-            with_retry("listing referrers", async || Ok(client.referrers(name, &subject.digest, None).await?)).await?;
+        let known = with_retry("listing referrers", async || {
+            Ok(client.referrers(name, &subject.digest, None).await?)
+        })
+        .await?;
         let mut index: Index =
             serde_json::from_value(serde_json::to_value(&known)?).context("reading the list of referrers")?;
         if index.manifests.iter().any(|entry| entry.digest == descriptor.digest) {
             return Ok(Referral::Done);
         }
         descriptor.platform = None;
-        descriptor.artifact_type =
-            manifest.artifact_type.filter(|kind| !kind.is_empty()).or(manifest.config.map(|it| it.media_type));
+        descriptor.artifact_type = manifest
+            .artifact_type
+            .filter(|kind| !kind.is_empty())
+            .or(manifest.config.map(|it| it.media_type));
         descriptor.annotations = manifest.annotations.unwrap_or_default();
         index.media_type = names::OCI_INDEX.to_owned();
         // A registry refuses a list with an entry that was deleted.
         for entry in std::mem::take(&mut index.manifests) {
-            let found =
-                with_retry("checking a referrer", async || Ok(client.has_manifest(name, &entry.digest).await?));
+            let found = with_retry("checking a referrer", async || {
+                Ok(client.has_manifest(name, &entry.digest).await?)
+            });
             index.manifests.extend(found.await?.map(|_| entry.clone()));
         }
         index.manifests.push(descriptor);
         let index = Bytes::from(serde_json::to_vec(&index).context("writing the list of referrers")?);
-        self.put(&subject.digest.replace(':', "-"), names::OCI_INDEX, &index).await?;
+        self.put(&subject.digest.replace(':', "-"), names::OCI_INDEX, &index)
+            .await?;
         Ok(Referral::Done)
     }
 

@@ -1,8 +1,8 @@
 //! Reads a pushed image back and compares it with its source.
 //!
-//! [`blob`] verifies every chunk of a blob as soon as it is pushed, while other layers are still converted. [`compare`] then checks that
-//! the pushed bootstrap has the same chunk positions and digests, and compares its files with the source. It also reads any blob that is
-//! not verified yet.
+//! [`blob`] verifies every chunk of a blob as soon as it is pushed, while other layers are still converted. [`compare`]
+//! then checks that the pushed bootstrap has the same chunk positions and digests, and compares its files with the
+//! source. It also reads any blob that is not verified yet.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use super::store::Blobs;
 use crate::oci::Descriptor;
 use crate::verify::{self, CompareMode, Inventory, VerifiedBlob, VerifyError};
 
-/// The size limit of a bootstrap layer's other files: chunk tables, with 24 bytes per chunk or 32 KiB per gzip seek point.
+/// The size limit of a bootstrap layer's other files: chunk tables, with 24 bytes per chunk or 32 KiB per gzip seek
+/// point.
 const MAX_TABLES: u64 = 512 << 20;
 
 type Image = Bootstrap<Vec<u8>>;
@@ -51,7 +52,12 @@ async fn unpacked<T: Send + 'static>(
     unpack: impl FnOnce(download::DownloadReader) -> anyhow::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
     let (download, input) = download::channel();
-    let fetching = tokio::spawn(download::fetch(location.clone(), layer.clone(), download, LayerBar::hidden()));
+    let fetching = tokio::spawn(download::fetch(
+        location.clone(),
+        layer.clone(),
+        download,
+        LayerBar::hidden(),
+    ));
     let unpacking = tokio::task::spawn_blocking(move || unpack(input));
     let (fetched, bytes) = tokio::join!(fetching, unpacking);
     // A download error comes first, since it explains any unpacking error.
@@ -73,7 +79,11 @@ pub(super) struct CheckedBlob {
 impl CheckedBlob {
     /// Accepts a blob that an earlier conversion has made, and that the target has under its digest.
     pub(super) fn present(info: BlobInfo, chunks: Arc<ChunkTable>) -> Self {
-        Self { info, verified: VerifiedBlob::assumed(chunks), cpu: Duration::ZERO }
+        Self {
+            info,
+            verified: VerifiedBlob::assumed(chunks),
+            cpu: Duration::ZERO,
+        }
     }
 
     pub(super) fn id(&self) -> &BlobId {
@@ -87,8 +97,8 @@ impl CheckedBlob {
     }
 }
 
-/// Verifies the blobs that are not in `checked`, `concurrency` at a time, and compares the image with the source. Returns the number of
-/// entries and the total CPU time, including that of `checked`.
+/// Verifies the blobs that are not in `checked`, `concurrency` at a time, and compares the image with the source.
+/// Returns the number of entries and the total CPU time, including that of `checked`.
 pub(super) async fn compare(
     location: &Blobs,
     image: Image,
@@ -120,8 +130,10 @@ pub(super) async fn compare(
             }
         }
     });
-    let (verified, cpu): (Vec<_>, Vec<_>) =
-        futures::future::try_join_all(blobs.collect::<Vec<_>>()).await?.into_iter().unzip();
+    let (verified, cpu): (Vec<_>, Vec<_>) = futures::future::try_join_all(blobs.collect::<Vec<_>>())
+        .await?
+        .into_iter()
+        .unzip();
     let shared = Arc::clone(&image);
     let (entries, comparing) = timed(move || verify::compare(&shared, &verified, &mut source, algorithm, mode)).await?;
     Ok((entries?, before + cpu.into_iter().sum::<Duration>() + comparing))
@@ -135,14 +147,21 @@ async fn timed<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> 
         let done = work();
         (done, spent().saturating_sub(before))
     };
-    tokio::task::spawn_blocking(work).await.context("the comparison task failed")
+    tokio::task::spawn_blocking(work)
+        .await
+        .context("the comparison task failed")
 }
 
 /// Fetches a blob's own chunk table and joins it with the bootstrap's chunks.
 async fn own_table(location: &Blobs, info: &BlobInfo, referenced: Arc<ChunkTable>) -> anyhow::Result<Arc<ChunkTable>> {
-    let Some(table) = &info.table else { return Ok(referenced) };
+    let Some(table) = &info.table else {
+        return Ok(referenced);
+    };
     let object = format!("sha256:{}", info.table_object());
-    let bytes = location.read(&object, table.with_header()).await.context("reading a chunk table back")?;
+    let bytes = location
+        .read(&object, table.with_header())
+        .await
+        .context("reading a chunk table back")?;
     let info = info.clone();
     Ok(timed(move || verify::chunks(&info, referenced, &bytes)).await?.0?)
 }
@@ -161,7 +180,11 @@ pub(super) async fn blob(blobs: &Blobs, info: &BlobInfo, referenced: Arc<ChunkTa
             let blob = Descriptor::blob(&digest, blobs.size(&digest).await?);
             blobs.clone().fetch(blob, download, LayerBar::hidden()).await?;
             let (checked, cpu) = checking.await.context("the verification task failed")??;
-            return Ok(CheckedBlob { info: info.clone(), verified: checked?, cpu });
+            return Ok(CheckedBlob {
+                info: info.clone(),
+                verified: checked?,
+                cpu,
+            });
         };
         let sending = async {
             let mut stream = location.blob(&digest, None).await?;
@@ -178,7 +201,11 @@ pub(super) async fn blob(blobs: &Blobs, info: &BlobInfo, referenced: Arc<ChunkTa
         let (checked, cpu) = checking.await.context("the verification task failed")??;
         match sent {
             Ok(()) => {
-                return Ok(CheckedBlob { info: info.clone(), verified: checked?, cpu });
+                return Ok(CheckedBlob {
+                    info: info.clone(),
+                    verified: checked?,
+                    cpu,
+                });
             }
             Err(error) => {
                 attempt += 1;

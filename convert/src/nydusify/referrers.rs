@@ -40,14 +40,21 @@ impl<'r> Repository<'r> {
     }
 
     pub(super) async fn referrers(self, subject: &str, kind: Option<&str>) -> anyhow::Result<ImageIndex> {
-        with_retry("listing referrers", async || Ok(self.client.referrers(self.name, subject, kind).await?)).await
+        with_retry("listing referrers", async || {
+            Ok(self.client.referrers(self.name, subject, kind).await?)
+        })
+        .await
     }
 
     pub(super) async fn has_referrers_api(self, subject: &str) -> anyhow::Result<bool> {
-        with_retry("listing referrers", async || Ok(self.client.has_referrers_api(self.name, subject).await?)).await
+        with_retry("listing referrers", async || {
+            Ok(self.client.has_referrers_api(self.name, subject).await?)
+        })
+        .await
     }
 
-    /// Returns the blob of the latest startup profile among the signed indexes of `subject`, whichever key has signed it.
+    /// Returns the blob of the latest startup profile among the signed indexes of `subject`, whichever key has signed
+    /// it.
     pub(super) async fn startup_profile(self, subject: &str) -> anyhow::Result<Option<Descriptor>> {
         let listed = self.referrers(subject, Some(ARTIFACT_TYPE)).await?;
         let mut candidates = Vec::new();
@@ -61,13 +68,22 @@ impl<'r> Repository<'r> {
         }
         candidates.sort();
         for (_, digest) in candidates.iter().take(MAX_SEARCHED) {
-            let Some(document) = self.manifest(digest).await? else { continue };
+            let Some(document) = self.manifest(digest).await? else {
+                continue;
+            };
             let artifact: Manifest =
                 serde_json::from_slice(&document.bytes).with_context(|| format!("reading {digest}"))?;
             // Of its layers, only the profile has a revision.
-            if let Some(layer) = artifact.layers.iter().find(|layer| layer.annotation(signed_index::REVISION).is_some())
+            if let Some(layer) = artifact
+                .layers
+                .iter()
+                .find(|layer| layer.annotation(signed_index::REVISION).is_some())
             {
-                return Ok(Some(Descriptor::new(&layer.media_type, &layer.digest, layer.size.unwrap_or_default())));
+                return Ok(Some(Descriptor::new(
+                    &layer.media_type,
+                    &layer.digest,
+                    layer.size.unwrap_or_default(),
+                )));
             }
         }
         Ok(None)
@@ -81,9 +97,11 @@ impl<'r> Repository<'r> {
 
     /// None if there is no such tag or digest.
     pub(super) async fn manifest(self, target: &str) -> anyhow::Result<Option<Document>> {
-        with_retry("reading a manifest", async || match self.client.manifest(self.name, target).await {
-            Err(error) if error.status().is_some_and(|status| status == 404) => Ok(None),
-            found => Ok(Some(found?)),
+        with_retry("reading a manifest", async || {
+            match self.client.manifest(self.name, target).await {
+                Err(error) if error.status().is_some_and(|status| status == 404) => Ok(None),
+                found => Ok(Some(found?)),
+            }
         })
         .await
     }
@@ -98,7 +116,8 @@ pub(super) struct Copier<'c> {
 }
 
 impl Copier<'_> {
-    /// Copies the attachments of a manifest that the target has, and of all below it. One that the copy has changed has none.
+    /// Copies the attachments of a manifest that the target has, and of all below it. One that the copy has changed has
+    /// none.
     pub(super) async fn copy_below(&self, root: Descriptor) -> anyhow::Result<()> {
         let origin = Repository::of(self.origin)?;
         let mut open = vec![root];
@@ -107,7 +126,10 @@ impl Copier<'_> {
             if !seen.insert(subject.digest.clone()) {
                 continue;
             }
-            ensure!(seen.len() <= MAX_SUBJECTS, "it has more than {MAX_SUBJECTS} manifests and referrers");
+            ensure!(
+                seen.len() <= MAX_SUBJECTS,
+                "it has more than {MAX_SUBJECTS} manifests and referrers"
+            );
             if subject.is_index() {
                 let index = fetch::document(&self.destination.location, &subject.digest).await?;
                 open.extend(fetch::parse_index(&index.bytes)?.manifests);
@@ -123,7 +145,11 @@ impl Copier<'_> {
             }
             for tag in COSIGN_SUFFIXES.map(|suffix| format!("{}.{suffix}", subject.digest.replace(':', "-"))) {
                 if let Some(attached) = origin.manifest(&tag).await? {
-                    open.push(self.copy_tagged(&tag, attached).await.with_context(|| format!("copying {tag}"))?);
+                    open.push(
+                        self.copy_tagged(&tag, attached)
+                            .await
+                            .with_context(|| format!("copying {tag}"))?,
+                    );
                 }
             }
         }
@@ -159,14 +185,19 @@ impl Copier<'_> {
             (None, None) => !target.has_referrers_api(subject).await?,
         };
         if is_wanted {
-            self.destination.put(&tag, &artifact.media_type, &artifact.bytes).await?;
+            self.destination
+                .put(&tag, &artifact.media_type, &artifact.bytes)
+                .await?;
         }
         Ok(())
     }
 
     async fn copy_tagged(&self, tag: &str, attached: Document) -> anyhow::Result<Descriptor> {
         copy::contents(self.origin, self.destination, &attached, self.work_dir, self.progress).await?;
-        let present = Repository::of(&self.destination.location)?.manifest(tag).await?.map(|present| present.bytes);
+        let present = Repository::of(&self.destination.location)?
+            .manifest(tag)
+            .await?
+            .map(|present| present.bytes);
         let bytes = match &present {
             Some(present) => joined(attached.bytes, present)?,
             None => attached.bytes,
@@ -189,9 +220,17 @@ fn revision(artifact: &Document) -> u64 {
 fn joined(source: Bytes, target: &[u8]) -> anyhow::Result<Bytes> {
     let mut manifest: Value = serde_json::from_slice(&source)?;
     let theirs: Value = serde_json::from_slice(target)?;
-    let Some(layers) = manifest.get_mut("layers").and_then(Value::as_array_mut) else { return Ok(source) };
-    let further =
-        Vec::from_iter(theirs["layers"].as_array().into_iter().flatten().filter(|it| !layers.contains(it)).cloned());
+    let Some(layers) = manifest.get_mut("layers").and_then(Value::as_array_mut) else {
+        return Ok(source);
+    };
+    let further = Vec::from_iter(
+        theirs["layers"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|it| !layers.contains(it))
+            .cloned(),
+    );
     if further.is_empty() {
         return Ok(source);
     }

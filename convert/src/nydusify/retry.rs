@@ -11,7 +11,9 @@ pub(super) const MAX_ATTEMPTS: u32 = 5;
 
 /// Returns the delay before retry number `attempt` (from 1). The registry's `Retry-After` takes precedence.
 pub(super) fn retry_delay(attempt: u32, retry_after: Option<Duration>) -> Duration {
-    retry_after.unwrap_or(Duration::from_millis(500 << attempt.min(5))).min(Duration::from_secs(60))
+    retry_after
+        .unwrap_or(Duration::from_millis(500 << attempt.min(5)))
+        .min(Duration::from_secs(60))
 }
 
 /// Runs `request`, and retries transient errors.
@@ -41,8 +43,13 @@ mod tests {
 
     #[test]
     fn retry_delay_doubles_and_caps_retry_after() {
-        let delays: Vec<u64> = (1..MAX_ATTEMPTS).map(|attempt| retry_delay(attempt, None).as_secs()).collect();
+        let delays: Vec<u64> = (1..MAX_ATTEMPTS)
+            .map(|attempt| retry_delay(attempt, None).as_secs())
+            .collect();
         assert_eq!(delays, [1, 2, 4, 8]);
-        assert_eq!([30, 3600].map(|seconds| retry_delay(1, Some(Duration::from_secs(seconds))).as_secs()), [30, 60]);
+        assert_eq!(
+            [30, 3600].map(|seconds| retry_delay(1, Some(Duration::from_secs(seconds))).as_secs()),
+            [30, 60]
+        );
     }
 }

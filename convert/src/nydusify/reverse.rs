@@ -1,7 +1,7 @@
 //! `nydusify convert --reverse`: converts a Nydus image to a plain one.
 //!
-//! The merged bootstrap becomes one gzip layer: after `optimize`, a commit or a chunk dictionary, blobs are no layers. Plain layers on top
-//! of it are copied.
+//! The merged bootstrap becomes one gzip layer: after `optimize`, a commit or a chunk dictionary, blobs are no layers.
+//! Plain layers on top of it are copied.
 
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt as _;
@@ -33,8 +33,8 @@ use crate::path::WHITEOUT;
 use crate::recipe::Recipe;
 use crate::verify::{CompareMode, compare_lists};
 
-/// Converts and pushes an image, and returns its digest. Of the request's settings only `oci` and `verify` apply. `store` has the
-/// source's blobs, if its registry does not.
+/// Converts and pushes an image, and returns its digest. Of the request's settings only `oci` and `verify` apply.
+/// `store` has the source's blobs, if its registry does not.
 ///
 /// # Errors
 ///
@@ -45,7 +45,9 @@ pub async fn reverse(
     progress: &Progress,
     metrics: &mut Metrics,
 ) -> anyhow::Result<String> {
-    let Request { source, origin, target, .. } = request;
+    let Request {
+        source, origin, target, ..
+    } = request;
     if target.digest().is_some() {
         bail!("the target {target} names a digest; name a tag");
     }
@@ -55,7 +57,10 @@ pub async fn reverse(
     if found.is_empty() {
         bail!("{source} is not a Nydus image: remove --reverse to convert it to one");
     }
-    copy::name_omissions(index.as_ref(), &found.iter().map(|found| found.descriptor.clone()).collect::<Vec<_>>());
+    copy::name_omissions(
+        index.as_ref(),
+        &found.iter().map(|found| found.descriptor.clone()).collect::<Vec<_>>(),
+    );
     let destination = Destination::new(request.destination.clone(), target.clone(), origin);
     let mut manifests = Vec::new();
     let blobs = Blobs::of(origin, store);
@@ -67,9 +72,15 @@ pub async fn reverse(
         Ok([(descriptor, bytes)]) => (descriptor.media_type, bytes),
         Err(several) => {
             for (descriptor, bytes) in &several {
-                destination.put(&descriptor.digest, &descriptor.media_type, bytes).await?;
+                destination
+                    .put(&descriptor.digest, &descriptor.media_type, bytes)
+                    .await?;
             }
-            join(several.into_iter().map(|(descriptor, _)| descriptor).collect(), index, request.oci)?
+            join(
+                several.into_iter().map(|(descriptor, _)| descriptor).collect(),
+                index,
+                request.oci,
+            )?
         }
     };
     destination.tag(&media_type, &bytes).await?;
@@ -84,7 +95,12 @@ async fn image(
     progress: &Progress,
     metrics: &mut Metrics,
 ) -> anyhow::Result<(Descriptor, Bytes)> {
-    let Request { origin, work_dir, verify, .. } = request;
+    let Request {
+        origin,
+        work_dir,
+        verify,
+        ..
+    } = request;
     let (nydus, plain) = fetch::split(&source)?;
     let mut config = fetch::config(origin, &source.manifest.config).await?;
     let mut diff_ids = fetch::diff_ids(&config, source.manifest.layers.len())?;
@@ -119,7 +135,11 @@ async fn image(
     };
     let layer = Descriptor::new(layer_type, &format!("sha256:{digest}"), file.metadata()?.len());
     let diff_id = format!("sha256:{diff_id}");
-    bar.end(if destination.push(&layer.digest, layer.size, &file).await? { "pushed" } else { "was there" });
+    bar.end(if destination.push(&layer.digest, layer.size, &file).await? {
+        "pushed"
+    } else {
+        "was there"
+    });
     copy::layers(origin, destination, plain, work_dir, progress).await?;
     diff_ids.splice(..nydus.len(), [diff_id.clone()]);
     draft::reverse_config(&mut config, diff_ids)?;
@@ -130,9 +150,17 @@ async fn image(
 
     if listed.is_some() {
         let start = Instant::now();
-        let (location, pushed) = (&destination.location, [Input::Layer { layer: Box::new(layer.clone()), diff_id }]);
+        let (location, pushed) = (
+            &destination.location,
+            [Input::Layer {
+                layer: Box::new(layer.clone()),
+                diff_id,
+            }],
+        );
         let mut expected = files::of_layers(&build, location, listed, &[], progress).await?;
-        let mut found = files::of_layers(&build, location, None, &pushed, progress).await.context(VERIFY_FAILED)?;
+        let mut found = files::of_layers(&build, location, None, &pushed, progress)
+            .await
+            .context(VERIFY_FAILED)?;
         let entries = compare_lists(&mut found, &mut expected, CompareMode::Everything).context(VERIFY_FAILED)?;
         metrics.verify_elapsed += nanos(start.elapsed());
         tracing::info!(entries, "pushed image verified: it equals the source");
@@ -141,7 +169,10 @@ async fn image(
     }
 
     let mut layers = [&[layer], plain].concat();
-    for layer in layers.iter_mut().filter(|layer| !docker && layer.media_type == names::DOCKER_LAYER_GZIP) {
+    for layer in layers
+        .iter_mut()
+        .filter(|layer| !docker && layer.media_type == names::DOCKER_LAYER_GZIP)
+    {
         names::OCI_LAYER_GZIP.clone_into(&mut layer.media_type);
     }
     metrics.source_image_size += source.manifest.layers.iter().map(|layer| layer.size).sum::<u64>();
@@ -149,13 +180,31 @@ async fn image(
     let mut annotations = source.manifest.annotations;
     annotations.retain(|key, _| !key.starts_with("containerd.io/snapshot/nydus-"));
     let (media_type, config) = (media_type.to_owned(), config_descriptor);
-    let manifest = Manifest { schema_version: 2, media_type, config, layers, subject: None, annotations };
+    let manifest = Manifest {
+        schema_version: 2,
+        media_type,
+        config,
+        layers,
+        subject: None,
+        annotations,
+    };
     let bytes = Bytes::from(serde_json::to_vec(&manifest).context("writing the manifest")?);
-    let Descriptor { mut platform, annotations, .. } = source.descriptor;
+    let Descriptor {
+        mut platform,
+        annotations,
+        ..
+    } = source.descriptor;
     if let Some(platform) = &mut platform {
         platform.os_features.retain(|feature| !feature.starts_with("nydus."));
     }
-    Ok((Descriptor { platform, annotations, ..Descriptor::of(&manifest.media_type, &bytes) }, bytes))
+    Ok((
+        Descriptor {
+            platform,
+            annotations,
+            ..Descriptor::of(&manifest.media_type, &bytes)
+        },
+        bytes,
+    ))
 }
 
 /// Writes the files as a gzip layer, and returns it with its digest and diff ID.
@@ -179,7 +228,9 @@ fn drop_unrepresentable(tree: &mut Tree) {
             }
             !is_trusted
         });
-        let Some(mut children) = tree.children(id).cloned() else { continue };
+        let Some(mut children) = tree.children(id).cloned() else {
+            continue;
+        };
         children.retain(|name, &mut child| {
             let is_special = matches!(tree.node(child).kind, NodeKind::Socket | NodeKind::CharDevice(0));
             if is_special || name.as_bytes().starts_with(WHITEOUT) {

@@ -34,12 +34,19 @@ struct WriteState {
 impl Spool {
     pub(super) fn new(directory: &Path) -> io::Result<Self> {
         let file = Arc::new(tempfile::tempfile_in(directory)?);
-        Ok(Self { file, buffer: BytesMut::new(), state: watch::Sender::default() })
+        Ok(Self {
+            file,
+            buffer: BytesMut::new(),
+            state: watch::Sender::default(),
+        })
     }
 
     /// Returns a reader that starts at the beginning and follows the writer.
     pub(super) fn tail(&self) -> Tail {
-        Tail { file: Arc::clone(&self.file), state: self.state.subscribe() }
+        Tail {
+            file: Arc::clone(&self.file),
+            state: self.state.subscribe(),
+        }
     }
 
     /// Flushes the blob and signals its end to the readers.
@@ -87,7 +94,10 @@ pub(super) struct Tail {
 impl Tail {
     /// Waits for the first bytes, and returns whether there are any.
     pub(super) async fn has_data(&mut self) -> bool {
-        self.state.wait_for(|state| state.complete || state.written > 0).await.is_ok_and(|state| state.written > 0)
+        self.state
+            .wait_for(|state| state.complete || state.written > 0)
+            .await
+            .is_ok_and(|state| state.written > 0)
     }
 
     /// Streams the blob as it is written. Fails if the writer is dropped before the end.
@@ -95,8 +105,11 @@ impl Tail {
         stream::try_unfold((self, 0), |(mut tail, at)| async move {
             let (end, last) = {
                 let ready = |state: &WriteState| state.complete || state.written > at;
-                let state =
-                    tail.state.wait_for(ready).await.map_err(|_| io::Error::other("the blob was not completed"))?;
+                let state = tail
+                    .state
+                    .wait_for(ready)
+                    .await
+                    .map_err(|_| io::Error::other("the blob was not completed"))?;
                 (state.written, state.last.clone())
             };
             if end == at {
@@ -119,7 +132,9 @@ pub(super) fn stream_range(
 ) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
     let end = range.end;
     stream::iter(
-        range.step_by(BUFFER_SIZE).map(move |at| read_range(Arc::clone(&file), at..end.min(at + BUFFER_SIZE as u64))),
+        range
+            .step_by(BUFFER_SIZE)
+            .map(move |at| read_range(Arc::clone(&file), at..end.min(at + BUFFER_SIZE as u64))),
     )
     .buffered(2)
 }

@@ -107,7 +107,11 @@ impl Blobs {
         let what = format!("looking for blob {digest} in {self}");
         match self {
             Self::Beside(location) => with_retry(&what, async || location.size(digest).await).await,
-            Self::Store(bucket) => bucket.size(name_of(digest)).await?.context("it is missing").context(what),
+            Self::Store(bucket) => bucket
+                .size(name_of(digest))
+                .await?
+                .context("it is missing")
+                .context(what),
         }
     }
 
@@ -115,8 +119,13 @@ impl Blobs {
     pub(super) async fn read(&self, digest: &str, range: Range<u64>) -> anyhow::Result<Bytes> {
         match self {
             Self::Beside(location) => {
-                let read =
-                    async || location.blob(digest, Some(range.clone())).await?.read(range.end - range.start).await;
+                let read = async || {
+                    location
+                        .blob(digest, Some(range.clone()))
+                        .await?
+                        .read(range.end - range.start)
+                        .await
+                };
                 with_retry(&format!("reading blob {digest}"), read).await
             }
             Self::Store(bucket) => Ok(bucket.read(name_of(digest), range).await?),
@@ -130,7 +139,10 @@ impl Blobs {
             Self::Store(bucket) => bucket,
         };
         let name = name_of(&blob.digest);
-        let (found, url) = (stream(&bucket, name, blob.size, &download, &bar).await?, bucket.url(name));
+        let (found, url) = (
+            stream(&bucket, name, blob.size, &download, &bar).await?,
+            bucket.url(name),
+        );
         ensure!(
             found.to_string() == name,
             "digest mismatch: {url} is corrupt; convert again with --backend-force-push"

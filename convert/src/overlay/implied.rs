@@ -1,8 +1,8 @@
 //! Implied directories, which a layer uses without listing them first.
 //!
-//! They inherit the attributes, except `trusted.*`, of the same directory in the nearest lower layer that has it, following symbolic links
-//! within that layer. Otherwise they belong to root, or to the group of a setgid parent. An inherited default ACL also applies to what the
-//! layer created in the directory.
+//! They inherit the attributes, except `trusted.*`, of the same directory in the nearest lower layer that has it,
+//! following symbolic links within that layer. Otherwise they belong to root, or to the group of a setgid parent. An
+//! inherited default ACL also applies to what the layer created in the directory.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -60,12 +60,24 @@ pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Resu
                     (layer.history.has_explicit_acl(id), layer.history.has_explicit_mtime(id));
                 let node = layer.tree.node_mut(id);
                 if how == Implied::All {
-                    let Stat { mtime, mtime_nsec, .. } =
-                        if explicit_mtime { node.stat.clone() } else { created.stat.clone() };
-                    (node.stat, node.xattrs) = (Stat { mtime, mtime_nsec, ..created.stat }, created.xattrs);
+                    let Stat { mtime, mtime_nsec, .. } = if explicit_mtime {
+                        node.stat.clone()
+                    } else {
+                        created.stat.clone()
+                    };
+                    (node.stat, node.xattrs) = (
+                        Stat {
+                            mtime,
+                            mtime_nsec,
+                            ..created.stat
+                        },
+                        created.xattrs,
+                    );
                 } else {
-                    for (name, value) in
-                        created.xattrs.iter().filter(|(name, _)| !(explicit_acl && *name == acl::ACCESS))
+                    for (name, value) in created
+                        .xattrs
+                        .iter()
+                        .filter(|(name, _)| !(explicit_acl && *name == acl::ACCESS))
                     {
                         node.xattrs.entry(name.clone()).or_insert_with(|| value.clone());
                     }
@@ -86,7 +98,9 @@ pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Resu
 
 /// Recursively applies an inherited default ACL to the nodes that the layer created in `dir`.
 fn propagate_acl(layer: &mut Layer, dir: NodeId, default: &[u8]) {
-    let Layer { tree, implied, history, .. } = layer;
+    let Layer {
+        tree, implied, history, ..
+    } = layer;
     let names = tree.children(dir).into_iter().flat_map(BTreeMap::values).copied();
     let mut subdirs = Vec::new();
     for created in history.created_in(dir, names) {
@@ -95,7 +109,9 @@ fn propagate_acl(layer: &mut Layer, dir: NodeId, default: &[u8]) {
             continue;
         }
         if !history.has_explicit_acl(created) {
-            node.xattrs.entry(acl::ACCESS.into()).or_insert_with(|| default.to_vec());
+            node.xattrs
+                .entry(acl::ACCESS.into())
+                .or_insert_with(|| default.to_vec());
             acl::set_permissions(&mut node.xattrs, node.stat.permissions);
         }
         if let NodeKind::Directory(_) = node.kind {
@@ -124,9 +140,16 @@ struct ImpliedDir {
 /// Collects the implied directories at and below `dir`, parents first.
 fn collect(layer: &Layer, (parent, dir): (NodeId, NodeId), parts: &mut Parts, dirs: &mut Vec<ImpliedDir>) {
     if let Some(&how) = layer.implied.get(&dir) {
-        dirs.push(ImpliedDir { id: dir, parent, how, parts: parts.clone() });
+        dirs.push(ImpliedDir {
+            id: dir,
+            parent,
+            how,
+            parts: parts.clone(),
+        });
     }
-    let NodeKind::Directory(children) = &layer.tree.node(dir).kind else { return };
+    let NodeKind::Directory(children) = &layer.tree.node(dir).kind else {
+        return;
+    };
     for (name, &id) in children {
         if let NodeKind::Directory(_) = layer.tree.node(id).kind {
             parts.push((**name).to_owned());
@@ -153,7 +176,15 @@ fn lookup(lower: &Layer, parts: &Parts) -> Result<Lookup, PathError> {
         PathLookup::NotADirectory => return Err(PathError::NotADirectory),
     };
     let node = lower.tree.node(id);
-    let NodeKind::Directory(_) = node.kind else { return Ok(Lookup::Replaced) };
-    let kept = node.xattrs.iter().filter(|(name, _)| !name.as_bytes().starts_with(b"trusted."));
-    Ok(Lookup::Directory(node.stat.clone(), kept.map(|(name, value)| (name.clone(), value.clone())).collect()))
+    let NodeKind::Directory(_) = node.kind else {
+        return Ok(Lookup::Replaced);
+    };
+    let kept = node
+        .xattrs
+        .iter()
+        .filter(|(name, _)| !name.as_bytes().starts_with(b"trusted."));
+    Ok(Lookup::Directory(
+        node.stat.clone(),
+        kept.map(|(name, value)| (name.clone(), value.clone())).collect(),
+    ))
 }

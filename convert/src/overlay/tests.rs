@@ -5,8 +5,14 @@ use crate::tar::builder::{Item, item};
 
 fn merged(layers: &[&[Item]]) -> Merged {
     let rules = |index| if index == 0 { Rules::Lowest } else { Rules::Upper };
-    merge(layers.iter().enumerate().map(|(index, items)| layer(rules(index), items.to_vec()).unwrap()).collect())
-        .unwrap()
+    merge(
+        layers
+            .iter()
+            .enumerate()
+            .map(|(index, items)| layer(rules(index), items.to_vec()).unwrap())
+            .collect(),
+    )
+    .unwrap()
 }
 
 fn listed(layers: &[&[Item]]) -> Vec<String> {
@@ -15,7 +21,12 @@ fn listed(layers: &[&[Item]]) -> Vec<String> {
 
 #[test]
 fn whiteouts_remove_lower_entries() {
-    let lower = [item("a/f", b'0'), item("a/g", b'0'), item("b/x/y", b'0'), item("lone", b'0')];
+    let lower = [
+        item("a/f", b'0'),
+        item("a/g", b'0'),
+        item("b/x/y", b'0'),
+        item("lone", b'0'),
+    ];
     let upper = [item("a/.wh.f", b'0'), item(".wh.b", b'0'), item(".wh.nothing", b'0')];
     assert_eq!(listed(&[&lower, &upper]), ["d755 /a", "-644 /a/g", "-644 /lone"]);
     assert_eq!(listed(&[&[item(".wh.f", b'0'), item("f", b'0')]]), ["-644 /f"]);
@@ -28,7 +39,11 @@ fn whiteout_formats_are_independent() {
     let shown = |whiteouts| {
         let mut above = layer(Rules::Upper, upper.to_vec()).unwrap();
         above.whiteouts = whiteouts;
-        listing(&merge(vec![layer(Rules::Lowest, lower.to_vec()).unwrap(), above]).unwrap().tree)
+        listing(
+            &merge(vec![layer(Rules::Lowest, lower.to_vec()).unwrap(), above])
+                .unwrap()
+                .tree,
+        )
     };
     assert_eq!(shown(Whiteouts::Unpacked), Vec::<String>::new());
     assert_eq!(shown(Whiteouts::Oci), ["c644 /b"]);
@@ -39,7 +54,11 @@ fn whiteout_formats_are_independent() {
 #[test]
 fn opaque_directory_hides_lower_except_root() {
     let lower = [item("d/old", b'0'), item("d/both", b'0').mode(0o600), item("r", b'0')];
-    let upper = [item("d/both", b'0'), item("d/.wh..wh..opq", b'0'), item(".wh..wh..opq", b'0')];
+    let upper = [
+        item("d/both", b'0'),
+        item("d/.wh..wh..opq", b'0'),
+        item(".wh..wh..opq", b'0'),
+    ];
     assert_eq!(listed(&[&lower, &upper]), ["d755 /d", "-644 /d/both", "-644 /r"]);
     let again = [item("d/new", b'0'), item("d/.wh..wh..opq", b'0')];
     assert_eq!(listed(&[&lower, &upper, &again]), ["d755 /d", "-644 /d/new", "-644 /r"]);
@@ -47,7 +66,12 @@ fn opaque_directory_hides_lower_except_root() {
 
 #[test]
 fn directories_merge_and_files_replace() {
-    let lower = [item("d", b'5').mode(0o700), item("d/f", b'0'), item("x/y", b'0'), item("f", b'0')];
+    let lower = [
+        item("d", b'5').mode(0o700),
+        item("d/f", b'0'),
+        item("x/y", b'0'),
+        item("f", b'0'),
+    ];
     let upper = [
         item("d", b'5').mode(0o711),
         item("d/g", b'0'),
@@ -55,7 +79,10 @@ fn directories_merge_and_files_replace() {
         item("f", b'5').mode(0o750),
         item("f/in", b'0'),
     ];
-    assert_eq!(listed(&[&lower, &upper]), ["d711 /d", "-644 /d/f", "-644 /d/g", "d750 /f", "-644 /f/in", "-644 /x"]);
+    assert_eq!(
+        listed(&[&lower, &upper]),
+        ["d711 /d", "-644 /d/f", "-644 /d/g", "d750 /f", "-644 /f/in", "-644 /x"]
+    );
     assert_eq!(
         listed(&[&lower, &upper, &[item("x", b'5').mode(0o755)]]),
         ["d711 /d", "-644 /d/f", "-644 /d/g", "d750 /f", "-644 /f/in", "d755 /x"]
@@ -64,15 +91,26 @@ fn directories_merge_and_files_replace() {
 
 #[test]
 fn whiteouts_in_new_directories_are_dropped() {
-    let upper =
-        [item("d", b'5').mode(0o755), item("d/e", b'5').mode(0o755), item("d/e/.wh.gone", b'0'), item("d/f", b'0')];
-    assert_eq!(listed(&[&[item("x", b'0')], &upper]), ["d755 /d", "d755 /d/e", "-644 /d/f", "-644 /x"]);
+    let upper = [
+        item("d", b'5').mode(0o755),
+        item("d/e", b'5').mode(0o755),
+        item("d/e/.wh.gone", b'0'),
+        item("d/f", b'0'),
+    ];
+    assert_eq!(
+        listed(&[&[item("x", b'0')], &upper]),
+        ["d755 /d", "d755 /d/e", "-644 /d/f", "-644 /x"]
+    );
 }
 
 #[test]
 fn implied_directories_keep_lower_attributes() {
     let lower = [
-        Item { ids: (7, 8), mtime: 99, ..item("tmp", b'5').mode(0o1777).record("SCHILY.xattr.user.a", "1") },
+        Item {
+            ids: (7, 8),
+            mtime: 99,
+            ..item("tmp", b'5').mode(0o1777).record("SCHILY.xattr.user.a", "1")
+        },
         item("usr/lib", b'5').mode(0o751),
         item("lib", b'2').link("usr/lib"),
     ];
@@ -80,20 +118,42 @@ fn implied_directories_keep_lower_attributes() {
     let merged = merged(&[&lower, &[item("other", b'0')], &upper]);
     assert_eq!(
         listing(&merged.tree),
-        ["d751 /lib", "-644 /lib/so", "-644 /other", "d1777 /tmp", "-644 /tmp/x", "d755 /usr", "d751 /usr/lib"]
+        [
+            "d751 /lib",
+            "-644 /lib/so",
+            "-644 /other",
+            "d1777 /tmp",
+            "-644 /tmp/x",
+            "d755 /usr",
+            "d751 /usr/lib"
+        ]
     );
-    let tmp = merged.tree.node(merged.tree.find(std::path::Path::new("/tmp")).unwrap());
-    assert_eq!((tmp.stat.uid, tmp.stat.gid, tmp.stat.mtime, tmp.xattrs.len()), (7, 8, 99, 1));
+    let tmp = merged
+        .tree
+        .node(merged.tree.find(std::path::Path::new("/tmp")).unwrap());
+    assert_eq!(
+        (tmp.stat.uid, tmp.stat.gid, tmp.stat.mtime, tmp.xattrs.len()),
+        (7, 8, 99, 1)
+    );
 }
 
 #[test]
 fn new_implied_directories_inherit_group_and_acl() {
     let acl = b"\x02\0\0\0\x01\0\x07\0\xff\xff\xff\xff\x02\0\x05\0\x05\0\0\0\x04\0\x05\0\xff\xff\xff\xff\x10\0\x05\0\xff\xff\xff\xff\x20\0\0\0\xff\xff\xff\xff";
-    let dir = |name| Item { ids: (7, 8), ..item(name, b'5').mode(0o2770) };
+    let dir = |name| Item {
+        ids: (7, 8),
+        ..item(name, b'5').mode(0o2770)
+    };
     let lower = [dir("g"), dir("h").record("SCHILY.xattr.system.posix_acl_default", acl)];
     let merged = merged(&[&lower, &[item("g/a/b/f", b'0'), item("h/c/f", b'0')]]);
     let node = |path: &str| merged.tree.node(merged.tree.find(std::path::Path::new(path)).unwrap());
-    let seen = |path: &str| (node(path).stat.permissions, node(path).stat.gid, node(path).xattrs.len());
+    let seen = |path: &str| {
+        (
+            node(path).stat.permissions,
+            node(path).stat.gid,
+            node(path).xattrs.len(),
+        )
+    };
     assert_eq!((seen("/g/a"), seen("/g/a/b")), ((0o755, 8, 0), (0o755, 0, 0)));
     assert_eq!((seen("/h/c"), seen("/h/c/f").0), ((0o755, 8, 2), 0o644));
 }
@@ -135,31 +195,61 @@ fn lower_default_acl_follows_creation_order() {
     };
     assert_eq!((user("/made elsewhere"), user("/d/linked here")), (None, None));
     assert_eq!((user("/linked elsewhere"), user("/d/settled")), (Some(4), None));
-    assert_eq!((user("/d/sub"), user("/d/sub/before"), user("/d/sub/after")), (Some(4), Some(4), None));
+    assert_eq!(
+        (user("/d/sub"), user("/d/sub/before"), user("/d/sub/after")),
+        (Some(4), Some(4), None)
+    );
     assert_eq!((user("/d"), user("/d/later")), (None, Some(6)));
 }
 
 #[test]
 fn implied_before_listing_inherits_lower_group() {
-    let dir = |gid, mode| Item { ids: (0, gid), ..item("d", b'5').mode(mode) };
+    let dir = |gid, mode| Item {
+        ids: (0, gid),
+        ..item("d", b'5').mode(mode)
+    };
     let upper = [item("d/before/f", b'0'), dir(2, 0o2755), item("d/after/f", b'0')];
     let merged = merged(&[&[dir(1, 0o2755)], &upper]);
-    let gid = |path: &str| merged.tree.node(merged.tree.find(std::path::Path::new(path)).unwrap()).stat.gid;
+    let gid = |path: &str| {
+        merged
+            .tree
+            .node(merged.tree.find(std::path::Path::new(path)).unwrap())
+            .stat
+            .gid
+    };
     assert_eq!((gid("/d"), gid("/d/before"), gid("/d/after")), (2, 1, 2));
 }
 
 #[test]
 fn directory_mtime_follows_replacing_symlink() {
-    let dir = Item { mtime: 77, ..item("b", b'5') };
-    let merged = merged(&[&[item("a", b'5')], &[dir, item("b", b'2').link("a/x/y"), item("b/f", b'0')]]);
-    let time = |path: &str| merged.tree.node(merged.tree.find(std::path::Path::new(path)).unwrap()).stat.mtime;
+    let dir = Item {
+        mtime: 77,
+        ..item("b", b'5')
+    };
+    let merged = merged(&[
+        &[item("a", b'5')],
+        &[dir, item("b", b'2').link("a/x/y"), item("b/f", b'0')],
+    ]);
+    let time = |path: &str| {
+        merged
+            .tree
+            .node(merged.tree.find(std::path::Path::new(path)).unwrap())
+            .stat
+            .mtime
+    };
     assert_eq!((time("/a/x"), time("/a/x/y")), (0, 77));
 }
 
 #[test]
 fn late_listed_directory_merges_xattrs() {
-    let lower = [item("d", b'5').mode(0o700).record("SCHILY.xattr.user.a", "1").record("SCHILY.xattr.user.b", "1")];
-    let upper = [item("d/f", b'0'), item("d", b'5').mode(0o711).record("SCHILY.xattr.user.b", "2")];
+    let lower = [item("d", b'5')
+        .mode(0o700)
+        .record("SCHILY.xattr.user.a", "1")
+        .record("SCHILY.xattr.user.b", "1")];
+    let upper = [
+        item("d/f", b'0'),
+        item("d", b'5').mode(0o711).record("SCHILY.xattr.user.b", "2"),
+    ];
     let merged = merged(&[&lower, &upper]);
     let dir = merged.tree.node(merged.tree.find(std::path::Path::new("/d")).unwrap());
     let xattrs: Vec<_> = dir.xattrs.values().map(|value| value[0]).collect();
@@ -172,7 +262,10 @@ fn hard_links_with_binary_names_survive() {
     let lower = [item(name, b'0').body("x"), item("l", b'1').link(name)];
     let merged = merged(&[&lower, &[item([b".wh.", &name[..]].concat(), b'0')]]);
     assert_eq!(listing(&merged.tree), ["-644 /l"]);
-    assert_eq!(merged.bodies[0], [merged.tree.find(std::path::Path::new("/l")).unwrap()]);
+    assert_eq!(
+        merged.bodies[0],
+        [merged.tree.find(std::path::Path::new("/l")).unwrap()]
+    );
     let merged = merge(vec![layer(Rules::Lowest, lower).unwrap()]).unwrap();
     let children: Vec<_> = merged.tree.children(Tree::ROOT).unwrap().values().collect();
     assert_eq!(children[0], children[1]);
@@ -187,10 +280,16 @@ fn zero_device_is_whiteout() {
 #[test]
 fn implied_directory_under_lower_file_fails() {
     let layers = |upper: &[Item]| {
-        vec![layer(Rules::Lowest, [item("a", b'0')]).unwrap(), layer(Rules::Upper, upper.to_vec()).unwrap()]
+        vec![
+            layer(Rules::Lowest, [item("a", b'0')]).unwrap(),
+            layer(Rules::Upper, upper.to_vec()).unwrap(),
+        ]
     };
     let error = merge(layers(&[item("a/b/c", b'0')])).unwrap_err();
     assert_eq!((error.layer, error.path.as_str(), error.below), (1, "/a/b", 0));
-    assert!(merge(layers(&[item("a/b", b'0')])).is_ok(), "the file itself is replaced");
+    assert!(
+        merge(layers(&[item("a/b", b'0')])).is_ok(),
+        "the file itself is replaced"
+    );
     assert!(merge(layers(&[item("a", b'5'), item("a/b", b'5'), item("a/b/c", b'0')])).is_ok());
 }

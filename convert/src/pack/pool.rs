@@ -43,7 +43,10 @@ struct QueueState {
 
 impl std::fmt::Debug for QueueState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Waiting").field("jobs", &self.jobs.len()).field("closed", &self.closed).finish()
+        f.debug_struct("Waiting")
+            .field("jobs", &self.jobs.len())
+            .field("closed", &self.closed)
+            .finish()
     }
 }
 
@@ -86,7 +89,10 @@ impl Drop for PanicGuard<'_> {
 impl Pool {
     /// Starts `threads` workers.
     pub fn start(threads: usize) -> io::Result<Self> {
-        let mut pool = Self { queue: Arc::default(), threads: Vec::new() };
+        let mut pool = Self {
+            queue: Arc::default(),
+            threads: Vec::new(),
+        };
         for number in 0..threads {
             let queue = Arc::clone(&pool.queue);
             let work = move || {
@@ -96,7 +102,8 @@ impl Pool {
                 }
                 drop(guard);
             };
-            pool.threads.push(std::thread::Builder::new().name(format!("pack-{number}")).spawn(work)?);
+            pool.threads
+                .push(std::thread::Builder::new().name(format!("pack-{number}")).spawn(work)?);
         }
         Ok(pool)
     }
@@ -150,11 +157,24 @@ mod tests {
             let _held = sender;
             panic!("as a test wants it");
         };
-        pool.submit(Job { weight: 1, work: Box::new(panicking) }).unwrap();
+        pool.submit(Job {
+            weight: 1,
+            work: Box::new(panicking),
+        })
+        .unwrap();
         // The worker may have panicked already.
-        drop(pool.submit(Job { weight: 0, work: Box::new(move || other.send(()).unwrap()) }));
+        drop(pool.submit(Job {
+            weight: 0,
+            work: Box::new(move || other.send(()).unwrap()),
+        }));
         assert!(answers.recv().is_err(), "the second job is dropped");
-        assert!(pool.submit(Job { weight: 0, work: Box::new(|| {}) }).is_err());
+        assert!(
+            pool.submit(Job {
+                weight: 0,
+                work: Box::new(|| {})
+            })
+            .is_err()
+        );
     }
 
     #[test]
@@ -166,13 +186,21 @@ mod tests {
             started.send(()).unwrap();
             let _held = gone.recv();
         };
-        pool.submit(Job { weight: 0, work: Box::new(hold) }).unwrap();
+        pool.submit(Job {
+            weight: 0,
+            work: Box::new(hold),
+        })
+        .unwrap();
         has_started.recv().unwrap();
         let (sender, served) = channel();
         for (name, weight) in [("light", 1), ("first", 7), ("second", 7), ("heavy", 9)] {
             let sender = sender.clone();
             let work = move || sender.send(name).unwrap();
-            pool.submit(Job { weight, work: Box::new(work) }).unwrap();
+            pool.submit(Job {
+                weight,
+                work: Box::new(work),
+            })
+            .unwrap();
         }
         drop((go, sender));
         assert_eq!(served.iter().collect::<Vec<_>>(), ["heavy", "first", "second", "light"]);

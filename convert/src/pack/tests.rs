@@ -3,12 +3,17 @@ use nydus_rafs::Compressor;
 use super::*;
 
 fn small() -> Recipe {
-    Recipe { chunk_size: 4096, ..Recipe::default() }
+    Recipe {
+        chunk_size: 4096,
+        ..Recipe::default()
+    }
 }
 
 /// Chunks of several sizes, many of them the same, some tiny.
 fn chunks() -> Vec<Vec<u8>> {
-    (0..400_usize).map(|number| vec![(number % 37) as u8; [10, 3000, 4096, 4096, 2500][number % 5]]).collect()
+    (0..400_usize)
+        .map(|number| vec![(number % 37) as u8; [10, 3000, 4096, 4096, 2500][number % 5]])
+        .collect()
 }
 
 /// The digest of each body, and all chunk references in order.
@@ -16,8 +21,14 @@ type Bodies = (Vec<BodyDigest>, Vec<(BodyId, ChunkRef)>);
 
 fn pack(threads: usize, compressor: Compressor) -> (Bodies, Digest, usize) {
     let pool = Pool::start(threads).unwrap();
-    let mut packer =
-        Packer::new(&pool, Recipe { compressor, ..small() }, &Arc::default(), Form::InlineToc, Vec::new()).unwrap();
+    let mut packer = Packer::new(
+        &pool,
+        Recipe { compressor, ..small() },
+        &Arc::default(),
+        Form::InlineToc,
+        Vec::new(),
+    )
+    .unwrap();
     let mut references = Vec::new();
     for chunk in chunks().chunks(7) {
         let body = packer.begin(4096 * 7);
@@ -29,7 +40,11 @@ fn pack(threads: usize, compressor: Compressor) -> (Bodies, Digest, usize) {
     let Packed { bodies, placed, blob } = packer.finish().unwrap();
     references.extend(placed);
     let count = blob.chunks().len();
-    ((bodies, references), blob.seal().unwrap().finish(b"boot").unwrap().digest, count)
+    (
+        (bodies, references),
+        blob.seal().unwrap().finish(b"boot").unwrap().digest,
+        count,
+    )
 }
 
 #[test]
@@ -62,7 +77,12 @@ fn digest_prefix_collision_stores_both_chunks() {
             packer.drain().unwrap();
             if round == 0 {
                 let other = recipe.algorithm.digest(&[2; 3000]);
-                packer.shared.seen.lock().appended.insert(digest_prefix(other), ChunkIndex(0));
+                packer
+                    .shared
+                    .seen
+                    .lock()
+                    .appended
+                    .insert(digest_prefix(other), ChunkIndex(0));
             }
         }
         let Packed { bodies, placed, blob } = packer.finish().unwrap();
@@ -70,7 +90,10 @@ fn digest_prefix_collision_stores_both_chunks() {
         // The second copy is not deduplicated, because its digest prefix maps to another chunk.
         assert_eq!(chunks, [0, 1, 0, 2]);
         let digest = |place: ChunkRef| blob.chunks()[place.chunk.0 as usize].digest.unwrap();
-        let held: Vec<_> = placed.iter().map(|&(_, place)| fold(recipe.algorithm, None, digest(place))).collect();
+        let held: Vec<_> = placed
+            .iter()
+            .map(|&(_, place)| fold(recipe.algorithm, None, digest(place)))
+            .collect();
         assert_eq!(held, bodies);
     }
 }
@@ -88,10 +111,16 @@ fn full_disk_error_names_chunk() {
         }
     }
     let pool = Pool::start(2).unwrap();
-    let recipe = Recipe { compressor: Compressor::None, ..small() };
+    let recipe = Recipe {
+        compressor: Compressor::None,
+        ..small()
+    };
     let mut packer = Packer::new(&pool, recipe, &Arc::default(), Form::Plain, Full(10_000)).unwrap();
     let body = packer.begin(4096 * 7);
     let failed = chunks().into_iter().find_map(|chunk| packer.push(body, chunk).err());
     let failed = failed.or_else(|| packer.finish().err());
-    assert!(matches!(failed, Some(PackError::Write { chunk: 3.., .. })), "{failed:?}");
+    assert!(
+        matches!(failed, Some(PackError::Write { chunk: 3.., .. })),
+        "{failed:?}"
+    );
 }

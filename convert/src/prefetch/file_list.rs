@@ -1,7 +1,7 @@
 //! The list of files, or byte ranges of files, that an image reads at startup.
 //!
-//! The format is JSON, `{"version": "v1", "files": [{"path": "/a", "ranges": [[offset, size], …]}]}`, where a file without ranges is read
-//! whole. Older tools write one absolute path per line.
+//! The format is JSON, `{"version": "v1", "files": [{"path": "/a", "ranges": [[offset, size], …]}]}`, where a file
+//! without ranges is read whole. Older tools write one absolute path per line.
 
 use std::io;
 use std::ops::Range;
@@ -66,8 +66,12 @@ impl PrefetchFile {
                 tracing::warn!(path = %path.display(), "prefetch file skipped: not an absolute path");
                 continue;
             }
-            let ranges =
-                ranges.map(|ranges| ranges.into_iter().map(|[at, size]| at..at.saturating_add(size)).collect());
+            let ranges = ranges.map(|ranges| {
+                ranges
+                    .into_iter()
+                    .map(|[at, size]| at..at.saturating_add(size))
+                    .collect()
+            });
             list.push(Self { path, ranges });
         }
         Ok(list)
@@ -86,22 +90,49 @@ mod tests {
 
     #[test]
     fn list_parses_json_and_lines() {
-        let file = |path: &str, ranges: Option<Vec<Range<u64>>>| PrefetchFile { path: path.into(), ranges };
+        let file = |path: &str, ranges: Option<Vec<Range<u64>>>| PrefetchFile {
+            path: path.into(),
+            ranges,
+        };
         let json = br#" {"version":"v1","files":[{"path":"/a"},{"path":"b"},{"path":"/c","ranges":[[5,10],[1,18446744073709551615]]}]}"#;
         let list = PrefetchFile::list(json).expect("it is well formed");
         assert_eq!(list, [file("/a", None), file("/c", Some(vec![5..15, 1..u64::MAX]))]);
-        assert_eq!(PrefetchFile::list(b"/a\n\nb\n/c\n").expect("lines"), [file("/a", None), file("/c", None)]);
+        assert_eq!(
+            PrefetchFile::list(b"/a\n\nb\n/c\n").expect("lines"),
+            [file("/a", None), file("/c", None)]
+        );
         assert_eq!(PrefetchFile::list(b" \n").expect("nothing"), []);
-        assert!(matches!(PrefetchFile::list(br#"{"version":"v2","files":[]}"#), Err(FileListError::Version(_))));
-        assert!(matches!(PrefetchFile::list(b"{\"files\":[]}"), Err(FileListError::Form(_))));
+        assert!(matches!(
+            PrefetchFile::list(br#"{"version":"v2","files":[]}"#),
+            Err(FileListError::Version(_))
+        ));
+        assert!(matches!(
+            PrefetchFile::list(b"{\"files\":[]}"),
+            Err(FileListError::Form(_))
+        ));
     }
 
     #[test]
     fn needs_matches_overlapping_ranges() {
-        let file = |range| PrefetchFile { path: "/a".into(), ranges: Some(vec![range]) };
-        for (range, needed) in [(0..10, false), (0..11, true), (19..20, true), (20..30, false), (15..15, false)] {
+        let file = |range| PrefetchFile {
+            path: "/a".into(),
+            ranges: Some(vec![range]),
+        };
+        for (range, needed) in [
+            (0..10, false),
+            (0..11, true),
+            (19..20, true),
+            (20..30, false),
+            (15..15, false),
+        ] {
             assert_eq!(file(range.clone()).needs(&(10..20)), needed, "{range:?}");
         }
-        assert!(PrefetchFile { path: "/a".into(), ranges: None }.needs(&(0..1)));
+        assert!(
+            PrefetchFile {
+                path: "/a".into(),
+                ranges: None
+            }
+            .needs(&(0..1))
+        );
     }
 }

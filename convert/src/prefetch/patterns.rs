@@ -1,7 +1,7 @@
 //! Prefetch patterns, as builders read them from standard input.
 //!
-//! Each line is an absolute path, which includes everything below it. A pattern below an earlier one is dropped. Paths that are not in the
-//! image are skipped with a warning.
+//! Each line is an absolute path, which includes everything below it. A pattern below an earlier one is dropped. Paths
+//! that are not in the image are skipped with a warning.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -23,7 +23,11 @@ pub fn read(input: impl BufRead) -> io::Result<Vec<PathBuf>> {
     let bytes = input::read_stream(input, input::MAX_LIST)?;
     // Paths need not be UTF-8.
     let decoded = text::decode(&bytes);
-    for line in decoded.as_ref().map_or(&bytes[..], |text| text.as_bytes()).split(|&byte| byte == b'\n') {
+    for line in decoded
+        .as_ref()
+        .map_or(&bytes[..], |text| text.as_bytes())
+        .split(|&byte| byte == b'\n')
+    {
         let line = line.trim_ascii();
         if line.is_empty() {
             continue;
@@ -59,7 +63,10 @@ pub fn directory(path: &std::path::Path) -> io::Result<Vec<PathBuf>> {
 /// Warns of each pattern that names nothing in `tree`.
 pub(crate) fn warn_of_unmatched(patterns: &[PathBuf], tree: &Tree) {
     for pattern in patterns.iter().filter(|pattern| tree.find(pattern).is_none()) {
-        tracing::warn!(?pattern, "prefetch pattern matches nothing: give a path without wildcards and symbolic links");
+        tracing::warn!(
+            ?pattern,
+            "prefetch pattern matches nothing: give a path without wildcards and symbolic links"
+        );
     }
 }
 

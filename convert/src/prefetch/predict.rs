@@ -1,9 +1,9 @@
 //! Predicts the files that an image reads at its first start, so that a node can prefetch them.
 //!
-//! The prediction starts at the image's command and follows references: from a script to its interpreter and the programs that it runs,
-//! from an executable to its shared libraries, and from a module to its imports. The walk is depth first, which approximates the order of a
-//! real start. For a Python program that imports numpy and flask, the prediction covers 98 % of the bytes read, and three quarters of the
-//! predicted bytes are read.
+//! The prediction starts at the image's command and follows references: from a script to its interpreter and the
+//! programs that it runs, from an executable to its shared libraries, and from a module to its imports. The walk is
+//! depth first, which approximates the order of a real start. For a Python program that imports numpy and flask, the
+//! prediction covers 98 % of the bytes read, and three quarters of the predicted bytes are read.
 //!
 //! The result becomes the prefetch table. It is only a hint: a wrong guess costs a fetch.
 
@@ -157,7 +157,10 @@ impl Walk<'_> {
         if name.components().count() > 1 {
             return executable(self.command.directory.join(name));
         }
-        self.command.path.iter().find_map(|directory| executable(directory.join(name)))
+        self.command
+            .path
+            .iter()
+            .find_map(|directory| executable(directory.join(name)))
     }
 
     /// Finds a shared library in the dynamic linker's directories.
@@ -165,19 +168,30 @@ impl Walk<'_> {
         if self.libraries.is_empty() {
             self.libraries = self.files.linker_directories();
         }
-        let candidates = search.iter().chain(&self.libraries).map(|directory| directory.join(name));
+        let candidates = search
+            .iter()
+            .chain(&self.libraries)
+            .map(|directory| directory.join(name));
         let found = candidates.into_iter().find(|path| self.files.is_file(path));
         // A library's dependencies are often in the same directories.
-        let new = search.into_iter().filter(|directory| !self.libraries.contains(directory));
-        let new: Vec<PathBuf> = new.take(MAX_LIBRARY_DIRS.saturating_sub(self.libraries.len())).collect();
+        let new = search
+            .into_iter()
+            .filter(|directory| !self.libraries.contains(directory));
+        let new: Vec<PathBuf> = new
+            .take(MAX_LIBRARY_DIRS.saturating_sub(self.libraries.len()))
+            .collect();
         self.libraries.extend(new);
         found
     }
 
     /// Queues the references of a file, and adds the file itself to the prediction if it is `read`.
     fn open(&mut self, path: &Path, read: bool) {
-        let Some((id, real)) = self.files.find(path) else { return };
-        let NodeKind::Regular { size, .. } = &self.files.tree.node(id).kind else { return };
+        let Some((id, real)) = self.files.find(path) else {
+            return;
+        };
+        let NodeKind::Regular { size, .. } = &self.files.tree.node(id).kind else {
+            return;
+        };
         let size = *size;
         if !self.seen.insert((id, read)) {
             return;
@@ -192,18 +206,29 @@ impl Walk<'_> {
 
     fn references(&mut self, invoked: &Path, real: &Path, id: NodeId, size: u64) -> Vec<Reference> {
         let interpreter = self.python(invoked, real);
-        let Some(head) = self.files.contents.read(id, 0..size.min(64)) else { return interpreter };
+        let Some(head) = self.files.contents.read(id, 0..size.min(64)) else {
+            return interpreter;
+        };
         let directory = real.parent().unwrap_or(Path::new("/")).to_owned();
         if head.starts_with(elf::MAGIC) {
             return [self.linked(real, id), interpreter].concat();
         }
-        let extension = real.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
+        let extension = real
+            .extension()
+            .and_then(|extension| extension.to_str())
+            .unwrap_or_default();
         let is_script = head.starts_with(b"#!");
         if !(is_script || matches!(extension, "py" | "js" | "cjs" | "mjs" | "sh")) || size > MAX_SCRIPT_SIZE {
             return Vec::new();
         }
-        let Some(text) = self.files.contents.read(id, 0..size) else { return Vec::new() };
-        let interpreter = if is_script { shell::interpreter(&text) } else { Vec::new() };
+        let Some(text) = self.files.contents.read(id, 0..size) else {
+            return Vec::new();
+        };
+        let interpreter = if is_script {
+            shell::interpreter(&text)
+        } else {
+            Vec::new()
+        };
         let runs = interpreter.iter().rev().find_map(|word| match word {
             Reference::Program(path) => path.file_name()?.to_str().map(str::to_owned),
             _ => None,
@@ -227,25 +252,40 @@ impl Walk<'_> {
     fn linked(&mut self, real: &Path, id: NodeId) -> Vec<Reference> {
         let directory = real.parent().unwrap_or(Path::new("/"));
         let contents = &mut *self.files.contents;
-        let Some(needs) = elf::needs(&mut |range| contents.read(id, range)) else { return Vec::new() };
+        let Some(needs) = elf::needs(&mut |range| contents.read(id, range)) else {
+            return Vec::new();
+        };
         let mut references = Vec::new();
         references.extend(needs.interpreter.map(Reference::File));
         if !references.is_empty() && !std::mem::replace(&mut self.dynamic, true) {
             references.push(Reference::File("/etc/ld.so.cache".into()));
             references.extend(self.command.locale.iter().flat_map(|locale| self.files.locale(locale)));
         }
-        let search = needs.search.iter().map(|path| elf::origin(path, directory)).chain([directory.to_owned()]);
+        let search = needs
+            .search
+            .iter()
+            .map(|path| elf::origin(path, directory))
+            .chain([directory.to_owned()]);
         let search: Vec<PathBuf> = search.filter(|path| path.is_absolute()).collect();
-        references.extend(needs.libraries.into_iter().map(|name| Reference::Library { name, search: search.clone() }));
+        references.extend(needs.libraries.into_iter().map(|name| Reference::Library {
+            name,
+            search: search.clone(),
+        }));
         let name = real.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        references.extend(companions(name).iter().map(|path| Reference::File(directory.join(path))));
+        references.extend(
+            companions(name)
+                .iter()
+                .map(|path| Reference::File(directory.join(path))),
+        );
         references
     }
 
     /// Returns the imports of Python's own startup if this is the first Python interpreter seen.
     fn python(&mut self, invoked: &Path, real: &Path) -> Vec<Reference> {
         let name = real.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let Some(version) = python::version(name).filter(|_| self.python.is_none()) else { return Vec::new() };
+        let Some(version) = python::version(name).filter(|_| self.python.is_none()) else {
+            return Vec::new();
+        };
         let python = Python::new(version, [invoked, real], &self.command.python_path);
         self.python.insert(python).first()
     }

@@ -53,7 +53,9 @@ fn resolve(image: &Bootstrap<Vec<u8>>, path: &Path) -> Result<Option<PathBuf>, F
             b".." => directories.truncate(directories.len() - usize::from(resolved.pop())),
             _ if image.attr(above)?.kind != Kind::Directory || links > MAX_LINKS => return Ok(None),
             _ => {
-                let Some(found) = image.lookup(above, &name)? else { return Ok(None) };
+                let Some(found) = image.lookup(above, &name)? else {
+                    return Ok(None);
+                };
                 if image.attr(found)?.kind == Kind::Symlink {
                     names.extend(Path::new(&image.readlink(found)?).iter().rev().map(OsStr::to_owned));
                     links += 1;
@@ -69,8 +71,8 @@ fn resolve(image: &Bootstrap<Vec<u8>>, path: &Path) -> Result<Option<PathBuf>, F
 
 /// Returns the chunks of `image` that correspond to the `ranks` of an `earlier` one.
 ///
-/// A chunk that both have keeps its rank. For a file that was rebuilt, the successor has the same path, or else one that differs only in
-/// versions and hashes.
+/// A chunk that both have keeps its rank. For a file that was rebuilt, the successor has the same path, or else one
+/// that differs only in versions and hashes.
 pub(crate) fn inherit(
     earlier: &Bootstrap<Vec<u8>>,
     ranks: &Ranks,
@@ -97,7 +99,9 @@ pub(crate) fn inherit(
         // Among several, such as the shards of a dataset, a number is no version.
         let only = candidates.first().filter(|_| candidates.len() == 1);
         for old in &read[pattern] {
-            let Some(new) = by_path.get(&*old.path).copied().or(only) else { continue };
+            let Some(new) = by_path.get(&*old.path).copied().or(only) else {
+                continue;
+            };
             for (bytes, key) in old.chunks.iter().filter(|(_, key)| !kept.contains(key)) {
                 if let Some(rank) = ranks.get(key) {
                     chunks.extend(counterparts(old, bytes, new).map(|key| (*rank, key)));
@@ -108,18 +112,26 @@ pub(crate) fn inherit(
     Ok(ordered(chunks))
 }
 
-/// Returns the chunks of a rebuilt file that take the same share of it as `bytes` did. Code moves when other code grows.
+/// Returns the chunks of a rebuilt file that take the same share of it as `bytes` did. Code moves when other code
+/// grows.
 fn counterparts(old: &File, bytes: &Range<u64>, new: &File) -> impl Iterator<Item = ChunkKey> {
     let scaled = |at: u64| (u128::from(at) * u128::from(new.size)).div_ceil(u128::from(old.size.max(1))) as u64;
     let (start, end) = (scaled(bytes.start), scaled(bytes.end));
     let first = new.chunks.partition_point(|(held, _)| held.end <= start);
-    new.chunks[first..].iter().take_while(move |(held, _)| held.start < end).map(|(_, key)| *key)
+    new.chunks[first..]
+        .iter()
+        .take_while(move |(held, _)| held.start < end)
+        .map(|(_, key)| *key)
 }
 
 /// Returns a path without its numbers and hashes, as in `python3.12/numpy.libs/libgfortran-040039e1.so.5.0.0`.
 fn without_versions(path: &Path) -> Vec<u8> {
     let mut pattern = Vec::new();
-    for part in path.as_os_str().as_bytes().split_inclusive(|byte| !byte.is_ascii_alphanumeric()) {
+    for part in path
+        .as_os_str()
+        .as_bytes()
+        .split_inclusive(|byte| !byte.is_ascii_alphanumeric())
+    {
         let (word, separator) = part.split_at(part.iter().take_while(|byte| byte.is_ascii_alphanumeric()).count());
         if word.len() < MIN_HASH || !word.iter().all(u8::is_ascii_hexdigit) {
             pattern.extend(word.iter().filter(|byte| !byte.is_ascii_digit()));
@@ -133,7 +145,11 @@ fn without_versions(path: &Path) -> Vec<u8> {
 fn ordered(mut chunks: Vec<(usize, ChunkKey)>) -> Run {
     chunks.sort_by_key(|(rank, _)| *rank);
     let mut seen = HashSet::new();
-    chunks.into_iter().map(|(_, key)| key).filter(|key| seen.insert(*key)).collect()
+    chunks
+        .into_iter()
+        .map(|(_, key)| key)
+        .filter(|key| seen.insert(*key))
+        .collect()
 }
 
 #[cfg(test)]
@@ -154,7 +170,9 @@ mod tests {
         let file = |size: u8| File {
             path: "/a".into(),
             size: u64::from(size) * 10,
-            chunks: (0..size).map(|at| (u64::from(at) * 10..u64::from(at) * 10 + 10, [at; 8])).collect(),
+            chunks: (0..size)
+                .map(|at| (u64::from(at) * 10..u64::from(at) * 10 + 10, [at; 8]))
+                .collect(),
         };
         let moved = |bytes, size| Vec::from_iter(counterparts(&file(10), &bytes, &file(size)).map(|key| key[0]));
         assert_eq!(moved(40..50, 10), [4]);

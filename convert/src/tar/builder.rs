@@ -103,8 +103,15 @@ impl TarBuilder {
 
     pub(crate) fn push(&mut self, item: &Item) {
         if !item.records.is_empty() {
-            let body: Vec<u8> = item.records.iter().flat_map(|(key, value)| record(key, value)).collect();
-            self.push(&Item { records: Vec::new(), ..self::item("PaxHeaders/x", b'x').body(body) });
+            let body: Vec<u8> = item
+                .records
+                .iter()
+                .flat_map(|(key, value)| record(key, value))
+                .collect();
+            self.push(&Item {
+                records: Vec::new(),
+                ..self::item("PaxHeaders/x", b'x').body(body)
+            });
         }
         self.bytes.extend_from_slice(&item.header());
         self.data(&item.body);

@@ -58,7 +58,11 @@ impl Block {
             (true, true) => text(&self.0[345..476]),
             (false, _) => &[],
         };
-        if prefix.is_empty() { name.to_vec() } else { [prefix, b"/", name].concat() }
+        if prefix.is_empty() {
+            name.to_vec()
+        } else {
+            [prefix, b"/", name].concat()
+        }
     }
 
     pub(super) fn link(&self) -> Vec<u8> {
@@ -142,10 +146,16 @@ pub(super) fn number(field: &[u8]) -> Option<i64> {
 
 fn octal(field: &[u8]) -> Option<i64> {
     let field = field.trim_ascii_start();
-    let end = field.iter().position(|&byte| byte == 0 || byte == b' ').unwrap_or(field.len());
+    let end = field
+        .iter()
+        .position(|&byte| byte == 0 || byte == b' ')
+        .unwrap_or(field.len());
     // Some writers pad with NUL in front.
     let digits = if end == 0 {
-        field.iter().position(|&byte| byte != 0 && byte != b' ').map_or(&field[..0], |from| text_end(&field[from..]))
+        field
+            .iter()
+            .position(|&byte| byte != 0 && byte != b' ')
+            .map_or(&field[..0], |from| text_end(&field[from..]))
     } else {
         &field[..end]
     };
@@ -160,6 +170,9 @@ fn octal(field: &[u8]) -> Option<i64> {
 }
 
 fn text_end(field: &[u8]) -> &[u8] {
-    let end = field.iter().position(|&byte| byte == 0 || byte == b' ').unwrap_or(field.len());
+    let end = field
+        .iter()
+        .position(|&byte| byte == 0 || byte == b' ')
+        .unwrap_or(field.len());
     &field[..end]
 }

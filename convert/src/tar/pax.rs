@@ -33,14 +33,22 @@ impl Records {
             if body.iter().all(|&byte| byte == 0) {
                 break;
             }
-            let blank = body.iter().position(|&byte| byte == b' ').ok_or("a pax record without a length")?;
+            let blank = body
+                .iter()
+                .position(|&byte| byte == b' ')
+                .ok_or("a pax record without a length")?;
             let len = decimal(&body[..blank]).and_then(|len| usize::try_from(len).ok());
-            let len =
-                len.filter(|&len| len > blank + 1 && len <= body.len()).ok_or("a pax record of impossible length")?;
+            let len = len
+                .filter(|&len| len > blank + 1 && len <= body.len())
+                .ok_or("a pax record of impossible length")?;
             let (record, rest) = body.split_at(len);
-            let record =
-                record[blank + 1..].strip_suffix(b"\n").ok_or("a pax record that does not end in a newline")?;
-            let equals = record.iter().position(|&byte| byte == b'=').ok_or("a pax record without `=`")?;
+            let record = record[blank + 1..]
+                .strip_suffix(b"\n")
+                .ok_or("a pax record that does not end in a newline")?;
+            let equals = record
+                .iter()
+                .position(|&byte| byte == b'=')
+                .ok_or("a pax record without `=`")?;
             records.take(&record[..equals], &record[equals + 1..])?;
             body = rest;
         }
@@ -51,9 +59,21 @@ impl Records {
         if key.is_empty() || key.contains(&0) {
             return Err("a pax record with an unusable key".to_owned());
         }
-        let bad = || format!("pax record `{}` has the value `{}`", key.escape_ascii(), value.escape_ascii());
+        let bad = || {
+            format!(
+                "pax record `{}` has the value `{}`",
+                key.escape_ascii(),
+                value.escape_ascii()
+            )
+        };
         let whole = |value: &[u8]| decimal(value).ok_or_else(bad);
-        let name = |value: &[u8]| if value.contains(&0) { Err(bad()) } else { Ok(value.to_vec()) };
+        let name = |value: &[u8]| {
+            if value.contains(&0) {
+                Err(bad())
+            } else {
+                Ok(value.to_vec())
+            }
+        };
         if let Some(name) = key.strip_prefix(b"SCHILY.xattr.") {
             self.xattrs.insert(name.to_vec(), value.to_vec());
             return Ok(());
@@ -98,7 +118,9 @@ impl Records {
 
     /// Returns the sparse map that the records themselves hold.
     pub(super) fn sparse_map(&self) -> Result<Option<sparse::Map>, String> {
-        let Some(numbers) = &self.sparse_numbers else { return Ok(None) };
+        let Some(numbers) = &self.sparse_numbers else {
+            return Ok(None);
+        };
         let size = self.sparse_size.ok_or("a sparse file without its real size")?;
         let mut map = sparse::Map::new(size);
         if !numbers.len().is_multiple_of(2) {

@@ -14,14 +14,19 @@ const MAX_SEGMENTS: usize = 1 << 20;
 
 impl Map {
     pub(super) fn new(size: u64) -> Self {
-        Self { size, segments: Vec::new() }
+        Self {
+            size,
+            segments: Vec::new(),
+        }
     }
 
     pub(super) fn push(&mut self, offset: u64, len: u64) -> Result<(), String> {
         let from = self.segments.last().map_or(0, |&(offset, len)| offset + len);
         let end = offset.checked_add(len).filter(|&end| end <= self.size);
         if offset < from || end.is_none() || self.segments.len() == MAX_SEGMENTS {
-            return Err(format!("its sparse map has a piece of {len} bytes at {offset}, which does not fit"));
+            return Err(format!(
+                "its sparse map has a piece of {len} bytes at {offset}, which does not fit"
+            ));
         }
         self.segments.push((offset, len));
         Ok(())
@@ -64,7 +69,12 @@ pub(super) struct Expander {
 impl Expander {
     /// A file without holes.
     pub(super) fn whole(size: u64) -> Self {
-        Self { size, at: 0, segments: Vec::new().into_iter(), segment: Some((0, size)) }
+        Self {
+            size,
+            at: 0,
+            segments: Vec::new().into_iter(),
+            segment: Some((0, size)),
+        }
     }
 
     /// A sparse file with `stored` bytes in the archive.
@@ -75,7 +85,12 @@ impl Expander {
         }
         let mut segments = map.segments.into_iter();
         let segment = segments.next();
-        Ok(Self { size: map.size, at: 0, segments, segment })
+        Ok(Self {
+            size: map.size,
+            at: 0,
+            segments,
+            segment,
+        })
     }
 
     /// Returns whether the archive holds all bytes of the file, none of which was read yet.

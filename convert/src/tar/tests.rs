@@ -31,10 +31,21 @@ fn read_one(bytes: &[u8]) -> (Entry, Vec<u8>) {
 #[test]
 fn long_names_parse_in_all_formats() {
     let long = vec![b'n'; 300];
-    assert_eq!(read_one(&TarBuilder::of([item("short", b'0').record("path", &long)])).0.path, long);
-    let gnu = [item("././@LongLink", b'L').body([&long[..], b"\0"].concat()), item("short", b'0')];
+    assert_eq!(
+        read_one(&TarBuilder::of([item("short", b'0').record("path", &long)]))
+            .0
+            .path,
+        long
+    );
+    let gnu = [
+        item("././@LongLink", b'L').body([&long[..], b"\0"].concat()),
+        item("short", b'0'),
+    ];
     assert_eq!(read_one(&TarBuilder::of(gnu)).0.path, long);
-    let gnu = [item("././@LongLink", b'K').body([&long[..], b"\0"].concat()), item("l", b'2').link("x")];
+    let gnu = [
+        item("././@LongLink", b'K').body([&long[..], b"\0"].concat()),
+        item("l", b'2').link("x"),
+    ];
     assert_eq!(read_one(&TarBuilder::of(gnu)).0.link, long);
     let mut header = item("name", b'0').header();
     header[345..351].copy_from_slice(b"prefix");
@@ -46,11 +57,15 @@ fn long_names_parse_in_all_formats() {
 #[test]
 fn xattr_values_may_hold_any_bytes() {
     let value = b"\x01\n12 path=evil\n\0\xff";
-    let tar =
-        TarBuilder::of([item("f", b'0').record("SCHILY.xattr.security.capability", value).record("mtime", "5.25")]);
+    let tar = TarBuilder::of([item("f", b'0')
+        .record("SCHILY.xattr.security.capability", value)
+        .record("mtime", "5.25")]);
     let (entry, _) = read_one(&tar);
     assert_eq!(entry.xattrs[std::ffi::OsStr::new("security.capability")], value);
-    assert_eq!((entry.path.as_slice(), entry.mtime, entry.mtime_nsec), (&b"f"[..], 5, 250_000_000));
+    assert_eq!(
+        (entry.path.as_slice(), entry.mtime, entry.mtime_nsec),
+        (&b"f"[..], 5, 250_000_000)
+    );
 }
 
 #[test]
@@ -58,7 +73,12 @@ fn global_header_resets_pending_extensions() {
     let global = |name: &str| item(name, b'g').body(builder::record(b"comment", b"x"));
     let named = item("g", b'g').body(builder::record(b"path", b"other"));
     assert_eq!(read_one(&TarBuilder::of([named.clone(), item("f", b'0')])).0.path, b"f");
-    let tar = TarBuilder::of([global("a/g").record("path", "b"), named, item("f", b'0'), global("last")]);
+    let tar = TarBuilder::of([
+        global("a/g").record("path", "b"),
+        named,
+        item("f", b'0'),
+        global("last"),
+    ]);
     let mut archive = Archive::new(&tar[..]);
     assert_eq!(archive.next_entry().unwrap().unwrap().path, b"f");
     assert!(archive.next_entry().unwrap().is_none());
@@ -93,7 +113,11 @@ fn directory_size_field_is_ignored() {
     let mut archive = TarBuilder::default();
     archive.data(&sealed(header));
     archive.push(&item("f", b'0').body("x"));
-    let names: Vec<_> = read_all(&archive.end()).unwrap().into_iter().map(|(entry, _)| entry.path).collect();
+    let names: Vec<_> = read_all(&archive.end())
+        .unwrap()
+        .into_iter()
+        .map(|(entry, _)| entry.path)
+        .collect();
     assert_eq!(names, [b"d/".to_vec(), b"f".to_vec()]);
 }
 
@@ -143,9 +167,16 @@ fn sparse_files_expand_in_all_formats() {
     let found = read_all(&archive.end()).unwrap();
     assert_eq!((found[0].0.size, &found[0].1), (1000, &sparse_plain()));
     assert_eq!(found[1].0.path, b"next");
-    for (item, name) in [(pax_0_0, &b"GNUSparseFile.0/f"[..]), (pax_0_1, b"real"), (pax_1_0, b"real")] {
+    for (item, name) in [
+        (pax_0_0, &b"GNUSparseFile.0/f"[..]),
+        (pax_0_1, b"real"),
+        (pax_1_0, b"real"),
+    ] {
         let found = read_all(&TarBuilder::of([item, builder::item("next", b'0')])).unwrap();
-        assert_eq!((found[0].0.path.as_slice(), found[0].0.size, &found[0].1), (name, 1000, &sparse_plain()));
+        assert_eq!(
+            (found[0].0.path.as_slice(), found[0].0.size, &found[0].1),
+            (name, 1000, &sparse_plain())
+        );
         assert_eq!(found[1].0.path, b"next");
     }
 }
@@ -153,8 +184,14 @@ fn sparse_files_expand_in_all_formats() {
 #[test]
 fn invalid_sparse_maps_are_rejected() {
     for map in ["100,500,50,10", "0,2000", "0,600,700,200", "0", "a,b"] {
-        let item = item("f", b'0').record("GNU.sparse.size", "1000").record("GNU.sparse.map", map).body(sparse_data());
-        assert!(matches!(read_all(&TarBuilder::of([item])), Err(TarError::Header { .. })), "{map}");
+        let item = item("f", b'0')
+            .record("GNU.sparse.size", "1000")
+            .record("GNU.sparse.map", map)
+            .body(sparse_data());
+        assert!(
+            matches!(read_all(&TarBuilder::of([item])), Err(TarError::Header { .. })),
+            "{map}"
+        );
     }
 }
 
@@ -163,9 +200,16 @@ fn end_marker_is_optional() {
     let whole = TarBuilder::of([item("f", b'0').body("abc")]);
     assert_eq!(read_all(&whole[..1024]).unwrap().len(), 1, "no end at all");
     assert_eq!(read_all(&whole[..1024 + 512]).unwrap().len(), 1, "one zero block");
-    assert_eq!(read_all(&[&whole[..], &[9; 5000]].concat()).unwrap().len(), 1, "padding after the end");
+    assert_eq!(
+        read_all(&[&whole[..], &[9; 5000]].concat()).unwrap().len(),
+        1,
+        "padding after the end"
+    );
     for len in [300, 512, 514] {
-        assert!(matches!(read_all(&whole[..len]), Err(TarError::Truncated { .. })), "{len}");
+        assert!(
+            matches!(read_all(&whole[..len]), Err(TarError::Truncated { .. })),
+            "{len}"
+        );
     }
 }
 
@@ -187,8 +231,15 @@ fn items() -> impl Strategy<Value = Vec<Item>> {
         prop::collection::vec(any::<u8>(), 0..40),
     );
     let read_one = read_one.prop_map(|(name, body, mode, mtime, value)| {
-        let item = Item { mtime, ..item(name, b'0').mode(mode).body(body) };
-        if value.is_empty() { item } else { item.record("SCHILY.xattr.user.x", value) }
+        let item = Item {
+            mtime,
+            ..item(name, b'0').mode(mode).body(body)
+        };
+        if value.is_empty() {
+            item
+        } else {
+            item.record("SCHILY.xattr.user.x", value)
+        }
     });
     prop::collection::vec(read_one, 0..8)
 }

@@ -31,8 +31,19 @@ impl Header<'_> {
     pub(crate) fn write(&self, out: &mut impl Write) -> io::Result<()> {
         let records = self.records();
         if !records.is_empty() {
-            let before = Header { name: b"PaxHeaders/entry", kind: b'x', mode: 0o644, ..Header::default() };
-            out.write_all(&Header { size: records.len() as u64, ..before }.block())?;
+            let before = Header {
+                name: b"PaxHeaders/entry",
+                kind: b'x',
+                mode: 0o644,
+                ..Header::default()
+            };
+            out.write_all(
+                &Header {
+                    size: records.len() as u64,
+                    ..before
+                }
+                .block(),
+            )?;
             out.write_all(&records)?;
             pad(out, records.len() as u64)?;
         }
@@ -67,13 +78,22 @@ impl Header<'_> {
         };
         text(0, 100, self.name);
         text(157, 100, self.link);
-        let (seconds, size) = (u64::try_from(self.mtime.0).unwrap_or(0).min(OCTAL_11), self.size.min(OCTAL_11));
+        let (seconds, size) = (
+            u64::try_from(self.mtime.0).unwrap_or(0).min(OCTAL_11),
+            self.size.min(OCTAL_11),
+        );
         for (at, digits, value) in [(124, 11, size), (136, 11, seconds)] {
             text(at, 12, format!("{value:0digits$o}\0").as_bytes());
         }
         let (uid, gid) = (u64::from(self.uid).min(OCTAL_7), u64::from(self.gid).min(OCTAL_7));
         let (major, minor) = (u64::from(self.device.0), u64::from(self.device.1));
-        for (at, value) in [(100, u64::from(self.mode)), (108, uid), (116, gid), (329, major), (337, minor)] {
+        for (at, value) in [
+            (100, u64::from(self.mode)),
+            (108, uid),
+            (116, gid),
+            (329, major),
+            (337, minor),
+        ] {
             text(at, 8, format!("{value:07o}\0").as_bytes());
         }
         text(257, 8, b"ustar\x0000");
@@ -145,7 +165,10 @@ mod tests {
             end(&mut bytes).unwrap();
             let entry = Archive::new(&bytes[..]).next_entry().unwrap().unwrap();
             assert_eq!((entry.path, entry.link), (name.to_vec(), vec![b'l'; 300]));
-            assert_eq!((entry.uid, entry.gid, (entry.mtime, entry.mtime_nsec)), (4_000_000_000, 7, mtime));
+            assert_eq!(
+                (entry.uid, entry.gid, (entry.mtime, entry.mtime_nsec)),
+                (4_000_000_000, 7, mtime)
+            );
             assert_eq!(entry.xattrs.len(), 2);
             assert_eq!(entry.xattrs[std::ffi::OsStr::new("user.a")], b"with\nnewline");
         }

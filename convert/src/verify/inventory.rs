@@ -1,10 +1,10 @@
 //! The file list of an image's source, serialized in comparison order.
 //!
-//! The tree and the bootstrap are the two largest structures of a conversion. To keep only one in memory, the tree is written to a file and
-//! dropped, and the comparison reads that file sequentially.
+//! The tree and the bootstrap are the two largest structures of a conversion. To keep only one in memory, the tree is
+//! written to a file and dropped, and the comparison reads that file sequentially.
 //!
-//! Entries are in depth-first order, sorted by name. A record is a 4-byte little-endian length and that many bytes of [`postcard`]. Only
-//! the process that wrote the file reads it.
+//! Entries are in depth-first order, sorted by name. A record is a 4-byte little-endian length and that many bytes of
+//! [`postcard`]. Only the process that wrote the file reads it.
 
 use std::io::{self, BufReader, BufWriter, Read as _, Seek as _, Write};
 use std::os::unix::ffi::OsStrExt as _;
@@ -119,9 +119,10 @@ impl<W: Write> InventoryWriter<'_, W> {
         let (stat, names) = (&node.stat, self.names[id.0]);
         let what = match &node.kind {
             NodeKind::Directory(children) => Payload::Directory(children.len() as u64),
-            NodeKind::Regular { size, .. } => {
-                Payload::Regular { size: *size, content: self.contents.get(id.0).copied().flatten().copied() }
-            }
+            NodeKind::Regular { size, .. } => Payload::Regular {
+                size: *size,
+                content: self.contents.get(id.0).copied().flatten().copied(),
+            },
             NodeKind::Symlink(target) => Payload::Symlink(target.as_bytes()),
             NodeKind::CharDevice(number) => Payload::CharDevice(*number),
             NodeKind::BlockDevice(number) => Payload::BlockDevice(*number),
@@ -138,7 +139,11 @@ impl<W: Write> InventoryWriter<'_, W> {
             gid: stat.gid,
             mtime: stat.mtime,
             mtime_nsec: stat.mtime_nsec,
-            xattrs: node.xattrs.iter().map(|(name, value)| (name.as_bytes(), &value[..])).collect(),
+            xattrs: node
+                .xattrs
+                .iter()
+                .map(|(name, value)| (name.as_bytes(), &value[..]))
+                .collect(),
             what,
         };
         self.record.clear();

@@ -7,7 +7,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use super::inventory::{Entry, Payload, Record, Records};
 use super::{CompareMode, Inventory, VerifyError, differs, format_xattrs, time};
 
-/// Compares the files of an image with those of its source, and fails at the first difference. Returns the number of entries.
+/// Compares the files of an image with those of its source, and fails at the first difference. Returns the number of
+/// entries.
 ///
 /// The roots' attributes are skipped, as an unpacked layer has none. Hard links count by their visible names.
 pub(crate) fn compare_lists(
@@ -15,9 +16,17 @@ pub(crate) fn compare_lists(
     source: &mut Inventory,
     mode: CompareMode,
 ) -> Result<u64, VerifyError> {
-    let (image, source) =
-        (image.read().map_err(VerifyError::Inventory)?, source.read().map_err(VerifyError::Inventory)?);
-    let mut comparison = Comparison { image, source, mode, links: HashMap::new(), entries: 0 };
+    let (image, source) = (
+        image.read().map_err(VerifyError::Inventory)?,
+        source.read().map_err(VerifyError::Inventory)?,
+    );
+    let mut comparison = Comparison {
+        image,
+        source,
+        mode,
+        links: HashMap::new(),
+        entries: 0,
+    };
     comparison.directory((1, 1), &mut Vec::new())?;
     Ok(comparison.entries)
 }
@@ -35,10 +44,24 @@ impl Comparison<'_> {
     /// Compares the next entries, given their number in the image and in the source.
     fn directory(&mut self, counts: (u64, u64), path: &mut Vec<u8>) -> Result<(), VerifyError> {
         for number in 0..counts.0.max(counts.1) {
-            let found = (number < counts.0).then(|| self.image.next()).transpose().map_err(VerifyError::Inventory)?;
-            let wanted = (number < counts.1).then(|| self.source.next()).transpose().map_err(VerifyError::Inventory)?;
-            let found = found.as_ref().map(Record::entry).transpose().map_err(VerifyError::Inventory)?;
-            let wanted = wanted.as_ref().map(Record::entry).transpose().map_err(VerifyError::Inventory)?;
+            let found = (number < counts.0)
+                .then(|| self.image.next())
+                .transpose()
+                .map_err(VerifyError::Inventory)?;
+            let wanted = (number < counts.1)
+                .then(|| self.source.next())
+                .transpose()
+                .map_err(VerifyError::Inventory)?;
+            let found = found
+                .as_ref()
+                .map(Record::entry)
+                .transpose()
+                .map_err(VerifyError::Inventory)?;
+            let wanted = wanted
+                .as_ref()
+                .map(Record::entry)
+                .transpose()
+                .map_err(VerifyError::Inventory)?;
             match (found, wanted) {
                 (Some(found), Some(wanted)) if found.name == wanted.name => self.entry(&found, &wanted, path)?,
                 (Some(found), wanted) if wanted.as_ref().is_none_or(|wanted| found.name < wanted.name) => {
@@ -64,7 +87,9 @@ impl Comparison<'_> {
         if !wanted.name.is_empty() {
             path.push(b'/');
             path.extend_from_slice(wanted.name);
-            let mut pairs = attributes(found, self.mode).into_iter().zip(attributes(wanted, self.mode));
+            let mut pairs = attributes(found, self.mode)
+                .into_iter()
+                .zip(attributes(wanted, self.mode));
             if let Some(((what, found), (_, wanted))) = pairs.find(|(found, wanted)| found != wanted) {
                 return Err(differs(path, what, found, wanted));
             }
@@ -92,7 +117,14 @@ fn attributes(entry: &Entry<'_>, mode: CompareMode) -> Vec<(&'static str, String
         Payload::Directory(_) => ("Directory", Vec::new()),
         Payload::Regular { size, content } => {
             let content = content.map(hex::encode).unwrap_or_default();
-            ("Regular", vec![("size", size.to_string()), ("content", content), ("link count", entry.names.to_string())])
+            (
+                "Regular",
+                vec![
+                    ("size", size.to_string()),
+                    ("content", content),
+                    ("link count", entry.names.to_string()),
+                ],
+            )
         }
         Payload::Symlink(target) => ("Symlink", vec![("target", target.escape_ascii().to_string())]),
         Payload::CharDevice(number) => ("CharDevice", vec![("device number", number.to_string())]),

@@ -21,7 +21,12 @@ struct Image {
 }
 
 fn recipe(compressor: Compressor, algorithm: Algorithm) -> Recipe {
-    Recipe { compressor, algorithm, chunk_size: 4096, ..Recipe::default() }
+    Recipe {
+        compressor,
+        algorithm,
+        chunk_size: 4096,
+        ..Recipe::default()
+    }
 }
 
 struct Part {
@@ -40,16 +45,32 @@ fn part(pool: &Pool, recipe: Recipe, rules: Rules, items: &[Item]) -> Part {
     let (info, chunks) = (sealed.info().cloned(), sealed.chunks().to_vec());
     let finished = sealed.finish(b"").unwrap();
     let info = info.map(|info| bootstrap::with_id(info, finished.digest.into()));
-    Part { layer, bodies, info, chunks, stored: finished.out }
+    Part {
+        layer,
+        bodies,
+        info,
+        chunks,
+        stored: finished.out,
+    }
 }
 
 fn image(recipe: Recipe, layers: &[&[Item]]) -> Image {
     let pool = Pool::start(2).unwrap();
     let rules = |index| if index == 0 { Rules::Lowest } else { Rules::Upper };
-    let parts: Vec<Part> =
-        layers.iter().enumerate().map(|(index, items)| part(&pool, recipe, rules(index), items)).collect();
+    let parts: Vec<Part> = layers
+        .iter()
+        .enumerate()
+        .map(|(index, items)| part(&pool, recipe, rules(index), items))
+        .collect();
     let (mut layers, mut bodies_of, mut rest) = (Vec::new(), Vec::new(), Vec::new());
-    for Part { layer, bodies, info, chunks, stored } in parts {
+    for Part {
+        layer,
+        bodies,
+        info,
+        chunks,
+        stored,
+    } in parts
+    {
         layers.push(layer);
         bodies_of.push(bodies);
         rest.push((info, chunks, stored));
@@ -58,20 +79,35 @@ fn image(recipe: Recipe, layers: &[&[Item]]) -> Image {
     let mut merged = overlay::merge(layers).unwrap();
     let order = bootstrap::number_blobs(&mut merged.tree, &same, &[]);
     let used: Vec<_> = order.iter().map(|&index| &rest[usize::from(index)]).collect();
-    let blobs: Vec<_> = used.iter().map(|(info, chunks, _)| Blob { info: info.clone().unwrap(), chunks }).collect();
+    let blobs: Vec<_> = used
+        .iter()
+        .map(|(info, chunks, _)| Blob {
+            info: info.clone().unwrap(),
+            chunks,
+        })
+        .collect();
     let dir = std::env::temp_dir();
     let mut written = bootstrap::write(&dir, &merged.tree, &blobs, recipe, &[], Style::default()).unwrap();
     let mut boot = Vec::new();
     written.read().unwrap().read_to_end(&mut boot).unwrap();
     let blobs = used.iter().map(|(.., stored)| stored.clone()).collect();
-    Image { boot, blobs, merged, bodies: bodies_of }
+    Image {
+        boot,
+        blobs,
+        merged,
+        bodies: bodies_of,
+    }
 }
 
 impl Image {
     fn verify(&self, algorithm: Algorithm) -> Result<u64, VerifyError> {
         let image = Bootstrap::open(&self.boot[..]).map_err(VerifyError::Tables)?;
-        let verified: Result<Vec<_>, _> =
-            self.blobs.iter().enumerate().map(|(number, stored)| check(&image, number, stored)).collect();
+        let verified: Result<Vec<_>, _> = self
+            .blobs
+            .iter()
+            .enumerate()
+            .map(|(number, stored)| check(&image, number, stored))
+            .collect();
         let contents = self.merged.contents(&self.bodies);
         let mut source = Inventory::write(&std::env::temp_dir(), &self.merged.tree, &contents).unwrap();
         compare(&image, &verified?, &mut source, algorithm, CompareMode::Everything)
@@ -80,7 +116,10 @@ impl Image {
 
 fn check(image: &Bootstrap<&[u8]>, number: usize, stored: &[u8]) -> Result<VerifiedBlob, VerifyError> {
     let info = &image.blobs()[number];
-    let lost = || VerifyError::Blob { blob: info.id.to_string(), source: io::ErrorKind::UnexpectedEof.into() };
+    let lost = || VerifyError::Blob {
+        blob: info.id.to_string(),
+        source: io::ErrorKind::UnexpectedEof.into(),
+    };
     let table = info.table.as_ref().map(|table| {
         let range = table.with_header();
         stored.get(range.start as usize..range.end as usize).ok_or_else(lost)
@@ -106,7 +145,9 @@ fn example() -> Vec<Vec<Item>> {
     vec![
         vec![
             item("etc", b'5').mode(0o755),
-            item("etc/a", b'0').body(noise(1, 10_000)).record("SCHILY.xattr.user.k", "v"),
+            item("etc/a", b'0')
+                .body(noise(1, 10_000))
+                .record("SCHILY.xattr.user.k", "v"),
             item("etc/b", b'1').link("etc/a"),
             item("etc/text", b'0').body("text ".repeat(5000)),
             item("etc/empty", b'0'),
@@ -142,7 +183,12 @@ fn bootstrap_with_changed_chunks_is_rejected() {
     for (number, change) in changes.into_iter().enumerate() {
         let mut built = named.all().to_vec();
         change(&mut built[0]);
-        assert!(VerifiedBlob(Arc::new(ChunkTable::new(built))).is_named_by(&boot, 0).is_err(), "change {number}");
+        assert!(
+            VerifiedBlob(Arc::new(ChunkTable::new(built)))
+                .is_named_by(&boot, 0)
+                .is_err(),
+            "change {number}"
+        );
     }
 }
 
@@ -165,7 +211,10 @@ fn bootstrap_and_table_mismatch_is_rejected() {
         let mut changed = named.all().to_vec();
         change(&mut changed[0]);
         let found = chunks(info, Arc::new(ChunkTable::new(changed)), table);
-        assert!(matches!(found, Err(VerifyError::Blob { .. })), "change {number}: {found:?}");
+        assert!(
+            matches!(found, Err(VerifyError::Blob { .. })),
+            "change {number}: {found:?}"
+        );
     }
 }
 
@@ -185,7 +234,10 @@ fn flipped_bit_in_any_chunk_is_detected() {
             let mut damaged = sample(Compressor::Zstd);
             damaged.blobs[usize::from(blob)][chunk.stored.start as usize] ^= 1;
             let found = damaged.verify(Algorithm::Blake3);
-            assert!(matches!(found, Err(VerifyError::Chunk { .. })), "{blob} {chunk:?} {found:?}");
+            assert!(
+                matches!(found, Err(VerifyError::Chunk { .. })),
+                "{blob} {chunk:?} {found:?}"
+            );
         }
     }
 }
@@ -194,7 +246,10 @@ fn flipped_bit_in_any_chunk_is_detected() {
 fn truncated_blob_is_detected() {
     let mut damaged = sample(Compressor::None);
     damaged.blobs[1].truncate(5000);
-    assert!(matches!(damaged.verify(Algorithm::Blake3), Err(VerifyError::Blob { .. })));
+    assert!(matches!(
+        damaged.verify(Algorithm::Blake3),
+        Err(VerifyError::Blob { .. })
+    ));
 }
 
 #[test]
@@ -241,9 +296,14 @@ fn missing_extra_and_renamed_entries_are_detected() {
     for change in changes {
         let mut image = sample(Compressor::Zstd);
         let dir = image.merged.tree.find(std::path::Path::new("/etc")).unwrap();
-        let NodeKind::Directory(children) = &mut image.merged.tree.node_mut(dir).kind else { unreachable!() };
+        let NodeKind::Directory(children) = &mut image.merged.tree.node_mut(dir).kind else {
+            unreachable!()
+        };
         change(children);
-        assert!(matches!(image.verify(Algorithm::Blake3), Err(VerifyError::Differs { .. })));
+        assert!(matches!(
+            image.verify(Algorithm::Blake3),
+            Err(VerifyError::Differs { .. })
+        ));
     }
 }
 
@@ -252,13 +312,20 @@ fn missing_last_entry_is_detected() {
     let mut image = sample(Compressor::Zstd);
     let tree = &mut image.merged.tree;
     let dir = tree.find(std::path::Path::new("/etc")).unwrap();
-    let mut node = tree.node(tree.find(std::path::Path::new("/etc/empty")).unwrap()).clone();
+    let mut node = tree
+        .node(tree.find(std::path::Path::new("/etc/empty")).unwrap())
+        .clone();
     node.kind = NodeKind::Fifo;
     let last = tree.add(node);
-    let NodeKind::Directory(children) = &mut tree.node_mut(dir).kind else { unreachable!() };
+    let NodeKind::Directory(children) = &mut tree.node_mut(dir).kind else {
+        unreachable!()
+    };
     children.insert("zz".into(), last);
     let found = image.verify(Algorithm::Blake3);
-    assert!(matches!(found, Err(VerifyError::Differs { what: "no entry", .. })), "{found:?}");
+    assert!(
+        matches!(found, Err(VerifyError::Differs { what: "no entry", .. })),
+        "{found:?}"
+    );
 }
 
 #[test]
@@ -267,11 +334,22 @@ fn swapped_file_contents_are_detected() {
     let find = |path: &str| image.merged.tree.find(std::path::Path::new(path)).unwrap();
     let (a, text) = (find("/etc/a"), find("/etc/text"));
     // One is from the lower layer, the other from the upper.
-    let place = |layer: usize, id| (layer, image.merged.bodies[layer].iter().position(|&holder| holder == id).unwrap());
+    let place = |layer: usize, id| {
+        (
+            layer,
+            image.merged.bodies[layer]
+                .iter()
+                .position(|&holder| holder == id)
+                .unwrap(),
+        )
+    };
     let (one, other) = (place(0, a), place(1, text));
     let (of_one, of_other) = (image.bodies[one.0][one.1], image.bodies[other.0][other.1]);
     (image.bodies[one.0][one.1], image.bodies[other.0][other.1]) = (of_other, of_one);
-    assert!(matches!(image.verify(Algorithm::Blake3), Err(VerifyError::Differs { what: "content", .. })));
+    assert!(matches!(
+        image.verify(Algorithm::Blake3),
+        Err(VerifyError::Differs { what: "content", .. })
+    ));
 }
 
 fn random_item() -> impl Strategy<Value = Item> {
@@ -279,23 +357,37 @@ fn random_item() -> impl Strategy<Value = Item> {
     let kind = prop_oneof![4 => Just(b'0'), 2 => Just(b'5'), 1 => Just(b'2'), 1 => Just(b'6')];
     let body = (0_usize..20_000, any::<u8>())
         .prop_map(|(len, byte)| (0..len).map(|at| byte ^ (at / 997) as u8).collect::<Vec<_>>());
-    (name, kind, body, 0_u32..0o10000, 0_u32..3, prop::bool::weighted(0.2), prop::bool::weighted(0.1)).prop_map(
-        |(name, kind, body, mode, owner, xattr, whiteout)| {
+    (
+        name,
+        kind,
+        body,
+        0_u32..0o10000,
+        0_u32..3,
+        prop::bool::weighted(0.2),
+        prop::bool::weighted(0.1),
+    )
+        .prop_map(|(name, kind, body, mode, owner, xattr, whiteout)| {
             let name = match (whiteout, name.rsplit_once('/')) {
                 (false, _) => name,
                 (true, Some((dir, base))) => format!("{dir}/.wh.{base}"),
                 (true, None) => format!(".wh.{name}"),
             };
             let kind = if whiteout { b'0' } else { kind };
-            let built = Item { ids: (owner, owner), ..item(name, kind).mode(mode) };
+            let built = Item {
+                ids: (owner, owner),
+                ..item(name, kind).mode(mode)
+            };
             let built = match kind {
                 b'0' if !whiteout => built.body(body),
                 b'2' => built.link("target"),
                 _ => built,
             };
-            if xattr { built.record("SCHILY.xattr.user.x", "1\n2") } else { built }
-        },
-    )
+            if xattr {
+                built.record("SCHILY.xattr.user.x", "1\n2")
+            } else {
+                built
+            }
+        })
 }
 
 proptest! {

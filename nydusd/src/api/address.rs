@@ -1,4 +1,5 @@
-//! Unix socket addresses for paths that exceed the length limit. This is the stable face of nydus-control's, which may change.
+//! Unix socket addresses for paths that exceed the length limit. This is the stable face of nydus-control's, which may
+//! change.
 
 use std::io;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! The JSON types and the client calls of `/api/v1/cache`, which only Shoal has. Sizes are allocated bytes unless stated otherwise.
+//! The JSON types and the client calls of `/api/v1/cache`, which only Shoal has. Sizes are allocated bytes unless
+//! stated otherwise.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -64,7 +65,8 @@ pub struct DirectoryReport {
 pub struct BlobReport {
     /// Their size.
     pub used: u64,
-    /// When a chunk was last read or fetched, in seconds since the epoch. Reads from the kernel's page cache do not count.
+    /// When a chunk was last read or fetched, in seconds since the epoch. Reads from the kernel's page cache do not
+    /// count.
     pub last_read: Option<u64>,
 }
 

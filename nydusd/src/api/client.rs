@@ -100,7 +100,10 @@ pub struct Client {
 impl Client {
     /// Creates a client without connecting.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Self { socket: socket.into(), timeout: TIMEOUT }
+        Self {
+            socket: socket.into(),
+            timeout: TIMEOUT,
+        }
     }
 
     /// Sets the timeout of each call.
@@ -121,7 +124,9 @@ impl Client {
 
     /// Changes the log level: `off`, `error`, `warn`, `info`, `debug`, `trace`.
     pub async fn set_log_level(&self, level: &str) -> Result<(), ClientError> {
-        let body = DaemonChange { log_level: level.to_owned() };
+        let body = DaemonChange {
+            log_level: level.to_owned(),
+        };
         self.send(Method::PUT, "/api/v1/daemon", json(&body)).await
     }
 
@@ -142,7 +147,8 @@ impl Client {
 
     /// Makes the daemon load its state from the supervisor.
     pub async fn take_over(&self) -> Result<(), ClientError> {
-        self.send(Method::PUT, "/api/v1/daemon/fuse/takeover", Bytes::new()).await
+        self.send(Method::PUT, "/api/v1/daemon/fuse/takeover", Bytes::new())
+            .await
     }
 
     /// Mounts an image at a path inside the daemon's tree.
@@ -192,7 +198,11 @@ impl Client {
     pub async fn inflight(&self) -> Result<Vec<Inflight>, ClientError> {
         let path = "/api/v1/metrics/inflight";
         let (_, body) = self.call(Method::GET, path, Bytes::new()).await?;
-        if body.is_empty() { Ok(Vec::new()) } else { self.parse(Method::GET, path, &body) }
+        if body.is_empty() {
+            Ok(Vec::new())
+        } else {
+            self.parse(Method::GET, path, &body)
+        }
     }
 
     /// Returns the recent errors.
@@ -207,7 +217,8 @@ impl Client {
 
     /// Changes runtime settings of a mount, such as `registry_auth` (base64 of `user:password`).
     pub async fn set_config(&self, id: Option<&str>, values: &BTreeMap<String, String>) -> Result<(), ClientError> {
-        self.send(Method::PUT, &with_id("/api/v1/config", id), json(values)).await
+        self.send(Method::PUT, &with_id("/api/v1/config", id), json(values))
+            .await
     }
 
     /// Returns the files in an image's startup profile, in the format of `nydusify optimize --prefetch-files`.
@@ -217,7 +228,8 @@ impl Client {
 
     /// Starts or stops tracing reads.
     pub async fn record_trace(&self, enable: bool) -> Result<(), ClientError> {
-        self.send(Method::PUT, "/api/v1/trace", json(&TraceChange { enable })).await
+        self.send(Method::PUT, "/api/v1/trace", json(&TraceChange { enable }))
+            .await
     }
 
     /// Returns the trace events; `otherData` has the totals.
@@ -228,7 +240,11 @@ impl Client {
     /// Sends any request and returns the JSON response, or `Null` for an empty one.
     pub async fn raw(&self, method: Method, path: &str, body: Bytes) -> Result<Value, ClientError> {
         let (_, body) = self.call(method.clone(), path, body).await?;
-        if body.is_empty() { Ok(Value::Null) } else { self.parse(method, path, &body) }
+        if body.is_empty() {
+            Ok(Value::Null)
+        } else {
+            self.parse(method, path, &body)
+        }
     }
 
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
@@ -246,33 +262,58 @@ impl Client {
     }
 
     fn parse<T: DeserializeOwned>(&self, method: Method, path: &str, body: &[u8]) -> Result<T, ClientError> {
-        serde_json::from_slice(body).map_err(|source| ClientError::Answer { method, path: path.to_owned(), source })
+        serde_json::from_slice(body).map_err(|source| ClientError::Answer {
+            method,
+            path: path.to_owned(),
+            source,
+        })
     }
 
     /// Returns status and body of a successful response.
     #[doc(hidden)]
     pub async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<(StatusCode, Bytes), ClientError> {
         let client = client::Client::unix(&self.socket).with_timeout(self.timeout);
-        client.call(method.clone(), path, body).await.map_err(|error| self.describe(method, path.to_owned(), error))
+        client
+            .call(method.clone(), path, body)
+            .await
+            .map_err(|error| self.describe(method, path.to_owned(), error))
     }
 
     fn describe(&self, method: Method, path: String, error: client::Error) -> ClientError {
         let socket = self.socket.clone();
         match error {
             client::Error::Connect(source) => ClientError::Connect { socket, source },
-            client::Error::Timeout(after) => ClientError::Timeout { socket, method, path, after },
-            client::Error::Malformed(error) => ClientError::Broken { socket, source: error.into() },
+            client::Error::Timeout(after) => ClientError::Timeout {
+                socket,
+                method,
+                path,
+                after,
+            },
+            client::Error::Malformed(error) => ClientError::Broken {
+                socket,
+                source: error.into(),
+            },
             client::Error::Broken(source) => ClientError::Broken { socket, source },
             client::Error::Refused { status, body } => {
-                let plain = |_| ErrorBody { code: String::new(), message: client::quote(&body) };
-                ClientError::Refused { method, path, status, body: serde_json::from_slice(&body).unwrap_or_else(plain) }
+                let plain = |_| ErrorBody {
+                    code: String::new(),
+                    message: client::quote(&body),
+                };
+                ClientError::Refused {
+                    method,
+                    path,
+                    status,
+                    body: serde_json::from_slice(&body).unwrap_or_else(plain),
+                }
             }
         }
     }
 }
 
 pub(super) fn json<T: serde::Serialize>(value: &T) -> Bytes {
-    serde_json::to_vec(value).expect("these types have only string keys").into()
+    serde_json::to_vec(value)
+        .expect("these types have only string keys")
+        .into()
 }
 
 pub(crate) fn with_id(path: &str, id: Option<&str>) -> String {
@@ -307,7 +348,10 @@ mod tests {
 
     #[test]
     fn query_encoding_keeps_slashes() {
-        assert_eq!(with_query("/a", &[("mountpoint", "/x y&z")]), "/a?mountpoint=/x%20y%26z");
+        assert_eq!(
+            with_query("/a", &[("mountpoint", "/x y&z")]),
+            "/a?mountpoint=/x%20y%26z"
+        );
     }
 
     #[tokio::test]

@@ -116,7 +116,12 @@ pub struct MountRequest {
 impl MountRequest {
     /// Creates a request for a RAFS image.
     pub fn rafs(source: impl Into<String>, config: impl Into<String>) -> Self {
-        Self { fs_type: "rafs".to_owned(), source: source.into(), config: config.into(), prefetch_files: None }
+        Self {
+            fs_type: "rafs".to_owned(),
+            source: source.into(),
+            config: config.into(),
+            prefetch_files: None,
+        }
     }
 }
 

@@ -25,7 +25,13 @@ pub(crate) struct WriteBatch {
 impl WriteBatch {
     pub(crate) fn new(cached: &CachedBlob) -> Self {
         let max_bytes = MAX_BYTES.min(cached.cache.capacity() / CACHE_SHARE);
-        Self { cached: cached.clone(), chunks: Vec::new(), bytes: 0, max_bytes, has_bulk: false }
+        Self {
+            cached: cached.clone(),
+            chunks: Vec::new(),
+            bytes: 0,
+            max_bytes,
+            has_bulk: false,
+        }
     }
 
     /// Answers the claim's waiters, and returns the chunk's bytes. It never waits for the disk.
@@ -41,7 +47,8 @@ impl WriteBatch {
         self.bytes
     }
 
-    /// Whether to write it now: it is full, or the page cache takes it at once. Beside a bulk write, even that may wait for the disk.
+    /// Whether to write it now: it is full, or the page cache takes it at once. Beside a bulk write, even that may wait
+    /// for the disk.
     pub(crate) fn is_due(&self) -> bool {
         let may_wait = self.has_bulk || self.cached.cache.has_bulk_writes();
         self.bytes >= self.max_bytes || !may_wait

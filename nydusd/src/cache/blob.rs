@@ -1,7 +1,8 @@
 //! The cache of one blob, shared by the images of this process whose chunk tables agree.
 //!
-//! Images share a chunk if its plain range and [`Identity`] are equal. An image that conflicts with an open one gets a separate cache file. One
-//! that conflicts only with old records replaces them; they are erased before their bytes are overwritten.
+//! Images share a chunk if its plain range and [`Identity`] are equal. An image that conflicts with an open one gets a
+//! separate cache file. One that conflicts only with old records replaces them; they are erased before their bytes are
+//! overwritten.
 
 mod removal;
 
@@ -88,7 +89,12 @@ impl Published {
         if !claim.publish(bytes.clone()) {
             return None;
         }
-        Some(Self { claim, bytes, is_checked, is_bulk: fill != Fill::Buffered })
+        Some(Self {
+            claim,
+            bytes,
+            is_checked,
+            is_bulk: fill != Fill::Buffered,
+        })
     }
 
     pub(super) fn at(&self) -> usize {
@@ -105,7 +111,18 @@ impl BlobCache {
     /// Has no file until [`Self::attach`].
     pub(super) fn new(blob: BlobId, plain_size: u64, shared: Arc<Shared>) -> Self {
         let (file, lent, last_reopen, claims, layouts, commit_lock, invalidations) = Default::default();
-        Self { blob, plain_size, shared, file, lent, last_reopen, claims, layouts, commit_lock, invalidations }
+        Self {
+            blob,
+            plain_size,
+            shared,
+            file,
+            lent,
+            last_reopen,
+            claims,
+            layouts,
+            commit_lock,
+            invalidations,
+        }
     }
 
     pub(super) fn file(&self) -> Option<Arc<CacheFile>> {
@@ -161,7 +178,10 @@ impl BlobCache {
         self.exclusively(|layouts| {
             if self.file().is_none() {
                 self.set_file(Some(Arc::new(file)));
-                if self.load_states(layouts.iter().flat_map(|layout| layout.entries())).is_err() {
+                if self
+                    .load_states(layouts.iter().flat_map(|layout| layout.entries()))
+                    .is_err()
+                {
                     self.set_file(None);
                 }
             }
@@ -170,7 +190,9 @@ impl BlobCache {
 
     /// Tries to open a file if there is none: it may have been deleted, or the disk may have recovered.
     fn reopen(&self) {
-        let Some(dir) = self.shared.path.as_deref().filter(|_| self.file().is_none()) else { return };
+        let Some(dir) = self.shared.path.as_deref().filter(|_| self.file().is_none()) else {
+            return;
+        };
         let mut last = lock(&self.last_reopen);
         if self.file().is_some() || last.is_some_and(|last| last.elapsed() < REOPEN_INTERVAL) {
             return;
@@ -190,7 +212,10 @@ impl BlobCache {
     /// Returns the layout for an image's chunks, which are sorted and do not overlap.
     pub(super) fn adopt(&self, chunks: &[Chunk], scope: Scope) -> Result<Arc<Layout>, Conflict> {
         let (mut layouts, open) = self.lock_layouts();
-        if let Some(same) = open.iter().find(|layout| layout.chunks() == chunks && layout.is_open_to(scope)) {
+        if let Some(same) = open
+            .iter()
+            .find(|layout| layout.chunks() == chunks && layout.is_open_to(scope))
+        {
             return Ok(same.clone());
         }
         let mut slots: Vec<Option<Arc<Slot>>> = vec![None; chunks.len()];
@@ -200,11 +225,19 @@ impl BlobCache {
         let new = chunks.iter().zip(&mut slots).filter(|(_, slot)| slot.is_none());
         let new: Vec<_> = new
             .map(|(chunk, slot)| {
-                (chunk, Identity::of(chunk, scope), &*slot.insert(Arc::new(Slot::new(ChunkState::Absent))))
+                (
+                    chunk,
+                    Identity::of(chunk, scope),
+                    &*slot.insert(Arc::new(Slot::new(ChunkState::Absent))),
+                )
             })
             .collect();
         self.load_states(new.into_iter())?;
-        let layout = Arc::new(Layout::new(chunks.to_vec(), slots.into_iter().flatten().collect(), scope));
+        let layout = Arc::new(Layout::new(
+            chunks.to_vec(),
+            slots.into_iter().flatten().collect(),
+            scope,
+        ));
         layouts.push(Arc::downgrade(&layout));
         Ok(layout)
     }
@@ -215,7 +248,9 @@ impl BlobCache {
         chunks: impl Iterator<Item = (&'c Chunk, Identity, &'c Arc<Slot>)>,
     ) -> Result<(), Conflict> {
         let file = self.file();
-        let Some(map) = file.as_deref().and_then(CacheFile::map) else { return Ok(()) };
+        let Some(map) = file.as_deref().and_then(CacheFile::map) else {
+            return Ok(());
+        };
         let records = map.records().map_err(|error| {
             tracing::warn!(blob = %self.blob, %error, "cannot read chunk map");
             Conflict
@@ -224,17 +259,24 @@ impl BlobCache {
         for (chunk, identity, slot) in chunks {
             match records.get(&chunk.plain.start) {
                 Some(one) if one.matches(chunk, identity) => found.push((slot, self.initial_state(one, chunk))),
-                _ => conflicting.extend(overlapping(&records, &chunk.plain).iter().map(|at| records[at].plain.clone())),
+                _ => conflicting.extend(
+                    overlapping(&records, &chunk.plain)
+                        .iter()
+                        .map(|at| records[at].plain.clone()),
+                ),
             }
         }
         let conflicting: Vec<Range<u64>> = ranges::merge(conflicting);
         if !conflicting.is_empty() {
-            map.retain(|record| !ranges::overlaps(&conflicting, &record.plain)).map_err(|error| {
-                tracing::warn!(blob = %self.blob, %error, "cannot write chunk map");
-                Conflict
-            })?;
+            map.retain(|record| !ranges::overlaps(&conflicting, &record.plain))
+                .map_err(|error| {
+                    tracing::warn!(blob = %self.blob, %error, "cannot write chunk map");
+                    Conflict
+                })?;
         }
-        found.into_iter().for_each(|(slot, state)| self.claims.mark_found(slot, state));
+        found
+            .into_iter()
+            .for_each(|(slot, state)| self.claims.mark_found(slot, state));
         Ok(())
     }
 
@@ -315,7 +357,9 @@ impl BlobCache {
         let size = plain.end.next_multiple_of(BLOCK) - plain.start / BLOCK * BLOCK;
         let parts: Vec<&[u8]> = run.iter().map(|chunk| &chunk.bytes[..]).collect();
         for _ in 0..2 {
-            let Some(_room) = self.shared.room.reserve(size) else { break };
+            let Some(_room) = self.shared.room.reserve(size) else {
+                break;
+            };
             self.reopen();
             let commit_lock = read_lock(&self.commit_lock);
             let Some(file) = self.file() else { break };
@@ -345,10 +389,18 @@ impl BlobCache {
                 }
             }
         }
-        for Published { claim, bytes, is_checked, is_bulk } in run {
+        for Published {
+            claim,
+            bytes,
+            is_checked,
+            is_bulk,
+        } in run
+        {
             // It may be a part of a response, and would keep all of that.
             let own = if is_bulk { Bytes::copy_from_slice(&bytes) } else { bytes };
-            self.shared.memory.put(self.key(claim.chunk(), claim.identity()), (own, is_checked));
+            self.shared
+                .memory
+                .put(self.key(claim.chunk(), claim.identity()), (own, is_checked));
         }
         Stored::Memory
     }
@@ -369,8 +421,13 @@ impl BlobCache {
     pub(super) fn invalidate(&self, why: &'static str) {
         tracing::warn!(blob = %self.blob, why, "cache file invalidated; its chunks are verified again on next use");
         // A chunk without a digest cannot be verified.
-        let lose =
-            |chunk: &Chunk| Some(if chunk.digest.is_some() { ChunkState::Unverified } else { ChunkState::Absent });
+        let lose = |chunk: &Chunk| {
+            Some(if chunk.digest.is_some() {
+                ChunkState::Unverified
+            } else {
+                ChunkState::Absent
+            })
+        };
         let restore = || {
             if let Some(Err(error)) = self.file().map(|file| file.restore()) {
                 tracing::warn!(blob = %self.blob, %error, "cannot reopen cache file");
@@ -379,12 +436,19 @@ impl BlobCache {
         self.exclusively(|layouts| self.reset(layouts, lose, restore));
     }
 
-    /// Gives cached chunks the state that `lose` returns, pinned or not, and then lets `change` alter the file. Running reads are repeated.
+    /// Gives cached chunks the state that `lose` returns, pinned or not, and then lets `change` alter the file. Running
+    /// reads are repeated.
     fn reset(&self, layouts: &[Arc<Layout>], lose: impl Fn(&Chunk) -> Option<ChunkState>, change: impl FnOnce()) {
-        for (chunk, slot) in layouts.iter().flat_map(|layout| layout.chunks().iter().zip(layout.slots())) {
-            lose(chunk).into_iter().for_each(|state| self.claims.mark_lost(slot, state));
+        for (chunk, slot) in layouts
+            .iter()
+            .flat_map(|layout| layout.chunks().iter().zip(layout.slots()))
+        {
+            lose(chunk)
+                .into_iter()
+                .for_each(|state| self.claims.mark_lost(slot, state));
         }
-        // The first for reads that saw a chunk ready, the second for verifications that read the file before the change.
+        // The first for reads that saw a chunk ready, the second for verifications that read the file before the
+        // change.
         self.invalidations.fetch_add(1, Ordering::SeqCst);
         change();
         self.invalidations.fetch_add(1, Ordering::SeqCst);

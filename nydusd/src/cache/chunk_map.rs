@@ -24,19 +24,22 @@
 //!      56    8  checksum of the 56 bytes before
 //! ```
 //!
-//! Integers are little-endian. A checksum is the first 8 bytes of the BLAKE3 of the blob's id, a zero byte and the covered bytes, so
-//! records of another blob are invalid.
+//! Integers are little-endian. A checksum is the first 8 bytes of the BLAKE3 of the blob's id, a zero byte and the
+//! covered bytes, so records of another blob are invalid.
 //!
-//! *A log, not a bitmap*: images may have conflicting chunk tables for one blob, so a record applies only to a chunk with the same range
-//! and digest. The map needs no agreed number of chunks, and a torn, corrupt or truncated record costs one chunk.
+//! *A log, not a bitmap*: images may have conflicting chunk tables for one blob, so a record applies only to a chunk
+//! with the same range and digest. The map needs no agreed number of chunks, and a torn, corrupt or truncated record
+//! costs one chunk.
 //!
-//! *Sessions and the seal*: a record is written after its data, but the kernel may persist them in any order, and other programs may
-//! modify the data file between runs. Sealing syncs the data, sets a random modification time, and stores inode, size and time in the
-//! header. Any later write, hole or truncation breaks the seal by itself. Records outside a seal are *unverified*: after a kill or a power
-//! cut their chunks are hashed from the cache file on first use, but not fetched.
+//! *Sessions and the seal*: a record is written after its data, but the kernel may persist them in any order, and other
+//! programs may modify the data file between runs. Sealing syncs the data, sets a random modification time, and stores
+//! inode, size and time in the header. Any later write, hole or truncation breaks the seal by itself. Records outside a
+//! seal are *unverified*: after a kill or a power cut their chunks are hashed from the cache file on first use, but not
+//! fetched.
 //!
-//! *Eviction* overwrites records with zeros. Compaction moves the others to the front, in place, so it works on a full disk; a crash
-//! during it can repeat or lose records, but leaves no false one. The map's modification time is set to that of the blob's last read.
+//! *Eviction* overwrites records with zeros. Compaction moves the others to the front, in place, so it works on a full
+//! disk; a crash during it can repeat or lose records, but leaves no false one. The map's modification time is set to
+//! that of the blob's last read.
 //!
 //! The map is not memory-mapped, because truncation would cause SIGBUS.
 
@@ -201,7 +204,16 @@ fn decode(blob: &BlobId, bytes: &[u8], at: u64) -> Option<(Record, u32)> {
         _ => return None,
     };
     let plain = start..start.checked_add(len)?;
-    Some((Record { plain, identity, verified: bytes[49] == 1, is_trusted: false, at }, u32_at(bytes, 12)))
+    Some((
+        Record {
+            plain,
+            identity,
+            verified: bytes[49] == 1,
+            is_trusted: false,
+            at,
+        },
+        u32_at(bytes, 12),
+    ))
 }
 
 impl ChunkMap {
@@ -229,7 +241,14 @@ impl ChunkMap {
         let header = Header::parse(blob, &head);
         if header.is_none() {
             // Without a header, the next open would discard the records as foreign.
-            let none = Header { from: 0, to: 0, seal: UNIX_EPOCH, inode: 0, size: 0, plain_size: 0 };
+            let none = Header {
+                from: 0,
+                to: 0,
+                seal: UNIX_EPOCH,
+                inode: 0,
+                size: 0,
+                plain_size: 0,
+            };
             file.write_all_at(&none.bytes(blob), 0)?;
             len = len.max(HEADER as u64);
         }
@@ -265,8 +284,9 @@ impl ChunkMap {
         if records > COMPACT_THRESHOLD {
             let live: HashSet<u64> = map.records()?.values().map(|record| record.at).collect();
             if live.len() as u64 * 2 < records
-                && let Err(error) =
-                    map.retain(|record| live.contains(&record.at)).and_then(|()| map.compact(live.len() as u64))
+                && let Err(error) = map
+                    .retain(|record| live.contains(&record.at))
+                    .and_then(|()| map.compact(live.len() as u64))
             {
                 tracing::debug!(path = %path.display(), %error, "cannot compact chunk map");
             }
@@ -287,7 +307,9 @@ impl ChunkMap {
         let (mut buffer, mut to) = (vec![0; RECORD * BATCH], HEADER as u64);
         for from in (HEADER as u64..end).step_by(buffer.len()) {
             let read = read_full(&self.file, &mut buffer, from)?;
-            let records = buffer[..read].chunks_exact(RECORD).filter(|record| decode(&self.blob, record, 0).is_some());
+            let records = buffer[..read]
+                .chunks_exact(RECORD)
+                .filter(|record| decode(&self.blob, record, 0).is_some());
             let records: Vec<u8> = records.flatten().copied().collect();
             self.file.write_all_at(&records, to)?;
             to += records.len() as u64;
@@ -318,7 +340,13 @@ impl ChunkMap {
             for key in overlapping(&all, &record.plain) {
                 all.remove(&key);
             }
-            all.insert(record.plain.start, Record { is_trusted: session >= trusted_from, ..record });
+            all.insert(
+                record.plain.start,
+                Record {
+                    is_trusted: session >= trusted_from,
+                    ..record
+                },
+            );
         })?;
         Ok(all)
     }
@@ -328,17 +356,23 @@ impl ChunkMap {
         // Read after the data was written: a seal that covers this session syncs the data (see `seal`).
         let session = self.session.load(Ordering::SeqCst);
         let at = self.end.fetch_add(RECORD as u64, Ordering::AcqRel);
-        self.file.write_all_at(&encode(&self.blob, chunk, identity, verified, session), at)
+        self.file
+            .write_all_at(&encode(&self.blob, chunk, identity, verified, session), at)
     }
 
-    /// Durably erases the records that `keep` rejects, superseded ones included, before their bytes are overwritten or freed.
+    /// Durably erases the records that `keep` rejects, superseded ones included, before their bytes are overwritten or
+    /// freed.
     pub(super) fn retain(&self, keep: impl Fn(&Record) -> bool) -> io::Result<()> {
         let mut erased = Vec::new();
         self.scan(|record, _| erased.extend((!keep(&record)).then_some(record.at)))?;
         for run in erased.chunk_by(|one, next| one + RECORD as u64 == *next) {
             self.file.write_all_at(&vec![0; run.len() * RECORD], run[0])?;
         }
-        if erased.is_empty() { Ok(()) } else { self.file.sync_data() }
+        if erased.is_empty() {
+            Ok(())
+        } else {
+            self.file.sync_data()
+        }
     }
 
     /// Distrusts all records so far.
@@ -347,7 +381,8 @@ impl ChunkMap {
         self.trusted_from.store(next, Ordering::Release);
     }
 
-    /// Syncs the data and writes the seal, which does not cover chunks added meanwhile. `stamp` sets the data file's modification time.
+    /// Syncs the data and writes the seal, which does not cover chunks added meanwhile. `stamp` sets the data file's
+    /// modification time.
     pub(super) fn seal(
         &self,
         data: &File,
@@ -365,7 +400,14 @@ impl ChunkMap {
         let nanos = (u32_at(&entropy.0, 0) % 1_000_000_000) | 1;
         let seal = UNIX_EPOCH + Duration::new(now.as_secs(), nanos);
         let metadata = stamp(seal)?;
-        let header = Header { from, to, seal, inode: metadata.ino(), size: metadata.len(), plain_size };
+        let header = Header {
+            from,
+            to,
+            seal,
+            inode: metadata.ino(),
+            size: metadata.len(),
+            plain_size,
+        };
         // A file system with coarser timestamps keeps no seal, and the next process verifies.
         if from <= to && header.matches(&metadata) {
             self.file.write_all_at(&header.bytes(&self.blob), 0)?;
@@ -410,8 +452,15 @@ fn read_records(file: &File, end: u64, mut each: impl FnMut(&[u8], u64)) -> io::
 
 /// Returns the keys in `all` whose bytes overlap `plain`.
 pub(super) fn overlapping(all: &BTreeMap<u64, Record>, plain: &Range<u64>) -> Vec<u64> {
-    let before = all.range(..plain.start).next_back().filter(|(_, record)| record.plain.end > plain.start);
-    before.into_iter().chain(all.range(plain.clone())).map(|(&key, _)| key).collect()
+    let before = all
+        .range(..plain.start)
+        .next_back()
+        .filter(|(_, record)| record.plain.end > plain.start);
+    before
+        .into_iter()
+        .chain(all.range(plain.clone()))
+        .map(|(&key, _)| key)
+        .collect()
 }
 
 /// Returns the append offset in a map of `len` bytes, which overwrites a torn last record.

@@ -1,7 +1,8 @@
 //! Claims: the exclusive right to fill a chunk, and the readers that wait for it.
 //!
-//! Dropping a [`Claim`] (error, panic, cancelled future) restores the chunk's state and wakes the waiters, which then claim it themselves.
-//! Waiters get the verified bytes before the cache file has them. This is the only way in which a fetched chunk reaches a waiting reader.
+//! Dropping a [`Claim`] (error, panic, cancelled future) restores the chunk's state and wakes the waiters, which then
+//! claim it themselves. Waiters get the verified bytes before the cache file has them. This is the only way in which a
+//! fetched chunk reaches a waiting reader.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,7 +17,8 @@ use super::identity::Identity;
 use super::layout::Layout;
 use super::state::{ChunkState, Slot};
 
-/// Tells a prefetch that a reader waits for one of the chunks that it has claimed, so that the prefetch hurries or gives way.
+/// Tells a prefetch that a reader waits for one of the chunks that it has claimed, so that the prefetch hurries or
+/// gives way.
 #[derive(Debug, Clone)]
 pub(crate) struct DemandSignal {
     awaited: CancellationToken,
@@ -30,9 +32,13 @@ impl Default for DemandSignal {
 }
 
 impl DemandSignal {
-    /// `priority` is the priority that the fetch's request has at the mirror. A reader that waits for the fetch raises it.
+    /// `priority` is the priority that the fetch's request has at the mirror. A reader that waits for the fetch raises
+    /// it.
     pub(crate) fn new(priority: Priority) -> Self {
-        Self { awaited: CancellationToken::new(), priority }
+        Self {
+            awaited: CancellationToken::new(),
+            priority,
+        }
     }
 
     /// Completes as soon as a reader has signaled that it waits for one of the fetch's chunks.
@@ -54,17 +60,20 @@ pub(crate) struct InflightChunk {
 }
 
 impl InflightChunk {
-    /// Tells the fetch that has claimed the chunk that a reader waits. A prefetch then has a short time to finish, or loses its claims to the reader.
+    /// Tells the fetch that has claimed the chunk that a reader waits. A prefetch then has a short time to finish, or
+    /// loses its claims to the reader.
     pub(crate) fn raise(&self) {
         self.signal.raise();
     }
 
-    /// Raises the priority of the fetch's request at the mirror. Unlike [`Self::raise`], it sets a prefetch no time limit for giving up its claims.
+    /// Raises the priority of the fetch's request at the mirror. Unlike [`Self::raise`], it sets a prefetch no time
+    /// limit for giving up its claims.
     pub(crate) fn raise_priority(&self) {
         self.signal.priority.raise();
     }
 
-    /// Waits for the chunk's uncompressed bytes. Returns `None` if the claim was dropped without them, so that the caller can claim the chunk.
+    /// Waits for the chunk's uncompressed bytes. Returns `None` if the claim was dropped without them, so that the
+    /// caller can claim the chunk.
     pub(crate) async fn wait(mut self) -> Option<Bytes> {
         if self.outcome.borrow().is_none() {
             self.outcome.changed().await.ok()?;
@@ -73,8 +82,8 @@ impl InflightChunk {
     }
 }
 
-/// With this handle a reader waits until any claim, present or future, delivers a chunk. The wait goes on if a fetch fails.
-/// Unlike a claim, the handle does not block a fetch of the chunk.
+/// With this handle a reader waits until any claim, present or future, delivers a chunk. The wait goes on if a fetch
+/// fails. Unlike a claim, the handle does not block a fetch of the chunk.
 #[derive(Debug)]
 pub(crate) struct ExpectedChunk(watch::Receiver<Option<Bytes>>);
 
@@ -95,7 +104,8 @@ impl ExpectedChunk {
 #[derive(Debug, Default)]
 pub(super) struct Claims {
     /// The key is the chunk's offset in the uncompressed blob.
-    /// An entry is removed only when a claim ends, so one whose waiters have left may stay until the chunk has been claimed again.
+    /// An entry is removed only when a claim ends, so one whose waiters have left may stay until the chunk has been
+    /// claimed again.
     entries: Mutex<HashMap<u64, Entry>>,
 }
 
@@ -103,9 +113,11 @@ pub(super) struct Claims {
 #[derive(Debug, Default)]
 struct Entry {
     outcome: watch::Sender<Option<Bytes>>,
-    /// Waiting readers use this signal to hurry the fetch that has claimed the chunk. It is `None` while the chunk is not claimed.
+    /// Waiting readers use this signal to hurry the fetch that has claimed the chunk. It is `None` while the chunk is
+    /// not claimed.
     signal: Option<DemandSignal>,
-    /// The current [`Claim`] has a clone of this pointer. A claim that was taken over has an older one, and so learns that it must not write.
+    /// The current [`Claim`] has a clone of this pointer. A claim that was taken over has an older one, and so learns
+    /// that it must not write.
     holder: Arc<()>,
 }
 
@@ -144,12 +156,16 @@ impl Claims {
         }
         let entry = entries.entry(layout.chunk(at).plain.start).or_default();
         match entry.signal.clone() {
-            Some(signal) => ClaimResult::Inflight(InflightChunk { outcome: entry.outcome.subscribe(), signal }),
+            Some(signal) => ClaimResult::Inflight(InflightChunk {
+                outcome: entry.outcome.subscribe(),
+                signal,
+            }),
             None => ClaimResult::Claimed(self.grant(entry, layout, at, signal.clone(), before)),
         }
     }
 
-    /// Claims a chunk for a caller that has its bytes at hand, even if a fetch has claimed it. That fetch then stores nothing.
+    /// Claims a chunk for a caller that has its bytes at hand, even if a fetch has claimed it. That fetch then stores
+    /// nothing.
     ///
     /// Returns `None` if the chunk is ready or is being stored.
     pub(super) fn take_over(self: &Arc<Self>, layout: &Arc<Layout>, at: usize) -> Option<Claim> {
@@ -179,16 +195,29 @@ impl Claims {
         entry.signal = Some(signal);
         entry.holder = Arc::default();
         layout.slot(at).set(ChunkState::Claimed);
-        Claim { claims: self.clone(), layout: layout.clone(), at, holder: entry.holder.clone(), final_state }
+        Claim {
+            claims: self.clone(),
+            layout: layout.clone(),
+            at,
+            holder: entry.holder.clone(),
+            final_state,
+        }
     }
 
-    /// Returns a handle that waits for a chunk's bytes without claiming the chunk. Returns `None` if the chunk is cached and ready to be read.
+    /// Returns a handle that waits for a chunk's bytes without claiming the chunk. Returns `None` if the chunk is
+    /// cached and ready to be read.
     pub(super) fn expect(&self, layout: &Layout, at: usize) -> Option<ExpectedChunk> {
         let mut entries = self.lock();
         if layout.slot(at).state() == ChunkState::Ready {
             return None;
         }
-        Some(ExpectedChunk(entries.entry(layout.chunk(at).plain.start).or_default().outcome.subscribe()))
+        Some(ExpectedChunk(
+            entries
+                .entry(layout.chunk(at).plain.start)
+                .or_default()
+                .outcome
+                .subscribe(),
+        ))
     }
 
     /// Returns the bytes of a claimed chunk that is verified, and is still to be stored.
@@ -202,7 +231,8 @@ impl Claims {
         self.lock().values().any(Entry::is_awaited)
     }
 
-    /// Gives a cached chunk the state `now`, because its bytes in the cache file are gone or in doubt. Absent and claimed chunks keep their state.
+    /// Gives a cached chunk the state `now`, because its bytes in the cache file are gone or in doubt. Absent and
+    /// claimed chunks keep their state.
     pub(super) fn mark_lost(&self, slot: &Slot, now: ChunkState) {
         let _entries = self.lock();
         if matches!(slot.state(), ChunkState::Ready | ChunkState::Unverified) {
@@ -210,7 +240,8 @@ impl Claims {
         }
     }
 
-    /// Gives an absent chunk the state `now`, because the cache file turns out to have it. Any other chunk keeps its state.
+    /// Gives an absent chunk the state `now`, because the cache file turns out to have it. Any other chunk keeps its
+    /// state.
     pub(super) fn mark_found(&self, slot: &Slot, now: ChunkState) {
         let _entries = self.lock();
         if slot.state() == ChunkState::Absent {
@@ -255,20 +286,25 @@ impl Claim {
 
     /// Returns the chunk's entry, unless this claim has been taken over.
     fn entry<'e>(&self, entries: &'e mut HashMap<u64, Entry>) -> Option<&'e mut Entry> {
-        entries.get_mut(&self.chunk().plain.start).filter(|entry| Arc::ptr_eq(&entry.holder, &self.holder))
+        entries
+            .get_mut(&self.chunk().plain.start)
+            .filter(|entry| Arc::ptr_eq(&entry.holder, &self.holder))
     }
 
     /// Returns whether a reader waits for this chunk.
     pub(crate) fn is_awaited(&self) -> bool {
-        self.entry(&mut self.claims.lock()).is_some_and(|entry| entry.is_awaited())
+        self.entry(&mut self.claims.lock())
+            .is_some_and(|entry| entry.is_awaited())
     }
 
-    /// Returns whether the cache file may have the chunk already, so that checking those bytes against the digest may save the fetch.
+    /// Returns whether the cache file may have the chunk already, so that checking those bytes against the digest may
+    /// save the fetch.
     pub(crate) fn is_unverified(&self) -> bool {
         self.final_state == ChunkState::Unverified
     }
 
-    /// Records that the cache file's bytes failed verification, so that the chunk becomes absent if this claim is dropped.
+    /// Records that the cache file's bytes failed verification, so that the chunk becomes absent if this claim is
+    /// dropped.
     pub(super) fn mark_absent(&mut self) {
         self.final_state = ChunkState::Absent;
     }
@@ -278,7 +314,9 @@ impl Claim {
     #[must_use = "a claim that was taken over must not write"]
     pub(super) fn publish(&self, bytes: Bytes) -> bool {
         let mut entries = self.claims.lock();
-        let Some(entry) = self.entry(&mut entries) else { return false };
+        let Some(entry) = self.entry(&mut entries) else {
+            return false;
+        };
         entry.outcome.send_replace(Some(bytes));
         true
     }
@@ -295,8 +333,9 @@ impl Drop for Claim {
         let Some(entry) = self.entry(&mut entries) else { return };
         self.layout.slot(self.at).set(self.final_state);
         if entry.is_awaited() {
-            // The claim ends without bytes. Sending `None` wakes the readers in `InflightChunk::wait`, which then claim the chunk themselves.
-            // The entry is kept for the readers in `ExpectedChunk::wait`, which ignore `None` and wait for a later claim.
+            // The claim ends without bytes. Sending `None` wakes the readers in `InflightChunk::wait`, which then claim
+            // the chunk themselves. The entry is kept for the readers in `ExpectedChunk::wait`, which ignore `None` and
+            // wait for a later claim.
             entry.signal = None;
             entry.outcome.send_replace(None);
         } else {
@@ -325,7 +364,11 @@ mod tests {
             crc32: None,
         };
         let slots = states.iter().map(|&state| Arc::new(Slot::new(state))).collect();
-        Arc::new(Layout::new((0..states.len()).map(chunk).collect(), slots, crate::cache::Scope::of("")))
+        Arc::new(Layout::new(
+            (0..states.len()).map(chunk).collect(),
+            slots,
+            crate::cache::Scope::of(""),
+        ))
     }
 
     fn claimed(result: ClaimResult) -> Claim {
@@ -373,7 +416,10 @@ mod tests {
         assert_eq!(layout.slot(0).state(), ChunkState::Claimed);
         claim.commit();
         assert_eq!(chunk.wait().await.unwrap(), "chunk");
-        assert!(matches!(claims.claim(&layout, 0, &DemandSignal::default()), ClaimResult::Ready));
+        assert!(matches!(
+            claims.claim(&layout, 0, &DemandSignal::default()),
+            ClaimResult::Ready
+        ));
     }
 
     #[tokio::test]
@@ -430,7 +476,10 @@ mod tests {
                         expecting.extend(chunk.map(|chunk| (chunk, is_published)));
                     }
                     3 if is_held => {
-                        assert!(granted.last().unwrap().publish(Bytes::from_static(b"chunk")), "{script:o}");
+                        assert!(
+                            granted.last().unwrap().publish(Bytes::from_static(b"chunk")),
+                            "{script:o}"
+                        );
                         is_published = true;
                         joined.iter_mut().for_each(|(_, wakes)| *wakes = true);
                         expecting.iter_mut().for_each(|(_, wakes)| *wakes = true);

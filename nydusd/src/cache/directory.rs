@@ -91,7 +91,10 @@ impl CacheDir {
             Err(error) if is_disk_fault(&error) => {
                 tracing::warn!(dir = %path.display(), %error, "cache directory unusable; caching is disabled");
             }
-            other => other.map_err(|source| CacheError::Directory { dir: path.clone(), source })?,
+            other => other.map_err(|source| CacheError::Directory {
+                dir: path.clone(),
+                source,
+            })?,
         }
         private::check_dir(&path);
         Ok(Self::new(Some(path), verify, jobs))
@@ -103,7 +106,11 @@ impl CacheDir {
 
     fn new(path: Option<PathBuf>, verify: bool, jobs: Jobs) -> Self {
         Self {
-            shared: Arc::new(Shared { path, verify, ..Shared::default() }),
+            shared: Arc::new(Shared {
+                path,
+                verify,
+                ..Shared::default()
+            }),
             jobs,
             blobs: Mutex::default(),
             images: OnceLock::new(),
@@ -161,11 +168,15 @@ impl CacheDir {
         self.path().is_some() && self.limits().quota != Some(0)
     }
 
-    /// Returns how many stored bytes one kind of prefetch may be ahead of its reader. More would be evicted before it is read: the plain
-    /// bytes are larger, and there may be several readers.
+    /// Returns how many stored bytes one kind of prefetch may be ahead of its reader. More would be evicted before it
+    /// is read: the plain bytes are larger, and there may be several readers.
     pub(crate) fn max_ahead(&self) -> u64 {
         let is_on_disk = self.path().is_some() && self.shared.room.admits();
-        (if is_on_disk { self.shared.room.capacity() } else { memory::CAPACITY as u64 }) / 8
+        (if is_on_disk {
+            self.shared.room.capacity()
+        } else {
+            memory::CAPACITY as u64
+        }) / 8
     }
 
     /// Returns the bytes that prefetch of whole images may add.
@@ -193,7 +204,9 @@ impl CacheDir {
 
     /// Returns the allocated bytes of a blob's data file, also if it is closed.
     pub(crate) fn allocated(&self, blob: &BlobId) -> u64 {
-        self.path().and_then(|dir| file::data_path(dir, blob, 0).metadata().ok()).map_or(0, |file| allocated(&file))
+        self.path()
+            .and_then(|dir| file::data_path(dir, blob, 0).metadata().ok())
+            .map_or(0, |file| allocated(&file))
     }
 
     pub(crate) fn history(&self) -> &History {
@@ -212,15 +225,18 @@ impl CacheDir {
         lock(&self.blobs)
     }
 
-    /// Opens a blob for an image with this chunk table. A cache file that cannot be created or locked is no error: the blob is then read
-    /// through memory.
+    /// Opens a blob for an image with this chunk table. A cache file that cannot be created or locked is no error: the
+    /// blob is then read through memory.
     pub(crate) fn open_blob(
         &self,
         info: &BlobInfo,
         table: &ChunkTable,
         scope: Scope,
     ) -> Result<CachedBlob, CacheError> {
-        let invalid = |why| CacheError::Table { blob: info.id.clone(), why };
+        let invalid = |why| CacheError::Table {
+            blob: info.id.clone(),
+            why,
+        };
         let chunks = layout::validate(table).map_err(invalid)?;
         let size = chunks.last().map_or(0, |chunk| chunk.plain.end).max(info.plain_size);
         let mut blobs = self.blobs();
@@ -229,9 +245,20 @@ impl CacheDir {
             !caches.is_empty()
         });
         let caches = blobs.entry(info.id.clone()).or_default();
-        let view = |cache: Arc<BlobCache>| cache.adopt(&chunks, scope).ok().map(|layout| CachedBlob { cache, layout });
+        let view = |cache: Arc<BlobCache>| {
+            cache
+                .adopt(&chunks, scope)
+                .ok()
+                .map(|layout| CachedBlob { cache, layout })
+        };
         if let Some(shared) = caches.iter().filter_map(Weak::upgrade).find_map(view) {
-            if let Some(file) = shared.cache.file().is_none().then(|| self.open_file(&info.id, size, false)).flatten() {
+            if let Some(file) = shared
+                .cache
+                .file()
+                .is_none()
+                .then(|| self.open_file(&info.id, size, false))
+                .flatten()
+            {
                 shared.cache.attach(file);
             }
             return Ok(shared);
@@ -264,8 +291,16 @@ impl CacheDir {
     pub(super) fn remove(&self, entry: &Entry) -> io::Result<()> {
         // An image that is opened meanwhile must not find the file locked.
         let _blobs = self.blobs();
-        let files = Usage { blob: entry.stem.clone(), bytes: entry.used, files: entry.files.clone() };
-        files.remove().map_err(io::Error::other)?.then_some(()).ok_or_else(file::locked)
+        let files = Usage {
+            blob: entry.stem.clone(),
+            bytes: entry.used,
+            files: entry.files.clone(),
+        };
+        files
+            .remove()
+            .map_err(io::Error::other)?
+            .then_some(())
+            .ok_or_else(file::locked)
     }
 
     /// Returns the open blobs by the names of their data files.
@@ -307,7 +342,9 @@ impl CacheDir {
     pub(crate) fn file_names(blob: &BlobId, cached: Option<&CachedBlob>) -> Vec<String> {
         let open = cached.and_then(|cached| cached.cache.file()?.path().file_name().map(PathBuf::from));
         let data = open.unwrap_or_else(|| file::data_path(Path::new(""), blob, 0));
-        [&data, &file::map_path(&data)].map(|name| name.to_string_lossy().into_owned()).into()
+        [&data, &file::map_path(&data)]
+            .map(|name| name.to_string_lossy().into_owned())
+            .into()
     }
 
     /// Returns the table of `size` bytes that [`Self::save_table`] wrote; `None` if it is missing or damaged.
@@ -320,12 +357,18 @@ impl CacheDir {
 
     /// Writes `<id>.table.<scope>`: the BLAKE3 of a blob's chunk table, then the table as stored in the blob.
     pub(crate) fn save_table(&self, blob: &BlobId, scope: Scope, table: &[u8]) -> io::Result<()> {
-        let Some(dir) = self.path().filter(|_| self.keeps_files()) else { return Ok(()) };
+        let Some(dir) = self.path().filter(|_| self.keeps_files()) else {
+            return Ok(());
+        };
         // With this prefix, a leftover is removed with the blob's other files.
-        let mut file = tempfile::Builder::new().prefix(&format!("{blob}.table.")).tempfile_in(dir)?;
+        let mut file = tempfile::Builder::new()
+            .prefix(&format!("{blob}.table."))
+            .tempfile_in(dir)?;
         file.write_all(&Algorithm::Blake3.digest(table).0)?;
         file.write_all(table)?;
-        file.persist(dir.join(table_name(blob, Some(scope)))).map(drop).map_err(|error| error.error)
+        file.persist(dir.join(table_name(blob, Some(scope))))
+            .map(drop)
+            .map_err(|error| error.error)
     }
 
     /// Ends the evictor, and syncs and seals all open blobs, so that the next process need not verify them. Blocks.

@@ -1,4 +1,5 @@
-//! Tells eviction which chunks a new version has copied, and which it still awaits. Where both versions do not fit, the copy thus moves them.
+//! Tells eviction which chunks a new version has copied, and which it still awaits. Where both versions do not fit, the
+//! copy thus moves them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;

@@ -1,6 +1,7 @@
 //! Finds the chunks that an image lacks in the cache files of its repository's other blobs, the *donors*.
 //!
-//! A donor is neither locked nor trusted: whatever has happened to it since the scan, only bytes that match the digest leave here.
+//! A donor is neither locked nor trusted: whatever has happened to it since the scan, only bytes that match the digest
+//! leave here.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -79,7 +80,8 @@ struct Candidate {
 }
 
 impl Donors {
-    /// Scans the chunk maps of `repository`, the most recently read first. `wanted` is called only if there are any. Blocks.
+    /// Scans the chunk maps of `repository`, the most recently read first. `wanted` is called only if there are any.
+    /// Blocks.
     pub(crate) fn scan(dir: &Path, repository: Scope, wanted: impl FnOnce() -> Wanted) -> Self {
         let mut donors = Self::default();
         let mut candidates = candidates(dir, repository);
@@ -113,12 +115,23 @@ impl Donors {
         }
         let offered = candidate.provenance.offered(repository)?;
         let donor = self.files.len() as u32;
-        for (plain, key) in found.into_iter().filter(|(plain, key)| offered.get(&plain.start) == Some(key)) {
+        for (plain, key) in found
+            .into_iter()
+            .filter(|(plain, key)| offered.get(&plain.start) == Some(key))
+        {
             wanted.chunks.remove(&key);
-            let offer = Offer { offset: plain.start, donor, has_failed: false.into(), is_taken: false.into() };
+            let offer = Offer {
+                offset: plain.start,
+                donor,
+                has_failed: false.into(),
+                is_taken: false.into(),
+            };
             self.offers.insert(key, offer);
         }
-        self.files.push(Donor { path: candidate.data.clone(), open: Mutex::default() });
+        self.files.push(Donor {
+            path: candidate.data.clone(),
+            open: Mutex::default(),
+        });
         Ok(())
     }
 
@@ -144,7 +157,9 @@ impl Donors {
     }
 
     fn offer(&self, chunk: &Chunk) -> Option<&Offer> {
-        self.offers.get(&profile::key(chunk)?).filter(|offer| !offer.has_failed.load(Ordering::Relaxed))
+        self.offers
+            .get(&profile::key(chunk)?)
+            .filter(|offer| !offer.has_failed.load(Ordering::Relaxed))
     }
 
     pub(crate) fn has(&self, chunk: &Chunk) -> bool {
@@ -170,8 +185,16 @@ impl Donors {
             all.entry(file.clone()).or_default().is_recipient = true;
         }
         let mut by_donor = vec![Vec::new(); self.files.len()];
-        for offer in self.offers.values().filter(|offer| !offer.has_failed.load(Ordering::Relaxed)) {
-            let need = if offer.is_taken.load(Ordering::Relaxed) { Need::Copied } else { Need::Awaited };
+        for offer in self
+            .offers
+            .values()
+            .filter(|offer| !offer.has_failed.load(Ordering::Relaxed))
+        {
+            let need = if offer.is_taken.load(Ordering::Relaxed) {
+                Need::Copied
+            } else {
+                Need::Awaited
+            };
             by_donor[offer.donor as usize].push((offer.offset, need));
         }
         for (donor, chunks) in self.files.iter().zip(by_donor) {
@@ -238,6 +261,11 @@ fn copies(provenance: &Provenance) -> impl Iterator<Item = Candidate> {
     (0..file::MAX_COPIES).filter_map(|copy| {
         let data = file::data_path(&provenance.dir, &provenance.blob, copy);
         let map = file::map_path(&data).metadata().ok().filter(|_| data.exists())?;
-        Some(Candidate { provenance: provenance.clone(), data, map_size: map.len(), last_read: map.modified().ok()? })
+        Some(Candidate {
+            provenance: provenance.clone(),
+            data,
+            map_size: map.len(),
+            last_read: map.modified().ok()?,
+        })
     })
 }

@@ -1,10 +1,12 @@
 //! Chooses what to evict, and evicts it.
 //!
-//! The order is: data of images without containers, then the least recently read. Among the oldest, up to twice as much as is needed,
-//! what the mirror holds goes first. Chunks that only completed an image count as the oldest. Data in use goes only if its source has just been seen to serve the blob.
+//! The order is: data of images without containers, then the least recently read. Among the oldest, up to twice as much
+//! as is needed, what the mirror holds goes first. Chunks that only completed an image count as the oldest. Data in use
+//! goes only if its source has just been seen to serve the blob.
 //!
-//! A loaded image has a time for each chunk. The rest of a file has one time, and loses the chunks that were fetched last: the first ones
-//! are those of a start. Of an unused old version, what the new one has copied counts as the oldest, and what it awaits as just read.
+//! A loaded image has a time for each chunk. The rest of a file has one time, and loses the chunks that were fetched
+//! last: the first ones are those of a start. Of an unused old version, what the new one has copied counts as the
+//! oldest, and what it awaits as just read.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt::Debug;
@@ -120,12 +122,16 @@ impl Holdings {
             let is_foreign = open.is_none() && peers.iter().any(|peer| peer.status.files.contains(&name));
             // No image has a numbered copy that is not open.
             let is_stray = open.is_none() && !name.ends_with(file::DATA);
-            let (blob, in_use) = (mounted.map(|(id, _)| id.clone()), mounted.is_some_and(|(_, in_use)| *in_use));
+            let (blob, in_use) = (
+                mounted.map(|(id, _)| id.clone()),
+                mounted.is_some_and(|(_, in_use)| *in_use),
+            );
             let path = dir.path().unwrap_or(Path::new("")).join(&name);
             let is_exported = export::is_exported_at(&path);
             let in_use = is_exported || (in_use && !is_stray);
             let mut donations = donations.remove(&path).filter(|_| !in_use).unwrap_or_default();
-            // After the copy has ended too, or the first reads of the new version would evict the rest of it, and spare the old one.
+            // After the copy has ended too, or the first reads of the new version would evict the rest of it, and spare
+            // the old one.
             let has_reused = entry.files.iter().any(|file| file.to_string_lossy().ends_with(REUSED));
             donations.is_recipient |= has_reused && !in_use;
             let goes_whole = entry.has_foreign_map;
@@ -146,13 +152,21 @@ impl Holdings {
 
     /// Returns the names of the files that other daemons must leave alone.
     pub(super) fn claimed(&self) -> BTreeSet<String> {
-        self.0.iter().filter(|holding| holding.is_claimed()).map(|holding| holding.name.clone()).collect()
+        self.0
+            .iter()
+            .filter(|holding| holding.is_claimed())
+            .map(|holding| holding.name.clone())
+            .collect()
     }
 
     /// Returns the candidates of some files, by rank.
     pub(super) fn candidates(&self, filter: impl Fn(&Holding) -> bool) -> Vec<Candidate> {
         let mut candidates = Vec::new();
-        for (index, holding) in self.0.iter().enumerate().filter(|(_, holding)| filter(holding) && !holding.is_exported)
+        for (index, holding) in self
+            .0
+            .iter()
+            .enumerate()
+            .filter(|(_, holding)| filter(holding) && !holding.is_exported)
         {
             holding.list(index, &mut candidates);
         }
@@ -190,11 +204,16 @@ impl Holdings {
             let window = |candidates: &[Candidate]| prefix(candidates, left.saturating_mul(2));
             self.check(dir, checks, &candidates[..window(&candidates)]);
             let fails = |candidate: &Candidate, checks: &Checks| self.0[candidate.holding].failure(checks).is_some();
-            if candidates[..window(&candidates)].iter().any(|candidate| fails(candidate, checks)) {
+            if candidates[..window(&candidates)]
+                .iter()
+                .any(|candidate| fails(candidate, checks))
+            {
                 // At once, because each failure may take seconds.
                 self.check(dir, checks, &candidates);
-                let failures =
-                    self.0.iter().filter_map(|it| Some((it.entry.stem.clone(), it.failure(checks)?.clone())));
+                let failures = self
+                    .0
+                    .iter()
+                    .filter_map(|it| Some((it.entry.stem.clone(), it.failure(checks)?.clone())));
                 outcome.kept.extend(failures.filter(|_| !force));
                 candidates.retain(|candidate| force || !fails(candidate, checks));
                 candidates.sort_by_cached_key(|candidate| fails(candidate, checks));
@@ -217,18 +236,27 @@ impl Holdings {
         let holdings: HashSet<usize> = candidates.iter().map(|candidate| candidate.holding).collect();
         let blobs = holdings.into_iter().filter_map(|holding| self.0[holding].blob.clone());
         let blobs: Vec<BlobId> = blobs.filter(|blob| !checks.contains_key(blob)).collect();
-        let Some(images) = dir.images().filter(|_| !blobs.is_empty()) else { return };
+        let Some(images) = dir.images().filter(|_| !blobs.is_empty()) else {
+            return;
+        };
         let mut answers = images.check(blobs.clone());
         for blob in blobs {
-            let silent = || Availability { failure: Some("its source does not answer".into()), mirrored: Vec::new() };
+            let silent = || Availability {
+                failure: Some("its source does not answer".into()),
+                mirrored: Vec::new(),
+            };
             let availability = answers.remove(&blob).unwrap_or_else(silent);
             checks.insert(blob, (Instant::now(), availability));
         }
     }
 
     fn is_mirrored(&self, candidate: &Candidate, checks: &Checks) -> bool {
-        let Some(Availability { mirrored, .. }) = self.0[candidate.holding].availability(checks) else { return false };
-        let Some((layout, at)) = &candidate.chunk else { return !mirrored.is_empty() };
+        let Some(Availability { mirrored, .. }) = self.0[candidate.holding].availability(checks) else {
+            return false;
+        };
+        let Some((layout, at)) = &candidate.chunk else {
+            return !mirrored.is_empty();
+        };
         let stored = &layout.chunk(*at).stored;
         mirrored
             .get(mirrored.partition_point(|held| held.end < stored.end))
@@ -237,7 +265,14 @@ impl Holdings {
 
     fn execute(&self, dir: &CacheDir, chosen: Vec<Candidate>, mut left: u64, outcome: &mut Outcome) {
         let mut files: BTreeMap<usize, (Vec<_>, u64)> = BTreeMap::new();
-        for Candidate { holding, chunk, bytes, is_last, .. } in chosen {
+        for Candidate {
+            holding,
+            chunk,
+            bytes,
+            is_last,
+            ..
+        } in chosen
+        {
             let (chunks, unlisted) = files.entry(holding).or_default();
             match chunk {
                 Some(chunk) => chunks.push(chunk),
@@ -283,7 +318,10 @@ impl Holding {
                 Need::Awaited => just_read.max(last_read + 1),
             };
             candidates.push(Candidate {
-                rank: Rank { in_use: self.in_use, last_read },
+                rank: Rank {
+                    in_use: self.in_use,
+                    last_read,
+                },
                 bytes,
                 holding,
                 chunk,
@@ -291,8 +329,10 @@ impl Holding {
             });
         };
         let Some(cache) = &self.open else {
-            let mut parts =
-                self.donations.divide(&self.path, &self.entry.stem, self.entry.used).unwrap_or_else(|error| {
+            let mut parts = self
+                .donations
+                .divide(&self.path, &self.entry.stem, self.entry.used)
+                .unwrap_or_else(|error| {
                     tracing::debug!(file = self.name, %error, "cannot tell which chunks of a donor were copied");
                     [(Need::None, self.entry.used)].into()
                 });
@@ -312,7 +352,11 @@ impl Holding {
                         let is_unread = slot.has(Event::Completed) && !slot.has(Event::Read);
                         // A copy must not go together with its original.
                         let is_oldest = is_unread && !self.donations.is_recipient;
-                        let last_read = if is_oldest { 0 } else { slot.last_read().unwrap_or(opened) };
+                        let last_read = if is_oldest {
+                            0
+                        } else {
+                            slot.last_read().unwrap_or(opened)
+                        };
                         push(
                             self.donations.need(chunk.plain.start),
                             last_read,
@@ -327,7 +371,13 @@ impl Holding {
         // The file system's index of the extents is allocated too.
         let unlisted = self.entry.data.saturating_sub(listed);
         if unlisted > listed / 64 + listed.min(4 * BLOCK) {
-            push(Need::None, if layouts.is_empty() { latest } else { opened }, unlisted, None, true);
+            push(
+                Need::None,
+                if layouts.is_empty() { latest } else { opened },
+                unlisted,
+                None,
+                true,
+            );
         }
     }
 
@@ -339,15 +389,23 @@ impl Holding {
             None if is_divisible => dir.borrow(&self.entry.stem)?,
             None => return dir.remove(&self.entry).map(|()| self.entry.used),
         };
-        let evicted = (!self.goes_whole).then(|| cache.evict(chunks, unlisted, &self.donations)).transpose();
+        let evicted = (!self.goes_whole)
+            .then(|| cache.evict(chunks, unlisted, &self.donations))
+            .transpose();
         // A file system may lack hole punching, or need space to erase a record.
         let evicted = evicted.inspect_err(
             |error| tracing::warn!(file = self.name, %error, "cannot evict chunks; deleting the whole cache file"),
         );
-        let Ok(Some(freed)) = evicted else { return cache.delete(&self.entry.files).map(|()| self.entry.used) };
+        let Ok(Some(freed)) = evicted else {
+            return cache.delete(&self.entry.files).map(|()| self.entry.used);
+        };
         drop(cache);
         let is_empty = self.open.is_none() && unlisted == u64::MAX;
-        Ok(if is_empty && dir.remove(&self.entry).is_ok() { self.entry.used } else { freed })
+        Ok(if is_empty && dir.remove(&self.entry).is_ok() {
+            self.entry.used
+        } else {
+            freed
+        })
     }
 }
 

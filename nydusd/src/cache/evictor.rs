@@ -1,7 +1,8 @@
 //! The thread that keeps a cache directory within its limits.
 //!
-//! Once a second it looks at the free space and for deleted files. It runs a *round* when a writer needs credit, the pressure rises, the
-//! use of an image changes or another daemon asks: it measures the directory, grants credit, evicts the excess and measures again.
+//! Once a second it looks at the free space and for deleted files. It runs a *round* when a writer needs credit, the
+//! pressure rises, the use of an image changes or another daemon asks: it measures the directory, grants credit, evicts
+//! the excess and measures again.
 
 use std::collections::HashMap;
 use std::io;
@@ -23,11 +24,13 @@ use super::state::millis;
 const TICK: Duration = Duration::from_secs(1);
 /// The tick for ten seconds after another daemon has asked, and the pause after a round that fell short.
 const QUICK_TICK: Duration = Duration::from_millis(100);
-/// The pause between rounds without progress doubles up to this. With a quota, it is also the longest time between two measurements.
+/// The pause between rounds without progress doubles up to this. With a quota, it is also the longest time between two
+/// measurements.
 const MAX_BACKOFF: Duration = Duration::from_secs(32);
 /// How long other daemons have to evict their part.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time for other daemons to publish their status, when all have met the limits at once. Each would evict the whole excess.
+/// The time for other daemons to publish their status, when all have met the limits at once. Each would evict the whole
+/// excess.
 const JOIN_DELAY: Duration = Duration::from_millis(1500);
 /// The tick while there are other daemons: their writers wait for this one.
 const SHARED_TICK: Duration = Duration::from_millis(250);
@@ -91,15 +94,24 @@ struct Survey {
 
 /// Starts the thread, which ends when the directory is closed or dropped.
 pub(super) fn spawn(dir: &Arc<CacheDir>, path: &Path) -> io::Result<()> {
-    let evictor = Evictor { path: path.to_owned(), ..Evictor::default() };
+    let evictor = Evictor {
+        path: path.to_owned(),
+        ..Evictor::default()
+    };
     dir.shared.room.track_requests(dir.jobs());
     let (shared, dir) = (dir.shared.clone(), Arc::downgrade(dir));
-    std::thread::Builder::new().name("evictor".to_owned()).spawn(move || evictor.run(&shared, &dir)).map(drop)
+    std::thread::Builder::new()
+        .name("evictor".to_owned())
+        .spawn(move || evictor.run(&shared, &dir))
+        .map(drop)
 }
 
 /// Measures the file system of `path`, or of its nearest existing parent. No share applies if that fails.
 pub(super) fn disk_of(path: &Path) -> Disk {
-    path.ancestors().find_map(|path| Disk::of(path).ok()).unwrap_or(Disk { size: 0, available: u64::MAX })
+    path.ancestors().find_map(|path| Disk::of(path).ok()).unwrap_or(Disk {
+        size: 0,
+        available: u64::MAX,
+    })
 }
 
 impl Evictor {
@@ -108,8 +120,13 @@ impl Evictor {
         loop {
             let is_busy = self.woken.is_some_and(|at| at.elapsed() < 100 * QUICK_TICK) || self.waiting_since.is_some();
             let tick = if self.has_peers { SHARED_TICK } else { TICK };
-            let (request, _job) = shared.room.next_request(if is_busy { QUICK_TICK } else { tick }).unzip();
-            let Some(dir) = dir.upgrade().filter(|_| !shared.room.is_closed()) else { return };
+            let (request, _job) = shared
+                .room
+                .next_request(if is_busy { QUICK_TICK } else { tick })
+                .unzip();
+            let Some(dir) = dir.upgrade().filter(|_| !shared.room.is_closed()) else {
+                return;
+            };
             if ticked.elapsed() >= TICK {
                 ticked = Instant::now();
                 let is_idle = std::mem::replace(&mut written, shared.room.written()) == written;
@@ -127,13 +144,21 @@ impl Evictor {
 
     fn tick(&mut self, dir: &CacheDir, is_idle: bool) {
         dir.shared.unread.expire();
-        let deleted = dir.open_files().into_values().filter(|cache| cache.release_if_deleted()).count();
+        let deleted = dir
+            .open_files()
+            .into_values()
+            .filter(|cache| cache.release_if_deleted())
+            .count();
         if deleted > 0 {
             tracing::warn!(dir = %self.path.display(), files = deleted, "cache files were deleted; their chunks are fetched again");
             dir.shared.room.wake();
         }
         // Other daemons can use the credit.
-        if let Some(member) = self.member.as_mut().filter(|it| is_idle && self.has_peers && it.status.credit > 0) {
+        if let Some(member) = self
+            .member
+            .as_mut()
+            .filter(|it| is_idle && self.has_peers && it.status.credit > 0)
+        {
             dir.shared.room.revoke_credit();
             member.status.credit = 0;
             log_sharing_error(peers::lock(&self.path).and_then(|_lock| member.publish()));
@@ -158,12 +183,22 @@ impl Evictor {
         if plan.unused > 0 {
             freed = self.evict(dir, survey, request);
             dir.history().displaced.add(freed);
-            plan = self.survey(dir, Request { no_space: request.no_space && freed == 0, ..request }).plan;
+            plan = self
+                .survey(
+                    dir,
+                    Request {
+                        no_space: request.no_space && freed == 0,
+                        ..request
+                    },
+                )
+                .plan;
         }
         if plan.any == 0 {
             self.waiting_since = None;
         }
-        let peers_may_help = self.waiting_since.is_some_and(|since| since.elapsed() < 2 * PEER_TIMEOUT);
+        let peers_may_help = self
+            .waiting_since
+            .is_some_and(|since| since.elapsed() < 2 * PEER_TIMEOUT);
         if plan.credit < request.write && freed == 0 && !peers_may_help {
             dir.shared.room.give_up();
         }
@@ -177,7 +212,9 @@ impl Evictor {
         };
         self.unfinished = (self.backoff == QUICK_TICK).then_some(job);
         let pause = Some(self.backoff).filter(|backoff| !backoff.is_zero());
-        self.due = pause.or(dir.shared.room.limits().quota.map(|_| MAX_BACKOFF)).map(|pause| Instant::now() + pause);
+        self.due = pause
+            .or(dir.shared.room.limits().quota.map(|_| MAX_BACKOFF))
+            .map(|pause| Instant::now() + pause);
         if !peers_may_help {
             self.waiting_since = None;
         }
@@ -193,16 +230,27 @@ impl Evictor {
             None => self.member.is_some() || request.no_space || disk_of(&self.path).is_below(limits.keep_free),
         };
         let lock = is_shared.then(|| peers::lock(&self.path)).and_then(log_sharing_error);
-        let peers = lock.as_ref().and_then(|_| log_sharing_error(peers::list(&self.path, self.member.as_ref())));
+        let peers = lock
+            .as_ref()
+            .and_then(|_| log_sharing_error(peers::list(&self.path, self.member.as_ref())));
         let (peers, written, disk) = (peers.unwrap_or_default(), room.written(), disk_of(&self.path));
         let inventory = Inventory::of(&self.path).unwrap_or_else(|error| {
             self.warn_once(Warning::Unmeasured, &error);
-            Inventory { used: room.observe(disk).0, ..Inventory::default() }
+            Inventory {
+                used: room.observe(disk).0,
+                ..Inventory::default()
+            }
         });
         let used = inventory.used;
         let holdings = Holdings::new(dir, inventory, &peers);
-        let own_unused = holdings.0.iter().filter(|holding| !holding.in_use).map(|holding| holding.entry.used);
-        let others_unused = steps(&peers).filter(|(rank, ..)| !rank.in_use).map(|(_, bytes, _)| bytes);
+        let own_unused = holdings
+            .0
+            .iter()
+            .filter(|holding| !holding.in_use)
+            .map(|holding| holding.entry.used);
+        let others_unused = steps(&peers)
+            .filter(|(rank, ..)| !rank.in_use)
+            .map(|(_, bytes, _)| bytes);
         let credits = peers.iter().map(|peer| peer.status.credit).filter(|credit| *credit > 0);
         let measured = Measurement {
             written,
@@ -221,13 +269,22 @@ impl Evictor {
                 files: holdings.claimed(),
                 evictable,
             }));
-            peers.iter().filter(|peer| peer.status.evictable.is_none() && self.member.is_some()).for_each(Peer::wake);
+            peers
+                .iter()
+                .filter(|peer| peer.status.evictable.is_none() && self.member.is_some())
+                .for_each(Peer::wake);
         }
         if plan.unused == 0 && !disk.is_below(limits.keep_free) && limits.quota.is_none_or(|quota| used < quota / 2) {
             // One eviction can take a small cache below half, so that alone is no end of the pressure.
-            self.warned.retain(|warning, at| *warning == Warning::Unmeasured || at.elapsed() < MAX_BACKOFF);
+            self.warned
+                .retain(|warning, at| *warning == Warning::Unmeasured || at.elapsed() < MAX_BACKOFF);
         }
-        Survey { measured, plan, holdings, peers }
+        Survey {
+            measured,
+            plan,
+            holdings,
+            peers,
+        }
     }
 
     fn publish(&mut self, status: Status) -> io::Result<()> {
@@ -241,7 +298,17 @@ impl Evictor {
     }
 
     /// Evicts this daemon's part of the excess, and asks the others for theirs. Returns the freed bytes.
-    fn evict(&mut self, dir: &CacheDir, Survey { measured, plan, holdings, peers }: Survey, request: Request) -> u64 {
+    fn evict(
+        &mut self,
+        dir: &CacheDir,
+        Survey {
+            measured,
+            plan,
+            holdings,
+            peers,
+        }: Survey,
+        request: Request,
+    ) -> u64 {
         let (disk, limits) = (measured.disk, dir.shared.room.limits());
         let recent = millis(SystemTime::now() - GRACE);
         let is_unknown = |holding: &Holding| holding.open.is_none() && file::is_locked(&self.path.join(&holding.name));
@@ -261,12 +328,26 @@ impl Evictor {
         if own > plan.any {
             candidates.retain(|candidate| !candidate.rank.in_use);
         }
-        let Outcome { mut freed, mut in_use, kept } = holdings.evict(dir, &mut dir.checks(), candidates, own, false);
+        let Outcome {
+            mut freed,
+            mut in_use,
+            kept,
+        } = holdings.evict(dir, &mut dir.checks(), candidates, own, false);
         // Data without a source is lost to its containers, so only as much goes as it takes to make the disk usable.
-        let forced =
-            own.min(disk.shortfall()).min(measured.used.saturating_sub(disk.working_minimum())).saturating_sub(freed);
+        let forced = own
+            .min(disk.shortfall())
+            .min(measured.used.saturating_sub(disk.working_minimum()))
+            .saturating_sub(freed);
         if forced > 0 && plan.any > 0 {
-            let lost = holdings.evict(dir, &mut dir.checks(), holdings.candidates(|it| it.in_use), forced, true).freed;
+            let lost = holdings
+                .evict(
+                    dir,
+                    &mut dir.checks(),
+                    holdings.candidates(|it| it.in_use),
+                    forced,
+                    true,
+                )
+                .freed;
             (freed, in_use) = (freed + lost, in_use + lost);
         }
         tracing::debug!(dir = %self.path.display(), freed, in_use, used = measured.used, ?plan, "evicted");
@@ -297,16 +378,26 @@ impl Evictor {
 /// Returns the summaries of `peers`, each step with the peer's index.
 fn steps(peers: &[Peer]) -> impl Iterator<Item = (Rank, u64, Option<usize>)> {
     let steps = peers.iter().map(|peer| peer.status.evictable.iter().flatten());
-    steps.enumerate().flat_map(|(peer, steps)| steps.map(move |&(rank, bytes)| (rank, bytes, Some(peer))))
+    steps
+        .enumerate()
+        .flat_map(|(peer, steps)| steps.map(move |&(rank, bytes)| (rank, bytes, Some(peer))))
 }
 
 /// Divides an eviction by rank: returns this daemon's bytes, and the peers that have a part.
 fn divide(plan: Plan, recent: u64, candidates: &[Candidate], peers: &[Peer]) -> (u64, Vec<usize>) {
-    let mut all: Vec<_> = candidates.iter().map(|it| (it.rank, it.bytes, None)).chain(steps(peers)).collect();
+    let mut all: Vec<_> = candidates
+        .iter()
+        .map(|it| (it.rank, it.bytes, None))
+        .chain(steps(peers))
+        .collect();
     all.sort_by_key(|(rank, ..)| *rank);
     let (mut taken, mut own, mut asked) = (0, 0, Vec::new());
     for (rank, bytes, peer) in all {
-        let goal = if rank.in_use || rank.last_read > recent { plan.any } else { plan.unused };
+        let goal = if rank.in_use || rank.last_read > recent {
+            plan.any
+        } else {
+            plan.unused
+        };
         if taken >= goal {
             break;
         }
@@ -323,5 +414,7 @@ fn divide(plan: Plan, recent: u64, candidates: &[Candidate], peers: &[Peer]) -> 
 
 /// On a full or read-only disk each daemon acts alone.
 fn log_sharing_error<T>(result: io::Result<T>) -> Option<T> {
-    result.inspect_err(|error| tracing::debug!(%error, "cannot share the cache's limits with other daemons")).ok()
+    result
+        .inspect_err(|error| tracing::debug!(%error, "cannot share the cache's limits with other daemons"))
+        .ok()
 }

@@ -1,17 +1,17 @@
 //! The files of one blob: `<blob id>.blob.data` (its plain address space, sparse) and its [`ChunkMap`].
 //!
-//! *Shared directories.* Upstream runs one daemon per image on one directory, so ownership is per blob: the holder of the flock on the data
-//! file writes it. A second process, or an image with a conflicting chunk table, takes the first free one of `<blob id>.blob.data.1`, `.2`
-//! and so on. A killed process and its forked children hold their locks for a moment, so the first lock is waited for; otherwise a
-//! restarted daemon would fetch everything again. A numbered copy is marked with its daemon's command line, so that successors of
-//! daemons that were killed together do not swap files.
+//! *Shared directories.* Upstream runs one daemon per image on one directory, so ownership is per blob: the holder of
+//! the flock on the data file writes it. A second process, or an image with a conflicting chunk table, takes the first
+//! free one of `<blob id>.blob.data.1`, `.2` and so on. A killed process and its forked children hold their locks for a
+//! moment, so the first lock is waited for; otherwise a restarted daemon would fetch everything again. A numbered copy
+//! is marked with its daemon's command line, so that successors of daemons that were killed together do not swap files.
 //!
-//! A file of another program is never truncated, because that program may still serve from it. Its bytes are used only if they match a
-//! digest.
+//! A file of another program is never truncated, because that program may still serve from it. Its bytes are used only
+//! if they match a digest.
 //!
-//! *Foreign writes.* Programs that ignore the lock may punch holes, overwrite or truncate the file, all of which change its modification
-//! time. The time after this process's last write is compared before each write and after each read, and a difference invalidates the file.
-//! While a write of this process is in flight, only a truncation is noticed.
+//! *Foreign writes.* Programs that ignore the lock may punch holes, overwrite or truncate the file, all of which change
+//! its modification time. The time after this process's last write is compared before each write and after each read,
+//! and a difference invalidates the file. While a write of this process is in flight, only a truncation is noticed.
 
 use std::ffi::OsString;
 use std::fs::{File, Metadata, OpenOptions, TryLockError};
@@ -87,14 +87,19 @@ pub(super) const DATA: &str = ".blob.data";
 /// Returns the part of a blob's file names before the extension.
 pub(super) fn stem(blob: &BlobId) -> String {
     let name = blob.as_str();
-    if name.len() <= MAX_NAME { name.to_owned() } else { Algorithm::Blake3.digest(name.as_bytes()).to_string() }
+    if name.len() <= MAX_NAME {
+        name.to_owned()
+    } else {
+        Algorithm::Blake3.digest(name.as_bytes()).to_string()
+    }
 }
 
 /// Returns whether `path` is a regular file with a name from [`data_path`].
 pub(super) fn is_data_file(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let is_copy = |suffix: &str| suffix.strip_prefix('.').is_some_and(|n| n.parse::<u32>().is_ok());
-    name.rsplit_once(DATA).is_some_and(|(_, suffix)| suffix.is_empty() || is_copy(suffix))
+    name.rsplit_once(DATA)
+        .is_some_and(|(_, suffix)| suffix.is_empty() || is_copy(suffix))
         && path.symlink_metadata().is_ok_and(|metadata| metadata.is_file())
 }
 
@@ -106,8 +111,8 @@ pub(super) fn data_path(dir: &Path, blob: &BlobId, n: u32) -> PathBuf {
 
 /// Returns the path of a data file's map: `.chunk_map` in place of `.blob.data`.
 ///
-/// Upstream's snapshotter deletes this name with the data file, and upstream's nydusd has not used it since 2.1. Its own map is
-/// `<id>.blob.data.chunk_map`, where it refuses other formats.
+/// Upstream's snapshotter deletes this name with the data file, and upstream's nydusd has not used it since 2.1. Its
+/// own map is `<id>.blob.data.chunk_map`, where it refuses other formats.
 pub(super) fn map_path(data: &Path) -> PathBuf {
     let name = data.file_name().unwrap_or_default().to_string_lossy();
     let (id, copy) = name.rsplit_once(DATA).unwrap_or((&name, ""));
@@ -169,7 +174,8 @@ fn owner() -> [u8; 32] {
 }
 
 impl CacheFile {
-    /// Opens the copy of a predecessor, or else the first unlocked one, waiting up to `lock_wait` for copy 0. `None` if all are locked.
+    /// Opens the copy of a predecessor, or else the first unlocked one, waiting up to `lock_wait` for copy 0. `None` if
+    /// all are locked.
     pub(super) fn open(dir: &Path, blob: &BlobId, plain_size: u64, lock_wait: Duration) -> io::Result<Option<Self>> {
         let began = Instant::now();
         let is_inherited = |n: &u32| {
@@ -206,7 +212,10 @@ impl CacheFile {
         // Upstream nydusd leaves them world-readable.
         private::tighten(&path);
         private::tighten(&map_path(&path));
-        let read_before = map_path(&path).metadata().and_then(|map| map.modified()).map_or(0, millis);
+        let read_before = map_path(&path)
+            .metadata()
+            .and_then(|map| map.modified())
+            .map_or(0, millis);
         // Before the file grows: a seal is valid only for the size that it recorded.
         let map = match ChunkMap::open(&map_path(&path), blob, &data) {
             Ok(map) => Some(map),
@@ -271,7 +280,11 @@ impl CacheFile {
         self.writers.fetch_add(1, Ordering::Relaxed);
         drop(mtime);
 
-        let write = if is_bulk { uncached::write_parts } else { uncached::write_buffered };
+        let write = if is_bulk {
+            uncached::write_parts
+        } else {
+            uncached::write_buffered
+        };
         let written = write(&self.data, chunks, start);
 
         let mut mtime = self.mtime();
@@ -280,7 +293,11 @@ impl CacheFile {
         *mtime = after.modified()?;
         drop(mtime);
         written?;
-        Ok(if after.len() < self.size { Written::Modified } else { Written::Yes })
+        Ok(if after.len() < self.size {
+            Written::Modified
+        } else {
+            Written::Yes
+        })
     }
 
     fn would_overwrite_any(&self, mut start: u64, chunks: &[&[u8]]) -> io::Result<bool> {
@@ -331,7 +348,12 @@ impl CacheFile {
         // A foreign change stays visible to the next check.
         let was_modified = self.is_modified(&mtime)?;
         let mode = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-        let punched = fallocate(&self.data, mode, hole.start.cast_signed(), (hole.end - hole.start).cast_signed());
+        let punched = fallocate(
+            &self.data,
+            mode,
+            hole.start.cast_signed(),
+            (hole.end - hole.start).cast_signed(),
+        );
         self.unsealed.store(true, Ordering::Release);
         if !was_modified {
             *mtime = self.data.metadata()?.modified()?;
@@ -353,7 +375,9 @@ impl CacheFile {
 
     /// Returns whether the bytes of a record are readable and match its digest; `None` if it has none.
     pub(super) fn holds(&self, record: &Record) -> Option<bool> {
-        let Identity::Digest(algorithm, digest) = record.identity else { return None };
+        let Identity::Digest(algorithm, digest) = record.identity else {
+            return None;
+        };
         let mut bytes = vec![0; (record.plain.end - record.plain.start).min(MAX_PLAIN) as usize];
         Some(self.read(&mut bytes, record.plain.start).is_ok() && algorithm.digest(&bytes) == digest)
     }
@@ -380,15 +404,21 @@ impl CacheFile {
     pub(super) fn save_last_read(&self) {
         let last_read = self.last_read.load(Ordering::Relaxed);
         self.saved_read.store(last_read, Ordering::Relaxed);
-        if let Some(Err(error)) =
-            self.map().map(|map| map.file().set_modified(UNIX_EPOCH + Duration::from_millis(last_read)))
+        if let Some(Err(error)) = self
+            .map()
+            .map(|map| map.file().set_modified(UNIX_EPOCH + Duration::from_millis(last_read)))
         {
             tracing::debug!(path = %self.path.display(), %error, "cannot save the time of the last read");
         }
     }
 
     pub(super) fn save_last_read_if_old(&self) {
-        if self.last_read.load(Ordering::Relaxed).abs_diff(self.saved_read.load(Ordering::Relaxed)) > LAST_READ_LAG {
+        if self
+            .last_read
+            .load(Ordering::Relaxed)
+            .abs_diff(self.saved_read.load(Ordering::Relaxed))
+            > LAST_READ_LAG
+        {
             self.save_last_read();
         }
     }
@@ -414,8 +444,8 @@ impl CacheFile {
         Ok(now.len() < self.size || (is_at_rest && now.modified()? != *mtime))
     }
 
-    /// Returns whether the data file is unmodified by others; `false` on errors. Never blocks: while another thread checks,
-    /// it returns `true`.
+    /// Returns whether the data file is unmodified by others; `false` on errors. Never blocks: while another thread
+    /// checks, it returns `true`.
     pub(super) fn is_intact(&self) -> bool {
         match self.mtime.try_lock() {
             Ok(mtime) => !self.is_modified(&mtime).unwrap_or(true),
@@ -455,7 +485,11 @@ impl CacheFile {
     pub(super) fn seal(&self) -> io::Result<()> {
         let Some(map) = &self.map else { return Ok(()) };
         let is_unsealed = self.unsealed.swap(false, Ordering::AcqRel);
-        let sealed = if is_unsealed { map.seal(&self.data, self.plain_size, |time| self.stamp(time)) } else { Ok(()) };
+        let sealed = if is_unsealed {
+            map.seal(&self.data, self.plain_size, |time| self.stamp(time))
+        } else {
+            Ok(())
+        };
         if is_unsealed || self.last_read.load(Ordering::Relaxed) != self.saved_read.load(Ordering::Relaxed) {
             self.save_last_read();
         }

@@ -57,7 +57,11 @@ impl History {
     }
 
     pub(super) fn note_fetch(&self, blob: &BlobId, plain: &Range<u64>) {
-        if self.ranges().get(blob).is_some_and(|evicted| ranges::overlaps(evicted, plain)) {
+        if self
+            .ranges()
+            .get(blob)
+            .is_some_and(|evicted| ranges::overlaps(evicted, plain))
+        {
             self.refetched.add(plain.end - plain.start);
         }
     }

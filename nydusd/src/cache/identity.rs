@@ -29,6 +29,8 @@ pub(super) enum Identity {
 
 impl Identity {
     pub(super) fn of(chunk: &Chunk, scope: Scope) -> Self {
-        chunk.digest.map_or(Self::Scope(scope), |digest| Self::Digest(chunk.algorithm, digest))
+        chunk
+            .digest
+            .map_or(Self::Scope(scope), |digest| Self::Digest(chunk.algorithm, digest))
     }
 }

@@ -1,4 +1,5 @@
-//! Measures a cache directory. Only cache files count: with `--localfs-dir` the directory also holds the blobs themselves.
+//! Measures a cache directory. Only cache files count: with `--localfs-dir` the directory also holds the blobs
+//! themselves.
 
 use std::collections::BTreeMap;
 use std::fs::Metadata;
@@ -47,7 +48,10 @@ enum Kind {
 impl Inventory {
     /// A missing directory is empty.
     pub(super) fn of(dir: &Path) -> io::Result<Self> {
-        let mut inventory = Self { used: dir.metadata().map_or(0, |dir| allocated(&dir)), ..Self::default() };
+        let mut inventory = Self {
+            used: dir.metadata().map_or(0, |dir| allocated(&dir)),
+            ..Self::default()
+        };
         for (name, metadata) in list(dir)? {
             if metadata.is_dir() && SUBDIRECTORIES.contains(&name.as_str()) {
                 let files = list(&dir.join(name))?;
@@ -84,14 +88,19 @@ fn list(dir: &Path) -> io::Result<Vec<(String, Metadata)>> {
     let stat = |entry: io::Result<std::fs::DirEntry>| {
         entry.and_then(|entry| Ok((entry.file_name().to_string_lossy().into_owned(), entry.metadata()?)))
     };
-    entries.map(stat).filter(|file| !file.as_ref().is_err_and(is_missing)).collect()
+    entries
+        .map(stat)
+        .filter(|file| !file.as_ref().is_err_and(is_missing))
+        .collect()
 }
 
 /// Returns the blob's stem, the suffix of the copy, and the kind of a cache file.
 fn parse(name: &str) -> Option<(&str, &str, Kind)> {
     let is_copy =
         |suffix: &str| suffix.is_empty() || suffix.strip_prefix('.').is_some_and(|n| n.parse::<u32>().is_ok());
-    let other = [".table", DONOR, REUSED].into_iter().find_map(|extension| name.split_once(extension));
+    let other = [".table", DONOR, REUSED]
+        .into_iter()
+        .find_map(|extension| name.split_once(extension));
     match (name.rsplit_once(".blob.data"), name.rsplit_once(".chunk_map"), other) {
         (Some((stem, copy)), ..) if is_copy(copy) => Some((stem, copy, Kind::Data)),
         (Some((stem, ".chunk_map")), ..) => Some((stem, "", Kind::ForeignMap)),
@@ -112,7 +121,10 @@ mod tests {
         assert_eq!(parse("x.chunk_map.2"), Some(("x", ".2", Kind::Map)));
         assert_eq!(parse("x.blob.data.chunk_map"), Some(("x", "", Kind::ForeignMap)));
         for extension in ["table.Qx3", "donor.Qx3", "reused"] {
-            assert_eq!(parse(&format!("{id}.{extension}")), Some((id.as_str(), "", Kind::Other)));
+            assert_eq!(
+                parse(&format!("{id}.{extension}")),
+                Some((id.as_str(), "", Kind::Other))
+            );
         }
         for name in [&id, &format!("{id}.blob.meta"), "prices.table", "x.blob.data.bak"] {
             assert_eq!(parse(name), None, "{name}");

@@ -1,7 +1,7 @@
 //! One image's chunks in a blob, each with its [`Slot`].
 //!
-//! The chunk table is untrusted, and validated once when the image is opened. After that a chunk is identified by its position here, and by
-//! its plain offset in the cache file.
+//! The chunk table is untrusted, and validated once when the image is opened. After that a chunk is identified by its
+//! position here, and by its plain offset in the cache file.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -62,8 +62,8 @@ pub(super) fn validate(table: &ChunkTable) -> Result<Vec<Chunk>, String> {
     Ok(chunks)
 }
 
-/// Returns whether two chunks of one blob have the same plain range and content: the same digest or, without digests, the same stored
-/// bytes.
+/// Returns whether two chunks of one blob have the same plain range and content: the same digest or, without digests,
+/// the same stored bytes.
 pub(super) fn same_bytes(a: &Chunk, b: &Chunk) -> bool {
     a.plain == b.plain
         && match (a.digest, b.digest) {
@@ -77,7 +77,12 @@ impl Layout {
     pub(super) fn new(chunks: Vec<Chunk>, slots: Vec<Arc<Slot>>, scope: Scope) -> Self {
         debug_assert_eq!(chunks.len(), slots.len());
         let is_in_stored_order = chunks.is_sorted_by_key(|chunk| chunk.stored.end);
-        Self { chunks: chunks.into(), slots: slots.into(), scope, is_in_stored_order }
+        Self {
+            chunks: chunks.into(),
+            slots: slots.into(),
+            scope,
+            is_in_stored_order,
+        }
     }
 
     /// Whether the chunks can be searched by their stored offsets too.

@@ -28,13 +28,20 @@ impl CacheDir {
         for (name, entry) in entries {
             let last_read = open.get(&name).map_or(entry.last_read, |cache| cache.read_times().1);
             let blob: &mut (u64, _) = blobs.entry(entry.stem).or_insert((0, None));
-            *blob = (blob.0 + entry.used, blob.1.max(Some(last_read).filter(|time| *time > 0 && entry.data > 0)));
+            *blob = (
+                blob.0 + entry.used,
+                blob.1.max(Some(last_read).filter(|time| *time > 0 && entry.data > 0)),
+            );
         }
-        Ok(Contents { disk: evictor::disk_of(path), used, blobs })
+        Ok(Contents {
+            disk: evictor::disk_of(path),
+            used,
+            blobs,
+        })
     }
 
-    /// Evicts from the blobs that `filter` accepts, given their id and whether they are in use, until the directory has at most `to`
-    /// bytes. Returns the freed bytes, and why blobs stayed.
+    /// Evicts from the blobs that `filter` accepts, given their id and whether they are in use, until the directory has
+    /// at most `to` bytes. Returns the freed bytes, and why blobs stayed.
     pub(crate) fn prune(
         &self,
         filter: impl Fn(&str, bool) -> bool,
@@ -50,9 +57,14 @@ impl CacheDir {
         let candidates = holdings.candidates(|holding| filter(&holding.entry.stem, holding.in_use));
         let bytes = if to == 0 { u64::MAX } else { used.saturating_sub(to) };
         let mut outcome = holdings.evict(self, &mut checks, candidates, bytes, false);
-        let exported = holdings.0.iter().filter(|it| it.is_exported && filter(&it.entry.stem, it.in_use));
+        let exported = holdings
+            .0
+            .iter()
+            .filter(|it| it.is_exported && filter(&it.entry.stem, it.in_use));
         let why = "an EROFS mount reads it, until a minute after the image's last container is removed";
-        outcome.kept.extend(exported.map(|holding| (holding.entry.stem.clone(), why.to_owned())));
+        outcome
+            .kept
+            .extend(exported.map(|holding| (holding.entry.stem.clone(), why.to_owned())));
         if outcome.freed >= bytes {
             outcome.kept.clear();
         }
@@ -60,7 +72,8 @@ impl CacheDir {
         Ok((outcome.freed, outcome.kept))
     }
 
-    /// Checks the chunks of the blobs that `filter` accepts, and evicts those that differ. Returns the blob and the result for each file.
+    /// Checks the chunks of the blobs that `filter` accepts, and evicts those that differ. Returns the blob and the
+    /// result for each file.
     pub(crate) fn verify(
         &self,
         filter: impl Fn(&str) -> bool,
@@ -70,18 +83,33 @@ impl CacheDir {
             it.entry.data > 0 && filter(&it.entry.stem) && (it.open.is_some() || it.name.ends_with(file::DATA))
         };
         let verify = |Holding { name, entry, open, .. }| {
-            let verified = open.map_or_else(|| self.borrow(&entry.stem), Ok).and_then(|cache| cache.verify());
+            let verified = open
+                .map_or_else(|| self.borrow(&entry.stem), Ok)
+                .and_then(|cache| cache.verify());
             // The daemon that has the file open checks it.
-            let is_foreign = verified.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+            let is_foreign = verified
+                .as_ref()
+                .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
             (!is_foreign).then_some((name, (entry.stem, verified)))
         };
-        Ok(self.holdings()?.0.0.into_iter().filter(is_wanted).filter_map(verify).collect())
+        Ok(self
+            .holdings()?
+            .0
+            .0
+            .into_iter()
+            .filter(is_wanted)
+            .filter_map(verify)
+            .collect())
     }
 
     fn holdings(&self) -> io::Result<(Holdings, u64)> {
         let path = self.existing_path()?;
         // This daemon's own status is among these, and must not hide its files.
-        let mut peers = if path.join(peers::DIRECTORY).exists() { peers::list(path, None)? } else { Vec::new() };
+        let mut peers = if path.join(peers::DIRECTORY).exists() {
+            peers::list(path, None)?
+        } else {
+            Vec::new()
+        };
         peers.retain(|peer| !peer.is_own());
         let inventory = Inventory::of(path)?;
         let used = inventory.used;
@@ -89,6 +117,7 @@ impl CacheDir {
     }
 
     fn existing_path(&self) -> io::Result<&Path> {
-        self.path().ok_or_else(|| io::Error::other("no cache directory is configured"))
+        self.path()
+            .ok_or_else(|| io::Error::other("no cache directory is configured"))
     }
 }

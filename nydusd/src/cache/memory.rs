@@ -20,7 +20,8 @@ pub(super) const CAPACITY: usize = 32 << 20;
 const OVERHEAD: usize = 208;
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The address of the `BlobCache`, and the chunk's plain range and identity: an entry outlives the image that has read it.
+/// The address of the `BlobCache`, and the chunk's plain range and identity: an entry outlives the image that has read
+/// it.
 pub(super) type Key = (usize, Range<u64>, Identity);
 /// Plain bytes, and whether they were compared with a digest.
 type Value = (Bytes, bool);

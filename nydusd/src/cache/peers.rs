@@ -1,8 +1,9 @@
 //! Shares the limits of a cache directory with the other daemons that use it.
 //!
-//! Only the daemon that has a file open can evict from it. Each daemon therefore keeps a locked status file in `daemons/`, with its
-//! credit and the age of what it could evict. From these all daemons compute the same order. One that needs another to act changes the
-//! modification time of that daemon's file. The files are hints for running daemons, and an unreadable one counts as empty.
+//! Only the daemon that has a file open can evict from it. Each daemon therefore keeps a locked status file in
+//! `daemons/`, with its credit and the age of what it could evict. From these all daemons compute the same order. One
+//! that needs another to act changes the modification time of that daemon's file. The files are hints for running
+//! daemons, and an unreadable one counts as empty.
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
@@ -43,7 +44,9 @@ pub(super) struct Peer {
 
 impl Peer {
     pub(super) fn is_own(&self) -> bool {
-        self.path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&own_prefix()))
+        self.path
+            .file_name()
+            .is_some_and(|name| name.to_string_lossy().starts_with(&own_prefix()))
     }
 
     /// Asks the daemon to measure and evict.
@@ -109,7 +112,11 @@ impl Member {
     pub(super) fn join(dir: &Path) -> io::Result<Self> {
         let file = NamedTempFile::with_prefix_in(own_prefix(), dir.join(DIRECTORY))?;
         file.as_file().lock()?;
-        Ok(Self { seen: file.as_file().metadata()?.modified()?, file, status: Status::default() })
+        Ok(Self {
+            seen: file.as_file().metadata()?.modified()?,
+            file,
+            status: Status::default(),
+        })
     }
 
     pub(super) fn is_deleted(&self) -> bool {
@@ -119,14 +126,21 @@ impl Member {
     /// Writes the status in place, which also works on a full disk unless it has grown.
     pub(super) fn publish(&mut self) -> io::Result<()> {
         let (file, json) = (self.file.as_file(), serde_json::to_vec(&self.status)?);
-        let written = file.write_all_at(&json, 0).and_then(|()| file.set_len(json.len() as u64));
+        let written = file
+            .write_all_at(&json, 0)
+            .and_then(|()| file.set_len(json.len() as u64));
         self.seen = file.metadata()?.modified()?;
         written
     }
 
     /// Returns whether another daemon has called [`Peer::wake`] since the last call.
     pub(super) fn was_woken(&mut self) -> bool {
-        let now = self.file.as_file().metadata().and_then(|file| file.modified()).unwrap_or(self.seen);
+        let now = self
+            .file
+            .as_file()
+            .metadata()
+            .and_then(|file| file.modified())
+            .unwrap_or(self.seen);
         std::mem::replace(&mut self.seen, now) != now
     }
 }

@@ -29,7 +29,13 @@ impl<'b> Pin<'b> {
         let slots = layout.slots()[chunks.clone()].iter();
         slots.clone().for_each(|slot| slot.pin());
         cache.touch(slots.map(|slot| &**slot));
-        Self { cache, layout, plain, chunks, invalidations: cache.invalidations() }
+        Self {
+            cache,
+            layout,
+            plain,
+            chunks,
+            invalidations: cache.invalidations(),
+        }
     }
 
     pub(crate) fn chunks(&self) -> Range<usize> {
@@ -38,7 +44,9 @@ impl<'b> Pin<'b> {
 
     /// Fills `buf` from the cache file if all chunks are ready and none has a read-ahead mark; returns whether it did.
     pub(crate) fn try_read(&self, buf: &mut [u8]) -> bool {
-        let is_ready = self.layout.slots()[self.chunks()].iter().all(|slot| slot.is_ready_unmarked());
+        let is_ready = self.layout.slots()[self.chunks()]
+            .iter()
+            .all(|slot| slot.is_ready_unmarked());
         if !is_ready || self.layout.outside(&self.plain).is_some() {
             return false;
         }
@@ -50,22 +58,30 @@ impl<'b> Pin<'b> {
     fn unread(&self) -> ChunkBytes {
         let take = |at| {
             let part = self.part_of(at);
-            Some((at, self.cache.unread().take(self.layout.slot(at), part.end - part.start)?))
+            Some((
+                at,
+                self.cache.unread().take(self.layout.slot(at), part.end - part.start)?,
+            ))
         };
         self.chunks().filter_map(take).collect()
     }
 
-    /// Fills `buf` from `fetched` and from chunks that were seen ready. Returns `false` if the cache file failed; the affected chunks are
-    /// then no longer ready.
+    /// Fills `buf` from `fetched` and from chunks that were seen ready. Returns `false` if the cache file failed; the
+    /// affected chunks are then no longer ready.
     pub(crate) fn read(&self, buf: &mut [u8], fetched: &ChunkBytes) -> bool {
         let fetched: &ChunkBytes = &self.unread().into_iter().chain(fetched.clone()).collect();
         let (failed, error) = match self.copy(buf, fetched) {
             Ok(()) if fetched.len() == self.chunks.len() => return true,
             Ok(()) if !self.is_valid() => return false,
-            Ok(()) => (self.zeroed_chunks(buf, fetched), io::Error::other("a cached chunk was zeroed")),
+            Ok(()) => (
+                self.zeroed_chunks(buf, fetched),
+                io::Error::other("a cached chunk was zeroed"),
+            ),
             Err((at, error)) => (vec![at], error),
         };
-        failed.iter().for_each(|&at| self.cache.mark_unreadable(self.layout.slot(at), &error));
+        failed
+            .iter()
+            .for_each(|&at| self.cache.mark_unreadable(self.layout.slot(at), &error));
         failed.is_empty()
     }
 
@@ -80,8 +96,8 @@ impl<'b> Pin<'b> {
         self.cache.is_intact() && self.cache.invalidations() == self.invalidations
     }
 
-    /// Returns the chunks that read as zeros and do not match their digest. A failing device may return zeros instead of an error, as a
-    /// loop device does whose file was truncated.
+    /// Returns the chunks that read as zeros and do not match their digest. A failing device may return zeros instead
+    /// of an error, as a loop device does whose file was truncated.
     fn zeroed_chunks(&self, buf: &[u8], fetched: &ChunkBytes) -> Vec<usize> {
         let is_zeroed = |at: &usize| {
             let (chunk, part) = (self.layout.chunk(*at), self.part_of(*at));
@@ -94,7 +110,9 @@ impl<'b> Pin<'b> {
     }
 
     fn matches_digest(&self, at: usize) -> bool {
-        let Some(bytes) = self.cache.read_verified(self.layout.chunk(at)) else { return false };
+        let Some(bytes) = self.cache.read_verified(self.layout.chunk(at)) else {
+            return false;
+        };
         // Each further read of the chunk would take all of it from the disk again.
         let part = self.part_of(at);
         if bytes.len() >= uncached::MIN_SIZE && part.end < self.layout.chunk(at).plain.end {
@@ -103,7 +121,8 @@ impl<'b> Pin<'b> {
         true
     }
 
-    /// Bytes between chunks read as zeros, regardless of the file. The error names the position of the unreadable chunk.
+    /// Bytes between chunks read as zeros, regardless of the file. The error names the position of the unreadable
+    /// chunk.
     fn copy(&self, buf: &mut [u8], fetched: &ChunkBytes) -> Result<(), (usize, io::Error)> {
         let (mut done, mut chunks) = (self.plain.start, self.chunks().peekable());
         while let Some(first) = chunks.next() {
@@ -119,8 +138,12 @@ impl<'b> Pin<'b> {
                 {
                     part.end = self.part_of(next).end;
                 }
-                let file = self.cache.file().ok_or_else(|| (first, io::ErrorKind::NotFound.into()))?;
-                file.read(&mut buf[self.in_buffer(&part)], part.start).map_err(|error| (first, error))?;
+                let file = self
+                    .cache
+                    .file()
+                    .ok_or_else(|| (first, io::ErrorKind::NotFound.into()))?;
+                file.read(&mut buf[self.in_buffer(&part)], part.start)
+                    .map_err(|error| (first, error))?;
             }
             done = part.end;
         }
@@ -145,7 +168,8 @@ impl Drop for Pin<'_> {
     }
 }
 
-/// Returns whether `bytes`, at offset `start`, contain an aligned block of zeros, or are all zeros if they span no whole block.
+/// Returns whether `bytes`, at offset `start`, contain an aligned block of zeros, or are all zeros if they span no
+/// whole block.
 fn has_zero_block(bytes: &[u8], start: u64) -> bool {
     let is_zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
     match bytes.get(index(start.next_multiple_of(BLOCK) - start)..) {

@@ -1,8 +1,8 @@
 //! Two small files beside a blob's data file, which are deleted with it. Losing one costs only downloads.
 //!
-//! `<blob id>.donor.<scope>` says that a repository has served the blob. A registry can answer for any id, so the file also lists the chunks
-//! that the repository's images name in it: the others belong to whoever has cached them. An entry has 16 bytes, the plain offset in
-//! little-endian and the first bytes of the digest.
+//! `<blob id>.donor.<scope>` says that a repository has served the blob. A registry can answer for any id, so the file
+//! also lists the chunks that the repository's images name in it: the others belong to whoever has cached them. An
+//! entry has 16 bytes, the plain offset in little-endian and the first bytes of the digest.
 //!
 //! `<blob id>.reused` is empty. It says that chunks were copied from donors, and so may be in no mirror.
 
@@ -30,7 +30,10 @@ pub(crate) struct Provenance {
 
 impl Provenance {
     pub(crate) fn new(dir: &Path, blob: &BlobId) -> Self {
-        Self { dir: dir.to_owned(), blob: blob.clone() }
+        Self {
+            dir: dir.to_owned(),
+            blob: blob.clone(),
+        }
     }
 
     fn donor_path(&self, repository: Scope) -> PathBuf {
@@ -52,7 +55,9 @@ impl Provenance {
             read => read?,
         };
         let entries = bytes.as_chunks().0.as_chunks().0.iter();
-        Ok(entries.map(|[offset, key]| (u64::from_le_bytes(*offset), *key)).collect())
+        Ok(entries
+            .map(|[offset, key]| (u64::from_le_bytes(*offset), *key))
+            .collect())
     }
 
     /// Adds the chunks that an image of `repository` names. The caller has seen that repository serve the blob.
@@ -65,11 +70,19 @@ impl Provenance {
         if !has_changed {
             return Ok(());
         }
-        let entries = Vec::from_iter(offered.into_iter().flat_map(|(offset, key)| [offset.to_le_bytes(), key]));
+        let entries = Vec::from_iter(
+            offered
+                .into_iter()
+                .flat_map(|(offset, key)| [offset.to_le_bytes(), key]),
+        );
         // With this prefix, a leftover is removed with the blob's other files.
-        let mut file = tempfile::Builder::new().prefix(&format!("{}{DONOR}", self.blob)).tempfile_in(&self.dir)?;
+        let mut file = tempfile::Builder::new()
+            .prefix(&format!("{}{DONOR}", self.blob))
+            .tempfile_in(&self.dir)?;
         file.write_all(entries.as_flattened())?;
-        file.persist(self.donor_path(repository)).map(drop).map_err(|error| error.error)
+        file.persist(self.donor_path(repository))
+            .map(drop)
+            .map_err(|error| error.error)
     }
 
     pub(crate) fn has_reused(&self) -> bool {

@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-/// Unneeded stored bytes between two chunks of one request. For the start of a Python image this turns 305 requests into 119, at 3.6 % more
-/// bytes.
+/// Unneeded stored bytes between two chunks of one request. For the start of a Python image this turns 305 requests
+/// into 119, at 3.6 % more bytes.
 pub(crate) const GAP: u64 = 16 << 10;
 
 /// Groups items that are at most [`GAP`] apart. A group spans at most `max` bytes, unless a single item is larger.
@@ -41,7 +41,9 @@ pub(crate) fn group_with_gap<T>(
 
 /// Returns the smallest range that contains all `ranges`.
 pub(crate) fn span(ranges: impl Iterator<Item = Range<u64>>) -> Range<u64> {
-    ranges.reduce(|a, b| a.start.min(b.start)..a.end.max(b.end)).unwrap_or(0..0)
+    ranges
+        .reduce(|a, b| a.start.min(b.start)..a.end.max(b.end))
+        .unwrap_or(0..0)
 }
 
 /// Sorts `ranges`, and joins those that touch.
@@ -59,12 +61,18 @@ pub(super) fn merge(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
 
 /// Returns whether `range` shares a byte with one of the sorted, disjoint `ranges`.
 pub(super) fn overlaps(ranges: &[Range<u64>], range: &Range<u64>) -> bool {
-    ranges.get(ranges.partition_point(|other| other.end <= range.start)).is_some_and(|other| other.start < range.end)
+    ranges
+        .get(ranges.partition_point(|other| other.end <= range.start))
+        .is_some_and(|other| other.start < range.end)
 }
 
 /// Returns the part `wanted` of `bytes`, which begin at offset `start`, clamped to their end.
 pub(crate) fn slice<'b>(bytes: &'b [u8], start: u64, wanted: &Range<u64>) -> &'b [u8] {
-    let place = |at: u64| usize::try_from(at.saturating_sub(start)).unwrap_or(usize::MAX).min(bytes.len());
+    let place = |at: u64| {
+        usize::try_from(at.saturating_sub(start))
+            .unwrap_or(usize::MAX)
+            .min(bytes.len())
+    };
     &bytes[place(wanted.start)..place(wanted.end)]
 }
 
@@ -81,13 +89,19 @@ mod tests {
     #[test]
     fn close_chunks_share_request() {
         let (a, b, c) = (0..1000, 1000 + GAP..2000 + GAP, 2001 + 2 * GAP..3000 + 2 * GAP);
-        assert_eq!(grouped(&[c.clone(), a.clone(), b.clone()], 1 << 20), [vec![a, b], vec![c]]);
+        assert_eq!(
+            grouped(&[c.clone(), a.clone(), b.clone()], 1 << 20),
+            [vec![a, b], vec![c]]
+        );
     }
 
     #[test]
     #[expect(clippy::single_range_in_vec_init, reason = "a group of one chunk is meant")]
     fn groups_respect_size_limit() {
-        assert_eq!(grouped(&[0..600, 600..1200, 1200..4000], 1200), [vec![0..600, 600..1200], vec![1200..4000]]);
+        assert_eq!(
+            grouped(&[0..600, 600..1200, 1200..4000], 1200),
+            [vec![0..600, 600..1200], vec![1200..4000]]
+        );
         assert_eq!(grouped(&[0..600, 600..700], 0), [vec![0..600], vec![600..700]]);
     }
 

@@ -1,8 +1,8 @@
 //! Admission of writes to a cache directory.
 //!
-//! A writer spends *credit*, which the [evictor](super::evictor) grants in small portions after it has measured the directory. The cache
-//! therefore never exceeds its budget, and a write costs no system call for that. A writer without credit waits briefly, and then
-//! leaves its chunk uncached.
+//! A writer spends *credit*, which the [evictor](super::evictor) grants in small portions after it has measured the
+//! directory. The cache therefore never exceeds its budget, and a write costs no system call for that. A writer without
+//! credit waits briefly, and then leaves its chunk uncached.
 
 use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -13,7 +13,8 @@ use nydus_host::sync::{ignore_poison, lock};
 
 /// How long a writer waits for credit.
 const CREDIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The portion of credit and of eviction is the smallest of these bytes, a twentieth of the budget and 0.5 % of the disk.
+/// The portion of credit and of eviction is the smallest of these bytes, a twentieth of the budget and 0.5 % of the
+/// disk.
 const MAX_PORTION: u64 = 256 << 20;
 
 #[derive(Debug, Default)]
@@ -114,12 +115,20 @@ impl Room {
     /// Returns `None` if there is no room. May block.
     pub(super) fn reserve(&self, bytes: u64) -> Option<Reservation<'_>> {
         let (mut state, began) = (self.state(), Instant::now());
-        let Some(limits) = state.limits else { return Some(Reservation(self, 0)) };
+        let Some(limits) = state.limits else {
+            return Some(Reservation(self, 0));
+        };
         while state.credit < bytes {
             if limits.quota.is_some_and(|quota| quota < bytes) {
                 return None;
             }
-            self.request(&mut state, Request { write: bytes, no_space: false });
+            self.request(
+                &mut state,
+                Request {
+                    write: bytes,
+                    no_space: false,
+                },
+            );
             let left = state.timeout.unwrap_or(CREDIT_TIMEOUT).saturating_sub(began.elapsed());
             state.is_stuck |= left.is_zero();
             if state.is_stuck || state.is_closed {
@@ -133,7 +142,13 @@ impl Room {
         state.admitted += bytes;
         state.writing += bytes;
         if state.credit < state.low_credit {
-            self.request(&mut state, Request { write: bytes, no_space: false });
+            self.request(
+                &mut state,
+                Request {
+                    write: bytes,
+                    no_space: false,
+                },
+            );
         }
         Some(Reservation(self, bytes))
     }
@@ -142,7 +157,13 @@ impl Room {
     pub(super) fn no_space(&self, bytes: u64) {
         let mut state = self.state();
         state.credit = 0;
-        self.request(&mut state, Request { write: bytes, no_space: true });
+        self.request(
+            &mut state,
+            Request {
+                write: bytes,
+                no_space: true,
+            },
+        );
     }
 
     /// Returns whether fetched chunks can be cached at the moment.
@@ -154,7 +175,9 @@ impl Room {
     /// Returns the most that the cache can hold at the moment.
     pub(super) fn capacity(&self) -> u64 {
         let state = self.state();
-        state.limits.map_or(u64::MAX, |limits| limits.budget(state.disk, state.used).hard)
+        state
+            .limits
+            .map_or(u64::MAX, |limits| limits.budget(state.disk, state.used).hard)
     }
 
     /// Returns the bytes that fit without evicting data in use, and 0 where idle data is evicted.
@@ -174,8 +197,15 @@ impl Room {
             return self.free();
         }
         let state = self.state();
-        let by_disk = state.disk.available.saturating_sub(limits.left_free(Data::Completion, state.disk));
-        if state.is_stuck { 0 } else { by_disk.min(state.below_quota(limits)) }
+        let by_disk = state
+            .disk
+            .available
+            .saturating_sub(limits.left_free(Data::Completion, state.disk));
+        if state.is_stuck {
+            0
+        } else {
+            by_disk.min(state.below_quota(limits))
+        }
     }
 
     /// The same once idle data has given way, and kubelet has removed all that it might.
@@ -227,7 +257,10 @@ impl Room {
 
     fn request(&self, state: &mut State, new: Request) {
         let old = state.request.unwrap_or_default();
-        state.request = Some(Request { write: old.write.max(new.write), no_space: old.no_space || new.no_space });
+        state.request = Some(Request {
+            write: old.write.max(new.write),
+            no_space: old.no_space || new.no_space,
+        });
         if let Some(jobs) = state.jobs.as_ref().filter(|_| !state.is_closed) {
             state.round = Some(jobs.begin());
         }
@@ -259,7 +292,10 @@ impl Room {
     pub(super) fn observe(&self, disk: Disk) -> (u64, Budget) {
         let mut state = self.state();
         state.disk = disk;
-        (state.used, state.limits.unwrap_or(Limits::NONE).budget(disk, state.used))
+        (
+            state.used,
+            state.limits.unwrap_or(Limits::NONE).budget(disk, state.used),
+        )
     }
 
     /// Replaces the credit according to a measurement.
@@ -302,13 +338,22 @@ impl Drop for Reservation<'_> {
 
 fn portion(limits: Limits, disk: Disk, budget: u64) -> u64 {
     // The mirror may spend the same free space at the same time.
-    let of_disk = if disk.size > 0 && limits.keep_free.of(disk.size) > 0 { disk.size / 200 } else { u64::MAX };
+    let of_disk = if disk.size > 0 && limits.keep_free.of(disk.size) > 0 {
+        disk.size / 200
+    } else {
+        u64::MAX
+    };
     MAX_PORTION.min(budget / 20).min(of_disk)
 }
 
 /// `unmeasured` bytes were admitted during the measurement.
 fn plan(limits: Limits, measured: Measurement, unmeasured: u64, request: Request) -> Plan {
-    let Measurement { disk, promised, writers, .. } = measured;
+    let Measurement {
+        disk,
+        promised,
+        writers,
+        ..
+    } = measured;
     let Budget { soft, mut hard } = limits.budget(disk, measured.used);
     if request.no_space {
         hard = hard.min(measured.used);
@@ -324,7 +369,12 @@ fn plan(limits: Limits, measured: Measurement, unmeasured: u64, request: Request
         excess => excess + portion.min(budget.saturating_sub(disk.working_minimum())),
     };
     let any = excess(hard, promised + wanted);
-    Plan { credit, missing: wanted.saturating_sub(credit), unused: excess(soft, 0).max(any), any }
+    Plan {
+        credit,
+        missing: wanted.saturating_sub(credit),
+        unused: excess(soft, 0).max(any),
+        any,
+    }
 }
 
 #[cfg(test)]
@@ -336,10 +386,27 @@ mod tests {
     /// All sizes in MiB, on a disk of 10,000.
     fn planned(quota: Option<u64>, available: u64, used: u64, promised: u64, write: u64) -> [u64; 3] {
         let limits = Limits::new(quota.map(|quota| quota * MIB), None, "16%".parse().ok()).unwrap();
-        let disk = Disk { size: 10_000 * MIB, available: available * MIB };
+        let disk = Disk {
+            size: 10_000 * MIB,
+            available: available * MIB,
+        };
         let writers = promised.min(1);
-        let measured = Measurement { disk, used: used * MIB, promised: promised * MIB, writers, ..Default::default() };
-        let plan = plan(limits, measured, 0, Request { write: write * MIB, no_space: false });
+        let measured = Measurement {
+            disk,
+            used: used * MIB,
+            promised: promised * MIB,
+            writers,
+            ..Default::default()
+        };
+        let plan = plan(
+            limits,
+            measured,
+            0,
+            Request {
+                write: write * MIB,
+                no_space: false,
+            },
+        );
         [plan.credit, plan.unused, plan.any].map(|bytes| bytes / MIB)
     }
 
@@ -356,7 +423,11 @@ mod tests {
     fn credit_stays_within_quota() {
         assert_eq!(planned(Some(400), 5000, 390, 0, 0), [10, 0, 0]);
         assert_eq!(planned(Some(400), 5000, 390, 0, 1), [10, 30, 30]);
-        assert_eq!(planned(Some(400), 5000, 380, 15, 1), [5, 25, 25], "another daemon has credit");
+        assert_eq!(
+            planned(Some(400), 5000, 380, 15, 1),
+            [5, 25, 25],
+            "another daemon has credit"
+        );
         assert_eq!(planned(Some(0), 5000, 7, 0, 0), [0, 7, 7]);
     }
 }

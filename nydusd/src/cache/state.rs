@@ -59,7 +59,10 @@ pub(crate) struct Slot {
 
 impl Slot {
     pub(super) fn new(state: ChunkState) -> Self {
-        Self { word: AtomicU32::new(state as u32), last_read: AtomicU32::new(0) }
+        Self {
+            word: AtomicU32::new(state as u32),
+            last_read: AtomicU32::new(0),
+        }
     }
 
     pub(crate) fn state(&self) -> ChunkState {
@@ -73,7 +76,9 @@ impl Slot {
 
     /// Only under the lock of `Claims`.
     pub(super) fn set(&self, state: ChunkState) {
-        let _ = self.word.fetch_update(Ordering::AcqRel, Ordering::Acquire, |old| Some(old & !STATE | state as u32));
+        let _ = self.word.fetch_update(Ordering::AcqRel, Ordering::Acquire, |old| {
+            Some(old & !STATE | state as u32)
+        });
     }
 
     pub(super) fn is_evictable(&self) -> bool {
@@ -83,13 +88,17 @@ impl Slot {
     /// Makes a cached, unpinned chunk absent; returns whether it did. Only under the lock of `Claims`.
     pub(super) fn evict(&self) -> bool {
         self.word
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |old| is_evictable(old).then_some(old & !STATE))
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |old| {
+                is_evictable(old).then_some(old & !STATE)
+            })
             .is_ok()
     }
 
     /// `now` is in milliseconds since the epoch.
     pub(super) fn touch(&self, now: u64) {
-        let time = u32::try_from(now.saturating_sub(*TIME_BASE) / TIME_UNIT).unwrap_or(u32::MAX).max(1);
+        let time = u32::try_from(now.saturating_sub(*TIME_BASE) / TIME_UNIT)
+            .unwrap_or(u32::MAX)
+            .max(1);
         if self.last_read.load(Ordering::Relaxed) != time {
             self.last_read.store(time, Ordering::Relaxed);
         }
@@ -125,7 +134,8 @@ impl Slot {
         self.word.fetch_and(!MARK, Ordering::AcqRel) & MARK != 0
     }
 
-    /// The count shares a word with the state, so one compare-and-swap can take a chunk that is both ready and unpinned.
+    /// The count shares a word with the state, so one compare-and-swap can take a chunk that is both ready and
+    /// unpinned.
     pub(super) fn pin(&self) {
         self.word.fetch_add(PIN, Ordering::AcqRel);
     }

@@ -15,7 +15,9 @@ impl CachedBlob {
     /// Returns the sorted ranges of the stored blob that [`Self::read_stored`] can supply.
     pub(crate) fn stored_ranges(&self) -> Vec<Range<u64>> {
         let chunks = self.layout.chunks();
-        let verbatim = self.all().filter(|&at| self.layout.is_in_stored_order() && self.has_verbatim(at));
+        let verbatim = self
+            .all()
+            .filter(|&at| self.layout.is_in_stored_order() && self.has_verbatim(at));
         ranges::merge(verbatim.map(|at| chunks[at].stored.clone()).collect())
     }
 
@@ -82,7 +84,9 @@ impl CachedBlob {
         let mut next = first;
         let mut covered = stored.start;
         while covered < stored.end {
-            let chunk = chunks.get(next).filter(|chunk| chunk.stored.contains(&covered) && is_verbatim(chunk))?;
+            let chunk = chunks
+                .get(next)
+                .filter(|chunk| chunk.stored.contains(&covered) && is_verbatim(chunk))?;
             covered = chunk.stored.end;
             next += 1;
         }

@@ -1,4 +1,5 @@
-//! Holds chunks that have bypassed the page cache until they are read, so that a stream does not come back from the disk.
+//! Holds chunks that have bypassed the page cache until they are read, so that a stream does not come back from the
+//! disk.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,8 +12,8 @@ use nydus_host::sync::lock;
 
 use super::state::Slot;
 
-/// Bytes, for all blobs of a directory: a read-ahead of 128 MiB, all of which arrives if its reader is slower than the link.
-/// With less, each chunk would be displaced just before it is read.
+/// Bytes, for all blobs of a directory: a read-ahead of 128 MiB, all of which arrives if its reader is slower than the
+/// link. With less, each chunk would be displaced just before it is read.
 const CAPACITY: usize = 136 << 20;
 const LIFETIME: Duration = Duration::from_secs(2);
 
@@ -41,7 +42,12 @@ impl Unread {
     pub(super) fn put(&self, slot: &Arc<Slot>, bytes: Bytes) {
         let mut entries = self.entries();
         self.size.fetch_add(bytes.len(), Ordering::Relaxed);
-        entries.push_back(Entry { slot: slot.clone(), left: bytes.len() as u64, bytes, added: Instant::now() });
+        entries.push_back(Entry {
+            slot: slot.clone(),
+            left: bytes.len() as u64,
+            bytes,
+            added: Instant::now(),
+        });
         while self.size.load(Ordering::Relaxed) > CAPACITY {
             self.remove(&mut entries, 0);
         }
@@ -52,7 +58,11 @@ impl Unread {
         let mut entries = (self.size.load(Ordering::Relaxed) > 0).then(|| self.entries())?;
         let at = entries.iter().position(|entry| Arc::ptr_eq(&entry.slot, slot))?;
         entries[at].left = entries[at].left.saturating_sub(wanted);
-        if entries[at].left == 0 { self.remove(&mut entries, at) } else { Some(entries[at].bytes.clone()) }
+        if entries[at].left == 0 {
+            self.remove(&mut entries, at)
+        } else {
+            Some(entries[at].bytes.clone())
+        }
     }
 
     /// Drops the chunks that no reader came for, and after the last one the spare buffers.

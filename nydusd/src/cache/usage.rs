@@ -23,14 +23,23 @@ pub struct Usage {
 
 /// Lists the blobs in a cache directory, including the files that upstream nydusd leaves there.
 pub fn usage(dir: &Path) -> Result<Vec<Usage>, CacheError> {
-    let failed = |source| CacheError::Directory { dir: dir.to_owned(), source };
+    let failed = |source| CacheError::Directory {
+        dir: dir.to_owned(),
+        source,
+    };
     let mut blobs: BTreeMap<String, Usage> = BTreeMap::new();
     for entry in std::fs::read_dir(dir).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         let name = entry.file_name();
         // A file may have been deleted since it was listed.
-        let (Some(blob), Ok(metadata)) = (name.to_str().and_then(blob_of), entry.metadata()) else { continue };
-        let empty = || Usage { blob: blob.to_owned(), bytes: 0, files: Vec::new() };
+        let (Some(blob), Ok(metadata)) = (name.to_str().and_then(blob_of), entry.metadata()) else {
+            continue;
+        };
+        let empty = || Usage {
+            blob: blob.to_owned(),
+            bytes: 0,
+            files: Vec::new(),
+        };
         let usage = blobs.entry(blob.to_owned()).or_insert_with(empty);
         usage.bytes += metadata.blocks() * 512;
         usage.files.push(entry.path());
@@ -38,7 +47,8 @@ pub fn usage(dir: &Path) -> Result<Vec<Usage>, CacheError> {
     Ok(blobs.into_values().collect())
 }
 
-/// Returns the blob id in a file name: a digest with any extension or none, or any id before the extensions of this cache.
+/// Returns the blob id in a file name: a digest with any extension or none, or any id before the extensions of this
+/// cache.
 fn blob_of(name: &str) -> Option<&str> {
     let digest = name.split('.').next().filter(|stem| is_digest(stem));
     digest.or_else(|| Some(name.split_once(".blob.").or_else(|| name.split_once(".chunk_map"))?.0))
@@ -59,12 +69,14 @@ impl Usage {
         self.blob == file::stem(blob)
     }
 
-    /// Deletes the files while holding the locks of all data files. Returns `false` and deletes nothing if a process has the blob open.
+    /// Deletes the files while holding the locks of all data files. Returns `false` and deletes nothing if a process
+    /// has the blob open.
     pub fn remove(&self) -> Result<bool, CacheError> {
         let check = |path: &Path, result: io::Result<()>| match result {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                Err(CacheError::Directory { dir: path.to_owned(), source })
-            }
+            Err(source) if source.kind() != io::ErrorKind::NotFound => Err(CacheError::Directory {
+                dir: path.to_owned(),
+                source,
+            }),
             _ => Ok(()),
         };
         let (data, others): (Vec<_>, Vec<_>) = self.files.iter().partition(|path| file::is_data_file(path));
@@ -76,7 +88,10 @@ impl Usage {
             }
         }
         // Data files go last: once one is unlinked, a daemon can open the blob again and create a new chunk map.
-        others.into_iter().chain(data).try_for_each(|path| check(path, std::fs::remove_file(path)))?;
+        others
+            .into_iter()
+            .chain(data)
+            .try_for_each(|path| check(path, std::fs::remove_file(path)))?;
         Ok(true)
     }
 }

@@ -15,7 +15,8 @@ use super::pin::Pin;
 use super::ranges;
 use super::state::ChunkState;
 
-/// An image's chunks in one blob, and the cache that it shares with other images. Chunks are addressed by their position in the layout.
+/// An image's chunks in one blob, and the cache that it shares with other images. Chunks are addressed by their
+/// position in the layout.
 #[derive(Debug, Clone)]
 pub(crate) struct CachedBlob {
     pub(super) cache: Arc<BlobCache>,
@@ -35,7 +36,11 @@ impl OpenFiles {
     /// Returns the names of the data file and the chunk map.
     pub(crate) fn names(&self) -> Option<Vec<String>> {
         let data = std::path::PathBuf::from(self.0.file()?.path().file_name()?);
-        Some([&data, &file::map_path(&data)].map(|name| name.to_string_lossy().into_owned()).into())
+        Some(
+            [&data, &file::map_path(&data)]
+                .map(|name| name.to_string_lossy().into_owned())
+                .into(),
+        )
     }
 }
 
@@ -68,7 +73,8 @@ impl CachedBlob {
         self.cache.claims().published(self.layout.chunk(at))
     }
 
-    /// Returns the chunks that are worth prefetching: none without room in a cache file, and no unverified ones, which are checked when read.
+    /// Returns the chunks that are worth prefetching: none without room in a cache file, and no unverified ones, which
+    /// are checked when read.
     pub(crate) fn absent(&self, chunks: Range<usize>) -> impl Iterator<Item = usize> {
         let admits = self.cache.admits();
         chunks.filter(move |&at| admits && self.state(at) == ChunkState::Absent)
@@ -103,7 +109,8 @@ impl CachedBlob {
         self.cache.claims().claim(&self.layout, at, signal)
     }
 
-    /// Claims a chunk whose bytes the caller has at hand, even from a fetch. Returns `None` if it is ready or is being stored.
+    /// Claims a chunk whose bytes the caller has at hand, even from a fetch. Returns `None` if it is ready or is being
+    /// stored.
     pub(crate) fn take_over(&self, at: usize) -> Option<Claim> {
         self.cache.claims().take_over(&self.layout, at)
     }

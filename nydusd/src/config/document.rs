@@ -1,6 +1,7 @@
 //! Validates a document and converts it to a [`Config`]. Errors use the document's key names.
 //!
-//! Unknown keys are those that are lost in a round trip through the [schema](super::schema), so no second list of names is needed.
+//! Unknown keys are those that are lost in a round trip through the [schema](super::schema), so no second list of names
+//! is needed.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -85,7 +86,10 @@ pub(super) fn resolve(document: &Value) -> Result<Parsed<Backend>, ConfigError> 
 /// Validates every value; errors use the key names of `dialect`.
 fn validate(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Parsed<Backend>, ConfigError> {
     if given.version != 2 {
-        return Err(ConfigError::key("version", format!("unknown version {}: expected 2", given.version)));
+        return Err(ConfigError::key(
+            "version",
+            format!("unknown version {}: expected 2", given.version),
+        ));
     }
     let names = KeyNames::of(dialect);
     let missing = |key: &str| ConfigError::key(key, "is missing: a mount needs it");
@@ -95,11 +99,20 @@ fn validate(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Par
         Dialect::V2 => format!("backend.{}", section.kind),
     };
     let empty = json!({});
-    let table = section.tables.get(&section.kind).filter(|table| !table.is_null()).unwrap_or(&empty);
+    let table = section
+        .tables
+        .get(&section.kind)
+        .filter(|table| !table.is_null())
+        .unwrap_or(&empty);
     let backend = backend(&section.kind, names.backend, table, &at, &mut ignored)?;
     let known = ["localdisk", "localfs", "oss", "s3", "registry", "http-proxy"];
-    ignored
-        .extend(section.tables.keys().filter(|key| !known.contains(&key.as_str())).map(|key| format!("backend.{key}")));
+    ignored.extend(
+        section
+            .tables
+            .keys()
+            .filter(|key| !known.contains(&key.as_str()))
+            .map(|key| format!("backend.{key}")),
+    );
     let cache = given.cache.ok_or_else(|| missing("cache"))?;
     let kind = cache_kind(&cache.kind, names.cache)?;
     let rafs = given.rafs.ok_or_else(|| missing("rafs"))?;
@@ -158,11 +171,17 @@ fn deserialize_at<T: DeserializeOwned + Serialize>(value: &Value, at: &str) -> R
         let inner = error.path().to_string();
         let why = without_value(&error.into_inner().to_string());
         // A missing field is reported at its parent: name the field itself.
-        let (inner, why) = match why.strip_prefix("missing field `").and_then(|rest| rest.split_once('`')) {
+        let (inner, why) = match why
+            .strip_prefix("missing field `")
+            .and_then(|rest| rest.split_once('`'))
+        {
             Some((field, _)) => (join(&inner, field), "is missing".to_owned()),
             None => (inner, why),
         };
-        ConfigError::Key { key: join(at, &inner), why }
+        ConfigError::Key {
+            key: join(at, &inner),
+            why,
+        }
     })?;
     reject_lists(at, value, &round_trip(&typed))?;
     Ok(typed)
@@ -256,7 +275,10 @@ fn cache_kind(kind: &str, key: &str) -> Result<CacheKind, ConfigError> {
         "blobcache" | "filecache" => Ok(CacheKind::Files),
         "fscache" => Ok(CacheKind::Fscache),
         "" | "dummycache" => Ok(CacheKind::None),
-        other => Err(ConfigError::key(key, format!("unknown value `{other}`: use `blobcache`"))),
+        other => Err(ConfigError::key(
+            key,
+            format!("unknown value `{other}`: use `blobcache`"),
+        )),
     }
 }
 
@@ -280,7 +302,10 @@ fn work_dir(kind: CacheKind, cache: Option<FileCache>, at: &str) -> Result<PathB
 fn mode(mode: String, key: &str) -> Result<String, ConfigError> {
     match mode.as_str() {
         "direct" | "cached" => Ok(mode),
-        other => Err(ConfigError::key(key, format!("unknown value `{other}`: use `direct` or `cached`"))),
+        other => Err(ConfigError::key(
+            key,
+            format!("unknown value `{other}`: use `direct` or `cached`"),
+        )),
     }
 }
 
@@ -288,14 +313,20 @@ fn batch(size: u64, key: &str) -> Result<u64, ConfigError> {
     if size <= MAX_BATCH_SIZE {
         Ok(size)
     } else {
-        Err(ConfigError::key(key, format!("{size} is too large: at most {MAX_BATCH_SIZE} bytes (256 MiB)")))
+        Err(ConfigError::key(
+            key,
+            format!("{size} is too large: at most {MAX_BATCH_SIZE} bytes (256 MiB)"),
+        ))
     }
 }
 
 fn prefetch(at: &str, prefetch: Prefetch, [threads, size]: [&str; 2]) -> Result<Prefetch, ConfigError> {
     if prefetch.enable {
         if !(1..=1024).contains(&prefetch.threads) {
-            return Err(ConfigError::key(format!("{at}.{threads}"), "is out of range: 1 to 1024"));
+            return Err(ConfigError::key(
+                format!("{at}.{threads}"),
+                "is out of range: 1 to 1024",
+            ));
         }
         batch(prefetch.batch_size, &format!("{at}.{size}"))?;
     }
@@ -306,6 +337,9 @@ fn deadline(seconds: Option<u64>, key: &str) -> Result<Duration, ConfigError> {
     match seconds {
         None => Ok(READ_DEADLINE),
         Some(seconds @ 5..=100) => Ok(Duration::from_secs(seconds)),
-        Some(seconds) => Err(ConfigError::key(key, format!("{seconds} is out of range: 5 to 100 seconds"))),
+        Some(seconds) => Err(ConfigError::key(
+            key,
+            format!("{seconds} is out of range: 5 to 100 seconds"),
+        )),
     }
 }

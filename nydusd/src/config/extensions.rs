@@ -48,11 +48,17 @@ impl Extensions {
     }
 
     pub(super) fn of(document: &Value) -> Self {
-        let table = if document.get("version").is_some() { &document["rafs"] } else { document };
+        let table = if document.get("version").is_some() {
+            &document["rafs"]
+        } else {
+            document
+        };
         Self {
             startup_prefetch: table["startup_prefetch"] != false,
             small_inode_numbers: table["small_inode_numbers"] == true,
-            complete_after: table["complete_after"].as_u64().and_then(|seconds| seconds.try_into().ok()),
+            complete_after: table["complete_after"]
+                .as_u64()
+                .and_then(|seconds| seconds.try_into().ok()),
             erofs: table["erofs"] == true,
             local_first: table["local_first"] == true,
             // `resolve` has reported an error.

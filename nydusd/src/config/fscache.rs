@@ -1,4 +1,5 @@
-//! Converts a template for upstream's fscache mode (`"type": "bootstrap"`) into a version 1 document, which FUSE serves.
+//! Converts a template for upstream's fscache mode (`"type": "bootstrap"`) into a version 1 document, which FUSE
+//! serves.
 
 use serde_json::{Map, Value, json};
 
@@ -21,10 +22,16 @@ pub(super) fn is_template(document: &Value) -> bool {
 /// Keys without a counterpart stay at the top: Shoal's own work there, and the others are reported as unknown.
 pub(super) fn convert(document: &Value) -> Result<Value, ConfigError> {
     if document["type"] != "bootstrap" {
-        return Err(ConfigError::key("type", "must be `bootstrap` in a template for fscache"));
+        return Err(ConfigError::key(
+            "type",
+            "must be `bootstrap` in a template for fscache",
+        ));
     }
     let (Some(top), Some(config)) = (document.as_object(), document["config"].as_object()) else {
-        return Err(ConfigError::key("config", "is missing: it must be a table with `backend_type`"));
+        return Err(ConfigError::key(
+            "config",
+            "is missing: it must be a table with `backend_type`",
+        ));
     };
     // EROFS serves extended attributes unasked.
     let mut converted =
@@ -48,9 +55,16 @@ pub(super) fn convert(document: &Value) -> Result<Value, ConfigError> {
 
 /// Names the key of an error as the template does.
 pub(super) fn renamed(error: ConfigError) -> ConfigError {
-    let ConfigError::Key { key, why } = error else { return error };
-    let original = KEYS.iter().find_map(|(name, place)| Some(format!("config.{name}{}", key.strip_prefix(place)?)));
-    ConfigError::Key { key: original.unwrap_or(key), why }
+    let ConfigError::Key { key, why } = error else {
+        return error;
+    };
+    let original = KEYS
+        .iter()
+        .find_map(|(name, place)| Some(format!("config.{name}{}", key.strip_prefix(place)?)));
+    ConfigError::Key {
+        key: original.unwrap_or(key),
+        why,
+    }
 }
 
 #[cfg(test)]
@@ -70,8 +84,14 @@ mod tests {
         let parsed = template.resolve().unwrap();
         let (cache, rafs) = (parsed.config.cache, parsed.config.rafs);
         assert_eq!(parsed.ignored, ["config.invented"]);
-        assert_eq!((cache.kind, rafs.enable_xattr, rafs.prefetch.threads), (CacheKind::Files, true, 3));
-        assert_eq!((template.backend("scheme"), template.extensions().complete_after), (Some(&json!("http")), Some(9)));
+        assert_eq!(
+            (cache.kind, rafs.enable_xattr, rafs.prefetch.threads),
+            (CacheKind::Files, true, 3)
+        );
+        assert_eq!(
+            (template.backend("scheme"), template.extensions().complete_after),
+            (Some(&json!("http")), Some(9))
+        );
     }
 
     #[test]

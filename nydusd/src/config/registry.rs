@@ -10,20 +10,37 @@ use super::ConfigError;
 /// `at` is the table's path, for errors.
 pub(super) fn check(registry: &Registry, at: &str) -> Result<(), ConfigError> {
     let wrong = |key: &str, value: &str, wanted: &str| {
-        Err(ConfigError::key(format!("{at}.{key}"), format!("`{value}` is not {wanted}")))
+        Err(ConfigError::key(
+            format!("{at}.{key}"),
+            format!("`{value}` is not {wanted}"),
+        ))
     };
-    for (key, scheme) in [("scheme", &registry.scheme), ("blob_url_scheme", &registry.blob_url_scheme)] {
+    for (key, scheme) in [
+        ("scheme", &registry.scheme),
+        ("blob_url_scheme", &registry.blob_url_scheme),
+    ] {
         if !matches!(scheme.as_str(), "" | "http" | "https") {
             return wrong(key, scheme, "a supported scheme: use `http` or `https`");
         }
     }
-    for (key, host) in [("host", &registry.host), ("blob_redirected_host", &registry.blob_redirected_host)] {
+    for (key, host) in [
+        ("host", &registry.host),
+        ("blob_redirected_host", &registry.blob_redirected_host),
+    ] {
         if !host.is_empty() && !is_host(host) {
-            return wrong(key, &without_userinfo(host), "a host: write `name` or `name:port`, without scheme and path");
+            return wrong(
+                key,
+                &without_userinfo(host),
+                "a host: write `name` or `name:port`, without scheme and path",
+            );
         }
     }
     if !registry.repo.is_empty() && !is_repository(&registry.repo) {
-        return wrong("repo", &registry.repo, "a repository: write `namespace/name`, without tag and digest");
+        return wrong(
+            "repo",
+            &registry.repo,
+            "a repository: write `namespace/name`, without tag and digest",
+        );
     }
     check_mirrors(&registry.mirrors, at)
 }
@@ -43,7 +60,10 @@ fn is_host(text: &str) -> bool {
         Some((name, port)) if !port.ends_with(']') => (name, Some(port)),
         _ => (text, None),
     };
-    let name = name.strip_prefix('[').and_then(|name| name.strip_suffix(']')).unwrap_or(name);
+    let name = name
+        .strip_prefix('[')
+        .and_then(|name| name.strip_suffix(']'))
+        .unwrap_or(name);
     let good = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:%".contains(&byte);
     !name.is_empty() && name.bytes().all(good) && port.is_none_or(|port| port.parse::<u16>().is_ok())
 }
@@ -70,7 +90,10 @@ mod tests {
                 let table = serde_json::json!({ key: value });
                 let registry: Registry = serde_json::from_value(table).unwrap();
                 let error = check(&registry, "backend.registry").unwrap_err().to_string();
-                assert!(error.contains(&format!("`backend.registry.{key}`")) && error.contains(value), "{error}");
+                assert!(
+                    error.contains(&format!("`backend.registry.{key}`")) && error.contains(value),
+                    "{error}"
+                );
             }
         }
     }
@@ -84,16 +107,31 @@ mod tests {
         for host in ["127.0.0.1:4001", "localhost:4001", "mirror", "https://mirror/"] {
             assert_eq!(validate_mirror(serde_json::json!({ "host": host })), Ok(()), "{host}");
         }
-        for (key, value) in [("host", "ftp://mirror"), ("host", ""), ("host", "http://"), ("ping_url", "http://")] {
+        for (key, value) in [
+            ("host", "ftp://mirror"),
+            ("host", ""),
+            ("host", "http://"),
+            ("ping_url", "http://"),
+        ] {
             let error = validate_mirror(serde_json::json!({ "host": "mirror:1", key: value })).unwrap_err();
-            assert!(error.contains(&format!("`backend.registry.mirrors[1].{key}`")), "{error}");
+            assert!(
+                error.contains(&format!("`backend.registry.mirrors[1].{key}`")),
+                "{error}"
+            );
         }
     }
 
     #[test]
     fn valid_hosts_are_accepted() {
-        for host in ["", "localhost", "127.0.0.1:5000", "[::1]:5000", "[fe80::1%25eth0]", "ghcr.io", "my_reg.local:443"]
-        {
+        for host in [
+            "",
+            "localhost",
+            "127.0.0.1:5000",
+            "[::1]:5000",
+            "[fe80::1%25eth0]",
+            "ghcr.io",
+            "my_reg.local:443",
+        ] {
             let registry = Registry {
                 host: host.into(),
                 repo: "a.b/c-d/e__f".into(),

@@ -195,16 +195,24 @@ fn enabled() -> bool {
 
 impl From<V1> for V2 {
     fn from(v1: V1) -> Self {
-        let V1Device { id, backend, external_backends, cache } = v1.device;
+        let V1Device {
+            id,
+            backend,
+            external_backends,
+            cache,
+        } = v1.device;
         // A section without `enable` counts as unset.
-        let prefetch = v1.fs_prefetch.filter(|given| given.enable.is_some()).map(|given| V2Prefetch {
-            enable: given.enable == Some(true),
-            threads: given.threads_count,
-            batch_size: given.merging_size,
-            bandwidth_limit: given.bandwidth_rate,
-            prefetch_all: given.prefetch_all,
-            stream_prefetch: given.stream_prefetch,
-        });
+        let prefetch = v1
+            .fs_prefetch
+            .filter(|given| given.enable.is_some())
+            .map(|given| V2Prefetch {
+                enable: given.enable == Some(true),
+                threads: given.threads_count,
+                batch_size: given.merging_size,
+                bandwidth_limit: given.bandwidth_rate,
+                prefetch_all: given.prefetch_all,
+                stream_prefetch: given.stream_prefetch,
+            });
         Self {
             version: 2,
             id,

@@ -17,13 +17,17 @@ pub struct Template {
 }
 
 impl Template {
-    /// Parses and validates JSON or TOML. Keys that a snapshotter fills in may be missing. A template for fscache becomes version 1.
+    /// Parses and validates JSON or TOML. Keys that a snapshotter fills in may be missing. A template for fscache
+    /// becomes version 1.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let document = to_value(text)?;
         if fscache::is_template(&document) {
             let document = fscache::convert(&document)?;
             document::resolve(&document).map_err(fscache::renamed)?;
-            return Ok(Self { dialect: Dialect::V1, document });
+            return Ok(Self {
+                dialect: Dialect::V1,
+                document,
+            });
         }
         let dialect = document::resolve(&document)?.config.dialect;
         Ok(Self { dialect, document })
@@ -68,10 +72,14 @@ impl Template {
 
     /// Returns whether the blobs are in an object store.
     pub fn has_store(&self) -> bool {
-        matches!(self.backend_type(), Some(BackendKind::S3 | BackendKind::Oss | BackendKind::HttpProxy))
+        matches!(
+            self.backend_type(),
+            Some(BackendKind::S3 | BackendKind::Oss | BackendKind::HttpProxy)
+        )
     }
 
-    /// Returns the template with a `registry` backend in place of an object store. Only version 2 can have a table for it.
+    /// Returns the template with a `registry` backend in place of an object store. Only version 2 can have a table for
+    /// it.
     #[must_use]
     pub fn without_store(mut self) -> Self {
         match self.dialect {
@@ -159,10 +167,14 @@ impl Template {
         }
     }
 
-    /// Sets a header on every mirror, or with `only_present` on those that already have it. The snapshotter sets `X-Dragonfly-Registry` per
-    /// image: a fixed value would send all images to one registry.
+    /// Sets a header on every mirror, or with `only_present` on those that already have it. The snapshotter sets
+    /// `X-Dragonfly-Registry` per image: a fixed value would send all images to one registry.
     pub fn set_mirror_header(&mut self, name: &str, value: &str, only_present: bool) {
-        let Some(mirrors) = self.backend_table_mut().get_mut("mirrors").and_then(Value::as_array_mut) else {
+        let Some(mirrors) = self
+            .backend_table_mut()
+            .get_mut("mirrors")
+            .and_then(Value::as_array_mut)
+        else {
             return;
         };
         for mirror in mirrors {
@@ -211,7 +223,9 @@ fn table_mut<'a>(value: &'a mut Value, path: &[&str]) -> &'a mut Map<String, Val
     if !value.is_object() {
         *value = Value::Object(Map::new());
     }
-    let Value::Object(map) = value else { unreachable!("made an object above") };
+    let Value::Object(map) = value else {
+        unreachable!("made an object above")
+    };
     match path {
         [] => map,
         [first, rest @ ..] => table_mut(map.entry(*first).or_insert(Value::Null), rest),

@@ -35,7 +35,10 @@ fn guide_template_needs_host_to_mount() {
     assert_eq!(parsed.config.cache.work_dir, Path::new("/var/lib/nydus/cache/"));
     let prefetch = parsed.config.rafs.prefetch;
     assert!(prefetch.enable && prefetch.prefetch_all);
-    assert_eq!((prefetch.threads, prefetch.batch_size, prefetch.bandwidth_limit), (10, 131_072, 1_048_576));
+    assert_eq!(
+        (prefetch.threads, prefetch.batch_size, prefetch.bandwidth_limit),
+        (10, 131_072, 1_048_576)
+    );
     let error = parsed.config.ready_to_mount().unwrap_err();
     assert!(error.to_string().contains("device.backend.config.host"), "{error}");
 }
@@ -44,7 +47,10 @@ fn guide_template_needs_host_to_mount() {
 fn template_may_omit_cache_dir() {
     let text = v1(|d| d["device"]["cache"] = json!({"type": "blobcache"}));
     let error = parse(&text).unwrap().config.ready_to_mount().unwrap_err().to_string();
-    assert!(error.contains("`device.cache.config`") && error.contains("work_dir"), "{error}");
+    assert!(
+        error.contains("`device.cache.config`") && error.contains("work_dir"),
+        "{error}"
+    );
     let mut template = Template::parse(&text).unwrap();
     assert_eq!(template.work_dir(), None);
     template.set_work_dir(Path::new("/cache"));
@@ -59,8 +65,15 @@ fn store_survives_a_takeover_and_hides_its_secrets() {
         let text = v1(|document| document["device"]["backend"] = json!({"type": kind, "config": table}));
         let Parsed { config, ignored } = parse_any(&text).unwrap();
         assert_eq!((config.backend.kind().name(), ignored.len()), (kind, 0));
-        assert_eq!(parse_any(&config.document().to_string()).unwrap().config.backend, config.backend);
-        assert!(!format!("{config:?} {}", config.echo()).contains("hidden"), "{}", config.echo());
+        assert_eq!(
+            parse_any(&config.document().to_string()).unwrap().config.backend,
+            config.backend
+        );
+        assert!(
+            !format!("{config:?} {}", config.echo()).contains("hidden"),
+            "{}",
+            config.echo()
+        );
         assert!(
             parse(&text).unwrap_err().to_string().contains("device.backend.type"),
             "the released type has no store"
@@ -73,12 +86,17 @@ fn registry_table_of_version_2_stands_in_for_a_store() {
     let text = json!({"version": 2, "cache": {}, "rafs": {},
         "backend": {"type": "http-proxy", "http-proxy": {"addr": "/s"}, "registry": {"scheme": "http"}}});
     let template = Template::parse(&text.to_string()).unwrap().without_store();
-    assert_eq!((template.backend_kind(), template.backend("scheme")), ("registry", Some(&json!("http"))));
+    assert_eq!(
+        (template.backend_kind(), template.backend("scheme")),
+        ("registry", Some(&json!("http")))
+    );
 }
 
 #[test]
 fn fscache_document_is_rejected() {
-    let error = parse(r#"{"type": "bootstrap", "config": {"backend_type": "registry"}}"#).unwrap_err().to_string();
+    let error = parse(r#"{"type": "bootstrap", "config": {"backend_type": "registry"}}"#)
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("`type`") && error.contains("fscache"), "{error}");
 }
 
@@ -108,25 +126,40 @@ fn template_keeps_unknown_keys() {
     let text = v1(|document| document["device"]["backend"]["config"]["from_the_future"] = json!([1, 2]));
     let template = Template::parse(&text).unwrap();
     assert_eq!(template.backend("from_the_future"), Some(&json!([1, 2])));
-    assert_eq!(template.resolve().unwrap().ignored, ["device.backend.config.from_the_future"]);
+    assert_eq!(
+        template.resolve().unwrap().ignored,
+        ["device.backend.config.from_the_future"]
+    );
 }
 
 #[test]
 fn wrong_type_error_names_key() {
     type Change = fn(&mut Value);
     let cases: [(&str, Change); 13] = [
-        ("device.cache.config.work_dir", |d| d["device"]["cache"]["config"]["work_dir"] = json!(5)),
-        ("device.backend.config.dir", |d| d["device"]["backend"]["config"]["dir"] = json!({})),
-        ("device.backend.type", |d| d["device"]["backend"]["type"] = json!("carrier-pigeon")),
-        ("device.backend", |d| drop(d["device"].as_object_mut().unwrap().remove("backend"))),
+        ("device.cache.config.work_dir", |d| {
+            d["device"]["cache"]["config"]["work_dir"] = json!(5)
+        }),
+        ("device.backend.config.dir", |d| {
+            d["device"]["backend"]["config"]["dir"] = json!({})
+        }),
+        ("device.backend.type", |d| {
+            d["device"]["backend"]["type"] = json!("carrier-pigeon")
+        }),
+        ("device.backend", |d| {
+            drop(d["device"].as_object_mut().unwrap().remove("backend"))
+        }),
         ("mode", |d| d["mode"] = json!("indirect")),
-        ("fs_prefetch.threads_count", |d| d["fs_prefetch"] = json!({"enable": true, "threads_count": 0})),
+        ("fs_prefetch.threads_count", |d| {
+            d["fs_prefetch"] = json!({"enable": true, "threads_count": 0})
+        }),
         ("digest_validate", |d| d["digest_validate"] = json!("yes")),
         ("amplify_io", |d| d["amplify_io"] = json!(-1)),
         ("read_deadline", |d| d["read_deadline"] = json!(4)),
         ("read_deadline", |d| d["read_deadline"] = json!(101)),
         ("fs_prefetch", |d| d["fs_prefetch"] = json!([])),
-        ("device.cache.config", |d| d["device"]["cache"]["config"] = json!(["/cache"])),
+        ("device.cache.config", |d| {
+            d["device"]["cache"]["config"] = json!(["/cache"])
+        }),
         ("device.backend.config.scheme", |d| {
             d["device"]["backend"] = json!({"type": "registry", "config": {"scheme": "htps"}});
         }),
@@ -160,7 +193,10 @@ fn template_defaults_prefetch_all() {
     let text = v1(|d| d["fs_prefetch"] = json!({"enable": true, "prefetch_all": true}));
     let mut template = Template::parse(&text).unwrap();
     template.default_prefetch_all(false);
-    assert!(template.resolve().unwrap().config.rafs.prefetch.prefetch_all, "what the author wrote stays");
+    assert!(
+        template.resolve().unwrap().config.rafs.prefetch.prefetch_all,
+        "what the author wrote stays"
+    );
 }
 
 #[test]
@@ -192,7 +228,13 @@ fn echo_is_v2_without_secrets() {
     let again = parse(&text).unwrap();
     // The echo shows unset prefetch as disabled.
     assert_eq!(parsed.config.rafs.prefetch, Prefetch::OFF);
-    assert_eq!(again.config.rafs, Rafs { prefetch: Prefetch::REFUSED, ..parsed.config.rafs });
+    assert_eq!(
+        again.config.rafs,
+        Rafs {
+            prefetch: Prefetch::REFUSED,
+            ..parsed.config.rafs
+        }
+    );
     assert_eq!(again.config.cache, parsed.config.cache);
     assert_eq!(again.config.read_deadline, parsed.config.read_deadline);
 }

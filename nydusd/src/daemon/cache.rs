@@ -35,7 +35,11 @@ struct Mounted {
 
 impl Mounted {
     fn all(&self) -> Vec<Arc<Instance>> {
-        let mut all = self.daemon.upgrade().map(|daemon| daemon.namespace.all()).unwrap_or_default();
+        let mut all = self
+            .daemon
+            .upgrade()
+            .map(|daemon| daemon.namespace.all())
+            .unwrap_or_default();
         all.retain(|image| Arc::as_ptr(&image.store().context.dir) == self.dir.as_ptr());
         all
     }
@@ -50,7 +54,9 @@ impl Images for Mounted {
     fn blobs(&self) -> HashMap<BlobId, bool> {
         let mut blobs = HashMap::new();
         for image in self.all() {
-            image.blob_sizes().for_each(|(blob, _)| *blobs.entry(blob.clone()).or_default() |= is_in_use(&image));
+            image
+                .blob_sizes()
+                .for_each(|(blob, _)| *blobs.entry(blob.clone()).or_default() |= is_in_use(&image));
         }
         blobs
     }
@@ -59,10 +65,15 @@ impl Images for Mounted {
         let mut routes: HashMap<BlobId, Vec<_>> = blobs.into_iter().map(|blob| (blob, Vec::new())).collect();
         for image in self.all() {
             for (blob, _) in image.blob_sizes() {
-                routes.get_mut(blob).into_iter().for_each(|it| it.push((image.route().clone(), is_in_use(&image))));
+                routes
+                    .get_mut(blob)
+                    .into_iter()
+                    .for_each(|it| it.push((image.route().clone(), is_in_use(&image))));
             }
         }
-        let Some(daemon) = self.daemon.upgrade() else { return HashMap::new() };
+        let Some(daemon) = self.daemon.upgrade() else {
+            return HashMap::new();
+        };
         let (sender, answers) = std::sync::mpsc::channel();
         let checks = futures::stream::iter(routes).for_each_concurrent(MAX_CONCURRENT_CHECKS, move |(blob, routes)| {
             let sender = sender.clone();
@@ -72,25 +83,42 @@ impl Images for Mounted {
                 drop(sender.send((blob, availability)));
             }
         });
-        daemon.runtime.spawn(async { tokio::time::timeout(CHECK_TIMEOUT, checks).await });
+        daemon
+            .runtime
+            .spawn(async { tokio::time::timeout(CHECK_TIMEOUT, checks).await });
         answers.into_iter().collect()
     }
 }
 
 /// Each image in use must be able to fetch the blob: it has its own repository and credential.
 async fn check(blob: &BlobId, routes: &[(Route, bool)]) -> Availability {
-    let confirmed = join_all(routes.iter().filter(|(_, in_use)| *in_use).map(|(route, _)| route.confirm(blob)));
-    let mirrored = join_all(routes.iter().max_by_key(|(_, in_use)| *in_use).map(|(route, _)| route.mirrored(blob)));
+    let confirmed = join_all(
+        routes
+            .iter()
+            .filter(|(_, in_use)| *in_use)
+            .map(|(route, _)| route.confirm(blob)),
+    );
+    let mirrored = join_all(
+        routes
+            .iter()
+            .max_by_key(|(_, in_use)| *in_use)
+            .map(|(route, _)| route.mirrored(blob)),
+    );
     let (confirmed, mirrored) = join(confirmed, mirrored).await;
     let failure = confirmed.into_iter().find_map(Result::err);
     let failure = failure.map(|error| format!("an image in use could not fetch it again: {}", text::report(&error)));
-    Availability { failure, mirrored: mirrored.concat() }
+    Availability {
+        failure,
+        mirrored: mirrored.concat(),
+    }
 }
 
 impl Daemon {
     /// Gives a new store the limits that a predecessor had for its directory `key`, or the default ones.
     pub(super) fn limit_new_store(&self, key: &Path, store: &Store) {
-        let limits = *lock(&self.0.cache_limits).entry(key.to_string_lossy().into_owned()).or_default();
+        let limits = *lock(&self.0.cache_limits)
+            .entry(key.to_string_lossy().into_owned())
+            .or_default();
         store.context.dir.set_limits(limits);
     }
 
@@ -114,11 +142,17 @@ impl Daemon {
     }
 
     pub(super) fn directories(&self) -> BTreeMap<PathBuf, Arc<CacheDir>> {
-        self.stores().iter().map(|(path, store)| (path.clone(), store.context.dir.clone())).collect()
+        self.stores()
+            .iter()
+            .map(|(path, store)| (path.clone(), store.context.dir.clone()))
+            .collect()
     }
 
     fn mounted(&self, dir: &Arc<CacheDir>) -> Mounted {
-        Mounted { daemon: Arc::downgrade(&self.0), dir: Arc::downgrade(dir) }
+        Mounted {
+            daemon: Arc::downgrade(&self.0),
+            dir: Arc::downgrade(dir),
+        }
     }
 
     /// Blocks.
@@ -127,10 +161,18 @@ impl Daemon {
             self.set_cache_limits(limits, None);
         }
         for (mountpoint, seconds) in &change.complete_after {
-            self.0.namespace.get(mountpoint).into_iter().for_each(|image| image.set_complete_after(*seconds));
+            self.0
+                .namespace
+                .get(mountpoint)
+                .into_iter()
+                .for_each(|image| image.set_complete_after(*seconds));
         }
         for (mountpoint, containers) in &change.containers {
-            self.0.namespace.get(mountpoint).into_iter().for_each(|image| image.set_containers(*containers));
+            self.0
+                .namespace
+                .get(mountpoint)
+                .into_iter()
+                .for_each(|image| image.set_containers(*containers));
         }
         self.0.namespace.save();
         self.directories().values().for_each(|dir| dir.review());
@@ -139,18 +181,34 @@ impl Daemon {
     /// Blocks. Without `contents` it has only limits, counters and `complete`, and no directory is read.
     pub(crate) fn cache_report(&self, contents: bool) -> io::Result<FullCacheReport> {
         let describe = |image: Arc<Instance>| {
-            let blobs = image.blob_sizes().map(|(blob, size)| (blob.to_string(), size)).collect();
-            let report = ImageReport { source: image.route().place(), containers: image.containers(), blobs };
+            let blobs = image
+                .blob_sizes()
+                .map(|(blob, size)| (blob.to_string(), size))
+                .collect();
+            let report = ImageReport {
+                source: image.route().place(),
+                containers: image.containers(),
+                blobs,
+            };
             (image.mountpoint().to_owned(), report)
         };
         let report = |(path, dir): (PathBuf, Arc<CacheDir>)| {
             let mut images = self.mounted(&dir).all();
-            let complete = images.iter().map(|image| (image.mountpoint().to_owned(), image.is_complete())).collect();
+            let complete = images
+                .iter()
+                .map(|image| (image.mountpoint().to_owned(), image.is_complete()))
+                .collect();
             images.retain(|_| contents);
-            let contents = if contents { dir.contents().map_err(within(&path))? } else { Default::default() };
+            let contents = if contents {
+                dir.contents().map_err(within(&path))?
+            } else {
+                Default::default()
+            };
             let history = dir.history();
-            let blob =
-                |(used, last_read): (u64, Option<u64>)| BlobReport { used, last_read: last_read.map(|at| at / 1000) };
+            let blob = |(used, last_read): (u64, Option<u64>)| BlobReport {
+                used,
+                last_read: last_read.map(|at| at / 1000),
+            };
             Ok(DirectoryReport {
                 path,
                 limits: dir.limits(),
@@ -159,7 +217,11 @@ impl Daemon {
                 evicted_bytes: history.evicted.get(),
                 refetched_bytes: history.refetched.get(),
                 uncached_bytes: history.uncached.get(),
-                blobs: contents.blobs.into_iter().map(|(id, files)| (id, blob(files))).collect(),
+                blobs: contents
+                    .blobs
+                    .into_iter()
+                    .map(|(id, files)| (id, blob(files)))
+                    .collect(),
                 images: images.into_iter().map(describe).collect(),
                 complete,
             })
@@ -170,7 +232,10 @@ impl Daemon {
             cannot_complete: images.iter().filter_map(failure).collect(),
             directories: self.directories().into_iter().map(report).collect::<io::Result<_>>()?,
             reused_bytes: self.directories().values().map(|dir| dir.history().reused.get()).sum(),
-            reused: images.iter().map(|image| (image.mountpoint().to_owned(), image.progress().reused)).collect(),
+            reused: images
+                .iter()
+                .map(|image| (image.mountpoint().to_owned(), image.progress().reused))
+                .collect(),
         })
     }
 
@@ -191,9 +256,14 @@ impl Daemon {
     pub(crate) fn verify_cache(&self, verify: &Verify) -> io::Result<BTreeMap<String, Verification>> {
         let mut files = BTreeMap::new();
         for (path, dir) in self.directories() {
-            let results = dir.verify(|blob| is_listed(verify.blobs.as_deref(), blob)).map_err(within(&path))?;
+            let results = dir
+                .verify(|blob| is_listed(verify.blobs.as_deref(), blob))
+                .map_err(within(&path))?;
             for (name, (blob, result)) in results {
-                let (error, found) = (result.as_ref().err().map(io::Error::to_string), result.unwrap_or_default());
+                let (error, found) = (
+                    result.as_ref().err().map(io::Error::to_string),
+                    result.unwrap_or_default(),
+                );
                 let file = path.join(name).to_string_lossy().into_owned();
                 if found.corrupt > 0 {
                     tracing::warn!(
@@ -203,7 +273,16 @@ impl Daemon {
                     );
                 }
                 let (chunks, bytes, corrupt) = (found.chunks, found.bytes, found.corrupt);
-                files.insert(file, Verification { blob, chunks, bytes, corrupt, error });
+                files.insert(
+                    file,
+                    Verification {
+                        blob,
+                        chunks,
+                        bytes,
+                        corrupt,
+                        error,
+                    },
+                );
             }
         }
         Ok(files)
@@ -215,5 +294,10 @@ fn is_listed(blobs: Option<&[String]>, blob: &str) -> bool {
 }
 
 fn within(dir: &Path) -> impl Fn(io::Error) -> io::Error {
-    move |error| io::Error::new(error.kind(), format!("cannot read the cache directory {}: {error}", dir.display()))
+    move |error| {
+        io::Error::new(
+            error.kind(),
+            format!("cannot read the cache directory {}: {error}", dir.display()),
+        )
+    }
 }

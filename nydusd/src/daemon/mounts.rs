@@ -97,7 +97,12 @@ impl Daemon {
         summary: Option<Summary>,
         store: &Store,
     ) -> Result<Instance, DaemonError> {
-        let renewal = self.0.settings.backend_source.as_ref().map(|source| self.renewal(source, &spec.mountpoint));
+        let renewal = self
+            .0
+            .settings
+            .backend_source
+            .as_ref()
+            .map(|source| self.renewal(source, &spec.mountpoint));
         let (events, pools) = (self.0.events.clone(), self.0.pools.clone());
         let instance =
             Instance::open_from(self.offering_cache(&spec), summary, store, events, pools, renewal)?.described_as(spec);
@@ -110,9 +115,13 @@ impl Daemon {
         let inherited = lock(&self.0.responses).get(mountpoint).cloned().unwrap_or_default();
         let (daemon, image) = (Arc::downgrade(&self.0), mountpoint.to_owned());
         let on_response = move |key: &str, response: &Value| {
-            let Some(daemon) = daemon.upgrade().filter(|daemon| daemon.namespace.get(&image).is_some()) else { return };
-            let before =
-                lock(&daemon.responses).entry(image.clone()).or_default().insert(key.to_owned(), response.clone());
+            let Some(daemon) = daemon.upgrade().filter(|daemon| daemon.namespace.get(&image).is_some()) else {
+                return;
+            };
+            let before = lock(&daemon.responses)
+                .entry(image.clone())
+                .or_default()
+                .insert(key.to_owned(), response.clone());
             if before.as_ref() != Some(response) {
                 daemon.namespace.save();
             }
@@ -129,7 +138,10 @@ impl Daemon {
         let mut stores = self.stores();
         if let Some(store) = canonical(dir).and_then(|dir| stores.get(&dir)) {
             if store.verifies() != verify {
-                return Err(DaemonError::Verification { dir: dir.clone(), verified: !verify });
+                return Err(DaemonError::Verification {
+                    dir: dir.clone(),
+                    verified: !verify,
+                });
             }
             return Ok(store.clone());
         }
@@ -143,10 +155,16 @@ impl Daemon {
 
     /// Locks a mountpoint for one operation.
     fn lock_mountpoint(&self, mountpoint: &str) -> Result<MountpointGuard<'_>, DaemonError> {
-        let key = components(mountpoint)?.join(std::ffi::OsStr::new("/")).to_string_lossy().into_owned();
+        let key = components(mountpoint)?
+            .join(std::ffi::OsStr::new("/"))
+            .to_string_lossy()
+            .into_owned();
         let busy = lock(&self.0.busy_mountpoints);
         // A retried call waits for the first one, and then sees its result.
-        let free = self.0.changed.wait_timeout_while(busy, MOUNTPOINT_LOCK_TIMEOUT, |busy| busy.contains(&key));
+        let free = self
+            .0
+            .changed
+            .wait_timeout_while(busy, MOUNTPOINT_LOCK_TIMEOUT, |busy| busy.contains(&key));
         let (mut busy, waited) = ignore_poison(free);
         if waited.timed_out() {
             return Err(DaemonError::Busy(mountpoint.to_owned()));
@@ -156,11 +174,19 @@ impl Daemon {
     }
 }
 
-/// Resolves the part of `dir` that exists: the directory may have been deleted, or the disk may be too full to create it.
+/// Resolves the part of `dir` that exists: the directory may have been deleted, or the disk may be too full to create
+/// it.
 fn canonical(dir: &Path) -> Option<PathBuf> {
     let dir = std::path::absolute(dir).ok()?;
     dir.ancestors().find_map(|parent| {
-        Some(parent.canonicalize().ok()?.join(dir.strip_prefix(parent).ok()?).components().collect())
+        Some(
+            parent
+                .canonicalize()
+                .ok()?
+                .join(dir.strip_prefix(parent).ok()?)
+                .components()
+                .collect(),
+        )
     })
 }
 

@@ -17,7 +17,12 @@ impl Daemon {
         let (name, mut spec) = (Name::of(&self.0.settings.session.mountpoint), spec.clone());
         if name.announce(&mut spec.config.backend) {
             let daemon = Arc::downgrade(&self.0);
-            let images = move || daemon.upgrade().map(|daemon| daemon.namespace.all()).unwrap_or_default();
+            let images = move || {
+                daemon
+                    .upgrade()
+                    .map(|daemon| daemon.namespace.all())
+                    .unwrap_or_default()
+            };
             let serving = name.serve_messages(move |message| match message {
                 Message::Request(request) => respond(&images(), request),
                 Message::Inquiry(inquiry) => report_presence(&images(), &inquiry),
@@ -37,7 +42,11 @@ fn report_presence(images: &[Arc<Instance>], inquiry: &Inquiry) -> io::Result<Ve
     let mut answers = Vec::new();
     for piece in &inquiry.pieces {
         let stored = extent(*piece)?;
-        answers.push(cached.as_ref().map_or(Presence::Absent, |cached| cached.presence(&stored)));
+        answers.push(
+            cached
+                .as_ref()
+                .map_or(Presence::Absent, |cached| cached.presence(&stored)),
+        );
     }
     Ok(serde_json::to_vec(&answers)?)
 }
@@ -48,19 +57,32 @@ fn cached_blob(image: &Loaded, blob: &BlobId) -> Option<CachedBlob> {
 }
 
 fn extent(piece: u64) -> io::Result<Range<u64>> {
-    let end = piece.saturating_add(1).checked_mul(PIECE).ok_or(io::ErrorKind::InvalidInput)?;
+    let end = piece
+        .saturating_add(1)
+        .checked_mul(PIECE)
+        .ok_or(io::ErrorKind::InvalidInput)?;
     Ok(end - PIECE..end)
 }
 
 fn respond(images: &[Arc<Instance>], request: Request) -> io::Result<Vec<u8>> {
     let (Request::List { blob, .. } | Request::Read { blob, .. }) = &request;
     let blob: BlobId = blob.parse().map_err(io::Error::other)?;
-    let mut images: Vec<_> = images.iter().filter(|image| image.blob_sizes().any(|(id, _)| *id == blob)).collect();
+    let mut images: Vec<_> = images
+        .iter()
+        .filter(|image| image.blob_sizes().any(|(id, _)| *id == blob))
+        .collect();
     // Images of one blob differ at most in deleted files, so one is enough, and no other is loaded.
     images.sort_by_key(|image| image.loaded().is_none());
     let Some(image) = images.first() else {
-        let nothing = Listing { pieces: Some(Vec::new()), ..Listing::default() };
-        return Ok(if matches!(request, Request::List { .. }) { serde_json::to_vec(&nothing)? } else { Vec::new() });
+        let nothing = Listing {
+            pieces: Some(Vec::new()),
+            ..Listing::default()
+        };
+        return Ok(if matches!(request, Request::List { .. }) {
+            serde_json::to_vec(&nothing)?
+        } else {
+            Vec::new()
+        });
     };
     let cached = || -> io::Result<Option<CachedBlob>> {
         let loaded = image.load().map_err(io::Error::other)?;
@@ -73,15 +95,23 @@ fn respond(images: &[Arc<Instance>], request: Request) -> io::Result<Vec<u8>> {
             let mut pieces = None;
             if unless_version != Some(version) {
                 let stored = cached()?.map(|cached| cached.stored_ranges()).unwrap_or_default();
-                let whole = stored.into_iter().map(|stored| stored.start.div_ceil(PIECE)..stored.end / PIECE);
+                let whole = stored
+                    .into_iter()
+                    .map(|stored| stored.start.div_ceil(PIECE)..stored.end / PIECE);
                 pieces = Some(whole.filter(|pieces| !pieces.is_empty()).collect());
             }
-            Ok(serde_json::to_vec(&Listing { version, pieces, evicts })?)
+            Ok(serde_json::to_vec(&Listing {
+                version,
+                pieces,
+                evicts,
+            })?)
         }
         Request::Read { piece, sum, .. } => {
             let stored = extent(piece)?;
             let bytes = cached()?.and_then(|cached| cached.read_stored(stored));
-            Ok(bytes.filter(|bytes| Algorithm::Blake3.digest(bytes).0 == sum).unwrap_or_default())
+            Ok(bytes
+                .filter(|bytes| Algorithm::Blake3.digest(bytes).0 == sum)
+                .unwrap_or_default())
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Reopens the previous daemon's images after a takeover.
 //!
-//! A running nydusd keeps working when its CA files or its cache directory are removed, so a successor must work without them too. An image
-//! that is opened only in part, or not at all, is retried for as long as it is mounted.
+//! A running nydusd keeps working when its CA files or its cache directory are removed, so a successor must work
+//! without them too. An image that is opened only in part, or not at all, is retried for as long as it is mounted.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -38,9 +38,17 @@ pub(super) struct Certificates {
 impl Certificates {
     /// Saves the CA files of an opened image.
     pub(super) fn save(&mut self, config: &AnyConfig) {
-        for path in config.backend.ca_cert_files().iter().filter(|path| !path.starts_with(COPY_PREFIX)) {
+        for path in config
+            .backend
+            .ca_cert_files()
+            .iter()
+            .filter(|path| !path.starts_with(COPY_PREFIX))
+        {
             match input::read(path.as_ref(), input::MAX_LIST) {
-                Ok(pem) => drop(self.contents.insert(path.clone(), String::from_utf8_lossy(&pem).into_owned())),
+                Ok(pem) => drop(
+                    self.contents
+                        .insert(path.clone(), String::from_utf8_lossy(&pem).into_owned()),
+                ),
                 Err(error) => tracing::debug!(path, %error, "cannot keep a CA file for a successor"),
             }
         }
@@ -85,10 +93,16 @@ impl Daemon {
                         (None, false)
                     }
                 };
-                lock(&opened).push(Reopened { image: image.clone(), instance, complete });
+                lock(&opened).push(Reopened {
+                    image: image.clone(),
+                    instance,
+                    complete,
+                });
             }
         };
-        let threads = std::thread::available_parallelism().map_or(2, usize::from).min(images.len());
+        let threads = std::thread::available_parallelism()
+            .map_or(2, usize::from)
+            .min(images.len());
         std::thread::scope(|scope| {
             for _ in 1..threads {
                 scope.spawn(open);
@@ -112,16 +126,26 @@ impl Daemon {
                 pause = (pause * 2).min(BACKOFF.1);
                 images.retain_mut(|image| {
                     let retried = daemon.retry(image);
-                    retried.inspect_err(|error| tracing::debug!(%error, "cannot reopen image")).unwrap_or(true)
+                    retried
+                        .inspect_err(|error| tracing::debug!(%error, "cannot reopen image"))
+                        .unwrap_or(true)
                 });
             }
         };
-        std::thread::Builder::new().name("reopen".to_owned()).spawn(self.0.jobs.track_blocking(retry)).map(drop)
+        std::thread::Builder::new()
+            .name("reopen".to_owned())
+            .spawn(self.0.jobs.track_blocking(retry))
+            .map(drop)
     }
 
     /// Returns whether the image needs another attempt.
     fn retry(&self, old: &mut Reopened) -> anyhow::Result<bool> {
-        if !self.0.namespace.table().is_served_by(old.mount(), old.instance.as_ref()) {
+        if !self
+            .0
+            .namespace
+            .table()
+            .is_served_by(old.mount(), old.instance.as_ref())
+        {
             return Ok(false);
         }
         if old.instance.is_some() {
@@ -129,7 +153,10 @@ impl Daemon {
             let (spec, _) = old.image.saved_spec()?.spec()?;
             self.store(&spec.config)?;
             for path in spec.config.backend.ca_cert_files() {
-                lock(&self.0.certificates).copy(path).map(drop).or_else(|_| std::fs::metadata(path).map(drop))?;
+                lock(&self.0.certificates)
+                    .copy(path)
+                    .map(drop)
+                    .or_else(|_| std::fs::metadata(path).map(drop))?;
             }
         }
         let (instance, complete) = self.open_best_effort(&old.image)?;
@@ -137,7 +164,11 @@ impl Daemon {
             return Ok(true);
         }
         self.apply_runtime_settings(&instance);
-        if !self.0.namespace.reopened(old.mount(), old.instance.as_ref(), instance.clone()) {
+        if !self
+            .0
+            .namespace
+            .reopened(old.mount(), old.instance.as_ref(), instance.clone())
+        {
             return Ok(false);
         }
         self.enforce_cache_limits();
@@ -161,7 +192,11 @@ impl Daemon {
         let store = self.store(&spec.config).unwrap_or_else(|error| {
             tracing::warn!(mountpoint, %error, "serving the image without a cache until its directory is usable");
             complete = false;
-            Store::in_memory(!spec.config.cache.skip_verification, self.0.runtime.clone(), self.0.jobs.clone())
+            Store::in_memory(
+                !spec.config.cache.skip_verification,
+                self.0.runtime.clone(),
+                self.0.jobs.clone(),
+            )
         });
         let error = match self.open_in(spec.clone(), summary.clone(), &store) {
             Ok(instance) => return Ok((inherited(instance), complete)),
@@ -175,7 +210,11 @@ impl Daemon {
         let mut substitute = spec.clone();
         let copy = |path: &String| {
             let copy = lock(&self.0.certificates).copy(path).ok();
-            let instead = if copy.is_some() { "using its saved copy" } else { "serving the image without it" };
+            let instead = if copy.is_some() {
+                "using its saved copy"
+            } else {
+                "serving the image without it"
+            };
             tracing::warn!(mountpoint, path, %error, "cannot use a CA file; {instead}");
             complete &= copy.is_some();
             copy
@@ -184,6 +223,9 @@ impl Daemon {
             .config
             .backend
             .set_ca_cert_files(spec.config.backend.ca_cert_files().iter().filter_map(copy).collect());
-        Ok((inherited(self.open_in(substitute, summary, &store)?.described_as(spec)), complete))
+        Ok((
+            inherited(self.open_in(substitute, summary, &store)?.described_as(spec)),
+            complete,
+        ))
     }
 }

@@ -11,12 +11,16 @@ use crate::sys::mount;
 
 const INTERVAL: Duration = Duration::from_millis(250);
 
-/// Chunk tables are freed only when their cache files are synced. So the heap is trimmed at doubling intervals, for this many sweeps.
+/// Chunk tables are freed only when their cache files are synced. So the heap is trimmed at doubling intervals, for
+/// this many sweeps.
 const TRIM_SWEEPS: u32 = 256;
 
 /// Starts the thread, which ends with the daemon.
 pub(super) fn start(daemon: Weak<Inner>) {
-    if let Err(error) = std::thread::Builder::new().name("sweeper".to_owned()).spawn(move || run(&daemon)) {
+    if let Err(error) = std::thread::Builder::new()
+        .name("sweeper".to_owned())
+        .spawn(move || run(&daemon))
+    {
         tracing::error!(%error, "cannot start the thread that unloads idle images; they stay in memory");
     }
 }
@@ -25,15 +29,20 @@ fn run(daemon: &Weak<Inner>) {
     let (mut mounted, mut sweeps_since_release) = (0, u32::MAX);
     loop {
         std::thread::sleep(INTERVAL);
-        let Some(daemon) = daemon.upgrade().filter(|daemon| !daemon.ending.is_cancelled()) else { return };
+        let Some(daemon) = daemon.upgrade().filter(|daemon| !daemon.ending.is_cancelled()) else {
+            return;
+        };
         let (table, now) = (daemon.namespace.table(), Instant::now());
         let (mut released, mut progressed) = (false, false);
         let lowers = LazyCell::new(lower_directories);
         for instance in table.images() {
             let path =
                 || mount::resolved(&daemon.settings.session.mountpoint).join(instance.mountpoint().trim_matches('/'));
-            instance
-                .complete_when_due(now, || lowers.as_ref().is_none_or(|lowers| mount::has_any_below(lowers, &path())));
+            instance.complete_when_due(now, || {
+                lowers
+                    .as_ref()
+                    .is_none_or(|lowers| mount::has_any_below(lowers, &path()))
+            });
             released |= instance.sweep(now);
             progressed |= instance.has_unsaved_progress();
         }
@@ -43,7 +52,11 @@ fn run(daemon: &Weak<Inner>) {
         let count = table.images().count();
         drop(table);
         released |= count < std::mem::replace(&mut mounted, count);
-        sweeps_since_release = if released { 1 } else { sweeps_since_release.saturating_add(1) };
+        sweeps_since_release = if released {
+            1
+        } else {
+            sweeps_since_release.saturating_add(1)
+        };
         if sweeps_since_release <= TRIM_SWEEPS && sweeps_since_release.is_power_of_two() {
             nydus_host::heap::trim();
         }
@@ -57,5 +70,11 @@ fn lower_directories() -> Option<Vec<PathBuf>> {
         let views = lower.parent().filter(|views| views.ends_with(owners::DIRECTORY))?;
         Some(views.with_file_name(owners::Owners::of_name(lower.file_name()?)?.0))
     };
-    Some(lowers.ok()?.into_iter().map(|lower| unmapped(&lower).unwrap_or(lower)).collect())
+    Some(
+        lowers
+            .ok()?
+            .into_iter()
+            .map(|lower| unmapped(&lower).unwrap_or(lower))
+            .collect(),
+    )
 }

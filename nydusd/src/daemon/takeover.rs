@@ -41,20 +41,30 @@ impl Daemon {
     pub fn start_holder(&self, apisock: Option<&Path>) -> io::Result<()> {
         let session = self.state().session.clone();
         let session = session.ok_or_else(|| io::Error::other("no FUSE session is running"))?;
-        let (device, requests) =
-            session.inheritance().ok_or_else(|| io::Error::other("shared request memory is unavailable"))?;
+        let (device, requests) = session
+            .inheritance()
+            .ok_or_else(|| io::Error::other("shared request memory is unavailable"))?;
         self.save_changes_to(requests);
-        let link = Link::start(device, requests, apisock.map(holder_socket), self.0.settings.supervisor.is_none())?;
+        let link = Link::start(
+            device,
+            requests,
+            apisock.map(holder_socket),
+            self.0.settings.supervisor.is_none(),
+        )?;
         // Set once, here or in `resume`.
         self.0.link.get_or_init(|| link);
         Ok(())
     }
 
-    /// Takes over from a dead daemon: INIT to RUNNING. Fails if its state cannot be read. Images that cannot be opened are retried.
+    /// Takes over from a dead daemon: INIT to RUNNING. Fails if its state cannot be read. Images that cannot be opened
+    /// are retried.
     fn resume(&self, inherited: Inheritance, holder: Option<PathBuf>) -> Result<(), DaemonError> {
         let mut options = self.0.settings.session.clone();
         let mountpoint = options.mountpoint.clone();
-        let failed = |source| DaemonError::Kernel { mountpoint: mountpoint.clone(), source };
+        let failed = |source| DaemonError::Kernel {
+            mountpoint: mountpoint.clone(),
+            source,
+        };
         let memory = inherited.memory.try_clone().map_err(failed)?;
         let (requests, unanswered) = Requests::inherit(memory, inherited.by_fault).map_err(failed)?;
         let document = requests.document().map_err(failed)?;
@@ -64,9 +74,13 @@ impl Daemon {
         *lock(&self.0.responses) = std::mem::take(&mut saved.responses);
         *lock(&self.0.cache_limits) = std::mem::take(&mut saved.cache_limits);
         let reopened = self.reopen(&saved.images);
-        let mounts: HashMap<_, _> =
-            reopened.iter().filter_map(|image| Some((image.mount(), image.instance.clone()?))).collect();
-        mounts.values().for_each(|instance| self.apply_runtime_settings(instance));
+        let mounts: HashMap<_, _> = reopened
+            .iter()
+            .filter_map(|image| Some((image.mount(), image.instance.clone()?)))
+            .collect();
+        mounts
+            .values()
+            .for_each(|instance| self.apply_runtime_settings(instance));
         if inherited.extended {
             requests.extend();
         }
@@ -77,7 +91,14 @@ impl Daemon {
         self.enforce_cache_limits();
         let device = inherited.device.try_clone().map_err(failed)?;
         let (namespace, runtime) = (self.0.namespace.clone(), self.0.runtime.clone());
-        let session = Session::resume(device, options.clone(), namespace, runtime, Some(requests.clone()), unanswered);
+        let session = Session::resume(
+            device,
+            options.clone(),
+            namespace,
+            runtime,
+            Some(requests.clone()),
+            unanswered,
+        );
         {
             let mut state = self.state();
             state.session = Some(Arc::new(session));
@@ -97,8 +118,8 @@ impl Daemon {
         }
         // Some of these may be invalidated already.
         let mut changed = self.0.namespace.stale_names();
-        // The kernel caches the root's mode, which an earlier release reported as 0755. With a supervisor it must stay cached, because the
-        // supervisor stats the mount of a dead nydusd.
+        // The kernel caches the root's mode, which an earlier release reported as 0755. With a supervisor it must stay
+        // cached, because the supervisor stats the mount of a dead nydusd.
         changed.extend(starts.then(Changed::root));
         self.invalidate(&changed);
         Ok(())
@@ -146,7 +167,8 @@ impl Daemon {
 
     /// Sends the holder's socket path to the supervisor.
     pub(super) fn send_to_supervisor(&self, supervisor: &Path) -> Result<(), DaemonError> {
-        // Between the takeover and the start there is no link yet. The holder stays the same, and will have this daemon's layout.
+        // Between the takeover and the start there is no link yet. The holder stays the same, and will have this
+        // daemon's layout.
         let taken_over = lock(&self.0.takeover_socket).clone();
         if let Some(holder) = taken_over {
             return supervisor::send(supervisor, &holder, crate::fuse::requests::LAYOUT)
@@ -167,15 +189,22 @@ impl Daemon {
 
     /// Takes over once the previous daemon has exited: READY to RUNNING.
     pub(super) fn finish_takeover(&self) -> Result<(), DaemonError> {
-        let Some(holder) = lock(&self.0.takeover_socket).take() else { return Err(DaemonError::Unexpected("Start")) };
-        let inherited = HolderClient::at(holder.clone()).wait_for_handover().map_err(|error| self.failed(error))?;
+        let Some(holder) = lock(&self.0.takeover_socket).take() else {
+            return Err(DaemonError::Unexpected("Start"));
+        };
+        let inherited = HolderClient::at(holder.clone())
+            .wait_for_handover()
+            .map_err(|error| self.failed(error))?;
         self.resume(inherited, Some(holder))?;
         self.confirm_takeover();
         Ok(())
     }
 
     fn failed(&self, source: io::Error) -> DaemonError {
-        DaemonError::Kernel { mountpoint: self.0.settings.session.mountpoint.clone(), source }
+        DaemonError::Kernel {
+            mountpoint: self.0.settings.session.mountpoint.clone(),
+            source,
+        }
     }
 
     /// Waits for the session to start. Returns `None` if shutdown is requested first.
@@ -195,16 +224,26 @@ impl Daemon {
     /// Applies the runtime settings to a reopened image.
     pub(super) fn apply_runtime_settings(&self, instance: &Instance) {
         let values = lock(&self.0.dynamic).get(instance.mountpoint()).cloned();
-        values.iter().flatten().for_each(|(key, value)| instance.change(key, value));
+        values
+            .iter()
+            .flatten()
+            .for_each(|(key, value)| instance.change(key, value));
     }
 
     /// Saves each change of the mounts for a successor, before the kernel can see it.
     fn save_changes_to(&self, requests: &Arc<Requests>) {
         let (daemon, requests) = (Arc::downgrade(&self.0), requests.clone());
-        let mode = self.state().session.as_ref().map_or(self.0.settings.session.mode, |session| session.mode());
+        let mode = self
+            .state()
+            .session
+            .as_ref()
+            .map_or(self.0.settings.session.mode, |session| session.mode());
         self.0.namespace.record(move |table, pending| {
             let Some(daemon) = daemon.upgrade() else { return };
-            let slowest = table.images().map(|image| image.description().config.request_deadline().as_millis()).max();
+            let slowest = table
+                .images()
+                .map(|image| image.description().config.request_deadline().as_millis())
+                .max();
             requests.raise_deadline(slowest.and_then(|limit| u64::try_from(limit).ok()).unwrap_or(0) + GRACE_MS);
             let (values, mode) = (lock(&daemon.dynamic).clone(), mode);
             let certificates = lock(&daemon.certificates).contents.clone();

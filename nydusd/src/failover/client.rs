@@ -66,7 +66,12 @@ pub enum Takeover {
 
 impl HolderStatus {
     pub(super) fn new(pid: Option<i32>, serving: bool, takeover: Takeover) -> Self {
-        Self { pid, serving, error: None, takeover }
+        Self {
+            pid,
+            serving,
+            error: None,
+            takeover,
+        }
     }
 }
 
@@ -92,7 +97,9 @@ impl HolderClient {
 
     /// Starts an upgrade to `program`. If that cannot take over, the call fails and the running nydusd is not affected.
     pub fn replace(&self, program: &Path) -> io::Result<HolderStatus> {
-        let status = self.request(&Request::Replace { program: program.to_owned() })?;
+        let status = self.request(&Request::Replace {
+            program: program.to_owned(),
+        })?;
         match status.error {
             Some(error) => Err(io::Error::other(error)),
             None => Ok(status),
@@ -112,7 +119,9 @@ impl HolderClient {
             }
         }
         let program = program.display();
-        Err(io::Error::other(format!("{program} failed during takeover and was rolled back: see nydusd's log")))
+        Err(io::Error::other(format!(
+            "{program} failed during takeover and was rolled back: see nydusd's log"
+        )))
     }
 
     /// Waits until a process other than `previous` serves; returns whether it runs `program`.

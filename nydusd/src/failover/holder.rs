@@ -53,8 +53,13 @@ pub fn run() -> ExitCode {
         tracing::debug!(%error, "cannot open the holder's log");
     }
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
-    let signals = signals.thread_block().and_then(|()| SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC));
-    match signals.map_err(io::Error::from).and_then(|signals| Holder::begin()?.hold(&signals)) {
+    let signals = signals
+        .thread_block()
+        .and_then(|()| SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC));
+    match signals
+        .map_err(io::Error::from)
+        .and_then(|signals| Holder::begin()?.hold(&signals))
+    {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!(%error, "nydus-holder failed");
@@ -82,7 +87,16 @@ struct Server {
 impl Server {
     fn new(pid: i32, process: OwnedFd, socket: OwnedFd) -> Self {
         let (pid, since) = (Pid::from_raw(pid), Instant::now());
-        Self { pid, process, socket, disconnected: false, leaving: false, replaced: false, serving: false, since }
+        Self {
+            pid,
+            process,
+            socket,
+            disconnected: false,
+            leaving: false,
+            replaced: false,
+            serving: false,
+            since,
+        }
     }
 }
 
@@ -123,8 +137,17 @@ impl Holder {
     fn begin() -> io::Result<Self> {
         let socket = shared::standard_input()?;
         let (message, descriptors) = receive(&socket)?;
-        let Some(ToHolder::Hold { arguments, socket: path, pid, starts, replaces }) = message else {
-            return Err(protocol_error("no FUSE connection received: only nydusd can start nydus-holder"));
+        let Some(ToHolder::Hold {
+            arguments,
+            socket: path,
+            pid,
+            starts,
+            replaces,
+        }) = message
+        else {
+            return Err(protocol_error(
+                "no FUSE connection received: only nydusd can start nydus-holder",
+            ));
         };
         let Ok([device, memory, process, program]) = <[OwnedFd; 4]>::try_from(descriptors) else {
             return Err(protocol_error("too few file descriptors received from nydusd"));
@@ -135,7 +158,10 @@ impl Holder {
             device: device.into(),
             memory,
             arguments: arguments.into_iter().map(OsString::from_vec).collect(),
-            program: Program { file: program.into(), extended: true },
+            program: Program {
+                file: program.into(),
+                extended: true,
+            },
             fallback: None,
             takeover: Takeover::default(),
             path: path.map(|path| OsString::from_vec(path).into()),
@@ -152,11 +178,18 @@ impl Holder {
         };
         let outdated = replaces.map(Pid::from_raw);
         if let Some(outdated) = outdated {
-            // Two holders would start two successors. If the old one is stopped while nydusd is alive, it has started none.
+            // Two holders would start two successors. If the old one is stopped while nydusd is alive, it has started
+            // none.
             kill(outdated, Signal::SIGSTOP)?;
-            if poll(&mut [PollFd::new(process.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) != Ok(0) {
+            if poll(
+                &mut [PollFd::new(process.as_fd(), PollFlags::POLLIN)],
+                PollTimeout::ZERO,
+            ) != Ok(0)
+            {
                 kill(outdated, Signal::SIGCONT)?;
-                return Err(protocol_error("nydusd exited while its holder was replaced; keeping the previous holder"));
+                return Err(protocol_error(
+                    "nydusd exited while its holder was replaced; keeping the previous holder",
+                ));
             }
         }
         holder.listen();
@@ -165,8 +198,14 @@ impl Holder {
         if let Err(error) = send(&socket, &FromHolder::Held, &[]) {
             tracing::debug!(%error, "nydusd has already exited");
         }
-        let server = Server { serving: true, ..Server::new(pid, process, socket) };
-        Ok(Self { server: Some(server), ..holder })
+        let server = Server {
+            serving: true,
+            ..Server::new(pid, process, socket)
+        };
+        Ok(Self {
+            server: Some(server),
+            ..holder
+        })
     }
 
     fn hold(mut self, signals: &SignalFd) -> io::Result<()> {
@@ -195,7 +234,10 @@ impl Holder {
                 break;
             }
             if self.server.is_none() && Instant::now() >= self.next {
-                if self.failing_since.is_some_and(|since| since.elapsed() > FAILOVER_TIMEOUT) {
+                if self
+                    .failing_since
+                    .is_some_and(|since| since.elapsed() > FAILOVER_TIMEOUT)
+                {
                     tracing::error!(
                         after = ?FAILOVER_TIMEOUT,
                         "nydusd failover failed: containers that use its images get I/O errors and must be restarted"
@@ -258,7 +300,9 @@ impl Holder {
     }
 
     fn on_message(&mut self) -> io::Result<Next> {
-        let Some(server) = &mut self.server else { return Ok(Next::Hold) };
+        let Some(server) = &mut self.server else {
+            return Ok(Next::Hold);
+        };
         match receive(&server.socket)?.0 {
             Some(ToHolder::Closing) => return Ok(Next::End),
             Some(ToHolder::Leaving) => server.leaving = true,
@@ -278,7 +322,13 @@ impl Holder {
         let Some(server) = self.server.take() else { return };
         // The exit status is available only for the holder's own children.
         let died = waitpid(server.pid, Some(WaitPidFlag::WNOHANG));
-        let faults = [Signal::SIGSEGV, Signal::SIGBUS, Signal::SIGABRT, Signal::SIGILL, Signal::SIGFPE];
+        let faults = [
+            Signal::SIGSEGV,
+            Signal::SIGBUS,
+            Signal::SIGABRT,
+            Signal::SIGILL,
+            Signal::SIGFPE,
+        ];
         self.by_fault = matches!(died, Ok(WaitStatus::Signaled(_, signal, _)) if faults.contains(&signal));
         let how = match died {
             Ok(WaitStatus::Signaled(_, signal, _)) => signal.to_string(),
@@ -301,9 +351,18 @@ impl Holder {
             return tracing::info!(pid = server.pid.as_raw(), "nydusd stopped for an upgrade");
         } else if server.serving {
             self.takeover = Takeover::Failover;
-            tracing::warn!(pid = server.pid.as_raw(), died = how, "nydusd died; restarting it while reads wait");
+            tracing::warn!(
+                pid = server.pid.as_raw(),
+                died = how,
+                "nydusd died; restarting it while reads wait"
+            );
         } else {
-            tracing::error!(pid = server.pid.as_raw(), died = how, ?lived, "new nydusd died during takeover");
+            tracing::error!(
+                pid = server.pid.as_raw(),
+                died = how,
+                ?lived,
+                "new nydusd died during takeover"
+            );
             self.failing_since.get_or_insert(server.since);
             self.roll_back();
         }
@@ -347,10 +406,16 @@ impl Holder {
     /// Hands the connection to the first waiting successor that is alive.
     fn admit(&mut self) {
         while let Some(successor) = self.waiting.pop_front() {
-            let handed = FromHolder::Take { by_fault: self.by_fault, extended: false };
+            let handed = FromHolder::Take {
+                by_fault: self.by_fault,
+                extended: false,
+            };
             match send(&successor.socket, &handed, &[&self.device, &self.memory]) {
                 Ok(()) => {
-                    self.server = Some(Server { since: Instant::now(), ..successor });
+                    self.server = Some(Server {
+                        since: Instant::now(),
+                        ..successor
+                    });
                     return;
                 }
                 Err(error) => tracing::debug!(%error, pid = successor.pid.as_raw(), "waiting successor has exited"),
@@ -369,12 +434,26 @@ impl Holder {
         }
         let extended = self.program.extended && self.fallback.as_ref().is_none_or(|fallback| fallback.extended);
         let (local, remote) = socket_pair()?;
-        send(&local, &FromHolder::Take { by_fault: self.by_fault, extended }, &[&self.device, &self.memory])?;
-        let (name, rest) =
-            self.arguments.split_first().ok_or_else(|| protocol_error("nydusd's command line is empty"))?;
+        send(
+            &local,
+            &FromHolder::Take {
+                by_fault: self.by_fault,
+                extended,
+            },
+            &[&self.device, &self.memory],
+        )?;
+        let (name, rest) = self
+            .arguments
+            .split_first()
+            .ok_or_else(|| protocol_error("nydusd's command line is empty"))?;
         let program = format!("/proc/self/fd/{}", self.program.file.as_raw_fd());
         let mut command = Command::new(program);
-        command.arg0(name).args(rest).env(VARIABLE, SUCCESSOR).stdin(Stdio::from(remote)).process_group(0);
+        command
+            .arg0(name)
+            .args(rest)
+            .env(VARIABLE, SUCCESSOR)
+            .stdin(Stdio::from(remote))
+            .process_group(0);
         let pid = command.spawn()?.id().cast_signed();
         Ok(Server::new(pid, shared::pidfd_open(pid)?, local))
     }
@@ -385,7 +464,14 @@ impl Holder {
         let overdue = if server.serving { self.observer.overdue() } else { 0 };
         let (last, missed) = self.last_heartbeat;
         let last_heartbeat = self.observer.last_heartbeat();
-        self.last_heartbeat = (last_heartbeat, if server.serving && last_heartbeat == last { missed + 1 } else { 0 });
+        self.last_heartbeat = (
+            last_heartbeat,
+            if server.serving && last_heartbeat == last {
+                missed + 1
+            } else {
+                0
+            },
+        );
         let stopped = self.last_heartbeat.1 >= MAX_MISSED_HEARTBEATS;
         if overdue > MAX_OVERDUE_MS || stopped || (!server.serving && server.since.elapsed() > FAILOVER_TIMEOUT / 2) {
             let killed = kill(server.pid, Signal::SIGKILL);
@@ -409,7 +495,11 @@ impl Holder {
             stream.set_write_timeout(Some(REQUEST_TIMEOUT))?;
             let stream = OwnedFd::from(stream);
             let (request, descriptors) = receive(&stream)?;
-            Ok((UnixStream::from(stream), request.ok_or(io::ErrorKind::UnexpectedEof)?, descriptors))
+            Ok((
+                UnixStream::from(stream),
+                request.ok_or(io::ErrorKind::UnexpectedEof)?,
+                descriptors,
+            ))
         });
         let (mut stream, request, descriptors): (_, Request, _) = match received {
             Ok(received) => received,
@@ -423,7 +513,10 @@ impl Holder {
             Request::Status => {}
             Request::Close => self.closing = true,
             Request::Apply { pid } => {
-                error = self.enqueue_successor(pid, descriptors).err().map(|error| error.to_string());
+                error = self
+                    .enqueue_successor(pid, descriptors)
+                    .err()
+                    .map(|error| error.to_string());
             }
             Request::Replace { program } => error = self.replace(&program).err().map(|error| error.to_string()),
         }
@@ -440,9 +533,12 @@ impl Holder {
     }
 
     fn enqueue_successor(&mut self, pid: i32, descriptors: Vec<OwnedFd>) -> io::Result<()> {
-        let socket =
-            descriptors.into_iter().next().ok_or_else(|| protocol_error("takeover request without a socket"))?;
-        self.waiting.push_back(Server::new(pid, shared::pidfd_open(pid)?, socket));
+        let socket = descriptors
+            .into_iter()
+            .next()
+            .ok_or_else(|| protocol_error("takeover request without a socket"))?;
+        self.waiting
+            .push_back(Server::new(pid, shared::pidfd_open(pid)?, socket));
         self.next = Instant::now();
         Ok(())
     }

@@ -91,7 +91,9 @@ impl Link {
             serving_since: OnceLock::new(),
         });
         let watching = link.clone();
-        std::thread::Builder::new().name("holder_watch".to_owned()).spawn(move || watching.supervise(&spec))?;
+        std::thread::Builder::new()
+            .name("holder_watch".to_owned())
+            .spawn(move || watching.supervise(&spec))?;
         Ok(link)
     }
 
@@ -120,7 +122,10 @@ impl Link {
 
     /// Waits for a message from the holder, or for its exit.
     fn poll_holder(&self, milliseconds: u16) -> bool {
-        poll(&mut [PollFd::new(self.socket().as_fd(), PollFlags::POLLIN)], PollTimeout::from(milliseconds)) != Ok(0)
+        poll(
+            &mut [PollFd::new(self.socket().as_fd(), PollFlags::POLLIN)],
+            PollTimeout::from(milliseconds),
+        ) != Ok(0)
     }
 
     /// Returns the holder's control socket.
@@ -162,7 +167,12 @@ impl Link {
                     Err(error) => tracing::warn!(%error, "invalid message from nydus-holder"),
                 }
                 None
-            } else if outdated && self.serving_since.get().is_some_and(|since| since.elapsed() >= HANDOVER_DELAY) {
+            } else if outdated
+                && self
+                    .serving_since
+                    .get()
+                    .is_some_and(|since| since.elapsed() >= HANDOVER_DELAY)
+            {
                 // The holder created the socket pair, so it is the peer.
                 match getsockopt(&*self.socket(), sockopt::PeerCredentials) {
                     Ok(holder) if holder.pid() > 1 => Some(holder.pid()),
@@ -202,7 +212,12 @@ impl Link {
 
 impl HolderSpec {
     fn new(device: &File, requests: &Arc<Requests>, socket: Option<PathBuf>, starts: bool) -> io::Result<Self> {
-        Ok(Self { device: device.try_clone()?, requests: requests.clone(), socket, starts })
+        Ok(Self {
+            device: device.try_clone()?,
+            requests: requests.clone(),
+            socket,
+            starts,
+        })
     }
 
     /// Starts a holder and waits for its acknowledgement.
@@ -211,7 +226,8 @@ impl HolderSpec {
         let program = File::open("/proc/self/exe")?;
         // A separate process group keeps terminal signals away.
         let holder = Command::new("/proc/self/exe")
-            // At shutdown systemd neither signals nor waits for a process whose name starts with `@`. The holder exits with nydusd.
+            // At shutdown systemd neither signals nor waits for a process whose name starts with `@`. The holder exits
+            // with nydusd.
             .arg0(format!("@{NAME}"))
             // Shows in `ps` which daemon the holder belongs to.
             .args(&self.socket)
@@ -221,7 +237,9 @@ impl HolderSpec {
             .spawn()?;
         let pid = std::process::id().cast_signed();
         let message = ToHolder::Hold {
-            arguments: std::env::args_os().map(|argument| argument.as_bytes().to_vec()).collect(),
+            arguments: std::env::args_os()
+                .map(|argument| argument.as_bytes().to_vec())
+                .collect(),
             socket: self.socket.as_ref().map(|path| path.as_os_str().as_bytes().to_vec()),
             pid,
             starts: self.starts,
@@ -247,7 +265,10 @@ fn reap(mut holder: std::process::Child) {
             tracing::debug!(%error, "cannot reap nydus-holder");
         }
     };
-    if let Err(error) = std::thread::Builder::new().name("holder_wait".to_owned()).spawn(waiting) {
+    if let Err(error) = std::thread::Builder::new()
+        .name("holder_wait".to_owned())
+        .spawn(waiting)
+    {
         tracing::debug!(%error, "cannot start the thread that reaps nydus-holder");
     }
 }

@@ -79,27 +79,47 @@ impl Inheritance {
         let (message, descriptors) = receive(&socket)?;
         let mut descriptors = descriptors.into_iter().map(File::from);
         match (message, descriptors.next(), descriptors.next()) {
-            (Some(FromHolder::Take { by_fault, extended }), Some(device), Some(memory)) => {
-                Ok(Self { device, memory, by_fault, extended, socket })
-            }
+            (Some(FromHolder::Take { by_fault, extended }), Some(device), Some(memory)) => Ok(Self {
+                device,
+                memory,
+                by_fault,
+                extended,
+                socket,
+            }),
             _ => Err(protocol_error("the holder did not hand over the connection")),
         }
     }
 }
 
 pub(super) fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
-    Ok(socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?)
+    Ok(socketpair(
+        AddressFamily::Unix,
+        SockType::SeqPacket,
+        None,
+        SockFlag::SOCK_CLOEXEC,
+    )?)
 }
 
 pub(super) fn send(socket: &OwnedFd, message: &impl Serialize, descriptors: &[&dyn AsFd]) -> io::Result<()> {
     let bytes = serde_json::to_vec(message).map_err(io::Error::other)?;
     if bytes.len() > MAX_SIZE {
-        return Err(protocol_error(format!("the command line of nydusd has more than {MAX_SIZE} bytes")));
+        return Err(protocol_error(format!(
+            "the command line of nydusd has more than {MAX_SIZE} bytes"
+        )));
     }
-    let numbers: Vec<RawFd> = descriptors.iter().map(|descriptor| descriptor.as_fd().as_raw_fd()).collect();
+    let numbers: Vec<RawFd> = descriptors
+        .iter()
+        .map(|descriptor| descriptor.as_fd().as_raw_fd())
+        .collect();
     let rights = [ControlMessage::ScmRights(&numbers)];
     let with = if numbers.is_empty() { &[] } else { &rights[..] };
-    sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(&bytes)], with, MsgFlags::MSG_NOSIGNAL, None)?;
+    sendmsg::<()>(
+        socket.as_raw_fd(),
+        &[IoSlice::new(&bytes)],
+        with,
+        MsgFlags::MSG_NOSIGNAL,
+        None,
+    )?;
     Ok(())
 }
 
@@ -109,7 +129,12 @@ pub(super) fn receive<T: DeserializeOwned>(socket: &OwnedFd) -> io::Result<(Opti
     let mut parts = [IoSliceMut::new(&mut bytes)];
     let mut space = nix::cmsg_space!([RawFd; MAX_DESCRIPTORS]);
     let (length, descriptors) = loop {
-        match recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut space), MsgFlags::MSG_CMSG_CLOEXEC) {
+        match recvmsg::<()>(
+            socket.as_raw_fd(),
+            &mut parts,
+            Some(&mut space),
+            MsgFlags::MSG_CMSG_CLOEXEC,
+        ) {
             Ok(message) => {
                 let rights = message.cmsgs()?.filter_map(|control| match control {
                     ControlMessageOwned::ScmRights(descriptors) => Some(descriptors),

@@ -26,8 +26,12 @@ impl Program {
     /// Opens a program if it can take over a connection of `layout`. Blocks while it runs the program.
     pub(super) fn open(path: &Path, layout: u64) -> io::Result<Self> {
         let named = |error: io::Error| io::Error::other(format!("{}: {error}", path.display()));
-        let output = input::run(Command::new(path).args([LAYOUT_FLAG, "all"]).env_remove(VARIABLE), &[], PROBE_TIMEOUT)
-            .map_err(named)?;
+        let output = input::run(
+            Command::new(path).args([LAYOUT_FLAG, "all"]).env_remove(VARIABLE),
+            &[],
+            PROBE_TIMEOUT,
+        )
+        .map_err(named)?;
         let stdout = String::from_utf8_lossy(&output.stdout);
         let supports = |layout: u64| stdout.split_whitespace().any(|known| known == format!("{layout:#x}"));
         if !output.status.success() || !supports(layout) {
@@ -36,12 +40,15 @@ impl Program {
                 path.display()
             )));
         }
-        Ok(Self { file: File::open(path).map_err(named)?, extended: supports(LAYOUT) })
+        Ok(Self {
+            file: File::open(path).map_err(named)?,
+            extended: supports(LAYOUT),
+        })
     }
 }
 
-/// Returns whether a process runs the program at `path`, or a copy of it. It compares the files, because two builds of one commit have the
-/// same version. Fails if the process has exited.
+/// Returns whether a process runs the program at `path`, or a copy of it. It compares the files, because two builds of
+/// one commit have the same version. Fails if the process has exited.
 pub fn runs(pid: i32, path: &Path) -> io::Result<bool> {
     let (running, installed) = (File::open(format!("/proc/{pid}/exe"))?, File::open(path)?);
     let (one, other) = (running.metadata()?, installed.metadata()?);

@@ -1,8 +1,8 @@
 //! The supervisor protocol of upstream's snapshotter.
 //!
-//! That snapshotter stores some bytes and one descriptor for each nydusd, and passes both to the successor that it starts. It calls
-//! `takeover` while the old nydusd may still serve, and `start` afterwards. So the bytes hold only the holder's socket path, and the
-//! descriptor is a dummy: the holder passes the real connection to one nydusd at a time.
+//! That snapshotter stores some bytes and one descriptor for each nydusd, and passes both to the successor that it
+//! starts. It calls `takeover` while the old nydusd may still serve, and `start` afterwards. So the bytes hold only the
+//! holder's socket path, and the descriptor is a dummy: the holder passes the real connection to one nydusd at a time.
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut, Read};
@@ -33,12 +33,21 @@ struct State {
 /// Stores the holder's socket path in the supervisor.
 pub(crate) fn send(supervisor: &Path, holder: &Path, layout: u64) -> io::Result<()> {
     let stream = connect(supervisor)?;
-    let state = State { layout: format!("{layout:#x}"), holder: holder.as_os_str().as_bytes().to_vec() };
+    let state = State {
+        layout: format!("{layout:#x}"),
+        holder: holder.as_os_str().as_bytes().to_vec(),
+    };
     let bytes = serde_json::to_vec(&state)?;
     let dummy = File::open("/dev/null")?;
     let descriptors = [dummy.as_raw_fd()];
     let rights = [ControlMessage::ScmRights(&descriptors)];
-    sendmsg::<()>(stream.as_raw_fd(), &[IoSlice::new(&bytes)], &rights, MsgFlags::MSG_NOSIGNAL, None)?;
+    sendmsg::<()>(
+        stream.as_raw_fd(),
+        &[IoSlice::new(&bytes)],
+        &rights,
+        MsgFlags::MSG_NOSIGNAL,
+        None,
+    )?;
     Ok(())
 }
 
@@ -49,7 +58,12 @@ pub(crate) fn receive(supervisor: &Path) -> io::Result<PathBuf> {
     let mut space = nix::cmsg_space!([RawFd; 16]);
     let length = {
         let mut parts = [IoSliceMut::new(&mut bytes)];
-        let message = recvmsg::<()>(stream.as_raw_fd(), &mut parts, Some(&mut space), MsgFlags::MSG_CMSG_CLOEXEC)?;
+        let message = recvmsg::<()>(
+            stream.as_raw_fd(),
+            &mut parts,
+            Some(&mut space),
+            MsgFlags::MSG_CMSG_CLOEXEC,
+        )?;
         for control in message.cmsgs()? {
             if let ControlMessageOwned::ScmRights(descriptors) = control {
                 // Close the dummy descriptor.

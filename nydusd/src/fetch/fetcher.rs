@@ -36,13 +36,16 @@ const MAX_FORBIDDEN: u32 = 6;
 const FORBIDDEN_PAUSE: Duration = Duration::from_millis(250);
 /// Stored bytes of one request to a source that ignores ranges.
 const WHOLE_BLOB_REQUEST: u64 = 64 << 20;
-/// The least that a round trip is worth. Guesses of this size pay at 200 Mbit/s and 20 ms, because the link idles while a program computes.
+/// The least that a round trip is worth. Guesses of this size pay at 200 Mbit/s and 20 ms, because the link idles while
+/// a program computes.
 pub(crate) const MIN_WORTH: u64 = 4 << 20;
 /// The cache must have room for the guesses of so many round trips.
 const CACHE_SHARE: u64 = 16;
-/// So many plain bytes of a blob go through the page cache: a start reads them in small parts, and must not wait for the disk.
+/// So many plain bytes of a blob go through the page cache: a start reads them in small parts, and must not wait for
+/// the disk.
 const BUFFERED: u64 = 32 << 20;
-/// The same for the bytes of a start that compress by a third or more. That is code, which is read page by page. Weights compress less.
+/// The same for the bytes of a start that compress by a third or more. That is code, which is read page by page.
+/// Weights compress less.
 const BUFFERED_CODE: u64 = 2 << 30;
 
 /// The bytes that readers have fetched and that wait for the disk. Beyond them a reader waits too.
@@ -77,9 +80,10 @@ impl Fetcher {
     ) -> Result<Arc<Self>, CacheError> {
         let (table, cached) = match table {
             // The layout has the chunks from now on.
-            Table::Known(known) => {
-                (ChunkTable::default().into(), Some(context.dir.open_blob(info, &known, context.scope(&*source))?))
-            }
+            Table::Known(known) => (
+                ChunkTable::default().into(),
+                Some(context.dir.open_blob(info, &known, context.scope(&*source))?),
+            ),
             lazy @ Table::Lazy(_) => (lazy, None),
         };
         let (queue, cached) = (context.queues.of(source.host()), OnceCell::new_with(cached));
@@ -104,9 +108,13 @@ impl Fetcher {
         &self.info.id
     }
 
-    /// Returns the stored bytes that are worth fetching to save a reader one round trip, by the link and the room in the cache.
+    /// Returns the stored bytes that are worth fetching to save a reader one round trip, by the link and the room in
+    /// the cache.
     pub(crate) fn worth(&self) -> u64 {
-        self.queue.product().min(self.context.dir.max_ahead() / CACHE_SHARE).max(MIN_WORTH)
+        self.queue
+            .product()
+            .min(self.context.dir.max_ahead() / CACHE_SHARE)
+            .max(MIN_WORTH)
     }
 
     /// Returns `None` until a lazy chunk table has been fetched.
@@ -117,7 +125,10 @@ impl Fetcher {
     /// Fetches the chunk table if needed.
     pub(crate) async fn cached(&self) -> Result<&CachedBlob, ReadError> {
         let open = |table: &ChunkTable| {
-            self.context.dir.open_blob(&self.info, table, self.context.scope(&*self.source)).map_err(ReadError::Table)
+            self.context
+                .dir
+                .open_blob(&self.info, table, self.context.scope(&*self.source))
+                .map_err(ReadError::Table)
         };
         let mut is_new = false;
         let load = async || {
@@ -135,7 +146,8 @@ impl Fetcher {
         Ok(cached)
     }
 
-    /// Fetches `chunks` for a waiting reader, and decodes them on the polling thread. Returns those that were not ready; the others are.
+    /// Fetches `chunks` for a waiting reader, and decodes them on the polling thread. Returns those that were not
+    /// ready; the others are.
     pub(crate) async fn fetch_missing(self: &Arc<Self>, chunks: Range<usize>) -> Result<ChunkBytes, ReadError> {
         let cached = self.cached().await?;
         // The blob is asked for even during a recovery: it may be back, and the other layer may be false.
@@ -145,7 +157,9 @@ impl Fetcher {
             recovered = self.recover_if_stalled(cached, chunks.clone()) => return Ok(recovered),
         };
         let Err(error) = outcome else { return outcome };
-        self.recover_after(&error, cached, chunks, Urgency::Demand).await.ok_or(error)
+        self.recover_after(&error, cached, chunks, Urgency::Demand)
+            .await
+            .ok_or(error)
     }
 
     /// Starts over if a late scan finds a donor: the registry may be down.
@@ -243,7 +257,12 @@ impl Fetcher {
     /// Also claims the chunks that arrive in the same bytes of a gzip layer or a batch. Each would fetch those again.
     fn with_rest_of_segments(&self, cached: &CachedBlob, mut claims: Vec<Claim>, signal: &DemandSignal) -> Vec<Claim> {
         let mut segment = 0..0;
-        for at in Vec::from_iter(claims.iter().filter(|claim| claim.chunk().container.is_some()).map(Claim::at)) {
+        for at in Vec::from_iter(
+            claims
+                .iter()
+                .filter(|claim| claim.chunk().container.is_some())
+                .map(Claim::at),
+        ) {
             if segment.contains(&at) {
                 continue;
             }
@@ -265,16 +284,22 @@ impl Fetcher {
         priority: FetchPriority,
     ) -> Result<(), ReadError> {
         let cached = self.cached().await?;
-        let max = if self.queue.is_contended() { max.min(self.queue.request_size()) } else { max };
+        let max = if self.queue.is_contended() {
+            max.min(self.queue.request_size())
+        } else {
+            max
+        };
         let requests = stream::iter(cached.missing_groups(chunks.clone(), max)).map(|group| async move {
             let permit = self.queue.admit(priority, cached.span_len(group.iter().copied())).await;
             self.prefetch_group(group, Some(permit)).await
         });
         match requests.buffer_unordered(MAX_CONCURRENT).try_collect().await {
             // No other prefetch is worth a whole layer.
-            Err(error) if priority == FetchPriority::Completion => {
-                self.recover_after(&error, cached, chunks, Urgency::Prefetch).await.map(drop).ok_or(error)
-            }
+            Err(error) if priority == FetchPriority::Completion => self
+                .recover_after(&error, cached, chunks, Urgency::Prefetch)
+                .await
+                .map(drop)
+                .ok_or(error),
             outcome => outcome,
         }
     }
@@ -287,35 +312,60 @@ impl Fetcher {
         bulk: &Bulk,
     ) -> Result<(), ReadError> {
         let cached = self.cached().await?;
-        let decoded =
-            cached.chunks(chunks.clone()).iter().filter(|chunk| !is_verbatim(chunk)).map(Chunk::plain_len).sum();
-        match self.queue.admit_bulk(priority, cached.span_len(chunks.clone()), decoded) {
+        let decoded = cached
+            .chunks(chunks.clone())
+            .iter()
+            .filter(|chunk| !is_verbatim(chunk))
+            .map(Chunk::plain_len)
+            .sum();
+        match self
+            .queue
+            .admit_bulk(priority, cached.span_len(chunks.clone()), decoded)
+        {
             Some(permit) => bulk.of(self.prefetch_group(chunks.collect(), Some(permit))).await,
             None => bulk.of(self.prefetch(chunks, self.context.max_request, priority)).await,
         }
     }
 
-    /// Fetches the missing ones of some adjacent chunks. They are claimed only here, so that no reader waits for a queued request.
+    /// Fetches the missing ones of some adjacent chunks. They are claimed only here, so that no reader waits for a
+    /// queued request.
     pub(crate) async fn prefetch_group(
         self: &Arc<Self>,
         group: Vec<usize>,
         permit: Option<Permit>,
     ) -> Result<(), ReadError> {
         let (cached, priority) = (self.cached().await?, mirror_priority(permit.as_ref()));
-        self.copy_from_donors(&group, permit.as_ref().map_or(FetchPriority::Bulk, |permit| permit.class)).await;
+        self.copy_from_donors(
+            &group,
+            permit.as_ref().map_or(FetchPriority::Bulk, |permit| permit.class),
+        )
+        .await;
         let signal = DemandSignal::new(priority.clone());
-        let claim = |at| if let ClaimResult::Claimed(claim) = cached.claim(at, &signal) { Some(claim) } else { None };
-        let mut claims: Vec<Claim> =
-            group.into_iter().filter(|&at| !cached.is_in_memory(at)).filter_map(claim).collect();
+        let claim = |at| {
+            if let ClaimResult::Claimed(claim) = cached.claim(at, &signal) {
+                Some(claim)
+            } else {
+                None
+            }
+        };
+        let mut claims: Vec<Claim> = group
+            .into_iter()
+            .filter(|&at| !cached.is_in_memory(at))
+            .filter_map(claim)
+            .collect();
         if claims.iter().any(Claim::is_unverified) {
             let (fetcher, cached) = (self.clone(), cached.clone());
-            claims = blocking(move || fetcher.revalidate(&cached, claims).1).await.unwrap_or_default();
+            claims = blocking(move || fetcher.revalidate(&cached, claims).1)
+                .await
+                .unwrap_or_default();
         }
         let claims = self.with_rest_of_segments(cached, claims, &signal);
         let (span, deadline) = (cached.span(claims.iter().map(Claim::at)), self.context.deadline);
         // Readers may have fetched chunks in its middle while the request was queued.
         let groups = ranges::group(claims, |claim| claim.chunk().stored.clone(), u64::MAX);
-        let transfers = groups.into_iter().map(|group| self.transfer(cached, group, Some(&signal), permit.as_ref()));
+        let transfers = groups
+            .into_iter()
+            .map(|group| self.transfer(cached, group, Some(&signal), permit.as_ref()));
         let transfers = async {
             match permit.as_ref().filter(|permit| permit.is_wide) {
                 Some(_) => Bulk::fixed().of(try_join_all(transfers)).await,
@@ -355,7 +405,9 @@ impl Fetcher {
 
     /// Prefetches those of `chunks` that donors have.
     pub(crate) async fn copy_from_donors(self: &Arc<Self>, chunks: &[usize], class: FetchPriority) {
-        let Some((reuse, cached)) = self.reuse.as_ref().zip(self.try_cached()) else { return };
+        let Some((reuse, cached)) = self.reuse.as_ref().zip(self.try_cached()) else {
+            return;
+        };
         let donors = reuse.image.donors().await;
         let is_offered =
             |&at: &usize| cached.is_missing(at) && donors.has(cached.layout.chunk(at)) && !cached.is_in_memory(at);
@@ -368,7 +420,9 @@ impl Fetcher {
         let copy = move || {
             // One claim at a time, so that a reader waits for no chunk but its own.
             for at in offered {
-                let ClaimResult::Claimed(claim) = cached.claim(at, &DemandSignal::default()) else { continue };
+                let ClaimResult::Claimed(claim) = cached.claim(at, &DemandSignal::default()) else {
+                    continue;
+                };
                 let (_, missing) = fetcher.revalidate(&cached, vec![claim]);
                 if class == FetchPriority::Completion {
                     cached.layout.slot(at).note(Event::Completed);
@@ -422,7 +476,8 @@ impl Fetcher {
     /// Whether a chunk is cached. It may be from another image, from a donor, or from an earlier release.
     pub(crate) fn has_chunks(&self) -> bool {
         let is_cached = |state| matches!(state, ChunkState::Ready | ChunkState::Unverified);
-        self.try_cached().is_some_and(|cached| cached.all().any(|at| is_cached(cached.state(at))))
+        self.try_cached()
+            .is_some_and(|cached| cached.all().any(|at| is_cached(cached.state(at))))
     }
 
     /// Decides how `plain` more bytes are written, which came as `stored` bytes.
@@ -444,10 +499,18 @@ impl Fetcher {
         signal: Option<&DemandSignal>,
         permit: Option<&Permit>,
     ) -> Result<ChunkBytes, ReadError> {
-        let urgency = if signal.is_some() { Urgency::Prefetch } else { Urgency::Demand };
+        let urgency = if signal.is_some() {
+            Urgency::Prefetch
+        } else {
+            Urgency::Demand
+        };
         let (context, source, priority) = (&self.context, &*self.source, mirror_priority(permit));
         let plain = claims.iter().map(|claim| claim.chunk().plain_len()).sum();
-        let fill = self.fill(permit.map(|permit| permit.class), plain, cached.span_len(claims.iter().map(Claim::at)));
+        let fill = self.fill(
+            permit.map(|permit| permit.class),
+            plain,
+            cached.span_len(claims.iter().map(Claim::at)),
+        );
         let write_behind = &|intake| self.write_behind(intake);
         let transfer = Transfer {
             context,
@@ -475,7 +538,9 @@ impl Fetcher {
         }
         // Each write takes a thread, so small ones must be few too.
         let cost = intake.batch.bytes().max(SMALL_REQUEST) as u32;
-        let Ok(memory) = UNWRITTEN.try_acquire_many(cost) else { return intake.write() };
+        let Ok(memory) = UNWRITTEN.try_acquire_many(cost) else {
+            return intake.write();
+        };
         // Dropping the fetcher seals the file, which must come after the write.
         let fetcher = self.clone();
         self.context.spawn_blocking(move || {
@@ -506,7 +571,8 @@ impl Fetcher {
         self.fetches_whole.load(Ordering::Relaxed)
     }
 
-    /// Fetches the whole blob once, in as few requests as memory allows, because its source answers every range from byte 0.
+    /// Fetches the whole blob once, in as few requests as memory allows, because its source answers every range from
+    /// byte 0.
     fn fetch_whole(self: &Arc<Self>, cached: &CachedBlob) {
         if self.fetches_whole.swap(true, Ordering::Relaxed) {
             return;
@@ -534,7 +600,9 @@ impl Drop for Fetcher {
 }
 
 fn is_forbidden(error: &ReadError) -> bool {
-    let ReadError::Unavailable { last, .. } = error else { return false };
+    let ReadError::Unavailable { last, .. } = error else {
+        return false;
+    };
     matches!(&**last, SourceError::Denied { source, .. } if source.status().is_some_and(|status| status == 403))
 }
 

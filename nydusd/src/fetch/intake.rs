@@ -33,7 +33,8 @@ pub(super) struct Intake {
 }
 
 impl Intake {
-    /// Takes the chunks from `stored`, which begins at offset `start` of the blob. The last ones may be left to [`Self::write`]. Blocks.
+    /// Takes the chunks from `stored`, which begins at offset `start` of the blob. The last ones may be left to
+    /// [`Self::write`]. Blocks.
     pub(super) fn take(&mut self, claims: Vec<Claim>, start: u64, stored: &Bytes) -> Decoded {
         let mut valid = ChunkBytes::new();
         let mut invalid = Vec::new();
@@ -86,7 +87,11 @@ impl Intake {
     }
 
     fn fill_of(&self, chunk: &Chunk) -> Fill {
-        if chunk.plain_len() < uncached::MIN_SIZE as u64 { Fill::Buffered } else { self.fill }
+        if chunk.plain_len() < uncached::MIN_SIZE as u64 {
+            Fill::Buffered
+        } else {
+            self.fill
+        }
     }
 
     fn decode<'c>(
@@ -107,7 +112,10 @@ impl Intake {
         let mut plain = Buffer::with_capacity(length);
         if chunk.codec == Codec::Zstd {
             let decoded = codec::decode_zstd_into(stored, plain.grow(length));
-            decoded.map_err(|source| ChunkError::Decode { chunk: chunk.index, source })?;
+            decoded.map_err(|source| ChunkError::Decode {
+                chunk: chunk.index,
+                source,
+            })?;
         } else {
             plain.extend_from_slice(stored);
         }
@@ -116,18 +124,29 @@ impl Intake {
 
     fn note_arrival(&self, at: usize) {
         let slot = self.cached.layout.slot(at);
-        slot.note(if self.is_demand { Event::Demanded } else { Event::Prefetched });
+        slot.note(if self.is_demand {
+            Event::Demanded
+        } else {
+            Event::Prefetched
+        });
         if self.completes {
             slot.note(Event::Completed);
         }
     }
 
     fn trace(&self, activity: Activity, at: usize, began: Instant) {
-        TRACE.record_work(activity, self.is_demand, &self.blob, at..at + 1, (began, Instant::now()));
+        TRACE.record_work(
+            activity,
+            self.is_demand,
+            &self.blob,
+            at..at + 1,
+            (began, Instant::now()),
+        );
     }
 }
 
-/// Whether chunks can stay in the buffer of their response, which has `length` bytes: they need no decoding, and fill it.
+/// Whether chunks can stay in the buffer of their response, which has `length` bytes: they need no decoding, and fill
+/// it.
 fn can_share(claims: &[Claim], length: u64) -> bool {
     let chunks = || claims.iter().map(Claim::chunk);
     let are_large = length <= MAX_SHARED && chunks().all(|chunk| chunk.plain_len() >= uncached::MIN_SIZE as u64);

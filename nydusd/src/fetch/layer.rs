@@ -1,4 +1,5 @@
-//! Reads the contents of a layer's files, from its first byte on. The layer is untrusted, so nothing of it is kept but one chunk.
+//! Reads the contents of a layer's files, from its first byte on. The layer is untrusted, so nothing of it is kept but
+//! one chunk.
 
 use std::io::{self, BufRead, Read};
 
@@ -29,7 +30,12 @@ impl<'r> LayerChunks<'r> {
             }
             _ => Box::new(stored),
         };
-        Ok(Self { tar: tar.take(limit), chunk_size, left: 0, skipped: 0 })
+        Ok(Self {
+            tar: tar.take(limit),
+            chunk_size,
+            left: 0,
+            skipped: 0,
+        })
     }
 
     /// Returns `None` at the end of the tar.
@@ -85,7 +91,10 @@ fn padding(size: u64) -> u64 {
 }
 
 fn size_in(records: &[u8]) -> Option<u64> {
-    let record = PaxExtensions::new(records).flatten().filter(|record| record.key_bytes() == b"size").last()?;
+    let record = PaxExtensions::new(records)
+        .flatten()
+        .filter(|record| record.key_bytes() == b"size")
+        .last()?;
     record.value().ok()?.parse().ok()
 }
 
@@ -120,10 +129,15 @@ mod tests {
     fn files_are_cut_in_every_compression() {
         let mut gzip = Vec::new();
         for member in tar().chunks(1000) {
-            flate2::read::GzEncoder::new(member, flate2::Compression::fast()).read_to_end(&mut gzip).unwrap();
+            flate2::read::GzEncoder::new(member, flate2::Compression::fast())
+                .read_to_end(&mut gzip)
+                .unwrap();
         }
         for stored in [tar(), gzip, zstd::encode_all(&tar()[..], 1).unwrap()] {
-            assert_eq!(chunks(&stored, u64::MAX).unwrap(), ["abcd", "ef", "xyz"].map(str::as_bytes));
+            assert_eq!(
+                chunks(&stored, u64::MAX).unwrap(),
+                ["abcd", "ef", "xyz"].map(str::as_bytes)
+            );
             assert_eq!(chunks(&stored, 3 * BLOCK + 2).unwrap(), [b"ab"]);
         }
     }

@@ -1,8 +1,8 @@
 //! Estimates what a round trip to a registry costs, in bytes. No I/O and no clock.
 //!
-//! That is the bandwidth-delay product: the bytes that could have been fetched while a reader waited for its first one. It bounds the
-//! requests that are in flight, their size, and the bytes that are fetched on a guess. Bytes count when they are decoded and stored, so a
-//! busy processor or a slow disk lowers it as a slow link does.
+//! That is the bandwidth-delay product: the bytes that could have been fetched while a reader waited for its first one.
+//! It bounds the requests that are in flight, their size, and the bytes that are fetched on a guess. Bytes count when
+//! they are decoded and stored, so a busy processor or a slow disk lowers it as a slow link does.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,8 +16,8 @@ const DECAY: f64 = 0.9;
 
 /// Times to the first byte that are kept.
 const LATENCIES: usize = 16;
-/// A quicker answer may come from a mirror's cache. Those come in long runs, and say nothing about the next miss until there has been
-/// none for a while.
+/// A quicker answer may come from a mirror's cache. Those come in long runs, and say nothing about the next miss until
+/// there has been none for a while.
 const NEAR: Duration = Duration::from_millis(15);
 const FAR_LIFETIME: Duration = Duration::from_secs(5);
 
@@ -44,10 +44,12 @@ pub(super) struct Link {
     far_until: Option<Instant>,
     /// Bytes per second: a decaying maximum over recent requests.
     rate: f64,
-    /// The same for the product, which is measured as one: a mirror's hits have the high rates, and its misses the long latencies.
+    /// The same for the product, which is measured as one: a mirror's hits have the high rates, and its misses the long
+    /// latencies.
     product: f64,
     decayed_at: Option<Instant>,
-    /// The time that a byte takes on one connection, as a part of the wait for the first byte: a mean over recent bulk requests.
+    /// The time that a byte takes on one connection, as a part of the wait for the first byte: a mean over recent bulk
+    /// requests.
     byte_cost: Option<f64>,
     /// A product that no measurement changes.
     #[cfg(test)]
@@ -80,7 +82,8 @@ impl Link {
         self.rate = (bytes as f64 / seconds(took.max(self.latency))).max(self.rate * DECAY);
     }
 
-    /// Takes all that a full link has carried in the time `took`. The decaying maximums would need many slow requests to get there.
+    /// Takes all that a full link has carried in the time `took`. The decaying maximums would need many slow requests
+    /// to get there.
     pub(super) fn note_collapse(&mut self, bytes: u64, took: Duration) {
         self.rate = bytes as f64 / seconds(took);
         self.product = self.product.min(self.rate * seconds(self.latency));
@@ -93,14 +96,24 @@ impl Link {
         self.byte_cost = Some(before * DECAY + cost * (1.0 - DECAY));
     }
 
-    /// Returns the bytes that take one connection no longer than its first byte, and the link no longer than [`BULK_SLICE`].
+    /// Returns the bytes that take one connection no longer than its first byte, and the link no longer than
+    /// [`BULK_SLICE`].
     pub(super) fn bulk_request_size(&self) -> u64 {
         let by_connection = self.byte_cost.map_or(0.0, f64::recip);
         by_connection.min(self.rate * seconds(BULK_SLICE)) as u64
     }
 
     /// Takes a request whose chunks are in the cache.
-    pub(super) fn note_end(&mut self, Sample { first_byte, took, bytes, was_full }: Sample, now: Instant) {
+    pub(super) fn note_end(
+        &mut self,
+        Sample {
+            first_byte,
+            took,
+            bytes,
+            was_full,
+        }: Sample,
+        now: Instant,
+    ) {
         let is_hit = 2 * first_byte < self.latency;
         if is_hit {
             return;
@@ -110,7 +123,9 @@ impl Link {
             self.product *= DECAY;
             self.decayed_at = Some(now);
         }
-        self.product = self.product.max(bytes as f64 * seconds(first_byte.min(self.latency)) / seconds(took));
+        self.product = self
+            .product
+            .max(bytes as f64 * seconds(first_byte.min(self.latency)) / seconds(took));
     }
 
     pub(super) fn product(&self) -> u64 {
@@ -141,7 +156,11 @@ mod tests {
         for (connection_rate, link_rate, megabytes) in [(75e6, 500e6, 7), (15e6, 500e6, 1), (75e6, 25e6, 0)] {
             let mut link = Link::default();
             link.note_arrival(link_rate as u64, Duration::from_secs(1));
-            link.note_bulk_response(1_000_000, first_byte, first_byte + Duration::from_secs_f64(1e6 / connection_rate));
+            link.note_bulk_response(
+                1_000_000,
+                first_byte,
+                first_byte + Duration::from_secs_f64(1e6 / connection_rate),
+            );
             assert_eq!(link.bulk_request_size() / 1_000_000, megabytes);
         }
     }
@@ -154,7 +173,15 @@ mod tests {
     fn request(link: &mut Link, now: &mut Instant, first_byte: Duration, bytes: u64, was_full: bool) {
         *now += first_byte;
         link.note_latency(first_byte, *now);
-        link.note_end(Sample { first_byte, took: first_byte, bytes, was_full }, *now);
+        link.note_end(
+            Sample {
+                first_byte,
+                took: first_byte,
+                bytes,
+                was_full,
+            },
+            *now,
+        );
     }
 
     #[test]
@@ -171,7 +198,15 @@ mod tests {
     fn slow_decoding_lowers_the_product() {
         let (mut link, now) = (Link::default(), Instant::now());
         link.note_latency(FAR, now);
-        link.note_end(Sample { first_byte: FAR, took: 4 * FAR, bytes: 20 * MIB, was_full: true }, now);
+        link.note_end(
+            Sample {
+                first_byte: FAR,
+                took: 4 * FAR,
+                bytes: 20 * MIB,
+                was_full: true,
+            },
+            now,
+        );
         assert_eq!(link.product().div_ceil(MIB), 5);
     }
 

@@ -1,7 +1,7 @@
 //! Admission control for prefetch requests to one registry.
 //!
-//! Demand reads bypass the queue. Other requests take a [`Permit`] for their bytes, and release it as these arrive. A request is admitted
-//! if the outstanding bytes stay within the limit, or if there are none:
+//! Demand reads bypass the queue. Other requests take a [`Permit`] for their bytes, and release it as these arrive. A
+//! request is admitted if the outstanding bytes stay within the limit, or if there are none:
 //!
 //! | when | limit, by the [bandwidth-delay product](super::link) |
 //! | --- | --- |
@@ -9,10 +9,11 @@
 //! | a reader has waited recently, or the request is for a start | twice the product |
 //! | otherwise | the same, but at least [`OPEN`] |
 //!
-//! The requests of a bulk transfer have a window of their own. They pass the queue while no reader competes and the process has memory
-//! for them. They give way to a reader if the link has become much too slow for that window.
+//! The requests of a bulk transfer have a window of their own. They pass the queue while no reader competes and the
+//! process has memory for them. They give way to a reader if the link has become much too slow for that window.
 //!
-//! Only bulk prefetch has a low [`Priority`] at a mirror. It inherits a high one when its permit blocks a more urgent request here.
+//! Only bulk prefetch has a low [`Priority`] at a mirror. It inherits a high one when its permit blocks a more urgent
+//! request here.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,9 +31,11 @@ use super::link::{Link, Sample};
 /// The least limit.
 const CONTENDED: u64 = 1 << 20;
 const OPEN: u64 = 16 << 20;
-/// The least size of a request while readers compete: with several within the limit, the link does not idle for a round trip between them.
+/// The least size of a request while readers compete: with several within the limit, the link does not idle for a round
+/// trip between them.
 pub(crate) const SMALL_REQUEST: u64 = CONTENDED / 2;
-/// Smaller requests would reach [`MAX_REQUESTS`] before the limit, and larger ones would wait for the rate of their one connection.
+/// Smaller requests would reach [`MAX_REQUESTS`] before the limit, and larger ones would wait for the rate of their one
+/// connection.
 const REQUESTS_PER_PRODUCT: u64 = 10;
 /// With a larger product, requests need a connection each, and wider windows at a mirror.
 const WIDE: u64 = 2 * CONTENDED;
@@ -206,14 +209,21 @@ impl FetchQueue {
         (self.request_size() - if lacks_requests { 0 } else { SMALL_REQUEST }) / 4
     }
 
-    /// Admits a request of a bulk transfer at once; `None` if it has to queue. `decoded` bytes take memory beside the response.
+    /// Admits a request of a bulk transfer at once; `None` if it has to queue. `decoded` bytes take memory beside the
+    /// response.
     pub(super) fn admit_bulk(self: &Arc<Self>, class: FetchPriority, bytes: u64, decoded: u64) -> Option<Permit> {
-        let cost = u32::try_from((bytes + decoded).max(MIN_BULK_COST)).ok().filter(|_| !self.is_contended())?;
+        let cost = u32::try_from((bytes + decoded).max(MIN_BULK_COST))
+            .ok()
+            .filter(|_| !self.is_contended())?;
         let memory = BULK_MEMORY.try_acquire_many(cost).ok()?;
         self.state().bulk_outstanding += bytes;
         Some(Permit {
             bulk_memory: Some(memory),
-            priority: if class >= FetchPriority::Bulk { Priority::low() } else { Priority::high() },
+            priority: if class >= FetchPriority::Bulk {
+                Priority::low()
+            } else {
+                Priority::high()
+            },
             class,
             queue: self.clone(),
             ticket: 0,
@@ -228,7 +238,8 @@ impl FetchQueue {
         })
     }
 
-    /// Waits until a reader competes with far more bulk requests than the link can carry. All that wait return together.
+    /// Waits until a reader competes with far more bulk requests than the link can carry. All that wait return
+    /// together.
     pub(super) async fn collapsed(&self) {
         tokio::select! {
             () = self.collapse.notified() => {}
@@ -276,7 +287,9 @@ impl FetchQueue {
             state.tickets += 1;
             state.queue.insert((class, state.tickets), (bytes, sender));
         });
-        granted.await.expect("the queue keeps the sender for as long as the receiver lives")
+        granted
+            .await
+            .expect("the queue keeps the sender for as long as the receiver lives")
     }
 
     /// Changes the state, and admits the requests that fit then.
@@ -311,12 +324,18 @@ impl FetchQueue {
             state.outstanding += bytes;
             admitted.push((sender, permit));
         }
-        if state.queue.first_key_value().is_some_and(|((class, _), _)| *class < FetchPriority::Bulk) {
+        if state
+            .queue
+            .first_key_value()
+            .is_some_and(|((class, _), _)| *class < FetchPriority::Bulk)
+        {
             std::mem::take(&mut state.bulk).values().for_each(Priority::raise);
         }
         drop(state);
         // Outside the lock: dropping the permit of a cancelled request takes it.
-        admitted.into_iter().for_each(|(sender, permit)| drop(sender.send(permit)));
+        admitted
+            .into_iter()
+            .for_each(|(sender, permit)| drop(sender.send(permit)));
     }
 }
 
@@ -358,8 +377,8 @@ impl Permit {
         self.bulk_memory.is_some()
     }
 
-    /// Waits until it has had an `interval` without bytes, or nearly without competition. Until then the link is full, and a new request
-    /// would only lose what has arrived.
+    /// Waits until it has had an `interval` without bytes, or nearly without competition. Until then the link is full,
+    /// and a new request would only lose what has arrived.
     pub(super) async fn falls_behind(&self, interval: Duration) {
         loop {
             let outstanding = self.outstanding.load(Ordering::Relaxed);
@@ -416,7 +435,15 @@ impl Drop for Permit {
             if let Some(&first_byte) = self.first_byte.get() {
                 let was_full = state.last_full.is_some_and(|at| at >= self.since);
                 let bytes = state.finished - self.finished_before;
-                state.link.note_end(Sample { first_byte, took: self.since.elapsed(), bytes, was_full }, Instant::now());
+                state.link.note_end(
+                    Sample {
+                        first_byte,
+                        took: self.since.elapsed(),
+                        bytes,
+                        was_full,
+                    },
+                    Instant::now(),
+                );
             }
         });
     }
@@ -468,9 +495,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn bulk_requests_give_way_only_to_a_reader_on_a_collapsed_link() {
-        for (rate, has_reader, gives_way) in
-            [(QUARTER, true, true), (QUARTER, false, false), (4 * QUARTER, true, false), (0, true, false)]
-        {
+        for (rate, has_reader, gives_way) in [
+            (QUARTER, true, true),
+            (QUARTER, false, false),
+            (4 * QUARTER, true, false),
+            (0, true, false),
+        ] {
             let queue = Arc::<FetchQueue>::default();
             let bulk = queue.admit_bulk(FetchPriority::ReadAhead, 16 * QUARTER, 0).unwrap();
             let _reader = has_reader.then(|| queue.wait());
@@ -496,7 +526,11 @@ mod tests {
         grants[1].arrived(QUARTER / 2);
         assert_eq!(admit_all(&queue, FetchPriority::Bulk, QUARTER).len(), 1);
         drop((grants, reader));
-        assert_eq!(admit_all(&queue, FetchPriority::Bulk, 3 * CONTENDED).len(), 1, "a larger chunk goes alone");
+        assert_eq!(
+            admit_all(&queue, FetchPriority::Bulk, 3 * CONTENDED).len(),
+            1,
+            "a larger chunk goes alone"
+        );
         tokio::time::advance(RECENTLY).await;
         assert_eq!(admit_all(&queue, FetchPriority::Bulk, CONTENDED).len(), 16);
     }

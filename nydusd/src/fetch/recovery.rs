@@ -1,7 +1,8 @@
 //! Gets the chunks of a lost or damaged blob from an equivalent layer, such as the same tar in another gzip stream.
 //!
-//! Where each chunk is in that layer is unknown. So a *pass* streams the layer from its start, recognizes chunks by their digests, and
-//! caches them as a fetch would. A layer with other contents than its image states only wastes time, because no digest matches.
+//! Where each chunk is in that layer is unknown. So a *pass* streams the layer from its start, recognizes chunks by
+//! their digests, and caches them as a fetch would. A layer with other contents than its image states only wastes time,
+//! because no digest matches.
 
 use std::collections::HashMap;
 use std::io::{self, BufRead, Read};
@@ -28,18 +29,23 @@ use crate::cache::{CachedBlob, ChunkBytes, ChunkState, Fill, Stored};
 
 /// An equivalent layer is downloaded in requests of this many bytes, as the registry stores them.
 const REQUEST: u64 = 4 << 20;
-/// A request that fails midway is repeated at half its length, down to this one, because the link may be too slow to finish it by the deadline.
+/// A request that fails midway is repeated at half its length, down to this one, because the link may be too slow to
+/// finish it by the deadline.
 const MIN_REQUEST: u64 = 256 << 10;
-/// Deflate cannot compress by more than this factor. A pass unpacks no more than the lost blob could expand to, which stops a decompression bomb.
+/// Deflate cannot compress by more than this factor. A pass unpacks no more than the lost blob could expand to, which
+/// stops a decompression bomb.
 const MAX_RATIO: u64 = 1032;
-/// A pass unpacks this many bytes beyond the limit of [`MAX_RATIO`], because a tar has headers and padding that the lost blob may lack.
+/// A pass unpacks this many bytes beyond the limit of [`MAX_RATIO`], because a tar has headers and padding that the
+/// lost blob may lack.
 const MAX_OVERHEAD: u64 = 1 << 30;
 /// When a fetch has taken this long, nydusd tests whether the registry has lost the blob.
 /// The test needs the list of equivalent layers, which the stalled fetch has looked up by then.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// If the cache has no room, a pass over an equivalent layer pauses while no read waits for a chunk. It ends after a pause of this length.
+/// If the cache has no room, a pass over an equivalent layer pauses while no read waits for a chunk. It ends after a
+/// pause of this length.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// An equivalent layer that had none of the missing chunks is not read again for this long. Each failing read would stream it otherwise.
+/// An equivalent layer that had none of the missing chunks is not read again for this long. Each failing read would
+/// stream it otherwise.
 const USELESS_FOR: Duration = Duration::from_secs(60);
 
 /// The reason why chunks cannot be fetched, which decides where an equivalent layer may be read.
@@ -47,20 +53,25 @@ const USELESS_FOR: Duration = Duration::from_secs(60);
 enum Loss {
     /// The blob is missing or damaged, so any equivalent layer will do.
     Blob,
-    /// The registry fails or is slow, so it must not be asked for whole layers as well. Only equivalent layers at other hosts are read.
+    /// The registry fails or is slow, so it must not be asked for whole layers as well. Only equivalent layers at other
+    /// hosts are read.
     Host,
 }
 
-/// The state that the readers of one blob of one image share with its passes. A pass streams equivalent layers to find the blob's chunks.
+/// The state that the readers of one blob of one image share with its passes. A pass streams equivalent layers to find
+/// the blob's chunks.
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
-    /// This token is canceled when the latest pass over the equivalent layers has ended. It is `None` before the first pass.
+    /// This token is canceled when the latest pass over the equivalent layers has ended. It is `None` before the first
+    /// pass.
     ended: Mutex<Option<CancellationToken>>,
     /// This wakes a pass that has paused because the cache has no room and no read was waiting for a chunk.
     new_reader: Notify,
-    /// The time at which a pass last received or decoded bytes of an equivalent layer. Reads do not time out while it advances.
+    /// The time at which a pass last received or decoded bytes of an equivalent layer. Reads do not time out while it
+    /// advances.
     progress: Mutex<Option<Instant>>,
-    /// When each equivalent layer, named by its location and digest, turned out to have no missing chunk. It is skipped for [`USELESS_FOR`].
+    /// When each equivalent layer, named by its location and digest, turned out to have no missing chunk. It is skipped
+    /// for [`USELESS_FOR`].
     useless: Mutex<HashMap<(String, BlobId), Instant>>,
 }
 
@@ -75,13 +86,14 @@ impl Recovery {
 }
 
 impl Fetcher {
-    /// Returns when a pass over an equivalent layer last advanced. A pass may take long, so the deadlines of the blob's reads count from then.
+    /// Returns when a pass over an equivalent layer last advanced. A pass may take long, so the deadlines of the blob's
+    /// reads count from then.
     pub(crate) fn recovery_progress(&self) -> Option<Instant> {
         *lock(&self.recovery.progress)
     }
 
-    /// Runs beside a reader's fetch of `chunks`. If that fetch takes long, this gets the chunks from an equivalent layer and returns them.
-    /// It never completes if no such layer has them.
+    /// Runs beside a reader's fetch of `chunks`. If that fetch takes long, this gets the chunks from an equivalent
+    /// layer and returns them. It never completes if no such layer has them.
     pub(super) async fn recover_if_stalled(self: &Arc<Self>, cached: &CachedBlob, chunks: Range<usize>) -> ChunkBytes {
         if self.recovery.is_running()
             && let Some(recovered) = self.recover(cached, chunks.clone(), Loss::Host).await
@@ -91,7 +103,8 @@ impl Fetcher {
         let halfway = self.context.deadline / 2;
         let if_lost = async {
             let mut pause = STALL_TIMEOUT.min(halfway);
-            // The test is repeated, because a fetch that keeps getting broken answers looks up the equivalent layers only later.
+            // The test is repeated, because a fetch that keeps getting broken answers looks up the equivalent layers
+            // only later.
             loop {
                 tokio::time::sleep(pause).await;
                 if let Some(recovered) = self.recover_if_lost(cached, chunks.clone()).await {
@@ -120,7 +133,8 @@ impl Fetcher {
     ) -> Option<ChunkBytes> {
         let last = match error {
             ReadError::Unavailable { last, .. } => last,
-            // All wanted chunks are cached, so the corrupt one was another chunk that was fetched with them from the same gzip segment.
+            // All wanted chunks are cached, so the corrupt one was another chunk that was fetched with them from the
+            // same gzip segment.
             ReadError::Corrupt { .. } if chunks.clone().all(|at| cached.state(at) == ChunkState::Ready) => {
                 return Some(ChunkBytes::new());
             }
@@ -132,7 +146,8 @@ impl Fetcher {
         }
         if urgency == Urgency::Demand {
             let recovered = self.recover(cached, chunks.clone(), Loss::Host).await;
-            // A fetch that reached its deadline ran long enough for `recover_if_stalled` to test whether the blob is lost. That is not repeated.
+            // A fetch that reached its deadline ran long enough for `recover_if_stalled` to test whether the blob is
+            // lost. That is not repeated.
             if recovered.is_some() || matches!(**last, SourceError::Deadline { .. }) {
                 return recovered;
             }
@@ -140,10 +155,12 @@ impl Fetcher {
         self.recover_if_lost(cached, chunks).await
     }
 
-    /// Gets `chunks` from an equivalent layer if test requests show that the registry has lost the blob or cannot send it.
+    /// Gets `chunks` from an equivalent layer if test requests show that the registry has lost the blob or cannot send
+    /// it.
     ///
-    /// The error of a fetch does not always reveal a loss. A damaged blob looks like an outage. And in a network without Internet access,
-    /// the local host may lack the blob while the public registry behind it never answers, which looks like a timeout.
+    /// The error of a fetch does not always reveal a loss. A damaged blob looks like an outage. And in a network
+    /// without Internet access, the local host may lack the blob while the public registry behind it never answers,
+    /// which looks like a timeout.
     async fn recover_if_lost(self: &Arc<Self>, cached: &CachedBlob, chunks: Range<usize>) -> Option<ChunkBytes> {
         if self.source.equivalents(self.id()).is_empty() {
             return None;
@@ -158,20 +175,23 @@ impl Fetcher {
         self.recover(cached, chunks, Loss::Blob).await
     }
 
-    /// Gets those of `chunks` that are not cached from an equivalent layer, and returns their bytes. Returns `None` if any of them is not found.
+    /// Gets those of `chunks` that are not cached from an equivalent layer, and returns their bytes. Returns `None` if
+    /// any of them is not found.
     async fn recover(self: &Arc<Self>, cached: &CachedBlob, chunks: Range<usize>, loss: Loss) -> Option<ChunkBytes> {
         let mut sources = self.source.equivalents(self.id());
         sources.retain(|source| loss == Loss::Blob || source.is_elsewhere);
         if sources.is_empty() && !self.recovery.is_running() {
             return None;
         }
-        // Any layer of the original image may be the one from which the blob was converted. The closest in size is the likeliest, and is read first.
+        // Any layer of the original image may be the one from which the blob was converted. The closest in size is the
+        // likeliest, and is read first.
         sources.sort_by_key(|source| source.layer.size.abs_diff(self.info.stored_size));
         let mut expected = Vec::new();
         for at in chunks {
             let Some(chunk) = cached.expect(at) else { continue };
             expected.push((at, chunk));
-            // If the cache had no room, a pass may have put this chunk into memory already. Restoring it from there ends the wait that was just begun.
+            // If the cache had no room, a pass may have put this chunk into memory already. Restoring it from there
+            // ends the wait that was just begun.
             if cached.is_in_memory(at)
                 && let Some(claim) = cached.take_over(at)
             {
@@ -185,7 +205,8 @@ impl Fetcher {
             }
         };
         let passes = async {
-            // A running pass may have gone past these chunks. So if it ends without delivering them, another pass starts from the beginning.
+            // A running pass may have gone past these chunks. So if it ends without delivering them, another pass
+            // starts from the beginning.
             let running = lock(&self.recovery.ended).clone();
             if let Some(ended) = running {
                 ended.cancelled().await;
@@ -211,7 +232,8 @@ impl Fetcher {
         Some(recovered)
     }
 
-    /// Starts a pass over the layers in `sources` unless one is running. Returns a token that is canceled when the new or running pass ends.
+    /// Starts a pass over the layers in `sources` unless one is running. Returns a token that is canceled when the new
+    /// or running pass ends.
     fn join_pass(self: &Arc<Self>, cached: &CachedBlob, sources: Vec<EquivalentSource>) -> CancellationToken {
         let mut latest = lock(&self.recovery.ended);
         if let Some(ended) = latest.as_ref().filter(|ended| !ended.is_cancelled()) {
@@ -276,7 +298,9 @@ impl Pass {
         tracing::info!(blob = %self.info.id, %layer, source = route.place(), "reading an equivalent layer in place of a lost blob");
         let download = Download::start(route, layer, source.layer.size, self.recovery.clone());
         let pass = self.clone();
-        let Some(outcome) = blocking(move || pass.scan(download)).await else { return Ok(Outcome::Done) };
+        let Some(outcome) = blocking(move || pass.scan(download)).await else {
+            return Ok(Outcome::Done);
+        };
         if matches!(outcome, Ok(Outcome::NoChunks)) {
             lock(&self.recovery.useless).insert(key, Instant::now());
         }
@@ -294,10 +318,17 @@ impl Pass {
                 missing.entry(digest).or_default().push(at);
             }
         }
-        // The layer's files must be cut at the image's chunk size for the digests to match. The largest chunk gives that size,
-        // because only the last chunk of a file can be shorter. If no file has several chunks, that size cuts none either.
-        let Some(largest) = chunks.iter().max_by_key(|chunk| chunk.plain_len()) else { return Ok(Outcome::Done) };
-        let limit = self.info.stored_size.saturating_mul(MAX_RATIO).saturating_add(MAX_OVERHEAD);
+        // The layer's files must be cut at the image's chunk size for the digests to match. The largest chunk gives
+        // that size, because only the last chunk of a file can be shorter. If no file has several chunks, that size
+        // cuts none either.
+        let Some(largest) = chunks.iter().max_by_key(|chunk| chunk.plain_len()) else {
+            return Ok(Outcome::Done);
+        };
+        let limit = self
+            .info
+            .stored_size
+            .saturating_mul(MAX_RATIO)
+            .saturating_add(MAX_OVERHEAD);
         let mut layer = LayerChunks::new(download, largest.plain_len(), limit)?;
         let mut outcome = Outcome::NoChunks;
         while !missing.is_empty() && self.fetcher.strong_count() > 0 {
@@ -305,7 +336,8 @@ impl Pass {
                 Ok(Some(bytes)) => bytes,
                 Ok(None) => return Ok(outcome),
                 Err(error) if error.get_ref().is_some_and(|cause| cause.is::<SourceError>()) => return Err(error),
-                // The layer itself is damaged, so another download would fail at the same byte. It is treated as if it ended here.
+                // The layer itself is damaged, so another download would fail at the same byte. It is treated as if it
+                // ended here.
                 Err(error) => {
                     tracing::warn!(blob = %self.info.id, error = text::report(&error), "an equivalent layer is damaged");
                     return Ok(outcome);
@@ -314,7 +346,8 @@ impl Pass {
             self.recovery.note_progress();
             for at in missing.remove(&largest.algorithm.digest(&bytes)).unwrap_or_default() {
                 outcome = Outcome::SomeChunks;
-                // A chunk goes to memory if the cache has no room. Further chunks would only displace it, so the pass pauses until a read waits.
+                // A chunk goes to memory if the cache has no room. Further chunks would only displace it, so the pass
+                // pauses until a read waits.
                 if self.store(at, &bytes) == Some(Stored::Memory) && !self.wait_for_reader() {
                     return Ok(Outcome::Done);
                 }
@@ -323,13 +356,19 @@ impl Pass {
         Ok(Outcome::Done)
     }
 
-    /// Verifies and caches a recovered chunk, which also hands it to the readers that wait for it. It blocks the thread.
-    /// Returns where the chunk was put, or `None` if the bytes are wrong or the chunk is already cached or being stored.
+    /// Verifies and caches a recovered chunk, which also hands it to the readers that wait for it. It blocks the
+    /// thread. Returns where the chunk was put, or `None` if the bytes are wrong or the chunk is already cached or
+    /// being stored.
     fn store(&self, at: usize, bytes: &[u8]) -> Option<Stored> {
         let verified = Verified::check(self.cached.layout.chunk(at), bytes.to_vec()).ok()?;
-        // The claim is taken over instead of awaited, because a fetch from the lost blob may keep it until its deadline.
+        // The claim is taken over instead of awaited, because a fetch from the lost blob may keep it until its
+        // deadline.
         let claim = self.cached.take_over(at)?;
-        let fill = if bytes.len() < nydus_host::uncached::MIN_SIZE { Fill::Buffered } else { Fill::Background };
+        let fill = if bytes.len() < nydus_host::uncached::MIN_SIZE {
+            Fill::Buffered
+        } else {
+            Fill::Background
+        };
         let (_, place) = self.cached.insert(claim, verified.into_buffer(), fill);
         self.context.counters.count_chunk(place);
         Some(place)
@@ -342,7 +381,9 @@ impl Pass {
                 self.recovery.new_reader.notified().await;
             }
         };
-        Handle::current().block_on(tokio::time::timeout(IDLE_TIMEOUT, waits)).is_ok()
+        Handle::current()
+            .block_on(tokio::time::timeout(IDLE_TIMEOUT, waits))
+            .is_ok()
     }
 }
 
@@ -353,7 +394,8 @@ struct Download {
 }
 
 impl Download {
-    /// Starts a task that downloads the layer. The task stays one request ahead of what has been read, and ends when the `Download` is dropped.
+    /// Starts a task that downloads the layer. The task stays one request ahead of what has been read, and ends when
+    /// the `Download` is dropped.
     fn start(route: Route, layer: BlobId, size: u64, recovery: Arc<Recovery>) -> Self {
         let (sender, parts) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -369,18 +411,25 @@ impl Download {
                         recovery.note_progress();
                     }
                 };
-                match route.read_with_progress(&layer, start..end, Urgency::Demand, Avoid::Nothing, &note).await {
+                match route
+                    .read_with_progress(&layer, start..end, Urgency::Demand, Avoid::Nothing, &note)
+                    .await
+                {
                     Ok(part) => {
                         slot.send(Ok(part.bytes));
                         start = end;
                     }
-                    // The request failed midway, so it is repeated at half the length. The error can be dropped, because `route` has logged it.
+                    // The request failed midway, so it is repeated at half the length. The error can be dropped,
+                    // because `route` has logged it.
                     Err(_) if has_begun.load(Ordering::Relaxed) && length > MIN_REQUEST => length /= 2,
                     Err(error) => return slot.send(Err(io::Error::other(error))),
                 }
             }
         });
-        Self { parts, part: Bytes::new() }
+        Self {
+            parts,
+            part: Bytes::new(),
+        }
     }
 }
 

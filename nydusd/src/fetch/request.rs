@@ -8,8 +8,8 @@ use super::fetcher::Fetcher;
 use super::queue::SMALL_REQUEST;
 use crate::cache::ranges;
 
-/// Chunks are merged only within a window of the list, so that the first ones do not wait for much else. Windows grow from the first to
-/// the second number of stored bytes.
+/// Chunks are merged only within a window of the list, so that the first ones do not wait for much else. Windows grow
+/// from the first to the second number of stored bytes.
 const WINDOW: (u64, u64) = (1 << 20, 16 << 20);
 
 /// A blob and the position of a chunk in it.
@@ -29,16 +29,29 @@ impl ChunkRequest {
     pub(crate) fn new(blob: &Arc<Fetcher>, chunks: impl Iterator<Item = usize> + Clone) -> Option<Self> {
         let (cached, first, last) = (blob.try_cached()?, chunks.clone().min()?, chunks.max()?);
         let all = cached.layout.chunks();
-        let before = all[..first].iter().rev().take_while(|chunk| chunk.stored == all[first].stored).count();
-        let after = all[last..].iter().take_while(|chunk| chunk.stored == all[last].stored).count();
+        let before = all[..first]
+            .iter()
+            .rev()
+            .take_while(|chunk| chunk.stored == all[first].stored)
+            .count();
+        let after = all[last..]
+            .iter()
+            .take_while(|chunk| chunk.stored == all[last].stored)
+            .count();
         let chunks = first - before..last + after;
-        Some(Self { blob: blob.clone(), stored: cached.span_len(chunks.clone()), chunks })
+        Some(Self {
+            blob: blob.clone(),
+            stored: cached.span_len(chunks.clone()),
+            chunks,
+        })
     }
 
     /// Extends it over `next`, if that follows closely and the link takes a request of that size.
     pub(crate) fn absorb(&mut self, next: &Self) -> bool {
         let follows = Arc::ptr_eq(&self.blob, &next.blob) && self.chunks.start <= next.chunks.start;
-        let Some(cached) = self.blob.try_cached().filter(|_| follows) else { return false };
+        let Some(cached) = self.blob.try_cached().filter(|_| follows) else {
+            return false;
+        };
         let (size, end) = (self.blob.queue.request_size(), self.chunks.end.max(next.chunks.end));
         let stored = cached.span_len([self.chunks.start, end - 1]);
         let gap = stored.saturating_sub(self.stored + next.stored);
@@ -57,7 +70,8 @@ pub(crate) fn coalesce(requests: impl IntoIterator<Item = ChunkRequest>) -> Vec<
     requests
 }
 
-/// Merges chunks that are close in `wanted` and at most `gap` stored bytes apart. The requests keep the order of the list.
+/// Merges chunks that are close in `wanted` and at most `gap` stored bytes apart. The requests keep the order of the
+/// list.
 pub(crate) fn merge(wanted: &[ChunkRef], gap: u64) -> Vec<ChunkRequest> {
     let (mut requests, mut covered) = (Vec::new(), HashSet::new());
     let mut wanted = wanted.iter().enumerate().peekable();
@@ -65,15 +79,24 @@ pub(crate) fn merge(wanted: &[ChunkRef], gap: u64) -> Vec<ChunkRequest> {
     while wanted.peek().is_some() {
         let (mut left, mut blobs) = (size, HashMap::new());
         while let Some((rank, (blob, at))) = wanted.next_if(|_| left > 0) {
-            if let Some(cached) = blob.try_cached().filter(|_| !covered.contains(&(Arc::as_ptr(blob), *at))) {
+            if let Some(cached) = blob
+                .try_cached()
+                .filter(|_| !covered.contains(&(Arc::as_ptr(blob), *at)))
+            {
                 left = left.saturating_sub(cached.span_len([*at]));
-                blobs.entry(Arc::as_ptr(blob)).or_insert((blob, cached, Vec::new())).2.push((rank, *at));
+                blobs
+                    .entry(Arc::as_ptr(blob))
+                    .or_insert((blob, cached, Vec::new()))
+                    .2
+                    .push((rank, *at));
             }
         }
         let mut window = Vec::new();
         for (blob, cached, chunks) in blobs.into_values() {
             for group in ranges::group_with_gap(chunks, |(_, at)| cached.span([*at]), SMALL_REQUEST, gap) {
-                let Some(request) = ChunkRequest::new(blob, group.iter().map(|(_, at)| *at)) else { continue };
+                let Some(request) = ChunkRequest::new(blob, group.iter().map(|(_, at)| *at)) else {
+                    continue;
+                };
                 covered.extend(request.chunks.clone().map(|at| (Arc::as_ptr(blob), at)));
                 window.push((group.iter().map(|(rank, _)| *rank).min(), request));
             }

@@ -1,4 +1,5 @@
-//! Takes chunks from the cached blobs of an image's repository in place of the network, and offers the image's blobs in turn.
+//! Takes chunks from the cached blobs of an image's repository in place of the network, and offers the image's blobs in
+//! turn.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,7 +27,12 @@ pub(crate) struct Reuse {
 
 impl Reuse {
     pub(crate) fn new(repository: Scope, is_claimed: bool) -> Self {
-        Self { repository, is_claimed, donors: watch::Sender::default(), copying: Mutex::default() }
+        Self {
+            repository,
+            is_claimed,
+            donors: watch::Sender::default(),
+            copying: Mutex::default(),
+        }
     }
 
     /// Returns the same for another load of the image.
@@ -41,7 +47,10 @@ impl Reuse {
     /// Waits for the first scan.
     pub(crate) async fn donors(&self) -> Arc<Donors> {
         let mut receiver = self.donors.subscribe();
-        let scanned = receiver.wait_for(Option::is_some).await.expect("the sender is borrowed");
+        let scanned = receiver
+            .wait_for(Option::is_some)
+            .await
+            .expect("the sender is borrowed");
         scanned.clone().unwrap_or_default()
     }
 
@@ -82,10 +91,15 @@ impl BlobReuse {
 
     /// Returns whether a donor is known to have a chunk. Never waits.
     pub(crate) fn has_donor(&self, chunk: &Chunk) -> bool {
-        self.image.donors.borrow().as_ref().is_some_and(|donors| donors.has(chunk))
+        self.image
+            .donors
+            .borrow()
+            .as_ref()
+            .is_some_and(|donors| donors.has(chunk))
     }
 
-    /// Returns whether prefetch may take chunks. An image with a false label would otherwise move them into a blob that the next one can name.
+    /// Returns whether prefetch may take chunks. An image with a false label would otherwise move them into a blob that
+    /// the next one can name.
     pub(super) async fn may_prefetch(&self) -> bool {
         let is_admitted = || !self.image.is_claimed || self.context.counters.reads.get() > 0;
         is_admitted() || *self.is_served.get_or_init(|| self.is_of_repository()).await || is_admitted()
@@ -96,12 +110,14 @@ impl BlobReuse {
         self.is_donor(self.image.repository).await || self.source.serves(&self.blob).await
     }
 
-    /// Asks the image's other repositories about the blob, each once, and returns those that confirm it. containerd reuses a layer
-    /// for all of them, so the image is mounted only from the first.
+    /// Asks the image's other repositories about the blob, each once, and returns those that confirm it. containerd
+    /// reuses a layer for all of them, so the image is mounted only from the first.
     pub(super) async fn confirming_repositories(&self) -> Vec<Scope> {
         let mut confirming = Vec::new();
         for route in self.source.others(&self.blob).await {
-            let Some(repository) = route.repository().map(|name| Scope::of(&name)) else { continue };
+            let Some(repository) = route.repository().map(|name| Scope::of(&name)) else {
+                continue;
+            };
             if repository == self.image.repository || lock(&self.asked).contains(&repository) {
                 continue;
             }
@@ -125,7 +141,8 @@ impl BlobReuse {
         }
     }
 
-    /// Completes the claims that donors have. Returns those chunks, and the other claims. `fill` gets a chunk's length. Blocks.
+    /// Completes the claims that donors have. Returns those chunks, and the other claims. `fill` gets a chunk's length.
+    /// Blocks.
     pub(super) fn take(
         &self,
         cached: &CachedBlob,
@@ -133,7 +150,9 @@ impl BlobReuse {
         fill: impl Fn(u64) -> Fill,
     ) -> (ChunkBytes, Vec<Claim>) {
         let mut taken = ChunkBytes::new();
-        let Some(donors) = self.image.try_donors() else { return (taken, claims) };
+        let Some(donors) = self.image.try_donors() else {
+            return (taken, claims);
+        };
         let mut rest = Vec::new();
         for claim in claims {
             let at = claim.at();
@@ -145,7 +164,11 @@ impl BlobReuse {
             let length = verified.chunk().plain_len();
             self.context.reused.add(length);
             self.context.dir.history().reused.add(length);
-            let fill = if length < uncached::MIN_SIZE as u64 { Fill::Buffered } else { fill(length) };
+            let fill = if length < uncached::MIN_SIZE as u64 {
+                Fill::Buffered
+            } else {
+                fill(length)
+            };
             let (bytes, place) = cached.insert(claim, verified, fill);
             self.context.counters.count_chunk(place);
             taken.insert(at, bytes);

@@ -32,7 +32,8 @@ pub(crate) trait Source: Debug + Send + Sync {
         Vec::new()
     }
 
-    /// Returns whether a host of the registry denies or lacks `blob`, and none confirms it; or whether the blob is damaged at the byte `at`.
+    /// Returns whether a host of the registry denies or lacks `blob`, and none confirms it; or whether the blob is
+    /// damaged at the byte `at`.
     fn has_lost<'r>(&'r self, _blob: &'r BlobId, _at: u64) -> BoxFuture<'r, bool> {
         Box::pin(async { false })
     }
@@ -87,7 +88,10 @@ impl Source for Route {
 
     fn has_lost<'r>(&'r self, blob: &'r BlobId, at: u64) -> BoxFuture<'r, bool> {
         Box::pin(async move {
-            let is_refused = self.confirm(blob).await.is_err_and(|error| error.is_missing() || error.is_denied());
+            let is_refused = self
+                .confirm(blob)
+                .await
+                .is_err_and(|error| error.is_missing() || error.is_denied());
             is_refused || is_damaged(self, blob, at).await
         })
     }

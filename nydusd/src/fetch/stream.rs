@@ -35,7 +35,16 @@ impl<'g> ChunkStream<'g> {
         permit: Option<&'g Permit>,
     ) -> (Self, mpsc::UnboundedReceiver<Arrived>) {
         let (early, receiver) = mpsc::unbounded_channel();
-        (Self { start, releases_early, permit, pending: Mutex::new((claims.into(), 0)), early }, receiver)
+        (
+            Self {
+                start,
+                releases_early,
+                permit,
+                pending: Mutex::new((claims.into(), 0)),
+                early,
+            },
+            receiver,
+        )
     }
 
     /// `bytes` are all that the current attempt has received.
@@ -57,7 +66,11 @@ impl<'g> ChunkStream<'g> {
             let span = ranges::span(claims.iter().map(|claim| claim.chunk().stored.clone()));
             let stored = Bytes::copy_from_slice(ranges::slice(bytes, self.start, &span));
             // Without a receiver the fetch was cancelled, and the claims are dropped.
-            drop(self.early.send(Arrived { claims, start: span.start, stored }));
+            drop(self.early.send(Arrived {
+                claims,
+                start: span.start,
+                stored,
+            }));
         }
     }
 

@@ -1,8 +1,9 @@
 //! The chunk table of a blob, from the bootstrap or from the blob itself.
 //!
-//! The bootstrap describes native blobs. For batches, gzip streams and blobs that it does not describe, the first read needs the blob's
-//! own table. That is looked for in the cache directory, so that a cached image needs no source after a restart; then beside the
-//! bootstrap, where bootstrap layers put it; then in the blob. It needs no trust: chunks are verified against the bootstrap's digests.
+//! The bootstrap describes native blobs. For batches, gzip streams and blobs that it does not describe, the first read
+//! needs the blob's own table. That is looked for in the cache directory, so that a cached image needs no source after
+//! a restart; then beside the bootstrap, where bootstrap layers put it; then in the blob. It needs no trust: chunks are
+//! verified against the bootstrap's digests.
 //!
 //! A saved table serves only its repository: a wrong one fails reads, and that of a gzip stream holds plain bytes.
 
@@ -48,7 +49,9 @@ impl Table {
         route: &Route,
     ) -> Self {
         let is_native = !known.all().is_empty() && !info.has(features::ZRAN) && !info.has(features::BATCH);
-        let Some(location) = info.table.as_ref().filter(|_| !is_native) else { return Self::Known(known) };
+        let Some(location) = info.table.as_ref().filter(|_| !is_native) else {
+            return Self::Known(known);
+        };
         let loader = Arc::new(Loader {
             info: info.clone(),
             known,
@@ -94,15 +97,24 @@ impl Loader {
             return Ok(table);
         }
         let object = self.info.table_object();
-        let unavailable = |source| ReadError::TableSource { blob: blob(), source: Box::new(source) };
+        let unavailable = |source| ReadError::TableSource {
+            blob: blob(),
+            source: Box::new(source),
+        };
         let parse = |stored: &[u8]| self.with_digests(BlobTable::read(&self.info, stored));
-        let mut stored = self.route.read(&object, self.stored.clone(), Urgency::Demand).await.map_err(unavailable)?;
+        let mut stored = self
+            .route
+            .read(&object, self.stored.clone(), Urgency::Demand)
+            .await
+            .map_err(unavailable)?;
         let mut table = parse(&stored);
         if let Err(error) = &table {
             tracing::warn!(blob = %self.info.id, %error, "invalid chunk table; refetching without mirrors");
             let is_valid = |stored: &[u8]| parse(stored).is_ok();
             let priority = Urgency::Demand.into();
-            let read = self.route.read_again(&object, self.stored.clone(), Urgency::Demand, &priority, &is_valid);
+            let read = self
+                .route
+                .read_again(&object, self.stored.clone(), Urgency::Demand, &priority, &is_valid);
             stored = read.await.map_err(unavailable)?.bytes;
             table = parse(&stored);
         }
@@ -121,18 +133,25 @@ impl Loader {
     /// Ignores damaged files: some converters write empty ones.
     fn read_files(&self) -> Option<ChunkTable> {
         let saved = |scope| {
-            let stored = self.dir.load_table(&self.info.id, scope, self.stored.end - self.stored.start)?;
+            let stored = self
+                .dir
+                .load_table(&self.info.id, scope, self.stored.end - self.stored.start)?;
             self.with_digests(BlobTable::read(&self.info, &stored)).ok()
         };
         let beside_bootstrap = || {
             // A symbolic link in the image's layer would lead to the node's files.
-            self.beside_bootstrap.symlink_metadata().ok().filter(std::fs::Metadata::is_file)?;
+            self.beside_bootstrap
+                .symlink_metadata()
+                .ok()
+                .filter(std::fs::Metadata::is_file)?;
             let stated = self.info.table.as_ref()?.plain_size.saturating_add(PADDING);
             let bytes = input::read(&self.beside_bootstrap, MAX_FILE_SIZE.min(stated)).ok()?;
             self.with_digests(BlobTable::of_file(&self.info, &bytes)).ok()
         };
         let of_earlier_release = || if self.has_digests() { saved(None) } else { None };
-        saved(Some(self.scope)).or_else(beside_bootstrap).or_else(of_earlier_release)
+        saved(Some(self.scope))
+            .or_else(beside_bootstrap)
+            .or_else(of_earlier_release)
     }
 
     fn has_digests(&self) -> bool {
@@ -145,6 +164,13 @@ impl Loader {
             return Ok(table);
         }
         // The others belong to deleted files, or a false table has moved them away from their digests.
-        Ok(ChunkTable::new(table.all().iter().filter(|chunk| chunk.digest.is_some()).cloned().collect()))
+        Ok(ChunkTable::new(
+            table
+                .all()
+                .iter()
+                .filter(|chunk| chunk.digest.is_some())
+                .cloned()
+                .collect(),
+        ))
     }
 }

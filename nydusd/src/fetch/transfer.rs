@@ -1,8 +1,8 @@
 //! One request for claimed chunks.
 //!
-//! Each chunk is decoded when its bytes have arrived, verified, handed to its waiters, written and committed, in this order. A chunk that
-//! fails verification is requested once more without mirrors, from each of the image's sources; if all fail, the error
-//! names the blob and the chunk.
+//! Each chunk is decoded when its bytes have arrived, verified, handed to its waiters, written and committed, in this
+//! order. A chunk that fails verification is requested once more without mirrors, from each of the image's sources; if
+//! all fail, the error names the blob and the chunk.
 
 use std::ops::Range;
 use std::sync::{Arc, LazyLock};
@@ -28,7 +28,8 @@ use super::stream::{Arrived, ChunkStream};
 use crate::cache::{CacheDir, CachedBlob, ChunkBytes, Claim, DemandSignal, Fill, Scope, WriteBatch};
 use crate::trace::TRACE;
 
-/// Prefetches that decode at once while no reader waits for them. With more, the program that starts would get only a small share of a core.
+/// Prefetches that decode at once while no reader waits for them. With more, the program that starts would get only a
+/// small share of a core.
 static DECODERS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from)));
 
@@ -100,8 +101,14 @@ impl Transfer<'_> {
         let (stream, mut early) = ChunkStream::new(claims, span.start, releases_early, self.permit);
         let request = async {
             let progress = |bytes: &[u8]| stream.progress(bytes);
-            let read =
-                self.source.read(self.blob, span.clone(), self.urgency, &self.priority, Avoid::Nothing, &progress);
+            let read = self.source.read(
+                self.blob,
+                span.clone(),
+                self.urgency,
+                &self.priority,
+                Avoid::Nothing,
+                &progress,
+            );
             let served = self.request(chunks, span.clone(), read).await;
             (served, stream.rest())
         };
@@ -139,14 +146,25 @@ impl Transfer<'_> {
             let decode = if verify { Decoder::decode } else { Decoder::trusting };
             decode(&mut Decoder::default(), chunk, stored).is_ok()
         };
-        let read = self.source.read_again(self.blob, chunk.stored.clone(), self.urgency, &self.priority, &is_valid);
+        let read = self
+            .source
+            .read_again(self.blob, chunk.stored.clone(), self.urgency, &self.priority, &is_valid);
         let served = self.request(at..at + 1, chunk.stored.clone(), read).await?;
-        let (valid, mut invalid) = self.decode_and_store(vec![claim], chunk.stored.start, served.bytes).await;
-        let Some((_, source)) = invalid.pop() else { return Ok(valid) };
+        let (valid, mut invalid) = self
+            .decode_and_store(vec![claim], chunk.stored.start, served.bytes)
+            .await;
+        let Some((_, source)) = invalid.pop() else {
+            return Ok(valid);
+        };
         self.context.counters.corrupt_chunks.add(1);
         tracing::error!(blob = %self.blob, chunk = chunk.index.0, stored = ?chunk.stored, plain = ?chunk.plain,
             source = %served.source, error = %source, "repeated chunk digest mismatch: the blob is corrupt, push the image again");
-        Err(ReadError::Corrupt { blob: self.blob.clone(), chunk: chunk.index, plain: chunk.plain.clone(), source })
+        Err(ReadError::Corrupt {
+            blob: self.blob.clone(),
+            chunk: chunk.index,
+            plain: chunk.plain.clone(),
+            source,
+        })
     }
 
     /// Awaits and counts a read of `stored`, which contains `chunks`.
@@ -161,7 +179,13 @@ impl Transfer<'_> {
             let steps = Steps::default();
             let result = steps.of(read).await;
             for (step, from, to) in steps.take() {
-                TRACE.record_work(step.into(), self.urgency == Urgency::Demand, self.blob, chunks.clone(), (from, to));
+                TRACE.record_work(
+                    step.into(),
+                    self.urgency == Urgency::Demand,
+                    self.blob,
+                    chunks.clone(),
+                    (from, to),
+                );
             }
             result
         } else {
@@ -174,16 +198,23 @@ impl Transfer<'_> {
         requests.add(1);
         let served = result.map_err(|last| {
             counters.failed_requests.add(1);
-            ReadError::Unavailable { blob: self.blob.clone(), stored, last: Box::new(last) }
+            ReadError::Unavailable {
+                blob: self.blob.clone(),
+                stored,
+                last: Box::new(last),
+            }
         })?;
         bytes.add(served.bytes.len() as u64);
         if self.urgency == Urgency::Prefetch {
-            counters.prefetch_millis.add(u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX));
+            counters
+                .prefetch_millis
+                .add(u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX));
         }
         Ok(served)
     }
 
-    /// `stored` begins at offset `start` of the blob. A reader decodes on its own thread, a prefetch on a blocking thread.
+    /// `stored` begins at offset `start` of the blob. A reader decodes on its own thread, a prefetch on a blocking
+    /// thread.
     async fn decode_and_store(&self, claims: Vec<Claim>, start: u64, stored: Bytes) -> Decoded {
         let mut intake = Intake {
             batch: WriteBatch::new(self.cached),
@@ -192,7 +223,9 @@ impl Transfer<'_> {
             blob: self.blob.clone(),
             verifies: self.context.dir.verifies(),
             is_demand: self.urgency == Urgency::Demand,
-            completes: self.permit.is_some_and(|permit| permit.class == FetchPriority::Completion),
+            completes: self
+                .permit
+                .is_some_and(|permit| permit.class == FetchPriority::Completion),
             fill: self.fill,
         };
         let Some(signal) = self.signal else {

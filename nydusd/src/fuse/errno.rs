@@ -121,9 +121,15 @@ impl From<FsError> for io::Error {
 /// Reports a missing extended attribute of an unknown namespace as unsupported, as local filesystems do.
 pub(crate) fn of_attribute(name: &[u8], error: io::Error) -> io::Error {
     let known = || {
-        ["user.", "trusted.", "security.", "system.posix_acl_"].iter().any(|space| name.starts_with(space.as_bytes()))
+        ["user.", "trusted.", "security.", "system.posix_acl_"]
+            .iter()
+            .any(|space| name.starts_with(space.as_bytes()))
     };
-    if error.raw_os_error() == Some(Errno::ENODATA as i32) && !known() { Errno::EOPNOTSUPP.into() } else { error }
+    if error.raw_os_error() == Some(Errno::ENODATA as i32) && !known() {
+        Errno::EOPNOTSUPP.into()
+    } else {
+        error
+    }
 }
 
 /// For a request that failed.

@@ -1,7 +1,8 @@
 //! Serves FUSE requests from the images of the [`Namespace`].
 //!
-//! Images are immutable, so the kernel may cache all replies about them indefinitely, including negative lookups. Pseudo directories change
-//! with each mount: only the entries of mounted images are cached, and they are invalidated at unmount.
+//! Images are immutable, so the kernel may cache all replies about them indefinitely, including negative lookups.
+//! Pseudo directories change with each mount: only the entries of mounted images are cached, and they are invalidated
+//! at unmount.
 
 use std::ffi::{CStr, OsStr, OsString};
 use std::io;
@@ -98,7 +99,11 @@ impl Filesystem {
     /// Returns the entry for a file handle. The kernel compares the generation.
     fn resolve_handle(&self, node: NodeId) -> Result<Entry, FsError> {
         let table = self.namespace.table();
-        if self.handles.connect(&table, node) { self.pseudo_entry(&table, node) } else { Err(FsError::Unmounted) }
+        if self.handles.connect(&table, node) {
+            self.pseudo_entry(&table, node)
+        } else {
+            Err(FsError::Unmounted)
+        }
     }
 
     /// Returns whether a request for `node` may have to wait for its image to be loaded.
@@ -106,8 +111,8 @@ impl Filesystem {
         matches!(self.namespace.table().node(node), Some(Node::Image(_, instance, _)) if instance.loaded().is_none())
     }
 
-    /// Fails if the image serves no extended attributes. For a single image ENOSYS stops further requests, which saves overlayfs one per
-    /// file. A shared mount returns `shared` instead.
+    /// Fails if the image serves no extended attributes. For a single image ENOSYS stops further requests, which saves
+    /// overlayfs one per file. A shared mount returns `shared` instead.
     fn require_xattrs(&self, instance: &Instance, shared: FsError) -> Result<(), FsError> {
         match (instance.xattrs(), self.mode) {
             (true, _) => Ok(()),
@@ -121,14 +126,22 @@ fn load(instance: &Instance) -> Result<Arc<Loaded>, FsError> {
     instance.load().map_err(FsError::unloaded)
 }
 
-/// Returns the attributes of an inode. Those of the root, which monitors poll, neither load an image nor keep it loaded.
+/// Returns the attributes of an inode. Those of the root, which monitors poll, neither load an image nor keep it
+/// loaded.
 fn attr(instance: &Instance, ino: Ino) -> Result<Attr, FsError> {
-    instance.summary().attr(ino).map_or_else(|| Ok(load(instance)?.bootstrap.attr(ino)?), Ok)
+    instance
+        .summary()
+        .attr(ino)
+        .map_or_else(|| Ok(load(instance)?.bootstrap.attr(ino)?), Ok)
 }
 
 /// Returns the extended attributes of an inode. The kernel asks for those of the root to check permissions.
 fn xattrs(instance: &Instance, ino: Ino) -> Result<Vec<(OsString, Vec<u8>)>, FsError> {
-    if instance.summary().lacks_xattrs(ino) { Ok(Vec::new()) } else { Ok(load(instance)?.bootstrap.xattrs(ino)?) }
+    if instance.summary().lacks_xattrs(ino) {
+        Ok(Vec::new())
+    } else {
+        Ok(load(instance)?.bootstrap.xattrs(ino)?)
+    }
 }
 
 impl FileSystem for Filesystem {
@@ -159,9 +172,14 @@ impl FileSystem for Filesystem {
 
     fn lookup(&self, _ctx: &Context, parent: u64, name: &CStr) -> io::Result<Entry> {
         let name = OsStr::from_bytes(name.to_bytes());
-        // The kernel sends these only for file handles, and `..` only for a disconnected directory, which is never created.
+        // The kernel sends these only for file handles, and `..` only for a disconnected directory, which is never
+        // created.
         if name == "." || name == ".." {
-            return Ok(if name == "." { self.resolve_handle(NodeId(parent)) } else { Err(FsError::Unmounted) }?);
+            return Ok(if name == "." {
+                self.resolve_handle(NodeId(parent))
+            } else {
+                Err(FsError::Unmounted)
+            }?);
         }
         self.image(
             Op::Lookup,
@@ -169,7 +187,10 @@ impl FileSystem for Filesystem {
             |instance, mount, dir| match load(&instance)?.bootstrap.lookup(dir, name)? {
                 Some(ino) => self.entry(instance, mount, ino),
                 // Node 0 is a negative entry.
-                None => Ok(Entry { entry_timeout: FOREVER, ..Entry::default() }),
+                None => Ok(Entry {
+                    entry_timeout: FOREVER,
+                    ..Entry::default()
+                }),
             },
             |table, number| match table.node(NodeId(number)) {
                 Some(Node::Pseudo(number, _)) if number == USERNS.0 => {
@@ -194,11 +215,16 @@ impl FileSystem for Filesystem {
             |instance, mount, ino| {
                 let attr = attr(&instance, ino)?;
                 // An image at `/` appears as node 1, and may be replaced.
-                let timeout = if node == ROOT.0 && self.mode == Mode::Shared { Duration::ZERO } else { FOREVER };
+                let timeout = if node == ROOT.0 && self.mode == Mode::Shared {
+                    Duration::ZERO
+                } else {
+                    FOREVER
+                };
                 Ok((stat_of(instance, NodeId::new(mount, ino), &attr), timeout))
             },
             |_, number| {
-                // A supervisor stats the mount of a dead daemon before it starts the successor, so the root must stay cached.
+                // A supervisor stats the mount of a dead daemon before it starts the successor, so the root must stay
+                // cached.
                 let timeout = if number == ROOT.0 { FOREVER } else { Duration::ZERO };
                 Ok((pseudo_stat(number), timeout))
             },
@@ -265,7 +291,9 @@ impl FileSystem for Filesystem {
                     return Err(FsError::NotSupported);
                 }
                 let attributes = xattrs(&instance, ino)?;
-                let found = attributes.into_iter().find(|(key, _)| key.as_bytes() == name.to_bytes());
+                let found = attributes
+                    .into_iter()
+                    .find(|(key, _)| key.as_bytes() == name.to_bytes());
                 let (_, value) = found.ok_or(FsError::NoAttribute)?;
                 let value = match instance.owners {
                     Some(owners) => owners.attribute(name.to_bytes(), value),
@@ -355,7 +383,10 @@ impl FileSystem for Filesystem {
         static NO_FLAGS: [u8; 28] = [0; 28];
         // Type and number of FS_IOC_GETFLAGS and FS_IOC_FSGETXATTR. The other bits differ between architectures.
         match (command as u16).to_be_bytes() {
-            [b'f', 1] | [b'X', 31] => Ok(IoctlData { result: 0, data: NO_FLAGS.get(..size as usize) }),
+            [b'f', 1] | [b'X', 31] => Ok(IoctlData {
+                result: 0,
+                data: NO_FLAGS.get(..size as usize),
+            }),
             _ => Err(UNKNOWN_IOCTL.into()),
         }
     }

@@ -1,8 +1,8 @@
 //! File handles, with which overlayfs finds the origin of a copied-up file and its inode number.
 //!
-//! For a handle of an evicted inode, the kernel looks up `.` and creates a disconnected dentry. Since Linux 6.16 that dentry fails every
-//! later revalidation, and overlayfs returns `ESTALE` for the copy. An inode that has a connected dentry gets no other, so the file is
-//! opened by its path before the lookup is answered.
+//! For a handle of an evicted inode, the kernel looks up `.` and creates a disconnected dentry. Since Linux 6.16 that
+//! dentry fails every later revalidation, and overlayfs returns `ESTALE` for the copy. An inode that has a connected
+//! dentry gets no other, so the file is opened by its path before the lookup is answered.
 
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -25,13 +25,18 @@ pub(super) struct Handles {
 
 impl Handles {
     pub(super) fn new(mountpoint: PathBuf) -> Self {
-        Self { mountpoint, opener: Mutex::default() }
+        Self {
+            mountpoint,
+            opener: Mutex::default(),
+        }
     }
 
-    /// Gives a node a connected dentry for a short time; returns whether that worked. The handle may come from an earlier mount with the
-    /// same index, and then points anywhere in the bootstrap.
+    /// Gives a node a connected dentry for a short time; returns whether that worked. The handle may come from an
+    /// earlier mount with the same index, and then points anywhere in the bootstrap.
     pub(super) fn connect(&self, table: &Table, node: NodeId) -> bool {
-        let Some(path) = table.path(node).map(|path| self.mountpoint.join(path)) else { return false };
+        let Some(path) = table.path(node).map(|path| self.mountpoint.join(path)) else {
+            return false;
+        };
         let deadline = Instant::now() + OPEN_TIMEOUT;
         let opened = lock(&self.opener).open(&path, deadline);
         let opened = opened.inspect_err(|error| {

@@ -1,7 +1,7 @@
 //! File identity: inode numbers and the generation in file handles.
 //!
-//! Only the kernel sees node ids ([`super::inodes`]). Programs see `st_ino`, which overlayfs with `xino=on` passes on with the layer in its
-//! top three bits.
+//! Only the kernel sees node ids ([`super::inodes`]). Programs see `st_ino`, which overlayfs with `xino=on` passes on
+//! with the layer in its top three bits.
 
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::inodes::NodeId;
 
-/// Low bits of an inode number that stay zero. With bit 63 set, doubles are 2,048 apart, and JavaScript has no other numbers.
+/// Low bits of an inode number that stay zero. With bit 63 set, doubles are 2,048 apart, and JavaScript has no other
+/// numbers.
 const SPACING_BITS: u32 = 11;
 
 /// Bits for an inode of an image. Inodes take 32 bytes or more of a bootstrap, which has at most 2 GiB.
@@ -17,8 +18,9 @@ const INO_BITS: u32 = 34;
 
 /// An unlisted, empty directory in the root of a shared mount, if the connection has file handles.
 ///
-/// overlayfs resolves no handle of a lower file system if one before it in `lowerdir` has the same UUID. FUSE has the null UUID, and so
-/// may the disk with local layers. This directory at the head of the list makes the image's file system the first.
+/// overlayfs resolves no handle of a lower file system if one before it in `lowerdir` has the same UUID. FUSE has the
+/// null UUID, and so may the disk with local layers. This directory at the head of the list makes the image's file
+/// system the first.
 pub const EMPTY_DIRECTORY: &str = ".empty";
 
 /// Returns whether an image's inode numbers suit `xino=on`, given the number of its root.
@@ -42,15 +44,23 @@ pub(crate) enum Numbers {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     numbers: Numbers,
-    /// Part of each file handle. overlayfs stores handles on disk, and after a reboot the same node id may belong to another image.
+    /// Part of each file handle. overlayfs stores handles on disk, and after a reboot the same node id may belong to
+    /// another image.
     pub(crate) generation: u32,
 }
 
 impl Identity {
     /// Creates the identity of a new mount. Without `handles` the generation is 0, as layout 1 requires.
     pub(crate) fn new(small: bool, handles: bool) -> Self {
-        let generation = if handles { (RandomState::new().hash_one(0) as u32).max(1) } else { 0 };
-        Self { numbers: if small { Numbers::Small } else { Numbers::Spaced }, generation }
+        let generation = if handles {
+            (RandomState::new().hash_one(0) as u32).max(1)
+        } else {
+            0
+        };
+        Self {
+            numbers: if small { Numbers::Small } else { Numbers::Spaced },
+            generation,
+        }
     }
 
     /// Returns the inode number of a node.

@@ -1,7 +1,8 @@
 //! Node ids: one number space for all images of a daemon.
 //!
-//! The upper 16 bits are the mount index, the lower 48 the inode in its image. Mount 0 is the tree of pseudo directories on which images
-//! are mounted. Its root is node 1, as FUSE requires. If an image is mounted at `/`, node 1 is that image's root.
+//! The upper 16 bits are the mount index, the lower 48 the inode in its image. Mount 0 is the tree of pseudo
+//! directories on which images are mounted. Its root is node 1, as FUSE requires. If an image is mounted at `/`, node 1
+//! is that image's root.
 
 use nydus_rafs::Ino;
 
@@ -13,7 +14,8 @@ pub const ROOT: NodeId = NodeId(1);
 /// The directory of ID-mapped views ([`super::owners`]): the last node of the pseudo tree.
 pub(crate) const USERNS: NodeId = NodeId((1 << INO_BITS) - 1);
 
-/// [`super::identity::EMPTY_DIRECTORY`]. A container's root directory can take this number, so no image has it, also as a double.
+/// [`super::identity::EMPTY_DIRECTORY`]. A container's root directory can take this number, so no image has it, also as
+/// a double.
 pub(crate) const EMPTY: NodeId = NodeId(1 << 44);
 
 /// The index of a mount; 0 for pseudo directories.

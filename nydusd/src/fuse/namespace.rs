@@ -1,8 +1,8 @@
 //! The tree that the kernel sees: pseudo directories, and images mounted on them.
 //!
-//! The tree is a copy-on-write `Table`: a mount or an unmount swaps in a new one. So a request sees one consistent tree, and an unmounted
-//! image lives until its last request is answered. An ID-mapped *view* of an image ([`owners`]) has its own mount index and shares the
-//! image's instance.
+//! The tree is a copy-on-write `Table`: a mount or an unmount swaps in a new one. So a request sees one consistent
+//! tree, and an unmounted image lives until its last request is answered. An ID-mapped *view* of an image ([`owners`])
+//! has its own mount index and shares the image's instance.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
@@ -59,7 +59,10 @@ pub struct Changed {
 impl Changed {
     /// The root itself, which an image at `/` replaces.
     pub(crate) fn root() -> Self {
-        Self { parent: ROOT, name: OsString::new() }
+        Self {
+            parent: ROOT,
+            name: OsString::new(),
+        }
     }
 }
 
@@ -123,10 +126,20 @@ pub(crate) enum Node<'a> {
 
 impl Table {
     fn new() -> Self {
-        let below_root =
-            |(node, name): (NodeId, &str)| (node.0, Pseudo { parent: ROOT.0, name: name.into(), ..Pseudo::default() });
+        let below_root = |(node, name): (NodeId, &str)| {
+            (
+                node.0,
+                Pseudo {
+                    parent: ROOT.0,
+                    name: name.into(),
+                    ..Pseudo::default()
+                },
+            )
+        };
         Self {
-            nodes: [(ROOT, ""), (USERNS, owners::DIRECTORY), (EMPTY, EMPTY_DIRECTORY)].map(below_root).into(),
+            nodes: [(ROOT, ""), (USERNS, owners::DIRECTORY), (EMPTY, EMPTY_DIRECTORY)]
+                .map(below_root)
+                .into(),
             mounts: HashMap::new(),
             lost: HashMap::new(),
             views: HashMap::new(),
@@ -141,7 +154,9 @@ impl Table {
     pub(crate) fn node(&self, node: NodeId) -> Option<Node<'_>> {
         let mount = node.mount();
         if mount != MountIndex::PSEUDO {
-            return self.image_ref(mount).map(|image_ref| Node::Image(mount, image_ref, node.ino()));
+            return self
+                .image_ref(mount)
+                .map(|image_ref| Node::Image(mount, image_ref, node.ino()));
         }
         let pseudo = self.nodes.get(&node.0)?;
         match pseudo.mount {
@@ -158,12 +173,17 @@ impl Table {
         let view = self.views.get(&mount);
         let instance = self.mounts.get(&view.map_or(mount, |view| view.of))?;
         let identity = self.identities.get(&mount).copied().unwrap_or_default();
-        Some(ImageRef { instance, owners: view.map(|view| &*view.owners), identity })
+        Some(ImageRef {
+            instance,
+            owners: view.map(|view| &*view.owners),
+            identity,
+        })
     }
 
     /// Returns the inode number of a node.
     pub(crate) fn number(&self, node: NodeId) -> u64 {
-        self.image_ref(node.mount()).map_or(node.0, |image_ref| image_ref.identity.number(node))
+        self.image_ref(node.mount())
+            .map_or(node.0, |image_ref| image_ref.identity.number(node))
     }
 
     /// Returns a path of an image's node, from the root of the tree.
@@ -192,7 +212,10 @@ impl Table {
     /// Returns whether `instance` still serves a mount or, for `None`, whether the mount is still lost.
     pub(crate) fn is_served_by(&self, mount: MountIndex, instance: Option<&Arc<Instance>>) -> bool {
         match instance {
-            Some(instance) => self.mounts.get(&mount).is_some_and(|serving| Arc::ptr_eq(serving, instance)),
+            Some(instance) => self
+                .mounts
+                .get(&mount)
+                .is_some_and(|serving| Arc::ptr_eq(serving, instance)),
             None => self.lost.contains_key(&mount),
         }
     }
@@ -218,7 +241,8 @@ impl Table {
     }
 
     fn find(&self, path: &[&OsStr]) -> Option<u64> {
-        path.iter().try_fold(ROOT.0, |node, name| self.nodes.get(&node)?.children.get(*name).copied())
+        path.iter()
+            .try_fold(ROOT.0, |node, name| self.nodes.get(&node)?.children.get(*name).copied())
     }
 
     /// Allocates a mount index for `instance`, or for a view of it.
@@ -229,7 +253,8 @@ impl Table {
             let taken =
                 self.mounts.contains_key(&index) || self.lost.contains_key(&index) || self.views.contains_key(&index);
             if index != MountIndex::PSEUDO && !taken {
-                self.identities.insert(index, Identity::new(instance.has_small_inode_numbers(), self.handles));
+                self.identities
+                    .insert(index, Identity::new(instance.has_small_inode_numbers(), self.handles));
                 return Some(index);
             }
         }
@@ -263,7 +288,11 @@ impl std::fmt::Debug for Recorder {
 impl Default for Namespace {
     fn default() -> Self {
         let table = RwLock::new(Arc::new(Table::new()));
-        Self(Arc::new(Tree { table, pending_invalidations: Mutex::default(), recorder: OnceLock::new() }))
+        Self(Arc::new(Tree {
+            table,
+            pending_invalidations: Mutex::default(),
+            recorder: OnceLock::new(),
+        }))
     }
 }
 
@@ -325,13 +354,21 @@ impl Namespace {
             let mut node = ROOT.0;
             let mut changed = vec![Changed::root()];
             for name in &path {
-                let known = table.nodes.get(&node).and_then(|pseudo| pseudo.children.get(*name)).copied();
+                let known = table
+                    .nodes
+                    .get(&node)
+                    .and_then(|pseudo| pseudo.children.get(*name))
+                    .copied();
                 let child = match known {
                     Some(child) => child,
                     None => {
                         let child = table.next_node;
                         table.next_node += 1;
-                        let pseudo = Pseudo { parent: node, name: (*name).to_owned(), ..Pseudo::default() };
+                        let pseudo = Pseudo {
+                            parent: node,
+                            name: (*name).to_owned(),
+                            ..Pseudo::default()
+                        };
                         table.nodes.insert(child, pseudo);
                         if let Some(parent) = table.nodes.get_mut(&node) {
                             parent.children.insert((*name).to_owned(), child);
@@ -339,7 +376,10 @@ impl Namespace {
                         child
                     }
                 };
-                changed = vec![Changed { parent: NodeId(node), name: (*name).to_owned() }];
+                changed = vec![Changed {
+                    parent: NodeId(node),
+                    name: (*name).to_owned(),
+                }];
                 node = child;
             }
             let index = match table.nodes.get(&node).and_then(|pseudo| pseudo.mount) {
@@ -357,8 +397,8 @@ impl Namespace {
         })
     }
 
-    /// Returns the root of the view `name` in [`owners::DIRECTORY`], creating it if needed. `None` if the name is invalid or its image is
-    /// not mounted.
+    /// Returns the root of the view `name` in [`owners::DIRECTORY`], creating it if needed. `None` if the name is
+    /// invalid or its image is not mounted.
     pub(crate) fn view(&self, name: &OsStr) -> Option<NodeId> {
         if let Some(known) = self.table().view(name) {
             return Some(known);
@@ -369,10 +409,21 @@ impl Namespace {
                 return Ok((known, Vec::new()));
             }
             let node = table.find(&[OsStr::new(image)]).ok_or(TreeError::Missing)?;
-            let of = table.nodes.get(&node).and_then(|pseudo| pseudo.mount).ok_or(TreeError::Missing)?;
+            let of = table
+                .nodes
+                .get(&node)
+                .and_then(|pseudo| pseudo.mount)
+                .ok_or(TreeError::Missing)?;
             let instance = table.mounts.get(&of).cloned().ok_or(TreeError::Missing)?;
             let index = table.allocate(&instance).ok_or(TreeError::Full)?;
-            table.views.insert(index, View { of, name: name.to_owned(), owners: Arc::new(owners) });
+            table.views.insert(
+                index,
+                View {
+                    of,
+                    name: name.to_owned(),
+                    owners: Arc::new(owners),
+                },
+            );
             Ok((table.view(name).ok_or(TreeError::Missing)?, Vec::new()))
         });
         made.ok()
@@ -384,9 +435,16 @@ impl Namespace {
         let path = components(&path)?;
         self.change(|table| {
             let node = table.find(&path).ok_or(TreeError::Missing)?;
-            let index = table.nodes.get(&node).and_then(|pseudo| pseudo.mount).ok_or(TreeError::Missing)?;
+            let index = table
+                .nodes
+                .get(&node)
+                .and_then(|pseudo| pseudo.mount)
+                .ok_or(TreeError::Missing)?;
             instance.succeed(table.mounts.get(&index).ok_or(TreeError::Missing)?);
-            Ok((table.mounts.insert(index, instance).ok_or(TreeError::Missing)?, Vec::new()))
+            Ok((
+                table.mounts.insert(index, instance).ok_or(TreeError::Missing)?,
+                Vec::new(),
+            ))
         })
     }
 
@@ -416,21 +474,36 @@ impl Namespace {
         let path = components(path)?;
         self.change(|table| {
             let mut node = table.find(&path).ok_or(TreeError::Missing)?;
-            let index = table.nodes.get_mut(&node).and_then(|pseudo| pseudo.mount.take()).ok_or(TreeError::Missing)?;
+            let index = table
+                .nodes
+                .get_mut(&node)
+                .and_then(|pseudo| pseudo.mount.take())
+                .ok_or(TreeError::Missing)?;
             let instance = table.mounts.remove(&index);
             table.lost.remove(&index);
             let gone = |view: &View| view.of == index;
             let views = table.views.values().filter(|view| gone(view));
-            let mut changed: Vec<Changed> =
-                views.map(|view| Changed { parent: USERNS, name: view.name.clone() }).collect();
-            table.identities.retain(|mount, _| *mount != index && !table.views.get(mount).is_some_and(gone));
+            let mut changed: Vec<Changed> = views
+                .map(|view| Changed {
+                    parent: USERNS,
+                    name: view.name.clone(),
+                })
+                .collect();
+            table
+                .identities
+                .retain(|mount, _| *mount != index && !table.views.get(mount).is_some_and(gone));
             table.views.retain(|_, view| !gone(view));
             if node == ROOT.0 {
                 changed.push(Changed::root());
             }
             while node != ROOT.0 {
-                let Some(pseudo) = table.nodes.get(&node).cloned() else { break };
-                changed.push(Changed { parent: NodeId(pseudo.parent), name: pseudo.name.clone() });
+                let Some(pseudo) = table.nodes.get(&node).cloned() else {
+                    break;
+                };
+                changed.push(Changed {
+                    parent: NodeId(pseudo.parent),
+                    name: pseudo.name.clone(),
+                });
                 if pseudo.mount.is_some() || !pseudo.children.is_empty() {
                     break;
                 }
@@ -467,7 +540,10 @@ pub(crate) fn components(path: &str) -> Result<Vec<&OsStr>, TreeError> {
     let wrong = || TreeError::Path(path.to_owned());
     let rest = path.strip_prefix('/').ok_or_else(wrong)?;
     let names: Vec<_> = rest.split('/').filter(|name| !name.is_empty()).collect();
-    if names.iter().any(|name| matches!(*name, "." | "..") || name.len() > 255 || name.contains('\0')) {
+    if names
+        .iter()
+        .any(|name| matches!(*name, "." | "..") || name.len() > 255 || name.contains('\0'))
+    {
         return Err(wrong());
     }
     Ok(names.into_iter().map(OsStr::new).collect())

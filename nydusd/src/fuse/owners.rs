@@ -1,8 +1,8 @@
 //! ID mapping of file owners, for containers with a user namespace.
 //!
-//! An image has the container's ids, and the kernel needs the host's. Each mounted image also appears in [`DIRECTORY`] under any name that
-//! encodes a mapping, such as `17~0-100000-65536` for `17`. Such a view needs no mount or unmount call. Only root may enter the directory,
-//! because a caller that chooses the mapping can read every file.
+//! An image has the container's ids, and the kernel needs the host's. Each mounted image also appears in [`DIRECTORY`]
+//! under any name that encodes a mapping, such as `17~0-100000-65536` for `17`. Such a view needs no mount or unmount
+//! call. Only root may enter the directory, because a caller that chooses the mapping can read every file.
 
 use std::ffi::OsStr;
 use std::io;
@@ -45,16 +45,22 @@ pub struct Owners {
 }
 
 impl Owners {
-    /// Parses containerd's format: comma-separated `inner:outer:size`. Returns `None` if a mapping is invalid or omits root, which must own
-    /// the root directory.
+    /// Parses containerd's format: comma-separated `inner:outer:size`. Returns `None` if a mapping is invalid or omits
+    /// root, which must own the root directory.
     pub fn parse(users: &str, groups: &str) -> Option<Self> {
         Self::parse_with(users, groups, ',', ':')
     }
 
     fn parse_with(users: &str, groups: &str, between: char, within: char) -> Option<Self> {
-        let ranges =
-            |text: &str| text.split(between).map(|range| Range::parse_with(range, within)).collect::<Option<Vec<_>>>();
-        let owners = Self { users: ranges(users)?, groups: ranges(groups)? };
+        let ranges = |text: &str| {
+            text.split(between)
+                .map(|range| Range::parse_with(range, within))
+                .collect::<Option<Vec<_>>>()
+        };
+        let owners = Self {
+            users: ranges(users)?,
+            groups: ranges(groups)?,
+        };
         let (user, group) = owners.root();
         (user != UNMAPPED && group != UNMAPPED).then_some(owners)
     }
@@ -64,10 +70,14 @@ impl Owners {
         (self.user(0), self.group(0))
     }
 
-    /// Creates a read-only ID-mapped mount of a local directory. Fails if the kernel or the filesystem does not support that.
+    /// Creates a read-only ID-mapped mount of a local directory. Fails if the kernel or the filesystem does not support
+    /// that.
     pub fn mount(&self, source: &Path, at: &Path) -> io::Result<()> {
         let table = |ranges: &[Range]| -> String {
-            ranges.iter().map(|Range { inner, outer, size }| format!("{inner} {outer} {size}\n")).collect()
+            ranges
+                .iter()
+                .map(|Range { inner, outer, size }| format!("{inner} {outer} {size}\n"))
+                .collect()
         };
         idmap::attach(source, at, &table(&self.users), &table(&self.groups))
     }
@@ -75,11 +85,17 @@ impl Owners {
     /// Returns the name in [`DIRECTORY`] of the view of `image`; `None` if it would be too long.
     pub fn name_of(&self, image: &str) -> Option<String> {
         let text = |ranges: &[Range]| {
-            let ranges = ranges.iter().map(|Range { inner, outer, size }| format!("{inner}-{outer}-{size}"));
+            let ranges = ranges
+                .iter()
+                .map(|Range { inner, outer, size }| format!("{inner}-{outer}-{size}"));
             ranges.collect::<Vec<_>>().join("_")
         };
         let (users, groups) = (text(&self.users), text(&self.groups));
-        let name = if users == groups { format!("{image}~{users}") } else { format!("{image}~{users}~{groups}") };
+        let name = if users == groups {
+            format!("{image}~{users}")
+        } else {
+            format!("{image}~{users}~{groups}")
+        };
         (name.len() <= MAX_NAME_LEN).then_some(name)
     }
 
@@ -126,14 +142,16 @@ impl Owners {
         }
     }
 
-    /// Maps file capabilities. Versions 1 and 2 are valid only in the initial user namespace, so they become version 3 with the mapped root
-    /// id.
+    /// Maps file capabilities. Versions 1 and 2 are valid only in the initial user namespace, so they become version 3
+    /// with the mapped root id.
     fn map_capability(&self, mut value: Vec<u8>) -> Vec<u8> {
         const VERSION: u32 = 0xff00_0000;
         const OF_NAMESPACE: u32 = 0x0300_0000;
         /// Version and flags, then two words of each set.
         const SETS: usize = 20;
-        let Some(first) = value.first_chunk().copied().map(u32::from_le_bytes) else { return value };
+        let Some(first) = value.first_chunk().copied().map(u32::from_le_bytes) else {
+            return value;
+        };
         let root = match (first & VERSION, value.len()) {
             (0x0100_0000, 12) | (0x0200_0000, SETS) => 0,
             (OF_NAMESPACE, 24) => u32::from_le_bytes([value[20], value[21], value[22], value[23]]),
@@ -147,7 +165,9 @@ impl Owners {
 }
 
 fn to_host(ranges: &[Range], id: u32) -> u32 {
-    let range = ranges.iter().find(|range| id.checked_sub(range.inner).is_some_and(|at| at < range.size));
+    let range = ranges
+        .iter()
+        .find(|range| id.checked_sub(range.inner).is_some_and(|at| at < range.size));
     range.map_or(UNMAPPED, |range| range.outer + (id - range.inner))
 }
 
@@ -161,9 +181,22 @@ mod tests {
     fn ids_map_by_range() {
         let owners = Owners::parse("0:100000:1000,1000:5:1", "0:7:1").unwrap();
         assert_eq!(owners.root(), (100_000, 7));
-        assert_eq!([0, 999, 1000, 1001].map(|id| owners.user(id)), [100_000, 100_999, 5, UNMAPPED]);
+        assert_eq!(
+            [0, 999, 1000, 1001].map(|id| owners.user(id)),
+            [100_000, 100_999, 5, UNMAPPED]
+        );
         assert_eq!([0, 1].map(|id| owners.group(id)), [7, UNMAPPED]);
-        for bad in ["", "0:1", "0:1:0", "1:1:5", "0:1:2:3", "0:4294967295:1", "0:1:4294967295", "0:1:2,", "a:b:c"] {
+        for bad in [
+            "",
+            "0:1",
+            "0:1:0",
+            "1:1:5",
+            "0:1:2:3",
+            "0:4294967295:1",
+            "0:1:4294967295",
+            "0:1:2,",
+            "a:b:c",
+        ] {
             assert_eq!(Owners::parse(bad, "0:1:9"), None, "{bad}");
             assert_eq!(Owners::parse("0:1:9", bad), None, "{bad}");
         }
@@ -174,9 +207,18 @@ mod tests {
         let owners = Owners::parse("0:100000:65536", "0:200000:65536").unwrap();
         let entry = |tag: u16, id: u32| [&tag.to_le_bytes()[..], &4_u16.to_le_bytes(), &id.to_le_bytes()].concat();
         let acl = |user: u32, group: u32| {
-            [&2_u32.to_le_bytes()[..], &entry(1, u32::MAX), &entry(2, user), &entry(8, group)].concat()
+            [
+                &2_u32.to_le_bytes()[..],
+                &entry(1, u32::MAX),
+                &entry(2, user),
+                &entry(8, group),
+            ]
+            .concat()
         };
-        assert_eq!(owners.attribute(b"system.posix_acl_access", acl(1000, 50)), acl(101_000, 200_050));
+        assert_eq!(
+            owners.attribute(b"system.posix_acl_access", acl(1000, 50)),
+            acl(101_000, 200_050)
+        );
         assert_eq!(owners.attribute(b"user.any", acl(1000, 50)), acl(1000, 50));
         let sets = [7_u32, 0, 1, 0].map(u32::to_le_bytes).concat();
         let of_host = [&0x0200_0001_u32.to_le_bytes()[..], &sets].concat();

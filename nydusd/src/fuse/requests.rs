@@ -1,8 +1,8 @@
 //! FUSE requests in shared memory that outlives this process.
 //!
-//! The kernel does not resend a request that was read: if the server dies before it replies, the reader hangs. So each thread reads into a
-//! slot of shared memory and marks the slot after the reply. A successor receives the connection and the memory through
-//! [`failover`](crate::failover), and answers the unmarked slots.
+//! The kernel does not resend a request that was read: if the server dies before it replies, the reader hangs. So each
+//! thread reads into a slot of shared memory and marks the slot after the reply. A successor receives the connection
+//! and the memory through [`failover`](crate::failover), and answers the unmarked slots.
 //!
 //! | layout | slots | connection |
 //! | --- | --- | --- |
@@ -11,8 +11,9 @@
 //!
 //! A connection keeps the layout of the server that mounted it.
 //!
-//! The kernel cannot fault in a page for a process that is being killed, and the request would be lost. So a slot's page is touched before
-//! the read, and a reply is written from resident memory. A request is never modified in its slot.
+//! The kernel cannot fault in a page for a process that is being killed, and the request would be lost. So a slot's
+//! page is touched before the read, and a reply is written from resident memory. A request is never modified in its
+//! slot.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -119,11 +120,23 @@ impl Requests {
     pub(crate) fn new() -> io::Result<Self> {
         let memory = Shared::new(MAX_SLOTS + 1)?;
         memory.word(0, header::LAYOUT).store(LAYOUT, Release);
-        Ok(Self::with(memory, Free { recycled: BinaryHeap::new(), next: 1, limit: MAX_SLOTS }))
+        Ok(Self::with(
+            memory,
+            Free {
+                recycled: BinaryHeap::new(),
+                next: 1,
+                limit: MAX_SLOTS,
+            },
+        ))
     }
 
     fn with(memory: Shared, free: Free) -> Self {
-        Self { memory, free: Mutex::new(free), freed: Condvar::new(), writing: Mutex::default() }
+        Self {
+            memory,
+            free: Mutex::new(free),
+            freed: Condvar::new(),
+            writing: Mutex::default(),
+        }
     }
 
     /// Takes over the slots of a dead server and returns its requests, oldest first. Fails for an unknown layout.
@@ -132,8 +145,16 @@ impl Requests {
         let mut open = scan_pending(&memory);
         let highest = open.last().copied().unwrap_or(0);
         let unused = (1..highest).filter(|block| open.binary_search(block).is_err());
-        let limit = if memory.word(0, header::LAYOUT).load(Acquire) == LAYOUT { MAX_SLOTS } else { BASE_SLOTS };
-        let free = Free { recycled: unused.map(Reverse).collect(), next: highest + 1, limit };
+        let limit = if memory.word(0, header::LAYOUT).load(Acquire) == LAYOUT {
+            MAX_SLOTS
+        } else {
+            BASE_SLOTS
+        };
+        let free = Free {
+            recycled: unused.map(Reverse).collect(),
+            next: highest + 1,
+            limit,
+        };
         memory.word(0, header::HIGHEST).store(highest as u64, Release);
         let mut from = 1;
         for end in open.iter().copied().chain([MAX_SLOTS + 1]) {
@@ -150,8 +171,16 @@ impl Requests {
             let interrupted = memory.word(block, word::INTERRUPTED).load(Acquire) == memory.unique(block).load(Acquire);
             // The read's deadline restarts.
             memory.word(block, word::SINCE).store(now(), Release);
-            let shared_slot = SharedSlot { requests: requests.clone(), block };
-            Unanswered { shared_slot, request, interrupted, poisoned: deaths >= MAX_DEATHS }
+            let shared_slot = SharedSlot {
+                requests: requests.clone(),
+                block,
+            };
+            Unanswered {
+                shared_slot,
+                request,
+                interrupted,
+                poisoned: deaths >= MAX_DEATHS,
+            }
         });
         let open = open.collect();
         Ok((requests, open))
@@ -208,7 +237,10 @@ impl Requests {
         if let Err(error) = self.memory.pin(block) {
             tracing::debug!(%error, "cannot lock a request slot in memory");
         }
-        SharedSlot { requests: self.clone(), block }
+        SharedSlot {
+            requests: self.clone(),
+            block,
+        }
     }
 
     /// Atomically replaces the [document](Self::document) for a successor.
@@ -220,10 +252,15 @@ impl Requests {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
         self.file().write_all_at(bytes, DOCUMENTS[next])?;
-        self.memory.word(0, header::LENGTHS[next]).store(bytes.len() as u64, Release);
+        self.memory
+            .word(0, header::LENGTHS[next])
+            .store(bytes.len() as u64, Release);
         current.store(next as u64 + 1, Release);
         let (old, length) = (DOCUMENTS[1 - next], DOCUMENTS[0]);
-        let (old, length) = (i64::try_from(old).unwrap_or(i64::MAX), i64::try_from(length).unwrap_or(i64::MAX));
+        let (old, length) = (
+            i64::try_from(old).unwrap_or(i64::MAX),
+            i64::try_from(length).unwrap_or(i64::MAX),
+        );
         let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
         // The old document takes memory and may hold credentials.
         fallocate(self.file(), flags, old, length).map_err(io::Error::from)
@@ -231,15 +268,24 @@ impl Requests {
 
     /// Returns the document; empty if there is none.
     pub(crate) fn document(&self) -> io::Result<Vec<u8>> {
-        let Some(which) =
-            usize::try_from(self.memory.word(0, header::DOCUMENT).load(Acquire)).unwrap_or(0).checked_sub(1)
+        let Some(which) = usize::try_from(self.memory.word(0, header::DOCUMENT).load(Acquire))
+            .unwrap_or(0)
+            .checked_sub(1)
         else {
             return Ok(Vec::new());
         };
-        let lost = || io::Error::new(io::ErrorKind::InvalidData, "saved state of the previous nydusd not found");
+        let lost = || {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                "saved state of the previous nydusd not found",
+            )
+        };
         let (from, length) = DOCUMENTS.get(which).zip(header::LENGTHS.get(which)).ok_or_else(lost)?;
         let length = self.memory.word(0, *length).load(Acquire);
-        let length = usize::try_from(length).ok().filter(|length| *length as u64 <= DOCUMENTS[0]).ok_or_else(lost)?;
+        let length = usize::try_from(length)
+            .ok()
+            .filter(|length| *length as u64 <= DOCUMENTS[0])
+            .ok_or_else(lost)?;
         let mut bytes = vec![0; length];
         self.file().read_exact_at(&mut bytes, *from)?;
         Ok(bytes)
@@ -268,8 +314,8 @@ impl Observer {
         self.0.word(0, header::LAYOUT).load(Acquire)
     }
 
-    /// Moves a dead server's requests to where a successor of layout 1 finds them: into the base slots or, if they do not fit, back into
-    /// the kernel's queue. The latter fails before Linux 6.9, without losing a request.
+    /// Moves a dead server's requests to where a successor of layout 1 finds them: into the base slots or, if they do
+    /// not fit, back into the kernel's queue. The latter fails before Linux 6.9, without losing a request.
     pub(crate) fn narrow(&self, mut device: &File) -> io::Result<()> {
         const RESEND: i32 = 7;
         let (memory, open) = (&self.0, scan_pending(&self.0));
@@ -300,9 +346,22 @@ impl Observer {
             let unique = self.0.unique(block).load(Acquire);
             let since = self.0.word(block, word::SINCE).load(Acquire);
             let waits = unique != 0 && unique != self.0.word(block, word::ANSWERED).load(Acquire) && since != 0;
-            if waits { now.saturating_sub(since.saturating_add(deadline)) } else { 0 }
+            if waits {
+                now.saturating_sub(since.saturating_add(deadline))
+            } else {
+                0
+            }
         };
-        if deadline == 0 { 0 } else { self.0.allocated(1..BASE_SLOTS + 1).into_iter().map(late).max().unwrap_or(0) }
+        if deadline == 0 {
+            0
+        } else {
+            self.0
+                .allocated(1..BASE_SLOTS + 1)
+                .into_iter()
+                .map(late)
+                .max()
+                .unwrap_or(0)
+        }
     }
 }
 
@@ -320,17 +379,26 @@ impl SharedSlot {
 
     /// Marks a request as answered.
     pub(crate) fn answered(&self, unique: u64) {
-        self.requests.memory.word(self.block, word::ANSWERED).store(unique, Release);
+        self.requests
+            .memory
+            .word(self.block, word::ANSWERED)
+            .store(unique, Release);
     }
 
     /// Stops or restarts the timer with which the holder detects hung requests.
     pub(crate) fn park(&self, parked: bool) {
-        self.requests.memory.word(self.block, word::SINCE).store(if parked { 0 } else { now() }, Release);
+        self.requests
+            .memory
+            .word(self.block, word::SINCE)
+            .store(if parked { 0 } else { now() }, Release);
     }
 
     /// Records that the reader of a request got a signal.
     pub(crate) fn interrupted(&self, unique: u64) {
-        self.requests.memory.word(self.block, word::INTERRUPTED).store(unique, Release);
+        self.requests
+            .memory
+            .word(self.block, word::INTERRUPTED)
+            .store(unique, Release);
     }
 }
 
@@ -375,8 +443,13 @@ fn scan_pending(memory: &Shared) -> Vec<usize> {
         }
     }
     for (block, unique, interrupted) in unreplied {
-        if let Some(target) = open.iter().find(|open| Some(memory.unique(**open).load(Acquire)) == interrupted) {
-            memory.word(*target, word::INTERRUPTED).store(memory.unique(*target).load(Acquire), Release);
+        if let Some(target) = open
+            .iter()
+            .find(|open| Some(memory.unique(**open).load(Acquire)) == interrupted)
+        {
+            memory
+                .word(*target, word::INTERRUPTED)
+                .store(memory.unique(*target).load(Acquire), Release);
         }
         memory.word(block, word::ANSWERED).store(unique, Release);
     }
@@ -389,16 +462,27 @@ fn discard(memory: &Shared, blocks: std::ops::Range<usize>) -> io::Result<()> {
         return Ok(());
     }
     let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-    Ok(fallocate(memory.file(), flags, (blocks.start * BLOCK) as i64, (blocks.len() * BLOCK) as i64)?)
+    Ok(fallocate(
+        memory.file(),
+        flags,
+        (blocks.start * BLOCK) as i64,
+        (blocks.len() * BLOCK) as i64,
+    )?)
 }
 
 /// Returns the id of the request that an interrupt targets.
 pub(crate) fn interrupted_by(interruption: &[u8]) -> Option<u64> {
-    interruption.get(size_of::<InHeader>()..)?.first_chunk().copied().map(u64::from_ne_bytes)
+    interruption
+        .get(size_of::<InHeader>()..)?
+        .first_chunk()
+        .copied()
+        .map(u64::from_ne_bytes)
 }
 
 pub(crate) fn takes_no_reply(opcode: u32) -> bool {
-    [Opcode::Forget, Opcode::BatchForget, Opcode::Interrupt].iter().any(|other| *other as u32 == opcode)
+    [Opcode::Forget, Opcode::BatchForget, Opcode::Interrupt]
+        .iter()
+        .any(|other| *other as u32 == opcode)
 }
 
 /// Returns the monotonic time in milliseconds, which all processes share. Never 0.
@@ -416,16 +500,29 @@ mod tests {
     fn fill(requests: &Arc<Requests>, count: usize) -> Vec<SharedSlot> {
         let fill = |shared_slot: &SharedSlot| {
             let at = (shared_slot.block * BLOCK) as u64;
-            requests.file().write_all_at(&(Opcode::Read as u32).to_ne_bytes(), at + 4).unwrap();
-            requests.memory.unique(shared_slot.block).store(2 * shared_slot.block as u64, Release);
+            requests
+                .file()
+                .write_all_at(&(Opcode::Read as u32).to_ne_bytes(), at + 4)
+                .unwrap();
+            requests
+                .memory
+                .unique(shared_slot.block)
+                .store(2 * shared_slot.block as u64, Release);
         };
-        std::iter::repeat_with(|| requests.take()).take(count).inspect(fill).collect()
+        std::iter::repeat_with(|| requests.take())
+            .take(count)
+            .inspect(fill)
+            .collect()
     }
 
     fn inherited(requests: &Requests) -> Vec<(usize, u64, bool)> {
         let (successor, open) = Requests::inherit(requests.file().try_clone().unwrap(), false).unwrap();
         let describe = |left: &Unanswered| {
-            (left.shared_slot.block, successor.memory.unique(left.shared_slot.block).load(Acquire), left.interrupted)
+            (
+                left.shared_slot.block,
+                successor.memory.unique(left.shared_slot.block).load(Acquire),
+                left.interrupted,
+            )
         };
         let found = open.iter().map(describe).collect();
         // Simulates a kill.
@@ -443,7 +540,9 @@ mod tests {
         let device = File::options().write(true).open("/dev/full").unwrap();
         assert!(observer.narrow(&device).is_err());
         assert_eq!(inherited(&requests).len(), 3000);
-        slots[1..2998].iter().for_each(|shared_slot| shared_slot.answered(2 * shared_slot.block as u64));
+        slots[1..2998]
+            .iter()
+            .for_each(|shared_slot| shared_slot.answered(2 * shared_slot.block as u64));
         observer.narrow(&device).unwrap();
         assert_eq!(inherited(&requests), [(1, 2, false), (2, 5998, false), (3, 6000, true)]);
     }
@@ -453,7 +552,9 @@ mod tests {
         let requests = Arc::new(Requests::new().unwrap());
         let allocated = || requests.memory.allocated(1..MAX_SLOTS + 1);
         let slots = fill(&requests, 2000);
-        slots[..1999].iter().for_each(|shared_slot| shared_slot.answered(2 * shared_slot.block as u64));
+        slots[..1999]
+            .iter()
+            .for_each(|shared_slot| shared_slot.answered(2 * shared_slot.block as u64));
         drop(slots);
         requests.raise_deadline(1);
         Observer::new(requests.file().try_clone().unwrap()).unwrap().overdue();
@@ -470,7 +571,11 @@ mod tests {
             first.memory.unique(1).store(2, Release);
             for death in 1..=limit {
                 let (_successor, open) = Requests::inherit(first.file().try_clone().unwrap(), by_fault).unwrap();
-                assert_eq!((open.len(), open[0].poisoned), (1, death == limit), "death {death} of {limit}");
+                assert_eq!(
+                    (open.len(), open[0].poisoned),
+                    (1, death == limit),
+                    "death {death} of {limit}"
+                );
             }
         }
     }

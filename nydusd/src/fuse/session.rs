@@ -1,7 +1,7 @@
 //! One FUSE connection and the threads that serve it.
 //!
-//! The threads exit when the filesystem is unmounted and its last file is closed. They cannot be stopped earlier: to leave the mount to a
-//! successor, the process exits.
+//! The threads exit when the filesystem is unmounted and its last file is closed. They cannot be stopped earlier: to
+//! leave the mount to a successor, the process exits.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -30,8 +30,8 @@ mod worker;
 use watcher::Watcher;
 use worker::Job;
 
-/// The kernel's read-ahead, which it also applies around each page fault: with 1 MiB nearly every fault needs two chunks. Longer read-ahead
-/// is left to prefetch, which knows the chunk boundaries.
+/// The kernel's read-ahead, which it also applies around each page fault: with 1 MiB nearly every fault needs two
+/// chunks. Longer read-ahead is left to prefetch, which knows the chunk boundaries.
 const READ_AHEAD_KIB: u32 = 256;
 
 /// Options of a session.
@@ -99,7 +99,12 @@ impl Session {
         let handles = Arc::new(Handles::new(options.mountpoint.clone()));
         let shared = Arc::new(Shared {
             device,
-            filesystem: Filesystem { namespace, runtime, mode: options.mode, handles },
+            filesystem: Filesystem {
+                namespace,
+                runtime,
+                mode: options.mode,
+                handles,
+            },
             options,
             buffer: mount::buffer(page_size()),
             requests,
@@ -113,7 +118,10 @@ impl Session {
             ended: sender,
         });
         let watched = shared.clone();
-        if let Err(error) = std::thread::Builder::new().name("fuse_watcher".to_owned()).spawn(move || watched.watch()) {
+        if let Err(error) = std::thread::Builder::new()
+            .name("fuse_watcher".to_owned())
+            .spawn(move || watched.watch())
+        {
             tracing::error!(%error, "cannot start the thread that watches reads; killed readers wait until their deadline");
         }
         for _ in 0..shared.options.threads.max(1) {
@@ -128,7 +136,10 @@ impl Session {
 
     /// Returns the device and the request memory, for the holder.
     pub(crate) fn inheritance(&self) -> Option<(&File, &Arc<Requests>)> {
-        self.shared.requests.as_ref().map(|requests| (&self.shared.device, requests))
+        self.shared
+            .requests
+            .as_ref()
+            .map(|requests| (&self.shared.device, requests))
     }
 
     /// Waits until the filesystem is gone.
@@ -148,8 +159,8 @@ impl Session {
         &self.shared.options.mountpoint
     }
 
-    /// Sets the kernel's read-ahead, and makes the kernel cache the root's attributes. Must not be called on a FUSE thread, because it
-    /// causes requests.
+    /// Sets the kernel's read-ahead, and makes the kernel cache the root's attributes. Must not be called on a FUSE
+    /// thread, because it causes requests.
     pub fn tune(&self) {
         // A `stat` of the mount during a failover is then served from the kernel's cache.
         if let Err(error) = own_mount::stat(self.mountpoint()) {
@@ -165,8 +176,8 @@ impl Session {
         }
     }
 
-    /// Invalidates names in the kernel's cache. Must not be called on a FUSE thread or under a lock that those take: the kernel may first
-    /// wait for a reply about the same directory.
+    /// Invalidates names in the kernel's cache. Must not be called on a FUSE thread or under a lock that those take:
+    /// the kernel may first wait for a reply about the same directory.
     pub fn invalidate(&self, changed: &[Changed]) {
         let messages: Vec<Vec<u8>> = changed.iter().map(invalidation).collect();
         if let Err(error) = own_mount::notify(&self.shared.device, &messages) {
@@ -212,7 +223,10 @@ fn invalidation(change: &Changed) -> Vec<u8> {
         // Attributes only, no data.
         (INVALIDATE_INODE, [parent, (-1_i64).to_ne_bytes(), [0; 8]].concat())
     } else {
-        (INVALIDATE_ENTRY, [&parent[..], &(name.len() as u32).to_ne_bytes(), &[0; 4], name, &[0]].concat())
+        (
+            INVALIDATE_ENTRY,
+            [&parent[..], &(name.len() as u32).to_ne_bytes(), &[0; 4], name, &[0]].concat(),
+        )
     };
     let len = (size_of::<OutHeader>() + body.len()) as u32;
     [&len.to_ne_bytes()[..], &code.to_ne_bytes(), &[0; 8], &body].concat()

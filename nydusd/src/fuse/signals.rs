@@ -1,7 +1,7 @@
 //! Detects whether a reader has a fatal signal pending.
 //!
-//! The kernel interrupts a request only for the first signal, of any kind, and never interrupts read-ahead. A read from a local disk ends
-//! only for a fatal signal. To match that, the reader's pending signals are polled.
+//! The kernel interrupts a request only for the first signal, of any kind, and never interrupts read-ahead. A read from
+//! a local disk ends only for a fatal signal. To match that, the reader's pending signals are polled.
 
 use nix::sys::signal::Signal;
 
@@ -17,8 +17,8 @@ const HARMLESS: [Signal; 8] = [
     Signal::SIGWINCH,
 ];
 
-/// Returns whether the thread dies once its read returns; `None` if it is not visible. The kernel sends 0 for a thread outside nydusd's PID
-/// namespace.
+/// Returns whether the thread dies once its read returns; `None` if it is not visible. The kernel sends 0 for a thread
+/// outside nydusd's PID namespace.
 pub(super) fn is_dying(thread: u32) -> Option<bool> {
     has_fatal_signal(&status(thread)?)
 }
@@ -30,13 +30,16 @@ pub(super) fn sleeps_dying(thread: u32) -> bool {
 
 fn status(thread: u32) -> Option<String> {
     // In the `/proc` of another PID namespace the id belongs to a different thread.
-    std::fs::read_link("/proc/self").ok().filter(|own| *own.as_os_str() == *std::process::id().to_string())?;
+    std::fs::read_link("/proc/self")
+        .ok()
+        .filter(|own| *own.as_os_str() == *std::process::id().to_string())?;
     // The thread's name need not be UTF-8.
     let status = std::fs::read(format!("/proc/{thread}/status")).ok()?;
     Some(String::from_utf8_lossy(&status).into_owned())
 }
 
-/// Checking SIGKILL is not enough: the kernel adds it for another fatal signal only if that dumps no core and is the first one pending.
+/// Checking SIGKILL is not enough: the kernel adds it for another fatal signal only if that dumps no core and is the
+/// first one pending.
 fn has_fatal_signal(status: &str) -> Option<bool> {
     let field = |name: &str| {
         let value = status.lines().find_map(|line| line.strip_prefix(name))?;

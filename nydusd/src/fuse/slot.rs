@@ -1,6 +1,7 @@
 //! The requests in progress, for interrupts and for the API.
 //!
-//! A thread records its current request in its slot, with plain atomic stores. A parked read keeps the slot, and the thread takes another.
+//! A thread records its current request in its slot, with plain atomic stores. A parked read keeps the slot, and the
+//! thread takes another.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -26,7 +27,10 @@ pub struct Slot {
 
 impl Slot {
     pub(crate) fn begin(&self, unique: u64, opcode: u32, node: u64) {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_secs();
         self.opcode.store(opcode, Ordering::Relaxed);
         self.node.store(node, Ordering::Relaxed);
         self.since.store(now, Ordering::Relaxed);
@@ -76,7 +80,10 @@ pub struct Slots(Arc<Mutex<HashMap<usize, Arc<Slot>>>>);
 
 impl Slots {
     pub(crate) fn add(&self, shared_slot: Option<SharedSlot>) -> Arc<Slot> {
-        let slot = Arc::new(Slot { shared_slot, ..Slot::default() });
+        let slot = Arc::new(Slot {
+            shared_slot,
+            ..Slot::default()
+        });
         self.lock().insert(Arc::as_ptr(&slot).addr(), slot.clone());
         slot
     }

@@ -1,8 +1,8 @@
 //! Admission and deadlines of reads that wait for the backend.
 //!
-//! A read blocks the thread that took it, within limits per file, per image and overall. Beyond them it is *parked*: it stays in its slot,
-//! where a successor finds it, and the thread takes the next request. So cache hits, metadata and other images never queue behind an
-//! unresponsive registry. This module does no I/O and reads no clock.
+//! A read blocks the thread that took it, within limits per file, per image and overall. Beyond them it is *parked*: it
+//! stays in its slot, where a successor finds it, and the thread takes the next request. So cache hits, metadata and
+//! other images never queue behind an unresponsive registry. This module does no I/O and reads no clock.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
@@ -21,7 +21,8 @@ use retries::{Repeat, Retries};
 /// Blocked threads per file: 32 MiB of the kernel's read-ahead.
 const MAX_PER_FILE: usize = 128;
 
-/// Limits of blocked threads, as pairs of overall and per image. The rest of the pool is for requests that do not block.
+/// Limits of blocked threads, as pairs of overall and per image. The rest of the pool is for requests that do not
+/// block.
 const MAX_PER_IMAGE: [(usize, usize); 2] = [(512, 256), (896, 4)];
 
 /// The kernel sends no read-ahead for any image while 65,535 such requests are pending.
@@ -140,8 +141,15 @@ impl Waiting {
             Repeat::Since(first_request) => first_request,
             _ => now,
         };
-        let waiter =
-            Waiter { read, slot: slot.clone(), arrived: now, first_request, deadline, signalled: None, ended: None };
+        let waiter = Waiter {
+            read,
+            slot: slot.clone(),
+            arrived: now,
+            first_request,
+            deadline,
+            signalled: None,
+            ended: None,
+        };
         let image = self.images.entry(read.node.mount()).or_insert_with(|| Image {
             fetching: HashMap::new(),
             files: HashMap::new(),
@@ -173,28 +181,40 @@ impl Waiting {
         } else if waiter.ended != Some(End::Expired) {
             waiter.record_failure(&mut self.retries, now);
         }
-        let next = image.parked.iter().position(|next| image.has_thread_for(next.read.node, self.fetching))?;
+        let next = image
+            .parked
+            .iter()
+            .position(|next| image.has_thread_for(next.read.node, self.fetching))?;
         let next = image.parked.remove(next)?;
         Some(image.begin(next, &mut self.fetching))
     }
 
     /// Returns the reads whose readers got a signal.
     pub(super) fn signalled(&self) -> Vec<Read> {
-        self.open().filter(|waiter| waiter.is_signalled()).map(|waiter| waiter.read).collect()
+        self.open()
+            .filter(|waiter| waiter.is_signalled())
+            .map(|waiter| waiter.read)
+            .collect()
     }
 
     /// Returns the reads without a known signal that have waited long enough for their readers to be polled.
     pub(super) fn overdue(&self, now: Instant) -> Vec<Read> {
-        let overdue = self.open().filter(|waiter| now >= waiter.arrived + OVERDUE && !waiter.is_signalled());
+        let overdue = self
+            .open()
+            .filter(|waiter| now >= waiter.arrived + OVERDUE && !waiter.is_signalled());
         overdue.map(|waiter| waiter.read).collect()
     }
 
     fn open(&self) -> impl Iterator<Item = &Waiter> {
-        let all = self.images.values().flat_map(|image| image.fetching.values().chain(&image.parked));
+        let all = self
+            .images
+            .values()
+            .flat_map(|image| image.fetching.values().chain(&image.parked));
         all.filter(|waiter| waiter.ended.is_none())
     }
 
-    /// Restarts the deadlines of reads that wait for the recovery of a lost blob, if `progress_of` says that it has advanced.
+    /// Restarts the deadlines of reads that wait for the recovery of a lost blob, if `progress_of` says that it has
+    /// advanced.
     pub(super) fn follow_recoveries(&mut self, progress_of: impl Fn(&Read) -> Option<Instant>, now: Instant) {
         for image in self.images.values_mut() {
             let known = image.recovery;
@@ -209,7 +229,8 @@ impl Waiting {
         }
     }
 
-    /// Checks all reads. `dying` has an entry for each signalled reader: whether it is dying, or `None` if it is not visible.
+    /// Checks all reads. `dying` has an entry for each signalled reader: whether it is dying, or `None` if it is not
+    /// visible.
     pub(super) fn review(
         &mut self,
         dying: &HashMap<u64, Option<bool>>,
@@ -232,7 +253,9 @@ impl Waiting {
                 steps.extend(waiter.ended.map(|end| Step::Answer(waiter.read, end)));
             }
             for left in (0..image.parked.len()).rev() {
-                let Some(mut waiter) = image.parked.pop_front() else { break };
+                let Some(mut waiter) = image.parked.pop_front() else {
+                    break;
+                };
                 if let Some(end) = end(&mut waiter).or(shed.contains(&waiter.read.unique).then_some(End::Shed)) {
                     steps.push(Step::Drop(waiter, end));
                 } else if image.has_thread_for(waiter.read.node, self.fetching)
@@ -249,28 +272,38 @@ impl Waiting {
 
     /// Drops finished state; returns whether [`Self::review`] has work left.
     pub(super) fn prune(&mut self, now: Instant) -> bool {
-        self.images.retain(|_, image| !image.fetching.is_empty() || !image.parked.is_empty());
+        self.images
+            .retain(|_, image| !image.fetching.is_empty() || !image.parked.is_empty());
         self.retries.prune(now) || !self.images.is_empty()
     }
 
-    /// Returns the latest parked reads beyond [`MAX_PARKED`] that are certainly read-ahead: their thread has sent a later request.
+    /// Returns the latest parked reads beyond [`MAX_PARKED`] that are certainly read-ahead: their thread has sent a
+    /// later request.
     fn surplus(&self) -> HashSet<u64> {
         let count: usize = self.images.values().map(|image| image.parked.len()).sum();
         if count <= MAX_PARKED {
             return HashSet::new();
         }
-        let mut reads: Vec<Read> =
-            self.images.values().flat_map(|image| &image.parked).map(|waiter| waiter.read).collect();
+        let mut reads: Vec<Read> = self
+            .images
+            .values()
+            .flat_map(|image| &image.parked)
+            .map(|waiter| waiter.read)
+            .collect();
         reads.sort_unstable_by_key(|read| std::cmp::Reverse(read.unique));
         let mut threads = HashSet::new();
-        let ahead = reads.iter().filter(|read| read.thread != 0 && !threads.insert(read.thread));
+        let ahead = reads
+            .iter()
+            .filter(|read| read.thread != 0 && !threads.insert(read.thread));
         ahead.map(|read| read.unique).take(count - MAX_PARKED).collect()
     }
 }
 
 impl Image {
     fn has_thread_for(&self, file: NodeId, total: usize) -> bool {
-        MAX_PER_IMAGE.iter().any(|(all, own)| total < *all && self.fetching.len() < *own)
+        MAX_PER_IMAGE
+            .iter()
+            .any(|(all, own)| total < *all && self.fetching.len() < *own)
             && self.files.get(&file).is_none_or(|count| *count < MAX_PER_FILE)
     }
 

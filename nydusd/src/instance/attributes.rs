@@ -1,8 +1,8 @@
 //! Detects images without extended attributes.
 //!
-//! overlayfs calls `getxattr` for each file and directory, and the kernel does not cache absence, so in a walk these calls outnumber all
-//! others five to one. Only `ENOSYS` stops them, which is correct only if no inode has attributes. The superblock's flag is no proof:
-//! merged images set it needlessly.
+//! overlayfs calls `getxattr` for each file and directory, and the kernel does not cache absence, so in a walk these
+//! calls outnumber all others five to one. Only `ENOSYS` stops them, which is correct only if no inode has attributes.
+//! The superblock's flag is no proof: merged images set it needlessly.
 
 use nydus_rafs::{Bootstrap, FormatError, Ino, Kind};
 
@@ -28,7 +28,9 @@ fn search(bootstrap: &Bootstrap<Vec<u8>>) -> Result<bool, FormatError> {
                 continue;
             }
             // This also ends directory cycles.
-            let Some(rest) = left.checked_sub(1) else { return Ok(true) };
+            let Some(rest) = left.checked_sub(1) else {
+                return Ok(true);
+            };
             left = rest;
             if has(entry.ino)? {
                 return Ok(true);
@@ -49,14 +51,28 @@ mod tests {
 
     /// Builds a bootstrap of `/directory/file` with the attribute flag set, and `xattrs` on the file.
     fn bootstrap(xattrs: &[(&str, &[u8])]) -> Bootstrap<Vec<u8>> {
-        let node = |kind| Node { stat: Stat::default(), xattrs: Default::default(), kind, implied: false };
+        let node = |kind| Node {
+            stat: Stat::default(),
+            xattrs: Default::default(),
+            kind,
+            implied: false,
+        };
         let mut tree = Tree::new(Stat::default());
-        let mut file = node(NodeKind::Regular { size: 0, chunks: nydus_rafs::tree::ChunkList::new() });
-        file.xattrs = xattrs.iter().map(|(name, value)| ((*name).into(), value.to_vec())).collect();
+        let mut file = node(NodeKind::Regular {
+            size: 0,
+            chunks: nydus_rafs::tree::ChunkList::new(),
+        });
+        file.xattrs = xattrs
+            .iter()
+            .map(|(name, value)| ((*name).into(), value.to_vec()))
+            .collect();
         let file = tree.add(file);
         let directory = tree.add(node(NodeKind::Directory([("file".into(), file)].into())));
         tree.node_mut(Tree::ROOT).kind = NodeKind::Directory([("directory".into(), directory)].into());
-        let options = write::Options { claim_xattrs: true, ..write::Options::default() };
+        let options = write::Options {
+            claim_xattrs: true,
+            ..write::Options::default()
+        };
         Bootstrap::open(write::write::<nydus_rafs::ChunkTable>(&tree, &[], &[], &options).unwrap()).unwrap()
     }
 

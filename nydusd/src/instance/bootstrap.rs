@@ -1,7 +1,7 @@
 //! Reads the bootstrap from the file that a mount names, and again after the image was idle.
 //!
-//! The file may also be a data blob with an inlined bootstrap (`image.boot`). That cannot contain the digest of its own blob, so the blob's
-//! id is taken from the file name.
+//! The file may also be a data blob with an inlined bootstrap (`image.boot`). That cannot contain the digest of its own
+//! blob, so the blob's id is taken from the file name.
 
 use std::fs::{File, Metadata};
 use std::io::{self, Seek as _};
@@ -49,7 +49,10 @@ pub(super) struct BootstrapFile {
 type Version = (u64, [i64; 4]);
 
 fn version(file: &Metadata) -> Version {
-    (file.len(), [file.mtime(), file.mtime_nsec(), file.ctime(), file.ctime_nsec()])
+    (
+        file.len(),
+        [file.mtime(), file.mtime_nsec(), file.ctime(), file.ctime_nsec()],
+    )
 }
 
 impl BootstrapFile {
@@ -59,15 +62,26 @@ impl BootstrapFile {
         let metadata = file.metadata().map_err(unread(path))?;
         let (bootstrap, fingerprint) = parse(&file, metadata.len(), path)?;
         let verified = Some(version(&metadata));
-        Ok((Self { path: path.to_owned(), fingerprint, open: Some(file), verified }, bootstrap))
+        Ok((
+            Self {
+                path: path.to_owned(),
+                fingerprint,
+                open: Some(file),
+                verified,
+            },
+            bootstrap,
+        ))
     }
 
     /// Opens the bootstrap that a previous daemon has read, and checks only its size.
     pub(super) fn inherit(path: &Path, fingerprint: Fingerprint) -> Result<Self, InstanceError> {
         match input::open(path).map_err(unread(path))? {
-            (file, size) if size == fingerprint.file_size => {
-                Ok(Self { path: path.to_owned(), fingerprint, open: Some(file), verified: None })
-            }
+            (file, size) if size == fingerprint.file_size => Ok(Self {
+                path: path.to_owned(),
+                fingerprint,
+                open: Some(file),
+                verified: None,
+            }),
             _ => Err(changed(path)),
         }
     }
@@ -100,43 +114,76 @@ impl BootstrapFile {
     /// Fails unless the bootstrap can be read again. Reads it only if the file was touched.
     pub(super) fn check(&mut self) -> Result<(), InstanceError> {
         let now = self.open.as_ref().and_then(|file| file.metadata().ok());
-        if now.is_some_and(|now| self.verified == Some(version(&now))) { Ok(()) } else { self.read_again().map(drop) }
+        if now.is_some_and(|now| self.verified == Some(version(&now))) {
+            Ok(())
+        } else {
+            self.read_again().map(drop)
+        }
     }
 
     /// Returns the open file after a [`Self::check`].
     pub(super) fn duplicate(&mut self) -> Result<File, InstanceError> {
         self.check()?;
-        self.open.as_ref().ok_or_else(|| changed(&self.path))?.try_clone().map_err(unread(&self.path))
+        self.open
+            .as_ref()
+            .ok_or_else(|| changed(&self.path))?
+            .try_clone()
+            .map_err(unread(&self.path))
     }
 
     /// Closes the file, unless the path no longer leads to it.
     pub(super) fn close(&mut self) {
         let inode = |file: io::Result<Metadata>| file.ok().map(|file| (file.dev(), file.ino()));
-        self.open.take_if(|file| inode(file.metadata()) == inode(self.path.metadata()));
+        self.open
+            .take_if(|file| inode(file.metadata()) == inode(self.path.metadata()));
     }
 }
 
 fn unread(path: &Path) -> impl Fn(io::Error) -> InstanceError {
-    |source| InstanceError::ReadBootstrap { path: path.to_owned(), source }
+    |source| InstanceError::ReadBootstrap {
+        path: path.to_owned(),
+        source,
+    }
 }
 
 fn changed(path: &Path) -> InstanceError {
-    unread(path)(io::Error::new(io::ErrorKind::InvalidData, "the file has changed since the image was mounted"))
+    unread(path)(io::Error::new(
+        io::ErrorKind::InvalidData,
+        "the file has changed since the image was mounted",
+    ))
 }
 
 fn parse(mut file: &File, size: u64, path: &Path) -> Result<(Bootstrap<Vec<u8>>, Fingerprint), InstanceError> {
     let bytes = if is_inlined(file) {
         let source = section::read_bootstrap(&mut file);
-        source.map_err(|source| InstanceError::Inlined { path: path.to_owned(), source: Box::new(source) })?
+        source.map_err(|source| InstanceError::Inlined {
+            path: path.to_owned(),
+            source: Box::new(source),
+        })?
     } else if size > bootstrap::MAX_SIZE {
-        return Err(InstanceError::TooLarge { path: path.to_owned(), size });
+        return Err(InstanceError::TooLarge {
+            path: path.to_owned(),
+            size,
+        });
     } else {
-        file.rewind().and_then(|()| bootstrap::read(file, size)).map_err(unread(path))?
+        file.rewind()
+            .and_then(|()| bootstrap::read(file, size))
+            .map_err(unread(path))?
     };
-    let fingerprint = Fingerprint { file_size: size, blake3: Algorithm::Blake3.digest(&bytes) };
-    let damaged = |source| InstanceError::Bootstrap { path: path.to_owned(), source };
+    let fingerprint = Fingerprint {
+        file_size: size,
+        blake3: Algorithm::Blake3.digest(&bytes),
+    };
+    let damaged = |source| InstanceError::Bootstrap {
+        path: path.to_owned(),
+        source,
+    };
     let mut bootstrap = Bootstrap::open(bytes).map_err(damaged)?;
-    if bootstrap.blobs().iter().any(|blob| blob.id.as_str() == BlobInfo::PLACEHOLDER) {
+    if bootstrap
+        .blobs()
+        .iter()
+        .any(|blob| blob.id.as_str() == BlobInfo::PLACEHOLDER)
+    {
         let id = named_by(path).ok_or_else(|| InstanceError::Unnamed { path: path.to_owned() })?;
         bootstrap.name_inlined_blob(&id);
     }

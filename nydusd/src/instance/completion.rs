@@ -19,7 +19,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The shortest time between the loss of chunks, or a lack of room, and the next completion.
 const LASTING: Duration = Duration::from_secs(20);
-/// That time doubles with each repetition, so that a disk that fills again and again causes no cycle of fetching and evicting.
+/// That time doubles with each repetition, so that a disk that fills again and again causes no cycle of fetching and
+/// evicting.
 const MAX_DOUBLINGS: u32 = 10;
 
 /// The time for which containers have used an image without a break.
@@ -36,8 +37,8 @@ pub(super) struct UseTimer {
     seeds: bool,
     /// How often this process has completed the image since it last had no containers.
     completions: u32,
-    /// The cache's count of displaced bytes when the image was last seen complete. What an operator has pruned does not raise that
-    /// count, and is not fetched again by this process.
+    /// The cache's count of displaced bytes when the image was last seen complete. What an operator has pruned does not
+    /// raise that count, and is not fetched again by this process.
     displaced: Option<u64>,
 }
 
@@ -47,7 +48,8 @@ impl UseTimer {
         after.max(LASTING) * (1 << self.completions.saturating_sub(1).min(MAX_DOUBLINGS))
     }
 
-    /// Returns whether the image has been used for `after`, and a random half of that: the nodes of a rollout must not start together.
+    /// Returns whether the image has been used for `after`, and a random half of that: the nodes of a rollout must not
+    /// start together.
     fn is_due(&mut self, now: Instant, after: Duration, is_used: impl FnOnce() -> bool) -> bool {
         if self.is_running || self.next_sample.is_some_and(|next| now < next) {
             return false;
@@ -64,7 +66,8 @@ impl UseTimer {
 }
 
 impl Instance {
-    /// Starts the completion when it is due. `has_overlay` tells running containers from stopped ones, which the snapshotter counts too.
+    /// Starts the completion when it is due. `has_overlay` tells running containers from stopped ones, which the
+    /// snapshotter counts too.
     pub(crate) fn complete_when_due(self: &Arc<Self>, now: Instant, has_overlay: impl FnOnce() -> bool) {
         let context = &self.store.context;
         let is_completed = lock(&self.progress).completed;
@@ -74,13 +77,20 @@ impl Instance {
         if self.containers() == Some(0) {
             lock(&self.use_timer).completions = 0;
         }
-        let after = lock(&self.use_timer).changed_after.unwrap_or(self.extensions.complete_after);
-        let Some(after) = after.filter(|_| !is_completed || self.has_losses()) else { return };
+        let after = lock(&self.use_timer)
+            .changed_after
+            .unwrap_or(self.extensions.complete_after);
+        let Some(after) = after.filter(|_| !is_completed || self.has_losses()) else {
+            return;
+        };
         let mut wait = Duration::from_secs(after.into());
         if is_completed {
             wait = lock(&self.use_timer).repetition_after(wait);
         }
-        let is_used = || self.containers().is_none_or(|containers| containers > 0 && (after == 0 || has_overlay()));
+        let is_used = || {
+            self.containers()
+                .is_none_or(|containers| containers > 0 && (after == 0 || has_overlay()))
+        };
         if self.store.context.dir.keeps_files() && lock(&self.use_timer).is_due(now, wait, is_used) {
             context.spawn(self.stop.clone().run_until_cancelled_owned(self.clone().complete()));
         }
@@ -110,7 +120,12 @@ impl Instance {
     /// Applies a changed template. A completion that has begun goes on.
     pub(crate) fn set_complete_after(&self, seconds: Option<u32>) {
         let timer = &mut *lock(&self.use_timer);
-        if timer.changed_after.replace(seconds).unwrap_or(self.extensions.complete_after) != seconds {
+        if timer
+            .changed_after
+            .replace(seconds)
+            .unwrap_or(self.extensions.complete_after)
+            != seconds
+        {
             timer.due = None;
             timer.next_sample = None;
             timer.failure = None;
@@ -144,7 +159,11 @@ impl Instance {
         if timer.failure.is_some() {
             tracing::debug!(mountpoint, error, "cannot complete the image yet");
         } else {
-            tracing::warn!(mountpoint, error, "cannot complete the image; it stays lazy until a retry succeeds");
+            tracing::warn!(
+                mountpoint,
+                error,
+                "cannot complete the image; it stays lazy until a retry succeeds"
+            );
         }
         timer.failure = Some(error);
     }
@@ -159,15 +178,25 @@ impl Instance {
         let blobs: Vec<_> = loaded.fetchers().cloned().collect();
         completion::run(&blobs, self.spec.config.rafs.prefetch.bandwidth_limit).await?;
         // A power cut or a kill then costs no verification.
-        blocking(move || blobs.iter().filter_map(|blob| blob.try_cached()).for_each(|cached| cached.seal())).await;
+        blocking(move || {
+            blobs
+                .iter()
+                .filter_map(|blob| blob.try_cached())
+                .for_each(|cached| cached.seal())
+        })
+        .await;
         Ok(())
     }
 
-    /// Returns whether the cache has every chunk. An idle image counts as complete until its files shrink. Blocks briefly.
+    /// Returns whether the cache has every chunk. An idle image counts as complete until its files shrink. Blocks
+    /// briefly.
     pub(crate) fn is_complete(&self) -> bool {
         match self.loaded() {
             Some(loaded) => loaded.is_complete(),
-            None => self.progress().complete_size.is_some_and(|size| self.allocated() >= size),
+            None => self
+                .progress()
+                .complete_size
+                .is_some_and(|size| self.allocated() >= size),
         }
     }
 
@@ -178,7 +207,9 @@ impl Instance {
     }
 
     fn allocated(&self) -> u64 {
-        self.blob_sizes().map(|(blob, _)| self.store.context.dir.allocated(blob)).sum()
+        self.blob_sizes()
+            .map(|(blob, _)| self.store.context.dir.allocated(blob))
+            .sum()
     }
 }
 
@@ -195,7 +226,10 @@ mod tests {
     #[test]
     fn only_lasting_use_is_due_at_a_random_time() {
         let times: Vec<u64> = (0..50).filter_map(|_| due(|second| second >= 100)).collect();
-        assert!(times.len() == 50 && times.iter().all(|time| (400..=560).contains(time)), "{times:?}");
+        assert!(
+            times.len() == 50 && times.iter().all(|time| (400..=560).contains(time)),
+            "{times:?}"
+        );
         assert!(times.iter().any(|time| *time != times[0]));
         assert_eq!(due(|second| second % 300 < 280), None, "jobs that follow each other");
     }
@@ -203,9 +237,17 @@ mod tests {
     #[test]
     fn each_repetition_waits_twice_as_long() {
         let wait = |completions, after| {
-            UseTimer { completions, ..UseTimer::default() }.repetition_after(Duration::from_secs(after)).as_secs()
+            UseTimer {
+                completions,
+                ..UseTimer::default()
+            }
+            .repetition_after(Duration::from_secs(after))
+            .as_secs()
         };
-        assert_eq!([wait(1, 0), wait(1, 300), wait(2, 300), wait(3, 300)], [20, 300, 600, 1200]);
+        assert_eq!(
+            [wait(1, 0), wait(1, 300), wait(2, 300), wait(3, 300)],
+            [20, 300, 600, 1200]
+        );
         assert_eq!(wait(u32::MAX, u32::MAX.into()), u64::from(u32::MAX) << MAX_DOUBLINGS);
     }
 }

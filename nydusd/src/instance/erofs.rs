@@ -36,7 +36,9 @@ impl Instance {
                 verified.map_err(|error| io::Error::other(text::report(&error)))?;
             }
             let instance = self.clone();
-            blocking(move || instance.attach(&loaded, &target)).await.ok_or(io::ErrorKind::Interrupted)?
+            blocking(move || instance.attach(&loaded, &target))
+                .await
+                .ok_or(io::ErrorKind::Interrupted)?
         });
         match tokio::time::timeout(PATIENCE, context.spawn(work)).await {
             Ok(Ok(Some(Ok(())))) => ErofsState::Mounted,
@@ -58,17 +60,24 @@ impl Instance {
         }
         let bootstrap = self.residency.bootstrap_file().map_err(io::Error::other)?;
         if loaded.bootstrap.version() != 6 || bootstrap.metadata()?.len() != loaded.bootstrap.bytes().len() as u64 {
-            return Err(io::Error::other("it needs a separate RAFS v6 bootstrap: convert the image again"));
+            return Err(io::Error::other(
+                "it needs a separate RAFS v6 bootstrap: convert the image again",
+            ));
         }
         if !dir.verifies() {
             return Err(io::Error::other("`skip_verification` is set"));
         }
         if !has_only_verified_chunks(loaded, &blobs).map_err(io::Error::other)? {
-            return Err(io::Error::other("a file has bytes without a chunk digest: convert the image again"));
+            return Err(io::Error::other(
+                "a file has bytes without a chunk digest: convert the image again",
+            ));
         }
         blobs.iter().for_each(|blob| blob.seal());
         let _alone = lock(&EXPORTING);
-        let files = blobs.iter().map(|blob| blob.export(image)).collect::<io::Result<Vec<_>>>()?;
+        let files = blobs
+            .iter()
+            .map(|blob| blob.export(image))
+            .collect::<io::Result<Vec<_>>>()?;
         dir.check_exported_share()?;
         erofs::attach(&bootstrap, &files, target)?;
         tracing::info!(mountpoint = self.mountpoint(), target = %target.display(), "mounted as EROFS");
@@ -91,7 +100,9 @@ fn has_only_verified_chunks(loaded: &Loaded, blobs: &[&CachedBlob]) -> Result<bo
                 let extent = extent?;
                 let is_verified = |CachedBlob { layout, .. }: &&CachedBlob| {
                     layout.outside(&extent.plain).is_none()
-                        && layout.covering(&extent.plain).all(|at| layout.chunk(at).digest.is_some())
+                        && layout
+                            .covering(&extent.plain)
+                            .all(|at| layout.chunk(at).digest.is_some())
                 };
                 if !blobs.get(usize::from(extent.blob)).is_some_and(is_verified) {
                     return Ok(false);

@@ -15,7 +15,8 @@ use crate::fetch::{Fetcher, Table};
 use crate::prefetch::{Prefetcher, reuse};
 use crate::reader::{BlobReader, Store};
 
-/// An image's bootstrap, and its readers with their chunk tables and cache files. The image is not unloaded while this is shared.
+/// An image's bootstrap, and its readers with their chunk tables and cache files. The image is not unloaded while this
+/// is shared.
 #[derive(Debug)]
 pub(crate) struct Loaded {
     pub(crate) bootstrap: Arc<Bootstrap<Vec<u8>>>,
@@ -37,14 +38,19 @@ impl Loaded {
         route: &Route,
         stop: CancellationToken,
     ) -> Result<Self, InstanceError> {
-        crate::limits::require_descriptors(bootstrap.blobs().len())
-            .map_err(|source| CacheError::Directory { dir: store.dir().to_owned(), source })?;
+        crate::limits::require_descriptors(bootstrap.blobs().len()).map_err(|source| CacheError::Directory {
+            dir: store.dir().to_owned(),
+            source,
+        })?;
         let mut store = store.clone();
         store.prefetcher = Arc::new(store.prefetcher.renewed());
         store.context.reuse = store.context.reuse.map(|reuse| Arc::new(reuse.renewed()));
         let mut blobs = Vec::new();
         for (index, info) in (0u16..).zip(bootstrap.blobs()) {
-            let damaged = |error| InstanceError::Bootstrap { path: source.to_owned(), source: error };
+            let damaged = |error| InstanceError::Bootstrap {
+                path: source.to_owned(),
+                source: error,
+            };
             let known = bootstrap.chunks(index).map_err(damaged)?;
             let table = Table::of(info, known, source, &store.context, route);
             blobs.push(store.blob(info, table, route.clone())?);

@@ -58,7 +58,12 @@ impl Residency {
         Self {
             loaded: RwLock::new(loaded.map(Arc::new)),
             used: AtomicBool::new(false),
-            loader: Mutex::new(Loader { file, timer: IdleTimer::new(Instant::now()), fetched: 0, failing: false }),
+            loader: Mutex::new(Loader {
+                file,
+                timer: IdleTimer::new(Instant::now()),
+                fetched: 0,
+                failing: false,
+            }),
             remains: Mutex::default(),
         }
     }
@@ -100,7 +105,8 @@ impl Residency {
         Ok(loaded)
     }
 
-    /// Unloads the image if it is idle, and returns whether it did. Skips an image that is being loaded. `last_look` precedes an unload.
+    /// Unloads the image if it is idle, and returns whether it did. Skips an image that is being loaded. `last_look`
+    /// precedes an unload.
     pub(super) fn sweep(&self, mountpoint: &str, usage: Usage, now: Instant, last_look: impl FnOnce(&Loaded)) -> bool {
         let mut loader = match self.loader.try_lock() {
             Ok(loader) => loader,

@@ -1,5 +1,5 @@
-//! Has the cluster fetch the blobs of a complete image whose chunks came from donors. Otherwise a node without the old version could not
-//! get them while the registry is down.
+//! Has the cluster fetch the blobs of a complete image whose chunks came from donors. Otherwise a node without the old
+//! version could not get them while the registry is down.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -29,7 +29,10 @@ async fn seed(image: &Arc<Instance>) -> anyhow::Result<()> {
         let provenance = Provenance::new(image.store.dir(), &blob.id);
         let asked = provenance.clone();
         if blocking(move || asked.has_reused()).await == Some(true) {
-            image.route.seed(&blob.id, stored_ranges(image.clone(), index).await?).await;
+            image
+                .route
+                .seed(&blob.id, stored_ranges(image.clone(), index).await?)
+                .await;
             blocking(move || provenance.unmark_reused()).await.context(STOPPING)??;
         }
     }
@@ -40,5 +43,10 @@ async fn seed(image: &Arc<Instance>) -> anyhow::Result<()> {
 async fn stored_ranges(image: Arc<Instance>, blob: usize) -> anyhow::Result<Vec<Range<u64>>> {
     let loaded = blocking(move || image.load()).await.context(STOPPING)??;
     let cached = loaded.blobs[blob].fetcher.cached().await?;
-    Ok(cached.layout.chunks().iter().map(|chunk| chunk.stored.clone()).collect())
+    Ok(cached
+        .layout
+        .chunks()
+        .iter()
+        .map(|chunk| chunk.stored.clone())
+        .collect())
 }

@@ -1,4 +1,5 @@
-//! What is known about an image while its bootstrap is not in memory. A successor inherits it, so the keys are part of the failover layout.
+//! What is known about an image while its bootstrap is not in memory. A successor inherits it, so the keys are part of
+//! the failover layout.
 
 use nydus_rafs::{Attr, BlobId, Bootstrap, Ino, Kind};
 use serde::{Deserialize, Serialize};
@@ -41,11 +42,33 @@ struct Root {
 
 impl Summary {
     pub(super) fn of(bootstrap: &Bootstrap<Vec<u8>>, fingerprint: Fingerprint) -> Self {
-        let root = |Attr { ino, permissions, nlink, uid, gid, size, mtime, mtime_nsec, .. }| {
+        let root = |Attr {
+                        ino,
+                        permissions,
+                        nlink,
+                        uid,
+                        gid,
+                        size,
+                        mtime,
+                        mtime_nsec,
+                        ..
+                    }| {
             let has_xattrs = !bootstrap.xattrs(ino).is_ok_and(|found| found.is_empty());
-            Root { permissions, nlink, uid, gid, size, mtime, mtime_nsec, has_xattrs }
+            Root {
+                permissions,
+                nlink,
+                uid,
+                gid,
+                size,
+                mtime,
+                mtime_nsec,
+                has_xattrs,
+            }
         };
-        let blobs = bootstrap.blobs().iter().map(|blob| Blob { id: blob.id.clone(), plain_size: blob.plain_size });
+        let blobs = bootstrap.blobs().iter().map(|blob| Blob {
+            id: blob.id.clone(),
+            plain_size: blob.plain_size,
+        });
         Self {
             fingerprint,
             version: bootstrap.version(),
@@ -55,7 +78,11 @@ impl Summary {
             has_xattrs: bootstrap.has_xattrs(),
             blobs: blobs.collect(),
             root_ino: bootstrap.root().0,
-            root: bootstrap.attr(bootstrap.root()).ok().filter(|attr| attr.kind == Kind::Directory).map(root),
+            root: bootstrap
+                .attr(bootstrap.root())
+                .ok()
+                .filter(|attr| attr.kind == Kind::Directory)
+                .map(root),
         }
     }
 
@@ -65,9 +92,28 @@ impl Summary {
 
     /// Returns the attributes of an inode if it is the root.
     pub(crate) fn attr(&self, ino: Ino) -> Option<Attr> {
-        let Root { permissions, nlink, uid, gid, size, mtime, mtime_nsec, .. } =
-            self.root.filter(|_| ino == self.root())?;
-        Some(Attr { ino, kind: Kind::Directory, permissions, nlink, uid, gid, rdev: 0, size, mtime, mtime_nsec })
+        let Root {
+            permissions,
+            nlink,
+            uid,
+            gid,
+            size,
+            mtime,
+            mtime_nsec,
+            ..
+        } = self.root.filter(|_| ino == self.root())?;
+        Some(Attr {
+            ino,
+            kind: Kind::Directory,
+            permissions,
+            nlink,
+            uid,
+            gid,
+            rdev: 0,
+            size,
+            mtime,
+            mtime_nsec,
+        })
     }
 
     /// Returns whether an inode is the root and has no extended attributes.

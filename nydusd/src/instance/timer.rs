@@ -18,7 +18,11 @@ pub(super) struct IdleTimer {
 
 impl IdleTimer {
     pub(super) fn new(now: Instant) -> Self {
-        Self { last_use: now, timeout: TIMEOUT, was_reloaded: false }
+        Self {
+            last_use: now,
+            timeout: TIMEOUT,
+            was_reloaded: false,
+        }
     }
 
     pub(super) fn touch(&mut self, now: Instant) {
@@ -35,7 +39,11 @@ impl IdleTimer {
         let pause = now.saturating_duration_since(self.last_use);
         let is_periodic = self.was_reloaded && pause <= MAX_PERIOD;
         let timeout = if is_periodic { TIMEOUT.max(2 * pause) } else { TIMEOUT };
-        *self = Self { last_use: now, timeout, was_reloaded: true };
+        *self = Self {
+            last_use: now,
+            timeout,
+            was_reloaded: true,
+        };
     }
 
     pub(super) fn has_expired(&self, now: Instant) -> bool {

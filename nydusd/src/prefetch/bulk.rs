@@ -1,7 +1,7 @@
 //! Bulk prefetch: fetches a list of ranges in order, at the lowest priority.
 //!
-//! It backs off after a failure, and gives up after several in a row. It ends where it would evict data in use or its own, and below the
-//! cache's `keep_free`.
+//! It backs off after a failure, and gives up after several in a row. It ends where it would evict data in use or its
+//! own, and below the cache's `keep_free`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -31,27 +31,37 @@ pub(crate) async fn run(ranges: Vec<BlobRange>, config: Prefetch, stop: Cancella
     };
     let (dir, room, full) = (&dir, &AtomicU64::new(dir.spare_room()), &CancellationToken::new());
     let max = config.batch_size.clamp(MIN_MERGING, MAX_MERGING);
-    let (limiter, failures) =
-        (&tokio::sync::Mutex::new(RateLimiter::new(config.bandwidth_limit)), &Failures::default());
+    let (limiter, failures) = (
+        &tokio::sync::Mutex::new(RateLimiter::new(config.bandwidth_limit)),
+        &Failures::default(),
+    );
     counters.prefetch_began.mark_once();
-    let requests = stream::iter(ranges).then(|range| split(range, max)).flat_map(stream::iter);
+    let requests = stream::iter(ranges)
+        .then(|range| split(range, max))
+        .flat_map(stream::iter);
     let requests = requests.take_until(full.cancelled());
-    let work =
-        requests.for_each_concurrent(config.threads.max(1), |ChunkRequest { blob, chunks, stored }| async move {
+    let work = requests.for_each_concurrent(
+        config.threads.max(1),
+        |ChunkRequest { blob, chunks, stored }| async move {
             let Some(cached) = blob.try_cached() else { return };
             if failures.are_too_many().await || !chunks.clone().any(|at| cached.is_missing(at)) {
                 return;
             }
             let missing = chunks.clone().filter(|&at| cached.is_missing(at));
-            let size = missing.map(|at| cached.layout.chunk(at).plain_len().next_multiple_of(BLOCK)).sum();
+            let size = missing
+                .map(|at| cached.layout.chunk(at).plain_len().next_multiple_of(BLOCK))
+                .sum();
             let take = |left: u64| left.min(dir.spare_room()).checked_sub(size);
             if room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
                 return full.cancel();
             }
             let due = limiter.lock().await.reserve(Instant::now(), stored);
             tokio::time::sleep_until(due).await;
-            failures.note(&blob, blob.prefetch(chunks, max, FetchPriority::Bulk).await).await;
-        });
+            failures
+                .note(&blob, blob.prefetch(chunks, max, FetchPriority::Bulk).await)
+                .await;
+        },
+    );
     tokio::select! {
         () = work => {}
         () = stop.cancelled() => {}
@@ -88,11 +98,16 @@ impl Failures {
 }
 
 async fn split(BlobRange { blob, plain }: BlobRange, max: u64) -> Vec<ChunkRequest> {
-    let cached =
-        blob.cached().await.inspect_err(|error| tracing::debug!(blob = %blob.id(), %error, "nothing to prefetch"));
+    let cached = blob
+        .cached()
+        .await
+        .inspect_err(|error| tracing::debug!(blob = %blob.id(), %error, "nothing to prefetch"));
     let Ok(cached) = cached else { return Vec::new() };
     let groups = ranges::group(cached.layout.covering(&plain).collect(), |&at| cached.span([at]), max);
-    groups.into_iter().filter_map(|group| ChunkRequest::new(&blob, group.into_iter())).collect()
+    groups
+        .into_iter()
+        .filter_map(|group| ChunkRequest::new(&blob, group.into_iter()))
+        .collect()
 }
 
 /// Spaces requests by their size, without bursts.
@@ -104,7 +119,10 @@ pub(super) struct RateLimiter {
 
 impl RateLimiter {
     pub(super) fn new(rate: u64) -> Self {
-        Self { rate: if rate == 0 { 0 } else { rate.max(MIN_RATE) }, free: None }
+        Self {
+            rate: if rate == 0 { 0 } else { rate.max(MIN_RATE) },
+            free: None,
+        }
     }
 
     /// Returns when a request for `bytes` may be sent.

@@ -17,7 +17,11 @@ pub(super) fn of(image: &Image, named: &[Ino]) -> Result<Vec<BlobRange>, FormatE
     let (root, wanted) = (image.bootstrap.root(), image.config);
     let everything = wanted.enable && named == [root];
     let also = wanted.prefetch_all && !named.contains(&root);
-    let mut plan = Plan { image, seen: HashSet::new(), ranges: Vec::new() };
+    let mut plan = Plan {
+        image,
+        seen: HashSet::new(),
+        ranges: Vec::new(),
+    };
     plan.blobs(|info| info.has(features::PREFETCH_BLOB));
     for ino in named.iter().filter(|&&ino| everything || ino != root) {
         plan.add(*ino, 0)?;
@@ -64,7 +68,10 @@ impl Plan<'_> {
 
     /// Adds whole blobs.
     fn blobs(&mut self, which: impl Fn(&BlobInfo) -> bool) {
-        for (index, _) in (0u16..).zip(self.image.bootstrap.blobs()).filter(|(_, info)| which(info)) {
+        for (index, _) in (0u16..)
+            .zip(self.image.bootstrap.blobs())
+            .filter(|(_, info)| which(info))
+        {
             // Only the chunks that this image references.
             if let Ok(chunks) = self.image.bootstrap.chunks(index) {
                 for chunk in chunks.all() {
@@ -75,10 +82,15 @@ impl Plan<'_> {
     }
 
     fn push(&mut self, blob: u16, plain: Range<u64>) {
-        let Some(blob) = self.image.blobs.get(usize::from(blob)) else { return };
+        let Some(blob) = self.image.blobs.get(usize::from(blob)) else {
+            return;
+        };
         match self.ranges.last_mut() {
             Some(last) if Arc::ptr_eq(&last.blob, blob) && last.plain.end == plain.start => last.plain.end = plain.end,
-            _ => self.ranges.push(BlobRange { blob: blob.clone(), plain }),
+            _ => self.ranges.push(BlobRange {
+                blob: blob.clone(),
+                plain,
+            }),
         }
     }
 }

@@ -17,7 +17,8 @@ use crate::fetch::{FetchPriority, Fetcher, ReadError};
 
 /// Stored bytes of a request.
 const REQUEST: u64 = 1 << 20;
-/// For the requests in flight. A reader that misses waits behind them on the link, so only a fast one gets more than four.
+/// For the requests in flight. A reader that misses waits behind them on the link, so only a fast one gets more than
+/// four.
 const BOUNDS: Bounds = Bounds {
     first: 4 * REQUEST,
     least: 4 * REQUEST,
@@ -45,13 +46,22 @@ pub(crate) enum Incomplete {
 
 /// `rate` is in bytes per second; 0 is unlimited.
 pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64) -> Result<(), Incomplete> {
-    let Some(dir) = blobs.first().map(|blob| &blob.context.dir) else { return Ok(()) };
+    let Some(dir) = blobs.first().map(|blob| &blob.context.dir) else {
+        return Ok(());
+    };
     let mut all = Vec::new();
     for blob in blobs {
         all.push((blob, blob.cached().await?));
     }
-    let absent = || all.iter().map(|(_, cached)| absent_bytes(cached, cached.all())).sum::<u64>();
-    let no_room = || Incomplete::NoRoom { missing: Size(absent()), remedy: dir.remedy(absent()) };
+    let absent = || {
+        all.iter()
+            .map(|(_, cached)| absent_bytes(cached, cached.all()))
+            .sum::<u64>()
+    };
+    let no_room = || Incomplete::NoRoom {
+        missing: Size(absent()),
+        remedy: dir.remedy(absent()),
+    };
     if !dir.may_complete(absent()) {
         return Err(no_room());
     }
@@ -66,7 +76,10 @@ pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64) -> Result<(), Incompl
         // The plain bytes of the running requests, which the disk does not show yet.
         let mut unwritten = 0;
         loop {
-            while let Some(group) = groups.peek().filter(|_| (running.len() as u64) < window.size() / REQUEST) {
+            while let Some(group) = groups
+                .peek()
+                .filter(|_| (running.len() as u64) < window.size() / REQUEST)
+            {
                 let chunks = span(group);
                 let bytes = absent_bytes(cached, chunks.clone());
                 if unwritten + bytes > dir.completion_room() {
@@ -84,7 +97,9 @@ pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64) -> Result<(), Incompl
                 unwritten += bytes;
                 groups.next();
             }
-            let Some((bytes, was_throttled)) = running.try_next().await? else { break };
+            let Some((bytes, was_throttled)) = running.try_next().await? else {
+                break;
+            };
             unwritten -= bytes;
             has_fetched = true;
             window.advance(begin.elapsed(), 0, REQUEST, true);
@@ -94,8 +109,14 @@ pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64) -> Result<(), Incompl
         }
     }
     // Readers may be fetching the last chunks.
-    let lacks = all.iter().any(|(_, cached)| cached.all().any(|at| cached.is_missing(at)));
-    if lacks { Err(Incomplete::NotCached(Size(absent()))) } else { Ok(()) }
+    let lacks = all
+        .iter()
+        .any(|(_, cached)| cached.all().any(|at| cached.is_missing(at)));
+    if lacks {
+        Err(Incomplete::NotCached(Size(absent())))
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns the smallest range that has all chunks of `group`.
@@ -121,17 +142,24 @@ async fn fetch(blob: &Arc<Fetcher>, chunks: Range<usize>, due: Instant, is_bulk:
     tokio::time::sleep_until(due).await;
     if is_bulk {
         let bulk = Bulk::default();
-        match blob.prefetch_bulk(chunks.clone(), FetchPriority::Completion, &bulk).await {
+        match blob
+            .prefetch_bulk(chunks.clone(), FetchPriority::Completion, &bulk)
+            .await
+        {
             Ok(()) => return Ok(bulk.was_throttled()),
             Err(error) => {
                 tracing::debug!(blob = %blob.id(), %error, "bulk request failed; repeating it through the queue");
             }
         }
     }
-    blob.prefetch(chunks, REQUEST, FetchPriority::Completion).await.map(|()| is_bulk)
+    blob.prefetch(chunks, REQUEST, FetchPriority::Completion)
+        .await
+        .map(|()| is_bulk)
 }
 
 fn absent_bytes(cached: &CachedBlob, chunks: Range<usize>) -> u64 {
     let absent = chunks.filter(|&at| cached.state(at) == crate::cache::ChunkState::Absent);
-    absent.map(|at| cached.layout.chunk(at).plain_len().next_multiple_of(BLOCK)).sum()
+    absent
+        .map(|at| cached.layout.chunk(at).plain_len().next_multiple_of(BLOCK))
+        .sum()
 }

@@ -32,7 +32,11 @@ pub(super) fn named(image: &Image, profile: &Ranks) -> Result<Vec<Ino>, FormatEr
                 }
             }
             if let Some(first) = absent.first() {
-                tracing::warn!(?first, count = absent.len(), "the image lacks files that are listed for prefetch");
+                tracing::warn!(
+                    ?first,
+                    count = absent.len(),
+                    "the image lacks files that are listed for prefetch"
+                );
             }
             Ok(found)
         }
@@ -44,8 +48,16 @@ pub(super) fn named(image: &Image, profile: &Ranks) -> Result<Vec<Ino>, FormatEr
 /// Ranks the chunks of the blob that `optimize` made.
 pub(super) fn optimized(image: &Image) -> Result<Ranks, FormatError> {
     let mut ranks = Ranks::new();
-    for (index, _) in (0u16..).zip(image.bootstrap.blobs()).filter(|(_, info)| info.has(features::PREFETCH_BLOB)) {
-        image.bootstrap.chunks(index)?.all().iter().for_each(|chunk| append(&mut ranks, chunk));
+    for (index, _) in (0u16..)
+        .zip(image.bootstrap.blobs())
+        .filter(|(_, info)| info.has(features::PREFETCH_BLOB))
+    {
+        image
+            .bootstrap
+            .chunks(index)?
+            .all()
+            .iter()
+            .for_each(|chunk| append(&mut ranks, chunk));
     }
     Ok(ranks)
 }
@@ -63,7 +75,10 @@ pub(super) fn ranks(image: &Image, named: &[Ino]) -> Result<Ranks, FormatError> 
     let (mut files, mut seen) = (Vec::new(), HashSet::from([bootstrap.root()]));
     // A stack.
     let mut todo: Vec<Ino> = named.iter().copied().rev().collect();
-    while let Some(ino) = todo.pop().filter(|_| files.len() < MAX_FILES && !image.stop.is_cancelled()) {
+    while let Some(ino) = todo
+        .pop()
+        .filter(|_| files.len() < MAX_FILES && !image.stop.is_cancelled())
+    {
         let attr = bootstrap.attr(ino)?;
         match attr.kind {
             _ if !seen.insert(ino) => {}
@@ -117,11 +132,16 @@ struct Tables(Vec<ChunkTable>);
 impl Tables {
     fn of(image: &Image) -> Result<Self, FormatError> {
         let blobs = (0u16..).zip(&image.blobs);
-        blobs.map(|(index, _)| image.bootstrap.chunks(index)).collect::<Result<_, _>>().map(Self)
+        blobs
+            .map(|(index, _)| image.bootstrap.chunks(index))
+            .collect::<Result<_, _>>()
+            .map(Self)
     }
 
     fn chunks(&self, extent: &Extent) -> &[Chunk] {
-        self.0.get(usize::from(extent.blob)).map_or(&[], |table| table.covering(extent.plain.clone()))
+        self.0
+            .get(usize::from(extent.blob))
+            .map_or(&[], |table| table.covering(extent.plain.clone()))
     }
 }
 
@@ -136,8 +156,11 @@ fn unprofiled(image: &Image, profile: &Ranks) -> Result<Vec<Ino>, FormatError> {
         if attr.kind == Kind::Regular && attr.size <= PREDICTED {
             for extent in bootstrap.extents(ino, 0..attr.size)? {
                 let extent = extent?;
-                is_profiled |=
-                    tables.chunks(&extent).iter().filter_map(profile::key).any(|key| profile.contains_key(&key));
+                is_profiled |= tables
+                    .chunks(&extent)
+                    .iter()
+                    .filter_map(profile::key)
+                    .any(|key| profile.contains_key(&key));
             }
         }
         if !is_profiled {

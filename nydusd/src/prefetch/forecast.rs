@@ -10,8 +10,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::profile::{self, ChunkKey};
 
-/// After this many unexpected misses, read-ahead outranks the forecast. A well predicted start of Python has half as many, and is slower if
-/// read-ahead goes first.
+/// After this many unexpected misses, read-ahead outranks the forecast. A well predicted start of Python has half as
+/// many, and is slower if read-ahead goes first.
 const MAX_UNEXPECTED: usize = 32;
 
 /// Shared by the kinds of prefetch of one image.
@@ -39,7 +39,10 @@ impl Forecast {
 
     /// Replaces the forecast.
     pub(super) fn expect(&self, requests: HashMap<ChunkKey, usize>) {
-        *self.state() = State { requests, ..State::default() };
+        *self.state() = State {
+            requests,
+            ..State::default()
+        };
     }
 
     pub(super) fn expects(&self, chunk: &Chunk) -> bool {

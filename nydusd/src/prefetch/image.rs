@@ -55,12 +55,17 @@ impl Image {
 
     /// Returns what earlier starts have read, on this node and in its cluster. Blocks.
     pub(super) fn recorded_runs(&self) -> Vec<Run> {
-        self.profiles().map(|profiles| profiles.runs(&self.route.place())).unwrap_or_default()
+        self.profiles()
+            .map(|profiles| profiles.runs(&self.route.place()))
+            .unwrap_or_default()
     }
 
     /// Returns the ranks of the chunks in those runs and in the image's own profile. Blocks.
     pub(super) fn profile(&self) -> Ranks {
-        let attached = self.profiles().map(|_| profile::read_attached(&self.attached_profile)).unwrap_or_default();
+        let attached = self
+            .profiles()
+            .map(|_| profile::read_attached(&self.attached_profile))
+            .unwrap_or_default();
         nydus_rafs::profile::ranks(self.recorded_runs().into_iter().chain(attached))
     }
 
@@ -76,7 +81,9 @@ impl Image {
             if self.bootstrap.attr(ino)?.kind != Kind::Directory {
                 return Ok(None);
             }
-            let Some(child) = self.bootstrap.lookup(ino, OsStr::new(name))? else { return Ok(None) };
+            let Some(child) = self.bootstrap.lookup(ino, OsStr::new(name))? else {
+                return Ok(None);
+            };
             ino = child;
         }
         Ok(Some(ino))
@@ -88,7 +95,10 @@ impl Image {
         for extent in self.bootstrap.extents(file, bytes.start.min(bytes.end)..bytes.end)? {
             let extent = extent?;
             let blob = self.blobs.get(usize::from(extent.blob));
-            ranges.extend(blob.map(|blob| BlobRange { blob: blob.clone(), plain: extent.plain }));
+            ranges.extend(blob.map(|blob| BlobRange {
+                blob: blob.clone(),
+                plain: extent.plain,
+            }));
         }
         Ok(ranges)
     }

@@ -21,8 +21,8 @@ pub(super) const MIN_REST: u64 = 16 << 20;
 const MIN_EXPECTED: u64 = 64 << 20;
 /// Readers that are tracked per blob.
 const MAX_READERS: usize = 64;
-/// Threads that take blocks in turn are spread over the next part of the file. After so many chunks in sequence, a read continues them
-/// although it is beyond the window, by up to the second number.
+/// Threads that take blocks in turn are spread over the next part of the file. After so many chunks in sequence, a read
+/// continues them although it is beyond the window, by up to the second number.
 const DENSE_RUN: usize = 24;
 const MAX_LEAD: usize = 64;
 /// A wider window has larger requests instead of more, if `amplify_io` has its default.
@@ -61,8 +61,10 @@ struct Reader {
 /// Whether the last start has read so much of a file from the chunk `at` on that this one is likely to stream it.
 pub(super) fn is_expected(forecast: &Forecast, cached: &CachedBlob, at: usize) -> bool {
     let chunks = &cached.layout.chunks()[at..];
-    let mut expected =
-        chunks.iter().take(MAX_CHUNKS).take_while(|chunk| continues_file(chunk) && forecast.expects(chunk));
+    let mut expected = chunks
+        .iter()
+        .take(MAX_CHUNKS)
+        .take_while(|chunk| continues_file(chunk) && forecast.expects(chunk));
     expected.any(|chunk| chunk.stored.end >= chunks[0].stored.start + MIN_EXPECTED)
 }
 
@@ -74,8 +76,9 @@ impl LargeFileReaders {
         runs.retain(|run| !(run.start <= read.start && read.end + 2 * MAX_LEAD < run.end));
         // The chunk after a miss may have been read ahead.
         let touches = |run: &mut Range<usize>| run.start <= read.end && read.start <= run.end + 2;
-        let own =
-            runs.extract_if(.., touches).fold(read.clone(), |own, run| own.start.min(run.start)..own.end.max(run.end));
+        let own = runs
+            .extract_if(.., touches)
+            .fold(read.clone(), |own, run| own.start.min(run.start)..own.end.max(run.end));
         if runs.len() == MAX_READERS {
             runs.remove(0);
         }
@@ -91,7 +94,14 @@ impl LargeFileReaders {
             readers.remove(0);
         }
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
-        readers.push(Reader { id, first, at, until: at + 1, has_waited: false, has_failed: Arc::default() });
+        readers.push(Reader {
+            id,
+            first,
+            at,
+            until: at + 1,
+            has_waited: false,
+            has_failed: Arc::default(),
+        });
         blob.queue.forget_wait();
         // The ordinary read-ahead has requested the next bytes.
         blob.queue.window(|window, now| {
@@ -115,12 +125,19 @@ impl LargeFileReaders {
         };
         let continues = |reader: &&Reader| reader.at <= read.end && (read.start <= reader.until || leads(reader));
         // The window of one reader may reach into the part of the next.
-        let nearest =
-            readers.iter().enumerate().filter(|(_, reader)| continues(reader)).max_by_key(|(_, reader)| reader.at);
+        let nearest = readers
+            .iter()
+            .enumerate()
+            .filter(|(_, reader)| continues(reader))
+            .max_by_key(|(_, reader)| reader.at);
         let Some((index, _)) = nearest else {
             // A thread behind the others waits for what they have requested.
-            let passed = readers.iter_mut().find(|reader| (reader.first..reader.at).contains(&read.start));
-            let Some(reader) = passed.filter(|_| !read.clone().any(|at| cached.is_missing(at))) else { return false };
+            let passed = readers
+                .iter_mut()
+                .find(|reader| (reader.first..reader.at).contains(&read.start));
+            let Some(reader) = passed.filter(|_| !read.clone().any(|at| cached.is_missing(at))) else {
+                return false;
+            };
             reader.has_waited |= waits;
             return true;
         };
@@ -184,7 +201,8 @@ impl Reader {
             }
             cached.layout.slot(start).mark();
             if (start..self.until).any(|at| cached.is_missing(at)) {
-                blob.context.spawn(fetch(blob.clone(), start..self.until, self.has_failed.clone()));
+                blob.context
+                    .spawn(fetch(blob.clone(), start..self.until, self.has_failed.clone()));
             }
         }
     }

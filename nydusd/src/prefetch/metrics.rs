@@ -30,7 +30,8 @@ pub struct PrefetchMetrics {
     pub read_pieces: u64,
 }
 
-/// The events of an image's chunks, which outlast its chunk tables. Images that share a chunk share its events while both are loaded.
+/// The events of an image's chunks, which outlast its chunk tables. Images that share a chunk share its events while
+/// both are loaded.
 #[derive(Debug, Default)]
 pub(crate) struct History(Vec<BlobHistory>);
 
@@ -68,15 +69,24 @@ impl History {
 
 impl BlobHistory {
     fn update(&mut self, cached: &CachedBlob) {
-        let mut earlier = self.runs.iter().flat_map(|&(length, events)| (0..length).map(move |_| events));
+        let mut earlier = self
+            .runs
+            .iter()
+            .flat_map(|&(length, events)| (0..length).map(move |_| events));
         let merge = |at| {
             let all = [Event::Prefetched, Event::Demanded, Event::Read].into_iter();
             let noted = all.filter(|event| cached.layout.slot(at).has(*event));
             noted.fold(earlier.next().unwrap_or(0), |events, event| events | event as u8)
         };
         let events: Vec<u8> = cached.all().map(merge).collect();
-        let runs = events.chunk_by(|a, b| a == b).map(|run| (run.len() as u32, run[0])).collect();
-        *self = Self { runs, sums: count(cached, &events) };
+        let runs = events
+            .chunk_by(|a, b| a == b)
+            .map(|run| (run.len() as u32, run[0]))
+            .collect();
+        *self = Self {
+            runs,
+            sums: count(cached, &events),
+        };
     }
 }
 
@@ -100,7 +110,10 @@ fn count(cached: &CachedBlob, events: &[u8]) -> PrefetchMetrics {
             pieces.extend(stored.start / PIECE..stored.end.div_ceil(PIECE));
         }
     }
-    PrefetchMetrics { read_pieces: pieces.len() as u64, ..sums }
+    PrefetchMetrics {
+        read_pieces: pieces.len() as u64,
+        ..sums
+    }
 }
 
 #[cfg(test)]

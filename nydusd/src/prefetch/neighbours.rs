@@ -1,8 +1,9 @@
 //! Fetches the neighbours of a missed chunk, where a round trip is worth many of them.
 //!
-//! A blob has its files in the order of their paths. So the neighbours of a module are the rest of its package, and those of a page are the
-//! code or the tensors around it. A miss in a large file takes chunks of that file, and any other miss takes small files. A miss close to
-//! an earlier area doubles the radius. Misses that are never close to one another, as those of random reads, soon take nothing.
+//! A blob has its files in the order of their paths. So the neighbours of a module are the rest of its package, and
+//! those of a page are the code or the tensors around it. A miss in a large file takes chunks of that file, and any
+//! other miss takes small files. A miss close to an earlier area doubles the radius. Misses that are never close to one
+//! another, as those of random reads, soon take nothing.
 
 use std::sync::{Arc, Mutex};
 
@@ -48,7 +49,9 @@ struct Area {
 impl Neighbours {
     /// Called when a reader has to request the chunk `at` itself. Returns whether its neighbours are taken care of.
     pub(super) fn on_miss(&self, blob: &Arc<Fetcher>, cached: &CachedBlob, at: usize) -> bool {
-        let Some(chunks) = self.choose(cached, at, blob.worth()) else { return false };
+        let Some(chunks) = self.choose(cached, at, blob.worth()) else {
+            return false;
+        };
         let context = &blob.context;
         let blob = blob.clone();
         context.spawn(async move {
@@ -111,7 +114,11 @@ impl Area {
             taken
         };
         let (before, after) = (side(&mut (0..at).rev()), side(&mut (at + 1..cached.all().end)));
-        Self { is_in_file, radius, chunks: before.into_iter().rev().chain([at]).chain(after).collect() }
+        Self {
+            is_in_file,
+            radius,
+            chunks: before.into_iter().rev().chain([at]).chain(after).collect(),
+        }
     }
 
     /// Returns the stored bytes from its nearest end to the chunk `at`.
@@ -131,10 +138,17 @@ fn is_in_large_file(cached: &CachedBlob, at: usize) -> bool {
 /// Fetches the absent ones of `chunks`, the nearest to `center` first.
 async fn fetch(blob: &Arc<Fetcher>, chunks: Vec<usize>, center: usize) -> Result<(), ReadError> {
     let cached = blob.cached().await?;
-    let absent = chunks.into_iter().flat_map(|at| cached.absent(at..at + 1)).map(|at| (blob.clone(), at));
+    let absent = chunks
+        .into_iter()
+        .flat_map(|at| cached.absent(at..at + 1))
+        .map(|at| (blob.clone(), at));
     // What a donor has is copied quickly when it is read.
     let (_, wanted) = reuse::split(absent.collect()).await;
-    let mut requests = coalesce(wanted.iter().filter_map(|(blob, at)| ChunkRequest::new(blob, [*at].into_iter())));
+    let mut requests = coalesce(
+        wanted
+            .iter()
+            .filter_map(|(blob, at)| ChunkRequest::new(blob, [*at].into_iter())),
+    );
     requests.sort_by_key(|request| cached.span_len([center, request.chunks.start]));
     let requests = stream::iter(requests).map(|ChunkRequest { blob, chunks, stored }| async move {
         let permit = blob.queue.admit(FetchPriority::Unexpected, stored).await;

@@ -1,7 +1,7 @@
 //! Keeps [startup profiles](nydus_rafs::profile) in the cache directory.
 //!
-//! One file holds the last three runs for a repository, of any tag. It affects only the order of fetches, and an invalid one counts as no
-//! profile.
+//! One file holds the last three runs for a repository, of any tag. It affects only the order of fetches, and an
+//! invalid one counts as no profile.
 
 mod files;
 pub(super) mod shared;
@@ -43,7 +43,10 @@ impl Profiles {
 
     /// Returns a repository's runs, here and in the cluster.
     pub(super) fn runs(&self, repository: &str) -> Vec<Run> {
-        [repository, &shared::name(repository)].into_iter().flat_map(|name| read(&self.path(name))).collect()
+        [repository, &shared::name(repository)]
+            .into_iter()
+            .flat_map(|name| read(&self.path(name)))
+            .collect()
     }
 
     pub(crate) fn ranks(&self, repository: &str) -> Ranks {
@@ -93,9 +96,12 @@ fn read(path: &Path) -> Vec<Run> {
     decode(&input::read(path, MAX_SIZE).unwrap_or_default()).unwrap_or_default()
 }
 
-/// Returns the runs that an image has brought along. Its layer is untrusted, and a symbolic link would lead to the node's files.
+/// Returns the runs that an image has brought along. Its layer is untrusted, and a symbolic link would lead to the
+/// node's files.
 pub(super) fn read_attached(path: &Path) -> Vec<Run> {
-    let Ok(found) = path.symlink_metadata() else { return Vec::new() };
+    let Ok(found) = path.symlink_metadata() else {
+        return Vec::new();
+    };
     let runs = if found.is_file() { read(path) } else { Vec::new() };
     if runs.is_empty() {
         tracing::warn!(path = %path.display(), "the image's startup profile is invalid; `nydusify profile` replaces it");
@@ -103,7 +109,8 @@ pub(super) fn read_attached(path: &Path) -> Vec<Run> {
     runs
 }
 
-/// Returns the latest runs with a new one; none for a subset of one of them, so that running `true` does not displace a real start.
+/// Returns the latest runs with a new one; none for a subset of one of them, so that running `true` does not displace a
+/// real start.
 fn with_run(mut runs: Vec<Run>, run: Run) -> Option<Vec<Run>> {
     let contains_run = |known: &Run| {
         let known: HashSet<&ChunkKey> = known.iter().collect();
@@ -158,8 +165,9 @@ mod tests {
 
     #[test]
     fn pauses_of_one_start_displace_no_other() {
-        let saved =
-            [90..91, 0..1, 0..2, 0..3].into_iter().try_fold(Vec::new(), |runs, names| with_run(runs, run(names)));
+        let saved = [90..91, 0..1, 0..2, 0..3]
+            .into_iter()
+            .try_fold(Vec::new(), |runs, names| with_run(runs, run(names)));
         assert_eq!(saved, Some(vec![run(0..3), run(90..91)]));
     }
 
@@ -169,7 +177,10 @@ mod tests {
         let [file, link] = ["file", "link"].map(|name| dir.path().join(name));
         fs::write(&file, encode(&[run(0..2)])).unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
-        assert_eq!([read_attached(&file), read_attached(&link)], [vec![run(0..2)], Vec::new()]);
+        assert_eq!(
+            [read_attached(&file), read_attached(&link)],
+            [vec![run(0..2)], Vec::new()]
+        );
     }
 
     #[test]
@@ -180,7 +191,8 @@ mod tests {
         for (age, name) in [(3, "older"), (2, "old")] {
             let file = fs::File::create(profiles.dir.join(name)).unwrap();
             file.set_len(CAPACITY / 2).unwrap();
-            file.set_modified(SystemTime::now() - std::time::Duration::from_secs(age * 3600)).unwrap();
+            file.set_modified(SystemTime::now() - std::time::Duration::from_secs(age * 3600))
+                .unwrap();
         }
         profiles.add("r", run(0..2)).unwrap();
         assert!(!profiles.dir.join("older").exists() && profiles.dir.join("old").exists());

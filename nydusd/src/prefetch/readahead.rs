@@ -1,4 +1,5 @@
-//! Read-ahead within a blob: when it starts, how far it reaches, and at which priority. [`super::window`] selects the chunks.
+//! Read-ahead within a blob: when it starts, how far it reaches, and at which priority. [`super::window`] selects the
+//! chunks.
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -13,10 +14,11 @@ use super::window::{MAX_CHUNKS, Windows};
 use crate::cache::{BLOCK, CachedBlob};
 use crate::fetch::{FetchPriority, Fetcher, Waiting};
 
-/// After this many sequential stored bytes a reader waits for its own read-ahead, so its misses no longer throttle the queue.
+/// After this many sequential stored bytes a reader waits for its own read-ahead, so its misses no longer throttle the
+/// queue.
 const LONG_READ: u64 = 8 << 20;
-/// Until then read-ahead reaches as far as the reader has read, and at least this far: two adjacent page faults in a library are not a
-/// sequential read.
+/// Until then read-ahead reaches as far as the reader has read, and at least this far: two adjacent page faults in a
+/// library are not a sequential read.
 const SHORT_REACH: u64 = 2 << 20;
 /// Stored bytes that are read ahead beyond the end of a file while [related files](super::related) are fetched.
 const BEYOND_FILE: u64 = 128 << 10;
@@ -50,7 +52,12 @@ impl ReadAhead {
     pub(super) fn new(blob: Arc<Fetcher>, window_chunks: u32, amplify: u64) -> Self {
         let large_files = (window_chunks > 0).then(LargeFileReaders::default);
         let neighbours = Neighbours::default();
-        Self { blob, neighbours, large_files, windows: Mutex::new(Windows::new(window_chunks, amplify)) }
+        Self {
+            blob,
+            neighbours,
+            large_files,
+            windows: Mutex::new(Windows::new(window_chunks, amplify)),
+        }
     }
 
     fn windows(&self) -> MutexGuard<'_, Windows> {
@@ -87,8 +94,16 @@ impl ReadAhead {
                 }
             }
         }
-        let mut priority = if forecast.is_poor() { FetchPriority::Unexpected } else { FetchPriority::ReadAhead };
-        let mut reach = if is_long { u64::MAX } else { sequential.max(SHORT_REACH).max(self.blob.context.max_request) };
+        let mut priority = if forecast.is_poor() {
+            FetchPriority::Unexpected
+        } else {
+            FetchPriority::ReadAhead
+        };
+        let mut reach = if is_long {
+            u64::MAX
+        } else {
+            sequential.max(SHORT_REACH).max(self.blob.context.max_request)
+        };
         let follows_files = forecast.follows_files() && !is_long;
         if follows_files {
             let rest = rest_of_file(cached, read.end - 1, reach);
@@ -102,21 +117,31 @@ impl ReadAhead {
         let unrequested = read.clone().find(|&at| guesses && cached.is_missing(at));
         let has_neighbours = unrequested.is_some_and(|at| self.neighbours.on_miss(&self.blob, cached, at));
         let mut deferred = (!is_expected && !has_neighbours).then_some(Plan { read, reach, priority });
-        // The rest of a file is likely enough to share the reader's round trip. Other neighbours must not compete with its bytes.
+        // The rest of a file is likely enough to share the reader's round trip. Other neighbours must not compete with
+        // its bytes.
         if let Some(plan) = deferred.take_if(|_| follows_files) {
             self.start(plan);
         }
-        Some(Miss { readahead: self, waiting, deferred })
+        Some(Miss {
+            readahead: self,
+            waiting,
+            deferred,
+        })
     }
 
     fn start(&self, Plan { read, reach, priority }: Plan) {
         let Some(cached) = self.blob.try_cached() else { return };
-        let end = cached.span(read.clone()).end.saturating_add(reach.min(self.blob.context.dir.max_ahead()));
+        let end = cached
+            .span(read.clone())
+            .end
+            .saturating_add(reach.min(self.blob.context.dir.max_ahead()));
         let stored_len = |at: usize| {
             let stored = &cached.layout.chunks().get(at)?.stored;
             (stored.end <= end).then_some(stored.end - stored.start)
         };
-        let Some(window) = self.windows().after(read, stored_len) else { return };
+        let Some(window) = self.windows().after(read, stored_len) else {
+            return;
+        };
         if window.mark {
             cached.layout.slot(window.chunks.start).mark();
         }
@@ -140,8 +165,8 @@ impl Miss<'_> {
     }
 }
 
-/// Guesses whether the next chunk belongs to the same file. All chunks of a file but the last have the image's chunk size, which is a
-/// power of two.
+/// Guesses whether the next chunk belongs to the same file. All chunks of a file but the last have the image's chunk
+/// size, which is a power of two.
 pub(crate) fn continues_file(chunk: &Chunk) -> bool {
     chunk.plain_len().is_power_of_two() && chunk.plain_len() >= BLOCK
 }
@@ -151,6 +176,9 @@ pub(crate) fn rest_of_file(cached: &CachedBlob, at: usize, max: u64) -> u64 {
     let chunks = &cached.layout.chunks()[at..];
     let distance = |chunk: &Chunk| chunk.stored.end.saturating_sub(chunks[0].stored.end);
 
-    let last = chunks.iter().take(MAX_CHUNKS).find(|chunk| !continues_file(chunk) || distance(chunk) >= max);
+    let last = chunks
+        .iter()
+        .take(MAX_CHUNKS)
+        .find(|chunk| !continues_file(chunk) || distance(chunk) >= max);
     last.map_or(max, distance)
 }

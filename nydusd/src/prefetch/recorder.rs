@@ -1,7 +1,7 @@
 //! Records the order in which a start first reads its chunks, for the [profile].
 //!
-//! Recording begins with the first read. A server may pause for minutes while it loads a model from elsewhere, so a pause only saves what
-//! there is so far. Recording ends at a pause of an image without containers, or at a limit.
+//! Recording begins with the first read. A server may pause for minutes while it loads a model from elsewhere, so a
+//! pause only saves what there is so far. Recording ends at a pause of an image without containers, or at a limit.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -205,7 +205,10 @@ mod tests {
     }
 
     fn run(contents: &[u8]) -> Run {
-        contents.iter().map(|content| profile::key(&chunk(*content)).unwrap()).collect()
+        contents
+            .iter()
+            .map(|content| profile::key(&chunk(*content)).unwrap())
+            .collect()
     }
 
     const STEPS: &[(&[u8], u64)] = &[(&[7, 8], 4), (&[8], 0), (&[9, 7], 120), (&[10], 200), (&[11], 0)];

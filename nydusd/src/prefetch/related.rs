@@ -38,8 +38,8 @@ use crate::fetch::{MIN_WORTH, ReadError};
 use fetcher::{BUDGET, RelatedFetcher, Relation, peek};
 use index::{Index, Language, Package};
 
-/// Files of one load that are followed, for each MiB that a round trip is worth. More indicate a copy of the tree, for which read-ahead in
-/// blob order is faster.
+/// Files of one load that are followed, for each MiB that a round trip is worth. More indicate a copy of the tree, for
+/// which read-ahead in blob order is faster.
 const FILES_PER_MIB: u64 = 1024;
 /// Reports of readers that wait to be followed, and modules of one package.
 pub(super) const MAX_FILES: usize = 4096;
@@ -54,10 +54,12 @@ const SIBLINGS: u64 = 6;
 const MODULE: u64 = 1 << 20;
 /// A program that opens so many libraries of a directory, which no other library needs, is going through all of them.
 const SCAN: usize = 3;
-/// A launcher or a compiler's driver is at most this large. So are the programs that are fetched for it, each and together.
+/// A launcher or a compiler's driver is at most this large. So are the programs that are fetched for it, each and
+/// together.
 const LAUNCHER: u64 = 2 << 20;
 const HELPERS: u64 = 6 << 20;
-/// The rest of a file follows when one in so many of its chunks has missed; of a larger one than [`WHOLE_DATA`] only if it is code.
+/// The rest of a file follows when one in so many of its chunks has missed; of a larger one than [`WHOLE_DATA`] only if
+/// it is code.
 const DENSITY: u64 = 12;
 const WHOLE_DATA: u64 = 64 << 20;
 /// Reads of an ELF file to find its libraries.
@@ -94,7 +96,11 @@ pub(super) async fn run(image: Arc<Image>, forecast: Arc<Forecast>, mut opened: 
             Ok(catalog) => catalog,
             Err(error) => return tracing::warn!(%error, "read-ahead: cannot read the image's tree"),
         };
-        let follower = Follower { image: &image, catalog, fetcher: RelatedFetcher::new(forecast.clone(), spent) };
+        let follower = Follower {
+            image: &image,
+            catalog,
+            fetcher: RelatedFetcher::new(forecast.clone(), spent),
+        };
         follower.run(first, &mut opened, &mut seen).await;
         spent = follower.fetcher.spent();
     }
@@ -189,7 +195,9 @@ impl Follower<'_> {
                 steps.clear();
             }
             if steps.is_empty() {
-                let Ok(Some(access)) = idle(tokio::time::timeout(IDLE, opened.recv())).await else { return };
+                let Ok(Some(access)) = idle(tokio::time::timeout(IDLE, opened.recv())).await else {
+                    return;
+                };
                 followed = self.on_access(access, seen, &steps);
                 continue;
             }
@@ -207,7 +215,10 @@ impl Follower<'_> {
         steps: &FuturesUnordered<Step<'f>>,
     ) -> Result<(), FollowError> {
         let (Access::Opened(file) | Access::Missed(file, _)) = access;
-        let (attr, chunk_size) = (self.image.bootstrap.attr(file)?, u64::from(self.image.bootstrap.chunk_size()));
+        let (attr, chunk_size) = (
+            self.image.bootstrap.attr(file)?,
+            u64::from(self.image.bootstrap.chunk_size()),
+        );
         let is_executable = attr.permissions & 0o111 != 0;
         let is_code = is_executable || self.catalog.index.is_library(file);
         match access {
@@ -225,7 +236,12 @@ impl Follower<'_> {
                     && self.image.worth() > MIN_WORTH
                     && !seen.files.contains(&file)
                     && !self.catalog.table.contains(&file)
-                    && *seen.libraries.entry(directory).and_modify(|count| *count += 1).or_insert(1) == SCAN
+                    && *seen
+                        .libraries
+                        .entry(directory)
+                        .and_modify(|count| *count += 1)
+                        .or_insert(1)
+                        == SCAN
                 {
                     steps.push(Box::pin(self.headers_in(directory)));
                 }
@@ -233,12 +249,20 @@ impl Follower<'_> {
             }
             Access::Missed(_, offset) if attr.size > 2 * chunk_size && (is_code || attr.size <= WHOLE_DATA) => {
                 let misses = seen.misses.entry(file).or_insert_with(|| Some(HashSet::new()));
-                misses.iter_mut().for_each(|chunks| _ = chunks.insert(offset / chunk_size));
+                misses
+                    .iter_mut()
+                    .for_each(|chunks| _ = chunks.insert(offset / chunk_size));
                 // Read-ahead serves a reader in sequence.
                 let jumps = |chunks: &HashSet<u64>| {
-                    chunks.iter().filter(|at| **at > 0 && !chunks.contains(&(*at - 1))).count() as u64
+                    chunks
+                        .iter()
+                        .filter(|at| **at > 0 && !chunks.contains(&(*at - 1)))
+                        .count() as u64
                 };
-                if misses.take_if(|chunks| jumps(chunks) >= (attr.size / chunk_size / DENSITY).max(2)).is_some() {
+                if misses
+                    .take_if(|chunks| jumps(chunks) >= (attr.size / chunk_size / DENSITY).max(2))
+                    .is_some()
+                {
                     let ranges = self.image.ranges(file, 0..attr.size)?;
                     steps.push(Box::pin(async move {
                         Ok(self.fetcher.fetch(&ranges, Relation::Code).await.map(|()| Vec::new())?)
@@ -265,15 +289,29 @@ impl Follower<'_> {
         }
         // The runtime reads the basics of every container.
         let is_basic = self.catalog.accounts.contains(&file) || self.catalog.basics.contains(&file);
-        let Some(package) = index.package_of(file).filter(|_| !is_basic) else { return Ok(()) };
-        let reads = *seen.packages.entry(package).and_modify(|count| *count += 1).or_insert(1);
+        let Some(package) = index.package_of(file).filter(|_| !is_basic) else {
+            return Ok(());
+        };
+        let reads = *seen
+            .packages
+            .entry(package)
+            .and_modify(|count| *count += 1)
+            .or_insert(1);
         if reads == if matches!(package.1, Language::Other(_)) { 2 } else { 1 } {
-            steps.push(Box::pin(self.modules(package, PACKAGE * self.image.worth(), Relation::Package)));
+            steps.push(Box::pin(self.modules(
+                package,
+                PACKAGE * self.image.worth(),
+                Relation::Package,
+            )));
         }
         if let Some(parent) = index.parent_of(package).filter(|_| reads == 1)
             && *seen.children.entry(parent).and_modify(|count| *count += 1).or_insert(1) == 2
         {
-            steps.push(Box::pin(self.modules(parent, SIBLINGS * self.image.worth(), Relation::Siblings)));
+            steps.push(Box::pin(self.modules(
+                parent,
+                SIBLINGS * self.image.worth(),
+                Relation::Siblings,
+            )));
         }
         Ok(())
     }
@@ -286,18 +324,27 @@ impl Follower<'_> {
         Ok(key.is_some_and(|key| self.catalog.profile.contains_key(&key)))
     }
 
-    /// Fetches the programs whose names are words of a script or end strings of a binary, and returns them to be followed.
+    /// Fetches the programs whose names are words of a script or end strings of a binary, and returns them to be
+    /// followed.
     async fn helpers(&self, file: Ino, size: u64) -> Result<Vec<Ino>, FollowError> {
         let head = self.read(file, 0..size.min(64)).await?;
         let is_script = head.starts_with(b"#!");
-        let bytes =
-            if is_script || head.starts_with(elf::MAGIC) { self.read(file, 0..size).await? } else { Vec::new() };
+        let bytes = if is_script || head.starts_with(elf::MAGIC) {
+            self.read(file, 0..size).await?
+        } else {
+            Vec::new()
+        };
         let is_in_name = |byte: &u8| byte.is_ascii_alphanumeric() || b"_.+-".contains(byte);
-        let words = bytes.split_inclusive(|byte| !is_in_name(byte)).filter_map(|word| word.split_last());
-        let names = words.filter(|(end, name)| name.len() > 1 && (is_script || **end == 0)).map(|(_, name)| name);
+        let words = bytes
+            .split_inclusive(|byte| !is_in_name(byte))
+            .filter_map(|word| word.split_last());
+        let names = words
+            .filter(|(end, name)| name.len() > 1 && (is_script || **end == 0))
+            .map(|(_, name)| name);
         let mut helpers = Vec::new();
-        for helper in
-            names.filter_map(|name| self.catalog.index.program(OsStr::from_bytes(name))).collect::<HashSet<_>>()
+        for helper in names
+            .filter_map(|name| self.catalog.index.program(OsStr::from_bytes(name)))
+            .collect::<HashSet<_>>()
         {
             helpers.push((self.image.bootstrap.attr(helper)?.size, helper));
         }
@@ -313,8 +360,16 @@ impl Follower<'_> {
 
     /// Fetches the first chunks of the [`BASICS`] and the C library, and returns them to be followed.
     async fn basics(&self) -> Result<Vec<Ino>, FollowError> {
-        let Catalog { index, accounts, basics, .. } = &self.catalog;
-        let (files, mut ranges) = (accounts.iter().chain(basics).copied().chain(index.c_runtime()), Vec::new());
+        let Catalog {
+            index,
+            accounts,
+            basics,
+            ..
+        } = &self.catalog;
+        let (files, mut ranges) = (
+            accounts.iter().chain(basics).copied().chain(index.c_runtime()),
+            Vec::new(),
+        );
         let files: Vec<Ino> = files.collect();
         for file in &files {
             ranges.extend(self.image.ranges(*file, 0..1)?);
@@ -332,18 +387,28 @@ impl Follower<'_> {
                 let code = if size <= WHOLE_PROGRAM.max(2 * ends) {
                     self.image.ranges(file, 0..size)?
                 } else {
-                    [self.image.ranges(file, 0..ends)?, self.image.ranges(file, size - ends..size)?].concat()
+                    [
+                        self.image.ranges(file, 0..ends)?,
+                        self.image.ranges(file, size - ends..size)?,
+                    ]
+                    .concat()
                 };
                 self.fetcher.fetch(&code, Relation::Code).await?;
             }
             Ok(())
         };
-        try_join(self.fetcher.fetch(&headers, Relation::Headers).err_into(), code).await.map(|_| Vec::new())
+        try_join(self.fetcher.fetch(&headers, Relation::Headers).err_into(), code)
+            .await
+            .map(|_| Vec::new())
     }
 
     /// Returns the first and the last byte of a file. The dynamic section is usually in the last chunk.
     fn headers(&self, file: Ino, size: u64) -> Result<Vec<BlobRange>, FormatError> {
-        Ok([self.image.ranges(file, 0..1)?, self.image.ranges(file, size.saturating_sub(1)..size)?].concat())
+        Ok([
+            self.image.ranges(file, 0..1)?,
+            self.image.ranges(file, size.saturating_sub(1)..size)?,
+        ]
+        .concat())
     }
 
     /// Fetches the headers of the libraries in a directory.
@@ -354,7 +419,9 @@ impl Follower<'_> {
             let file = entry?.ino;
             if self.catalog.index.is_library(file) {
                 let size = bootstrap.attr(file)?.size;
-                let Some(left) = bytes.checked_sub(size.min(2 * u64::from(bootstrap.chunk_size()))) else { break };
+                let Some(left) = bytes.checked_sub(size.min(2 * u64::from(bootstrap.chunk_size()))) else {
+                    break;
+                };
                 bytes = left;
                 ranges.extend(self.headers(file, size)?);
             }

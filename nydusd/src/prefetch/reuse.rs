@@ -32,18 +32,29 @@ pub(crate) fn scan(bootstrap: &Bootstrap<Vec<u8>>, blobs: &[Arc<Fetcher>]) {
         for (index, blob) in (0u16..).zip(blobs) {
             let mut add = |chunk: &_, is_missing: bool| {
                 wanted.total += 1;
-                wanted
-                    .chunks
-                    .extend(nydus_rafs::profile::key(chunk).filter(|_| is_missing).map(|key| (key, index.into())));
+                wanted.chunks.extend(
+                    nydus_rafs::profile::key(chunk)
+                        .filter(|_| is_missing)
+                        .map(|key| (key, index.into())),
+                );
             };
             match blob.try_cached() {
                 Some(cached) => {
-                    cached.all().for_each(|at| add(cached.layout.chunk(at), cached.state(at) != ChunkState::Ready));
+                    cached
+                        .all()
+                        .for_each(|at| add(cached.layout.chunk(at), cached.state(at) != ChunkState::Ready));
                 }
                 // The load has read them without an error.
-                None => bootstrap.chunks(index).unwrap_or_default().all().iter().for_each(|chunk| add(chunk, true)),
+                None => bootstrap
+                    .chunks(index)
+                    .unwrap_or_default()
+                    .all()
+                    .iter()
+                    .for_each(|chunk| add(chunk, true)),
             }
-            wanted.files.push(dir.join(&CacheDir::file_names(blob.id(), blob.try_cached())[0]));
+            wanted
+                .files
+                .push(dir.join(&CacheDir::file_names(blob.id(), blob.try_cached())[0]));
         }
         wanted
     };
@@ -54,10 +65,12 @@ fn reuse_of(blobs: &[Arc<Fetcher>]) -> Option<&Reuse> {
     blobs.first()?.context.reuse.as_deref()
 }
 
-/// Splits a prefetch into the chunks that donors have, up to what may be ahead of a reader, and those that they lack. Planned together,
-/// the gaps between the first would be fetched.
+/// Splits a prefetch into the chunks that donors have, up to what may be ahead of a reader, and those that they lack.
+/// Planned together, the gaps between the first would be fetched.
 pub(super) async fn split(wanted: Vec<ChunkRef>) -> (Vec<ChunkRef>, Vec<ChunkRef>) {
-    let Some((first, _)) = wanted.first() else { return Default::default() };
+    let Some((first, _)) = wanted.first() else {
+        return Default::default();
+    };
     let mut room = first.context.dir.max_ahead();
     if let Some(reuse) = &first.context.reuse {
         reuse.donors().await;
@@ -131,14 +144,18 @@ async fn copy_blobs(blobs: &[Arc<Fetcher>]) -> bool {
     // The copies of an image without containers do not count as in use, and would replace each other.
     let mut left = u64::MAX;
     for blob in blobs {
-        let cached =
-            blob.cached().await.inspect_err(|error| tracing::debug!(blob = %blob.id(), %error, "nothing to copy"));
+        let cached = blob
+            .cached()
+            .await
+            .inspect_err(|error| tracing::debug!(blob = %blob.id(), %error, "nothing to copy"));
         let Ok(cached) = cached else { continue };
         let reads = &blob.context.counters.reads;
         let mut reads_before = reads.get();
         for (batch, bytes) in batches(blob, cached.absent(cached.all()).filter(|&at| blob.has_donor(at))) {
             let _turn = TURN.acquire().await;
-            let Some(rest) = left.min(blob.context.dir.spare_room()).checked_sub(bytes) else { return false };
+            let Some(rest) = left.min(blob.context.dir.spare_room()).checked_sub(bytes) else {
+                return false;
+            };
             left = rest;
             let began = Instant::now();
             blob.copy_from_donors(&batch, FetchPriority::Completion).await;
@@ -153,7 +170,9 @@ async fn copy_blobs(blobs: &[Arc<Fetcher>]) -> bool {
 fn offer_all(blobs: &[Arc<Fetcher>]) {
     let Some(first) = blobs.first() else { return };
     let offers = Vec::from_iter(blobs.iter().filter(|blob| blob.has_chunks()).map(|blob| blob.offer()));
-    first.context.spawn(stream::iter(offers).buffer_unordered(MAX_OFFERS).count());
+    first
+        .context
+        .spawn(stream::iter(offers).buffer_unordered(MAX_OFFERS).count());
 }
 
 /// Makes the cached blobs donors for the image's other repositories, once a new container has started.
@@ -181,5 +200,6 @@ fn batches(blob: &Fetcher, chunks: impl Iterator<Item = usize>) -> Vec<(Vec<usiz
 }
 
 fn size(blob: &Fetcher, at: usize) -> u64 {
-    blob.try_cached().map_or(0, |cached| cached.layout.chunk(at).plain_len().next_multiple_of(BLOCK))
+    blob.try_cached()
+        .map_or(0, |cached| cached.layout.chunk(at).plain_len().next_multiple_of(BLOCK))
 }

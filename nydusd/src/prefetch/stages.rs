@@ -2,7 +2,8 @@
 //!
 //! 1. The profile: the chunks that earlier starts have read, on this node or another.
 //! 2. The blob that `optimize` made.
-//! 3. The files that the mount names, or else the image's prefetch table, which `nydusify convert` fills with a predicted start.
+//! 3. The files that the mount names, or else the image's prefetch table, which `nydusify convert` fills with a
+//!    predicted start.
 //! 4. Bulk prefetch: the parts of these that exceed the limits of a start, and whole blobs if configured.
 //!
 //! Beside them, [`reuse`] copies what other versions of the image have cached.
@@ -44,7 +45,9 @@ pub(super) async fn run(image: Arc<Image>, forecast: Arc<Forecast>, scope: Scope
 
 async fn fetch(image: Arc<Image>, forecast: Arc<Forecast>, scope: Scope) {
     let (stop, config) = (image.stop.clone(), image.config);
-    let rest = stop.run_until_cancelled(with_shared_profile(&image, &forecast, scope)).await;
+    let rest = stop
+        .run_until_cancelled(with_shared_profile(&image, &forecast, scope))
+        .await;
     // Bulk prefetch may take hours, and does not need the bootstrap.
     drop(image);
     match rest {
@@ -77,7 +80,10 @@ async fn prefetch_startup(
     forecast: &Forecast,
     scope: Scope,
 ) -> Result<Vec<BlobRange>, FormatError> {
-    let (config, streams) = (image.config, image.prefetches_startup() && image.blobs.iter().any(is_incomplete));
+    let (config, streams) = (
+        image.config,
+        image.prefetches_startup() && image.blobs.iter().any(is_incomplete),
+    );
     if !streams && !config.enable {
         return Ok(Vec::new());
     }
@@ -87,9 +93,18 @@ async fn prefetch_startup(
         image.compute(move |image| file_list::named(image, &profile))
     };
     if streams {
-        let mut stages = Stages { image, forecast, is_warm: false };
+        let mut stages = Stages {
+            image,
+            forecast,
+            is_warm: false,
+        };
         let has_profile = stages.stream(profile.clone(), 0).await;
-        stages.stream(image.compute(file_list::optimized).await?.into(), config.bandwidth_limit).await;
+        stages
+            .stream(
+                image.compute(file_list::optimized).await?.into(),
+                config.bandwidth_limit,
+            )
+            .await;
         if has_profile && image.files.is_none() && !config.prefetch_all {
             tokio::select! {
                 () = forecast.first_unexpected_miss() => {}
@@ -126,11 +141,17 @@ impl Stages<'_> {
             tracing::debug!(%error, "chunk table not loaded yet");
         }
         let chunks = self.image.compute(move |image| ranked(image, &ranks)).await;
-        let Some((blob, _)) = chunks.first().cloned() else { return false };
+        let Some((blob, _)) = chunks.first().cloned() else {
+            return false;
+        };
         let (mut offered, chunks) = reuse::split(chunks).await;
         self.warm_up(&chunks);
         blob.context.counters.prefetch_began.mark_once();
-        join(startup::stream(&chunks, self.forecast, rate), reuse::copy(&offered, FetchPriority::Startup)).await;
+        join(
+            startup::stream(&chunks, self.forecast, rate),
+            reuse::copy(&offered, FetchPriority::Startup),
+        )
+        .await;
         // Their donors have lost them.
         offered.retain(|(blob, at)| blob.try_cached().is_some_and(|cached| cached.is_missing(*at)));
         if !offered.is_empty() {
@@ -147,9 +168,18 @@ impl Stages<'_> {
         }
         let is_cold =
             |blob: &&Arc<Fetcher>| is_incomplete(blob) && !streamed.iter().any(|(other, _)| Arc::ptr_eq(blob, other));
-        let cold = self.image.blobs.iter().filter(is_cold).map(|blob| (blob.id().clone(), blob.info.stored_size));
+        let cold = self
+            .image
+            .blobs
+            .iter()
+            .filter(is_cold)
+            .map(|blob| (blob.id().clone(), blob.info.stored_size));
         let (cold, route, stop) = (cold.collect(), self.image.route.clone(), self.image.stop.clone());
-        tokio::spawn(self.image.jobs.track(async move { stop.run_until_cancelled(route.warm_up(cold)).await }));
+        tokio::spawn(
+            self.image
+                .jobs
+                .track(async move { stop.run_until_cancelled(route.warm_up(cold)).await }),
+        );
     }
 }
 
@@ -161,7 +191,9 @@ fn is_incomplete(blob: &Arc<Fetcher>) -> bool {
 fn absent(blob: &Fetcher) -> impl Iterator<Item = (usize, profile::ChunkKey)> {
     let cached = blob.try_cached().into_iter();
     cached.flat_map(|cached| {
-        cached.absent(cached.all()).filter_map(|at| Some((at, profile::key(cached.layout.chunk(at))?)))
+        cached
+            .absent(cached.all())
+            .filter_map(|at| Some((at, profile::key(cached.layout.chunk(at))?)))
     })
 }
 

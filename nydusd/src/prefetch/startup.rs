@@ -17,14 +17,14 @@ use super::recorder::MAX_DURATION;
 use crate::cache::ranges;
 use crate::fetch::{ChunkRef, ChunkRequest, FetchPriority, Permit, merge};
 
-/// Candidates for the gap within a request, in KiB; the largest that adds at most [`OVERHEAD_PERCENT`] is used. A request costs a registry
-/// (distribution 2.8) as much time as 100 KB cost a link of 200 Mbit/s.
+/// Candidates for the gap within a request, in KiB; the largest that adds at most [`OVERHEAD_PERCENT`] is used. A
+/// request costs a registry (distribution 2.8) as much time as 100 KB cost a link of 200 Mbit/s.
 const GAPS: [u64; 7] = [256, 192, 128, 96, 64, 48, 32];
 const OVERHEAD_PERCENT: u64 = 15;
 /// The size of a mirror's piece.
 pub(super) const PIECE: u64 = 1 << 20;
-/// The least that the first request for a piece is charged if the mirror fetches whole pieces. A cluster needs several pieces in flight,
-/// because each crosses two links.
+/// The least that the first request for a piece is charged if the mirror fetches whole pieces. A cluster needs several
+/// pieces in flight, because each crosses two links.
 const WHOLE_PIECE_COST: u64 = PIECE / 4;
 
 /// Fetches `wanted` in order, at up to `rate` bytes per second (0: no limit).
@@ -33,9 +33,19 @@ pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) 
     let requests = plan(wanted, room);
     forecast.expect(request_numbers(&requests));
     let failures = &Failures::default();
-    let places = requests.iter().enumerate().map(|(number, request)| (place(request), number)).collect();
+    let places = requests
+        .iter()
+        .enumerate()
+        .map(|(number, request)| (place(request), number))
+        .collect();
     let requests = requests.into_iter().enumerate().collect();
-    let queue = Queue { requests, places, position: 0, pieces: HashSet::new(), limiter: RateLimiter::new(rate) };
+    let queue = Queue {
+        requests,
+        places,
+        position: 0,
+        pieces: HashSet::new(),
+        limiter: RateLimiter::new(rate),
+    };
     let admitted = stream::unfold(queue, |mut queue| async move {
         if failures.are_too_many().await {
             return None;
@@ -43,9 +53,15 @@ pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) 
         queue.next(forecast).await.map(|next| (next, queue))
     });
     let work = admitted.for_each_concurrent(None, |(ChunkRequest { blob, chunks, .. }, permit)| async move {
-        let is_bulk = blob.try_cached().is_some_and(|cached| large_files::is_expected(forecast, cached, chunks.start));
+        let is_bulk = blob
+            .try_cached()
+            .is_some_and(|cached| large_files::is_expected(forecast, cached, chunks.start));
         let fetch = blob.prefetch_group(chunks.collect(), Some(permit));
-        let outcome = if is_bulk { Bulk::fixed().of(fetch).await } else { fetch.await };
+        let outcome = if is_bulk {
+            Bulk::fixed().of(fetch).await
+        } else {
+            fetch.await
+        };
         failures.note(&blob, outcome).await;
     });
     if tokio::time::timeout(MAX_DURATION, work).await.is_err() {
@@ -69,7 +85,10 @@ impl Queue {
     /// Returns the next request when it may be sent.
     async fn next(&mut self, forecast: &Forecast) -> Option<(ChunkRequest, Permit)> {
         loop {
-            if let Some(missed) = forecast.take_missed().filter(|missed| self.requests.contains_key(missed)) {
+            if let Some(missed) = forecast
+                .take_missed()
+                .filter(|missed| self.requests.contains_key(missed))
+            {
                 self.position = missed;
             }
             self.position = *self.requests.range(self.position..).chain(&self.requests).next()?.0;
@@ -86,7 +105,11 @@ impl Queue {
                 tokio::time::sleep_until(due).await;
             }
             let is_new = self.pieces.insert((Arc::as_ptr(blob).addr(), span.start / PIECE));
-            let cost = if is_new && blob.source.fetches_whole_pieces() { bytes.max(WHOLE_PIECE_COST) } else { bytes };
+            let cost = if is_new && blob.source.fetches_whole_pieces() {
+                bytes.max(WHOLE_PIECE_COST)
+            } else {
+                bytes
+            };
             let permit = blob.queue.admit(FetchPriority::Startup, cost).await;
             return Some((request, permit));
         }
@@ -115,7 +138,9 @@ fn place(request: &ChunkRequest) -> (usize, usize) {
 fn request_numbers(requests: &[ChunkRequest]) -> HashMap<ChunkKey, usize> {
     let mut request_numbers = HashMap::new();
     for (number, ChunkRequest { blob, chunks, .. }) in requests.iter().enumerate().rev() {
-        let chunks = blob.try_cached().map_or(&[][..], |cached| cached.chunks(chunks.clone()));
+        let chunks = blob
+            .try_cached()
+            .map_or(&[][..], |cached| cached.chunks(chunks.clone()));
         request_numbers.extend(chunks.iter().filter_map(|chunk| Some((profile::key(chunk)?, number))));
     }
     request_numbers
@@ -125,7 +150,10 @@ fn request_numbers(requests: &[ChunkRequest]) -> HashMap<ChunkKey, usize> {
 pub(crate) fn plan(wanted: &[ChunkRef], cap: u64) -> Vec<ChunkRequest> {
     let bytes = |requests: &[ChunkRequest]| requests.iter().map(|request| request.stored).sum::<u64>();
     let most = bytes(&merge(wanted, 0)) / 100 * (100 + OVERHEAD_PERCENT);
-    let requests = GAPS.iter().map(|gap| merge(wanted, gap << 10)).find(|requests| bytes(requests) <= most);
+    let requests = GAPS
+        .iter()
+        .map(|gap| merge(wanted, gap << 10))
+        .find(|requests| bytes(requests) <= most);
     let (mut requests, mut total) = (requests.unwrap_or_else(|| merge(wanted, ranges::GAP)), 0);
     requests.retain(|request| {
         total += request.stored;

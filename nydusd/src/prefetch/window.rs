@@ -1,8 +1,8 @@
 //! Selects the chunks to read ahead, by position in one blob. No I/O.
 //!
-//! After any miss, the following chunks are fetched up to the size of one request. A sequential reader gets a larger window: at 5 ms per
-//! chunk that raises it from 100 to 1,000 MB/s. The first chunk of each window is *marked*, and reading it triggers the next window, so a
-//! reader that is slower than the link never waits.
+//! After any miss, the following chunks are fetched up to the size of one request. A sequential reader gets a larger
+//! window: at 5 ms per chunk that raises it from 100 to 1,000 MB/s. The first chunk of each window is *marked*, and
+//! reading it triggers the next window, so a reader that is slower than the link never waits.
 
 use std::ops::Range;
 
@@ -12,7 +12,8 @@ const MAX_STREAMS: usize = 8;
 /// Each miss visits all chunks of its window, and a request's worth of ten-byte files would be 100,000.
 pub(super) const MAX_CHUNKS: usize = 2048;
 
-/// Stored bytes ahead of one reader from which on no window is added. Readers share the link in the order of their windows.
+/// Stored bytes ahead of one reader from which on no window is added. Readers share the link in the order of their
+/// windows.
 const MAX_AHEAD: u64 = 8 << 20;
 
 #[derive(Debug)]
@@ -47,22 +48,33 @@ pub(super) struct Window {
 
 impl Windows {
     pub(super) fn new(chunks: u32, bytes: u64) -> Self {
-        Self { streams: Vec::new(), chunks: chunks as usize, bytes, jumps: 0 }
+        Self {
+            streams: Vec::new(),
+            chunks: chunks as usize,
+            bytes,
+            jumps: 0,
+        }
     }
 
-    /// Finds the stream that a read continues: within its window, or again in its last chunk, which takes several reads.
+    /// Finds the stream that a read continues: within its window, or again in its last chunk, which takes several
+    /// reads.
     fn continued_by(&self, read: &Range<usize>) -> Option<usize> {
-        self.streams.iter().position(|s| read.end >= s.next && read.start <= s.until.max(s.next))
+        self.streams
+            .iter()
+            .position(|s| read.end >= s.next && read.start <= s.until.max(s.next))
     }
 
     /// Returns the first chunk of the longest stream that contains `read`.
     pub(super) fn origin(&self, read: &Range<usize>) -> usize {
-        let around = self.streams.iter().filter(|s| (s.first..=s.until.max(s.next)).contains(&read.start));
+        let around = self
+            .streams
+            .iter()
+            .filter(|s| (s.first..=s.until.max(s.next)).contains(&read.start));
         around.map(|stream| stream.first).min().unwrap_or(read.start)
     }
 
-    /// Returns the window after a read that missed or reached a mark. `stored` returns the stored size of a chunk, and `None` beyond the
-    /// limit.
+    /// Returns the window after a read that missed or reached a mark. `stored` returns the stored size of a chunk, and
+    /// `None` beyond the limit.
     pub(super) fn after(&mut self, read: Range<usize>, stored: impl Fn(usize) -> Option<u64>) -> Option<Window> {
         let (from, sequential) = match self.continued_by(&read) {
             Some(at) => {
@@ -74,7 +86,15 @@ impl Windows {
             }
             None => {
                 self.streams.truncate(MAX_STREAMS - 1);
-                self.streams.insert(0, Stream { first: read.start, next: read.end, mark: read.end, until: read.end });
+                self.streams.insert(
+                    0,
+                    Stream {
+                        first: read.start,
+                        next: read.end,
+                        mark: read.end,
+                        until: read.end,
+                    },
+                );
                 (read.end, false)
             }
         };
@@ -102,7 +122,10 @@ impl Windows {
             self.streams[0].mark = from;
         }
         self.streams[0].until = until.max(self.streams[0].until);
-        (until > from).then_some(Window { chunks: from..until, mark: self.chunks > 0 })
+        (until > from).then_some(Window {
+            chunks: from..until,
+            mark: self.chunks > 0,
+        })
     }
 }
 
@@ -119,7 +142,13 @@ mod tests {
     #[test]
     fn first_miss_fetches_one_request() {
         let small = |at: usize| (at < 1000).then_some(MIB / 10);
-        assert_eq!(Windows::new(8, MIB).after(5..6, small), Some(Window { chunks: 6..16, mark: true }));
+        assert_eq!(
+            Windows::new(8, MIB).after(5..6, small),
+            Some(Window {
+                chunks: 6..16,
+                mark: true
+            })
+        );
         assert_eq!(Windows::new(8, MIB).after(5..6, |_| Some(MIB + 1)), None);
         assert_eq!(Windows::new(8, 0).after(5..6, large), None);
     }
@@ -131,7 +160,10 @@ mod tests {
             looked.set(looked.get() + 1);
             Some(10)
         };
-        assert_eq!(Windows::new(8, MIB).after(5..6, tiny).unwrap().chunks, 6..6 + MAX_CHUNKS);
+        assert_eq!(
+            Windows::new(8, MIB).after(5..6, tiny).unwrap().chunks,
+            6..6 + MAX_CHUNKS
+        );
         assert_eq!(looked.get(), MAX_CHUNKS + 1);
     }
 

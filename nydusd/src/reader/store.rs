@@ -30,7 +30,11 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { deadline: Duration::from_secs(60), readahead: 8, amplify: 1 << 20 }
+        Self {
+            deadline: Duration::from_secs(60),
+            readahead: 8,
+            amplify: 1 << 20,
+        }
     }
 }
 
@@ -42,7 +46,8 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens or creates a cache directory; requests run on `runtime`. On a full, read-only or failing disk, blobs are read through memory.
+    /// Opens or creates a cache directory; requests run on `runtime`. On a full, read-only or failing disk, blobs are
+    /// read through memory.
     pub fn open(dir: impl Into<PathBuf>, runtime: Handle) -> Result<Self, CacheError> {
         Self::on_disk(dir.into(), true, runtime, Jobs::default())
     }
@@ -73,7 +78,11 @@ impl Store {
     }
 
     fn new(dir: CacheDir, runtime: Handle) -> Self {
-        let Options { deadline, readahead, amplify } = Options::default();
+        let Options {
+            deadline,
+            readahead,
+            amplify,
+        } = Options::default();
         let (dir, queues, counters) = (Arc::new(dir), Arc::default(), Arc::default());
         let context = FetchContext {
             dir,
@@ -86,11 +95,22 @@ impl Store {
             reuse: None,
             reused: Arc::default(),
         };
-        Self { context, prefetcher: Arc::new(Prefetcher::new(readahead, amplify)) }
+        Self {
+            context,
+            prefetcher: Arc::new(Prefetcher::new(readahead, amplify)),
+        }
     }
 
     /// Returns a store for another image, which shares the directory and the fetch queues.
-    pub fn image(&self, Options { deadline, readahead, amplify }: Options, counters: Arc<Counters>) -> Self {
+    pub fn image(
+        &self,
+        Options {
+            deadline,
+            readahead,
+            amplify,
+        }: Options,
+        counters: Arc<Counters>,
+    ) -> Self {
         let context = FetchContext {
             counters,
             deadline,
@@ -99,7 +119,10 @@ impl Store {
             reused: Arc::default(),
             ..self.context.clone()
         };
-        Self { context, prefetcher: Arc::new(Prefetcher::new(readahead, amplify)) }
+        Self {
+            context,
+            prefetcher: Arc::new(Prefetcher::new(readahead, amplify)),
+        }
     }
 
     /// Returns whether chunks are checked against their digests.
@@ -130,7 +153,11 @@ impl Store {
     ) -> Result<Arc<BlobReader>, CacheError> {
         let fetcher = Fetcher::open(self.context.clone(), info, table, source)?;
         let readahead = self.prefetcher.readahead(&fetcher);
-        Ok(Arc::new(BlobReader { fetcher, prefetcher: self.prefetcher.clone(), readahead }))
+        Ok(Arc::new(BlobReader {
+            fetcher,
+            prefetcher: self.prefetcher.clone(),
+            readahead,
+        }))
     }
 
     /// Syncs the cache, so that the next process need not verify it. Blocks.

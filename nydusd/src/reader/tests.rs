@@ -33,7 +33,10 @@ impl BlobReader {
     fn get(&self, plain: Range<u64>) -> Result<Vec<u8>, ReadError> {
         let mut buf = vec![0xee; (plain.end - plain.start) as usize];
         if !self.try_read(&mut buf, plain.start) {
-            self.fetcher.context.runtime.block_on(self.read(&mut buf, plain.start))?;
+            self.fetcher
+                .context
+                .runtime
+                .block_on(self.read(&mut buf, plain.start))?;
         }
         Ok(buf)
     }
@@ -44,11 +47,16 @@ impl BlobReader {
 
     /// Inspects the cache without a read, which would trigger prefetch.
     fn is_ready(&self, plain: Range<u64>) -> bool {
-        self.view().layout.covering(&plain).all(|at| self.view().state(at) == ChunkState::Ready)
+        self.view()
+            .layout
+            .covering(&plain)
+            .all(|at| self.view().state(at) == ChunkState::Ready)
     }
 
     async fn prefetch(&self, chunks: Range<usize>) -> Result<(), ReadError> {
-        self.fetcher.prefetch(chunks, self.fetcher.context.max_request, FetchPriority::Bulk).await
+        self.fetcher
+            .prefetch(chunks, self.fetcher.context.max_request, FetchPriority::Bulk)
+            .await
     }
 }
 
@@ -125,7 +133,12 @@ impl Sample {
             cipher: None,
             prefetch_size: 0,
         };
-        Self { info, chunks, stored: stored.into(), plain }
+        Self {
+            info,
+            chunks,
+            stored: stored.into(),
+            plain,
+        }
     }
 
     fn small() -> Self {
@@ -146,7 +159,10 @@ impl Sample {
 
     /// Reads `range` and compares.
     fn check(&self, blob: &BlobReader, range: Range<u64>) {
-        assert!(blob.get(range.clone()).unwrap() == self.plain(range.clone()), "wrong bytes in {range:?}");
+        assert!(
+            blob.get(range.clone()).unwrap() == self.plain(range.clone()),
+            "wrong bytes in {range:?}"
+        );
     }
 }
 
@@ -159,7 +175,11 @@ struct Fixture {
 }
 
 fn exact() -> Options {
-    Options { readahead: 0, amplify: 0, deadline: wait::PATIENCE }
+    Options {
+        readahead: 0,
+        amplify: 0,
+        deadline: wait::PATIENCE,
+    }
 }
 
 impl Fixture {
@@ -173,13 +193,27 @@ impl Fixture {
         options: Options,
         fake: Fake,
     ) -> Self {
-        let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        let store = open(dir, runtime.handle().clone()).unwrap().image(options, Arc::default());
-        Self { store, fake: Arc::new(fake), runtime: Some(runtime) }
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .build()
+            .unwrap();
+        let store = open(dir, runtime.handle().clone())
+            .unwrap()
+            .image(options, Arc::default());
+        Self {
+            store,
+            fake: Arc::new(fake),
+            runtime: Some(runtime),
+        }
     }
 
     fn serve(&self, sample: &Sample) {
-        self.fake.blobs.lock().unwrap().insert(sample.info.id.clone(), sample.stored.clone());
+        self.fake
+            .blobs
+            .lock()
+            .unwrap()
+            .insert(sample.info.id.clone(), sample.stored.clone());
     }
 
     fn try_open(&self, sample: &Sample, table: impl Into<Table>) -> Result<Arc<BlobReader>, CacheError> {

@@ -25,7 +25,8 @@ const MAX_CONNECTIONS: usize = 256;
 /// Also the idle timeout between requests.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Disconnects clients that do not read their responses. It is extended while a call runs: verifying a cache may take hours.
+/// Disconnects clients that do not read their responses. It is extended while a call runs: verifying a cache may take
+/// hours.
 const MAX_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The delay after `accept` fails, usually for lack of descriptors.

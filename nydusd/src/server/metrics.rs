@@ -27,7 +27,9 @@ fn find_image(
         (false, [only]) => Some(only),
         (false, _) => None,
     };
-    found.cloned().ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, format!("{kind}(Metrics(Stats(NoCounter)))")))
+    found
+        .cloned()
+        .ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, format!("{kind}(Metrics(Stats(NoCounter)))")))
 }
 
 fn mounted_at(daemon: &Daemon, kind: &str, id: Option<&str>) -> Result<Arc<Instance>, ApiError> {
@@ -45,7 +47,12 @@ pub(super) fn files(daemon: &Daemon, id: Option<&str>, latest: bool) -> Result<R
         return Reply::json(&instance.counters().take_latest());
     }
     let files = instance.counters().files().unwrap_or_default();
-    Reply::json(&files.into_iter().map(|(ino, file)| (ino.to_string(), file)).collect::<BTreeMap<_, _>>())
+    Reply::json(
+        &files
+            .into_iter()
+            .map(|(ino, file)| (ino.to_string(), file))
+            .collect::<BTreeMap<_, _>>(),
+    )
 }
 
 pub(super) fn pattern(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError> {
@@ -61,7 +68,9 @@ pub(super) async fn profile(daemon: &Daemon, id: Option<&str>) -> Result<Reply, 
         anyhow::Ok(loaded.prefetcher.profiled_files(&instance.image(&loaded))?)
     };
     let listed = tokio::task::spawn_blocking(list).await;
-    let files = listed.map_err(|error| failed(error.to_string()))?.map_err(|error| failed(error.to_string()))?;
+    let files = listed
+        .map_err(|error| failed(error.to_string()))?
+        .map_err(|error| failed(error.to_string()))?;
     Reply::json(&files)
 }
 
@@ -75,7 +84,10 @@ pub(super) fn backend(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiErr
     let mut by_size = [0; 8];
     for (sizes, bound) in counters.latency_sizes.iter().zip(LATENCY_BOUNDS) {
         // Only buckets are recorded, so each request counts with its bucket's upper bound.
-        by_size.iter_mut().zip(sizes).for_each(|(sum, count)| *sum += count * bound);
+        by_size
+            .iter_mut()
+            .zip(sizes)
+            .for_each(|(sum, count)| *sum += count * bound);
     }
     Reply::json(&BackendMetrics {
         backend_type: instance.route().kind().to_owned(),
@@ -168,5 +180,9 @@ pub(super) fn set_config(
     values: &BTreeMap<String, String>,
 ) -> Result<Reply, ApiError> {
     let refused = || ApiError::internal("Configure(ResponsePayloadType)");
-    if daemon.set_dynamic(id, values) { Ok(Reply::NoContent) } else { Err(refused()) }
+    if daemon.set_dynamic(id, values) {
+        Ok(Reply::NoContent)
+    } else {
+        Err(refused())
+    }
 }

@@ -15,14 +15,22 @@ fn daemon() -> Daemon {
         id: None,
         supervisor: None,
         backend_source: None,
-        session: session::Options { mountpoint: PathBuf::from("/nonexistent"), threads: 1, mode: Mode::Shared },
+        session: session::Options {
+            mountpoint: PathBuf::from("/nonexistent"),
+            threads: 1,
+            mode: Mode::Shared,
+        },
         log: LevelControl::none(),
     };
     Daemon::new(settings, tokio::runtime::Handle::current())
 }
 
 async fn call(daemon: &Daemon, method: &str, uri: &str, body: &str) -> (u16, String) {
-    let request = Request::builder().method(method).uri(uri).body(Body::from(body.to_owned())).unwrap();
+    let request = Request::builder()
+        .method(method)
+        .uri(uri)
+        .body(Body::from(body.to_owned()))
+        .unwrap();
     let response = handle(State(daemon.clone()), request).await;
     assert_eq!(response.headers()["server"], "Nydus API");
     let status = response.status().as_u16();
@@ -82,17 +90,77 @@ async fn errors_match_upstream() {
             500,
             r#"Mount(MountFilesystem(Other("object or filesystem doesn't exist")))"#,
         ),
-        ("GET", "/api/v1/metrics", "", 404, "GlobalMetrics(Metrics(Stats(NoCounter)))"),
-        ("GET", "/api/v1/metrics?id=/x", "", 404, "GlobalMetrics(Metrics(Stats(NoCounter)))"),
-        ("GET", "/api/v1/metrics/files", "", 404, "FsFilesMetrics(Metrics(Stats(NoCounter)))"),
-        ("GET", "/api/v1/metrics/blobcache", "", 404, "BlobcacheMetrics(Metrics(Stats(NoCounter)))"),
-        ("PUT", "/api/v1/daemon", r#"{"log_level":"loud"}"#, 500, "Configure(ResponsePayloadType)"),
-        ("PUT", "/api/v1/daemon/start", "", 400, r#"Configure(DaemonAbnormal(UnexpectedEvent("Start")))"#),
-        ("PUT", "/api/v1/daemon/fuse/sendfd", "", 503, "Upgrade(DaemonAbnormal(NotReady))"),
-        ("PUT", "/api/v1/daemon/fuse/takeover", "", 501, "Upgrade(DaemonAbnormal(Unsupported))"),
-        ("PUT", "/api/v1/config?id=/x", r#"{"registry_auth":"x"}"#, 500, "Configure(ResponsePayloadType)"),
+        (
+            "GET",
+            "/api/v1/metrics",
+            "",
+            404,
+            "GlobalMetrics(Metrics(Stats(NoCounter)))",
+        ),
+        (
+            "GET",
+            "/api/v1/metrics?id=/x",
+            "",
+            404,
+            "GlobalMetrics(Metrics(Stats(NoCounter)))",
+        ),
+        (
+            "GET",
+            "/api/v1/metrics/files",
+            "",
+            404,
+            "FsFilesMetrics(Metrics(Stats(NoCounter)))",
+        ),
+        (
+            "GET",
+            "/api/v1/metrics/blobcache",
+            "",
+            404,
+            "BlobcacheMetrics(Metrics(Stats(NoCounter)))",
+        ),
+        (
+            "PUT",
+            "/api/v1/daemon",
+            r#"{"log_level":"loud"}"#,
+            500,
+            "Configure(ResponsePayloadType)",
+        ),
+        (
+            "PUT",
+            "/api/v1/daemon/start",
+            "",
+            400,
+            r#"Configure(DaemonAbnormal(UnexpectedEvent("Start")))"#,
+        ),
+        (
+            "PUT",
+            "/api/v1/daemon/fuse/sendfd",
+            "",
+            503,
+            "Upgrade(DaemonAbnormal(NotReady))",
+        ),
+        (
+            "PUT",
+            "/api/v1/daemon/fuse/takeover",
+            "",
+            501,
+            "Upgrade(DaemonAbnormal(Unsupported))",
+        ),
+        (
+            "PUT",
+            "/api/v1/config?id=/x",
+            r#"{"registry_auth":"x"}"#,
+            500,
+            "Configure(ResponsePayloadType)",
+        ),
         ("GET", "/api/v2/blobs", "", 400, "BadRequest"),
-        ("PUT", "/api/v2/blobs", "{}", 501, "BlobObjects(DaemonAbnormal(Unsupported))"),
+        (
+            "PUT",
+            "/api/v2/blobs",
+            "{}",
+            501,
+            "BlobObjects(DaemonAbnormal(Unsupported))",
+        ),
     ] {
         let (got, body) = call(&daemon, method, uri, body).await;
         let error: ErrorBody = serde_json::from_str(&body).unwrap();
@@ -112,8 +180,14 @@ async fn responses_have_upstream_keys() {
     let info: Value = serde_json::from_str(&body).unwrap();
     assert_eq!(info["state"], "INIT");
     assert!(info["backend_collection"].is_null());
-    assert_eq!(call(&daemon, "GET", "/api/v1/metrics/inflight", "").await, (204, String::new()));
-    assert_eq!(call(&daemon, "PUT", "/api/v1/daemon", r#"{"log_level":"Debug"}"#).await, (204, String::new()));
+    assert_eq!(
+        call(&daemon, "GET", "/api/v1/metrics/inflight", "").await,
+        (204, String::new())
+    );
+    assert_eq!(
+        call(&daemon, "PUT", "/api/v1/daemon", r#"{"log_level":"Debug"}"#).await,
+        (204, String::new())
+    );
     let (status, body) = call(&daemon, "GET", "/api/v1/daemon/events", "").await;
     insta::assert_snapshot!("events", format!("{status} {body}"));
     assert_eq!(call(&daemon, "GET", "/api/v1/config", "").await, (200, "{}".to_owned()));
@@ -130,7 +204,13 @@ async fn responses_have_upstream_keys() {
 
 #[tokio::test]
 async fn oversized_body_is_rejected() {
-    let (status, body) = call(&daemon(), "POST", "/api/v1/mount?mountpoint=/m", &"x".repeat(MAX_BODY_SIZE + 1)).await;
+    let (status, body) = call(
+        &daemon(),
+        "POST",
+        "/api/v1/mount?mountpoint=/m",
+        &"x".repeat(MAX_BODY_SIZE + 1),
+    )
+    .await;
     assert_eq!(status, 400);
     assert!(body.contains("UNDEFINED"), "{body}");
 }
@@ -145,7 +225,10 @@ async fn exit_requests_shutdown() {
 #[test]
 fn queries_are_decoded() {
     let got = query("mountpoint=/a%20b&id=x+y&flag");
-    assert_eq!((got["mountpoint"].as_str(), got["id"].as_str(), got["flag"].as_str()), ("/a b", "x y", ""));
+    assert_eq!(
+        (got["mountpoint"].as_str(), got["id"].as_str(), got["flag"].as_str()),
+        ("/a b", "x y", "")
+    );
     assert_eq!(query("a=%zz%4")["a"], "%zz%4");
 }
 
@@ -186,8 +269,10 @@ async fn stalled_clients_are_disconnected() {
     let client = Client::new(&path).with_timeout(Duration::from_secs(20));
     client.info().await.unwrap();
     for slow in slow {
-        let response =
-            tokio::time::timeout(Duration::from_secs(25), slow).await.expect("a slow client was kept").unwrap();
+        let response = tokio::time::timeout(Duration::from_secs(25), slow)
+            .await
+            .expect("a slow client was kept")
+            .unwrap();
         assert!(
             response.is_empty() || response.starts_with("HTTP/1.1 400") || response.starts_with("HTTP/1.1 408"),
             "{response}"
@@ -205,9 +290,22 @@ async fn malformed_requests_leave_server_usable() {
     endless.resize(4 << 20, b' ');
     let chunked = b"PUT /api/v1/daemon HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nffffffff\r\nx".to_vec();
     let long_head = [b"GET /".to_vec(), vec![b'a'; 1 << 20]].concat();
-    let many_headers = [b"GET / HTTP/1.1\r\n".to_vec(), b"A: b\r\n".repeat(5000), b"\r\n".to_vec()].concat();
-    for bytes in [endless, [chunked, vec![b'x'; 1 << 20]].concat(), long_head, many_headers, vec![0; 4096]] {
-        let response = tokio::time::timeout(Duration::from_secs(5), send(&path, &bytes)).await.expect("it ends");
+    let many_headers = [
+        b"GET / HTTP/1.1\r\n".to_vec(),
+        b"A: b\r\n".repeat(5000),
+        b"\r\n".to_vec(),
+    ]
+    .concat();
+    for bytes in [
+        endless,
+        [chunked, vec![b'x'; 1 << 20]].concat(),
+        long_head,
+        many_headers,
+        vec![0; 4096],
+    ] {
+        let response = tokio::time::timeout(Duration::from_secs(5), send(&path, &bytes))
+            .await
+            .expect("it ends");
         assert!(response.is_empty() || response.starts_with("HTTP/1.1 4"), "{response}");
         client.info().await.unwrap();
     }
@@ -235,7 +333,10 @@ async fn fifo_bootstrap_fails_without_blocking() {
         "cache": {"type": "blobcache", "config": {"work_dir": dir.path()}}}, "mode": "direct"});
     let body = serde_json::to_string(&MountRequest::rafs(pipe.to_str().unwrap(), config.to_string())).unwrap();
     let (status, response) = call(&daemon(), "POST", "/api/v1/mount?mountpoint=/m", &body).await;
-    assert!(status == 500 && response.contains("not a regular file"), "{status} {response}");
+    assert!(
+        status == 500 && response.contains("not a regular file"),
+        "{status} {response}"
+    );
 }
 
 proptest! {

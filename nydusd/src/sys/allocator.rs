@@ -10,12 +10,13 @@ use nix::sys::mman::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 /// With glibc's default of an arena per thread, each arena would retain free buffers of every size.
 const ARENAS: u8 = 2;
 
-/// Larger allocations are mapped, and twice as much may stay free at the end of an arena, where a trim does not reach. glibc would
-/// raise this to 32 MiB with the first large chunk table that is freed.
+/// Larger allocations are mapped, and twice as much may stay free at the end of an arena, where a trim does not reach.
+/// glibc would raise this to 32 MiB with the first large chunk table that is freed.
 #[cfg(target_env = "gnu")]
 const MMAP_THRESHOLD: libc::c_int = 5 << 20;
 
-/// Limits retained memory: dozens of threads each fetch and decode a chunk occasionally. Call before other threads exist.
+/// Limits retained memory: dozens of threads each fetch and decode a chunk occasionally. Call before other threads
+/// exist.
 pub(crate) fn limit_arenas() {
     nydus_host::heap::limit_arenas(ARENAS);
     // SAFETY: `mallopt` takes two integers, and no other thread allocates yet. On failure the setting is unchanged.
@@ -55,7 +56,11 @@ impl Buffer {
     pub(crate) fn pin_written(&self) -> io::Result<()> {
         // SAFETY: the range is our mapping, and the call does not touch its bytes.
         let done = unsafe { libc::mlock2(self.as_ptr().cast(), self.len(), libc::MLOCK_ONFAULT as libc::c_uint) };
-        if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+        if done == 0 {
+            Ok(())
+        } else {
+            Err(io::Error::last_os_error())
+        }
     }
 }
 

@@ -45,14 +45,27 @@ pub(crate) fn attach(bootstrap: &File, blobs: &[File], target: &Path) -> io::Res
     let no_device = explain("cannot set up a loop device; is the module `loop` loaded?");
     // Metadata is read block by block, which the read-ahead of the file's own page cache makes cheap.
     let (source, _device) = loop_device(bootstrap, 0).map_err(no_device)?;
-    let devices =
-        blobs.iter().map(|blob| loop_device(blob, DIRECT_IO)).collect::<io::Result<Vec<_>>>().map_err(no_device)?;
-    let options = devices.iter().map(|(path, _)| format!("device={path}")).collect::<Vec<_>>().join(",");
+    let devices = blobs
+        .iter()
+        .map(|blob| loop_device(blob, DIRECT_IO))
+        .collect::<io::Result<Vec<_>>>()
+        .map_err(no_device)?;
+    let options = devices
+        .iter()
+        .map(|(path, _)| format!("device={path}"))
+        .collect::<Vec<_>>()
+        .join(",");
     let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOATIME;
-    let mounted = mount(Some(source.as_str()), target, Some("erofs"), flags, Some(options.as_str()));
-    mounted
-        .map_err(io::Error::from)
-        .map_err(explain("the kernel does not mount it; it needs Linux 5.16 with the module `erofs`"))
+    let mounted = mount(
+        Some(source.as_str()),
+        target,
+        Some("erofs"),
+        flags,
+        Some(options.as_str()),
+    );
+    mounted.map_err(io::Error::from).map_err(explain(
+        "the kernel does not mount it; it needs Linux 5.16 with the module `erofs`",
+    ))
 }
 
 /// Returns the path of a new device, and a descriptor that keeps it from clearing itself.

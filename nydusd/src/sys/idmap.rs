@@ -12,7 +12,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
 
-/// Creates a read-only ID-mapped mount of `source` at `at`. `users` and `groups` have the format of `/proc/PID/uid_map`.
+/// Creates a read-only ID-mapped mount of `source` at `at`. `users` and `groups` have the format of
+/// `/proc/PID/uid_map`.
 pub(crate) fn attach(source: &Path, at: &Path, users: &str, groups: &str) -> io::Result<()> {
     let namespace = namespace(users, groups)?;
     let (source, at) = (c_path(source)?, c_path(at)?);
@@ -41,7 +42,14 @@ pub(crate) fn attach(source: &Path, at: &Path, users: &str, groups: &str) -> io:
             size,
         ))?;
         let flags = libc::MOVE_MOUNT_F_EMPTY_PATH;
-        check(syscall(libc::SYS_move_mount, from, empty.as_ptr(), libc::AT_FDCWD, at.as_ptr(), flags))?;
+        check(syscall(
+            libc::SYS_move_mount,
+            from,
+            empty.as_ptr(),
+            libc::AT_FDCWD,
+            at.as_ptr(),
+            flags,
+        ))?;
     }
     Ok(())
 }
@@ -62,8 +70,8 @@ impl NamespaceProcess {
     fn new() -> io::Result<Self> {
         let none: c_long = 0;
         let flags = c_long::from(libc::CLONE_NEWUSER | libc::SIGCHLD);
-        // SAFETY: without a new stack, `clone` behaves like `fork` and copies only this thread. Locks of other threads stay locked in the
-        // child, so it makes only system calls.
+        // SAFETY: without a new stack, `clone` behaves like `fork` and copies only this thread. Locks of other threads
+        // stay locked in the child, so it makes only system calls.
         unsafe {
             let pid = check(syscall(libc::SYS_clone, flags, none, none, none, none))?;
             if pid == 0 {
@@ -93,7 +101,11 @@ impl Drop for NamespaceProcess {
 }
 
 fn check(returned: c_long) -> io::Result<c_long> {
-    if returned < 0 { Err(io::Error::last_os_error()) } else { Ok(returned) }
+    if returned < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(returned)
+    }
 }
 
 fn c_path(path: &Path) -> io::Result<CString> {

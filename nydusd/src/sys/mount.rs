@@ -52,9 +52,16 @@ pub(crate) fn mounted(mountpoint: &Path) -> io::Result<Option<Mount>> {
 pub(crate) fn resolved(mountpoint: &Path) -> PathBuf {
     let path = std::fs::read_link(mountpoint).map_or_else(
         |_| mountpoint.to_owned(),
-        |target| mountpoint.parent().map_or_else(|| target.clone(), |parent| parent.join(&target)),
+        |target| {
+            mountpoint
+                .parent()
+                .map_or_else(|| target.clone(), |parent| parent.join(&target))
+        },
     );
-    match (path.parent().and_then(|parent| parent.canonicalize().ok()), path.file_name()) {
+    match (
+        path.parent().and_then(|parent| parent.canonicalize().ok()),
+        path.file_name(),
+    ) {
         (Some(parent), Some(name)) => parent.join(name),
         _ => path,
     }
@@ -65,8 +72,8 @@ fn find(table: Vec<Mount>, mountpoint: &Path) -> Option<Mount> {
     table.into_iter().rfind(|mount| mount.path == mountpoint)
 }
 
-/// Returns whether an overlay has a lower directory at or below `mountpoint`. An overlay does not keep a mount busy, so the mount
-/// tables must be read.
+/// Returns whether an overlay has a lower directory at or below `mountpoint`. An overlay does not keep a mount busy, so
+/// the mount tables must be read.
 pub(crate) fn is_used_by_overlay(mountpoint: &Path) -> io::Result<bool> {
     Ok(has_any_below(&lower_directories()?, &resolved(mountpoint)))
 }
@@ -91,13 +98,22 @@ fn lowers_in(table: &[Mount]) -> Vec<PathBuf> {
 /// Returns whether one of `lowers` is at or below `path`.
 pub(crate) fn has_any_below(lowers: &[PathBuf], path: &Path) -> bool {
     // With many layers, containerd makes their paths relative to the common parent.
-    let tails: Vec<&Path> = path.ancestors().skip(1).filter_map(|above| path.strip_prefix(above).ok()).collect();
-    lowers.iter().any(|lower| lower.starts_with(path) || tails.iter().any(|tail| lower.starts_with(tail)))
+    let tails: Vec<&Path> = path
+        .ancestors()
+        .skip(1)
+        .filter_map(|above| path.strip_prefix(above).ok())
+        .collect();
+    lowers
+        .iter()
+        .any(|lower| lower.starts_with(path) || tails.iter().any(|tail| lower.starts_with(tail)))
 }
 
 /// Sets how much the kernel reads ahead on the filesystem `device` (`major:minor`), in KiB.
 pub(crate) fn set_read_ahead(device: &str, kib: u32) -> io::Result<()> {
-    std::fs::write(Path::new("/sys/class/bdi").join(device).join("read_ahead_kb"), kib.to_string())
+    std::fs::write(
+        Path::new("/sys/class/bdi").join(device).join("read_ahead_kb"),
+        kib.to_string(),
+    )
 }
 
 /// Aborts the FUSE connection of `device` (`major:minor`): all current and later requests fail.

@@ -1,7 +1,7 @@
 //! System calls that may wait for this daemon's own replies, made in a child process.
 //!
-//! No signal interrupts such a wait. If nydusd were killed meanwhile, the waiting thread would keep it from ever exiting: the connection
-//! would stay open, and the holder would start no successor.
+//! No signal interrupts such a wait. If nydusd were killed meanwhile, the waiting thread would keep it from ever
+//! exiting: the connection would stay open, and the holder would start no successor.
 
 use std::ffi::{CStr, CString};
 use std::fs::File;
@@ -25,16 +25,26 @@ use nix::unistd::{ForkResult, Pid, fork, read, write};
 pub(crate) fn stat(path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     run_isolated(None, || {
-        let (mask, mut found) = (libc::STATX_BASIC_STATS | libc::STATX_BTIME, std::mem::MaybeUninit::uninit());
+        let (mask, mut found) = (
+            libc::STATX_BASIC_STATS | libc::STATX_BTIME,
+            std::mem::MaybeUninit::uninit(),
+        );
         // SAFETY: `path` is NUL-terminated, and `found` has room for the result.
-        let result =
-            unsafe { libc::statx(libc::AT_FDCWD, path.as_ptr(), libc::AT_SYMLINK_NOFOLLOW, mask, found.as_mut_ptr()) };
+        let result = unsafe {
+            libc::statx(
+                libc::AT_FDCWD,
+                path.as_ptr(),
+                libc::AT_SYMLINK_NOFOLLOW,
+                mask,
+                found.as_mut_ptr(),
+            )
+        };
         Errno::result(result).map(drop)
     })
 }
 
-/// Writes all notifications to a FUSE device, and returns the first error. They wait for the lookups in their directories, and that wait is
-/// not killable on every kernel.
+/// Writes all notifications to a FUSE device, and returns the first error. They wait for the lookups in their
+/// directories, and that wait is not killable on every kernel.
 pub(crate) fn notify(device: &File, messages: &[Vec<u8>]) -> io::Result<()> {
     if messages.is_empty() {
         return Ok(());
@@ -48,7 +58,8 @@ pub(crate) fn notify(device: &File, messages: &[Vec<u8>]) -> io::Result<()> {
     })
 }
 
-/// Runs `calls` in a child that has only the descriptor `keep`, or on this thread if that fails. `calls` must neither allocate nor lock.
+/// Runs `calls` in a child that has only the descriptor `keep`, or on this thread if that fails. `calls` must neither
+/// allocate nor lock.
 fn run_isolated(keep: Option<RawFd>, calls: impl Fn() -> nix::Result<()>) -> io::Result<()> {
     match in_child(keep, &calls) {
         Ok(WaitStatus::Exited(_, 0)) => Ok(()),
@@ -67,7 +78,8 @@ fn in_child(keep: Option<RawFd>, calls: impl Fn() -> nix::Result<()>) -> io::Res
     })?)
 }
 
-/// Starts a child that has only the descriptor `keep`, and exits with the `errno` of `calls`. They must neither allocate nor lock.
+/// Starts a child that has only the descriptor `keep`, and exits with the `errno` of `calls`. They must neither
+/// allocate nor lock.
 fn spawn(keep: Option<RawFd>, calls: impl FnOnce() -> nix::Result<()>) -> io::Result<Pid> {
     let open = std::fs::read_dir("/proc/self/fd")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     let others: Vec<RawFd> = open.filter(|descriptor| Some(*descriptor) != keep).collect();
@@ -93,8 +105,8 @@ fn wait(child: Pid) -> io::Result<WaitStatus> {
     }
 }
 
-/// A child that opens paths and keeps the latest ones open. It exits after an idle second, so that the mount is not busy, and is restarted
-/// on demand.
+/// A child that opens paths and keeps the latest ones open. It exits after an idle second, so that the mount is not
+/// busy, and is restarted on demand.
 #[derive(Debug, Default)]
 pub(crate) struct Opener(Option<UnixStream>);
 
@@ -103,7 +115,9 @@ impl Opener {
     pub(crate) fn open(&mut self, path: &Path, deadline: Instant) -> io::Result<u64> {
         let path = CString::new(path.as_os_str().as_bytes())?;
         let request = |mut child: UnixStream| {
-            let left = deadline.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
+            let left = deadline
+                .checked_duration_since(Instant::now())
+                .ok_or(io::ErrorKind::TimedOut)?;
             let mut number = [0; 8];
             child.set_read_timeout(Some(left))?;
             send(child.as_raw_fd(), path.as_bytes_with_nul(), MsgFlags::MSG_NOSIGNAL)?;
@@ -116,7 +130,11 @@ impl Opener {
             _ => request(Self::start()?)?,
         };
         self.0 = Some(child);
-        if number == 0 { Err(io::ErrorKind::NotFound.into()) } else { Ok(number) }
+        if number == 0 {
+            Err(io::ErrorKind::NotFound.into())
+        } else {
+            Ok(number)
+        }
     }
 
     fn start() -> io::Result<UnixStream> {
@@ -131,15 +149,20 @@ impl Opener {
                 let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW;
                 let path = CStr::from_bytes_until_nul(&path[..length]).map_err(|_| Errno::EINVAL)?;
                 kept[index] = open(path, flags, Mode::empty()).ok();
-                let number = kept[index].as_ref().and_then(|file| fstat(file).ok()).map_or(0, |found| found.st_ino);
+                let number = kept[index]
+                    .as_ref()
+                    .and_then(|file| fstat(file).ok())
+                    .map_or(0, |found| found.st_ino);
                 write(&remote, &number.to_ne_bytes())?;
             }
             Ok(())
         })?;
-        std::thread::Builder::new().name("opener_wait".to_owned()).spawn(move || {
-            let status = wait(child);
-            tracing::trace!(?status, "nydus-opener has ended");
-        })?;
+        std::thread::Builder::new()
+            .name("opener_wait".to_owned())
+            .spawn(move || {
+                let status = wait(child);
+                tracing::trace!(?status, "nydus-opener has ended");
+            })?;
         Ok(local.into())
     }
 }

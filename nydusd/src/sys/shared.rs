@@ -1,7 +1,7 @@
 //! Shared memory that holds FUSE requests until they are answered, and descriptor passing.
 //!
-//! The memory is a memfd whose first blocks are mapped by the server, and again by a successor. Each request slot is one block of 4 KiB:
-//! the request, followed by a few words.
+//! The memory is a memfd whose first blocks are mapped by the server, and again by a successor. Each request slot is
+//! one block of 4 KiB: the request, followed by a few words.
 
 use std::fs::File;
 use std::io;
@@ -36,7 +36,8 @@ pub(crate) struct Shared {
     file: File,
 }
 
-// SAFETY: the value owns the mapping. Threads share only atomics; the bytes of a request are written by the thread that owns its block.
+// SAFETY: the value owns the mapping. Threads share only atomics; the bytes of a request are written by the thread that
+// owns its block.
 unsafe impl Send for Shared {}
 // SAFETY: as above.
 unsafe impl Sync for Shared {}
@@ -44,7 +45,10 @@ unsafe impl Sync for Shared {}
 impl Shared {
     /// Creates a memfd and maps its first `blocks`.
     pub(crate) fn new(blocks: usize) -> io::Result<Self> {
-        let file = File::from(memfd_create(c"nydusd-requests", MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING)?);
+        let file = File::from(memfd_create(
+            c"nydusd-requests",
+            MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING,
+        )?);
         file.set_len((blocks * BLOCK) as u64)?;
         // Truncation would kill the processes that map it with SIGBUS.
         fcntl(&file, FcntlArg::F_ADD_SEALS(SealFlag::F_SEAL_SHRINK))?;
@@ -60,16 +64,28 @@ impl Shared {
         }
         // SAFETY: the kernel picks the address, so nothing is mapped over. The file is sealed against shrinking.
         let start = unsafe {
-            mmap(None, length, ProtFlags::PROT_READ | ProtFlags::PROT_WRITE, MapFlags::MAP_SHARED, file.as_fd(), 0)?
+            mmap(
+                None,
+                length,
+                ProtFlags::PROT_READ | ProtFlags::PROT_WRITE,
+                MapFlags::MAP_SHARED,
+                file.as_fd(),
+                0,
+            )?
         };
-        Ok(Self { start: start.cast(), blocks, file })
+        Ok(Self {
+            start: start.cast(),
+            blocks,
+            file,
+        })
     }
 
     pub(crate) fn file(&self) -> &File {
         &self.file
     }
 
-    /// Returns those of `blocks` that take memory. The others are zero, and reading them through the mapping would allocate them.
+    /// Returns those of `blocks` that take memory. The others are zero, and reading them through the mapping would
+    /// allocate them.
     pub(crate) fn allocated(&self, blocks: std::ops::Range<usize>) -> Vec<usize> {
         let seek = |block: usize, whence| lseek(&self.file, (block * BLOCK) as i64, whence).map(|at| at as usize);
         let (mut found, mut next) = (Vec::new(), blocks.start);
@@ -78,7 +94,9 @@ impl Shared {
                 Err(Errno::ENXIO) => break,
                 data => data.map_or(next, |at| at / BLOCK),
             };
-            next = seek(first, Whence::SeekHole).map_or(blocks.end, |at| at.div_ceil(BLOCK)).max(first + 1);
+            next = seek(first, Whence::SeekHole)
+                .map_or(blocks.end, |at| at.div_ceil(BLOCK))
+                .max(first + 1);
             found.extend(first..next.min(blocks.end));
         }
         found
@@ -97,12 +115,14 @@ impl Shared {
 
     fn at(&self, block: usize, offset: usize) -> &AtomicU64 {
         assert!(block < self.blocks && offset.is_multiple_of(8) && offset + 8 <= BLOCK);
-        // SAFETY: the word is inside the mapping (checked), which outlives the borrow, and is aligned because mappings start on a page. It
-        // is accessed only atomically, except by the kernel, which writes while the block's owner waits in `readv`.
+        // SAFETY: the word is inside the mapping (checked), which outlives the borrow, and is aligned because mappings
+        // start on a page. It is accessed only atomically, except by the kernel, which writes while the block's owner
+        // waits in `readv`.
         unsafe { AtomicU64::from_ptr(self.start.add(block * BLOCK + offset).cast().as_ptr()) }
     }
 
-    /// Locks a block in memory: a request is lost if the process is killed while the kernel copies it to a page that is swapped out.
+    /// Locks a block in memory: a request is lost if the process is killed while the kernel copies it to a page that is
+    /// swapped out.
     pub(crate) fn pin(&self, block: usize) -> io::Result<()> {
         assert!(block < self.blocks);
         // SAFETY: the block is inside the mapping.
@@ -115,8 +135,14 @@ impl Shared {
         // Also faults the page in.
         self.unique(block).store(0, Ordering::Release);
         let parts = [
-            libc::iovec { iov_base: self.start(block).cast().as_ptr(), iov_len: REQUEST },
-            libc::iovec { iov_base: rest.as_mut_ptr().cast(), iov_len: rest.len() },
+            libc::iovec {
+                iov_base: self.start(block).cast().as_ptr(),
+                iov_len: REQUEST,
+            },
+            libc::iovec {
+                iov_base: rest.as_mut_ptr().cast(),
+                iov_len: rest.len(),
+            },
         ];
         // SAFETY: the calling thread owns the block, and `rest` is borrowed exclusively.
         let length = unsafe { libc::readv(device.as_raw_fd(), parts.as_ptr(), 2) };
@@ -153,14 +179,19 @@ pub(crate) fn pidfd_open(pid: i32) -> io::Result<OwnedFd> {
         if descriptor < 0 {
             return Err(io::Error::last_os_error());
         }
-        Ok(OwnedFd::from_raw_fd(i32::try_from(descriptor).map_err(io::Error::other)?))
+        Ok(OwnedFd::from_raw_fd(
+            i32::try_from(descriptor).map_err(io::Error::other)?,
+        ))
     }
 }
 
 /// Takes ownership of descriptors that were just passed to this process.
 pub(crate) fn received(descriptors: &[RawFd]) -> Vec<OwnedFd> {
     // SAFETY: they were passed to this process, and have no other owner in it.
-    descriptors.iter().map(|descriptor| unsafe { OwnedFd::from_raw_fd(*descriptor) }).collect()
+    descriptors
+        .iter()
+        .map(|descriptor| unsafe { OwnedFd::from_raw_fd(*descriptor) })
+        .collect()
 }
 
 /// Returns a duplicate of stdin, which carries the handover socket.

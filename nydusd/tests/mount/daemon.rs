@@ -17,7 +17,11 @@ pub(crate) fn can_mount() -> bool {
 
 /// Returns whether all `programs`, given by name or absolute path, are installed.
 pub(crate) fn has_programs(programs: &[&str]) -> bool {
-    programs.iter().find(|name| needs::program(name).is_none()).inspect(|name| needs::skip(name)).is_none()
+    programs
+        .iter()
+        .find(|name| needs::program(name).is_none())
+        .inspect(|name| needs::skip(name))
+        .is_none()
 }
 
 /// Half the default read deadline: an operation that takes less has not waited for an unresponsive backend.
@@ -76,8 +80,10 @@ impl Sandbox {
     }
 
     pub(crate) fn wait_for_api(&self) {
-        wait::until("the API socket", || std::os::unix::net::UnixStream::connect(self.path("api.sock")).is_ok())
-            .unwrap();
+        wait::until("the API socket", || {
+            std::os::unix::net::UnixStream::connect(self.path("api.sock")).is_ok()
+        })
+        .unwrap();
     }
 
     pub(crate) fn spawn(&self, more: &[&str]) -> Daemon<'_> {
@@ -88,13 +94,19 @@ impl Sandbox {
     pub(crate) fn slow_replies(&self) -> Command {
         let mut command = Command::new("strace");
         command.args("-D -f -qqq -P /dev/fuse -e trace=write,writev -e inject=writev:delay_enter=1s".split(' '));
-        command.arg("-o").arg(self.path("calls")).arg(env!("CARGO_BIN_EXE_nydusd"));
+        command
+            .arg("-o")
+            .arg(self.path("calls"))
+            .arg(env!("CARGO_BIN_EXE_nydusd"));
         command
     }
 
     /// Counts the calls of `name` that this daemon has started on the FUSE device.
     pub(crate) fn calls(&self, name: &str) -> usize {
-        std::fs::read_to_string(self.path("calls")).unwrap_or_default().matches(&format!(" {name}(")).count()
+        std::fs::read_to_string(self.path("calls"))
+            .unwrap_or_default()
+            .matches(&format!(" {name}("))
+            .count()
     }
 
     /// Starts a daemon through a command that ends in the binary's path.
@@ -123,7 +135,10 @@ impl Sandbox {
     pub(crate) fn start_as(&self, command: Command, bootstrap: &Path, config: &Value) -> Daemon<'_> {
         std::fs::write(self.path("config.json"), config.to_string()).unwrap();
         let (bootstrap, config) = (bootstrap.to_str().unwrap(), self.path("config.json"));
-        let daemon = self.spawn_as(command, &["--bootstrap", bootstrap, "--config", config.to_str().unwrap()]);
+        let daemon = self.spawn_as(
+            command,
+            &["--bootstrap", bootstrap, "--config", config.to_str().unwrap()],
+        );
         self.wait_for_api();
         daemon
     }

@@ -26,7 +26,10 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        Self { sandbox: Sandbox::new(), registry: registry_of("v6-none", Mode::Plain) }
+        Self {
+            sandbox: Sandbox::new(),
+            registry: registry_of("v6-none", Mode::Plain),
+        }
     }
 
     fn cache(&self) -> PathBuf {
@@ -38,19 +41,29 @@ impl Fixture {
     }
 
     fn start_as(&self, command: Command) -> Daemon<'_> {
-        self.sandbox.start_as(command, &file("v6-none", "bootstrap"), &self.sandbox.config(backend_of(&self.registry)))
+        self.sandbox.start_as(
+            command,
+            &file("v6-none", "bootstrap"),
+            &self.sandbox.config(backend_of(&self.registry)),
+        )
     }
 
     /// Reads the whole image, bypassing the page cache, and compares it with the manifest.
     fn check(&self, when: &str) {
         drop_pages_below(&self.sandbox.mnt());
-        let found = differences(&describe(&self.sandbox.mnt()), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS);
+        let found = differences(
+            &describe(&self.sandbox.mnt()),
+            &manifest("manifest-base.jsonl"),
+            DIR_BUILD_DIFFS,
+        );
         assert_eq!(found, Vec::<String>::new(), "{when}\n{}", self.sandbox.log());
     }
 
     /// Returns the cache file with this suffix.
     fn cache_file(&self, end: &str) -> PathBuf {
-        let mut all = std::fs::read_dir(self.cache()).unwrap().map(|entry| entry.unwrap().path());
+        let mut all = std::fs::read_dir(self.cache())
+            .unwrap()
+            .map(|entry| entry.unwrap().path());
         all.find(|path| path.to_str().unwrap().ends_with(end)).unwrap()
     }
 
@@ -66,7 +79,10 @@ impl Fixture {
 
     fn assert_warned(&self, what: &str) {
         let log = self.sandbox.log();
-        assert!(log.lines().any(|line| line.contains("WARN") && line.contains(what)), "no warning of {what:?}:\n{log}");
+        assert!(
+            log.lines().any(|line| line.contains("WARN") && line.contains(what)),
+            "no warning of {what:?}:\n{log}"
+        );
     }
 
     /// As `check`, with the registry stalled.
@@ -85,8 +101,13 @@ fn stop(mut daemon: Daemon<'_>) {
 /// Runs nydusd under strace, which fails `calls`. With `-D` the daemon stays the test's direct child.
 fn failing(calls: &str, errno: &str) -> Command {
     let mut command = Command::new("strace");
-    command.args(["-D", "-f", "-qqq", "--seccomp-bpf", "-o", "/dev/null", "-e"]).arg(format!("trace={calls}"));
-    command.arg("-e").arg(format!("inject={calls}:error={errno}")).arg(env!("CARGO_BIN_EXE_nydusd"));
+    command
+        .args(["-D", "-f", "-qqq", "--seccomp-bpf", "-o", "/dev/null", "-e"])
+        .arg(format!("trace={calls}"));
+    command
+        .arg("-e")
+        .arg(format!("inject={calls}:error={errno}"))
+        .arg(env!("CARGO_BIN_EXE_nydusd"));
     command
 }
 
@@ -122,7 +143,10 @@ fn unreadable_disk_fails_no_read() {
     let error = std::fs::read(fixture.data()).expect_err("the disk is broken");
     assert_eq!(error.raw_os_error(), Some(libc::EIO));
     fixture.check("broken");
-    assert!(fixture.registry.requests().len() > before, "nothing was fetched again: the disk was not broken");
+    assert!(
+        fixture.registry.requests().len() > before,
+        "nothing was fetched again: the disk was not broken"
+    );
     fixture.assert_warned("Input/output error");
 }
 
@@ -219,7 +243,11 @@ fn cache_files_are_not_mapped() {
         // A sealed memfd.
         .filter(|line| !line.contains("/memfd:nydusd-requests"))
         .collect();
-    assert_eq!(unexpected, Vec::<&str>::new(), "a file that shrinks would kill the daemon with SIGBUS");
+    assert_eq!(
+        unexpected,
+        Vec::<&str>::new(),
+        "a file that shrinks would kill the daemon with SIGBUS"
+    );
 }
 
 /// Damages the cache files at `data` and `map`.
@@ -228,7 +256,11 @@ type Damage = fn(data: &Path, map: &Path);
 const DAMAGES: [(&str, Damage); 9] = [
     ("a shorter data file", |data, _| open(data).set_len(100_000).unwrap()),
     ("an empty data file", |data, _| open(data).set_len(0).unwrap()),
-    ("a longer data file", |data, _| open(data).set_len(std::fs::metadata(data).unwrap().len() + 12_345).unwrap()),
+    ("a longer data file", |data, _| {
+        open(data)
+            .set_len(std::fs::metadata(data).unwrap().len() + 12_345)
+            .unwrap()
+    }),
     ("holes", |data, _| {
         for at in 0..8 {
             let hole = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
@@ -245,7 +277,11 @@ const DAMAGES: [(&str, Damage); 9] = [
             file.write_all_at(b"?", at * 1_000_003).unwrap();
         }
     }),
-    ("half a map", |_, map| open(map).set_len(std::fs::metadata(map).unwrap().len() / 2 + 7).unwrap()),
+    ("half a map", |_, map| {
+        open(map)
+            .set_len(std::fs::metadata(map).unwrap().len() / 2 + 7)
+            .unwrap()
+    }),
     ("an empty map", |_, map| open(map).set_len(0).unwrap()),
     ("flipped bits in the map", |_, map| {
         let mut bytes = std::fs::read(map).unwrap();
@@ -297,9 +333,14 @@ fn clock_jump_fails_no_read() {
     let clock = fixture.sandbox.path("clock");
     std::fs::write(&clock, "+0").unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_nydusd"));
-    command.env("LD_PRELOAD", LIBFAKETIME).env("FAKETIME_TIMESTAMP_FILE", &clock).env("FAKETIME_NO_CACHE", "1");
+    command
+        .env("LD_PRELOAD", LIBFAKETIME)
+        .env("FAKETIME_TIMESTAMP_FILE", &clock)
+        .env("FAKETIME_NO_CACHE", "1");
     // Setting the clock changes neither the monotonic clock nor file times.
-    command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("NO_FAKE_STAT", "1");
+    command
+        .env("FAKETIME_DONT_FAKE_MONOTONIC", "1")
+        .env("NO_FAKE_STAT", "1");
     let daemon = fixture.start_as(command);
     let files = super::large_files(&fixture.sandbox.mnt());
     for (jump, path) in ["+1d", "-1d", "+0"].into_iter().zip(&files) {
@@ -315,7 +356,10 @@ fn clock_jump_fails_no_read() {
     fixture.check("a day ago");
     stop(daemon);
     let (log, day) = (fixture.sandbox.log(), "[2026-07-20".len());
-    let days = (log.lines().next().map(|line| &line[..day]), log.lines().last().map(|line| &line[..day]));
+    let days = (
+        log.lines().next().map(|line| &line[..day]),
+        log.lines().last().map(|line| &line[..day]),
+    );
     assert_ne!(days.0, days.1, "the clock did not jump");
     let _daemon = fixture.start();
     fixture.check_warm("today");

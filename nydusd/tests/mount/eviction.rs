@@ -43,7 +43,10 @@ fn report(client: &Client) -> DirectoryReport {
 
 fn data_bytes(sandbox: &Sandbox) -> u64 {
     let files = std::fs::read_dir(sandbox.path("cache")).unwrap().flatten();
-    files.filter_map(|file| file.metadata().ok()).map(|file| file.blocks() * 512).sum()
+    files
+        .filter_map(|file| file.metadata().ok())
+        .map(|file| file.blocks() * 512)
+        .sum()
 }
 
 fn check(root: &Path) {
@@ -62,19 +65,28 @@ fn limits_and_use_survive_failover() {
         return;
     }
     let (sandbox, mut registry, config) = setup();
-    let (mut first, holder) = (start_with_holder(&sandbox, &[]), HolderClient::of(&sandbox.path("api.sock")));
+    let (mut first, holder) = (
+        start_with_holder(&sandbox, &[]),
+        HolderClient::of(&sandbox.path("api.sock")),
+    );
     let client = first.client();
     mount(&first, "/1", &config);
     check(&sandbox.mnt().join("1"));
     registry.stop();
-    let limits = Some(Limits { quota: Some(QUOTA), ..Limits::NONE });
+    let limits = Some(Limits {
+        quota: Some(QUOTA),
+        ..Limits::NONE
+    });
     block_on(client.change_cache(&CacheChange {
         limits,
         containers: [("/1".to_owned(), 1)].into(),
         ..CacheChange::default()
     }))
     .unwrap();
-    wait::until("the warning", || sandbox.log().contains("keeps blobs that it cannot evict")).unwrap();
+    wait::until("the warning", || {
+        sandbox.log().contains("keeps blobs that it cannot evict")
+    })
+    .unwrap();
     kill_and_wait(&holder);
     let pruned = block_on(client.prune_cache(&Prune::default())).unwrap();
     assert!(
@@ -86,8 +98,14 @@ fn limits_and_use_survive_failover() {
     wait::until("the quota", || data_bytes(&sandbox) <= QUOTA).unwrap();
     check(&sandbox.mnt().join("1"));
     let after = report(&client);
-    assert!(after.refetched_bytes > 0 && after.used <= QUOTA && after.images["/1"].containers == Some(1), "{after:?}");
-    assert_eq!(sandbox.log().matches("images in use exceed the cache's quota").count(), 1);
+    assert!(
+        after.refetched_bytes > 0 && after.used <= QUOTA && after.images["/1"].containers == Some(1),
+        "{after:?}"
+    );
+    assert_eq!(
+        sandbox.log().matches("images in use exceed the cache's quota").count(),
+        1
+    );
 
     registry.stop();
     block_on(client.change_cache(&CacheChange {
@@ -96,8 +114,15 @@ fn limits_and_use_survive_failover() {
         ..CacheChange::default()
     }))
     .unwrap();
-    let pruned = block_on(client.prune_cache(&Prune { unused: true, ..Prune::default() })).unwrap();
-    assert!(pruned.freed > 0 && data_bytes(&sandbox) < 64 << 10, "an unused image needs no source: {pruned:?}");
+    let pruned = block_on(client.prune_cache(&Prune {
+        unused: true,
+        ..Prune::default()
+    }))
+    .unwrap();
+    assert!(
+        pruned.freed > 0 && data_bytes(&sandbox) < 64 << 10,
+        "an unused image needs no source: {pruned:?}"
+    );
     first.wait();
     end(&sandbox, &holder);
 }
@@ -116,14 +141,27 @@ fn crash_during_eviction_leaves_no_recorded_hole() {
         stop(daemon);
         std::fs::write(sandbox.path("config.json"), with_quota(&config).to_string()).unwrap();
         let mut strace = Command::new("strace");
-        strace.args(["-D", "-f", "-qqq", "-y", "-e", "trace=fdatasync,fallocate,utimensat", "-e"]);
+        strace.args([
+            "-D",
+            "-f",
+            "-qqq",
+            "-y",
+            "-e",
+            "trace=fdatasync,fallocate,utimensat",
+            "-e",
+        ]);
         strace
             .arg(format!("inject={call}:signal=KILL"))
             .arg("-o")
             .arg(sandbox.path("calls"))
             .arg(env!("CARGO_BIN_EXE_nydusd"));
         let file = sandbox.path("config.json");
-        sandbox.spawn_as(strace, &["-B", bootstrap.to_str().unwrap(), "-C", file.to_str().unwrap()]).wait();
+        sandbox
+            .spawn_as(
+                strace,
+                &["-B", bootstrap.to_str().unwrap(), "-C", file.to_str().unwrap()],
+            )
+            .wait();
         wait::until("the trace", || sandbox.calls(call) > 0).unwrap();
         let calls = std::fs::read_to_string(sandbox.path("calls")).unwrap();
         assert!(
@@ -138,7 +176,10 @@ fn crash_during_eviction_leaves_no_recorded_hole() {
 
         let daemon = sandbox.start_with(&bootstrap, &config);
         let found = block_on(daemon.client().verify_cache(&Verify::default())).unwrap();
-        assert!(found.values().all(|it| it.corrupt == 0 && it.chunks > 0) && !found.is_empty(), "{call}: {found:?}");
+        assert!(
+            found.values().all(|it| it.corrupt == 0 && it.chunks > 0) && !found.is_empty(),
+            "{call}: {found:?}"
+        );
         check(&sandbox.mnt());
         stop(daemon);
     }
@@ -169,5 +210,8 @@ fn released_cache_is_evicted_and_rolled_back() {
     let _daemon = sandbox.start_as(Command::new(&released), &bootstrap, &config);
     check(&sandbox.mnt());
     let fetched: usize = registry.lengths()[before..].iter().sum();
-    assert!((4 << 20..8 << 20).contains(&fetched), "what was kept is used: {fetched}");
+    assert!(
+        (4 << 20..8 << 20).contains(&fetched),
+        "what was kept is used: {fetched}"
+    );
 }

@@ -34,7 +34,15 @@ fn start_single(sandbox: &Sandbox) -> Daemon<'_> {
     let bootstrap = file("v6-none", "bootstrap");
     let config = sandbox.path("config.json");
     std::fs::write(&config, sandbox.localfs(&file("v6-none", "blobs")).to_string()).unwrap();
-    start_with_holder(sandbox, &["--bootstrap", bootstrap.to_str().unwrap(), "--config", config.to_str().unwrap()])
+    start_with_holder(
+        sandbox,
+        &[
+            "--bootstrap",
+            bootstrap.to_str().unwrap(),
+            "--config",
+            config.to_str().unwrap(),
+        ],
+    )
 }
 
 /// Mounts the image `v6-none`.
@@ -47,7 +55,10 @@ pub(crate) fn mount(daemon: &Daemon<'_>, mountpoint: &str, config: &serde_json::
 pub(crate) fn kill_and_wait(holder: &HolderClient) -> i32 {
     let pid = holder.status().unwrap().pid.unwrap();
     kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
-    wait::until("the next nydusd", || holder.status().is_ok_and(|next| next.serving && next.pid != Some(pid))).unwrap();
+    wait::until("the next nydusd", || {
+        holder.status().is_ok_and(|next| next.serving && next.pid != Some(pid))
+    })
+    .unwrap();
     pid
 }
 
@@ -55,10 +66,15 @@ pub(crate) fn kill_and_wait(holder: &HolderClient) -> i32 {
 pub(crate) fn end(sandbox: &Sandbox, holder: &HolderClient) {
     let pid = holder.status().unwrap().pid.unwrap();
     kill(Pid::from_raw(pid), Signal::SIGTERM).unwrap();
-    wait::until("the end of nydusd and its holder", || holder.status().is_err() && !sandbox.path("api.sock").exists())
-        .unwrap();
+    wait::until("the end of nydusd and its holder", || {
+        holder.status().is_err() && !sandbox.path("api.sock").exists()
+    })
+    .unwrap();
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
-    assert!(!mounts.contains(sandbox.mnt().to_str().unwrap()), "the mount is left:\n{mounts}");
+    assert!(
+        !mounts.contains(sandbox.mnt().to_str().unwrap()),
+        "the mount is left:\n{mounts}"
+    );
 }
 
 #[test]
@@ -82,7 +98,10 @@ fn readers_survive_daemon_kills() {
                 while !ended.load(Ordering::Relaxed) {
                     // Forces new FUSE requests.
                     std::fs::write("/proc/sys/vm/drop_caches", "3").unwrap();
-                    assert_eq!(differences(&describe(&at), expected, DIR_BUILD_DIFFS), Vec::<String>::new());
+                    assert_eq!(
+                        differences(&describe(&at), expected, DIR_BUILD_DIFFS),
+                        Vec::<String>::new()
+                    );
                     rounds.fetch_add(1, Ordering::Relaxed);
                 }
             });
@@ -114,8 +133,14 @@ fn successor_answers_pending_reads() {
     block_on(first.client().mount("/1", &request)).unwrap();
     registry.set(Mode::Stall);
     let files = ["sizes/m3_5", "sizes/m1plus1", "hard/big1"];
-    let waiting: Vec<_> = files.iter().map(|path| reader(&sandbox.mnt().join("1").join(path))).collect();
-    wait::until("reads that wait", || block_on(first.client().inflight()).unwrap().len() >= files.len()).unwrap();
+    let waiting: Vec<_> = files
+        .iter()
+        .map(|path| reader(&sandbox.mnt().join("1").join(path)))
+        .collect();
+    wait::until("reads that wait", || {
+        block_on(first.client().inflight()).unwrap().len() >= files.len()
+    })
+    .unwrap();
     kill_and_wait(&holder);
     kill_and_wait(&holder);
     registry.set(Mode::Plain);
@@ -145,9 +170,16 @@ fn kill_during_unmount_fails_over() {
     let config = sandbox.localfs(&file("v6-none", "blobs"));
     ["/1", "/2"].iter().for_each(|name| mount(&first, name, &config));
     assert!(sandbox.mnt().join("2").is_dir());
-    let mut lookup = Command::new("test").arg("-d").arg(sandbox.mnt().join("1")).spawn().unwrap();
+    let mut lookup = Command::new("test")
+        .arg("-d")
+        .arg(sandbox.mnt().join("1"))
+        .spawn()
+        .unwrap();
     wait::until("the reply to the lookup", || {
-        block_on(first.client().inflight()).unwrap().iter().any(|request| request.opcode == Opcode::Lookup as u32)
+        block_on(first.client().inflight())
+            .unwrap()
+            .iter()
+            .any(|request| request.opcode == Opcode::Lookup as u32)
             || lookup.try_wait().unwrap().is_some()
     })
     .unwrap();
@@ -181,7 +213,10 @@ fn dead_holder_is_replaced() {
     for _ in 0..3 {
         let old = process().unwrap();
         kill(Pid::from_raw(old), Signal::SIGKILL).unwrap();
-        wait::until("another holder", || process().is_some_and(|new| new != old) && holder.status().is_ok()).unwrap();
+        wait::until("another holder", || {
+            process().is_some_and(|new| new != old) && holder.status().is_ok()
+        })
+        .unwrap();
     }
     kill_and_wait(&holder);
     assert_eq!(std::fs::read(sandbox.mnt().join("sizes/m1")).unwrap().len(), 1 << 20);
@@ -209,8 +244,16 @@ impl Supervisor<'_> {
     fn start(&self, api: &str, more: &[&str]) -> (Child, Client) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nydusd"));
         command.args(["fuse", "--id", "one", "--supervisor"]).arg(self.socket());
-        command.arg("--mountpoint").arg(self.sandbox.mnt()).arg("--apisock").arg(self.sandbox.path(api));
-        command.arg("--log-file").arg(self.sandbox.path("nydusd.log")).args(more).stdin(Stdio::null());
+        command
+            .arg("--mountpoint")
+            .arg(self.sandbox.mnt())
+            .arg("--apisock")
+            .arg(self.sandbox.path(api));
+        command
+            .arg("--log-file")
+            .arg(self.sandbox.path("nydusd.log"))
+            .args(more)
+            .stdin(Stdio::null());
         let child = command.spawn().unwrap();
         let client = Client::new(self.sandbox.path(api));
         wait::until("an answer", || block_on(client.info()).is_ok()).unwrap();
@@ -243,7 +286,10 @@ fn upstream_supervisor_drives_takeover() {
     }
     let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
-    let mut supervisor = Supervisor { sandbox: &sandbox, state: Vec::new() };
+    let mut supervisor = Supervisor {
+        sandbox: &sandbox,
+        state: Vec::new(),
+    };
     let (mut old, mut client) = supervisor.start("api.sock", &[]);
     let config = sandbox.config(backend_of(&registry)).to_string();
     let request = MountRequest::rafs(file("v6-none", "bootstrap").to_str().unwrap(), config);
@@ -279,7 +325,14 @@ fn upstream_supervisor_drives_takeover() {
         assert_eq!(supervisor.state, given, "{way}");
         block_on(next.start()).unwrap();
         assert_eq!(block_on(next.info()).unwrap().state, DaemonState::Running, "{way}");
-        assert!(block_on(next.info()).unwrap().backend_collection.unwrap().contains_key("/1"), "{way}");
+        assert!(
+            block_on(next.info())
+                .unwrap()
+                .backend_collection
+                .unwrap()
+                .contains_key("/1"),
+            "{way}"
+        );
         (old, client) = (new, next);
         supervisor.fetch(&client);
     }
@@ -289,7 +342,10 @@ fn upstream_supervisor_drives_takeover() {
     kill(Pid::from_raw(old.id().cast_signed()), Signal::SIGTERM).unwrap();
     old.wait().unwrap();
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
-    assert!(!mounts.contains(sandbox.mnt().to_str().unwrap()), "the mount is left:\n{mounts}");
+    assert!(
+        !mounts.contains(sandbox.mnt().to_str().unwrap()),
+        "the mount is left:\n{mounts}"
+    );
 }
 
 #[test]
@@ -318,7 +374,10 @@ fn upgrade_succeeds_or_rolls_back() {
     for program in [&broken, Path::new(env!("CARGO_BIN_EXE_nydusd"))] {
         let old = holder.status().unwrap().pid;
         holder.replace(program).unwrap();
-        wait::until("another nydusd", || holder.status().is_ok_and(|next| next.serving && next.pid != old)).unwrap();
+        wait::until("another nydusd", || {
+            holder.status().is_ok_and(|next| next.serving && next.pid != old)
+        })
+        .unwrap();
         assert_eq!(std::fs::read(sandbox.mnt().join("sizes/m1")).unwrap().len(), 1 << 20);
     }
     first.wait();
@@ -364,7 +423,10 @@ fn hung_daemon_is_replaced() {
     mount(&first, "/1", &config);
     registry.set(Mode::Stall);
     let mut waiting = reader(&sandbox.mnt().join("1/sizes/m1"));
-    wait::until("a read that waits", || !block_on(first.client().inflight()).unwrap().is_empty()).unwrap();
+    wait::until("a read that waits", || {
+        !block_on(first.client().inflight()).unwrap().is_empty()
+    })
+    .unwrap();
     first.signal(Signal::SIGSTOP);
     registry.set(Mode::Plain);
     assert!(waiting.wait().unwrap().success());

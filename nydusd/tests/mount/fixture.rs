@@ -38,7 +38,8 @@ pub(crate) fn file(variant: &str, name: &str) -> PathBuf {
 pub(crate) fn manifest(name: &str) -> BTreeMap<String, Value> {
     let text = std::fs::read_to_string(fixtures().join(name)).unwrap();
     let rows = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    rows.map(|row| (row["path_hex"].as_str().unwrap().to_owned(), row)).collect()
+    rows.map(|row| (row["path_hex"].as_str().unwrap().to_owned(), row))
+        .collect()
 }
 
 /// Describes a tree as the manifests do: every attribute, extended attribute and byte.
@@ -47,7 +48,11 @@ pub(crate) fn describe(root: &Path) -> BTreeMap<String, Value> {
     let mut inodes: BTreeMap<u64, Vec<String>> = BTreeMap::new();
     let mut todo = vec![PathBuf::new()];
     while let Some(relative) = todo.pop() {
-        let path = if relative.as_os_str().is_empty() { root.to_owned() } else { root.join(&relative) };
+        let path = if relative.as_os_str().is_empty() {
+            root.to_owned()
+        } else {
+            root.join(&relative)
+        };
         let meta = std::fs::symlink_metadata(&path).unwrap();
         let kind = meta.file_type();
         let key = hex::encode(relative.as_os_str().as_bytes());
@@ -122,16 +127,29 @@ pub(crate) fn differences(
     known: &[&str],
 ) -> Vec<String> {
     let mut found = Vec::new();
-    for path in expected.keys().chain(got.keys()).collect::<std::collections::BTreeSet<_>>() {
+    for path in expected
+        .keys()
+        .chain(got.keys())
+        .collect::<std::collections::BTreeSet<_>>()
+    {
         let text = format!("/{}", String::from_utf8_lossy(&hex::decode(path).unwrap()));
         let (Some(got), Some(expected)) = (got.get(path), expected.get(path)) else {
-            found.push(format!("{text}: only in the {}", if got.contains_key(path) { "mount" } else { "manifest" }));
+            found.push(format!(
+                "{text}: only in the {}",
+                if got.contains_key(path) { "mount" } else { "manifest" }
+            ));
             continue;
         };
         for key in "type mode uid gid mtime mtime_nsec nlink size sha256 target_hex rdev xattrs ino_group".split(' ') {
-            let excused = known.iter().any(|known| *known == key || *known == format!("{key}:{text}"));
+            let excused = known
+                .iter()
+                .any(|known| *known == key || *known == format!("{key}:{text}"));
             if got.get(key) != expected.get(key) && !excused {
-                found.push(format!("{text}: {key} is {:?}, not {:?}", got.get(key), expected.get(key)));
+                found.push(format!(
+                    "{text}: {key} is {:?}, not {:?}",
+                    got.get(key),
+                    expected.get(key)
+                ));
             }
         }
     }

@@ -15,10 +15,19 @@ pub(crate) struct Overlay(pub(crate) PathBuf);
 impl Overlay {
     pub(crate) fn on(sandbox: &Sandbox, lower: &Path, xino: &str) -> Self {
         let [upper, work, root] = ["upper", "work", "root"].map(|name| sandbox.path(name));
-        [&upper, &work, &root].iter().for_each(|dir| std::fs::create_dir_all(dir).unwrap());
+        [&upper, &work, &root]
+            .iter()
+            .for_each(|dir| std::fs::create_dir_all(dir).unwrap());
         let [lower, upper, work] = [lower, &upper, &work].map(Path::display);
         let options = format!("index=off,xino={xino},lowerdir={lower},upperdir={upper},workdir={work}");
-        nix::mount::mount(Some("overlay"), &root, Some("overlay"), MsFlags::empty(), Some(options.as_str())).unwrap();
+        nix::mount::mount(
+            Some("overlay"),
+            &root,
+            Some("overlay"),
+            MsFlags::empty(),
+            Some(options.as_str()),
+        )
+        .unwrap();
         Self(root)
     }
 
@@ -58,7 +67,10 @@ fn handle_resolves_only_in_its_mount() {
     drop(daemon);
     std::fs::remove_file(sandbox.path("api.sock")).unwrap();
     let (overlay, _daemon) = start();
-    assert_eq!(overlay.number("sizes/m1"), std::fs::metadata(sandbox.path("upper/sizes/m1")).unwrap().ino());
+    assert_eq!(
+        overlay.number("sizes/m1"),
+        std::fs::metadata(sandbox.path("upper/sizes/m1")).unwrap().ino()
+    );
 }
 
 #[test]
@@ -70,13 +82,22 @@ fn small_inode_numbers_fit_32_bits() {
     let (daemon, mut config) = (sandbox.start(&[]), sandbox.localfs(&file("v6-none", "blobs")));
     config["small_inode_numbers"] = true.into();
     mount(&daemon, "/1", &config);
-    assert!(!nydusd::fuse::identity::fits_xino(std::fs::metadata(sandbox.mnt().join("1")).unwrap().ino()));
+    assert!(!nydusd::fuse::identity::fits_xino(
+        std::fs::metadata(sandbox.mnt().join("1")).unwrap().ino()
+    ));
     let overlay = Overlay::on(&sandbox, &sandbox.mnt().join("1"), "off");
     for entry in std::fs::read_dir(overlay.0.join("sizes")).unwrap().map(Result::unwrap) {
         let listed = std::os::unix::fs::DirEntryExt::ino(&entry);
-        assert!(listed == entry.metadata().unwrap().ino() && u32::try_from(listed).is_ok(), "{entry:?}: {listed}");
+        assert!(
+            listed == entry.metadata().unwrap().ino() && u32::try_from(listed).is_ok(),
+            "{entry:?}: {listed}"
+        );
     }
-    assert!(!sandbox.log().contains("small_inode_numbers"), "the key is known: {}", sandbox.log());
+    assert!(
+        !sandbox.log().contains("small_inode_numbers"),
+        "the key is known: {}",
+        sandbox.log()
+    );
 }
 
 #[test]
@@ -85,7 +106,13 @@ fn unknown_xattr_namespace_is_unsupported() {
         return;
     }
     let sandbox = Sandbox::new();
-    let _daemon = sandbox.start_with(&file("v6-none", "bootstrap"), &sandbox.localfs(&file("v6-none", "blobs")));
+    let _daemon = sandbox.start_with(
+        &file("v6-none", "bootstrap"),
+        &sandbox.localfs(&file("v6-none", "blobs")),
+    );
     let get = |name| xattr::get(sandbox.mnt().join("sizes/m1"), name).map_err(|error| error.raw_os_error());
-    assert_eq!([get("system.nfs4_acl"), get("user.absent")], [Err(Some(libc::EOPNOTSUPP)), Ok(None)]);
+    assert_eq!(
+        [get("system.nfs4_acl"), get("user.absent")],
+        [Err(Some(libc::EOPNOTSUPP)), Ok(None)]
+    );
 }

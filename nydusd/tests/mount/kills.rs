@@ -19,9 +19,18 @@ use super::{assert_tree, block_on, start_with_registry};
 /// Starts a reader of each kind on its own cold file, and waits until all block.
 fn blocked(sandbox: &Sandbox, registry: &MockRegistry) -> Vec<(ReadMethod, Child)> {
     registry.set(Mode::Stall);
-    let files = ["sizes/m3_5", "sizes/m1plus1", "modes/suid", "sizes/random300k", "hard/big1"];
-    let readers: Vec<(ReadMethod, Child)> =
-        ReadMethod::ALL.into_iter().zip(files).map(|(how, path)| (how, how.read(&sandbox.mnt().join(path)))).collect();
+    let files = [
+        "sizes/m3_5",
+        "sizes/m1plus1",
+        "modes/suid",
+        "sizes/random300k",
+        "hard/big1",
+    ];
+    let readers: Vec<(ReadMethod, Child)> = ReadMethod::ALL
+        .into_iter()
+        .zip(files)
+        .map(|(how, path)| (how, how.read(&sandbox.mnt().join(path))))
+        .collect();
     for (how, reader) in &readers {
         // The kernel stack shows whether a reader waits for a page.
         let proc_file = |name| std::fs::read_to_string(format!("/proc/{}/{name}", reader.id())).unwrap_or_default();
@@ -78,7 +87,10 @@ fn daemon_kill_fails_readers_promptly() {
     }
     for how in ReadMethod::ALL {
         let began = Instant::now();
-        assert!(!how.read(&sandbox.mnt().join("sizes/m1")).wait().unwrap().success(), "{how:?}");
+        assert!(
+            !how.read(&sandbox.mnt().join("sizes/m1")).wait().unwrap().success(),
+            "{how:?}"
+        );
         assert!(began.elapsed() < HALF_DEADLINE, "{how:?}: {:?}", began.elapsed());
     }
     umount2(&sandbox.mnt(), MntFlags::empty()).unwrap();
@@ -95,7 +107,12 @@ fn daemon_kill_leaves_no_bad_state() {
     config["fs_prefetch"] = serde_json::json!({"enable": true});
     std::fs::write(sandbox.path("config.json"), config.to_string()).unwrap();
     let (bootstrap, config) = (file("v6-none", "bootstrap"), sandbox.path("config.json"));
-    let arguments = ["--bootstrap", bootstrap.to_str().unwrap(), "--config", config.to_str().unwrap()];
+    let arguments = [
+        "--bootstrap",
+        bootstrap.to_str().unwrap(),
+        "--config",
+        config.to_str().unwrap(),
+    ];
     // The kills range from before the mount to after prefetch; every third daemon is already shutting down.
     for round in 0..18u64 {
         let mut daemon = sandbox.spawn(&arguments);
@@ -130,7 +147,10 @@ fn daemon_kill_leaves_no_bad_state() {
     daemon.signal(Signal::SIGTERM);
     assert_eq!(daemon.wait().code(), Some(0));
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
-    assert!(!mounts.contains(sandbox.mnt().to_str().unwrap()), "a dead mount is left:\n{mounts}");
+    assert!(
+        !mounts.contains(sandbox.mnt().to_str().unwrap()),
+        "a dead mount is left:\n{mounts}"
+    );
 }
 
 #[test]

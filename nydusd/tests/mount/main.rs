@@ -42,13 +42,20 @@ const DIR_BUILD_DIFFS: &[&str] = &["mtime:/", "mtime_nsec:/", "nlink:/hard/sym",
 const TAR_BUILD_DIFFS: &[&str] = &["mtime_nsec", "mtime:/times/before1970", "mtime:/"];
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(future)
 }
 
 /// Asserts that `root` has the contents of a directory build of `base`.
 #[track_caller]
 fn assert_tree(root: &Path) {
-    assert_eq!(differences(&describe(root), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS), [""; 0]);
+    assert_eq!(
+        differences(&describe(root), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS),
+        [""; 0]
+    );
 }
 
 /// Mounts an image from the command line and returns its differences from a manifest.
@@ -96,11 +103,19 @@ fn cacheless_mount_writes_no_files() {
         config["device"]["cache"]["type"] = kind.into();
         config["fs_prefetch"] = serde_json::json!({"enable": true, "threads_count": 4, "prefetch_all": true});
         let mut daemon = sandbox.start_with(&file(variant, "bootstrap"), &config);
-        let found = differences(&describe(&sandbox.mnt()), &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS);
+        let found = differences(
+            &describe(&sandbox.mnt()),
+            &manifest("manifest-base.jsonl"),
+            DIR_BUILD_DIFFS,
+        );
         assert_eq!(found, Vec::<String>::new(), "{variant}");
         daemon.signal(Signal::SIGTERM);
         assert_eq!(daemon.wait().code(), Some(0), "{}", sandbox.log());
-        assert_eq!(std::fs::read_dir(sandbox.path("cache")).unwrap().count(), 0, "{variant}");
+        assert_eq!(
+            std::fs::read_dir(sandbox.path("cache")).unwrap().count(),
+            0,
+            "{variant}"
+        );
     }
 }
 
@@ -118,7 +133,12 @@ fn merged_and_inlined_images_mount() {
         }
     }
     let known = &["mtime:/", "mtime_nsec:/"];
-    let found = mount_and_compare(&file("merge6", "bootstrap"), blobs.path(), "out/merge6/mount.jsonl", known);
+    let found = mount_and_compare(
+        &file("merge6", "bootstrap"),
+        blobs.path(),
+        "out/merge6/mount.jsonl",
+        known,
+    );
     assert_eq!(found, Vec::<String>::new(), "merge6");
     for variant in ["v6-inline", "v5-inline"] {
         let dir = file(variant, "blobs");
@@ -136,16 +156,36 @@ fn all_image_variants_mount() {
     // Some variants refer to blobs of others, so all go into one directory.
     let blobs = tempfile::tempdir().unwrap();
     let variants = [
-        ("chunk-dict", "out/chunk-dict/mount.jsonl", &["mtime:/", "mtime_nsec:/"][..]),
+        (
+            "chunk-dict",
+            "out/chunk-dict/mount.jsonl",
+            &["mtime:/", "mtime_nsec:/"][..],
+        ),
         ("parent-oci", "out/parent-oci/mount.jsonl", &["mtime:/", "mtime_nsec:/"]),
-        ("v6-prefetch-root", "out/v6-prefetch-root/mount.jsonl", &["mtime:/", "mtime_nsec:/"]),
-        ("v5-prefetch-blob", "out/v5-prefetch-blob/mount.jsonl", &["mtime:/", "mtime_nsec:/"]),
+        (
+            "v6-prefetch-root",
+            "out/v6-prefetch-root/mount.jsonl",
+            &["mtime:/", "mtime_nsec:/"],
+        ),
+        (
+            "v5-prefetch-blob",
+            "out/v5-prefetch-blob/mount.jsonl",
+            &["mtime:/", "mtime_nsec:/"],
+        ),
         ("v6-empty", "out/v6-empty/mount.jsonl", &["mtime:/", "mtime_nsec:/"]),
-        ("v6-meta-only", "out/v6-meta-only/mount.jsonl", &["mtime:/", "mtime_nsec:/"]),
+        (
+            "v6-meta-only",
+            "out/v6-meta-only/mount.jsonl",
+            &["mtime:/", "mtime_nsec:/"],
+        ),
         ("v6-batch", "manifest-base.jsonl", DIR_BUILD_DIFFS),
         ("v6-zran", "manifest-base-tar.jsonl", TAR_BUILD_DIFFS),
     ];
-    for variant in variants.iter().map(|(variant, ..)| *variant).chain(["v6-zstd", "v6-lz4_block", "v6-none"]) {
+    for variant in variants
+        .iter()
+        .map(|(variant, ..)| *variant)
+        .chain(["v6-zstd", "v6-lz4_block", "v6-none"])
+    {
         for blob in std::fs::read_dir(file(variant, "blobs")).into_iter().flatten() {
             let blob = blob.unwrap();
             std::fs::copy(blob.path(), blobs.path().join(blob.file_name())).unwrap();
@@ -163,7 +203,10 @@ fn mount_options_match_upstream() {
         return;
     }
     let sandbox = Sandbox::new();
-    let _daemon = sandbox.start_with(&file("v6-zstd", "bootstrap"), &sandbox.localfs(&file("v6-zstd", "blobs")));
+    let _daemon = sandbox.start_with(
+        &file("v6-zstd", "bootstrap"),
+        &sandbox.localfs(&file("v6-zstd", "blobs")),
+    );
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
     let line = format!(
         "rafs {} fuse ro,nosuid,nodev,noatime,user_id=0,group_id=0,default_permissions,allow_other,max_read=1052672 0 0",
@@ -183,18 +226,31 @@ fn shared_daemon_mounts_and_unmounts_images() {
     let daemon = sandbox.start(&[]);
     let client = daemon.client();
     let info = block_on(client.info()).unwrap();
-    assert_eq!((info.state, info.backend_collection.map(|mounts| mounts.len())), (DaemonState::Running, Some(0)));
+    assert_eq!(
+        (info.state, info.backend_collection.map(|mounts| mounts.len())),
+        (DaemonState::Running, Some(0))
+    );
     let config = sandbox.localfs(&file("v6-zstd", "blobs")).to_string();
     let request = MountRequest::rafs(file("v6-zstd", "bootstrap").to_str().unwrap(), config);
     for mountpoint in ["/1", "/deep/er/2"] {
         block_on(client.mount(mountpoint, &request)).unwrap();
-        assert!(block_on(client.mount(mountpoint, &request)).unwrap_err().already_mounted());
+        assert!(
+            block_on(client.mount(mountpoint, &request))
+                .unwrap_err()
+                .already_mounted()
+        );
     }
     let one = describe(&sandbox.mnt().join("1"));
-    assert_eq!(differences(&one, &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS), Vec::<String>::new());
+    assert_eq!(
+        differences(&one, &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS),
+        Vec::<String>::new()
+    );
     assert_eq!(one, describe(&sandbox.mnt().join("deep/er/2")));
     let info = block_on(client.info()).unwrap();
-    assert_eq!(info.backend_collection.unwrap().into_keys().collect::<Vec<_>>(), ["/1", "/deep/er/2"]);
+    assert_eq!(
+        info.backend_collection.unwrap().into_keys().collect::<Vec<_>>(),
+        ["/1", "/deep/er/2"]
+    );
     assert!(block_on(client.fs_metrics(None)).is_err(), "two are mounted");
     assert!(block_on(client.fs_metrics(Some("/1"))).unwrap().data_read > 10_000_000);
     assert!(block_on(client.cache_metrics(Some("/1"))).unwrap().whole_hits > 0);
@@ -205,11 +261,18 @@ fn shared_daemon_mounts_and_unmounts_images() {
     assert!(block_on(client.umount("/1")).unwrap_err().not_mounted());
     assert!(std::fs::metadata(sandbox.mnt().join("1/hl-in-root")).is_err());
     drop(open);
-    assert!(std::fs::read_dir(sandbox.mnt()).unwrap().all(|entry| entry.unwrap().file_name() == "deep"));
+    assert!(
+        std::fs::read_dir(sandbox.mnt())
+            .unwrap()
+            .all(|entry| entry.unwrap().file_name() == "deep")
+    );
     block_on(client.mount("/1", &request)).unwrap();
     assert_eq!(one, describe(&sandbox.mnt().join("1")));
     block_on(client.umount("/deep/er/2")).unwrap();
-    assert!(!sandbox.mnt().join("deep").exists(), "directories made for a mount go with it");
+    assert!(
+        !sandbox.mnt().join("deep").exists(),
+        "directories made for a mount go with it"
+    );
 }
 
 #[test]
@@ -227,7 +290,12 @@ fn bad_bootstrap_is_reported_at_startup() {
     for name in ["missing", "empty", "noise"] {
         let bootstrap = sandbox.path(name);
         let config = sandbox.path("config.json");
-        let arguments = ["--bootstrap", bootstrap.to_str().unwrap(), "--config", config.to_str().unwrap()];
+        let arguments = [
+            "--bootstrap",
+            bootstrap.to_str().unwrap(),
+            "--config",
+            config.to_str().unwrap(),
+        ];
         let mut daemon = sandbox.spawn(&arguments);
         assert_eq!(daemon.wait().code(), Some(1), "{name}");
         let error = daemon.stderr();
@@ -238,7 +306,11 @@ fn bad_bootstrap_is_reported_at_startup() {
     let daemon = sandbox.start(&[]);
     let request = MountRequest::rafs(sandbox.path("cut").to_str().unwrap(), config.to_string());
     if block_on(daemon.client().mount("/cut", &request)).is_ok() {
-        let _ = Command::new("find").arg(sandbox.mnt()).stdout(Stdio::null()).stderr(Stdio::null()).status();
+        let _ = Command::new("find")
+            .arg(sandbox.mnt())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .status();
     }
     assert_eq!(block_on(daemon.client().info()).unwrap().state, DaemonState::Running);
 }
@@ -300,7 +372,10 @@ fn stalled_backend_blocks_only_cold_reads() {
     // More readers than initial FUSE threads.
     let mut blocked: Vec<_> = (0..24).map(|_| reader(cold)).collect();
     wait::until("a stalled request", || stalled_reads(&registry) > 0).unwrap();
-    wait::until("reads under way", || !block_on(daemon.client().inflight()).unwrap().is_empty()).unwrap();
+    wait::until("reads under way", || {
+        !block_on(daemon.client().inflight()).unwrap().is_empty()
+    })
+    .unwrap();
     // Bypass the page cache.
     let direct = File::options().read(true).open(warm).unwrap();
     nix::fcntl::posix_fadvise(&direct, 0, 0, nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED).unwrap();
@@ -315,7 +390,11 @@ fn stalled_backend_blocks_only_cold_reads() {
     victim.kill().unwrap();
     wait::until("the end of a killed reader", || victim.try_wait().unwrap().is_some()).unwrap();
     // The other readers were blocked all along.
-    assert!(blocked.iter_mut().all(|reader| reader.try_wait().unwrap().is_none()), "{}", sandbox.log());
+    assert!(
+        blocked.iter_mut().all(|reader| reader.try_wait().unwrap().is_none()),
+        "{}",
+        sandbox.log()
+    );
 
     registry.set(Mode::Plain);
     for mut reader in blocked {
@@ -344,8 +423,14 @@ fn shutdown_completes_with_pending_reads() {
         assert!(began.elapsed() < HALF_DEADLINE, "{how}: {:?}", began.elapsed());
         assert!(!blocked.wait().unwrap().success(), "{how}: its reader got an error");
         assert!(!sandbox.path("api.sock").exists(), "{how}");
-        let mounted = std::fs::read_to_string("/proc/mounts").unwrap().contains(sandbox.mnt().to_str().unwrap());
-        assert_eq!(mounted, how == "exit", "{how}: only `exit` leaves the mount for a successor");
+        let mounted = std::fs::read_to_string("/proc/mounts")
+            .unwrap()
+            .contains(sandbox.mnt().to_str().unwrap());
+        assert_eq!(
+            mounted,
+            how == "exit",
+            "{how}: only `exit` leaves the mount for a successor"
+        );
     }
 }
 
@@ -367,7 +452,11 @@ fn corrupt_chunk_is_logged_and_not_cached() {
         return;
     }
     let blobs = tempfile::tempdir().unwrap();
-    let source = std::fs::read_dir(file("v6-none", "blobs")).unwrap().next().unwrap().unwrap();
+    let source = std::fs::read_dir(file("v6-none", "blobs"))
+        .unwrap()
+        .next()
+        .unwrap()
+        .unwrap();
     let blob = blobs.path().join(source.file_name());
     let good = std::fs::read(source.path()).unwrap();
     let sandbox = Sandbox::new();
@@ -392,7 +481,10 @@ fn corrupt_chunk_is_logged_and_not_cached() {
         .lines()
         .find(|line| line.contains("ERROR") && line.contains("the blob is corrupt"))
         .unwrap_or_else(|| panic!("{log}"));
-    assert!(line.contains(source.file_name().to_str().unwrap()) && line.contains("chunk"), "{line}");
+    assert!(
+        line.contains(source.file_name().to_str().unwrap()) && line.contains("chunk"),
+        "{line}"
+    );
     assert!(!block_on(daemon.client().events()).unwrap().errors.is_empty());
     // Other files stay readable.
     let mut others = 0;
@@ -402,7 +494,10 @@ fn corrupt_chunk_is_logged_and_not_cached() {
     assert!(others > 3, "{others} other files were readable");
     std::fs::write(&blob, &good).unwrap();
     let repaired = describe(&sandbox.mnt());
-    assert_eq!(differences(&repaired, &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS), Vec::<String>::new());
+    assert_eq!(
+        differences(&repaired, &manifest("manifest-base.jsonl"), DIR_BUILD_DIFFS),
+        Vec::<String>::new()
+    );
 }
 
 #[test]
@@ -431,7 +526,10 @@ fn restart_replaces_stale_mount() {
     let before = describe(&sandbox.mnt());
     daemon.signal(Signal::SIGKILL);
     daemon.wait();
-    assert!(nix::sys::statvfs::statvfs(&sandbox.mnt()).is_err(), "the old mount has no server");
+    assert!(
+        nix::sys::statvfs::statvfs(&sandbox.mnt()).is_err(),
+        "the old mount has no server"
+    );
     assert!(sandbox.path("api.sock").exists(), "a killed daemon leaves its socket");
     let mut daemon = sandbox.spawn(&[
         "--bootstrap",
@@ -444,7 +542,10 @@ fn restart_replaces_stale_mount() {
     daemon.signal(Signal::SIGTERM);
     daemon.wait();
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
-    assert!(!mounts.contains(sandbox.mnt().to_str().unwrap()), "nothing is left mounted");
+    assert!(
+        !mounts.contains(sandbox.mnt().to_str().unwrap()),
+        "nothing is left mounted"
+    );
 }
 
 #[test]
@@ -468,11 +569,17 @@ fn prefetch_fetches_everything_without_readers() {
 
 #[test]
 fn binaries_print_version_and_errors() {
-    let output = Command::new(env!("CARGO_BIN_EXE_nydusd")).arg("--version").output().unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_nydusd"))
+        .arg("--version")
+        .output()
+        .unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(text.starts_with("nydusd Version: \tv"), "{text}");
     assert!(text.lines().any(|line| line.starts_with("Git Commit:")), "{text}");
-    let output = Command::new(env!("CARGO_BIN_EXE_nydusd")).args(["singleton", "--fscache", "/x"]).output().unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_nydusd"))
+        .args(["singleton", "--fscache", "/x"])
+        .output()
+        .unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8(output.stderr).unwrap().contains("not supported"));
     let mut text = String::new();
@@ -496,7 +603,10 @@ fn disabled_verification_logs_warning() {
     config["device"]["cache"]["skip_verification"] = true.into();
     let _daemon = sandbox.start_with(&file("v6-none", "bootstrap"), &config);
     wait::until("the warning", || {
-        sandbox.log().lines().any(|line| line.contains("WARN") && line.contains("NOT verified"))
+        sandbox
+            .log()
+            .lines()
+            .any(|line| line.contains("WARN") && line.contains("NOT verified"))
     })
     .unwrap();
 }

@@ -20,7 +20,11 @@ use super::{block_on, large_files};
 
 fn holder_pid(sandbox: &Sandbox) -> Pid {
     let socket = std::os::unix::net::UnixStream::connect(sandbox.path("api.sock.holder")).unwrap();
-    Pid::from_raw(nix::sys::socket::getsockopt(&socket, nix::sys::socket::sockopt::PeerCredentials).unwrap().pid())
+    Pid::from_raw(
+        nix::sys::socket::getsockopt(&socket, nix::sys::socket::sockopt::PeerCredentials)
+            .unwrap()
+            .pid(),
+    )
 }
 
 #[test]
@@ -29,15 +33,23 @@ fn sigterm_fails_over_while_image_is_used() {
         return;
     }
     let sandbox = Sandbox::new();
-    let (mut first, holder) = (start_with_holder(&sandbox, &[]), HolderClient::of(&sandbox.path("api.sock")));
+    let (mut first, holder) = (
+        start_with_holder(&sandbox, &[]),
+        HolderClient::of(&sandbox.path("api.sock")),
+    );
     mount(&first, "/1", &sandbox.localfs(&file("v6-none", "blobs")));
     let overlay = Overlay::on(&sandbox, &sandbox.mnt().join("1"), "on");
     for (name, both) in [("sizes/m1", false), ("sizes/m3_5", true), ("sizes/m1plus1", true)] {
         let pid = holder.status().unwrap().pid.unwrap();
         let victims = [Some(Pid::from_raw(pid)), both.then(|| holder_pid(&sandbox))];
-        victims.into_iter().flatten().for_each(|victim| kill(victim, Signal::SIGTERM).unwrap());
-        wait::until("the next nydusd", || holder.status().is_ok_and(|next| next.serving && next.pid != Some(pid)))
-            .unwrap();
+        victims
+            .into_iter()
+            .flatten()
+            .for_each(|victim| kill(victim, Signal::SIGTERM).unwrap());
+        wait::until("the next nydusd", || {
+            holder.status().is_ok_and(|next| next.serving && next.pid != Some(pid))
+        })
+        .unwrap();
         std::fs::read(overlay.0.join(name)).unwrap();
     }
     drop(overlay);
@@ -52,7 +64,10 @@ fn successor_survives_removed_files() {
     }
     let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
-    let (mut first, holder) = (start_with_holder(&sandbox, &[]), HolderClient::of(&sandbox.path("api.sock")));
+    let (mut first, holder) = (
+        start_with_holder(&sandbox, &[]),
+        HolderClient::of(&sandbox.path("api.sock")),
+    );
     let mut openssl = Command::new("openssl");
     openssl.args("req -x509 -newkey ed25519 -nodes -keyout ca.key -out ca.pem -subj /CN=ca".split(' '));
     assert!(openssl.current_dir(sandbox.path("")).output().unwrap().status.success());
@@ -96,11 +111,19 @@ fn lost_image_is_retried_or_unmounted() {
         return;
     }
     let sandbox = Sandbox::new();
-    let (mut first, holder) = (start_with_holder(&sandbox, &[]), HolderClient::of(&sandbox.path("api.sock")));
-    let (config, copy) = (sandbox.localfs(&file("v6-none", "blobs")).to_string(), sandbox.path("bootstrap"));
+    let (mut first, holder) = (
+        start_with_holder(&sandbox, &[]),
+        HolderClient::of(&sandbox.path("api.sock")),
+    );
+    let (config, copy) = (
+        sandbox.localfs(&file("v6-none", "blobs")).to_string(),
+        sandbox.path("bootstrap"),
+    );
     std::fs::copy(file("v6-none", "bootstrap"), &copy).unwrap();
     let request = nydusd::api::MountRequest::rafs(copy.to_str().unwrap(), config);
-    ["/1", "/2"].iter().for_each(|name| block_on(first.client().mount(name, &request)).unwrap());
+    ["/1", "/2"]
+        .iter()
+        .for_each(|name| block_on(first.client().mount(name, &request)).unwrap());
     std::fs::remove_file(&copy).unwrap();
     kill_and_wait(&holder);
     kill_and_wait(&holder);
@@ -122,7 +145,10 @@ fn files_are_private_and_log_is_escaped() {
     std::fs::remove_dir(sandbox.path("cache")).unwrap();
     let logs = ["nydusd.log", "nydusd.log.1"].map(|name| sandbox.path(name));
     for log in &logs {
-        File::create(log).unwrap().set_permissions(std::fs::Permissions::from_mode(0o644)).unwrap();
+        File::create(log)
+            .unwrap()
+            .set_permissions(std::fs::Permissions::from_mode(0o644))
+            .unwrap();
     }
     let mut config = sandbox.localfs(&file("v6-zstd", "blobs"));
     config["key\nforged"] = true.into();
@@ -131,10 +157,17 @@ fn files_are_private_and_log_is_escaped() {
     let _daemon = sandbox.start_as(command, &file("v6-zstd", "bootstrap"), &config);
     std::fs::read(&large_files(&sandbox.mnt())[0]).unwrap();
 
-    let cached = sandbox.path("cache").read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let cached = sandbox
+        .path("cache")
+        .read_dir()
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
     // A table's temporary file may be renamed meanwhile.
     let cached = cached.filter(|path| !path.to_string_lossy().contains(".table."));
-    for path in cached.chain(logs).chain([sandbox.path("cache"), sandbox.path("api.sock")]) {
+    for path in cached
+        .chain(logs)
+        .chain([sandbox.path("cache"), sandbox.path("api.sock")])
+    {
         assert_eq!(mode(&path) & 0o077, 0, "{}", path.display());
     }
     assert!(sandbox.log().contains(r"key\nforged"), "{}", sandbox.log());

@@ -19,7 +19,11 @@ fn mount_and_metadata_need_no_registry() {
         return;
     }
     // With a chunk table in the bootstrap, and with one in the blob, which the first read fetches.
-    for (variant, path) in [("v6-none", "sizes/m1"), ("v6-zran", "sizes/m1"), ("v6-batch", "sizes/m1")] {
+    for (variant, path) in [
+        ("v6-none", "sizes/m1"),
+        ("v6-zran", "sizes/m1"),
+        ("v6-batch", "sizes/m1"),
+    ] {
         let registry = registry_of(variant, Mode::Stall);
         let sandbox = Sandbox::new();
         let _daemon = sandbox.start_with(&file(variant, "bootstrap"), &sandbox.config(backend_of(&registry)));
@@ -56,7 +60,10 @@ fn reads_wait_for_registry_to_start() {
         let mut waiting = reader(&sandbox.mnt().join("sizes/m1"));
         // Time is the subject: the outage outlasts the first retries.
         std::thread::sleep(Duration::from_millis(1500));
-        assert!(waiting.try_wait().unwrap().is_none(), "{variant}: a cold read did not wait");
+        assert!(
+            waiting.try_wait().unwrap().is_none(),
+            "{variant}: a cold read did not wait"
+        );
         registry.restart().unwrap();
         assert!(waiting.wait().unwrap().success(), "{variant}\n{}", sandbox.log());
     }
@@ -90,9 +97,16 @@ fn long_outage_fails_reads_then_recovers() {
     let (read, ended) = failed.join().unwrap();
     assert_eq!(read.unwrap_err().raw_os_error(), Some(libc::EIO));
     let took = ended - began;
-    assert!(took > Duration::from_secs(2) && took < HALF_DEADLINE, "the deadline is 5 s instead of 60: {took:?}");
+    assert!(
+        took > Duration::from_secs(2) && took < HALF_DEADLINE,
+        "the deadline is 5 s instead of 60: {took:?}"
+    );
     let log = sandbox.log();
-    assert!(log.lines().any(|line| line.contains("WARN") && line.contains("library/test")), "{log}");
+    assert!(
+        log.lines()
+            .any(|line| line.contains("WARN") && line.contains("library/test")),
+        "{log}"
+    );
     registry.restart().unwrap();
 
     assert_tree(&sandbox.mnt());
@@ -122,11 +136,16 @@ fn cold_read_fails_at_deadline() {
         let whole = deadline / 2 * requests;
         // No request starts in the last 100 ms. The default deadline would be 60 s.
         let within = whole - Duration::from_millis(100) * requests..HALF_DEADLINE;
-        assert!(within.contains(&took), "{how:?}, down: {down}: {took:?} instead of {whole:?}\n{}", sandbox.log());
+        assert!(
+            within.contains(&took),
+            "{how:?}, down: {down}: {took:?} instead of {whole:?}\n{}",
+            sandbox.log()
+        );
     };
     std::thread::scope(|scope| {
         for down in [false, true] {
-            // One FUSE request gets half the deadline. A direct read is one request; a failed read-ahead is retried once.
+            // One FUSE request gets half the deadline. A direct read is one request; a failed read-ahead is retried
+            // once.
             for (how, requests) in [(ReadMethod::Direct, 1), (ReadMethod::Read, 2)] {
                 scope.spawn(move || check(how, requests, down));
             }

@@ -30,7 +30,12 @@ fn second_start_prefetches_profile() {
     let list = || block_on(daemon.client().profile(None)).unwrap();
     wait::until("the profile", || list()["files"] != json!([])).unwrap();
     let (list, first) = (list(), metrics(&daemon));
-    let paths: Vec<&str> = list["files"].as_array().unwrap().iter().filter_map(|file| file["path"].as_str()).collect();
+    let paths: Vec<&str> = list["files"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter_map(|file| file["path"].as_str())
+        .collect();
     assert!(paths.contains(&"/hard/big1") && paths.contains(&"/sizes/m1"), "{list}");
     let position = |path| paths.iter().position(|known| *known == path);
     assert!(position("/hard/big1") < position("/sizes/m1"), "{list}");

@@ -52,7 +52,12 @@ impl ReadMethod {
                  while os.splice(file, into, 65536): os.read(out, 65536)",
             ),
         };
-        command.arg(path).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
+        command
+            .arg(path)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap()
     }
 }
 

@@ -21,5 +21,9 @@ pub(crate) fn backend_of(registry: &MockRegistry) -> Value {
 
 /// Counts the stalled requests, without a mount's one-byte warm-up.
 pub(crate) fn stalled_reads(registry: &MockRegistry) -> usize {
-    registry.stalled().iter().filter(|request| request.range() != Some((0, 0))).count()
+    registry
+        .stalled()
+        .iter()
+        .filter(|request| request.range() != Some((0, 0)))
+        .count()
 }

@@ -16,7 +16,8 @@ use super::fixture::file;
 use super::registry::{backend_of, registry_of, stalled_reads};
 use super::start_with_registry;
 
-/// Reads one cold page by a fault, by a fault with read-ahead or by `O_DIRECT`, with a signal every millisecond. Exits with the `errno` of a failed read.
+/// Reads one cold page by a fault, by a fault with read-ahead or by `O_DIRECT`, with a signal every millisecond. Exits
+/// with the `errno` of a failed read.
 const TIMED: &str = "import ctypes, mmap, os, signal, sys\n\
      file, room = os.open(sys.argv[2], os.O_RDONLY | os.O_DIRECT), mmap.mmap(-1, 4096)\n\
      pages, libc = mmap.mmap(file, 0, prot=mmap.PROT_READ), ctypes.CDLL(None, use_errno=True)\n\
@@ -27,7 +28,11 @@ const TIMED: &str = "import ctypes, mmap, os, signal, sys\n\
      os._exit(0)";
 
 fn timed(way: &str, path: &Path) -> Child {
-    Command::new("python3").args(["-c", TIMED, way]).arg(path).spawn().unwrap()
+    Command::new("python3")
+        .args(["-c", TIMED, way])
+        .arg(path)
+        .spawn()
+        .unwrap()
 }
 
 /// Starts such a reader, and waits until it is blocked with a signal pending.
@@ -57,7 +62,10 @@ fn only_fatal_signal_ends_read() {
     }
     let registry = registry_of("v6-none", Mode::Stall);
     let sandbox = Sandbox::new();
-    let (mut first, holder) = (start_with_holder(&sandbox, &[]), HolderClient::of(&sandbox.path("api.sock")));
+    let (mut first, holder) = (
+        start_with_holder(&sandbox, &[]),
+        HolderClient::of(&sandbox.path("api.sock")),
+    );
     mount(&first, "/1", &sandbox.config(backend_of(&registry)));
     let start = |way, name: &str| signalled(way, &sandbox.mnt().join("1").join(name));
     let survivors = [start("fault", "sizes/m1"), start("direct", "sizes/m1")];
@@ -88,9 +96,15 @@ fn fetch_outlives_its_reader() {
     wait::until("a stalled request", || stalled_reads(&registry) > 0).unwrap();
     ends_by(reader, Signal::SIGKILL);
     registry.set(Mode::Plain);
-    wait::until("the end of the fetch", || super::block_on(daemon.client().inflight()).unwrap().is_empty()).unwrap();
+    wait::until("the end of the fetch", || {
+        super::block_on(daemon.client().inflight()).unwrap().is_empty()
+    })
+    .unwrap();
     registry.set(Mode::Stall);
-    assert_eq!(timed("direct", &sandbox.mnt().join("sizes/m1")).wait().unwrap().code(), Some(0));
+    assert_eq!(
+        timed("direct", &sandbox.mnt().join("sizes/m1")).wait().unwrap().code(),
+        Some(0)
+    );
 }
 
 #[test]
@@ -102,7 +116,11 @@ fn reader_outside_pid_namespace_is_killable() {
     let sandbox = Sandbox::new();
     let mut command = Command::new("unshare");
     command.args(["--pid", "--kill-child", env!("CARGO_BIN_EXE_nydusd")]);
-    let _daemon = sandbox.start_as(command, &file("v6-none", "bootstrap"), &sandbox.config(backend_of(&registry)));
+    let _daemon = sandbox.start_as(
+        command,
+        &file("v6-none", "bootstrap"),
+        &sandbox.config(backend_of(&registry)),
+    );
     let mut survivor = signalled("fault", &sandbox.mnt().join("sizes/m1"));
     ends_by(signalled("fault", &sandbox.mnt().join("sizes/m3_5")), Signal::SIGKILL);
     registry.set(Mode::Plain);
@@ -120,7 +138,13 @@ fn reader_with_timer_fails_at_deadline() {
     config["read_deadline"] = 5.into();
     let _daemon = sandbox.start_with(&file("v6-none", "bootstrap"), &config);
     let mut fault = timed("fault", &sandbox.mnt().join("sizes/m1"));
-    assert_eq!(timed("direct", &sandbox.mnt().join("sizes/m3_5")).wait().unwrap().code(), Some(libc::EIO));
+    assert_eq!(
+        timed("direct", &sandbox.mnt().join("sizes/m3_5"))
+            .wait()
+            .unwrap()
+            .code(),
+        Some(libc::EIO)
+    );
     wait::until("the end of the fault", || fault.try_wait().unwrap().is_some()).unwrap();
     assert_eq!(fault.wait().unwrap().signal(), Some(libc::SIGBUS));
 }

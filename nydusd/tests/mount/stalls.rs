@@ -33,8 +33,10 @@ fn preload(image: &Path) -> usize {
 }
 
 fn wait_for_reads(daemon: &Daemon<'_>, count: usize) {
-    wait::until(&format!("{count} reads"), || block_on(daemon.client().inflight()).is_ok_and(|all| all.len() == count))
-        .unwrap();
+    wait::until(&format!("{count} reads"), || {
+        block_on(daemon.client().inflight()).is_ok_and(|all| all.len() == count)
+    })
+    .unwrap();
 }
 
 #[test]
@@ -44,7 +46,10 @@ fn parked_reads_block_nothing_and_survive_failover() {
     }
     let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
-    let (mut first, holder) = (start_with_holder(&sandbox, &[]), HolderClient::of(&sandbox.path("api.sock")));
+    let (mut first, holder) = (
+        start_with_holder(&sandbox, &[]),
+        HolderClient::of(&sandbox.path("api.sock")),
+    );
     let mut config = sandbox.config(backend_of(&registry));
     config["amplify_io"] = 0.into();
     ["/1", "/2"].iter().for_each(|name| mount(&first, name, &config));
@@ -66,7 +71,9 @@ fn parked_reads_block_nothing_and_survive_failover() {
     }
     registry.set(Mode::Plain);
     wait_for_reads(&first, 0);
-    ["1", "2"].iter().for_each(|name| assert_tree(&sandbox.mnt().join(name)));
+    ["1", "2"]
+        .iter()
+        .for_each(|name| assert_tree(&sandbox.mnt().join(name)));
     first.wait();
     end(&sandbox, &holder);
 }
@@ -82,9 +89,14 @@ fn layout_1_upgrade_and_rollback_lose_no_request() {
     let sandbox = Sandbox::new();
     let mut command = Command::new(&released);
     command.env(VARIABLE, ON);
-    let (mut first, holder) = (sandbox.spawn_as(command, &[]), HolderClient::of(&sandbox.path("api.sock")));
+    let (mut first, holder) = (
+        sandbox.spawn_as(command, &[]),
+        HolderClient::of(&sandbox.path("api.sock")),
+    );
     wait::until("the API", || block_on(first.client().info()).is_ok()).unwrap();
-    ["/1", "/2"].iter().for_each(|name| mount(&first, name, &sandbox.config(backend_of(&registry))));
+    ["/1", "/2"]
+        .iter()
+        .for_each(|name| mount(&first, name, &sandbox.config(backend_of(&registry))));
     let number = || std::os::unix::fs::MetadataExt::ino(&std::fs::metadata(sandbox.mnt().join("1/sizes/m1")).unwrap());
     let (before, current) = (number(), Path::new(env!("CARGO_BIN_EXE_nydusd")));
     let waiting = preload(&sandbox.mnt().join("1"));
@@ -101,13 +113,21 @@ fn layout_1_upgrade_and_rollback_lose_no_request() {
     holder.upgrade(current).unwrap();
     wait_for_reads(&first, waiting);
     registry.set(Mode::Plain);
-    ["1", "2"].iter().for_each(|name| assert_tree(&sandbox.mnt().join(name)));
+    ["1", "2"]
+        .iter()
+        .for_each(|name| assert_tree(&sandbox.mnt().join(name)));
     first.wait();
     end(&sandbox, &holder);
 
     // The released nydusd cannot handle the file handles of a new connection.
     let mut second = start_with_holder(&sandbox, &[]);
-    assert!(holder.upgrade(Path::new(&released)).unwrap_err().to_string().contains("cannot take over"));
+    assert!(
+        holder
+            .upgrade(Path::new(&released))
+            .unwrap_err()
+            .to_string()
+            .contains("cannot take over")
+    );
     kill(Pid::from_raw(holder.status().unwrap().pid.unwrap()), Signal::SIGTERM).unwrap();
     second.wait();
 }

@@ -20,14 +20,25 @@ impl Address {
     /// Returns the address of the socket at `path`. Fails if the path is too long and its directory cannot be opened.
     pub fn of(path: &Path) -> io::Result<Self> {
         let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the socket path has no file name"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "the socket path has no file name",
+            ));
         };
         if path.as_os_str().len() <= LIMIT {
-            return Ok(Self { path: path.to_owned(), _directory: None });
+            return Ok(Self {
+                path: path.to_owned(),
+                _directory: None,
+            });
         }
         let directory = File::open(directory)?;
-        let path = Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name);
-        Ok(Self { path, _directory: Some(directory) })
+        let path = Path::new("/proc/self/fd")
+            .join(directory.as_raw_fd().to_string())
+            .join(name);
+        Ok(Self {
+            path,
+            _directory: Some(directory),
+        })
     }
 
     /// Returns the path for `bind` or `connect`.
@@ -52,6 +63,9 @@ mod tests {
             assert!(path.exists(), "{}", path.display());
             UnixStream::connect(Address::of(&path).unwrap().path()).unwrap();
         }
-        assert!(Address::of(&dir.path().join("y".repeat(120)).join("s")).is_err(), "there is no such directory");
+        assert!(
+            Address::of(&dir.path().join("y".repeat(120)).join("s")).is_err(),
+            "there is no such directory"
+        );
     }
 }

@@ -76,12 +76,18 @@ pub struct Client {
 
 impl Client {
     pub fn unix(socket: impl Into<PathBuf>) -> Self {
-        Self { endpoint: Endpoint::Unix(socket.into()), timeout: TIMEOUT }
+        Self {
+            endpoint: Endpoint::Unix(socket.into()),
+            timeout: TIMEOUT,
+        }
     }
 
     /// `address` is `HOST:PORT`.
     pub fn tcp(address: &str) -> Self {
-        Self { endpoint: Endpoint::Tcp(address.to_owned()), timeout: TIMEOUT }
+        Self {
+            endpoint: Endpoint::Tcp(address.to_owned()),
+            timeout: TIMEOUT,
+        }
     }
 
     /// Returns a client of the mirror's control socket.
@@ -102,7 +108,11 @@ impl Client {
     /// Like [`Self::exchange`], with the headers of a JSON API.
     pub async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<(StatusCode, Bytes), Error> {
         let request = Request::builder().method(method).uri(path);
-        self.exchange(request.header(ACCEPT, "*/*").header(CONTENT_TYPE, "application/json"), body).await
+        self.exchange(
+            request.header(ACCEPT, "*/*").header(CONTENT_TYPE, "application/json"),
+            body,
+        )
+        .await
     }
 
     /// Returns status and body of a successful response that ends within the timeout.
@@ -111,20 +121,28 @@ impl Client {
             let response = self.send(request, full(body)).await?;
             Ok((response.status(), whole(response, MAX_RESPONSE).await?))
         };
-        tokio::time::timeout(self.timeout, Box::pin(exchange)).await.unwrap_or(Err(Error::Timeout(self.timeout)))
+        tokio::time::timeout(self.timeout, Box::pin(exchange))
+            .await
+            .unwrap_or(Err(Error::Timeout(self.timeout)))
     }
 
     /// Returns a successful response as a stream. No timeout applies.
     pub async fn send(&self, request: Builder, body: Body) -> Result<Response<Incoming>, Error> {
         let mut sender = self.connect().await?;
         let mut request = request.body(body).map_err(Error::Malformed)?;
-        request.headers_mut().entry(HOST).or_insert(HeaderValue::from_static("localhost"));
+        request
+            .headers_mut()
+            .entry(HOST)
+            .or_insert(HeaderValue::from_static("localhost"));
         let response = sender.send_request(request).await?;
         let status = response.status();
         if status.is_success() {
             return Ok(response);
         }
-        Err(Error::Refused { status, body: whole(response, MAX_RESPONSE).await? })
+        Err(Error::Refused {
+            status,
+            body: whole(response, MAX_RESPONSE).await?,
+        })
     }
 
     async fn connect(&self) -> Result<SendRequest<Body>, Error> {
@@ -152,7 +170,11 @@ pub fn full(bytes: impl Into<Bytes>) -> Body {
 
 /// Reads a body of up to `limit` bytes.
 pub async fn whole(response: Response<Incoming>, limit: usize) -> Result<Bytes, Error> {
-    Ok(Limited::new(response.into_body(), limit).collect().await.map_err(Error::Broken)?.to_bytes())
+    Ok(Limited::new(response.into_body(), limit)
+        .collect()
+        .await
+        .map_err(Error::Broken)?
+        .to_bytes())
 }
 
 /// Returns the beginning of a body, for a message.
@@ -181,7 +203,9 @@ mod tests {
             }
         };
         let both = async { tokio::join!(client.get("/"), serve).0 };
-        tokio::time::timeout(Duration::from_secs(120), both).await.expect("the connection is closed")
+        tokio::time::timeout(Duration::from_secs(120), both)
+            .await
+            .expect("the connection is closed")
     }
 
     #[tokio::test]

@@ -1,6 +1,7 @@
 //! Tracks the work of a program that may outlive its request, so that a caller can wait until the program has settled.
 //!
-//! A job begins before the work that causes it ends. So there is no moment between the two at which nothing seems to run.
+//! A job begins before the work that causes it ends. So there is no moment between the two at which nothing seems to
+//! run.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
@@ -34,7 +35,8 @@ struct State {
 /// What a program is doing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// How often a job has begun or resumed. If two reports have no running job and the same number, nothing has run between them.
+    /// How often a job has begun or resumed. If two reports have no running job and the same number, nothing has run
+    /// between them.
     pub starts: u64,
     /// The number of running jobs, by the place in the source that began them.
     pub running: BTreeMap<String, usize>,
@@ -60,7 +62,11 @@ impl Jobs {
         state.starts += 1;
         let id = state.starts;
         state.running.insert(id, origin);
-        Job(Arc::new(Entry { jobs: self.clone(), id, origin }))
+        Job(Arc::new(Entry {
+            jobs: self.clone(),
+            id,
+            origin,
+        }))
     }
 
     /// Makes `work` a job from this call on, except while it is [`idle`].
@@ -83,9 +89,14 @@ impl Jobs {
         let state = lock(&self.0);
         let mut running = BTreeMap::new();
         for origin in state.running.values() {
-            *running.entry(format!("{}:{}", origin.file(), origin.line())).or_default() += 1;
+            *running
+                .entry(format!("{}:{}", origin.file(), origin.line()))
+                .or_default() += 1;
         }
-        Report { starts: state.starts, running }
+        Report {
+            starts: state.starts,
+            running,
+        }
     }
 }
 
@@ -112,7 +123,8 @@ impl Drop for Entry {
     }
 }
 
-/// Keeps the calling job running until blocking `work` has ended, which goes on if the future that awaits it is dropped.
+/// Keeps the calling job running until blocking `work` has ended, which goes on if the future that awaits it is
+/// dropped.
 pub fn inherit<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
     let job = CURRENT.try_with(Job::clone).ok();
     move || {
@@ -121,18 +133,26 @@ pub fn inherit<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
     }
 }
 
-/// Waits for the next work of a loop. The calling job does not count as running meanwhile, so it must have nothing else in progress.
+/// Waits for the next work of a loop. The calling job does not count as running meanwhile, so it must have nothing else
+/// in progress.
 ///
 /// The job runs again as soon as `wait` is woken, and not only when its task is next polled.
 pub async fn idle<F: Future>(wait: F) -> F::Output {
-    let Ok(job) = CURRENT.try_with(Job::clone) else { return wait.await };
-    // Tokio makes a busy task yield by pretending that its channel is empty. That must happen here, and not within the wait.
+    let Ok(job) = CURRENT.try_with(Job::clone) else {
+        return wait.await;
+    };
+    // Tokio makes a busy task yield by pretending that its channel is empty. That must happen here, and not within the
+    // wait.
     coop::consume_budget().await;
     let mut wait = pin!(coop::unconstrained(wait));
     let job = ResumeOnDrop(job.0);
     poll_fn(|context| {
         let task = context.waker().clone();
-        let resume = Arc::new(ResumeOnWake { job: Arc::downgrade(&job.0), task, is_woken: AtomicBool::new(false) });
+        let resume = Arc::new(ResumeOnWake {
+            job: Arc::downgrade(&job.0),
+            task,
+            is_woken: AtomicBool::new(false),
+        });
         let waker = Waker::from(resume.clone());
         let polled = wait.as_mut().poll(&mut Context::from_waker(&waker));
         if polled.is_pending() {
@@ -186,11 +206,21 @@ mod tests {
         let jobs = Jobs::default();
         let future = jobs.track(async {});
         let closure = jobs.track_blocking(|| running(&jobs));
-        assert!(jobs.report().running.contains_key(&format!("{}:{}", file!(), line!() - 1)));
+        assert!(
+            jobs.report()
+                .running
+                .contains_key(&format!("{}:{}", file!(), line!() - 1))
+        );
         assert_eq!(closure(), 2);
         assert_eq!(running(&jobs), 1);
         drop(future);
-        assert_eq!(jobs.report(), Report { starts: 2, running: BTreeMap::new() });
+        assert_eq!(
+            jobs.report(),
+            Report {
+                starts: 2,
+                running: BTreeMap::new()
+            }
+        );
     }
 
     #[tokio::test]
@@ -208,7 +238,13 @@ mod tests {
         let mut work = pin!(jobs.track(async { while idle(receiver.recv()).await.is_some() {} }));
         for starts in 1..3 {
             assert!(poll!(&mut work).is_pending());
-            assert_eq!(jobs.report(), Report { starts, running: BTreeMap::new() });
+            assert_eq!(
+                jobs.report(),
+                Report {
+                    starts,
+                    running: BTreeMap::new()
+                }
+            );
             sender.send(()).unwrap();
             assert_eq!(running(&jobs), 1);
         }

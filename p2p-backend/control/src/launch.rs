@@ -70,15 +70,24 @@ impl Launch {
         self.0.kill_on_drop(true).spawn()
     }
 
-    /// Starts it as a service, and waits until it runs. If it is late, `stop_holder` runs before it is killed: a holder would replace it.
+    /// Starts it as a service, and waits until it runs. If it is late, `stop_holder` runs before it is killed: a holder
+    /// would replace it.
     pub async fn detached(
         mut self,
         service: &Service<'_>,
         stop_holder: impl Future<Output = ()>,
     ) -> Result<Child, Error> {
-        let Service { socket, log, log_rotation, start_timeout } = *service;
+        let Service {
+            socket,
+            log,
+            log_rotation,
+            start_timeout,
+        } = *service;
         let output = private::options().create(true).append(true).open(log);
-        let output = output.map_err(|error| Error::Log { path: log.to_owned(), error })?;
+        let output = output.map_err(|error| Error::Log {
+            path: log.to_owned(),
+            error,
+        })?;
         self.0.arg("--apisock").arg(socket).arg("--log-file").arg(log);
         if log_rotation > 0 {
             self.0.arg("--log-rotation-size").arg(log_rotation.to_string());
@@ -88,7 +97,10 @@ impl Launch {
         let started = Instant::now();
         loop {
             if let Some(status) = child.try_wait()? {
-                return Err(Error::Exited { status, log: last_line(log) });
+                return Err(Error::Exited {
+                    status,
+                    log: last_line(log),
+                });
             }
             if is_running(socket).await {
                 return Ok(child);
@@ -97,7 +109,10 @@ impl Launch {
                 stop_holder.await;
                 let ended = child.kill().await;
                 tracing::debug!(?ended, "killing nydusd, which did not become ready");
-                return Err(Error::Timeout { after: start_timeout, log: last_line(log) });
+                return Err(Error::Timeout {
+                    after: start_timeout,
+                    log: last_line(log),
+                });
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -105,7 +120,10 @@ impl Launch {
 }
 
 async fn is_running(socket: &Path) -> bool {
-    let info = Client::unix(socket).with_timeout(POLL_TIMEOUT).get("/api/v1/daemon").await;
+    let info = Client::unix(socket)
+        .with_timeout(POLL_TIMEOUT)
+        .get("/api/v1/daemon")
+        .await;
     info.is_ok_and(|info| serde_json::from_str::<Value>(&info).is_ok_and(|info| info["state"] == "RUNNING"))
 }
 

@@ -1,6 +1,7 @@
 //! Serves HTTP on a TCP port, within limits that keep one caller from starving the others.
 //!
-//! Callers on this machine and those elsewhere have separate [`Slots`], so pods cannot take the connections of containerd or kubelet.
+//! Callers on this machine and those elsewhere have separate [`Slots`], so pods cannot take the connections of
+//! containerd or kubelet.
 
 mod activity;
 mod host;
@@ -66,7 +67,12 @@ pub struct Connection {
 
 impl Connection {
     fn new(slot: Slot, is_local: bool, silence: Duration) -> Self {
-        Self { is_local, slot: Arc::new(slot), silence, _tunnel: None }
+        Self {
+            is_local,
+            slot: Arc::new(slot),
+            silence,
+            _tunnel: None,
+        }
     }
 
     /// Waits until it has to be closed: it has timed out, or another one has taken its slot.
@@ -89,7 +95,11 @@ impl HttpServer {
     ) -> io::Result<()> {
         let local = Slots::new(self.key, self.local);
         let remote = Slots::new(self.key, self.remote);
-        let routes = Arc::new(Routes { router, hosts: self.hosts, address: listener.local_addr()? });
+        let routes = Arc::new(Routes {
+            router,
+            hosts: self.hosts,
+            address: listener.local_addr()?,
+        });
         let mut connections = JoinSet::new();
         while let Some((stream, from)) = quit.run_until_cancelled(Listener::accept(&mut listener)).await {
             while connections.try_join_next().is_some() {}
@@ -97,11 +107,18 @@ impl HttpServer {
             let is_local = is_own_address || from.ip().to_canonical().is_loopback();
             let slots = if is_local { &local } else { &remote };
             // A wait holds up all callers in the kernel's queue, so only the node's own may cause one.
-            let slot = if is_own_address { slots.wait_for(from.ip()).await } else { slots.for_connection(from.ip()) };
+            let slot = if is_own_address {
+                slots.wait_for(from.ip()).await
+            } else {
+                slots.for_connection(from.ip())
+            };
             let Some(slot) = slot else { continue };
             slot.activity.set_socket(Some(stream.as_raw_fd()));
             let connection = Connection::new(slot, is_local, self.silence);
-            let stream = Watched { stream: wrap(stream), activity: connection.slot.activity.clone() };
+            let stream = Watched {
+                stream: wrap(stream),
+                activity: connection.slot.activity.clone(),
+            };
             connections.spawn(routes.clone().serve(stream, connection, quit.clone()));
         }
         drop(listener);
@@ -150,7 +167,11 @@ impl Routes {
     ) -> Result<Response, Infallible> {
         let slot = connection.slot.clone();
         let Some(open) = slot.begin_request().map(Arc::new) else {
-            return Ok((StatusCode::SERVICE_UNAVAILABLE, "too many concurrent requests; try again\n").into_response());
+            return Ok((
+                StatusCode::SERVICE_UNAVAILABLE,
+                "too many concurrent requests; try again\n",
+            )
+                .into_response());
         };
         if let Err(why) = self.hosts.check(&request, self.address) {
             return Ok((StatusCode::FORBIDDEN, why).into_response());
@@ -167,7 +188,9 @@ impl Routes {
             slot.activity.begin_tunnel();
         } else if is_http1 && slot.is_contended() {
             // A caller that keeps its connection busy would never let a waiting one in.
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            response
+                .headers_mut()
+                .insert(CONNECTION, HeaderValue::from_static("close"));
         }
         Ok(response.map(|body| Body::new(WatchedBody { body, _request: open })))
     }

@@ -1,8 +1,9 @@
-//! The protocol by which a mirror reads pieces from the cache of its node's nydusd, so that it need not keep a copy. The snapshotter
-//! serves containerd's content store in the same way.
+//! The protocol by which a mirror reads pieces from the cache of its node's nydusd, so that it need not keep a copy.
+//! The snapshotter serves containerd's content store in the same way.
 //!
-//! nydusd listens on an abstract Unix socket, which reaches a mirror in any container of the same network, and names it in the
-//! [`HEADER`] of its requests. A connection carries one [`Message`] as JSON and one response; each ends when its sender shuts down.
+//! nydusd listens on an abstract Unix socket, which reaches a mirror in any container of the same network, and names it
+//! in the [`HEADER`] of its requests. A connection carries one [`Message`] as JSON and one response; each ends when its
+//! sender shuts down.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::Shutdown;
@@ -51,7 +52,8 @@ pub enum Request {
     Read { blob: String, piece: u64, sum: [u8; 32] },
 }
 
-/// Asks about pieces that the mirror has yet to write. It is answered by a list of [`Presence`] as JSON. Releases up to 0.1.2 answer nothing.
+/// Asks about pieces that the mirror has yet to write. It is answered by a list of [`Presence`] as JSON. Releases up to
+/// 0.1.2 answer nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inquiry {
     pub blob: String,
@@ -135,10 +137,14 @@ impl Name {
                 let mut request = Vec::new();
                 (&mut stream).take(MAX_REQUEST).read_to_end(&mut request).await?;
                 let request = serde_json::from_slice(&request)?;
-                stream.write_all(&tokio::task::spawn_blocking(move || respond(request)).await??).await
+                stream
+                    .write_all(&tokio::task::spawn_blocking(move || respond(request)).await??)
+                    .await
             };
             tokio::spawn(async move {
-                if let Err(error) = tokio::time::timeout(TIMEOUT, answer).await.unwrap_or_else(|late| Err(late.into()))
+                if let Err(error) = tokio::time::timeout(TIMEOUT, answer)
+                    .await
+                    .unwrap_or_else(|late| Err(late.into()))
                 {
                     tracing::debug!(%error, "request of the mirror failed");
                 }
@@ -174,7 +180,10 @@ impl Name {
         let response = input::read_stream(stream, MAX_RESPONSE)?;
         let answers: Vec<Presence> = serde_json::from_slice(&response)?;
         if answers.len() != inquiry.pieces.len() {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the answer is about other pieces"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the answer is about other pieces",
+            ));
         }
         Ok(answers)
     }
@@ -184,7 +193,10 @@ impl Name {
         let mut stream = UnixStream::connect_addr(&self.address()?)?;
         // Any user can take a free name.
         if ![0, nix::unistd::geteuid().as_raw()].contains(&getsockopt(&stream, sockopt::PeerCredentials)?.uid()) {
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "another user listens on nydusd's socket"));
+            return Err(io::Error::new(
+                io::ErrorKind::PermissionDenied,
+                "another user listens on nydusd's socket",
+            ));
         }
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(message)?;

@@ -1,4 +1,5 @@
-//! The JSON of the cache routes on the mirror's control socket, which `nydusctl cache` uses. Blobs are named by their hex digest.
+//! The JSON of the cache routes on the mirror's control socket, which `nydusctl cache` uses. Blobs are named by their
+//! hex digest.
 //!
 //! | request | body | response |
 //! | --- | --- | --- |

@@ -16,8 +16,8 @@ const MAX_FREE: usize = 128 << 20;
 const MAX_UNSUITABLE: usize = 32 << 20;
 /// Capacities are rounded up to this, so that they recur. Smaller buffers are not reused.
 const UNIT: usize = 64 << 10;
-/// The unit of buffers that fill most of a huge page. In ordinary pages, a direct write is split into many requests, and a virtual
-/// disk took three times as long.
+/// The unit of buffers that fill most of a huge page. In ordinary pages, a direct write is split into many requests,
+/// and a virtual disk took three times as long.
 const HUGE_PAGE: usize = 2 << 20;
 const MIN_HUGE: usize = HUGE_PAGE / 4 * 3;
 
@@ -43,7 +43,10 @@ impl Buffer {
         };
         TAKEN.fetch_add(length, Ordering::Relaxed);
         let mut free = lock(&FREE);
-        let reused = free.iter().rposition(|memory| memory.len() == length).map(|at| free.remove(at));
+        let reused = free
+            .iter()
+            .rposition(|memory| memory.len() == length)
+            .map(|at| free.remove(at));
         if reused.is_none() && capacity >= UNIT {
             let limit = size_of_all(&free).saturating_sub(length).max(MAX_UNSUITABLE);
             shrink(&mut free, limit);
@@ -51,7 +54,10 @@ impl Buffer {
         drop(free);
         let memory = reused.unwrap_or_else(|| Memory::new(length));
         let start = memory.as_ptr().addr().next_multiple_of(ALIGNMENT) - memory.as_ptr().addr();
-        Self { memory, used: start..start }
+        Self {
+            memory,
+            used: start..start,
+        }
     }
 
     /// Appends bytes.
@@ -71,7 +77,8 @@ impl Buffer {
         &mut self.memory[start..self.used.end]
     }
 
-    /// Frees the buffers that are not in use, unless a transfer has gone through many since the last call. A daemon calls it from time to time.
+    /// Frees the buffers that are not in use, unless a transfer has gone through many since the last call. A daemon
+    /// calls it from time to time.
     pub fn release_unused() {
         if TAKEN.swap(0, Ordering::Relaxed) < MAX_UNSUITABLE {
             lock(&FREE).clear();
@@ -127,7 +134,9 @@ impl Memory {
             return Self::Heap(vec![0; length]);
         }
         // Linux 6.7 and newer align a mapping of such a length. Without that, only some of its pages are huge.
-        let Ok(mapped) = MmapMut::map_anon(length) else { return Self::Heap(vec![0; ALIGNMENT + length]) };
+        let Ok(mapped) = MmapMut::map_anon(length) else {
+            return Self::Heap(vec![0; ALIGNMENT + length]);
+        };
         if let Err(error) = mapped.advise(Advice::HugePage) {
             tracing::trace!(%error, "the kernel has no transparent huge pages");
         }

@@ -4,7 +4,8 @@
 
 /// Limits the number of arenas, unless `MALLOC_ARENA_MAX` does. Call before other threads exist.
 ///
-/// By default there are up to eight for each core. All but the first keep the free memory at their ends, where [`trim`] does not reach.
+/// By default there are up to eight for each core. All but the first keep the free memory at their ends, where [`trim`]
+/// does not reach.
 pub fn limit_arenas(count: u8) {
     if std::env::var_os("MALLOC_ARENA_MAX").is_some() {
         return;

@@ -1,6 +1,7 @@
 //! Reads files and the output of helper programs into memory, with a file type check and a size limit.
 //!
-//! `docs/reference/limits.md` lists which input has which limit. An input above its limit fails with [`io::ErrorKind::FileTooLarge`].
+//! `docs/reference/limits.md` lists which input has which limit. An input above its limit fails with
+//! [`io::ErrorKind::FileTooLarge`].
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Read, Write as _};
@@ -29,8 +30,15 @@ const NULL_DEVICE: u64 = nix::sys::stat::makedev(1, 3);
 
 /// Opens a regular file, and returns its length.
 pub fn open(path: &Path) -> io::Result<(File, u64)> {
-    let regular = |found: fs::Metadata| if found.is_file() { Ok(found.len()) } else { Err(not_regular()) };
-    // Checked before the open, because opening a device has side effects, and after it, because the file may have been replaced.
+    let regular = |found: fs::Metadata| {
+        if found.is_file() {
+            Ok(found.len())
+        } else {
+            Err(not_regular())
+        }
+    };
+    // Checked before the open, because opening a device has side effects, and after it, because the file may have been
+    // replaced.
     regular(fs::metadata(path)?)?;
     let file = open_without_waiting(path)?;
     let size = regular(file.metadata()?)?;
@@ -46,7 +54,8 @@ pub fn read(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     read_stream(file, limit)
 }
 
-/// Reads a file that a flag or key names. That may also be a pipe with a writer (`<(command)`), a terminal or `/dev/null`.
+/// Reads a file that a flag or key names. That may also be a pipe with a writer (`<(command)`), a terminal or
+/// `/dev/null`.
 pub fn read_named(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     let found = fs::metadata(path)?;
     let pipe = found.file_type().is_fifo();
@@ -62,7 +71,10 @@ pub fn read_named(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     let bytes = read_stream(file, limit)?;
     // Only a named pipe can be opened before its writer; the path of an inherited one resolves to no file.
     if pipe && bytes.is_empty() && path.canonicalize().is_ok() {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file, but a pipe without a writer"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            "not a regular file, but a pipe without a writer",
+        ));
     }
     Ok(bytes)
 }
@@ -76,12 +88,21 @@ pub fn read_text(path: &Path, limit: u64) -> io::Result<String> {
 pub fn read_stream(input: impl Read, limit: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     input.take(limit.saturating_add(1)).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > limit { Err(too_large(limit)) } else { Ok(bytes) }
+    if bytes.len() as u64 > limit {
+        Err(too_large(limit))
+    } else {
+        Ok(bytes)
+    }
 }
 
-/// Runs a helper with a `request` that fits a pipe. The helper is killed when it prints more than [`MAX_CONFIG`] or outlasts `timeout`.
+/// Runs a helper with a `request` that fits a pipe. The helper is killed when it prints more than [`MAX_CONFIG`] or
+/// outlasts `timeout`.
 pub fn run(command: &mut Command, request: &[u8], timeout: Duration) -> io::Result<Output> {
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()?;
     let output = collect(&mut child, request, timeout);
     if output.is_err() {
         child.kill()?;
@@ -98,8 +119,10 @@ fn collect(child: &mut Child, request: &[u8], timeout: Duration) -> io::Result<O
     {
         return Err(error);
     }
-    let streams: [Box<dyn Read + Send>; 2] =
-        [Box::new(child.stdout.take().expect("it is piped")), Box::new(child.stderr.take().expect("it is piped"))];
+    let streams: [Box<dyn Read + Send>; 2] = [
+        Box::new(child.stdout.take().expect("it is piped")),
+        Box::new(child.stderr.take().expect("it is piped")),
+    ];
     let (sender, receiver) = mpsc::channel();
     for (index, stream) in streams.into_iter().enumerate() {
         let sender = sender.clone();
@@ -116,14 +139,24 @@ fn collect(child: &mut Child, request: &[u8], timeout: Duration) -> io::Result<O
             && let Some(status) = child.try_wait()?
             && (status.success() || stderr.is_some())
         {
-            return Ok(Output { status, stdout: std::mem::take(stdout), stderr: stderr.take().unwrap_or_default() });
+            return Ok(Output {
+                status,
+                stdout: std::mem::take(stdout),
+                stderr: stderr.take().unwrap_or_default(),
+            });
         }
     }
-    Err(io::Error::new(io::ErrorKind::TimedOut, format!("timed out after {} s", timeout.as_secs())))
+    Err(io::Error::new(
+        io::ErrorKind::TimedOut,
+        format!("timed out after {} s", timeout.as_secs()),
+    ))
 }
 
 fn open_without_waiting(path: &Path) -> io::Result<File> {
-    File::options().read(true).custom_flags((OFlag::O_NONBLOCK | OFlag::O_NOCTTY).bits()).open(path)
+    File::options()
+        .read(true)
+        .custom_flags((OFlag::O_NONBLOCK | OFlag::O_NOCTTY).bits())
+        .open(path)
 }
 
 fn not_regular() -> io::Error {
@@ -131,7 +164,10 @@ fn not_regular() -> io::Error {
 }
 
 fn too_large(limit: u64) -> io::Error {
-    io::Error::new(io::ErrorKind::FileTooLarge, format!("larger than the limit of {limit} bytes"))
+    io::Error::new(
+        io::ErrorKind::FileTooLarge,
+        format!("larger than the limit of {limit} bytes"),
+    )
 }
 
 #[cfg(test)]
@@ -150,10 +186,18 @@ mod tests {
         for read in [read, read_named] {
             assert_eq!(read(&path("full"), 4).unwrap(), b"1234");
             for name in ["full", "sparse"] {
-                assert_eq!(read(&path(name), 3).unwrap_err().kind(), io::ErrorKind::FileTooLarge, "{name}");
+                assert_eq!(
+                    read(&path(name), 3).unwrap_err().kind(),
+                    io::ErrorKind::FileTooLarge,
+                    "{name}"
+                );
             }
             for name in ["pipe", "/dev/zero", "."] {
-                assert_eq!(read(&path(name), 3).unwrap_err().kind(), io::ErrorKind::InvalidInput, "{name}");
+                assert_eq!(
+                    read(&path(name), 3).unwrap_err().kind(),
+                    io::ErrorKind::InvalidInput,
+                    "{name}"
+                );
             }
         }
     }
@@ -163,7 +207,10 @@ mod tests {
         for text in ["text", ""] {
             let (reader, mut writer) = io::pipe().unwrap();
             let writing = std::thread::spawn(move || writer.write_all(text.as_bytes()));
-            assert_eq!(read_text(Path::new(&format!("/dev/fd/{}", reader.as_raw_fd())), 4).unwrap(), text);
+            assert_eq!(
+                read_text(Path::new(&format!("/dev/fd/{}", reader.as_raw_fd())), 4).unwrap(),
+                text
+            );
             writing.join().unwrap().unwrap();
         }
         assert_eq!(read_text(Path::new("/dev/null"), 4).unwrap(), "");
@@ -177,10 +224,17 @@ mod tests {
         assert_eq!(output.status.code(), Some(3));
         assert_eq!([output.stdout, output.stderr], [&b"request"[..], b"complaint"]);
         for script in ["exec yes", "exec yes >&2"] {
-            assert_eq!(shell(script, long).unwrap_err().kind(), io::ErrorKind::FileTooLarge, "{script}");
+            assert_eq!(
+                shell(script, long).unwrap_err().kind(),
+                io::ErrorKind::FileTooLarge,
+                "{script}"
+            );
         }
         for script in ["exec sleep 600", "exec sleep 600 >&- 2>&-"] {
-            assert_eq!(shell(script, Duration::from_millis(50)).unwrap_err().kind(), io::ErrorKind::TimedOut);
+            assert_eq!(
+                shell(script, Duration::from_millis(50)).unwrap_err().kind(),
+                io::ErrorKind::TimedOut
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Helpers that Shoal's programs share, mostly for the machine's memory, disks and mounts. The crate is internal, and may change in any release.
+//! Helpers that Shoal's programs share, mostly for the machine's memory, disks and mounts. The crate is internal, and
+//! may change in any release.
 #![deny(unsafe_code)]
 
 pub mod buffer;

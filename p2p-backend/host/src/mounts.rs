@@ -26,11 +26,18 @@ impl Mount {
         // A hyphen ends the optional fields.
         fields.find(|field| *field == b"-")?;
         let fstype = text(fields.next()?);
-        Some(Self { device, path, fstype, options: fields.next_back()?.to_vec() })
+        Some(Self {
+            device,
+            path,
+            fstype,
+            options: fields.next_back()?.to_vec(),
+        })
     }
 
     fn values(&self, prefix: &[u8]) -> impl Iterator<Item = &[u8]> {
-        self.options.split(|&byte| byte == b',').filter_map(move |option| option.strip_prefix(prefix))
+        self.options
+            .split(|&byte| byte == b',')
+            .filter_map(move |option| option.strip_prefix(prefix))
     }
 
     /// Returns the upper directory of an overlay.

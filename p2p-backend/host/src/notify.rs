@@ -1,4 +1,5 @@
-//! Tells systemd that a service is ready, or still alive. systemd passes the address of a datagram socket in `NOTIFY_SOCKET`.
+//! Tells systemd that a service is ready, or still alive. systemd passes the address of a datagram socket in
+//! `NOTIFY_SOCKET`.
 
 use std::ffi::OsStr;
 use std::io;
@@ -12,7 +13,9 @@ pub fn send(address: &OsStr, state: &str) -> io::Result<()> {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(address)?,
     };
-    UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address).map(drop)
+    UnixDatagram::unbound()?
+        .send_to_addr(state.as_bytes(), &address)
+        .map(drop)
 }
 
 #[cfg(test)]

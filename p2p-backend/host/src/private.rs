@@ -1,7 +1,7 @@
 //! Files, directories and sockets that only their owner can use, whatever the umask and the parent directory.
 //!
-//! A directory that the configuration names may be shared (`/tmp`, `/var/cache`), so an existing one keeps its mode and each entry
-//! in it is private by itself. The umask is left alone: helper programs and output files inherit it.
+//! A directory that the configuration names may be shared (`/tmp`, `/var/cache`), so an existing one keeps its mode and
+//! each entry in it is private by itself. The umask is left alone: helper programs and output files inherit it.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write as _};
@@ -64,7 +64,12 @@ pub fn options() -> OpenOptions {
 /// Replaces the content of a file, which is private before it holds the first byte.
 pub fn write(path: &Path, bytes: impl AsRef<[u8]>) -> io::Result<()> {
     tighten(path);
-    options().write(true).create(true).truncate(true).open(path)?.write_all(bytes.as_ref())
+    options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .open(path)?
+        .write_all(bytes.as_ref())
 }
 
 /// Whether an error means that the disk, or the user's quota on it, is full.
@@ -74,8 +79,8 @@ pub fn is_full(error: &io::Error) -> bool {
 
 /// Removes the permissions of group and others from a regular file or directory, if it exists.
 ///
-/// Links and devices are left alone: a log may be `/dev/stderr`, and a link may lead to a shared directory. A failure is logged and
-/// not returned, because state on a file system without modes is still usable.
+/// Links and devices are left alone: a log may be `/dev/stderr`, and a link may lead to a shared directory. A failure
+/// is logged and not returned, because state on a file system without modes is still usable.
 pub fn tighten(path: &Path) {
     let tightened = fs::symlink_metadata(path).and_then(|found| {
         let mode = found.permissions().mode();
@@ -83,7 +88,10 @@ pub fn tighten(path: &Path) {
             return Ok(());
         }
         // Through a descriptor, so that a link that takes the name meanwhile is not followed.
-        let file = File::options().read(true).custom_flags(nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK).open(path)?;
+        let file = File::options()
+            .read(true)
+            .custom_flags(nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK)
+            .open(path)?;
         file.set_permissions(Permissions::from_mode(mode & !GROUP_AND_OTHERS))
     });
     if let Err(error) = tightened
@@ -121,11 +129,18 @@ mod tests {
         std::os::unix::fs::symlink(&dir, &link).unwrap();
         for (mode, is_shared) in [(0o1777, true), (0o770, true), (0o755, false)] {
             fs::set_permissions(&dir, Permissions::from_mode(mode)).unwrap();
-            assert_eq!([&dir, &link].map(|path| flaw(path).is_some()), [is_shared; 2], "{mode:o}");
+            assert_eq!(
+                [&dir, &link].map(|path| flaw(path).is_some()),
+                [is_shared; 2],
+                "{mode:o}"
+            );
         }
         if nix::unistd::geteuid().is_root() {
             std::os::unix::fs::lchown(&link, Some(4711), None).unwrap();
-            assert_eq!([flaw(&dir), flaw(&link.join(""))], [None, Some("is a link of another user")]);
+            assert_eq!(
+                [flaw(&dir), flaw(&link.join(""))],
+                [None, Some("is a link of another user")]
+            );
             std::os::unix::fs::chown(&dir, Some(4711), None).unwrap();
             assert_eq!(flaw(&dir), Some("belongs to another user"));
         }

@@ -1,7 +1,8 @@
 //! The disk limits of nydusd's cache and the mirror's: a quota, and a share of the file system to keep free.
 //!
-//! kubelet removes unused images when less than 16 % are free (it rounds the use up to its 85 %), until 20 % are. Below 15 % it evicts
-//! pods. So a node that has run for long has 15 to 20 % free, and the default limits give each kind of [`Data`] a place in that range.
+//! kubelet removes unused images when less than 16 % are free (it rounds the use up to its 85 %), until 20 % are. Below
+//! 15 % it evicts pods. So a node that has run for long has 15 to 20 % free, and the default limits give each kind of
+//! [`Data`] a place in that range.
 
 use std::path::Path;
 use std::str::FromStr;
@@ -19,7 +20,10 @@ const FULL_BYTES: u64 = 1 << 30;
 const FULL_SHARE: Share = Share::new(100);
 const DEFAULT_KEEP_FREE: Share = Share::new(2000);
 /// The `min_free` of the default limits. A release that does not know them takes it for a plain share.
-const AUTOMATIC: Share = Share { hundredths: 1600, is_automatic: true };
+const AUTOMATIC: Share = Share {
+    hundredths: 1600,
+    is_automatic: true,
+};
 /// Below this, kubelet evicts pods.
 const DISK_PRESSURE: Share = Share::new(1500);
 /// Close to [`DISK_PRESSURE`], a cache keeps only this fraction of the working minimum, for manifests and records.
@@ -65,11 +69,16 @@ impl From<WrittenLimits> for Limits {
             Some(share) if !written.follows_kubelet || share.hundredths != AUTOMATIC.hundredths => share,
             _ => AUTOMATIC,
         };
-        Self { quota: written.quota, keep_free: written.keep_free.unwrap_or(DEFAULT_KEEP_FREE), min_free }
+        Self {
+            quota: written.quota,
+            keep_free: written.keep_free.unwrap_or(DEFAULT_KEEP_FREE),
+            min_free,
+        }
     }
 }
 
-/// The kinds of cached data, in the order in which they give way on a disk whose limits [follow kubelet](Limits::follows_kubelet).
+/// The kinds of cached data, in the order in which they give way on a disk whose limits [follow
+/// kubelet](Limits::follows_kubelet).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Data {
     /// Nothing uses it. It goes before kubelet would remove an image for its sake.
@@ -93,22 +102,37 @@ pub struct Budget {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { quota: None, keep_free: DEFAULT_KEEP_FREE, min_free: AUTOMATIC }
+        Self {
+            quota: None,
+            keep_free: DEFAULT_KEEP_FREE,
+            min_free: AUTOMATIC,
+        }
     }
 }
 
 impl Limits {
     /// No limit.
-    pub const NONE: Self = Self { quota: None, keep_free: Share::new(0), min_free: Share::new(0) };
+    pub const NONE: Self = Self {
+        quota: None,
+        keep_free: Share::new(0),
+        min_free: Share::new(0),
+    };
 
-    /// Fills in the defaults: 20 % for `keep_free`, and four fifths of another share for `min_free`. The error concerns `min_free`.
+    /// Fills in the defaults: 20 % for `keep_free`, and four fifths of another share for `min_free`. The error concerns
+    /// `min_free`.
     pub fn new(quota: Option<u64>, keep_free: Option<Share>, min_free: Option<Share>) -> Result<Self, String> {
         let keep_free = keep_free.unwrap_or(DEFAULT_KEEP_FREE);
         let min_free = min_free.unwrap_or(default_min_free(keep_free));
         if min_free > keep_free {
-            return Err(format!("{min_free} is more than keep_free ({keep_free}): lower it, or raise keep_free"));
+            return Err(format!(
+                "{min_free} is more than keep_free ({keep_free}): lower it, or raise keep_free"
+            ));
         }
-        Ok(Self { quota, keep_free, min_free })
+        Ok(Self {
+            quota,
+            keep_free,
+            min_free,
+        })
     }
 
     /// Whether kubelet's default thresholds decide. That is so if `keep_free` is 20 %, and `min_free` is not set.
@@ -136,7 +160,10 @@ impl Limits {
         if left_free == 0 && (disk.size > 0 || self.keep_free == Share::new(0)) {
             return quota;
         }
-        let without_cache = Disk { available: used.saturating_add(disk.available), ..disk };
+        let without_cache = Disk {
+            available: used.saturating_add(disk.available),
+            ..disk
+        };
         let can_avert_pressure = self.follows_kubelet() && !without_cache.is_below(DISK_PRESSURE);
         let least = disk.working_minimum() / if can_avert_pressure { RECORDS_FRACTION } else { 1 };
         let by_disk = without_cache.available.saturating_sub(left_free);
@@ -145,10 +172,14 @@ impl Limits {
 
     /// Returns the budget of a cache that has `used` bytes on `disk`.
     pub fn budget(&self, disk: Disk, used: u64) -> Budget {
-        Budget { soft: self.limit(Data::Idle, disk, used), hard: self.limit(Data::InUse, disk, used) }
+        Budget {
+            soft: self.limit(Data::Idle, disk, used),
+            hard: self.limit(Data::InUse, disk, used),
+        }
     }
 
-    /// Tells an operator how `data` could fill a cache from `used` to `needed` bytes: each limit that binds, and a value that would do.
+    /// Tells an operator how `data` could fill a cache from `used` to `needed` bytes: each limit that binds, and a
+    /// value that would do.
     pub fn remedy(&self, data: Data, disk: Disk, used: u64, needed: u64) -> String {
         let low_quota = self.quota.filter(|quota| *quota < needed);
         let for_quota = low_quota.map(|quota| format!("raise `quota` from {} to {}", Size(quota), at_least(needed)));
@@ -180,19 +211,36 @@ impl Limits {
             _ if min_free_binds => "`keep_free` and `min_free`",
             _ => "`keep_free`",
         };
-        let caveat = if enough <= DISK_PRESSURE { " (kubelet evicts pods below 15% by default)" } else { "" };
-        let state = format!("the disk has {available} free, of which {} must stay free", Size(left_free));
-        Some(format!("{state}: free {lacking} more, or set {keys} to {enough}{caveat}"))
+        let caveat = if enough <= DISK_PRESSURE {
+            " (kubelet evicts pods below 15% by default)"
+        } else {
+            ""
+        };
+        let state = format!(
+            "the disk has {available} free, of which {} must stay free",
+            Size(left_free)
+        );
+        Some(format!(
+            "{state}: free {lacking} more, or set {keys} to {enough}{caveat}"
+        ))
     }
 }
 
 fn default_min_free(keep_free: Share) -> Share {
-    if keep_free == DEFAULT_KEEP_FREE { AUTOMATIC } else { Share::new(keep_free.hundredths / 5 * 4) }
+    if keep_free == DEFAULT_KEEP_FREE {
+        AUTOMATIC
+    } else {
+        Share::new(keep_free.hundredths / 5 * 4)
+    }
 }
 
 /// Rounds up to a size that can be written into a configuration.
 fn at_least(bytes: u64) -> String {
-    if bytes > 10 << 30 { format!("{}GiB", bytes.div_ceil(1 << 30)) } else { format!("{}MiB", bytes.div_ceil(1 << 20)) }
+    if bytes > 10 << 30 {
+        format!("{}GiB", bytes.div_ceil(1 << 30))
+    } else {
+        format!("{}MiB", bytes.div_ceil(1 << 20))
+    }
 }
 
 /// The space of a file system, as kubelet and `df` count it.
@@ -211,12 +259,20 @@ impl Disk {
         let bytes = |blocks| stat.fragment_size().saturating_mul(blocks);
         let size = bytes(stat.blocks());
         // btrfs allocates only at writeback, up to 30 s after a write.
-        let unallocated = if statfs(path)?.filesystem_type() == BTRFS_SUPER_MAGIC { unwritten_bytes() } else { 0 };
+        let unallocated = if statfs(path)?.filesystem_type() == BTRFS_SUPER_MAGIC {
+            unwritten_bytes()
+        } else {
+            0
+        };
         let available = bytes(stat.blocks_available()).saturating_sub(unallocated);
-        Ok(Self { size, available: if size == 0 { u64::MAX } else { available } })
+        Ok(Self {
+            size,
+            available: if size == 0 { u64::MAX } else { available },
+        })
     }
 
-    /// Returns the bytes that a cache keeps regardless of the shares, so that starts and the cluster work on a disk that others fill.
+    /// Returns the bytes that a cache keeps regardless of the shares, so that starts and the cluster work on a disk
+    /// that others fill.
     pub fn working_minimum(self) -> u64 {
         WORKING_BYTES.min(WORKING_SHARE.of(self.size))
     }
@@ -241,7 +297,8 @@ impl Disk {
     }
 }
 
-/// Returns whether less than `share` of the inodes are free on the file system of `path`. Some file systems have no such limit.
+/// Returns whether less than `share` of the inodes are free on the file system of `path`. Some file systems have no
+/// such limit.
 pub fn lacks_inodes(path: &Path, share: Share) -> io::Result<bool> {
     let stat = nix::sys::statvfs::statvfs(path)?;
     Ok(stat.files_available() < share.of(stat.files()))
@@ -250,8 +307,13 @@ pub fn lacks_inodes(path: &Path, share: Share) -> io::Result<bool> {
 /// Returns the dirty pages of all file systems; 0 without `/proc`.
 fn unwritten_bytes() -> u64 {
     let memory = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let fields = memory.lines().filter_map(|line| line.strip_prefix("Dirty:").or(line.strip_prefix("Writeback:")));
-    fields.filter_map(|field| field.split_whitespace().next()?.parse::<u64>().ok()).sum::<u64>() << 10
+    let fields = memory
+        .lines()
+        .filter_map(|line| line.strip_prefix("Dirty:").or(line.strip_prefix("Writeback:")));
+    fields
+        .filter_map(|field| field.split_whitespace().next()?.parse::<u64>().ok())
+        .sum::<u64>()
+        << 10
 }
 
 /// A share of a file system, in hundredths of a percent. Written as `20%` or `12.5%`.
@@ -264,7 +326,10 @@ pub struct Share {
 
 impl Share {
     const fn new(hundredths: u16) -> Self {
-        Self { hundredths, is_automatic: false }
+        Self {
+            hundredths,
+            is_automatic: false,
+        }
     }
 
     /// Returns this share of `bytes`.
@@ -279,7 +344,9 @@ impl FromStr for Share {
     fn from_str(text: &str) -> Result<Self, String> {
         // A bare number could mean bytes, a fraction or percent.
         let number = text.trim().strip_suffix('%').or((text.trim() == "0").then_some("0"));
-        let share = number.and_then(|number| scale(number.trim(), 100)).filter(|share| *share <= 10_000);
+        let share = number
+            .and_then(|number| scale(number.trim(), 100))
+            .filter(|share| *share <= 10_000);
         share
             .map(|share| Self::new(share as u16))
             .ok_or_else(|| format!("{text:?} is not a share from \"0%\" to \"100%\""))
@@ -313,21 +380,26 @@ impl FromStr for Size {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let lower = text.trim().to_ascii_lowercase();
-        let (number, unit) =
-            lower.split_at(lower.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(lower.len()));
+        let (number, unit) = lower.split_at(
+            lower
+                .find(|c: char| !c.is_ascii_digit() && c != '.')
+                .unwrap_or(lower.len()),
+        );
         let unit = unit.trim_start();
         let factor = match unit.strip_suffix('b').unwrap_or(unit).as_bytes() {
             [] => (!number.contains('.')).then_some(1),
-            [prefix, rest @ ..] => {
-                (1..).zip(b"kmgtp").find(|(_, known)| *known == prefix).and_then(|(power, _)| match rest {
+            [prefix, rest @ ..] => (1..)
+                .zip(b"kmgtp")
+                .find(|(_, known)| *known == prefix)
+                .and_then(|(power, _)| match rest {
                     [] => Some(1000_u64.pow(power)),
                     b"i" => Some(1024_u64.pow(power)),
                     _ => None,
-                })
-            }
+                }),
         };
         let size = factor.and_then(|factor| scale(number, factor));
-        size.map(Self).ok_or_else(|| format!("{text:?} is not a size such as 512MiB or 20GiB"))
+        size.map(Self)
+            .ok_or_else(|| format!("{text:?} is not a size such as 512MiB or 20GiB"))
     }
 }
 
@@ -362,7 +434,10 @@ fn parse_scalar<'de, T: FromStr<Err = String>, D: Deserializer<'de>>(from: D) ->
 fn scale(number: &str, factor: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits = format!("{whole}{fraction}");
-    let digits: u128 = digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())??;
+    let digits: u128 = digits
+        .bytes()
+        .all(|byte| byte.is_ascii_digit())
+        .then(|| digits.parse().ok())??;
     let divisor = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
     u64::try_from(digits.checked_mul(factor.into())? / divisor).ok()
 }
@@ -377,8 +452,13 @@ mod tests {
     fn budget_follows_free_space() {
         let budget = |quota, available: u64, used: u64| {
             let limits = Limits::new(quota, None, "16%".parse().ok()).unwrap();
-            let Budget { soft, hard } =
-                limits.budget(Disk { size: 1000 * GIB, available: available * GIB }, used * GIB);
+            let Budget { soft, hard } = limits.budget(
+                Disk {
+                    size: 1000 * GIB,
+                    available: available * GIB,
+                },
+                used * GIB,
+            );
             (soft / GIB, hard / GIB)
         };
         assert_eq!(budget(None, 300, 50), (150, 190));
@@ -386,12 +466,33 @@ mod tests {
         assert_eq!(budget(None, 10, 50), (2, 2), "the working minimum");
         assert_eq!(budget(Some(40 * GIB), 180, 50), (30, 40));
         assert_eq!(budget(Some(0), 10, 50), (0, 0), "a quota overrides the working minimum");
-        assert_eq!(Disk { size: 50 * GIB, available: 0 }.working_minimum(), GIB);
-        assert_eq!(Limits::NONE.budget(Disk { size: GIB, available: 0 }, GIB).soft, u64::MAX);
+        assert_eq!(
+            Disk {
+                size: 50 * GIB,
+                available: 0
+            }
+            .working_minimum(),
+            GIB
+        );
+        assert_eq!(
+            Limits::NONE
+                .budget(
+                    Disk {
+                        size: GIB,
+                        available: 0
+                    },
+                    GIB
+                )
+                .soft,
+            u64::MAX
+        );
     }
 
     fn terabyte(available: u64) -> Disk {
-        Disk { size: 1000 * GIB, available: available * GIB }
+        Disk {
+            size: 1000 * GIB,
+            available: available * GIB,
+        }
     }
 
     #[test]
@@ -402,7 +503,11 @@ mod tests {
         };
         assert_eq!(limits(180, 0), [17, 25, 27, 179]);
         assert_eq!(limits(145, 50), [32, 40, 42, 194]);
-        assert_eq!(limits(151, 0), [0, 0, 0, 150], "the working minimum would get pods evicted");
+        assert_eq!(
+            limits(151, 0),
+            [0, 0, 0, 150],
+            "the working minimum would get pods evicted"
+        );
         assert_eq!(limits(100, 0), [2, 2, 2, 99]);
     }
 
@@ -410,11 +515,18 @@ mod tests {
     fn json_tells_the_default_from_the_same_shares() {
         let parse = |text: &str| serde_json::from_str::<Limits>(text).unwrap();
         let default = serde_json::to_string(&Limits::default()).unwrap();
-        assert_eq!(default, r#"{"quota":null,"keep_free":"20%","min_free":"16%","follows_kubelet":true}"#);
+        assert_eq!(
+            default,
+            r#"{"quota":null,"keep_free":"20%","min_free":"16%","follows_kubelet":true}"#
+        );
         assert_eq!([parse(&default), parse("{}")], [Limits::default(); 2]);
         assert!(!parse(r#"{"quota":null,"keep_free":"20%","min_free":"16%"}"#).follows_kubelet());
         assert_eq!(parse(&default.replace("16%", "9%")).min_free.to_string(), "9%");
-        assert!(Limits::new(Some(GIB), "20%".parse().ok(), None).unwrap().follows_kubelet());
+        assert!(
+            Limits::new(Some(GIB), "20%".parse().ok(), None)
+                .unwrap()
+                .follows_kubelet()
+        );
     }
 
     #[test]
@@ -423,10 +535,19 @@ mod tests {
             let limits = Limits::new(quota, None, min_free.parse().ok()).unwrap();
             limits.remedy(data, terabyte(190), 0, needed * GIB)
         };
-        assert_eq!(remedy(Some(GIB), "", Data::Shared, 3), "raise `quota` from 1.0 GiB to 3072MiB");
-        assert_eq!(remedy(None, "", Data::Shared, 200), "the disk has only 190.0 GiB free: free 165GiB more");
+        assert_eq!(
+            remedy(Some(GIB), "", Data::Shared, 3),
+            "raise `quota` from 1.0 GiB to 3072MiB"
+        );
+        assert_eq!(
+            remedy(None, "", Data::Shared, 200),
+            "the disk has only 190.0 GiB free: free 165GiB more"
+        );
         let by_disk = remedy(None, "", Data::Shared, 55);
-        assert!(by_disk.contains("free 20GiB more, or set `keep_free` to 13% (kubelet"), "{by_disk}");
+        assert!(
+            by_disk.contains("free 20GiB more, or set `keep_free` to 13% (kubelet"),
+            "{by_disk}"
+        );
         assert_eq!(
             remedy(Some(GIB), "", Data::Shared, 55),
             format!("raise `quota` from 1.0 GiB to 55GiB; also, {by_disk}")
@@ -441,8 +562,15 @@ mod tests {
         let share = |text: &str| text.parse::<Share>().ok();
         assert_eq!(Limits::new(None, None, None), Ok(Limits::default()));
         assert_eq!(Limits::new(None, share("0"), None), Ok(Limits::NONE));
-        assert_eq!(Limits::new(None, share(" 12.5 %"), None).unwrap().min_free.to_string(), "10%");
-        assert!(Limits::new(None, None, share("21%")).unwrap_err().contains("keep_free (20%)"));
+        assert_eq!(
+            Limits::new(None, share(" 12.5 %"), None).unwrap().min_free.to_string(),
+            "10%"
+        );
+        assert!(
+            Limits::new(None, None, share("21%"))
+                .unwrap_err()
+                .contains("keep_free (20%)")
+        );
         assert_eq!(["20", "0.2", "101%", "-1%", "%", "1e1%", "5GiB"].map(share), [None; 7]);
     }
 
@@ -451,11 +579,28 @@ mod tests {
         for text in ["1610612736", "1536MiB", "1.5GiB", "1.5 Gi", " 1536mib ", "1610612736B"] {
             assert_eq!(text.parse(), Ok(Size(3 * GIB / 2)), "{text}");
         }
-        assert_eq!(["20G", "20GB"].map(str::parse), [Ok(Size(20_000_000_000)), Ok(Size(20_000_000_000))]);
-        for text in ["", "GiB", "-1", "1.5", "1.2.3GiB", "20%", "1,5GiB", "1GiBs", "99999999PiB", "２G"] {
+        assert_eq!(
+            ["20G", "20GB"].map(str::parse),
+            [Ok(Size(20_000_000_000)), Ok(Size(20_000_000_000))]
+        );
+        for text in [
+            "",
+            "GiB",
+            "-1",
+            "1.5",
+            "1.2.3GiB",
+            "20%",
+            "1,5GiB",
+            "1GiBs",
+            "99999999PiB",
+            "２G",
+        ] {
             assert!(text.parse::<Size>().is_err(), "{text}");
         }
-        assert_eq!(serde_json::from_str::<[Size; 2]>(r#"[0, "1Ki"]"#).unwrap(), [Size(0), Size(1024)]);
+        assert_eq!(
+            serde_json::from_str::<[Size; 2]>(r#"[0, "1Ki"]"#).unwrap(),
+            [Size(0), Size(1024)]
+        );
         assert_eq!(format!("{:>6}|{}", Size(0), Size(3 * GIB / 2)), "   0 B|1.5 GiB");
     }
 }

@@ -1,6 +1,7 @@
 //! Locks that ignore poisoning.
 //!
-//! The data behind these locks is consistent between any two statements, so a panic in one thread need not fail all others.
+//! The data behind these locks is consistent between any two statements, so a panic in one thread need not fail all
+//! others.
 
 use std::sync::{LockResult, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 

@@ -1,4 +1,5 @@
-//! Text that enters and leaves a program: documents as editors save them, errors without secrets, one log line per event.
+//! Text that enters and leaves a program: documents as editors save them, errors without secrets, one log line per
+//! event.
 
 use std::borrow::Cow;
 use std::error::Error;
@@ -10,7 +11,10 @@ use serde::de::{DeserializeOwned, Error as _};
 pub fn decode(bytes: &[u8]) -> io::Result<Cow<'_, str>> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (pairs, []) = bytes.as_chunks() else { return None };
-        char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<String, _>>().ok().map(Cow::Owned)
+        char::decode_utf16(pairs.iter().copied().map(unit))
+            .collect::<Result<String, _>>()
+            .ok()
+            .map(Cow::Owned)
     };
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
@@ -34,7 +38,10 @@ pub fn from_json<T: DeserializeOwned>(bytes: impl AsRef<[u8]>) -> Result<T, serd
     serde_json::from_slice(bytes).map_err(|error| {
         let line = error.line();
         let column = error.column();
-        let row = bytes.split(|&byte| byte == b'\n').nth(line.saturating_sub(1)).unwrap_or_default();
+        let row = bytes
+            .split(|&byte| byte == b'\n')
+            .nth(line.saturating_sub(1))
+            .unwrap_or_default();
         match row.get(column.saturating_sub(1)..) {
             Some([b'#', ..] | [b'/', b'/' | b'*', ..]) if error.is_syntax() => serde_json::Error::custom(format!(
                 "JSON allows no comments: remove the comment at line {line} column {column}"
@@ -51,7 +58,11 @@ pub fn from_toml<T: DeserializeOwned>(text: &str) -> Result<T, toml::de::Error> 
     toml::from_str(text).map_err(|mut error| {
         let place = error.span().and_then(|span| text.get(..span.start)).map(|before| {
             let row = before.rsplit('\n').next().unwrap_or_default();
-            format!("line {}, column {}: ", before.matches('\n').count() + 1, row.chars().count() + 1)
+            format!(
+                "line {}, column {}: ",
+                before.matches('\n').count() + 1,
+                row.chars().count() + 1
+            )
         });
         // Without its input the error prints the message and, on a second line, the key.
         error.set_input(None);
@@ -65,7 +76,9 @@ pub fn without_value(message: &str) -> String {
     let cut = || {
         let rest = message.strip_prefix("invalid type: ");
         // A number that is out of range is in a numeric key, and no secret.
-        let rest = rest.or(message.strip_prefix("invalid value: ").filter(|rest| rest.starts_with("string")))?;
+        let rest = rest.or(message
+            .strip_prefix("invalid value: ")
+            .filter(|rest| rest.starts_with("string")))?;
         let (found, expected) = rest.rsplit_once(", expected ")?;
         // Nor is a number in quotes there, and the quotes are the mistake.
         let quoted = found.strip_prefix("string \"").and_then(|text| text.strip_suffix('"'));
@@ -75,16 +88,27 @@ pub fn without_value(message: &str) -> String {
             return None;
         }
         let kind = found.split(['"', '`']).next()?.trim_end();
-        Some(format!("{}{kind}, expected {expected}", &message[..message.len() - rest.len()]))
+        Some(format!(
+            "{}{kind}, expected {expected}",
+            &message[..message.len() - rest.len()]
+        ))
     };
     cut().unwrap_or_else(|| message.to_owned())
 }
 
 /// Masks user and password in a URL or host that did not parse, so that an error can quote it.
 pub fn without_userinfo(url: &str) -> Cow<'_, str> {
-    let Some((before, host)) = url.rsplit_once('@') else { return url.into() };
-    let scheme = before.split_once("://").filter(|(scheme, _)| scheme.chars().all(char::is_alphanumeric));
-    format!("{}***@{host}", scheme.map_or(String::new(), |(scheme, _)| format!("{scheme}://"))).into()
+    let Some((before, host)) = url.rsplit_once('@') else {
+        return url.into();
+    };
+    let scheme = before
+        .split_once("://")
+        .filter(|(scheme, _)| scheme.chars().all(char::is_alphanumeric));
+    format!(
+        "{}***@{host}",
+        scheme.map_or(String::new(), |(scheme, _)| format!("{scheme}://"))
+    )
+    .into()
 }
 
 /// Returns the messages of an error and its causes, each on one line, without those that an earlier message includes.
@@ -112,14 +136,18 @@ pub fn is_unsafe(c: char) -> bool {
 
 /// Escapes the [unsafe](is_unsafe) characters of a text for a terminal, and keeps its lines.
 pub fn printable(text: &str) -> String {
-    text.split('\n').map(|line| escape(line, false)).collect::<Vec<_>>().join("\n")
+    text.split('\n')
+        .map(|line| escape(line, false))
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 /// Escapes the [unsafe](is_unsafe) characters, but for tabs.
 fn escape(text: &str, colors: bool) -> String {
     let is_color = |after: &str| {
-        let code =
-            after.strip_prefix('[').map(|code| code.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';'));
+        let code = after
+            .strip_prefix('[')
+            .map(|code| code.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';'));
         code.is_some_and(|rest| rest.starts_with('m'))
     };
     let mut line = String::with_capacity(text.len() + 1);
@@ -134,7 +162,8 @@ fn escape(text: &str, colors: bool) -> String {
     line
 }
 
-/// A log writer that makes one line of each write. `tracing-subscriber` writes each event at once, so no text in it can forge another.
+/// A log writer that makes one line of each write. `tracing-subscriber` writes each event at once, so no text in it can
+/// forge another.
 #[derive(Debug)]
 pub struct OneLine<W> {
     out: W,
@@ -202,15 +231,28 @@ mod tests {
     #[test]
     fn errors_give_position_without_value() {
         type Flags = BTreeMap<String, bool>;
-        for value in ["\"7777\"", "7777", "77.77", "\"x, expected 7777\"", "\"7777", "x7777", "\"7777\" x"] {
-            let json = from_json::<Flags>(format!("{{\n\"key\": {value}}}")).unwrap_err().to_string();
+        for value in [
+            "\"7777\"",
+            "7777",
+            "77.77",
+            "\"x, expected 7777\"",
+            "\"7777",
+            "x7777",
+            "\"7777\" x",
+        ] {
+            let json = from_json::<Flags>(format!("{{\n\"key\": {value}}}"))
+                .unwrap_err()
+                .to_string();
             let toml = from_toml::<Flags>(&format!("\nkey = {value}")).unwrap_err().to_string();
             for error in [json, toml] {
                 assert!(error.contains("line 2") && !error.contains("77"), "{value}: {error}");
             }
         }
         let error = from_toml::<Flags>("key = 1").unwrap_err();
-        assert_eq!(report(&error), "line 1, column 7: invalid type: integer, expected a boolean in `key`");
+        assert_eq!(
+            report(&error),
+            "line 1, column 7: invalid type: integer, expected a boolean in `key`"
+        );
         assert_eq!(without_userinfo("ftp://user:p@ss@host/a"), "ftp://***@host/a");
         assert_eq!(without_userinfo("user:p://ss@host"), "***@host");
     }
@@ -221,7 +263,10 @@ mod tests {
         #[error("{0}")]
         struct Link(&'static str, #[source] Option<Box<dyn Error>>);
         let chain = ["starting", "file: gone\nERROR x", "gone\nERROR x", "disk"];
-        let error = chain.into_iter().rev().fold(None, |source, text| Some(Link(text, source).into()));
+        let error = chain
+            .into_iter()
+            .rev()
+            .fold(None, |source, text| Some(Link(text, source).into()));
         assert_eq!(report(&*error.unwrap()), r"starting: file: gone\nERROR x: disk");
     }
 
@@ -245,7 +290,9 @@ mod tests {
         let event = "\x1b[32mINFO\x1b[0m é\nERROR\r\u{85}\u{2028}\x1b[2K\n";
         let written = |colors| {
             let mut out = Vec::new();
-            OneLine::with_colors(&mut out, colors).write_all(event.as_bytes()).unwrap();
+            OneLine::with_colors(&mut out, colors)
+                .write_all(event.as_bytes())
+                .unwrap();
             String::from_utf8(out).unwrap()
         };
         let rest = r" é\nERROR\r\u{85}\u{2028}\u{1b}[2K";

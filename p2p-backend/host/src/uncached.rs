@@ -1,7 +1,7 @@
 //! Reads and writes that leave no pages in the page cache. The reader of bulk data has its own copy there.
 //!
-//! Each call takes the first that the file system accepts: `RWF_DONTCACHE` (Linux 6.14), whose writes do not wait for the disk;
-//! `O_DIRECT`; ordinary I/O. Reads leave the pages that are cached already.
+//! Each call takes the first that the file system accepts: `RWF_DONTCACHE` (Linux 6.14), whose writes do not wait for
+//! the disk; `O_DIRECT`; ordinary I/O. Reads leave the pages that are cached already.
 //!
 //! Direct I/O takes a fraction of the processor time, so it comes first for as long as the disk is fast.
 
@@ -29,7 +29,8 @@ const FAST_WRITES: f64 = 500e6;
 const FAST_READS: f64 = 800e6;
 /// A shorter read needs that read-ahead.
 const MIN_DIRECT_READ: usize = 1 << 20;
-/// When direct I/O is so far behind its rate, it comes second for a while. A fast disk has shorter hiccups, which memory bridges.
+/// When direct I/O is so far behind its rate, it comes second for a while. A fast disk has shorter hiccups, which
+/// memory bridges.
 const MAX_LAG: Duration = Duration::from_millis(400);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
@@ -46,7 +47,11 @@ struct Pace {
 
 impl Pace {
     const fn new(rate: f64) -> Self {
-        Self { rate, lag: Duration::ZERO, last_end: None }
+        Self {
+            rate,
+            lag: Duration::ZERO,
+            last_end: None,
+        }
     }
 
     fn is_fast(&mut self, now: Instant) -> bool {
@@ -60,14 +65,17 @@ impl Pace {
         // Concurrent calls wait for each other.
         let took = ended.saturating_duration_since(self.last_end.map_or(began, |end| end.max(began)));
         // A disk that has pauses keeps up with its callers, even below the rate.
-        let pause = self.last_end.map_or(Duration::ZERO, |end| began.saturating_duration_since(end));
+        let pause = self
+            .last_end
+            .map_or(Duration::ZERO, |end| began.saturating_duration_since(end));
         self.lag = (self.lag.saturating_sub(pause) + took.saturating_sub(run_delay))
             .saturating_sub(Duration::from_secs_f64(bytes as f64 / self.rate));
         self.last_end = Some(ended);
     }
 }
 
-/// Returns whether `direct` was run and has succeeded. Otherwise another way reports an error that is not about direct I/O.
+/// Returns whether `direct` was run and has succeeded. Otherwise another way reports an error that is not about direct
+/// I/O.
 fn try_direct(pace: &Mutex<Pace>, bytes: usize, direct: impl FnOnce() -> io::Result<()>) -> bool {
     let began = Instant::now();
     if !lock(pace).is_fast(began) {
@@ -76,19 +84,29 @@ fn try_direct(pace: &Mutex<Pace>, bytes: usize, direct: impl FnOnce() -> io::Res
     let delay_before = run_delay();
     let is_done = direct().is_ok();
     if is_done {
-        let delay =
-            run_delay().zip(delay_before).map_or(Duration::ZERO, |(after, before)| after.saturating_sub(before));
+        let delay = run_delay()
+            .zip(delay_before)
+            .map_or(Duration::ZERO, |(after, before)| after.saturating_sub(before));
         lock(pace).record(bytes, began, Instant::now(), delay);
     }
     is_done
 }
 
-/// Returns how long this thread has waited for a processor, if the kernel counts that. A busy machine needs direct I/O most, and must
-/// not be taken for a slow disk.
+/// Returns how long this thread has waited for a processor, if the kernel counts that. A busy machine needs direct I/O
+/// most, and must not be taken for a slow disk.
 fn run_delay() -> Option<Duration> {
     let mut line = [0; 64];
-    let length = File::open("/proc/thread-self/schedstat").ok()?.read_at(&mut line, 0).ok()?;
-    str::from_utf8(&line[..length]).ok()?.split(' ').nth(1)?.parse().ok().map(Duration::from_nanos)
+    let length = File::open("/proc/thread-self/schedstat")
+        .ok()?
+        .read_at(&mut line, 0)
+        .ok()?;
+    str::from_utf8(&line[..length])
+        .ok()?
+        .split(' ')
+        .nth(1)?
+        .parse()
+        .ok()
+        .map(Duration::from_nanos)
 }
 
 /// Writes all of `bytes` at `offset`.
@@ -151,13 +169,15 @@ pub fn read(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
     }
 }
 
-/// Fills `buffer` if the page cache has all of it; never blocks. Recent kernels start to read the rest into the page cache.
+/// Fills `buffer` if the page cache has all of it; never blocks. Recent kernels start to read the rest into the page
+/// cache.
 pub fn read_cached(file: &File, buffer: &mut [u8], offset: u64) -> bool {
     let length = buffer.len();
     preadv2(file, &mut [IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT) == Ok(length)
 }
 
-/// The partial pages at both ends go through the page cache. A page that was also written directly could stay there with its old bytes.
+/// The partial pages at both ends go through the page cache. A page that was also written directly could stay there
+/// with its old bytes.
 fn write_direct(file: &File, parts: &[&[u8]], offset: u64) -> io::Result<()> {
     let page = sysconf(SysconfVar::PAGE_SIZE)?.map_or(ALIGNMENT, |size| ALIGNMENT.max(size as usize));
     let length: usize = parts.iter().map(|part| part.len()).sum();
@@ -199,7 +219,11 @@ fn read_direct(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
     let skip = (offset % ALIGNMENT as u64) as usize;
     with_aligned((skip + buffer.len()).next_multiple_of(ALIGNMENT), |blocks| {
         let read = open_direct(file, false)?.read_at(blocks, offset - skip as u64)?;
-        buffer.copy_from_slice(blocks[..read].get(skip..skip + buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?);
+        buffer.copy_from_slice(
+            blocks[..read]
+                .get(skip..skip + buffer.len())
+                .ok_or(io::ErrorKind::UnexpectedEof)?,
+        );
         Ok(())
     })
 }
@@ -207,7 +231,11 @@ fn read_direct(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
 /// Opening takes microseconds, and a second descriptor for each cached blob would count against the limit.
 fn open_direct(file: &File, write: bool) -> io::Result<File> {
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    File::options().read(!write).write(write).custom_flags(nix::libc::O_DIRECT).open(path)
+    File::options()
+        .read(!write)
+        .write(write)
+        .custom_flags(nix::libc::O_DIRECT)
+        .open(path)
 }
 
 fn with_aligned<T>(length: usize, work: impl FnOnce(&mut [u8]) -> T) -> T {
@@ -215,7 +243,9 @@ fn with_aligned<T>(length: usize, work: impl FnOnce(&mut [u8]) -> T) -> T {
 }
 
 fn is_aligned(bytes: &[u8], offset: u64) -> bool {
-    [bytes.as_ptr().addr(), bytes.len(), offset as usize].iter().all(|number| number.is_multiple_of(ALIGNMENT))
+    [bytes.as_ptr().addr(), bytes.len(), offset as usize]
+        .iter()
+        .all(|number| number.is_multiple_of(ALIGNMENT))
 }
 
 #[cfg(test)]
@@ -282,7 +312,10 @@ mod tests {
                 read(&file, &mut part, range.start as u64).unwrap();
                 assert!(all == model && part == model[range]);
             }
-            assert_eq!(read(&file, &mut [0; 2], 300_000).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+            assert_eq!(
+                read(&file, &mut [0; 2], 300_000).unwrap_err().kind(),
+                io::ErrorKind::UnexpectedEof
+            );
         }
     }
 }

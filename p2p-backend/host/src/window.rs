@@ -1,8 +1,9 @@
 //! Decides how many bytes are requested ahead of the readers of large files. No I/O and no clock.
 //!
-//! A *round* is the time in which the readers consume one window. Its rate includes all that can limit them: the origin's latency, its
-//! rate for each connection, the link, the disk and the readers themselves. From time to time another size is tried for a round. A wider
-//! window stays if it raises the rate, and a narrower one if it does not lower it.
+//! A *round* is the time in which the readers consume one window. Its rate includes all that can limit them: the
+//! origin's latency, its rate for each connection, the link, the disk and the readers themselves. From time to time
+//! another size is tried for a round. A wider window stays if it raises the rate, and a narrower one if it does not
+//! lower it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -95,7 +96,10 @@ impl Window {
         Self {
             bounds,
             size: bounds.first,
-            phase: Phase::Steady { rounds_left: 0, widens_next: true },
+            phase: Phase::Steady {
+                rounds_left: 0,
+                widens_next: true,
+            },
             round: None,
             stale: 0,
             rate: None,
@@ -123,7 +127,8 @@ impl Window {
         now.saturating_sub(self.used_at) >= IDLE
     }
 
-    /// Reports that a reader has consumed more bytes, and whether it had to wait for any. It then requests its [share](Self::share).
+    /// Reports that a reader has consumed more bytes, and whether it had to wait for any. It then requests its
+    /// [share](Self::share).
     pub fn advance(&mut self, now: Duration, reader: u64, bytes: u64, has_waited: bool) {
         if self.is_idle(now) {
             *self = Self::new(self.bounds);
@@ -131,7 +136,8 @@ impl Window {
         self.used_at = now;
         // On a slow link all requests end together. A round without the wait before that would seem very fast.
         let is_present = |seen: Duration| now.saturating_sub(seen) < 2 * self.bounds.longest_round;
-        self.readers.retain(|id, seen| is_present(*seen) || (*id == reader && has_waited));
+        self.readers
+            .retain(|id, seen| is_present(*seen) || (*id == reader && has_waited));
         if self.readers.is_empty() {
             self.round = None;
         }
@@ -155,7 +161,11 @@ impl Window {
         } else {
             self.stale = self.stale.saturating_sub(bytes);
         }
-        self.round = (self.stale == 0).then_some(Round { began: now, bytes: 0, has_waited: false });
+        self.round = (self.stale == 0).then_some(Round {
+            began: now,
+            bytes: 0,
+            has_waited: false,
+        });
     }
 
     /// Reports that a reader has ended.
@@ -181,12 +191,18 @@ impl Window {
         self.refusals = 1;
         self.narrowed_at = Some(now);
         self.pause = MAX_PAUSE;
-        let size = if let Phase::Wider { from, .. } = self.phase { from } else { self.halved() };
+        let size = if let Phase::Wider { from, .. } = self.phase {
+            from
+        } else {
+            self.halved()
+        };
         self.settle(size, true);
     }
 
     fn least(&self) -> u64 {
-        self.bounds.least.max(self.bounds.least_share * self.readers.len() as u64)
+        self.bounds
+            .least
+            .max(self.bounds.least_share * self.readers.len() as u64)
     }
 
     fn halved(&self) -> u64 {
@@ -206,12 +222,25 @@ impl Window {
                 if gain * 2.0 < growth {
                     self.settle(size / 2, false);
                 } else {
-                    self.widen(if is_quick && gain >= PROPORTIONAL * growth { 4 } else { 2 }, took);
+                    self.widen(
+                        if is_quick && gain >= PROPORTIONAL * growth {
+                            4
+                        } else {
+                            2
+                        },
+                        took,
+                    );
                 }
             }
             // The first round includes the handshakes of new connections.
-            Phase::Wider { from, is_first_round: true } if is_quick => {
-                self.phase = Phase::Wider { from, is_first_round: false };
+            Phase::Wider {
+                from,
+                is_first_round: true,
+            } if is_quick => {
+                self.phase = Phase::Wider {
+                    from,
+                    is_first_round: false,
+                };
             }
             Phase::Wider { from, .. } => self.settle(from, false),
             Phase::Narrower { .. } if gain >= KEPT => self.try_half(is_quick),
@@ -219,10 +248,18 @@ impl Window {
             Phase::Steady { .. } if took > 2 * self.bounds.longest_round && size > self.bounds.first => {
                 self.settle(self.halved(), false);
             }
-            Phase::Steady { rounds_left, widens_next } => {
+            Phase::Steady {
+                rounds_left,
+                widens_next,
+            } => {
                 self.rate = Some(f64::midpoint(before, rate));
                 match rounds_left.checked_sub(1) {
-                    Some(rounds_left) => self.phase = Phase::Steady { rounds_left, widens_next },
+                    Some(rounds_left) => {
+                        self.phase = Phase::Steady {
+                            rounds_left,
+                            widens_next,
+                        }
+                    }
                     None if (widens_next && took <= self.bounds.longest_round) || size == self.least() => {
                         self.widen(2, took);
                     }
@@ -235,11 +272,17 @@ impl Window {
     fn widen(&mut self, factor: u64, took: Duration) {
         let from = self.size();
         if from >= self.bounds.most || took > self.bounds.longest_round {
-            self.phase = Phase::Steady { rounds_left: MAX_PAUSE, widens_next: false };
+            self.phase = Phase::Steady {
+                rounds_left: MAX_PAUSE,
+                widens_next: false,
+            };
             return;
         }
         self.size = self.bounds.most.min(from * factor);
-        self.phase = Phase::Wider { from, is_first_round: true };
+        self.phase = Phase::Wider {
+            from,
+            is_first_round: true,
+        };
     }
 
     fn try_half(&mut self, is_quick: bool) {
@@ -253,18 +296,26 @@ impl Window {
         self.phase = Phase::Narrower { from };
     }
 
-    /// Keeps a size for a while. A rate that has just grown is more likely to grow further, so the first pause ends with a wider trial.
+    /// Keeps a size for a while. A rate that has just grown is more likely to grow further, so the first pause ends
+    /// with a wider trial.
     fn settle(&mut self, size: u64, widens_next: bool) {
         self.resize(size);
         self.rate = None;
-        self.phase = Phase::Steady { rounds_left: self.pause, widens_next: widens_next || self.pause == MIN_PAUSE };
+        self.phase = Phase::Steady {
+            rounds_left: self.pause,
+            widens_next: widens_next || self.pause == MIN_PAUSE,
+        };
         self.pause = MAX_PAUSE.min(self.pause * PAUSE_GROWTH);
     }
 
     fn resize(&mut self, size: u64) {
         self.skip(self.size().saturating_sub(size.max(self.least())));
         // The shares of many readers must not pass to the last of them.
-        self.size = if size > self.least() { size } else { self.bounds.first.min(self.least()) };
+        self.size = if size > self.least() {
+            size
+        } else {
+            self.bounds.first.min(self.least())
+        };
     }
 }
 
@@ -291,7 +342,12 @@ mod tests {
 
     impl Reader {
         fn new() -> Self {
-            Self { window: Window::new(BOUNDS), now: Duration::ZERO, arrivals: [].into(), link_free: Duration::ZERO }
+            Self {
+                window: Window::new(BOUNDS),
+                now: Duration::ZERO,
+                arrivals: [].into(),
+                link_free: Duration::ZERO,
+            }
         }
 
         /// Returns the used part of a link of `rate` MiB/s, and the median window in MiB.
@@ -309,7 +365,10 @@ mod tests {
                 sizes.push(self.window.size() / MIB);
             }
             sizes.sort_unstable();
-            (f64::from(mebibytes) / f64::from(rate) / (self.now - began).as_secs_f64(), sizes[sizes.len() / 2])
+            (
+                f64::from(mebibytes) / f64::from(rate) / (self.now - began).as_secs_f64(),
+                sizes[sizes.len() / 2],
+            )
         }
     }
 
@@ -324,7 +383,13 @@ mod tests {
 
     #[test]
     fn full_slow_link_gets_less_than_the_first_size() {
-        let mut reader = Reader { window: Window::new(Bounds { least: 4 * MIB, ..BOUNDS }), ..Reader::new() };
+        let mut reader = Reader {
+            window: Window::new(Bounds {
+                least: 4 * MIB,
+                ..BOUNDS
+            }),
+            ..Reader::new()
+        };
         let (used, size) = reader.read(500, 12);
         assert!(used > 0.99 && size == 4, "{used} with {size} MiB");
     }
@@ -348,7 +413,10 @@ mod tests {
 
     #[test]
     fn only_many_refusals_lead_below_the_first_size() {
-        let mut window = Window::new(Bounds { least: 4 * MIB, ..BOUNDS });
+        let mut window = Window::new(Bounds {
+            least: 4 * MIB,
+            ..BOUNDS
+        });
         for (second, refusals, size) in [(0, 1, 16), (2, 9, 8), (4, 1, 8), (6, 9, 4)] {
             (0..refusals).for_each(|_| window.narrow(Duration::from_secs(second)));
             assert_eq!(window.size(), size * MIB);

@@ -1,7 +1,8 @@
 //! The `backend` section of nydusd's configuration.
 //!
-//! The files are written for upstream nydusd, so unknown keys are accepted and listed by [`Config::unknown_keys`]; wrong types are errors.
-//! Every key is also serialized, because a snapshotter reads a template, fills it in and passes it on. `Debug` hides secrets.
+//! The files are written for upstream nydusd, so unknown keys are accepted and listed by [`Config::unknown_keys`];
+//! wrong types are errors. Every key is also serialized, because a snapshotter reads a template, fills it in and passes
+//! it on. `Debug` hides secrets.
 
 mod backend;
 
@@ -133,7 +134,10 @@ impl Config {
 fn read<T: DeserializeOwned>(kind: &str, table: Value) -> Result<T, ConfigError> {
     serde_path_to_error::deserialize(table).map_err(|error| {
         let why = format!("key `{}`: {}", error.path(), without_value(&error.inner().to_string()));
-        ConfigError::Key { kind: kind.to_owned(), source: serde_json::Error::custom(why) }
+        ConfigError::Key {
+            kind: kind.to_owned(),
+            source: serde_json::Error::custom(why),
+        }
     })
 }
 
@@ -165,7 +169,11 @@ fn compare(at: &str, given: &Value, known: &Value, found: &mut Vec<String>) {
     match (given, known) {
         (Value::Object(given), Value::Object(known)) => {
             for (key, value) in given {
-                let path = if at.is_empty() { key.clone() } else { format!("{at}.{key}") };
+                let path = if at.is_empty() {
+                    key.clone()
+                } else {
+                    format!("{at}.{key}")
+                };
                 match known.get(key) {
                     Some(known) => compare(&path, value, known, found),
                     None => found.push(path),
@@ -229,12 +237,18 @@ pub struct Registry {
 
 impl Registry {
     pub(crate) fn tls(&self) -> Tls {
-        Tls { skip_verify: self.skip_verify, ca_cert_files: self.ca_cert_files.iter().map(Into::into).collect() }
+        Tls {
+            skip_verify: self.skip_verify,
+            ca_cert_files: self.ca_cert_files.iter().map(Into::into).collect(),
+        }
     }
 
     /// Returns `limits`, lowered to the configured timeouts.
     pub(crate) fn lowered(&self, limits: Timeouts) -> Timeouts {
-        limits.lowered(self.connect_timeout.map(Duration::from_secs), self.timeout.map(Duration::from_secs))
+        limits.lowered(
+            self.connect_timeout.map(Duration::from_secs),
+            self.timeout.map(Duration::from_secs),
+        )
     }
 }
 
@@ -291,8 +305,13 @@ impl Default for Proxy {
 impl fmt::Debug for Proxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The URL may hold a password.
-        let url = url::Url::parse(&self.url).map(|url| crate::http::loggable(&url)).unwrap_or_default();
-        f.debug_struct("Proxy").field("url", &url).field("fallback", &self.fallback).finish_non_exhaustive()
+        let url = url::Url::parse(&self.url)
+            .map(|url| crate::http::loggable(&url))
+            .unwrap_or_default();
+        f.debug_struct("Proxy")
+            .field("url", &url)
+            .field("fallback", &self.fallback)
+            .finish_non_exhaustive()
     }
 }
 
@@ -300,7 +319,8 @@ impl fmt::Debug for Proxy {
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Mirror {
-    /// `http://host:port` or `https://host:port`; the default scheme is `http`. For a registry, `/v2` follows a path that lacks it.
+    /// `http://host:port` or `https://host:port`; the default scheme is `http`. For a registry, `/v2` follows a path
+    /// that lacks it.
     pub host: String,
     /// The health check URL; a status below 500 is healthy. Defaults to `<host>/v2/`.
     pub ping_url: String,
@@ -310,7 +330,8 @@ pub struct Mirror {
     pub auth_through: bool,
     /// Interval of health checks while the mirror is unhealthy.
     pub health_check_interval: u64,
-    /// Consecutive connection failures after which the mirror is unhealthy. A single timeout suffices, since it costs readers seconds.
+    /// Consecutive connection failures after which the mirror is unhealthy. A single timeout suffices, since it costs
+    /// readers seconds.
     pub failure_limit: u32,
     /// Health checks pause after this long without requests.
     pub health_check_pause_elapsed: u64,
@@ -334,9 +355,20 @@ impl Mirror {
 /// Parses a URL, with `http://` as the default scheme.
 pub(crate) fn parse_url(text: &str) -> Result<url::Url, String> {
     let text = text.trim();
-    let whole = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
-    let url = url::Url::parse(&whole).ok().filter(|url| matches!(url.scheme(), "http" | "https") && url.has_host());
-    url.ok_or_else(|| format!("`{}` is not a valid URL: write it like http://127.0.0.1:4001", without_userinfo(text)))
+    let whole = if text.contains("://") {
+        text.to_owned()
+    } else {
+        format!("http://{text}")
+    };
+    let url = url::Url::parse(&whole)
+        .ok()
+        .filter(|url| matches!(url.scheme(), "http" | "https") && url.has_host());
+    url.ok_or_else(|| {
+        format!(
+            "`{}` is not a valid URL: write it like http://127.0.0.1:4001",
+            without_userinfo(text)
+        )
+    })
 }
 
 impl Default for Mirror {
@@ -381,7 +413,9 @@ mod tests {
     fn dragonfly_example_round_trips() {
         let config: Config = serde_json::from_value(json!({"type":"registry","config":guide()})).unwrap();
         assert!(config.unknown_keys(&guide()).is_empty());
-        let Config::Registry(registry) = &config else { panic!("{config:?}") };
+        let Config::Registry(registry) = &config else {
+            panic!("{config:?}")
+        };
         assert_eq!(registry.mirrors[0].host, "http://127.0.0.1:4001");
         assert_eq!((registry.timeout, registry.mirrors[0].failure_limit), (Some(10), 5));
         let again: Config = serde_json::from_value(serde_json::to_value(&config).unwrap()).unwrap();
@@ -399,11 +433,19 @@ mod tests {
 
     #[test]
     fn unsupported_types_are_rejected() {
-        for (kind, part) in [("oss", "not supported yet"), ("http-proxy", "not supported yet"), ("ftp", "unknown")] {
-            let error = serde_json::from_value::<Config>(json!({"type": kind, "config": {}})).unwrap_err().to_string();
+        for (kind, part) in [
+            ("oss", "not supported yet"),
+            ("http-proxy", "not supported yet"),
+            ("ftp", "unknown"),
+        ] {
+            let error = serde_json::from_value::<Config>(json!({"type": kind, "config": {}}))
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(kind) && error.contains(part), "{error}");
         }
-        let error = Config::from_parts("registry", json!({"timeout":"10"})).unwrap_err().to_string();
+        let error = Config::from_parts("registry", json!({"timeout":"10"}))
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("registry") && error.contains("\"10\""), "{error}");
     }
 

@@ -12,7 +12,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use nydus_host::{input, text};
 
-/// Timeout for a credential helper: on a cold machine, one that starts an interpreter and calls a cloud API takes many seconds.
+/// Timeout for a credential helper: on a cold machine, one that starts an interpreter and calls a cloud API takes many
+/// seconds.
 const HELPER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The user name that marks the password as a refresh token.
@@ -67,8 +68,8 @@ pub enum CredentialError {
 }
 
 impl Credential {
-    /// Decodes the `auth` value of nydusd's and Docker's configurations: base64 of `user:password`. An empty value is anonymous; with the
-    /// user `<token>` the password is a refresh token.
+    /// Decodes the `auth` value of nydusd's and Docker's configurations: base64 of `user:password`. An empty value is
+    /// anonymous; with the user `<token>` the password is a refresh token.
     pub fn from_auth(auth: &str) -> Result<Self, CredentialError> {
         let auth = auth.trim();
         if auth.is_empty() {
@@ -86,7 +87,10 @@ impl Credential {
         match user {
             // The convention of Docker's credential helpers.
             IDENTITY => Ok(Self::Identity(password.to_owned())),
-            _ => Ok(Self::Basic { user: user.to_owned(), password: password.to_owned() }),
+            _ => Ok(Self::Basic {
+                user: user.to_owned(),
+                password: password.to_owned(),
+            }),
         }
     }
 
@@ -98,19 +102,21 @@ impl Credential {
         }
     }
 
-    /// Looks up `registry` in `DOCKER_AUTH_CONFIG`, which has the format of the file, and then in Docker's configuration
-    /// (`$DOCKER_CONFIG/config.json`, else `~/.docker/config.json`) and its credential helpers. Without a file or an entry the result is
-    /// anonymous.
+    /// Looks up `registry` in `DOCKER_AUTH_CONFIG`, which has the format of the file, and then in Docker's
+    /// configuration (`$DOCKER_CONFIG/config.json`, else `~/.docker/config.json`) and its credential helpers. Without a
+    /// file or an entry the result is anonymous.
     ///
-    /// `registry` is a host as in an image name; Docker Hub is found under all its names. Blocks for up to a minute while a helper
-    /// runs, and fails if the file is unreadable or a helper fails.
+    /// `registry` is a host as in an image name; Docker Hub is found under all its names. Blocks for up to a minute
+    /// while a helper runs, and fails if the file is unreadable or a helper fails.
     pub fn from_docker_config(registry: &str) -> Result<Self, CredentialError> {
         let text = std::env::var("DOCKER_AUTH_CONFIG").unwrap_or_default();
         if !text.trim().is_empty() {
             let place = PathBuf::from("DOCKER_AUTH_CONFIG");
             let found =
                 docker_config::File::parse(text.as_bytes()).map_err(|reason| refuse(registry, &place, reason))?;
-            let found = found.credential(registry).map_err(|reason| refuse(registry, &place, reason))?;
+            let found = found
+                .credential(registry)
+                .map_err(|reason| refuse(registry, &place, reason))?;
             if found != Self::Anonymous {
                 return Ok(found);
             }
@@ -134,7 +140,11 @@ impl Credential {
 }
 
 fn refuse(registry: &str, path: &Path, reason: String) -> CredentialError {
-    CredentialError::Docker { registry: registry.to_owned(), path: path.to_owned(), reason }
+    CredentialError::Docker {
+        registry: registry.to_owned(),
+        path: path.to_owned(),
+        reason,
+    }
 }
 
 /// Gets the credential for `server` from a credential helper.
@@ -150,12 +160,18 @@ fn run_helper(helper: &str, server: &str) -> Result<Credential, String> {
     let output = input::run(Command::new(&program).arg("get"), server.as_bytes(), HELPER_TIMEOUT);
     let output = output.map_err(|error| match error.kind() {
         std::io::ErrorKind::TimedOut => {
-            format!("the helper {helper} did not answer within {} s", HELPER_TIMEOUT.as_secs())
+            format!(
+                "the helper {helper} did not answer within {} s",
+                HELPER_TIMEOUT.as_secs()
+            )
         }
         _ => format!("the helper {program}: {error}"),
     })?;
     if !output.status.success() {
-        let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let (stdout, stderr) = (
+            String::from_utf8_lossy(&output.stdout),
+            String::from_utf8_lossy(&output.stderr),
+        );
         // Helpers print this when they have no credential for the server; it is not a failure.
         if stdout.contains("credentials not found") || stderr.contains("credentials not found") {
             return Ok(Credential::Anonymous);
@@ -167,7 +183,10 @@ fn run_helper(helper: &str, server: &str) -> Result<Credential, String> {
     Ok(match username.as_str() {
         IDENTITY if secret.is_empty() => Credential::Anonymous,
         IDENTITY => Credential::Identity(secret),
-        _ => Credential::Basic { user: username, password: secret },
+        _ => Credential::Basic {
+            user: username,
+            password: secret,
+        },
     })
 }
 
@@ -277,7 +296,11 @@ pub mod docker_config {
         /// Tries the registry's credential helper, then the default one, then the file itself.
         pub(super) fn credential(&self, registry: &str) -> Result<Credential, String> {
             let helper = entry(&self.cred_helpers, registry).map(|(name, helper)| (helper, name.as_str()));
-            let server = if HUB.contains(&registry) { HUB[HUB.len() - 1] } else { registry };
+            let server = if HUB.contains(&registry) {
+                HUB[HUB.len() - 1]
+            } else {
+                registry
+            };
             let store = self.creds_store.as_ref().map(|store| (store, server));
             let mut first_error = None;
             for (helper, server) in helper.into_iter().chain(store).filter(|(helper, _)| !helper.is_empty()) {
@@ -288,7 +311,10 @@ pub mod docker_config {
                 }
             }
             let stored = entry(&self.auths, registry).and_then(|(_, entry)| entry.as_ref());
-            match (stored.map_or(Ok(Credential::Anonymous), Entry::credential)?, first_error) {
+            match (
+                stored.map_or(Ok(Credential::Anonymous), Entry::credential)?,
+                first_error,
+            ) {
                 (Credential::Anonymous, Some(reason)) => Err(reason),
                 (found, _) => Ok(found),
             }
@@ -315,7 +341,9 @@ pub mod docker_config {
             return Account::Entry(name.clone(), "DOCKER_AUTH_CONFIG".into());
         }
         let Some(path) = path() else { return Account::Nowhere };
-        let Ok(text) = input::read_named(&path, input::MAX_LIST) else { return Account::Nowhere };
+        let Ok(text) = input::read_named(&path, input::MAX_LIST) else {
+            return Account::Nowhere;
+        };
         let file = File::parse(&text).unwrap_or_default();
         if let Some((name, helper)) = entry(&file.cred_helpers, registry) {
             return Account::Entry(format!("credHelpers {name}: {helper}"), path);
@@ -334,7 +362,10 @@ mod tests {
 
     #[test]
     fn auth_decodes_user_and_password() {
-        let expected = Credential::Basic { user: "u".into(), password: "p:q".into() };
+        let expected = Credential::Basic {
+            user: "u".into(),
+            password: "p:q".into(),
+        };
         assert_eq!(Credential::from_auth(" dTpwOnE=\n").unwrap(), expected);
         assert_eq!(Credential::from_auth("dTpwOnE").unwrap(), expected);
         assert_eq!(expected.basic_header().unwrap(), "Basic dTpwOnE=");
@@ -348,7 +379,10 @@ mod tests {
     #[test]
     fn debug_never_prints_secrets() {
         for secret in [
-            Credential::Basic { user: "hidden".into(), password: "hidden".into() },
+            Credential::Basic {
+                user: "hidden".into(),
+                password: "hidden".into(),
+            },
             Credential::Identity("hidden".into()),
             Credential::Bearer("hidden".into()),
         ] {
@@ -367,7 +401,10 @@ mod tests {
         )
         .unwrap();
         let find = |registry: &str| Credential::from_docker_config_at(path.clone(), registry).unwrap();
-        let basic = |user: &str, password: &str| Credential::Basic { user: user.into(), password: password.into() };
+        let basic = |user: &str, password: &str| Credential::Basic {
+            user: user.into(),
+            password: password.into(),
+        };
         assert_eq!(find("docker.io"), basic("hub", "pw"));
         assert_eq!(find("registry-1.docker.io"), basic("hub", "pw"));
         assert_eq!(find("127.0.0.1:5000"), basic("u", "p"));
@@ -384,15 +421,30 @@ mod tests {
     #[test]
     fn docker_config_accepts_third_party_variants() {
         let file = |text: &str| docker_config::File::parse(text.as_bytes()).unwrap();
-        let basic = Ok(Credential::Basic { user: "u".into(), password: "pw".into() });
+        let basic = Ok(Credential::Basic {
+            user: "u".into(),
+            password: "pw".into(),
+        });
         let wrapped = format!("{}\\n{}", &STANDARD.encode("u:pw")[..3], &STANDARD.encode("u:pw")[3..]);
         for (name, entry) in [
             ("r.example", r#"{"auth":"dTpwdw=="}"#.to_owned()),
-            ("https://r.example/", r#"{"auth":"dTpwdw==","email":"a@b","username":"other"}"#.to_owned()),
+            (
+                "https://r.example/",
+                r#"{"auth":"dTpwdw==","email":"a@b","username":"other"}"#.to_owned(),
+            ),
             ("https://R.example/v1/", format!(r#"{{"auth":"{wrapped}"}}"#)),
-            ("r.example/team", r#"{"auth":"","username":"u","password":"pw"}"#.to_owned()),
-            ("r.example", r#"{"auth":null,"username":"u","password":"pw","identitytoken":""}"#.to_owned()),
-            ("r.example", r#"{"auth":"***","username":"u","password":"pw"}"#.to_owned()),
+            (
+                "r.example/team",
+                r#"{"auth":"","username":"u","password":"pw"}"#.to_owned(),
+            ),
+            (
+                "r.example",
+                r#"{"auth":null,"username":"u","password":"pw","identitytoken":""}"#.to_owned(),
+            ),
+            (
+                "r.example",
+                r#"{"auth":"***","username":"u","password":"pw"}"#.to_owned(),
+            ),
         ] {
             let text =
                 format!(r#"{{"auths":{{"{name}":{entry},"r.example.other":{{"auth":"eDp5"}}}},"HttpHeaders":{{}}}}"#);
@@ -400,13 +452,30 @@ mod tests {
             assert_eq!(file(&text).credential("else.example"), Ok(Credential::Anonymous));
         }
         let azure = r#"{"auths":{"x.azurecr.io":{"auth":"MDAwMDo=","identitytoken":"refresh"}}}"#;
-        assert_eq!(file(azure).credential("x.azurecr.io"), Ok(Credential::Identity("refresh".into())));
+        assert_eq!(
+            file(azure).credential("x.azurecr.io"),
+            Ok(Credential::Identity("refresh".into()))
+        );
         let several =
             r#"{"auths":{"r.example/a/b":{"auth":"eDp5"},"r.example":{"auth":"dTpwdw=="},"r.example/a":null}}"#;
         assert_eq!(file(several).credential("r.example"), basic);
-        for empty in ["", " \n", "{}", r#"{"auths":{"r.example":{}}}"#, r#"{"auths":null}"#, "\u{feff}{}"] {
-            assert_eq!(file(empty).credential("r.example"), Ok(Credential::Anonymous), "{empty:?}");
+        for empty in [
+            "",
+            " \n",
+            "{}",
+            r#"{"auths":{"r.example":{}}}"#,
+            r#"{"auths":null}"#,
+            "\u{feff}{}",
+        ] {
+            assert_eq!(
+                file(empty).credential("r.example"),
+                Ok(Credential::Anonymous),
+                "{empty:?}"
+            );
         }
-        assert_eq!(Credential::from_auth(&STANDARD.encode("<token>:t")).unwrap(), Credential::Identity("t".into()));
+        assert_eq!(
+            Credential::from_auth(&STANDARD.encode("<token>:t")).unwrap(),
+            Credential::Identity("t".into())
+        );
     }
 }

@@ -30,7 +30,11 @@ pub enum SourceError {
     /// The credential is missing, wrong or expired. `Route::set_credential` may help.
     #[error(
         "{place} denied access to blob {blob}: {source}{}",
-        by_place(place, "; check the credential (`auth`, `registry_token`, pull secret)", STORE_DENIED)
+        by_place(
+            place,
+            "; check the credential (`auth`, `registry_token`, pull secret)",
+            STORE_DENIED
+        )
     )]
     Denied {
         /// The registry and repository.
@@ -43,7 +47,11 @@ pub enum SourceError {
     /// The blob does not exist.
     #[error(
         "{place} has no blob {blob}: {source}{}",
-        by_place(place, "; check `repo`, and whether the image was pushed with all its blobs", STORE_MISSING)
+        by_place(
+            place,
+            "; check `repo`, and whether the image was pushed with all its blobs",
+            STORE_MISSING
+        )
     )]
     Missing {
         /// The registry and repository.
@@ -135,17 +143,40 @@ pub(crate) enum Failure {
 
 impl Failure {
     pub(crate) fn into_error(self, kind: BackendKind, place: String, blob: BlobId, after: Duration) -> SourceError {
-        let advice = if kind == BackendKind::Registry { advice } else { store_advice };
+        let advice = if kind == BackendKind::Registry {
+            advice
+        } else {
+            store_advice
+        };
         match self {
-            Self::Denied(source) => SourceError::Denied { place, blob, source: Box::new(source) },
-            Self::Missing(source) => SourceError::Missing { place, blob, source: Box::new(source) },
+            Self::Denied(source) => SourceError::Denied {
+                place,
+                blob,
+                source: Box::new(source),
+            },
+            Self::Missing(source) => SourceError::Missing {
+                place,
+                blob,
+                source: Box::new(source),
+            },
             Self::Unavailable(source) => {
                 let advice = advice(&source);
-                SourceError::Unavailable { place, blob, source: Box::new(source), advice }
+                SourceError::Unavailable {
+                    place,
+                    blob,
+                    source: Box::new(source),
+                    advice,
+                }
             }
             Self::Deadline(last) => {
                 let advice = last.as_ref().map_or("", advice);
-                SourceError::Deadline { place, blob, after, last: last.map(Box::new), advice }
+                SourceError::Deadline {
+                    place,
+                    blob,
+                    after,
+                    last: last.map(Box::new),
+                    advice,
+                }
             }
         }
     }

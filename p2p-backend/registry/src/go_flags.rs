@@ -1,7 +1,7 @@
 //! Accepts the flag syntax of Go programs, which Shoal's binaries replace.
 //!
-//! In Go a long flag may have one hyphen, and a boolean flag may have a value: `--oci=true`, `-oci=0`. [`normalized`] rewrites such
-//! arguments into GNU syntax.
+//! In Go a long flag may have one hyphen, and a boolean flag may have a value: `--oci=true`, `-oci=0`. [`normalized`]
+//! rewrites such arguments into GNU syntax.
 
 use std::ffi::OsString;
 
@@ -34,8 +34,8 @@ pub fn truth(text: &str) -> Option<bool> {
     }
 }
 
-/// Rewrites `args`, which start with the program name. `takes` is called for the arguments in order, and returns `None` for an unknown
-/// flag. Fails if a boolean flag has a non-boolean value.
+/// Rewrites `args`, which start with the program name. `takes` is called for the arguments in order, and returns `None`
+/// for an unknown flag. Fails if a boolean flag has a non-boolean value.
 pub fn normalized(
     args: impl IntoIterator<Item = OsString>,
     mut takes: impl FnMut(Word<'_>) -> Option<Takes>,
@@ -52,16 +52,25 @@ pub fn normalized(
             kept.push(arg);
             continue;
         };
-        let Some(body) = text.strip_prefix("--").or_else(|| text.strip_prefix('-')).filter(|body| !body.is_empty())
+        let Some(body) = text
+            .strip_prefix("--")
+            .or_else(|| text.strip_prefix('-'))
+            .filter(|body| !body.is_empty())
         else {
             takes(Word::Other(text));
             kept.push(arg);
             continue;
         };
-        let (name, value) = body.split_once('=').map_or((body, None), |(name, value)| (name, Some(value)));
+        let (name, value) = body
+            .split_once('=')
+            .map_or((body, None), |(name, value)| (name, Some(value)));
         // A single letter is a short flag; only the form `-D=true` needs rewriting.
         let short = name.len() == 1;
-        let known = if short && value.is_none() { None } else { takes(Word::Flag(name)) };
+        let known = if short && value.is_none() {
+            None
+        } else {
+            takes(Word::Flag(name))
+        };
         let hyphens = if short { "-" } else { "--" };
         match (known.filter(|takes| !short || *takes == Takes::Nothing), value) {
             (None, _) => kept.push(arg),
@@ -69,7 +78,9 @@ pub fn normalized(
                 Some(true) => kept.push(format!("{hyphens}{name}").into()),
                 Some(false) => {}
                 None => {
-                    return Err(format!("{hyphens}{name} is on or off, and `{value}` is neither: write true or false"));
+                    return Err(format!(
+                        "{hyphens}{name} is on or off, and `{value}` is neither: write true or false"
+                    ));
                 }
             },
             (Some(takes), value) => {
@@ -94,7 +105,9 @@ mod tests {
             Word::Flag("log") => Some(Takes::OwnValue),
             _ => None,
         };
-        let args = std::iter::once("program").chain(args.iter().copied()).map(OsString::from);
+        let args = std::iter::once("program")
+            .chain(args.iter().copied())
+            .map(OsString::from);
         let kept = normalized(args, takes)?;
         Ok(kept.into_iter().skip(1).map(|arg| arg.into_string().unwrap()).collect())
     }
@@ -106,11 +119,17 @@ mod tests {
             (&["--oci=true", "-all=1", "--all=T"], &["--oci", "--all", "--all"]),
             (&["--oci=false", "-all=0", "x"], &["x"]),
             (&["-source", "-oci=true", "-oci"], &["--source", "-oci=true", "--oci"]),
-            (&["-source=a=b", "-D", "-l", "info"], &["--source=a=b", "-D", "-l", "info"]),
+            (
+                &["-source=a=b", "-D", "-l", "info"],
+                &["--source=a=b", "-D", "-l", "info"],
+            ),
             (&["-D=true", "-D=0", "-l=info"], &["-D", "-l=info"]),
             (&["--log", "x", "--log=false"], &["--log", "x", "--log=false"]),
             (&["--", "--oci=true"], &["--", "--oci=true"]),
-            (&["-", "--unknown=true", "-unknown"], &["-", "--unknown=true", "-unknown"]),
+            (
+                &["-", "--unknown=true", "-unknown"],
+                &["-", "--unknown=true", "-unknown"],
+            ),
         ] {
             assert_eq!(normal(given).unwrap(), expected, "{given:?}");
         }

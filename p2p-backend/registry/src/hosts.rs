@@ -1,7 +1,7 @@
 //! The hosts at which a node reaches each registry, as containerd is configured.
 //!
-//! The snapshotter reads containerd's files into one table, which has the contents of certificates and no paths. It writes the table
-//! to a file that its own routes and those of nydusd [`follow`], and hands it to the mirror.
+//! The snapshotter reads containerd's files into one table, which has the contents of certificates and no paths. It
+//! writes the table to a file that its own routes and those of nydusd [`follow`], and hands it to the mirror.
 
 mod followed;
 
@@ -19,7 +19,8 @@ use crate::registry::host_of;
 
 /// The entry of every registry that has none of its own.
 pub const DEFAULT: &str = "_default";
-/// The path of the mirror's second entry in a `hosts.toml`. containerd comes there after its own attempt at the registry has failed.
+/// The path of the mirror's second entry in a `hosts.toml`. containerd comes there after its own attempt at the
+/// registry has failed.
 pub const OUTAGE_ROUTE: &str = "/v2/_outage";
 const DOCKER_HUB: &str = "docker.io";
 
@@ -29,9 +30,11 @@ const DOCKER_HUB: &str = "docker.io";
 pub struct Hosts {
     /// By `host[:port]` in lower case.
     pub registries: BTreeMap<String, Vec<Host>>,
-    /// The accounts in containerd's configuration by `host[:port]`, as base64 of `user:password`. One that is not lent is empty.
+    /// The accounts in containerd's configuration by `host[:port]`, as base64 of `user:password`. One that is not lent
+    /// is empty.
     pub accounts: BTreeMap<String, String>,
-    /// The CAs of each file, by a name that stands for them in `registries`. Hundreds of hosts may share one large file.
+    /// The CAs of each file, by a name that stands for them in `registries`. Hundreds of hosts may share one large
+    /// file.
     pub bundles: BTreeMap<String, Vec<String>>,
     /// containerd's proxy.
     pub proxy: ProxyVariables,
@@ -91,7 +94,10 @@ impl Hosts {
 
     /// Returns the hosts of a registry, in the order in which they are tried.
     pub fn of(&self, registry: &str) -> Vec<Host> {
-        let mut hosts = self.entry(&namespace(registry)).cloned().unwrap_or_else(|| vec![Host::default()]);
+        let mut hosts = self
+            .entry(&namespace(registry))
+            .cloned()
+            .unwrap_or_else(|| vec![Host::default()]);
         // Many files name one server twice, as a `host` and as `server`. A second refusal could lock the account.
         if let [earlier @ .., last] = &hosts[..]
             && earlier.iter().any(|host| host.covers(last, registry))
@@ -100,7 +106,12 @@ impl Hosts {
         }
         hosts.sort_by_key(|host| !host.pulls);
         for Certificates { authorities, .. } in hosts.iter_mut().map(|host| &mut host.certificates) {
-            *authorities = authorities.iter().filter_map(|name| self.bundles.get(name)).flatten().cloned().collect();
+            *authorities = authorities
+                .iter()
+                .filter_map(|name| self.bundles.get(name))
+                .flatten()
+                .cloned()
+                .collect();
         }
         hosts.iter_mut().for_each(|host| host.proxy.clone_from(&self.proxy));
         // containerd needs no settings for a registry on this machine.
@@ -121,7 +132,8 @@ impl Host {
 
     /// Returns the `host[:port]` under which containerd looks up its account.
     pub fn authority(&self, registry: &str) -> String {
-        self.url().map_or_else(|| host_of(registry).to_owned(), |url| authority(&url))
+        self.url()
+            .map_or_else(|| host_of(registry).to_owned(), |url| authority(&url))
     }
 
     /// Whether it is another server than the registry, and so has to be told the registry's name.
@@ -134,12 +146,19 @@ impl Host {
 
     /// Whether it has no settings but its address.
     pub fn is_bare(&self) -> bool {
-        *self == Self { root: self.root.clone(), ..Self::default() }
+        *self
+            == Self {
+                root: self.root.clone(),
+                ..Self::default()
+            }
     }
 
     /// Whether `later` can serve nothing that this one does not.
     fn covers(&self, later: &Self, registry: &str) -> bool {
-        let root = later.root.clone().unwrap_or_else(|| format!("https://{}/v2", host_of(registry)));
+        let root = later
+            .root
+            .clone()
+            .unwrap_or_else(|| format!("https://{}/v2", host_of(registry)));
 
         let is_local = later.root.is_none() && root.parse().is_ok_and(|url| is_loopback(&url));
         self == later || (later.is_bare() && !is_local && self.pulls && self.resolves && self.root == Some(root))
@@ -174,7 +193,11 @@ impl fmt::Debug for Host {
 
 /// Returns a registry's name as in the names of images.
 pub(crate) fn namespace(registry: &str) -> String {
-    if host_of(registry) == host_of(DOCKER_HUB) { DOCKER_HUB.to_owned() } else { registry.to_ascii_lowercase() }
+    if host_of(registry) == host_of(DOCKER_HUB) {
+        DOCKER_HUB.to_owned()
+    } else {
+        registry.to_ascii_lowercase()
+    }
 }
 
 /// Whether `host[:port]` is that of `url`; all names of the loopback address count as one.

@@ -1,17 +1,17 @@
 //! The HTTP client for blob sources: pooled connections, and a timeout for every phase.
 //!
-//! A source may refuse the connection, accept and never respond, or stall in the middle of a body. Each case has its own limit in
-//! [`Timeouts`]; none limits a body that makes progress, however large.
+//! A source may refuse the connection, accept and never respond, or stall in the middle of a body. Each case has its
+//! own limit in [`Timeouts`]; none limits a body that makes progress, however large.
 //!
-//! Redirects are never followed here: the caller decides whether the next hop gets the credentials. Bodies are never decompressed: blob
-//! digests cover the bytes on the wire.
+//! Redirects are never followed here: the caller decides whether the next hop gets the credentials. Bodies are never
+//! decompressed: blob digests cover the bytes on the wire.
 //!
-//! Clients with equal options share connections if they use the same [`Pools`]: a daemon with a thousand images of one registry needs one
-//! pool and one copy of the system's certificates.
+//! Clients with equal options share connections if they use the same [`Pools`]: a daemon with a thousand images of one
+//! registry needs one pool and one copy of the system's certificates.
 //!
-//! A pooled connection may die while idle, which shows only on the next request: as a reset, an EOF or a TCP timeout. That request is
-//! retried at once on a new connection, and does not count as a failure. A connection that dies silently, or stays open without responding,
-//! retires its whole pool (`lanes`).
+//! A pooled connection may die while idle, which shows only on the next request: as a reset, an EOF or a TCP timeout.
+//! That request is retried at once on a new connection, and does not count as a failure. A connection that dies
+//! silently, or stays open without responding, retires its whole pool (`lanes`).
 
 mod authorities;
 mod body;
@@ -78,9 +78,15 @@ struct Tuning {
 
 impl Tuning {
     /// Load balancers silently drop idle connections after 60 s.
-    const SHARED: Self = Self { stream_window: 4 << 20, idle_timeout: Duration::from_secs(45) };
+    const SHARED: Self = Self {
+        stream_window: 4 << 20,
+        idle_timeout: Duration::from_secs(45),
+    };
     /// A bulk transfer has dozens of connections, and a server that limits their number would shut other nodes out.
-    const BULK: Self = Self { stream_window: 2 << 20, idle_timeout: Duration::from_secs(1) };
+    const BULK: Self = Self {
+        stream_window: 2 << 20,
+        idle_timeout: Duration::from_secs(1),
+    };
 }
 
 /// The timeouts for the phases of a request.
@@ -96,22 +102,32 @@ pub struct Timeouts {
 
 impl Timeouts {
     /// The timeouts for a registry: it may have to read cold storage, so the first byte gets 10 s.
-    pub const REGISTRY: Self =
-        Self { connect: Duration::from_secs(3), first_byte: Duration::from_secs(10), stall: Duration::from_secs(10) };
+    pub const REGISTRY: Self = Self {
+        connect: Duration::from_secs(3),
+        first_byte: Duration::from_secs(10),
+        stall: Duration::from_secs(10),
+    };
     /// The timeouts for a mirror: it is near and the registry is the fallback, so the first byte gets 5 s.
-    pub const MIRROR: Self = Self { first_byte: Duration::from_secs(5), ..Self::REGISTRY };
+    pub const MIRROR: Self = Self {
+        first_byte: Duration::from_secs(5),
+        ..Self::REGISTRY
+    };
 
     /// Returns these timeouts with `connect` and `first_byte` lowered to the configured values.
     ///
-    /// `None`, zero and larger values change nothing: a long timeout in a configuration is meant for whole transfers, and must not make a
-    /// dead source cost more.
+    /// `None`, zero and larger values change nothing: a long timeout in a configuration is meant for whole transfers,
+    /// and must not make a dead source cost more.
     #[must_use]
     pub fn lowered(self, connect: Option<Duration>, first_byte: Option<Duration>) -> Self {
         let lower = |own: Duration, asked: Option<Duration>| match asked {
             Some(asked) if !asked.is_zero() => own.min(asked),
             _ => own,
         };
-        Self { connect: lower(self.connect, connect), first_byte: lower(self.first_byte, first_byte), ..self }
+        Self {
+            connect: lower(self.connect, connect),
+            first_byte: lower(self.first_byte, first_byte),
+            ..self
+        }
     }
 }
 
@@ -133,7 +149,8 @@ pub struct Tls {
 /// The proxy setting.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub enum Proxy {
-    /// Follows `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY` as Go does; loopback addresses are always reached directly.
+    /// Follows `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY` as Go does; loopback addresses are always
+    /// reached directly.
     #[default]
     Environment,
     /// No proxy.
@@ -157,9 +174,15 @@ pub struct HttpOptions {
 
 /// Returns the User-Agent: program and version, so that registry logs distinguish the mirror from its callers.
 fn agent() -> String {
-    let program = std::env::current_exe().ok().and_then(|path| Some(path.file_name()?.to_str()?.to_owned()));
+    let program = std::env::current_exe()
+        .ok()
+        .and_then(|path| Some(path.file_name()?.to_str()?.to_owned()));
     let program = program.filter(|name| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-'));
-    format!("{}/{}", program.as_deref().unwrap_or("shoal"), env!("CARGO_PKG_VERSION"))
+    format!(
+        "{}/{}",
+        program.as_deref().unwrap_or("shoal"),
+        env!("CARGO_PKG_VERSION")
+    )
 }
 
 /// A pool of connections with one set of options. Cheap to clone.
@@ -184,7 +207,9 @@ struct Inner {
 
 impl fmt::Debug for Http {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Http").field("options", &self.0.options).finish_non_exhaustive()
+        f.debug_struct("Http")
+            .field("options", &self.0.options)
+            .finish_non_exhaustive()
     }
 }
 
@@ -201,8 +226,10 @@ impl Http {
         drop(rustls::crypto::ring::default_provider().install_default());
         let mut authorities = RootCertStore::empty();
         for (path, pem) in options.tls.ca_cert_files.iter().zip(contents) {
-            authorities::read(pem, &mut authorities)
-                .map_err(|reason| HttpError::Certificates { path: path.clone(), reason })?;
+            authorities::read(pem, &mut authorities).map_err(|reason| HttpError::Certificates {
+                path: path.clone(),
+                reason,
+            })?;
         }
         authorities.add_parsable_certificates(certificates.roots().map_err(HttpError::Client)?);
         let config = |skip_verify| {
@@ -231,8 +258,19 @@ impl Http {
 
     /// Returns a pool whose connections all go to a unix socket.
     pub(crate) fn of_socket(socket: PathBuf, timeouts: Timeouts) -> Result<Self, HttpError> {
-        let options = HttpOptions { timeouts, proxy: Proxy::Direct, ..HttpOptions::default() };
-        Self::new(options, &[], &Certificates::default(), &ProxyVariables::default(), false, Some(socket))
+        let options = HttpOptions {
+            timeouts,
+            proxy: Proxy::Direct,
+            ..HttpOptions::default()
+        };
+        Self::new(
+            options,
+            &[],
+            &Certificates::default(),
+            &ProxyVariables::default(),
+            false,
+            Some(socket),
+        )
     }
 
     /// Returns the timeouts.
@@ -256,11 +294,14 @@ impl Http {
         self.send_for(None, request, limit).await
     }
 
-    /// The same for a URL that the configured host `own` may have named, by a redirect, a link or a challenge. Where addresses are
-    /// restricted, only a host on loopback can lead there.
+    /// The same for a URL that the configured host `own` may have named, by a redirect, a link or a challenge. Where
+    /// addresses are restricted, only a host on loopback can lead there.
     #[doc(hidden)]
     pub async fn send_for(&self, own: Option<&Url>, request: Request, limit: Duration) -> Result<Response, HttpError> {
-        self.0.precedence.send(request, |request| self.send_once(own, request, limit).boxed()).await
+        self.0
+            .precedence
+            .send(request, |request| self.send_once(own, request, limit).boxed())
+            .await
     }
 
     async fn send_once(&self, own: Option<&Url>, request: Request, limit: Duration) -> Result<Response, HttpError> {
@@ -275,7 +316,12 @@ impl Http {
         });
         if self.0.is_public_only && (kind.is_proxied() || !is_public_url(&url)) {
             let reason = public::NOT_PUBLIC.to_owned();
-            return Err(HttpError::Connect { host: authority(&url), proxy: None, reason, slow: false });
+            return Err(HttpError::Connect {
+                host: authority(&url),
+                proxy: None,
+                reason,
+                slow: false,
+            });
         }
         let is_restricted = self.0.options.reach != Reach::Everywhere && !self.0.is_public_only && !kind.is_proxied();
         if let Some(own) = own.filter(|own| is_restricted && own.origin() != url.origin())
@@ -295,9 +341,10 @@ impl Http {
         };
         let bulk = Bulk::current();
         let lane = match bulk {
-            Some(_) if self.0.lanes.are_queued() => {
-                self.0.lanes.unshared(kind.fresh(), || self.build(kind.fresh(), Tuning::BULK))?
-            }
+            Some(_) if self.0.lanes.are_queued() => self
+                .0
+                .lanes
+                .unshared(kind.fresh(), || self.build(kind.fresh(), Tuning::BULK))?,
             Some(_) => self.0.lanes.unshared(kind, || self.build(kind, Tuning::BULK))?,
             None => self.lane(kind)?,
         };
@@ -307,7 +354,8 @@ impl Http {
                 Ok(response) => return Ok((response, lane.clone())),
                 Err(error) => {
                     if !error.is_connect() && is_unacknowledged(&error) {
-                        // The network has dropped the other idle connections too, to any host, and each would cost the same wait.
+                        // The network has dropped the other idle connections too, to any host, and each would cost the
+                        // same wait.
                         lane.retire();
                     }
                     lane.make_room();
@@ -319,13 +367,19 @@ impl Http {
                     tracing::debug!(host = authority(&url), %error, "repeating the request on a new connection");
                     let fresh = self.lane(kind.fresh())?;
                     let response = fresh.client.execute(again).await;
-                    response.map(|response| (response, fresh)).map_err(|error| self.failure(&url, kind, &error))
+                    response
+                        .map(|response| (response, fresh))
+                        .map_err(|error| self.failure(&url, kind, &error))
                 }
                 _ => Err(error),
             }
         };
         let Ok(outcome) = step(Step::FirstByte, tokio::time::timeout(limit, sending)).await else {
-            return Err(HttpError::Silent { host: authority(&url), proxy: self.proxy_for(&url, kind), limit });
+            return Err(HttpError::Silent {
+                host: authority(&url),
+                proxy: self.proxy_for(&url, kind),
+                limit,
+            });
         };
         wait.complete();
         let (mut response, lane) = outcome?;
@@ -335,8 +389,9 @@ impl Http {
         Ok(response)
     }
 
-    /// Awaits `hop`, the request to `url` that `redirect` has asked for. Where addresses are restricted, a host elsewhere may not lead to
-    /// this machine's loopback: a literal address is not contacted, and the response of a name that resolves to it is dropped.
+    /// Awaits `hop`, the request to `url` that `redirect` has asked for. Where addresses are restricted, a host
+    /// elsewhere may not lead to this machine's loopback: a literal address is not contacted, and the response of a
+    /// name that resolves to it is dropped.
     #[doc(hidden)]
     pub async fn after_redirect<E: From<HttpError>>(
         &self,
@@ -351,17 +406,26 @@ impl Http {
             return refusal();
         }
         let response = hop.await?;
-        if is_guarded && self.is_from_loopback(&response) { refusal() } else { Ok(response) }
+        if is_guarded && self.is_from_loopback(&response) {
+            refusal()
+        } else {
+            Ok(response)
+        }
     }
 
     fn is_from_loopback(&self, response: &Response) -> bool {
         let is_direct = self.0.options.proxy == Proxy::Direct || self.0.environment.proxy_for(response.url()).is_none();
-        is_direct && response.remote_addr().is_some_and(|address| resolver::is_this_machine(address.ip()))
+        is_direct
+            && response
+                .remote_addr()
+                .is_some_and(|address| resolver::is_this_machine(address.ip()))
     }
 
     /// Whether a configured host is on loopback. One that cannot be resolved here is not.
     async fn is_local(&self, own: &Url) -> bool {
-        let Some(name) = own.domain() else { return resolver::names_this_machine(own) };
+        let Some(name) = own.domain() else {
+            return resolver::names_this_machine(own);
+        };
         if let Some(is_local) = lock(&self.0.local_hosts).get(name) {
             return *is_local;
         }
@@ -374,7 +438,13 @@ impl Http {
     /// Returns the body of a response, with the stall timeout.
     pub fn body(&self, response: Response) -> Body {
         let lane = response.extensions().get::<Lane>().cloned();
-        Body { host: authority(response.url()), stall: self.timeouts().stall, response, lane, peeked: Vec::new() }
+        Body {
+            host: authority(response.url()),
+            stall: self.timeouts().stall,
+            response,
+            lane,
+            peeked: Vec::new(),
+        }
     }
 
     fn failure(&self, url: &Url, kind: Kind, error: &reqwest::Error) -> HttpError {
@@ -388,9 +458,17 @@ impl Http {
             } else {
                 connect_reason(error)
             };
-            HttpError::Connect { host, proxy: self.proxy_for(url, kind), reason, slow }
+            HttpError::Connect {
+                host,
+                proxy: self.proxy_for(url, kind),
+                reason,
+                slow,
+            }
         } else {
-            HttpError::Broken { host, reason: root_cause(error) }
+            HttpError::Broken {
+                host,
+                reason: root_cause(error),
+            }
         }
     }
 
@@ -409,13 +487,19 @@ impl Http {
 
     fn build(&self, kind: Kind, tuning: Tuning) -> Result<reqwest::Client, HttpError> {
         let refuse = |error: reqwest::Error| HttpError::Client(root_cause(&error));
-        let HttpOptions { proxy, timeouts, reach, .. } = &self.0.options;
+        let HttpOptions {
+            proxy, timeouts, reach, ..
+        } = &self.0.options;
         let mut builder = reqwest::Client::builder()
             .user_agent(agent())
             .redirect(reqwest::redirect::Policy::none())
             .referer(false)
             .connect_timeout(timeouts.connect)
-            .dns_resolver(Arc::new(Resolver::new(*reach, self.0.is_public_only, kind.fresh() == Kind::RemoteFresh)))
+            .dns_resolver(Arc::new(Resolver::new(
+                *reach,
+                self.0.is_public_only,
+                kind.fresh() == Kind::RemoteFresh,
+            )))
             .connector_layer(steps::RecordConnect)
             .tcp_nodelay(true)
             .tcp_keepalive(Duration::from_secs(15))
@@ -447,7 +531,12 @@ impl Http {
 }
 
 fn loopback_refusal(url: &Url) -> HttpError {
-    HttpError::Connect { host: authority(url), proxy: None, reason: resolver::TO_LOOPBACK.to_owned(), slow: false }
+    HttpError::Connect {
+        host: authority(url),
+        proxy: None,
+        reason: resolver::TO_LOOPBACK.to_owned(),
+        slow: false,
+    }
 }
 
 /// Returns `host:port` of `url`.
@@ -465,7 +554,8 @@ pub(crate) fn loggable(url: &Url) -> String {
     format!("{}://{}{}", url.scheme(), authority(url), url.path())
 }
 
-/// Copies the values out of the connection's read buffer. A cached media type or `ETag` would otherwise keep up to 408 KiB allocated.
+/// Copies the values out of the connection's read buffer. A cached media type or `ETag` would otherwise keep up to 408
+/// KiB allocated.
 fn detach(headers: &mut HeaderMap) {
     for value in headers.values_mut() {
         // The bytes of a header value are valid as another one.
@@ -495,7 +585,13 @@ mod tests {
     fn config_only_lowers_timeouts() {
         let seconds = |seconds| Some(Duration::from_secs(seconds));
         let lowered = Timeouts::REGISTRY.lowered(seconds(1), seconds(60));
-        assert_eq!(lowered, Timeouts { connect: Duration::from_secs(1), ..Timeouts::REGISTRY });
+        assert_eq!(
+            lowered,
+            Timeouts {
+                connect: Duration::from_secs(1),
+                ..Timeouts::REGISTRY
+            }
+        );
         assert_eq!(Timeouts::MIRROR.lowered(seconds(0), None), Timeouts::MIRROR);
     }
 

@@ -78,7 +78,10 @@ impl Descriptor {
 
     /// Returns the `os.features` of an index's entry.
     pub fn features(&self) -> impl Iterator<Item = &str> {
-        self.platform.iter().flat_map(|platform| &platform.features).map(String::as_str)
+        self.platform
+            .iter()
+            .flat_map(|platform| &platform.features)
+            .map(String::as_str)
     }
 }
 
@@ -90,7 +93,10 @@ fn or_default<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(from: D)
 #[doc(hidden)]
 pub fn annotations<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<String, String>, D::Error> {
     let all: BTreeMap<String, Option<String>> = or_default(from)?;
-    Ok(all.into_iter().map(|(key, value)| (key, value.unwrap_or_default())).collect())
+    Ok(all
+        .into_iter()
+        .map(|(key, value)| (key, value.unwrap_or_default()))
+        .collect())
 }
 
 fn size<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {

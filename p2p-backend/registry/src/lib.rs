@@ -1,8 +1,8 @@
 //! A client for OCI registries: tokens, redirects, mirrors, credentials, object stores and local directories.
 //!
-//! [`Route`] reads blobs from mirrors and the registry, with retries and a deadline. [`registry::Client`] implements the OCI distribution
-//! protocol for the converter, the snapshotter and the mirror. Items that are hidden from this documentation let `nydus-p2p` relay
-//! requests, or are shared by all programs, and may change in any release.
+//! [`Route`] reads blobs from mirrors and the registry, with retries and a deadline. [`registry::Client`] implements
+//! the OCI distribution protocol for the converter, the snapshotter and the mirror. Items that are hidden from this
+//! documentation let `nydus-p2p` relay requests, or are shared by all programs, and may change in any release.
 #![forbid(unsafe_code)]
 
 mod compat;

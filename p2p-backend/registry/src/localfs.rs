@@ -24,16 +24,24 @@ impl LocalFs {
     pub fn open(config: &config::LocalFs) -> Result<Self, SourceError> {
         let set = |text: &String| (!text.is_empty()).then(|| PathBuf::from(text));
         let blob_file = set(&config.blob_file);
-        let dirs: Vec<_> = set(&config.dir).into_iter().chain(config.alt_dirs.iter().filter_map(set)).collect();
+        let dirs: Vec<_> = set(&config.dir)
+            .into_iter()
+            .chain(config.alt_dirs.iter().filter_map(set))
+            .collect();
         if blob_file.is_none() && dirs.is_empty() {
-            return Err(SourceError::Config("backend `localfs` needs `dir` or `blob_file`".to_owned()));
+            return Err(SourceError::Config(
+                "backend `localfs` needs `dir` or `blob_file`".to_owned(),
+            ));
         }
         Ok(Self { blob_file, dirs })
     }
 
     /// Returns the first path, for messages.
     pub fn place(&self) -> &Path {
-        self.blob_file.as_deref().or(self.dirs.first().map(PathBuf::as_path)).unwrap_or(Path::new(""))
+        self.blob_file
+            .as_deref()
+            .or(self.dirs.first().map(PathBuf::as_path))
+            .unwrap_or(Path::new(""))
     }
 
     /// Reads exactly the bytes `stored`.
@@ -41,15 +49,25 @@ impl LocalFs {
         let (this, id) = (self.clone(), blob.clone());
         let reading = tokio::task::spawn_blocking(move || {
             let (file, path) = this.find(&id)?;
-            let failed = |reason: String| SourceError::File { path: path.clone(), blob: id.clone(), reason };
+            let failed = |reason: String| SourceError::File {
+                path: path.clone(),
+                blob: id.clone(),
+                reason,
+            };
             // Checks the length before allocating.
             let size = file.metadata().map_err(|error| failed(error.to_string()))?.len();
             if stored.start > stored.end || stored.end > size {
-                return Err(SourceError::Outside { place: path.display().to_string(), blob: id.clone(), stored, size });
+                return Err(SourceError::Outside {
+                    place: path.display().to_string(),
+                    blob: id.clone(),
+                    stored,
+                    size,
+                });
             }
             let length = usize::try_from(stored.end - stored.start).map_err(|error| failed(error.to_string()))?;
             let mut bytes = vec![0; length];
-            file.read_exact_at(&mut bytes, stored.start).map_err(|error| failed(error.to_string()))?;
+            file.read_exact_at(&mut bytes, stored.start)
+                .map_err(|error| failed(error.to_string()))?;
             Ok(Bytes::from(bytes))
         });
         joined(reading.await, self, blob)
@@ -61,7 +79,11 @@ impl LocalFs {
         let asking = tokio::task::spawn_blocking(move || {
             let (file, path) = this.find(&id)?;
             let meta = file.metadata();
-            meta.map(|meta| meta.len()).map_err(|error| SourceError::File { path, blob: id, reason: error.to_string() })
+            meta.map(|meta| meta.len()).map_err(|error| SourceError::File {
+                path,
+                blob: id,
+                reason: error.to_string(),
+            })
         });
         joined(asking.await, self, blob)
     }
@@ -91,7 +113,11 @@ impl LocalFs {
             }
         }
         let (path, reason) = first.unwrap_or_else(|| (self.place().to_owned(), "it is empty".to_owned()));
-        Err(SourceError::File { path, blob: blob.clone(), reason })
+        Err(SourceError::File {
+            path,
+            blob: blob.clone(),
+            reason,
+        })
     }
 }
 
@@ -101,7 +127,11 @@ fn joined<T>(
     blob: &BlobId,
 ) -> Result<T, SourceError> {
     outcome.unwrap_or_else(|error| {
-        Err(SourceError::File { path: from.place().to_owned(), blob: blob.clone(), reason: error.to_string() })
+        Err(SourceError::File {
+            path: from.place().to_owned(),
+            blob: blob.clone(),
+            reason: error.to_string(),
+        })
     })
 }
 
@@ -116,12 +146,19 @@ mod tests {
         std::fs::write(dirs[0].path().join("b"), "").unwrap();
         std::fs::write(dirs[1].path().join("b"), "0123456789").unwrap();
         let [first, second] = dirs.each_ref().map(|dir| dir.path().to_str().unwrap().to_owned());
-        let config = config::LocalFs { dir: first.clone(), alt_dirs: vec![second], ..Default::default() };
+        let config = config::LocalFs {
+            dir: first.clone(),
+            alt_dirs: vec![second],
+            ..Default::default()
+        };
         let local = LocalFs::open(&config).unwrap();
         assert_eq!(local.read(&blob, 2..5).await.unwrap(), "234");
         assert_eq!(local.read(&blob, 3..3).await.unwrap(), "");
         assert_eq!(local.size(&blob).await.unwrap(), 10);
-        assert!(matches!(local.read(&blob, 8..11).await, Err(SourceError::Outside { size: 10, .. })));
+        assert!(matches!(
+            local.read(&blob, 8..11).await,
+            Err(SourceError::Outside { size: 10, .. })
+        ));
         let absent: BlobId = "absent".parse().unwrap();
         let error = local.read(&absent, 0..1).await.unwrap_err().to_string();
         assert!(error.contains(&first) && error.contains("absent"), "{error}");

@@ -85,7 +85,9 @@ impl Memory {
     /// Reads the bytes `stored`, applying the next fault.
     pub async fn read(&self, blob: &BlobId, stored: Range<u64>) -> Result<Bytes, SourceError> {
         self.0.reads.fetch_add(1, Relaxed);
-        let fault = lock(&self.0.faults).pop_front().or_else(|| lock(&self.0.always).clone());
+        let fault = lock(&self.0.faults)
+            .pop_front()
+            .or_else(|| lock(&self.0.always).clone());
         let fault = fault.unwrap_or(Fault::None);
         match &fault {
             Fault::Fail => return Err(SourceError::Injected { blob: blob.clone() }),

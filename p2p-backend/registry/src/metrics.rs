@@ -62,7 +62,12 @@ impl Counters {
 
     /// Counts bytes that arrived.
     pub fn arrived(&self, bytes: u64, from_mirror: bool) {
-        if from_mirror { &self.from_mirrors } else { &self.from_origin }.fetch_add(bytes, Relaxed);
+        if from_mirror {
+            &self.from_mirrors
+        } else {
+            &self.from_origin
+        }
+        .fetch_add(bytes, Relaxed);
     }
 
     /// Returns all counters.
@@ -99,7 +104,11 @@ mod tests {
         ] {
             let before = counters.snapshot().latency_sizes[latency][size];
             counters.attempt(bytes, Duration::from_millis(millis), millis != 2);
-            assert_eq!(counters.snapshot().latency_sizes[latency][size], before + 1, "{bytes} {millis}");
+            assert_eq!(
+                counters.snapshot().latency_sizes[latency][size],
+                before + 1,
+                "{bytes} {millis}"
+            );
         }
         let all = counters.snapshot();
         assert_eq!((all.reads, all.errors), (6, 1));

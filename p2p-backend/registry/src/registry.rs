@@ -1,10 +1,11 @@
 //! A client for the parts of the OCI distribution protocol that Shoal uses.
 //!
-//! A [`Client`] talks to one host. Repositories are arguments, because they share the host's connections, token service and cached
-//! challenges. A mirror is a client too: it has its own address and headers, and shares the registry's credential.
+//! A [`Client`] talks to one host. Repositories are arguments, because they share the host's connections, token service
+//! and cached challenges. A mirror is a client too: it has its own address and headers, and shares the registry's
+//! credential.
 //!
-//! Every request is authenticated (`call`, `auth`, `token`), follows the redirects that its method allows (`redirect`), and has its
-//! response headers validated (`head`).
+//! Every request is authenticated (`call`, `auth`, `token`), follows the redirects that its method allows (`redirect`),
+//! and has its response headers validated (`head`).
 
 mod auth;
 mod blob;
@@ -69,7 +70,8 @@ pub enum Scheme {
     Http,
     /// Plain HTTP for loopback hosts without TLS, and TLS for all other hosts.
     ///
-    /// With [`Tls::skip_verify`], any host without TLS gets plain HTTP, but only without a credential, which would be exposed.
+    /// With [`Tls::skip_verify`], any host without TLS gets plain HTTP, but only without a credential, which would be
+    /// exposed.
     Auto,
 }
 
@@ -102,7 +104,12 @@ pub struct ClientOptions {
 
 impl ClientOptions {
     fn http(&self) -> HttpOptions {
-        HttpOptions { tls: self.tls.clone(), timeouts: self.timeouts, proxy: self.proxy.clone(), reach: self.reach }
+        HttpOptions {
+            tls: self.tls.clone(),
+            timeouts: self.timeouts,
+            proxy: self.proxy.clone(),
+            reach: self.reach,
+        }
     }
 }
 
@@ -165,12 +172,16 @@ struct Inner {
 
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").field("host", &self.0.host).field("scheme", &self.0.scheme).finish_non_exhaustive()
+        f.debug_struct("Client")
+            .field("host", &self.0.host)
+            .field("scheme", &self.0.scheme)
+            .finish_non_exhaustive()
     }
 }
 
 impl Client {
-    /// Creates a client for `host`, which is `name[:port]`. Opens no connection; fails for an invalid host, certificate file or proxy.
+    /// Creates a client for `host`, which is `name[:port]`. Opens no connection; fails for an invalid host, certificate
+    /// file or proxy.
     pub fn new(host: &str, options: ClientOptions) -> Result<Self, RegistryError> {
         let host = host_of(host);
         let token_proxy = match &options.proxy {
@@ -181,7 +192,10 @@ impl Client {
         let token_http = if token_proxy == options.proxy {
             http.clone()
         } else {
-            options.pools.get(HttpOptions { proxy: token_proxy, ..options.http() })?
+            options.pools.get(HttpOptions {
+                proxy: token_proxy,
+                ..options.http()
+            })?
         };
         let identity = Identity::new(
             token_http,
@@ -199,7 +213,13 @@ impl Client {
             None => options.pools.get(options.http())?,
         };
         let identity = Identity::new(http.clone(), Credential::Anonymous, Arc::clone(&options.traffic), true);
-        Self::assemble(&crate::http::authority(&objects.root), http, Arc::new(identity), options, Some(objects))
+        Self::assemble(
+            &crate::http::authority(&objects.root),
+            http,
+            Arc::new(identity),
+            options,
+            Some(objects),
+        )
     }
 
     /// Returns the objects of a store's client.
@@ -217,8 +237,8 @@ impl Client {
         Self::new(reference.host(), options)
     }
 
-    /// Creates a client for a mirror of this registry. `options.credential` is ignored: the mirror shares the registry's credential and
-    /// tokens.
+    /// Creates a client for a mirror of this registry. `options.credential` is ignored: the mirror shares the
+    /// registry's credential and tokens.
     pub fn mirror(&self, host: &str, options: ClientOptions) -> Result<Self, RegistryError> {
         let http = options.pools.get(options.http())?;
         Self::assemble(host, http, Arc::clone(&self.0.identity), options, None)
@@ -227,10 +247,23 @@ impl Client {
     /// Returns a client of the same host and connections with another credential.
     #[doc(hidden)]
     pub fn as_user(&self, credential: Credential) -> Result<Self, RegistryError> {
-        let Inner { host, scheme, http, traffic, .. } = &*self.0;
+        let Inner {
+            host,
+            scheme,
+            http,
+            traffic,
+            ..
+        } = &*self.0;
         let identity = Identity::new(http.clone(), credential, Arc::clone(traffic), *scheme != Scheme::Http);
-        let options = ClientOptions { scheme: *scheme, traffic: Arc::clone(traffic), ..ClientOptions::default() };
-        let options = ClientOptions { headers: self.0.headers.clone(), ..options };
+        let options = ClientOptions {
+            scheme: *scheme,
+            traffic: Arc::clone(traffic),
+            ..ClientOptions::default()
+        };
+        let options = ClientOptions {
+            headers: self.0.headers.clone(),
+            ..options
+        };
         Ok(Self::assemble(host, http.clone(), Arc::new(identity), options, None)?
             .at(self.0.endpoint.clone())
             .with_headers_for_tokens())
@@ -283,7 +316,8 @@ impl Client {
         self.0.pushes.store(true, Ordering::Relaxed);
     }
 
-    /// Sends the [`token::MARK`] header to this host, a mirror, which can identify the caller by it when no token is available.
+    /// Sends the [`token::MARK`] header to this host, a mirror, which can identify the caller by it when no token is
+    /// available.
     pub(crate) fn enable_mark(&self) {
         self.0.sends_mark.store(true, Ordering::Relaxed);
     }
@@ -292,17 +326,26 @@ impl Client {
     fn mark(&self) -> Option<HeaderValue> {
         let told = self.0.sends_mark.load(Ordering::Relaxed);
         let safe = |url: &Url| url.scheme() == "https" || is_loopback(url);
-        self.0.identity.mark().filter(|_| told && self.0.base.get().is_some_and(safe))
+        self.0
+            .identity
+            .mark()
+            .filter(|_| told && self.0.base.get().is_some_and(safe))
     }
 
     /// Sets the first-byte timeout for whole blobs (default [`WHOLE_BLOB`]); ranges keep the usual one.
     pub fn wait_for_whole_blobs(&self, limit: Duration) {
-        self.0.whole_blob_timeout.store(limit.as_secs().max(1), Ordering::Relaxed);
+        self.0
+            .whole_blob_timeout
+            .store(limit.as_secs().max(1), Ordering::Relaxed);
     }
 
     /// Returns the access to request for a read.
     fn access(&self) -> Access {
-        if self.0.pushes.load(Ordering::Relaxed) { Access::Push } else { Access::Pull }
+        if self.0.pushes.load(Ordering::Relaxed) {
+            Access::Push
+        } else {
+            Access::Pull
+        }
     }
 
     /// Returns the counters of this client.
@@ -380,7 +423,9 @@ impl Client {
                     Ok(_) => Ok(https),
                     Err(_) if !self.accepts_plain_http(&plain).await.unwrap_or(false) => Ok(https),
                     Err(_) if self.0.identity.is(&Credential::Anonymous) => Ok(plain),
-                    Err(_) => Err(RegistryError::WouldLeak { to: self.0.host.clone() }),
+                    Err(_) => Err(RegistryError::WouldLeak {
+                        to: self.0.host.clone(),
+                    }),
                 }
             }
         }
@@ -423,9 +468,15 @@ pub(crate) fn name(text: &str) -> Result<&str, RegistryError> {
         !part.is_empty()
             && part != "."
             && part != ".."
-            && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-:+".contains(&byte))
+            && part
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"._-:+".contains(&byte))
     };
-    if text.split('/').all(fits) { Ok(text) } else { Err(RegistryError::Name(text.to_owned())) }
+    if text.split('/').all(fits) {
+        Ok(text)
+    } else {
+        Err(RegistryError::Name(text.to_owned()))
+    }
 }
 
 /// Creates a header value that is marked sensitive.
@@ -458,8 +509,19 @@ mod tests {
             ("mirror.invalid", Scheme::Https, true),
             ("mirror.invalid", Scheme::Http, false),
         ] {
-            let credential = Credential::Basic { user: "u".into(), password: "p".into() };
-            let client = Client::new(host, ClientOptions { scheme, credential, ..ClientOptions::default() }).unwrap();
+            let credential = Credential::Basic {
+                user: "u".into(),
+                password: "p".into(),
+            };
+            let client = Client::new(
+                host,
+                ClientOptions {
+                    scheme,
+                    credential,
+                    ..ClientOptions::default()
+                },
+            )
+            .unwrap();
             client.url("v2/").await.unwrap();
             assert_eq!(client.mark(), None, "only mirrors get it");
             client.enable_mark();

@@ -1,11 +1,11 @@
 //! Reads blobs from mirrors in order, then from the origin, until a deadline.
 //!
-//! A read tries each healthy source in turn. A mirror's refusal is never final; the origin's is, if it concerns the blob (not found,
-//! denied). After a failed round the read backs off (0.1 s, doubling to 5 s, with jitter) and retries until its deadline, which bounds the
-//! wait regardless of timeouts, sources and attempts.
+//! A read tries each healthy source in turn. A mirror's refusal is never final; the origin's is, if it concerns the
+//! blob (not found, denied). After a failed round the read backs off (0.1 s, doubling to 5 s, with jitter) and retries
+//! until its deadline, which bounds the wait regardless of timeouts, sources and attempts.
 //!
-//! Source failures are tracked (`health`); blob failures are never cached. If no source is healthy, those that fail quickly are tried
-//! anyway, because a real request is a better test than a probe.
+//! Source failures are tracked (`health`); blob failures are never cached. If no source is healthy, those that fail
+//! quickly are tried anyway, because a real request is a better test than a probe.
 //!
 //! A read that fails or stalls falls back to other locations of the same blobs (`alternatives`).
 
@@ -101,7 +101,8 @@ pub struct Served {
     pub source: Arc<str>,
     /// The source was a mirror or proxy.
     pub from_mirror: bool,
-    /// The source ignores ranges and sent the blob from its start, so one read of the whole blob is cheaper than more ranges.
+    /// The source ignores ranges and sent the blob from its start, so one read of the whole blob is cheaper than more
+    /// ranges.
     pub ignores_ranges: bool,
 }
 
@@ -181,7 +182,8 @@ impl From<Memory> for Route {
 }
 
 impl Route {
-    /// Creates a route and logs its mirrors; opens no connection. Fails if the configuration is incomplete or contradictory.
+    /// Creates a route and logs its mirrors; opens no connection. Fails if the configuration is incomplete or
+    /// contradictory.
     pub fn open(config: &Config, options: RouteOptions) -> Result<Self, SourceError> {
         Self::to(&config.clone().into(), options)
     }
@@ -201,8 +203,17 @@ impl Route {
     }
 
     fn new(backend: Backend, options: RouteOptions) -> Self {
-        let alternatives = options.renewal.as_ref().and_then(CredentialSource::lookup).map(Alternatives::new);
-        Self(Arc::new(Inner { backend, alternatives, options, logged: Mutex::default() }))
+        let alternatives = options
+            .renewal
+            .as_ref()
+            .and_then(CredentialSource::lookup)
+            .map(Alternatives::new);
+        Self(Arc::new(Inner {
+            backend,
+            alternatives,
+            options,
+            logged: Mutex::default(),
+        }))
     }
 
     /// Returns the counters.
@@ -235,14 +246,23 @@ impl Route {
 
     /// Returns the host of its registry or store; none for local blobs.
     pub fn host(&self) -> Option<&str> {
-        if let Backend::Remote(sources) = &self.0.backend { Some(&sources.host) } else { None }
+        if let Backend::Remote(sources) = &self.0.backend {
+            Some(&sources.host)
+        } else {
+            None
+        }
     }
 
-    /// Returns whether reads go to a mirror that fetches whole pieces for a few bytes; assumed until a response shows otherwise.
+    /// Returns whether reads go to a mirror that fetches whole pieces for a few bytes; assumed until a response shows
+    /// otherwise.
     pub fn fetches_whole_pieces(&self) -> bool {
-        let Backend::Remote(sources) = &self.0.backend else { return false };
+        let Backend::Remote(sources) = &self.0.backend else {
+            return false;
+        };
         let chosen = sources.choose(Avoid::Nothing);
-        chosen.first().is_some_and(|source| source.is_mirror() && !source.exact_ranges.load(Ordering::Relaxed))
+        chosen
+            .first()
+            .is_some_and(|source| source.is_mirror() && !source.exact_ranges.load(Ordering::Relaxed))
     }
 
     /// Replaces the credential; reads in flight finish with the old one.
@@ -268,8 +288,8 @@ impl Route {
         self.read_with_progress(blob, stored, urgency, avoid, &|_| {}).await
     }
 
-    /// Like [`Route::read_from`], and passes the bytes from a registry or mirror to `progress` as they arrive. Each attempt restarts at the
-    /// first byte, and a failed one may have passed wrong bytes.
+    /// Like [`Route::read_from`], and passes the bytes from a registry or mirror to `progress` as they arrive. Each
+    /// attempt restarts at the first byte, and a failed one may have passed wrong bytes.
     pub async fn read_with_progress(
         &self,
         blob: &BlobId,
@@ -278,11 +298,12 @@ impl Route {
         avoid: Avoid,
         progress: Progress<'_>,
     ) -> Result<Served, SourceError> {
-        self.read_with_priority(blob, stored, urgency, &urgency.into(), avoid, progress).await
+        self.read_with_priority(blob, stored, urgency, &urgency.into(), avoid, progress)
+            .await
     }
 
-    /// Like [`Route::read_with_progress`], with a priority at mirrors that may rise meanwhile. `urgency` determines the deadline and the
-    /// retries.
+    /// Like [`Route::read_with_progress`], with a priority at mirrors that may rise meanwhile. `urgency` determines the
+    /// deadline and the retries.
     pub async fn read_with_priority(
         &self,
         blob: &BlobId,
@@ -292,12 +313,17 @@ impl Route {
         avoid: Avoid,
         progress: Progress<'_>,
     ) -> Result<Served, SourceError> {
-        let request = SourceRequest::Bytes { range: stored, priority: priority.clone(), avoid, progress };
+        let request = SourceRequest::Bytes {
+            range: stored,
+            priority: priority.clone(),
+            avoid,
+            progress,
+        };
         self.read_bytes(blob, &request, urgency, &|_| true).await
     }
 
-    /// Repeats a read that gave corrupt data: without mirrors, and from each location of the blob until `is_valid` accepts the bytes. Later
-    /// reads start with that location. Returns rejected bytes if no location has better ones.
+    /// Repeats a read that gave corrupt data: without mirrors, and from each location of the blob until `is_valid`
+    /// accepts the bytes. Later reads start with that location. Returns rejected bytes if no location has better ones.
     pub async fn read_again(
         &self,
         blob: &BlobId,
@@ -307,9 +333,16 @@ impl Route {
         is_valid: &(dyn Fn(&[u8]) -> bool + Sync),
     ) -> Result<Served, SourceError> {
         let priority = priority.clone();
-        let request = SourceRequest::Bytes { range: stored, priority, avoid: Avoid::Mirrors, progress: &|_| {} };
+        let request = SourceRequest::Bytes {
+            range: stored,
+            priority,
+            avoid: Avoid::Mirrors,
+            progress: &|_| {},
+        };
         let mut served = self.read_bytes(blob, &request, urgency, is_valid).await?;
-        let Some(sources) = self.registry() else { return Ok(served) };
+        let Some(sources) = self.registry() else {
+            return Ok(served);
+        };
         for _ in 1..sources.all().iter().filter(|source| !source.is_mirror()).count() {
             if is_valid(&served.bytes) {
                 break;
@@ -336,16 +369,22 @@ impl Route {
             });
         }
         match self.request_any(blob, request, urgency, is_valid).await? {
-            (SourceResponse::Bytes(bytes, ignores_ranges), source, from_mirror) => {
-                Ok(Served { bytes, source, from_mirror, ignores_ranges })
-            }
+            (SourceResponse::Bytes(bytes, ignores_ranges), source, from_mirror) => Ok(Served {
+                bytes,
+                source,
+                from_mirror,
+                ignores_ranges,
+            }),
             _ => unreachable!("bytes were requested"),
         }
     }
 
     /// Returns the size of blob `blob` as stored.
     pub async fn size(&self, blob: &BlobId) -> Result<u64, SourceError> {
-        match self.request_any(blob, &SourceRequest::Size, Urgency::Demand, &|_| true).await? {
+        match self
+            .request_any(blob, &SourceRequest::Size, Urgency::Demand, &|_| true)
+            .await?
+        {
             (SourceResponse::Size(size), ..) => Ok(size),
             _ => unreachable!("the size was asked for"),
         }
@@ -354,10 +393,17 @@ impl Route {
     /// Streams all of `blob`: for sources that ignore ranges ([`Served::ignores_ranges`]), and for callers that need
     /// the whole blob. Opening is retried like a read; a broken stream is not.
     pub async fn stream(&self, blob: &BlobId, urgency: Urgency) -> Result<WholeBlob, SourceError> {
-        match self.request_any(blob, &SourceRequest::Whole { urgency }, urgency, &|_| true).await? {
-            (SourceResponse::Whole(stream), source, from_mirror) => {
-                Ok(WholeBlob::from_registry(self.clone(), blob.clone(), stream, source, from_mirror))
-            }
+        match self
+            .request_any(blob, &SourceRequest::Whole { urgency }, urgency, &|_| true)
+            .await?
+        {
+            (SourceResponse::Whole(stream), source, from_mirror) => Ok(WholeBlob::from_registry(
+                self.clone(),
+                blob.clone(),
+                stream,
+                source,
+                from_mirror,
+            )),
             (SourceResponse::Size(size), ..) => Ok(WholeBlob::in_pieces(self.clone(), blob.clone(), size, urgency)),
             (SourceResponse::Bytes(..), ..) => unreachable!("all of it was asked for"),
         }
@@ -412,13 +458,20 @@ impl Route {
 
     /// Returns the sources of a registry: only those have manifests and shared profiles.
     fn registry(&self) -> Option<&Sources> {
-        let Backend::Remote(sources) = &self.0.backend else { return None };
+        let Backend::Remote(sources) = &self.0.backend else {
+            return None;
+        };
         (sources.kind == BackendKind::Registry).then_some(sources)
     }
 
     fn uses_mirror(&self) -> bool {
-        let Backend::Remote(sources) = &self.0.backend else { return false };
-        sources.choose(Avoid::Nothing).first().is_some_and(|source| source.is_mirror())
+        let Backend::Remote(sources) = &self.0.backend else {
+            return false;
+        };
+        sources
+            .choose(Avoid::Nothing)
+            .first()
+            .is_some_and(|source| source.is_mirror())
     }
 
     fn budget(&self, urgency: Urgency) -> Duration {

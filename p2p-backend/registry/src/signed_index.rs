@@ -1,8 +1,9 @@
 //! The artifact with the signed layer indexes of an image. It refers to the image's manifest.
 //!
-//! It has a layer for each index, whose annotations say what the index describes and carry its signature, and one for each blob of
-//! recompressed chunks. A signature states a fact about one layer, which holds in any image. Two last layers may have the files
-//! that the image is predicted to read at its start, and its startup profile, each with a signature of its own. Nothing else in the artifact is trusted.
+//! It has a layer for each index, whose annotations say what the index describes and carry its signature, and one for
+//! each blob of recompressed chunks. A signature states a fact about one layer, which holds in any image. Two last
+//! layers may have the files that the image is predicted to read at its start, and its startup profile, each with a
+//! signature of its own. Nothing else in the artifact is trusted.
 
 mod keys;
 
@@ -52,7 +53,10 @@ pub struct Statement {
 
 impl Blob {
     fn of(descriptor: &Descriptor) -> Option<Self> {
-        Some(Self { digest: descriptor.sha256()?, size: descriptor.size? })
+        Some(Self {
+            digest: descriptor.sha256()?,
+            size: descriptor.size?,
+        })
     }
 
     fn descriptor(self, media_type: &str) -> Value {
@@ -69,40 +73,61 @@ impl Blob {
     fn verified(artifact: &Manifest, kind: &str, keys: &[PublicKey], message: impl Fn(Self) -> String) -> Option<Self> {
         let descriptor = artifact.layers.iter().find(|blob| blob.media_type == kind)?;
         let (blob, signature) = (Self::of(descriptor)?, descriptor.annotation(SIGNATURE)?);
-        keys.iter().any(|key| key.has_signed(&message(blob), signature)).then_some(blob)
+        keys.iter()
+            .any(|key| key.has_signed(&message(blob), signature))
+            .then_some(blob)
     }
 }
 
 impl Statement {
     fn message(&self) -> String {
-        let Self { layer, diff_id, index, chunks } = self;
+        let Self {
+            layer,
+            diff_id,
+            index,
+            chunks,
+        } = self;
         let line = |name, Blob { digest, size }| format!("{name} sha256:{digest} {size}\n");
         let blobs = line("index", *index) + &chunks.map(|chunks| line("chunks", chunks)).unwrap_or_default();
         format!("shoal layer index 1\nlayer sha256:{layer}\ndiff-id sha256:{diff_id}\n{blobs}")
     }
 
     fn descriptors(&self, key: &SigningKey) -> impl Iterator<Item = Value> {
-        let digests =
-            [(LAYER, self.layer), (DIFF_ID, self.diff_id)].into_iter().chain(self.chunks.map(|it| (CHUNKS, it.digest)));
-        let mut annotations: BTreeMap<_, _> =
-            digests.map(|(name, digest)| (name, format!("sha256:{digest}"))).collect();
+        let digests = [(LAYER, self.layer), (DIFF_ID, self.diff_id)]
+            .into_iter()
+            .chain(self.chunks.map(|it| (CHUNKS, it.digest)));
+        let mut annotations: BTreeMap<_, _> = digests
+            .map(|(name, digest)| (name, format!("sha256:{digest}")))
+            .collect();
         annotations.insert(SIGNATURE, key.sign(&self.message()));
         let mut index = self.index.descriptor(INDEX_TYPE);
         index["annotations"] = json!(annotations);
-        [index].into_iter().chain(self.chunks.map(|chunks| chunks.descriptor(CHUNKS_TYPE)))
+        [index]
+            .into_iter()
+            .chain(self.chunks.map(|chunks| chunks.descriptor(CHUNKS_TYPE)))
     }
 
     /// Returns what an artifact says about a layer, if one of `keys` has signed that.
     pub fn verified(artifact: &Manifest, layer: Digest, keys: &[PublicKey]) -> Option<Self> {
         let digest_in = |index: &Descriptor, name| index.annotation(name)?.strip_prefix("sha256:")?.parse().ok();
-        let index = artifact.layers.iter().find(|index| digest_in(index, LAYER) == Some(layer))?;
+        let index = artifact
+            .layers
+            .iter()
+            .find(|index| digest_in(index, LAYER) == Some(layer))?;
         let chunks = match index.annotation(CHUNKS) {
             Some(digest) => Some(Blob::of(artifact.layers.iter().find(|blob| blob.digest == digest)?)?),
             None => None,
         };
-        let statement = Self { layer, diff_id: digest_in(index, DIFF_ID)?, index: Blob::of(index)?, chunks };
+        let statement = Self {
+            layer,
+            diff_id: digest_in(index, DIFF_ID)?,
+            index: Blob::of(index)?,
+            chunks,
+        };
         let signature = index.annotation(SIGNATURE)?;
-        keys.iter().any(|key| key.has_signed(&statement.message(), signature)).then_some(statement)
+        keys.iter()
+            .any(|key| key.has_signed(&statement.message(), signature))
+            .then_some(statement)
     }
 }
 
@@ -117,7 +142,10 @@ pub struct StartupFiles<'i> {
 
 impl<'i> StartupFiles<'i> {
     fn message(&self) -> String {
-        let Self { image, list: Blob { digest, size } } = self;
+        let Self {
+            image,
+            list: Blob { digest, size },
+        } = self;
         format!("shoal startup files 1\nimage {image}\nlist sha256:{digest} {size}\n")
     }
 
@@ -175,7 +203,10 @@ pub fn manifest_with_profile(
     profile: Option<StartupProfile<'_>>,
     key: &SigningKey,
 ) -> Vec<u8> {
-    let config = Blob { digest: Algorithm::Sha256.digest(CONFIG), size: CONFIG.len() as u64 };
+    let config = Blob {
+        digest: Algorithm::Sha256.digest(CONFIG),
+        size: CONFIG.len() as u64,
+    };
     let mut layers = Vec::from_iter(statements.iter().flat_map(|statement| statement.descriptors(key)));
     layers.extend(startup.map(|files| files.list.signed(STARTUP_TYPE, key, &files.message())));
     let mut annotations = json!({KEY: key.public().id()});
@@ -242,8 +273,14 @@ mod tests {
     const STATEMENT: Statement = Statement {
         layer: Digest([0x11; 32]),
         diff_id: Digest([0x22; 32]),
-        index: Blob { digest: Digest([0x33; 32]), size: 5001 },
-        chunks: Some(Blob { digest: Digest([0x44; 32]), size: 6001 }),
+        index: Blob {
+            digest: Digest([0x33; 32]),
+            size: 5001,
+        },
+        chunks: Some(Blob {
+            digest: Digest([0x44; 32]),
+            size: 6001,
+        }),
     };
 
     #[test]
@@ -257,9 +294,15 @@ mod tests {
 
     #[test]
     fn startup_files_are_signed_for_one_image() {
-        let files = StartupFiles { image: "sha256:ab", list: STATEMENT.index };
+        let files = StartupFiles {
+            image: "sha256:ab",
+            list: STATEMENT.index,
+        };
         let digest = "3".repeat(64);
-        assert_eq!(files.message(), format!("shoal startup files 1\nimage sha256:ab\nlist sha256:{digest} 5001\n"));
+        assert_eq!(
+            files.message(),
+            format!("shoal startup files 1\nimage sha256:ab\nlist sha256:{digest} 5001\n")
+        );
         let honest = String::from_utf8(manifest(&json!({}), &[], Some(files), &key(1))).unwrap();
         let read = |text: &str, image, signer| {
             StartupFiles::verified(&serde_json::from_str(text).unwrap(), image, &[key(signer).public()])
@@ -272,14 +315,24 @@ mod tests {
 
     #[test]
     fn profile_is_signed_for_one_image() {
-        let profile = StartupProfile { image: "sha256:ab", blob: STATEMENT.index, revision: 2 };
+        let profile = StartupProfile {
+            image: "sha256:ab",
+            blob: STATEMENT.index,
+            revision: 2,
+        };
         let honest = String::from_utf8(manifest_with_profile(&json!({}), &[], None, Some(profile), &key(1))).unwrap();
         let read = |text: &str, image, signer| {
             StartupProfile::verified(&serde_json::from_str(text).unwrap(), image, &[key(signer).public()])
         };
         assert_eq!(read(&honest, profile.image, 1), Some(profile));
-        assert_eq!([read(&honest, profile.image, 2), read(&honest, "sha256:cd", 1)], [None; 2]);
-        assert_eq!(read(&honest.replace(&"3".repeat(64), &"9".repeat(64)), profile.image, 1), None);
+        assert_eq!(
+            [read(&honest, profile.image, 2), read(&honest, "sha256:cd", 1)],
+            [None; 2]
+        );
+        assert_eq!(
+            read(&honest.replace(&"3".repeat(64), &"9".repeat(64)), profile.image, 1),
+            None
+        );
     }
 
     #[test]
@@ -290,7 +343,10 @@ mod tests {
         };
         let listed = json!({"schemaVersion": 2, "manifests": Vec::from_iter([3, 10, 0, 1, 2, 4].iter().map(entry))});
         let found = Candidates::among(&serde_json::from_value(listed).unwrap(), &[key(1).public()]);
-        assert_eq!(found.digests, [10, 4, 3, 2].map(|revision| format!("sha256:{revision:064}")));
+        assert_eq!(
+            found.digests,
+            [10, 4, 3, 2].map(|revision| format!("sha256:{revision:064}"))
+        );
     }
 
     #[test]
@@ -303,7 +359,10 @@ mod tests {
                 .find_map(|layer| Statement::verified(&artifact, layer, keys))
         };
         let keys = [key(2).public(), key(1).public()];
-        assert_eq!([read(&honest, &keys), read(&honest, &keys[..1])], [Some(STATEMENT), None]);
+        assert_eq!(
+            [read(&honest, &keys), read(&honest, &keys[..1])],
+            [Some(STATEMENT), None]
+        );
         let digests = ["1", "2", "3", "4"].map(|digit| honest.replace(&digit.repeat(64), &"9".repeat(64)));
         let others = ["5001", "6001", CHUNKS, SIGNATURE].map(|part| honest.replace(part, "7"));
         for forged in digests.iter().chain(&others) {

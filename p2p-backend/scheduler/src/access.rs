@@ -1,8 +1,9 @@
 //! The authorization cache: the registries' answers about which caller may read which blob.
 //!
-//! A cached piece was fetched with one caller's token. Another caller gets it only if the registry lets its own token read the same digest in the
-//! same repository. A grant is fresh for [`Config::grant`], or for [`Config::public`] and all callers if it needed no token. For
-//! [`Config::grace`] after that it is stale: good only while the registry cannot be asked. Keys are keyed hashes, of no use elsewhere.
+//! A cached piece was fetched with one caller's token. Another caller gets it only if the registry lets its own token
+//! read the same digest in the same repository. A grant is fresh for [`Config::grant`], or for [`Config::public`] and
+//! all callers if it needed no token. For [`Config::grace`] after that it is stale: good only while the registry cannot
+//! be asked. Keys are keyed hashes, of no use elsewhere.
 //!
 //! The grants of one caller in one repository are neighbors, so a refusal ends them together, also after a restart.
 
@@ -136,14 +137,34 @@ pub struct AuthCache {
 
 impl AuthCache {
     pub(crate) fn new(config: &Config) -> Self {
-        let &Config { grant: private, public, grace, .. } = config;
-        Self { keys: AuthKeys([0; 32]), grants: BTreeMap::new(), changed: false, private, public, grace }
+        let &Config {
+            grant: private,
+            public,
+            grace,
+            ..
+        } = config;
+        Self {
+            keys: AuthKeys([0; 32]),
+            grants: BTreeMap::new(),
+            changed: false,
+            private,
+            public,
+            grace,
+        }
     }
 
     /// Starts with the keys and grants of an earlier process. These are never fresh.
     pub fn restore(&mut self, keys: AuthKeys, saved: &[SavedGrant], now: Time) {
         let grant = |&SavedGrant { key, size, left }| {
-            (key, Grant { size: Some(size), fresh_until: now, expiry: now + self.grace.min(left), public: None })
+            (
+                key,
+                Grant {
+                    size: Some(size),
+                    fresh_until: now,
+                    expiry: now + self.grace.min(left),
+                    public: None,
+                },
+            )
         };
         (self.keys, self.grants) = (keys, saved.iter().take(MAX_GRANTS).map(grant).collect());
     }
@@ -151,14 +172,23 @@ impl AuthCache {
     /// Returns the grants to store, if they changed since the last call.
     pub fn take_changes(&mut self, now: Time) -> Option<Vec<SavedGrant>> {
         let saved = |(key, grant): (&_, &Grant)| {
-            Some(SavedGrant { key: *key, size: grant.size?, left: grant.expiry.since(now) })
+            Some(SavedGrant {
+                key: *key,
+                size: grant.size?,
+                left: grant.expiry.since(now),
+            })
         };
         std::mem::take(&mut self.changed).then(|| self.grants.iter().filter_map(saved).collect())
     }
 
     fn find(&self, access: &Access) -> Option<&Grant> {
-        // The key of an earlier release does not tell its repository, so a refusal cannot remove that grant and hides it.
-        let earlier = || self.grants.get(&self.keys.key(access)).filter(|_| !self.is_refused(access));
+        // The key of an earlier release does not tell its repository, so a refusal cannot remove that grant and hides
+        // it.
+        let earlier = || {
+            self.grants
+                .get(&self.keys.key(access))
+                .filter(|_| !self.is_refused(access))
+        };
         self.grants.get(&self.keys.slot(access)).or_else(earlier)
     }
 
@@ -195,13 +225,28 @@ impl AuthCache {
     pub(crate) fn grant_for(&mut self, access: &Access, size: Option<u64>, limit: Duration, now: Time) {
         let public = access.caller.is_none().then_some(access.object);
         let fresh_until = now + limit.min(if public.is_some() { self.public } else { self.private });
-        self.insert(access, Grant { size, fresh_until, expiry: fresh_until + self.grace, public });
+        self.insert(
+            access,
+            Grant {
+                size,
+                fresh_until,
+                expiry: fresh_until + self.grace,
+                public,
+            },
+        );
     }
 
-    /// Extends a caller's grant to the mark of its credential, as a stale one: during an outage that credential gets no token.
+    /// Extends a caller's grant to the mark of its credential, as a stale one: during an outage that credential gets no
+    /// token.
     pub fn extend_to_mark(&mut self, access: &Access, mark: [u8; 32], now: Time) {
         if let Some(&grant) = self.find(access).filter(|grant| grant.public.is_none()) {
-            self.insert(&access.by(Some(mark)), Grant { fresh_until: now, ..grant });
+            self.insert(
+                &access.by(Some(mark)),
+                Grant {
+                    fresh_until: now,
+                    ..grant
+                },
+            );
         }
     }
 
@@ -223,7 +268,11 @@ impl AuthCache {
     /// Adds a size that was confirmed after the grant.
     pub(crate) fn confirm_size(&mut self, access: &Access, size: u64) {
         for key in [self.keys.slot(access), self.keys.slot(&access.by(None))] {
-            if let Some(Grant { size: unconfirmed @ None, .. }) = self.grants.get_mut(&key) {
+            if let Some(Grant {
+                size: unconfirmed @ None,
+                ..
+            }) = self.grants.get_mut(&key)
+            {
                 (*unconfirmed, self.changed) = (Some(size), true);
             }
         }
@@ -239,21 +288,35 @@ impl AuthCache {
     /// Removes all of the caller's own grants in the repository of `access`.
     pub fn revoke_repository(&mut self, access: &Access, now: Time) {
         let first = self.keys.refusal_slot(access);
-        let own =
-            self.grants.range(first..).map(|(slot, _)| *slot).take_while(|slot| slot[..HOLDER] == first[..HOLDER]);
+        let own = self
+            .grants
+            .range(first..)
+            .map(|(slot, _)| *slot)
+            .take_while(|slot| slot[..HOLDER] == first[..HOLDER]);
         let own = Vec::from_iter(own);
         self.changed |= own != [first];
         own.iter().for_each(|slot| _ = self.grants.remove(slot));
         if self.grants.len() < MAX_GRANTS {
-            self.grants
-                .insert(first, Grant { size: Some(0), fresh_until: now, expiry: now + self.grace, public: None });
+            self.grants.insert(
+                first,
+                Grant {
+                    size: Some(0),
+                    fresh_until: now,
+                    expiry: now + self.grace,
+                    public: None,
+                },
+            );
         }
     }
 
     /// Returns the caller's own grant, for [`Self::put_back`].
     pub fn copy(&self, access: &Access, now: Time) -> Option<SavedGrant> {
         let grant = self.find(access)?;
-        Some(SavedGrant { key: self.keys.slot(access), size: grant.size?, left: grant.expiry.since(now) })
+        Some(SavedGrant {
+            key: self.keys.slot(access),
+            size: grant.size?,
+            left: grant.expiry.since(now),
+        })
     }
 
     /// Restores a grant as a stale one, if it has been removed.
@@ -274,7 +337,8 @@ impl AuthCache {
 
     /// Removes the public grants of a blob that came with a peer's claim of its size.
     pub(crate) fn revoke_claimed(&mut self, object: Object) {
-        self.grants.retain(|_, grant| grant.public != Some(object) || grant.size.is_some());
+        self.grants
+            .retain(|_, grant| grant.public != Some(object) || grant.size.is_some());
     }
 }
 
@@ -288,7 +352,11 @@ mod tests {
     const SIZE: Option<u64> = Some(7);
 
     fn access(caller: Caller, origin: &str, digest: u8) -> Access {
-        Access { caller, object: Object(nydus_rafs::Digest([digest; 32])), origin: origin.into() }
+        Access {
+            caller,
+            object: Object(nydus_rafs::Digest([digest; 32])),
+            origin: origin.into(),
+        }
     }
 
     fn at(seconds: u64) -> Time {
@@ -305,7 +373,13 @@ mod tests {
     fn grant_binds_caller_repository_and_digest() {
         let (mut cache, ann) = granted(ANN);
         assert_eq!(cache.lookup(&ann, at(0)), Fresh(SIZE));
-        for other in [ann.by(BOB), ann.by(None), access(ANN, "r/y", 1), access(ANN, "q/x", 1), access(ANN, "r/x", 2)] {
+        for other in [
+            ann.by(BOB),
+            ann.by(None),
+            access(ANN, "r/y", 1),
+            access(ANN, "q/x", 1),
+            access(ANN, "r/x", 2),
+        ] {
             assert_eq!(cache.lookup(&other, at(0)), Unknown);
         }
         cache.revoke(&ann);
@@ -336,33 +410,67 @@ mod tests {
         let saved = cache.take_changes(at(0)).unwrap();
         assert!(cache.take_changes(at(0)).is_none());
         cache.restore(cache.keys, &saved, at(0));
-        assert_eq!([0, 3599, 3600].map(|time| cache.lookup(&ann, at(time))), [Stale(SIZE), Stale(SIZE), Unknown]);
-        assert_eq!(cache.lookup(&ann.by(BOB), at(0)), Unknown, "without a confirmed size it is not stored");
+        assert_eq!(
+            [0, 3599, 3600].map(|time| cache.lookup(&ann, at(time))),
+            [Stale(SIZE), Stale(SIZE), Unknown]
+        );
+        assert_eq!(
+            cache.lookup(&ann.by(BOB), at(0)),
+            Unknown,
+            "without a confirmed size it is not stored"
+        );
     }
 
     #[test]
     fn refusal_ends_one_caller_in_one_repository() {
-        let ended = [access(ANN, "r/x", 1), access(ANN, "r/x", 2), access(ANN, "r/x#scoped", 3)];
-        let others = [access(BOB, "r/x", 1), access(None, "r/x", 4), access(ANN, "r/y", 1), access(ANN, "q/x", 1)];
+        let ended = [
+            access(ANN, "r/x", 1),
+            access(ANN, "r/x", 2),
+            access(ANN, "r/x#scoped", 3),
+        ];
+        let others = [
+            access(BOB, "r/x", 1),
+            access(None, "r/x", 4),
+            access(ANN, "r/y", 1),
+            access(ANN, "q/x", 1),
+        ];
         let restart = |cache: &mut AuthCache| {
             let saved = cache.take_changes(at(0)).unwrap();
             cache.restore(cache.keys, &saved, at(0));
         };
         for written_by in ["this process", "an earlier process", "an earlier release"] {
             let mut cache = AuthCache::new(&Config::default());
-            ended.iter().chain(&others).for_each(|access| cache.grant(access, SIZE, at(0)));
+            ended
+                .iter()
+                .chain(&others)
+                .for_each(|access| cache.grant(access, SIZE, at(0)));
             if written_by == "an earlier process" {
                 restart(&mut cache);
             } else if written_by == "an earlier release" {
-                let saved = |access| SavedGrant { key: cache.keys.key(access), size: 7, left: Duration::from_secs(9) };
+                let saved = |access| SavedGrant {
+                    key: cache.keys.key(access),
+                    size: 7,
+                    left: Duration::from_secs(9),
+                };
                 let saved = Vec::from_iter(ended.iter().chain(&others).map(saved));
                 cache.restore(cache.keys, &saved, at(0));
             }
-            assert!(ended.iter().all(|access| cache.exact(access, at(0)) != Unknown), "{written_by}");
+            assert!(
+                ended.iter().all(|access| cache.exact(access, at(0)) != Unknown),
+                "{written_by}"
+            );
             cache.revoke_repository(&ended[0], at(0));
             restart(&mut cache);
-            assert_eq!(ended.each_ref().map(|access| cache.exact(access, at(0))), [Unknown; 3], "{written_by}");
-            assert_eq!(others.each_ref().map(|access| cache.exact(access, at(0))), [Stale(SIZE); 4], "{written_by}");
+            assert_eq!(
+                ended.each_ref().map(|access| cache.exact(access, at(0))),
+                [Unknown; 3],
+                "{written_by}"
+            );
+            assert_eq!(
+                others.each_ref().map(|access| cache.exact(access, at(0))),
+                [Stale(SIZE); 4],
+                "{written_by}"
+            );
         }
     }
 
@@ -381,7 +489,11 @@ mod tests {
     fn memory_is_bounded() {
         let (mut cache, ann) = granted(ANN);
         for number in 0..MAX_GRANTS as u64 + 10 {
-            cache.grant(&ann.by(Some(cache.keys.caller(&number.to_le_bytes()))), SIZE, Time(number));
+            cache.grant(
+                &ann.by(Some(cache.keys.caller(&number.to_le_bytes()))),
+                SIZE,
+                Time(number),
+            );
         }
         assert!((MAX_GRANTS / 4..=MAX_GRANTS).contains(&cache.grants.len()));
     }

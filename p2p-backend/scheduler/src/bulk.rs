@@ -1,4 +1,5 @@
-//! The blobs that are read in bulk. Their readers want as many pieces as the link can take, so the fixed windows make way.
+//! The blobs that are read in bulk. Their readers want as many pieces as the link can take, so the fixed windows make
+//! way.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -64,7 +65,12 @@ impl BulkBlobs {
     /// Returns the limits that hold now. Beside demand, prefetch keeps all of them.
     pub(crate) fn limits(&self, urgency: Urgency, now: Time) -> FixedLimits {
         if urgency == Urgency::Prefetch && self.has_demand(now) {
-            FixedLimits { window: true, node_window: true, prefetch_window: true, prefetch_reads: true }
+            FixedLimits {
+                window: true,
+                node_window: true,
+                prefetch_window: true,
+                prefetch_reads: true,
+            }
         } else {
             self.fixed
         }
@@ -80,7 +86,9 @@ impl BulkBlobs {
     }
 
     pub(crate) fn extend_own(&mut self, object: Object, from: Time) {
-        self.blobs.entry(object).and_modify(|blob| blob.own_until = from + LIFETIME);
+        self.blobs
+            .entry(object)
+            .and_modify(|blob| blob.own_until = from + LIFETIME);
     }
 
     pub(crate) fn unmark_own(&mut self, object: Object, now: Time) {
@@ -92,17 +100,24 @@ impl BulkBlobs {
     }
 
     pub(crate) fn own_since(&self, object: Object, now: Time) -> Option<Time> {
-        self.blobs.get(&object).filter(|blob| blob.own_until > now).map(|blob| blob.own_since)
+        self.blobs
+            .get(&object)
+            .filter(|blob| blob.own_until > now)
+            .map(|blob| blob.own_since)
     }
 
     /// Whether this node's requests for a blob may exceed the windows.
     pub(crate) fn is_wide(&self, object: Object, now: Time) -> bool {
-        self.blobs.get(&object).is_some_and(|blob| blob.own_until > now && blob.throttled_until <= now)
+        self.blobs
+            .get(&object)
+            .is_some_and(|blob| blob.own_until > now && blob.throttled_until <= now)
     }
 
     /// Whether this node or a peer reads a blob in bulk.
     pub(crate) fn contains(&self, object: Object, now: Time) -> bool {
-        self.blobs.get(&object).is_some_and(|blob| blob.own_until.max(blob.peers_until) > now)
+        self.blobs
+            .get(&object)
+            .is_some_and(|blob| blob.own_until.max(blob.peers_until) > now)
     }
 
     pub(crate) fn frontier(&self, object: Object) -> u32 {
@@ -114,7 +129,9 @@ impl BulkBlobs {
     }
 
     pub(crate) fn throttle(&mut self, object: Object, now: Time) {
-        self.blobs.entry(object).and_modify(|blob| blob.throttled_until = now + THROTTLED);
+        self.blobs
+            .entry(object)
+            .and_modify(|blob| blob.throttled_until = now + THROTTLED);
     }
 
     pub(crate) fn is_throttled(&self, object: Object, now: Time) -> bool {
@@ -122,7 +139,9 @@ impl BulkBlobs {
     }
 
     pub(crate) fn limit_reads(&mut self, object: Object, accepted: usize, now: Time) {
-        self.blobs.entry(object).and_modify(|blob| blob.accepted_reads = (accepted, now + LIFETIME));
+        self.blobs
+            .entry(object)
+            .and_modify(|blob| blob.accepted_reads = (accepted, now + LIFETIME));
     }
 
     pub(crate) fn max_reads(&self, object: Object, now: Time) -> usize {

@@ -34,8 +34,8 @@ pub(crate) struct Blob {
     pub(crate) size_hint: Option<SizeClaim>,
     pub(crate) registry: RegistryRecord,
     pub(crate) attestations: Attestations,
-    /// After a mismatch of the whole: the peers whose attestations the registry contradicts, each with a piece and the sum that was read.
-    /// They are guilty only once the whole has matched with those bytes.
+    /// After a mismatch of the whole: the peers whose attestations the registry contradicts, each with a piece and the
+    /// sum that was read. They are guilty only once the whole has matched with those bytes.
     pub(crate) accused: Option<BTreeMap<Peer, (u32, Sum)>>,
     /// Since when it is no longer advertised, and due to be deleted.
     pub(crate) withdrawn: Option<Time>,
@@ -115,14 +115,25 @@ impl Catalog {
     /// Returns the cached pieces that rest on this peer's attestation alone.
     pub(crate) fn attested_only_by(&self, peer: Peer) -> Vec<Place> {
         let unverified = self.blobs.iter().filter(|(_, blob)| !blob.verified);
-        unverified.flat_map(|(object, blob)| blob.attestations.only_by(peer).map(|piece| object.at(piece))).collect()
+        unverified
+            .flat_map(|(object, blob)| blob.attestations.only_by(peer).map(|piece| object.at(piece)))
+            .collect()
     }
 
     /// Returns the advertised blobs with the tenths of each that are cached.
     pub(crate) fn summary(&self) -> Vec<(Object, u8)> {
-        let tenths = |blob: &Blob| blob.size.pieces().and_then(|all| (blob.have.len() * 10).checked_div(all));
-        let held = self.blobs.iter().filter(|(_, blob)| !blob.have.is_empty() && blob.withdrawn.is_none());
-        held.map(|(object, blob)| (*object, tenths(blob).unwrap_or(0).min(10) as u8)).take(MAX_OBJECTS).collect()
+        let tenths = |blob: &Blob| {
+            blob.size
+                .pieces()
+                .and_then(|all| (blob.have.len() * 10).checked_div(all))
+        };
+        let held = self
+            .blobs
+            .iter()
+            .filter(|(_, blob)| !blob.have.is_empty() && blob.withdrawn.is_none());
+        held.map(|(object, blob)| (*object, tenths(blob).unwrap_or(0).min(10) as u8))
+            .take(MAX_OBJECTS)
+            .collect()
     }
 }
 

@@ -1,7 +1,8 @@
 //! The clock times this node's peers, and decides which are clearly slower than what this node could do without them.
 //!
-//! A peer that has a piece is timed by its bytes. A peer that waits for the piece itself may be held up by the registry, which would hold
-//! up any other node too. Such a peer is timed by its answers to pings, and by a second read (`second_read`).
+//! A peer that has a piece is timed by its bytes. A peer that waits for the piece itself may be held up by the
+//! registry, which would hold up any other node too. Such a peer is timed by its answers to pings, and by a second read
+//! (`second_read`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,21 +16,27 @@ use crate::view::Peer;
 
 /// The clock looks at the open requests at this interval.
 pub(crate) const TICK: Duration = Duration::from_millis(25);
-/// Time in which arriving bytes fill this node's link is not added to a peer's debt. This is the most that is left out per tick.
+/// Time in which arriving bytes fill this node's link is not added to a peer's debt. This is the most that is left out
+/// per tick.
 ///
 /// It is less than a tick, so that a late peer still gains debt, and is noticed, on a full link.
 const MAX_BUSY: Duration = Duration::from_millis(19);
-/// A healthy peer divides its link among up to this many receivers, so its pieces may take this many times the pace without adding debt.
+/// A healthy peer divides its link among up to this many receivers, so its pieces may take this many times the pace
+/// without adding debt.
 const RECEIVERS: u32 = 8;
-/// The first source of a node must deliver a piece in this time (10 Mbit/s), because there is no other source to compare it with.
+/// The first source of a node must deliver a piece in this time (10 Mbit/s), because there is no other source to
+/// compare it with.
 const UNCOMPARED_PIECE: Duration = Duration::from_millis(800);
-/// The delay of a tick counts into `Clock::lag` only up to this time. A longer delay is an outage, which says nothing about the next tick.
+/// The delay of a tick counts into `Clock::lag` only up to this time. A longer delay is an outage, which says nothing
+/// about the next tick.
 const MAX_LAG: Duration = Duration::from_millis(250);
 /// Each tick multiplies `Clock::lag` by this factor, which halves the lag within a second.
 const LAG_DECAY: f64 = 0.98;
-/// A handshake and the slow start of a connection take this many round trips, so a peer is allowed that much extra time.
+/// A handshake and the slow start of a connection take this many round trips, so a peer is allowed that much extra
+/// time.
 const ROUND_TRIPS: u32 = 8;
-/// On a full link, a peer's answer may be queued behind this many pieces, so the peer is allowed their time on top of its timeout.
+/// On a full link, a peer's answer may be queued behind this many pieces, so the peer is allowed their time on top of
+/// its timeout.
 const QUEUED_PIECES: u32 = 2;
 
 #[derive(Debug, Default)]
@@ -45,7 +52,8 @@ pub(crate) struct Clock {
     round_trip: Duration,
     /// The longest recent delay of a tick. Whatever delays this process may delay its peers too.
     lag: Duration,
-    /// The first two senders from which bytes have arrived, with this node's own ID for its reads. `can_compare` decides by them.
+    /// The first two senders from which bytes have arrived, with this node's own ID for its reads. `can_compare`
+    /// decides by them.
     sources: BTreeSet<Peer>,
 }
 
@@ -85,10 +93,12 @@ impl Clock {
     /// Adds one tick to the debt of each awaited peer.
     pub(crate) fn tick(&mut self, cx: &Context, peers: &mut Peers, seen: &Observation<'_>) {
         // A late tick counts as one tick, because no peer is to blame for what has held up this node.
-        // The time in which other transfers filled the link is not added to the debt either, because the full link may have caused the wait.
+        // The time in which other transfers filled the link is not added to the debt either, because the full link may
+        // have caused the wait.
         let busy = self.busy.min(MAX_BUSY);
         peers.lateness.advance(seen.awaited, TICK.saturating_sub(busy));
-        // That is no excuse for a late answer, which needs no share of the link. The round trip already includes its wait in the link's queue.
+        // That is no excuse for a late answer, which needs no share of the link. The round trip already includes its
+        // wait in the link's queue.
         peers.lateness.charge(seen.unanswered, busy);
         self.busy = self.busy.saturating_sub(TICK).min(cx.timing.pace());
         self.transfers = seen.transfers;
@@ -116,7 +126,8 @@ impl Clock {
 
     /// Returns how long a piece may take from `source` without adding debt.
     ///
-    /// That is the time which a healthy peer would need if it also served many other receivers, and shared this node's link with other senders.
+    /// That is the time which a healthy peer would need if it also served many other receivers, and shared this node's
+    /// link with other senders.
     fn allowance(&self, cx: &Context, peers: &Peers, source: Peer) -> Duration {
         let queue = peers.health.stated_backlog(&source).min(RECEIVERS);
         let shares = RECEIVERS + queue + 2 * self.transfers.saturating_sub(1);
@@ -129,7 +140,8 @@ impl Clock {
 
     /// Updates the pace, by which peers are judged, with the time that the last piece took.
     pub(crate) fn sample_pace(&mut self, cx: &mut Context, peers: &Peers, took: Duration, is_reading_registry: bool) {
-        // The senders must have shared the whole sample. A fast one that joins a slow one completes the sample at once, and has not caused its length.
+        // The senders must have shared the whole sample. A fast one that joins a slow one completes the sample at once,
+        // and has not caused its length.
         let was_shared = std::mem::replace(&mut self.fewest_transfers, self.transfers) > 1;
         // A very slow piece that no single peer can have caused shows that this node's own link has slowed down.
         // The old pace is then discarded, because every peer would seem slow by it.
@@ -146,19 +158,27 @@ impl Clock {
         Rule::Clock.limit(cx.config.peer_timeout + measured)
     }
 
-    /// Returns the part of a wait that this node's own delays and the network can explain. A late peer gets this much longer before it is raced.
+    /// Returns the part of a wait that this node's own delays and the network can explain. A late peer gets this much
+    /// longer before it is raced.
     pub(crate) fn slack(&self) -> Duration {
         self.lag * ROUND_TRIPS + self.round_trip * 2
     }
 
-    /// Whether the pace has been measured with more than one peer, or with the registry. Only then can it show that one peer is slow.
+    /// Whether the pace has been measured with more than one peer, or with the registry. Only then can it show that one
+    /// peer is slow.
     pub(crate) fn can_compare(&self, cx: &Context, peers: &Peers) -> bool {
         cx.timing.is_measured() && (self.sources.len() > 1 || self.sources.contains(&peers.me))
     }
 
-    /// Returns whether a peer is to be passed over, because of its debt or its repeated pauses. If the peer is silent now, that pause is recorded.
+    /// Returns whether a peer is to be passed over, because of its debt or its repeated pauses. If the peer is silent
+    /// now, that pause is recorded.
     pub(crate) fn judge(&self, cx: &Context, peers: &mut Peers, awaited: AwaitedPeer) -> bool {
-        let AwaitedPeer { peer, asked, is_only_source, grace } = awaited;
+        let AwaitedPeer {
+            peer,
+            asked,
+            is_only_source,
+            grace,
+        } = awaited;
         let patience = self.patience(cx);
         let heard = peers.health.last_ran(&peer);
         let silence = cx.now.since(heard.max(asked));
@@ -167,15 +187,17 @@ impl Clock {
         let is_long_pause = silence >= timeout + measured / 2;
         let is_short_pause = silence >= timeout + measured / ROUND_TRIPS + self.lag * 2;
         if is_long_pause || is_short_pause {
-            // Only repeated pauses get a peer passed over. A single pause is left to the timeout for silence, whose penalty is milder:
-            // it ends as soon as the peer makes contact.
+            // Only repeated pauses get a peer passed over. A single pause is left to the timeout for silence, whose
+            // penalty is milder: it ends as soon as the peer makes contact.
             peers.lateness.note_pause(peer, heard, is_long_pause, cx.now);
             return peers.lateness.stutters(&peer) && Rule::Stutter.holds();
         }
         let may_be_pausing = cx.now.since(heard) >= cx.config.keepalive_interval;
-        // Without a comparison, the pace is only a guess. A peer is judged by that guess only if no other transfer is open that could correct it.
+        // Without a comparison, the pace is only a guess. A peer is judged by that guess only if no other transfer is
+        // open that could correct it.
         let has_yardstick = self.can_compare(cx, peers) || is_only_source;
-        // Peers that are late together probably have a common cause, so the debt that each may reach is multiplied by their number.
+        // Peers that are late together probably have a common cause, so the debt that each may reach is multiplied by
+        // their number.
         let late_peers = peers.lateness.debtors(patience / 2).max(1) as u32;
         !may_be_pausing && has_yardstick && peers.lateness.debt(&peer) >= patience * late_peers + grace
     }
@@ -193,11 +215,19 @@ mod tests {
         for (senders, pace) in [([2, 2], slow), ([1, 2], fast)] {
             let mut cx = Context::new(Config::default(), 0, Time(0));
             let mut peers = Peers::new(Peer([1; 32]), cx.now);
-            let mut clock = Clock { transfers: 2, ..Clock::default() };
+            let mut clock = Clock {
+                transfers: 2,
+                ..Clock::default()
+            };
             clock.sample_pace(&mut cx, &peers, fast, false);
             for transfers in senders {
                 let none = BTreeSet::new();
-                let seen = Observation { awaited: &none, unanswered: &none, transfers, round_trip: Duration::ZERO };
+                let seen = Observation {
+                    awaited: &none,
+                    unanswered: &none,
+                    transfers,
+                    round_trip: Duration::ZERO,
+                };
                 clock.tick(&cx, &mut peers, &seen);
             }
             clock.sample_pace(&mut cx, &peers, slow, false);

@@ -1,4 +1,5 @@
-//! The scheduler's settings. Timeouts are lower bounds, which `timing` lengthens. docs/dev/protocol.md gives the reasons for the defaults.
+//! The scheduler's settings. Timeouts are lower bounds, which `timing` lengthens. docs/dev/protocol.md gives the
+//! reasons for the defaults.
 
 use std::time::Duration;
 
@@ -83,7 +84,8 @@ pub struct Config {
     pub trust: Trust,
     /// Holders that are remembered per blob.
     pub neighbours: usize,
-    /// The registries that may be read. `*` stands for all whose name does not begin with `@`, as that of a source does.
+    /// The registries that may be read. `*` stands for all whose name does not begin with `@`, as that of a source
+    /// does.
     pub registries: Vec<String>,
     /// Those that are read with this node's account, so their blobs are not declared public.
     pub lent: Vec<String>,
@@ -94,7 +96,9 @@ pub struct Config {
 impl Config {
     pub(crate) fn reads(&self, origin: &str) -> bool {
         let host = split_origin(origin).0;
-        self.registries.iter().any(|name| name == host || name == "*" && !host.is_empty() && !host.starts_with('@'))
+        self.registries
+            .iter()
+            .any(|name| name == host || name == "*" && !host.is_empty() && !host.starts_with('@'))
     }
 
     pub(crate) fn lends(&self, origin: &str) -> bool {

@@ -45,7 +45,15 @@ pub(crate) struct Context {
 impl Context {
     pub(crate) fn new(config: Config, seed: u64, now: Time) -> Self {
         let rng = fastrand::Rng::with_seed(seed);
-        Self { config, rng, now, timing: Timing::default(), timers: BTreeSet::new(), commands: Vec::new(), last_id: 0 }
+        Self {
+            config,
+            rng,
+            now,
+            timing: Timing::default(),
+            timers: BTreeSet::new(),
+            commands: Vec::new(),
+            last_id: 0,
+        }
     }
 
     /// Lengthens a timeout for a piece by what this node has measured.
@@ -81,7 +89,9 @@ impl Context {
 
     /// A timer that a handler sets for the past fires in the next step, so a mistake cannot make a step endless.
     pub(crate) fn take_due(&mut self) -> BTreeSet<(Time, Timer)> {
-        let later = self.timers.split_off(&(self.now + Duration::from_micros(1), Timer::Outgoing(OutgoingId(0))));
+        let later = self
+            .timers
+            .split_off(&(self.now + Duration::from_micros(1), Timer::Outgoing(OutgoingId(0))));
         std::mem::replace(&mut self.timers, later)
     }
 }

@@ -22,9 +22,11 @@ pub(crate) use group::WAITING_COST;
 
 /// The most groups per blob whose ranking of home nodes is cached.
 const MAX_HOMES: usize = 4096;
-/// Peers gossip summaries that name their cached blobs. For each blob, this node remembers at most this many peers that have named it.
+/// Peers gossip summaries that name their cached blobs. For each blob, this node remembers at most this many peers that
+/// have named it.
 const MAX_CLAIMS: usize = 8;
-/// The most groups (256 GiB) for which this node lists one peer as a holder. The limit bounds the memory that one peer's reports can take.
+/// The most groups (256 GiB) for which this node lists one peer as a holder. The limit bounds the memory that one
+/// peer's reports can take.
 const MAX_LISTED_GROUPS: u32 = 65_536;
 
 #[derive(Debug, Default)]
@@ -39,7 +41,8 @@ pub(crate) struct Directory {
 
 #[derive(Debug, Default)]
 struct BlobDirectory {
-    /// The cached home nodes of each group, with the epoch (version) of the membership view. They are computed again when the view has changed.
+    /// The cached home nodes of each group, with the epoch (version) of the membership view. They are computed again
+    /// when the view has changed.
     homes: BTreeMap<u32, (u64, Homes)>,
     groups: BTreeMap<u32, HolderDirectory>,
     neighbours: PeerAvailability,
@@ -77,7 +80,9 @@ impl Directory {
 
     pub(crate) fn homes(&mut self, peers: &Peers, object: Object, group: u32) -> Homes {
         let compute = || peers.view().homes(&peers.me, &object, group);
-        let Some(BlobDirectory { homes, .. }) = self.blobs.get_mut(&object) else { return compute() };
+        let Some(BlobDirectory { homes, .. }) = self.blobs.get_mut(&object) else {
+            return compute();
+        };
         if homes.len() >= MAX_HOMES && !homes.contains_key(&group) {
             // Blobs are mostly read in order, so the first group is the least likely to be needed again.
             homes.pop_first();
@@ -114,11 +119,16 @@ impl Directory {
 
     /// Returns the holders of a piece that this node has listed in its role as the home node of the piece's group.
     pub(crate) fn listed_holders(&self, at: Place) -> impl Iterator<Item = &Peer> {
-        self.group(at.object, at.group()).into_iter().flat_map(move |group| group.holders(at.piece))
+        self.group(at.object, at.group())
+            .into_iter()
+            .flat_map(move |group| group.holders(at.piece))
     }
 
     pub(crate) fn holders(&self, at: Place) -> impl Iterator<Item = &Peer> {
-        let neighbours = self.neighbours(at.object).iter().filter(move |(_, other)| other.have.has(at.piece));
+        let neighbours = self
+            .neighbours(at.object)
+            .iter()
+            .filter(move |(_, other)| other.have.has(at.piece));
         neighbours.map(|(peer, _)| peer).chain(self.listed_holders(at))
     }
 
@@ -127,9 +137,12 @@ impl Directory {
         self.claims.get(&object).into_iter().flatten().copied()
     }
 
-    /// Whether no peer except `reader` has requested a blob for its own local readers since `since`, as far as this node knows.
+    /// Whether no peer except `reader` has requested a blob for its own local readers since `since`, as far as this
+    /// node knows.
     pub(crate) fn is_sole_reader(&self, reader: Peer, object: Object, since: Time) -> bool {
-        self.neighbours(object).iter().all(|(peer, other)| *peer == reader || other.read_at <= Some(since))
+        self.neighbours(object)
+            .iter()
+            .all(|(peer, other)| *peer == reader || other.read_at <= Some(since))
     }
 
     /// Returns the least loaded holders of any piece in `mask`, which a `Busy` reply names as alternatives.
@@ -143,28 +156,43 @@ impl Directory {
             }
         }
         found.sort_unstable();
-        let holder = |(load, _, peer, have)| Holder { peer, have, coming: Mask::NONE, backlog: saturate(load) };
+        let holder = |(load, _, peer, have)| Holder {
+            peer,
+            have,
+            coming: Mask::NONE,
+            backlog: saturate(load),
+        };
         found.into_iter().take(MAX_HOLDERS).map(holder).collect()
     }
 
     /// Returns the least loaded holders of a blob that are in the zone of the peer `to`, or in its pool of small zones.
     ///
-    /// This node names them to that peer in a `HaveMap` to spread the load, because the holders that the peer knows already tend to be the busiest.
+    /// This node names them to that peer in a `HaveMap` to spread the load, because the holders that the peer knows
+    /// already tend to be the busiest.
     pub(crate) fn idlest(&self, cx: &mut Context, peers: &Peers, object: Object, to: &Peer) -> Vec<Other> {
         let (now, skip) = (cx.now, cx.rng.usize(..cx.config.neighbours.max(1)));
         let holders = self.neighbours(object).iter().map(|(peer, other)| (*peer, &other.have));
         let holders = holders.filter(|(peer, have)| {
             !have.is_empty() && peers.can_recommend(peer, now) && peers.view().are_near(peer, to)
         });
-        let mut holders: Vec<_> = holders.map(|(peer, have)| (peers.health.load(&peer, now), peer, have)).collect();
+        let mut holders: Vec<_> = holders
+            .map(|(peer, have)| (peers.health.load(&peer, now), peer, have))
+            .collect();
         let first = skip % holders.len().max(1);
         holders.rotate_left(first);
         holders.sort_by_key(|(load, ..)| *load);
         let idlest = holders.into_iter().take(MAX_HOLDERS);
-        idlest.map(|(load, peer, have)| Other { peer, have: have.clone(), backlog: saturate(load) }).collect()
+        idlest
+            .map(|(load, peer, have)| Other {
+                peer,
+                have: have.clone(),
+                backlog: saturate(load),
+            })
+            .collect()
     }
 
-    /// Returns whether a peer may be recorded as a holder in a group: it is listed there already, or `add` is set and it is below its limit.
+    /// Returns whether a peer may be recorded as a holder in a group: it is listed there already, or `add` is set and
+    /// it is below its limit.
     ///
     /// In the second case, the group is counted against that limit, `MAX_LISTED_GROUPS`.
     pub(crate) fn admit(&mut self, peer: Peer, object: Object, group: u32, add: bool) -> bool {
@@ -177,16 +205,27 @@ impl Directory {
         adds
     }
 
-    /// Records that a peer will soon hold the pieces that it has requested from this home node, so that later requesters can be referred to it.
+    /// Records that a peer will soon hold the pieces that it has requested from this home node, so that later
+    /// requesters can be referred to it.
     pub(crate) fn expect(&mut self, scope: Scope, mask: Mask, now: Time) {
         if self.admit(scope.peer, scope.object, scope.group, true) {
-            self.entry(scope.object).groups.entry(scope.group).or_default().expect(scope.peer, mask, now);
+            self.entry(scope.object)
+                .groups
+                .entry(scope.group)
+                .or_default()
+                .expect(scope.peer, mask, now);
         }
     }
 
     pub(crate) fn uploaded(&mut self, scope: Scope, piece: u32, now: Time) {
-        let Some(blob) = self.blobs.get_mut(&scope.object) else { return };
-        if let Some(group) = blob.groups.get_mut(&scope.group).filter(|_| scope.mode != RequestMode::Holder) {
+        let Some(blob) = self.blobs.get_mut(&scope.object) else {
+            return;
+        };
+        if let Some(group) = blob
+            .groups
+            .get_mut(&scope.group)
+            .filter(|_| scope.mode != RequestMode::Holder)
+        {
             group.record(scope.peer, Mask::of(piece), false, now);
         }
         blob.neighbours.uploaded(&scope.peer, piece);
@@ -198,13 +237,16 @@ impl Directory {
         let group = blob.groups.entry(update.group).or_default();
         let new = group.record(from, update.have, update.all, cx.now);
         let returned = group.renew(from, update, cx.now + lease_time(cx)).without(update.have);
-        returned.pieces(update.group).for_each(|piece| blob.neighbours.miss(&from, piece));
+        returned
+            .pieces(update.group)
+            .for_each(|piece| blob.neighbours.miss(&from, piece));
         new
     }
 
     /// Records the blobs that a peer's gossiped summary names.
     ///
-    /// Returns false, and ignores the summary, if its generation is outdated, which means that the peer has lost its cache since it was sent.
+    /// Returns false, and ignores the summary, if its generation is outdated, which means that the peer has lost its
+    /// cache since it was sent.
     pub(crate) fn apply_summary(&mut self, from: Peer, summary: &Summary) -> bool {
         let generation = self.generations.entry(from).or_insert(summary.generation);
         if summary.generation < *generation {
@@ -213,7 +255,8 @@ impl Directory {
         if std::mem::replace(generation, summary.generation) < summary.generation {
             self.forget(&from);
         }
-        self.claims.retain(|_, peers| !(peers.remove(&from) && peers.is_empty()));
+        self.claims
+            .retain(|_, peers| !(peers.remove(&from) && peers.is_empty()));
         for (object, _) in &summary.objects {
             if self.claims.len() < MAX_BLOBS || self.claims.contains_key(object) {
                 let peers = self.claims.entry(*object).or_default();
@@ -226,8 +269,14 @@ impl Directory {
     pub(crate) fn lease(&mut self, cx: &mut Context, scope: Scope, mask: Mask) {
         let blob = self.entry(scope.object);
         let until = cx.now + Rule::Lease.limit(lease_time(cx) * FIRST_LEASE_FACTOR);
-        blob.groups.entry(scope.group).or_default().lease(cx, scope.peer, mask, until);
-        blob.neighbours.entry(cx, scope.peer).coming.extend(&mask.pieces(scope.group).collect());
+        blob.groups
+            .entry(scope.group)
+            .or_default()
+            .lease(cx, scope.peer, mask, until);
+        blob.neighbours
+            .entry(cx, scope.peer)
+            .coming
+            .extend(&mask.pieces(scope.group).collect());
         cx.emit(Command::Count(Incident::Lease));
     }
 
@@ -238,28 +287,42 @@ impl Directory {
     }
 
     pub(crate) fn is_leased_to(&self, at: Place, peer: &Peer, now: Time) -> bool {
-        self.group(at.object, at.group()).is_some_and(|group| group.is_leased_to(peer, at.piece, now))
+        self.group(at.object, at.group())
+            .is_some_and(|group| group.is_leased_to(peer, at.piece, now))
     }
 
-    /// Returns the pieces of a blob that a peer does not have yet, and is reading from the registry under a lease from this node.
+    /// Returns the pieces of a blob that a peer does not have yet, and is reading from the registry under a lease from
+    /// this node.
     pub(crate) fn coming_by_lease(&self, object: Object, peer: &Peer, now: Time) -> Pieces {
-        let coming = self.neighbours(object).get(peer).into_iter().flat_map(|other| other.coming.iter());
-        coming.filter(|piece| self.is_leased_to(object.at(*piece), peer, now)).collect()
+        let coming = self
+            .neighbours(object)
+            .get(peer)
+            .into_iter()
+            .flat_map(|other| other.coming.iter());
+        coming
+            .filter(|piece| self.is_leased_to(object.at(*piece), peer, now))
+            .collect()
     }
 
     pub(crate) fn is_leased(&self, at: Place, now: Time) -> bool {
-        self.group(at.object, at.group()).is_some_and(|group| group.leased(now).has(at.piece))
+        self.group(at.object, at.group())
+            .is_some_and(|group| group.leased(now).has(at.piece))
     }
 
     /// Drops a group's expired leases, and returns the pieces that are still leased.
     pub(crate) fn live_leases(&mut self, object: Object, group: u32, now: Time) -> Mask {
-        let Some(group) = self.entry(object).groups.get_mut(&group) else { return Mask::NONE };
+        let Some(group) = self.entry(object).groups.get_mut(&group) else {
+            return Mask::NONE;
+        };
         group.expire_leases(now);
         group.leased(now)
     }
 
     pub(crate) fn revoke_leases(&mut self, peer: &Peer) {
-        self.blobs.values_mut().flat_map(|blob| blob.groups.values_mut()).for_each(|group| group.revoke_leases(peer));
+        self.blobs
+            .values_mut()
+            .flat_map(|blob| blob.groups.values_mut())
+            .for_each(|group| group.revoke_leases(peer));
     }
 
     /// Forgets which pieces of any blob a peer holds, and revokes its leases.
@@ -279,11 +342,14 @@ impl Directory {
 
     pub(crate) fn clean_up(&mut self, peers: &Peers, now: Time) {
         self.generations.retain(|peer, _| peers.in_view(peer));
-        self.claims.values_mut().for_each(|claimants| claimants.retain(|peer| peers.in_view(peer)));
+        self.claims
+            .values_mut()
+            .for_each(|claimants| claimants.retain(|peer| peers.in_view(peer)));
         self.claims.retain(|_, claimants| !claimants.is_empty());
         self.listed.clear();
         for blob in self.blobs.values_mut() {
-            blob.groups.retain(|_, group| group.clean_up(now, peers, &mut self.listed));
+            blob.groups
+                .retain(|_, group| group.clean_up(now, peers, &mut self.listed));
         }
     }
 }

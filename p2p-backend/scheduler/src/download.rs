@@ -267,7 +267,11 @@ impl Download {
     }
 
     pub(crate) fn lease_from(&self) -> Option<Peer> {
-        if let Some(Mandate::LeaseFrom(home)) = self.mandate { Some(home) } else { None }
+        if let Some(Mandate::LeaseFrom(home)) = self.mandate {
+            Some(home)
+        } else {
+            None
+        }
     }
 
     /// Whether peers depend on it.
@@ -288,7 +292,9 @@ impl Download {
     /// Returns the upstream that is read next: each suitable mirror once, then the registry.
     pub(crate) fn next_upstream(&self, config: &Config) -> Upstream {
         let mut mirrors = (self.attempts.next_mirror..config.mirrors.len()).map(Upstream::Mirror);
-        mirrors.find(|mirror| self.takes(Provenance::of(*mirror, config))).unwrap_or(Upstream::Registry)
+        mirrors
+            .find(|mirror| self.takes(Provenance::of(*mirror, config)))
+            .unwrap_or(Upstream::Registry)
     }
 
     pub(crate) fn end_lease(&mut self) -> Option<Peer> {
@@ -296,11 +302,18 @@ impl Download {
     }
 
     pub(crate) fn sources(&self) -> &[Source] {
-        if let State::Fetching { sources, .. } = &self.state { sources } else { &[] }
+        if let State::Fetching { sources, .. } = &self.state {
+            sources
+        } else {
+            &[]
+        }
     }
 
     pub(crate) fn read(&self) -> Option<Source> {
-        self.sources().iter().copied().find(|source| matches!(source, Source::Upstream(_)))
+        self.sources()
+            .iter()
+            .copied()
+            .find(|source| matches!(source, Source::Upstream(_)))
     }
 
     pub(crate) fn is_queued(&self) -> bool {

@@ -1,7 +1,8 @@
 //! All nodes divide an object, as it is stored, in the same way: into pieces of 1 MiB, and groups of four pieces.
 //!
-//! Each group has one home node, and a piece request covers one group. Smaller groups would spread the start of a mass pull over more
-//! nodes, and larger ones would need fewer registry requests. Four pieces balance both (docs/dev/protocol.md).
+//! Each group has one home node, and a piece request covers one group. Smaller groups would spread the start of a mass
+//! pull over more nodes, and larger ones would need fewer registry requests. Four pieces balance both
+//! (docs/dev/protocol.md).
 
 use std::fmt;
 use std::ops::Range;
@@ -17,14 +18,16 @@ pub const GROUP: u32 = 4;
 /// The most pieces that an object can have, which amounts to 1 TiB.
 pub const MAX_PIECES: u32 = 1 << 20;
 
-/// The name of a blob or file that nodes share. It is the digest or, for a file without one, a hash of its URL and validator (such as an `ETag`).
+/// The name of a blob or file that nodes share. It is the digest or, for a file without one, a hash of its URL and
+/// validator (such as an `ETag`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Object(pub Digest);
 
 /// The way in which the whole content of an object is verified.
 ///
-/// The kind is encoded in the object's 32-byte name, so that every node and cache can tell it from the name alone. The names of all kinds
-/// but `Sha256` begin with a marker such as `shoal:gitsha`. A real sha256 that begins with a marker is refused, lest it pass for that kind.
+/// The kind is encoded in the object's 32-byte name, so that every node and cache can tell it from the name alone. The
+/// names of all kinds but `Sha256` begin with a marker such as `shoal:gitsha`. A real sha256 that begins with a marker
+/// is refused, lest it pass for that kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Check {
     /// The name is the sha256 of the content.
@@ -45,7 +48,8 @@ impl Object {
     const PUT: &[u8; 12] = b"shoal:putsha";
     const UNCHECKED: &[u8; 12] = b"shoal:nohash";
     const SCOPED: &[u8; 6] = b"shoal/";
-    /// A scoped name consists of the marker `SCOPED`, a tag and a hash (see [`Object::scoped`]). The tag ends, and the hash begins, at this offset.
+    /// A scoped name consists of the marker `SCOPED`, a tag and a hash (see [`Object::scoped`]). The tag ends, and the
+    /// hash begins, at this offset.
     const TAG_END: usize = 18;
 
     /// Names a file by its git blob id.
@@ -58,16 +62,19 @@ impl Object {
         Self::marked(Self::PUT, &sha256)
     }
 
-    /// Names a file whose hash is unknown. `description`, such as the file's URL and validator, must change whenever the content does.
+    /// Names a file whose hash is unknown. `description`, such as the file's URL and validator, must change whenever
+    /// the content does.
     pub fn unchecked(description: &[u8]) -> Self {
         Self::marked(Self::UNCHECKED, blake3::hash(description).as_bytes())
     }
 
-    /// Names the content with this `sha256` within one `scope`, a part of the cache that keeps an untrusted origin's data apart from other data.
+    /// Names the content with this `sha256` within one `scope`, a part of the cache that keeps an untrusted origin's
+    /// data apart from other data.
     ///
-    /// The name consists of a marker, a 12-byte tag that hashes the scope and the sha256, and 14 bytes that hash the tag and the sha256.
-    /// With those last bytes, any node can verify the whole content without knowing the scope. An attacker needs 2^96 tries to find another
-    /// scope with the same name, and 2^112 to find other content. The tag salts the last bytes, so searching for a collision is no easier.
+    /// The name consists of a marker, a 12-byte tag that hashes the scope and the sha256, and 14 bytes that hash the
+    /// tag and the sha256. With those last bytes, any node can verify the whole content without knowing the scope. An
+    /// attacker needs 2^96 tries to find another scope with the same name, and 2^112 to find other content. The tag
+    /// salts the last bytes, so searching for a collision is no easier.
     pub fn scoped(scope: &str, sha256: &Digest) -> Self {
         let tag = blake3::Hasher::new_derive_key("shoal objects: a scope")
             .update(&sha256.0)
@@ -100,7 +107,9 @@ impl Object {
     }
 
     fn marked(mark: &[u8; 12], id: &[u8]) -> Self {
-        Self(Digest(std::array::from_fn(|at| if at < mark.len() { mark[at] } else { id[at - mark.len()] })))
+        Self(Digest(std::array::from_fn(|at| {
+            if at < mark.len() { mark[at] } else { id[at - mark.len()] }
+        })))
     }
 
     /// Returns how the whole content of the object is verified.
@@ -180,7 +189,9 @@ impl Mask {
 
     /// Returns the object-wide piece indices that the mask selects in `group`.
     pub fn pieces(self, group: u32) -> impl Iterator<Item = u32> {
-        (0..GROUP).filter(move |bit| self.0 & (1 << bit) != 0).map(move |bit| group.saturating_mul(GROUP) + bit)
+        (0..GROUP)
+            .filter(move |bit| self.0 & (1 << bit) != 0)
+            .map(move |bit| group.saturating_mul(GROUP) + bit)
     }
 }
 
@@ -218,7 +229,9 @@ impl Pieces {
 
     /// Whether the set contains `piece`.
     pub fn has(&self, piece: u32) -> bool {
-        self.words.get(piece as usize / 64).is_some_and(|word| word & (1 << (piece % 64)) != 0)
+        self.words
+            .get(piece as usize / 64)
+            .is_some_and(|word| word & (1 << (piece % 64)) != 0)
     }
 
     /// Adds a piece; returns whether it was absent.
@@ -252,7 +265,10 @@ impl Pieces {
         if self.words.len() < other.words.len() {
             self.words.resize(other.words.len(), 0);
         }
-        self.words.iter_mut().zip(&other.words).for_each(|(mine, more)| *mine |= more);
+        self.words
+            .iter_mut()
+            .zip(&other.words)
+            .for_each(|(mine, more)| *mine |= more);
     }
 
     /// Returns the set without the pieces from index `end` on.
@@ -272,7 +288,9 @@ impl Pieces {
 
     /// Returns the pieces of the set that belong to `group`.
     pub fn in_group(&self, group: u32) -> Mask {
-        let Some(first) = group.checked_mul(GROUP) else { return Mask::NONE };
+        let Some(first) = group.checked_mul(GROUP) else {
+            return Mask::NONE;
+        };
         let word = self.words.get(first as usize / 64).copied().unwrap_or(0);
         Mask((word >> (first % 64)) as u8 & Mask::ALL.0)
     }
@@ -301,9 +319,15 @@ impl Pieces {
 
     /// Returns the pieces in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u32> {
-        self.words.iter().enumerate().filter(|(_, word)| **word != 0).flat_map(|(at, word)| {
-            (0..64).filter(move |bit| word & (1 << bit) != 0).map(move |bit| at as u32 * 64 + bit)
-        })
+        self.words
+            .iter()
+            .enumerate()
+            .filter(|(_, word)| **word != 0)
+            .flat_map(|(at, word)| {
+                (0..64)
+                    .filter(move |bit| word & (1 << bit) != 0)
+                    .map(move |bit| at as u32 * 64 + bit)
+            })
     }
 
     /// Returns the groups that contain a piece of the set, in ascending order.
@@ -371,6 +395,9 @@ mod tests {
         let mut pieces = Pieces::new();
         assert!(!pieces.insert(MAX_PIECES));
         assert!(pieces.insert(MAX_PIECES - 1));
-        assert_eq!(Pieces::from_words(vec![1; MAX_PIECES as usize / 64 + 1]).len(), MAX_PIECES / 64);
+        assert_eq!(
+            Pieces::from_words(vec![1; MAX_PIECES as usize / 64 + 1]).len(),
+            MAX_PIECES / 64
+        );
     }
 }

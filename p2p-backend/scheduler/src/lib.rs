@@ -1,7 +1,8 @@
 //! Decides from where each piece of a blob is fetched and to which peer it is sent.
 //!
-//! The [`Scheduler`] has no sockets, disk or clock. A *driver* passes it [`Event`]s and carries out its [`Command`]s. The daemon's driver
-//! does so with real I/O, and the simulator's with models of a thousand nodes. The same events and seed give the same commands.
+//! The [`Scheduler`] has no sockets, disk or clock. A *driver* passes it [`Event`]s and carries out its [`Command`]s.
+//! The daemon's driver does so with real I/O, and the simulator's with models of a thousand nodes. The same events and
+//! seed give the same commands.
 //!
 //! | component | owns |
 //! | --- | --- |
@@ -18,8 +19,8 @@
 //! | `access`, `readers` | the authorization cache; local readers |
 //! | `announcements`, `tombstones`, `sole_reader` | pending reports; deleted blobs; repositories that only this node reads |
 //!
-//! Components keep their collections private. Rules that involve several of them are in `scheduler`, by the event that triggers them.
-//! docs/dev/protocol.md gives the reason for each rule.
+//! Components keep their collections private. Rules that involve several of them are in `scheduler`, by the event that
+//! triggers them. docs/dev/protocol.md gives the reason for each rule.
 //!
 //! # Terms
 //!

@@ -57,7 +57,11 @@ impl Peers {
     /// Returns whether a member joined. One that returns was cut off, and is reachable again.
     pub(crate) fn set_view(&mut self, cx: &Context, view: Arc<View>) -> bool {
         let mut joined = false;
-        for member in view.members().iter().filter(|member| self.view.member(&member.peer).is_none()) {
+        for member in view
+            .members()
+            .iter()
+            .filter(|member| self.view.member(&member.peer).is_none())
+        {
             self.health.mark_reachable(&member.peer);
             self.lateness.forget(&member.peer);
             joined = true;
@@ -98,7 +102,11 @@ impl Peers {
 
     /// Returns the first of ranked nodes that is usable, unless that is this node.
     pub(crate) fn first_usable(&self, ranked: &[Peer], now: Time) -> Option<Peer> {
-        ranked.iter().copied().take_while(|peer| *peer != self.me).find(|peer| self.usable(peer, now))
+        ranked
+            .iter()
+            .copied()
+            .take_while(|peer| *peer != self.me)
+            .find(|peer| self.usable(peer, now))
     }
 
     pub(crate) fn in_view(&self, peer: &Peer) -> bool {
@@ -115,14 +123,17 @@ impl Peers {
         self.usable(peer, now) && (self.in_view(peer) || self.unconfirmed.has_met(peer))
     }
 
-    /// Whether a holder may be named to a peer. Only the home node of a zone asks in another one, and may be sent anywhere.
+    /// Whether a holder may be named to a peer. Only the home node of a zone asks in another one, and may be sent
+    /// anywhere.
     pub(crate) fn may_name(&self, holder: &Peer, to: &Peer) -> bool {
         self.view.are_near(holder, to) || !self.view.are_near(&self.me, to)
     }
 
     /// Whether the views of other nodes may still lack a peer.
     pub(crate) fn is_recent(&self, peer: &Peer, now: Time) -> bool {
-        self.view.member(peer).is_none_or(|member| now.since(member.since) < unconfirmed::LIFETIME)
+        self.view
+            .member(peer)
+            .is_none_or(|member| now.since(member.since) < unconfirmed::LIFETIME)
     }
 
     pub(crate) fn introduce(&mut self, peer: Peer, by: Peer, now: Time) {

@@ -1,7 +1,7 @@
 //! The interface between the [`Scheduler`](crate::Scheduler) and its driver.
 //!
-//! The driver passes each [`Event`] to `step`, carries out every [`Command`] in order, and sends [`Event::Tick`] when `wake` is due. It may be
-//! late, but drops no command.
+//! The driver passes each [`Event`] to `step`, carries out every [`Command`] in order, and sends [`Event::Tick`] when
+//! `wake` is due. It may be late, but drops no command.
 //!
 //! ```text
 //!   readers ──Want──────▶ ┌───────────┐ ──Request──────▶ peer ──────Framed, Bytes, Arrived, Ended──▶
@@ -49,7 +49,8 @@ pub struct Reader {
     pub no_peer: bool,
     /// The blob failed its digest with bytes from mirrors.
     pub no_mirror: bool,
-    /// It is a node of a cluster that uses this one as its mirror. Peers may be waiting for it, so it waits for no peer's download.
+    /// It is a node of a cluster that uses this one as its mirror. Peers may be waiting for it, so it waits for no
+    /// peer's download.
     pub relayed: bool,
 }
 
@@ -79,7 +80,11 @@ pub enum Credential {
 
 impl Credential {
     pub fn caller(self) -> Caller {
-        if let Self::Caller(caller) = self { Some(caller) } else { None }
+        if let Self::Caller(caller) = self {
+            Some(caller)
+        } else {
+            None
+        }
     }
 }
 

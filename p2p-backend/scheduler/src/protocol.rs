@@ -66,9 +66,11 @@ pub struct PieceRequest {
     pub backlog: u8,
 }
 
-/// As [`PieceRequest::below`]: the requester passes over the home nodes before the receiver. Older nodes see a depth that none reaches.
+/// As [`PieceRequest::below`]: the requester passes over the home nodes before the receiver. Older nodes see a depth
+/// that none reaches.
 ///
-/// To the first home node it says that the holder which that has named is slow, and in a ping that the receiver has lost a race.
+/// To the first home node it says that the holder which that has named is slow, and in a ping that the receiver has
+/// lost a race.
 pub(crate) const PASSES_OVER: u8 = u8::MAX - 1;
 
 /// A node that holds or is fetching pieces of a group.
@@ -204,7 +206,10 @@ impl Frame {
             Self::Map(map) => (&[], &map.others),
             _ => (&[], &[]),
         };
-        holders.iter().map(|holder| holder.peer).chain(others.iter().map(|other| other.peer))
+        holders
+            .iter()
+            .map(|holder| holder.peer)
+            .chain(others.iter().map(|other| other.peer))
     }
 }
 

@@ -1,7 +1,8 @@
-//! Decides which pieces far ahead of a caller are fetched into the cache. The daemon `nydus-p2p` and the simulator both use this module.
+//! Decides which pieces far ahead of a caller are fetched into the cache. The daemon `nydus-p2p` and the simulator both
+//! use this module.
 //!
-//! Reading ahead has two purposes. An origin is fast only with many requests at once, and nodes can exchange pieces only if they do not
-//! all want the same few.
+//! Reading ahead has two purposes. An origin is fast only with many requests at once, and nodes can exchange pieces
+//! only if they do not all want the same few.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
@@ -16,12 +17,15 @@ use crate::time::Time;
 
 /// This many pieces are fetched ahead of a caller at first.
 const DISTANCE: u64 = Bounds::MIRROR.least / PIECE;
-/// In a cluster, the read-ahead is never widened for a blob of up to this many pieces. The blob would end before the gain outweighs the extra messages.
+/// In a cluster, the read-ahead is never widened for a blob of up to this many pieces. The blob would end before the
+/// gain outweighs the extra messages.
 const SHORT_BLOB: u64 = 4 * DISTANCE;
-/// After a starting container has waited for a piece, all read-aheads keep to their usual distance for this long, as it is likely to wait again.
+/// After a starting container has waited for a piece, all read-aheads keep to their usual distance for this long, as it
+/// is likely to wait again.
 const START_PAUSE: Duration = Duration::from_millis(500);
 
-/// The read-ahead window of each registry or other origin. A window limits the bytes that are fetched ahead, and the origin's callers share it.
+/// The read-ahead window of each registry or other origin. A window limits the bytes that are fetched ahead, and the
+/// origin's callers share it.
 #[derive(Debug, Default)]
 pub struct Windows {
     by_registry: HashMap<String, Window>,
@@ -30,14 +34,17 @@ pub struct Windows {
 }
 
 impl Windows {
-    /// Notes that a starting container waits for a piece, which makes bulk transfers leave the link to it for `START_PAUSE`.
+    /// Notes that a starting container waits for a piece, which makes bulk transfers leave the link to it for
+    /// `START_PAUSE`.
     pub fn start_waits(&mut self, now: Time) {
         self.yield_until = now.since(Time(0)) + START_PAUSE;
     }
 
     fn of(&mut self, registry: &str, now: Duration) -> &mut Window {
         self.by_registry.retain(|_, window| !window.is_idle(now));
-        self.by_registry.entry(registry.to_owned()).or_insert_with(|| Window::new(Bounds::MIRROR))
+        self.by_registry
+            .entry(registry.to_owned())
+            .or_insert_with(|| Window::new(Bounds::MIRROR))
     }
 }
 
@@ -47,7 +54,8 @@ pub trait Cache {
     fn is_ready(&self, piece: u64) -> bool;
     /// Whether the piece is neither on the disk nor on its way to it.
     fn is_absent(&self, piece: u64) -> bool;
-    /// Whether the disk takes new pieces. If not, nothing is fetched ahead, because those pieces would be dropped and fetched again.
+    /// Whether the disk takes new pieces. If not, nothing is fetched ahead, because those pieces would be dropped and
+    /// fetched again.
     fn can_store(&self) -> bool;
 }
 
@@ -59,7 +67,8 @@ pub struct Reading {
     /// The size of the blob in bytes.
     pub size: u64,
     pub bytes: Range<u64>,
-    /// Whether the caller is known to read all of `bytes`. A caller with an open-ended range may instead hang up as soon as it has enough.
+    /// Whether the caller is known to read all of `bytes`. A caller with an open-ended range may instead hang up as
+    /// soon as it has enough.
     pub reads_all: bool,
     /// The free bytes of the cache.
     pub room: u64,
@@ -68,9 +77,11 @@ pub struct Reading {
 /// What the driver has to do after a caller has advanced.
 #[derive(Debug, Default)]
 pub struct Changes {
-    /// The readers that the driver is to remove from the scheduler, because the caller has passed their pieces or the disk cannot store them.
+    /// The readers that the driver is to remove from the scheduler, because the caller has passed their pieces or the
+    /// disk cannot store them.
     pub passed: Vec<ReaderId>,
-    /// The pieces to fetch ahead next. The driver adds a reader for them to the scheduler, and reports it with [`ReadAhead::add_reader`].
+    /// The pieces to fetch ahead next. The driver adds a reader for them to the scheduler, and reports it with
+    /// [`ReadAhead::add_reader`].
     pub wanted: Option<Range<u64>>,
     /// The number of recently fetched pieces that the driver should keep in memory.
     /// It is set if the caller reads them faster than the disk stores them.
@@ -81,16 +92,19 @@ pub struct Changes {
 #[derive(Debug)]
 pub struct ReadAhead {
     reading: Reading,
-    /// The readers that were added to the scheduler to fetch ahead of this caller, each with the index after its last piece.
+    /// The readers that were added to the scheduler to fetch ahead of this caller, each with the index after its last
+    /// piece.
     readers: VecDeque<(ReaderId, u64)>,
     /// The first piece that the read-ahead has not asked for yet.
     next: u64,
     /// The index of the piece at which the read-ahead stops, because the caller's range ends there.
     end: u64,
     distance: u64,
-    /// The ID under which the caller shares the window of its registry. It is `None` if the caller's range is too short to need a wider window.
+    /// The ID under which the caller shares the window of its registry. It is `None` if the caller's range is too short
+    /// to need a wider window.
     share: Option<u64>,
-    /// The piece that the caller had reached when the read-ahead last advanced. It advances again when the caller is a step beyond this piece.
+    /// The piece that the caller had reached when the read-ahead last advanced. It advances again when the caller is a
+    /// step beyond this piece.
     position: Option<u64>,
     /// Whether the caller has had to wait for a piece since the read-ahead last advanced.
     has_waited: bool,
@@ -101,7 +115,11 @@ impl ReadAhead {
     pub fn new(reading: Reading, is_in_cluster: bool, windows: &mut Windows) -> Option<Self> {
         let Range { start, end } = reading.bytes;
         let is_long = end - start > Bounds::MIRROR.least;
-        let end = if end == reading.size { end.div_ceil(PIECE) } else { end / PIECE };
+        let end = if end == reading.size {
+            end.div_ceil(PIECE)
+        } else {
+            end / PIECE
+        };
         let gains = is_long || (reading.reads_all && is_in_cluster);
         if !gains || end == 0 {
             return None;
@@ -113,8 +131,8 @@ impl ReadAhead {
             end,
             distance: 0,
             share: is_long.then_some(windows.callers),
-            // A caller with an open-ended range may hang up early, so nothing is fetched ahead until it has read `DISTANCE` pieces.
-            // By then it is probably resuming a download, and will read to the end.
+            // A caller with an open-ended range may hang up early, so nothing is fetched ahead until it has read
+            // `DISTANCE` pieces. By then it is probably resuming a download, and will read to the end.
             position: (!reading.reads_all).then_some(start / PIECE + DISTANCE),
             has_waited: false,
             reading,
@@ -126,7 +144,8 @@ impl ReadAhead {
         self.distance
     }
 
-    /// Notes that the caller has reached `piece`, and returns which readers the driver has to add and remove to stay ahead of it.
+    /// Notes that the caller has reached `piece`, and returns which readers the driver has to add and remove to stay
+    /// ahead of it.
     pub fn advance(
         &mut self,
         scheduler: &mut Scheduler,
@@ -137,7 +156,8 @@ impl ReadAhead {
     ) -> Changes {
         let mut changes = Changes::default();
         self.has_waited |= !cache.is_ready(piece);
-        // The read-ahead advances in steps of as many pieces as one read of the registry can bring, so that the reads are not split into small ones.
+        // The read-ahead advances in steps of as many pieces as one read of the registry can bring, so that the reads
+        // are not split into small ones.
         let step = u64::from(if scheduler.has_peers() { GROUP } else { MAX_READ_PIECES });
         if self.position.is_some_and(|last| piece / step <= last / step) {
             return changes;
@@ -168,7 +188,8 @@ impl ReadAhead {
         self.readers.push_back((id, self.next));
     }
 
-    /// Ends the read-ahead: gives up the caller's share of its registry's window, and returns the readers to remove from the scheduler.
+    /// Ends the read-ahead: gives up the caller's share of its registry's window, and returns the readers to remove
+    /// from the scheduler.
     pub fn finish(self, windows: &mut Windows) -> Vec<ReaderId> {
         if let Some(id) = self.share
             && let Some(window) = windows.by_registry.get_mut(&self.reading.registry)
@@ -178,7 +199,8 @@ impl ReadAhead {
         self.readers.into_iter().map(|(id, _)| id).collect()
     }
 
-    /// Reports the caller's progress to its registry's window, and sets `distance` to the caller's share of it. Returns [`Changes::recent`].
+    /// Reports the caller's progress to its registry's window, and sets `distance` to the caller's share of it. Returns
+    /// [`Changes::recent`].
     fn adapt_distance(
         &mut self,
         scheduler: &mut Scheduler,
@@ -191,7 +213,8 @@ impl ReadAhead {
         let usual = if scheduler.has_peers() { DISTANCE } else { 0 };
         let most = self.reading.room / PIECE / 4;
         let has_waited = std::mem::take(&mut self.has_waited);
-        // A caller that only reads cached pieces must not widen the window, because its speed says nothing about the network.
+        // A caller that only reads cached pieces must not widen the window, because its speed says nothing about the
+        // network.
         let fetches = has_waited || !self.readers.is_empty() || !cache.is_ready((piece + DISTANCE).min(self.end - 1));
         let is_short = scheduler.has_peers() && self.reading.size <= SHORT_BLOB * PIECE;
         let may_widen = fetches && !is_short && !scheduler.is_unranged(object);
@@ -212,11 +235,17 @@ impl ReadAhead {
             window.narrow(elapsed);
         }
         let room = most * window.share() / window.size();
-        let distance = if yields { usual } else { room.min(window.share() / PIECE).max(usual) };
-        // The blob is a bulk transfer while the distance is above the usual one, or while pieces are outstanding from a time when it was.
+        let distance = if yields {
+            usual
+        } else {
+            room.min(window.share() / PIECE).max(usual)
+        };
+        // The blob is a bulk transfer while the distance is above the usual one, or while pieces are outstanding from a
+        // time when it was.
         scheduler.set_bulk(now, object, distance.max(self.next.saturating_sub(piece)) > usual);
         self.distance = distance.min(most);
-        // Pieces are kept in memory only for a caller that has waited. One that never waits is slower than the disk, and can read them from there.
+        // Pieces are kept in memory only for a caller that has waited. One that never waits is slower than the disk,
+        // and can read them from there.
         (distance > DISTANCE && has_waited).then(|| window.size() / PIECE)
     }
 }

@@ -33,11 +33,17 @@ impl Readers {
     }
 
     pub(crate) fn mark_refused(&mut self, access: &Access) {
-        self.0.values_mut().for_each(|reader| reader.refused |= reader.access == *access);
+        self.0
+            .values_mut()
+            .for_each(|reader| reader.refused |= reader.access == *access);
     }
 
     /// Returns the readers of a blob that pass `test`.
     pub(crate) fn of(&self, object: Object, test: impl Fn(&LocalReader) -> bool) -> Vec<ReaderId> {
-        self.0.iter().filter(|(_, reader)| reader.access.object == object && test(reader)).map(|(id, _)| *id).collect()
+        self.0
+            .iter()
+            .filter(|(_, reader)| reader.access.object == object && test(reader))
+            .map(|(id, _)| *id)
+            .collect()
     }
 }

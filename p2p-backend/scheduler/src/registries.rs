@@ -1,4 +1,5 @@
-//! Tracks when each registry may be read: its backoff (a pause after an error or a rate limit), this node's route to it, and the prefetch budget.
+//! Tracks when each registry may be read: its backoff (a pause after an error or a rate limit), this node's route to
+//! it, and the prefetch budget.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,28 +14,34 @@ use crate::view::Peer;
 
 /// A registry that has ignored a `Range` header is expected to do so again for this long.
 pub(crate) const UNRANGED_TTL: Duration = Duration::from_secs(600);
-/// Timeouts are multiplied by this factor for a registry that ignores ranges, because it sends the whole blob from the start.
+/// Timeouts are multiplied by this factor for a registry that ignores ranges, because it sends the whole blob from the
+/// start.
 pub(crate) const UNRANGED_TIMEOUT_FACTOR: u32 = 60;
-/// The most registries that are tracked. A limit is needed because callers and peers can name any number of them if the configuration allows `*`.
+/// The most registries that are tracked. A limit is needed because callers and peers can name any number of them if the
+/// configuration allows `*`.
 const MAX_REGISTRIES: usize = 1024;
 /// A node that could not connect to a registry leases its reads of that registry to peers for this long.
 const OUT_OF_REACH: Duration = Duration::from_secs(20);
 /// A node whose read has timed out or lost a race avoids reading for peers for this long, even if it can connect.
 const STUCK: Duration = Duration::from_secs(60);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
-/// A registry still counts as failing for this long after a backoff, because the nodes that read it need time to catch up.
+/// A registry still counts as failing for this long after a backoff, because the nodes that read it need time to catch
+/// up.
 const RECOVERY: Duration = Duration::from_secs(3);
 /// The number of home nodes that must report a backoff before this node believes that the registry fails for everyone.
 const BACKOFF_QUORUM: usize = 2;
-/// A node in backoff may grant a trial lease, to test whether the registry refuses only this node. It does not if the registry has sent it bytes
-/// within this time, because the node is then evidently not blocked, and a peer would fare no better.
+/// A node in backoff may grant a trial lease, to test whether the registry refuses only this node. It does not if the
+/// registry has sent it bytes within this time, because the node is then evidently not blocked, and a peer would fare
+/// no better.
 const SERVED: Duration = Duration::from_secs(1);
-/// The most trial leases that a node in backoff can save up. A trial lease tests whether the registry still serves a peer.
+/// The most trial leases that a node in backoff can save up. A trial lease tests whether the registry still serves a
+/// peer.
 const MAX_TRIAL_LEASES: u32 = 4;
 /// The assumed duration of a prefetch read until one is measured: a group at 1 Gbit/s, plus a round trip.
 const FIRST_READ_TIME: Duration = Duration::from_millis(60);
 
-/// What this node knows about whether a registry has failed or limited its rate within the last few seconds (`RECOVERY`).
+/// What this node knows about whether a registry has failed or limited its rate within the last few seconds
+/// (`RECOVERY`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RegistryHealth {
     None,
@@ -64,20 +71,26 @@ struct Registry {
     unranged_until: Time,
     /// The time until which this node assumes that it cannot connect to the registry, although peers may.
     out_of_reach_until: Time,
-    /// The time until which this node avoids reading for peers because one of its reads has timed out. Any bytes from the registry end that early.
+    /// The time until which this node avoids reading for peers because one of its reads has timed out. Any bytes from
+    /// the registry end that early.
     stuck_until: Time,
     /// The time until which this node's route counts as slow, because a peer has read the registry much faster.
     slow_until: Time,
     /// The number of leases that this node may grant to find out whether the registry refuses only this node.
     ///
-    /// A backoff allows one such lease. Each leased piece that arrives shows that peers are served, and allows two more.
+    /// A backoff allows one such lease. Each leased piece that arrives shows that peers are served, and allows two
+    /// more.
     trial_leases: u32,
 }
 
 impl Registry {
     /// Counts the peers that have reported a backoff within the last `RECOVERY`, up to `BACKOFF_QUORUM`.
     fn witnesses(&self, now: Time) -> usize {
-        if now.since(self.reported_at) < RECOVERY { self.witnesses.len() } else { 0 }
+        if now.since(self.reported_at) < RECOVERY {
+            self.witnesses.len()
+        } else {
+            0
+        }
     }
 }
 
@@ -86,7 +99,8 @@ pub(crate) fn split_origin(origin: &str) -> (&str, &str) {
     origin.split_once('/').unwrap_or((origin, ""))
 }
 
-/// Returns an origin without its suffix `#SHA256`, which only the origin of a scoped object (one in a separate part of the cache) has.
+/// Returns an origin without its suffix `#SHA256`, which only the origin of a scoped object (one in a separate part of
+/// the cache) has.
 pub(crate) fn repository(origin: &str) -> &str {
     origin.split_once('#').map_or(origin, |(repository, _)| repository)
 }
@@ -99,9 +113,17 @@ impl Registries {
     fn entry(&mut self, origin: &Origin) -> &mut Registry {
         let name = split_origin(origin).0;
         if self.by_name.len() >= MAX_REGISTRIES && !self.by_name.contains_key(name) {
-            let end = |registry: &Registry| registry.backoff.max(registry.reported).max(Some(registry.unranged_until));
-            if let Some(first) =
-                self.by_name.iter().min_by_key(|(_, registry)| end(registry)).map(|found| found.0.clone())
+            let end = |registry: &Registry| {
+                registry
+                    .backoff
+                    .max(registry.reported)
+                    .max(Some(registry.unranged_until))
+            };
+            if let Some(first) = self
+                .by_name
+                .iter()
+                .min_by_key(|(_, registry)| end(registry))
+                .map(|found| found.0.clone())
             {
                 self.by_name.remove(&first);
             }
@@ -128,12 +150,15 @@ impl Registries {
     /// Whether this node's reads of a registry have just begun to fail, while no peer reports a failure.
     pub(crate) fn begins_to_fail_alone(&self, origin: &Origin, now: Time) -> bool {
         self.has_trial_lease(origin, now)
-            && self.get(origin).is_some_and(|registry| now.since(registry.failing_since) < RECOVERY / 2)
+            && self
+                .get(origin)
+                .is_some_and(|registry| now.since(registry.failing_since) < RECOVERY / 2)
     }
 
     /// Whether this node may lease a piece to a peer to test whether the registry refuses only this node.
     ///
-    /// That requires that this node is in backoff, that no peer has reported a backoff too, and that a trial lease is left.
+    /// That requires that this node is in backoff, that no peer has reported a backoff too, and that a trial lease is
+    /// left.
     pub(crate) fn has_trial_lease(&self, origin: &Origin, now: Time) -> bool {
         self.get(origin).is_some_and(|registry| {
             Rule::TrialLeases.holds()
@@ -158,22 +183,30 @@ impl Registries {
         if now.since(std::mem::replace(&mut registry.reported_at, now)) >= RECOVERY {
             registry.witnesses.clear();
         }
-        registry.witnesses.extend((registry.witnesses.len() < BACKOFF_QUORUM).then_some(by));
+        registry
+            .witnesses
+            .extend((registry.witnesses.len() < BACKOFF_QUORUM).then_some(by));
         registry.reported = registry.reported.max(Some(now + wait.min(MAX_BACKOFF)));
     }
 
-    /// Returns the end of the current backoff if one of this node's own reads has caused it. Backoffs that peers report do not count.
+    /// Returns the end of the current backoff if one of this node's own reads has caused it. Backoffs that peers report
+    /// do not count.
     pub(crate) fn backoff(&self, origin: &Origin, now: Time) -> Option<Time> {
         self.get(origin)?.backoff.filter(|until| *until > now)
     }
 
     /// Returns the end of the latest backoff that this node has met or that peers have reported.
     pub(crate) fn any_backoff(&self, origin: &Origin, now: Time) -> Option<Time> {
-        self.get(origin)?.reported.filter(|until| *until > now).max(self.backoff(origin, now))
+        self.get(origin)?
+            .reported
+            .filter(|until| *until > now)
+            .max(self.backoff(origin, now))
     }
 
     pub(crate) fn registry_health(&self, origin: &Origin, now: Time) -> RegistryHealth {
-        let Some(registry) = self.get(origin) else { return RegistryHealth::None };
+        let Some(registry) = self.get(origin) else {
+            return RegistryHealth::None;
+        };
         let recent = |at| now.since(at) < RECOVERY;
         match registry.witnesses(now) {
             witnesses if witnesses >= BACKOFF_QUORUM || registry.backoff.is_some_and(recent) => {
@@ -205,7 +238,8 @@ impl Registries {
     }
 
     pub(crate) fn is_out_of_reach(&self, origin: &Origin, now: Time) -> bool {
-        self.get(origin).is_some_and(|registry| registry.out_of_reach_until > now)
+        self.get(origin)
+            .is_some_and(|registry| registry.out_of_reach_until > now)
     }
 
     pub(crate) fn timed_out(&mut self, origin: &Origin, now: Time) {
@@ -227,7 +261,11 @@ impl Registries {
     /// Whether this node's route to a registry is unreachable, stuck or slow.
     pub(crate) fn has_bad_route(&self, origin: &Origin, now: Time) -> bool {
         self.get(origin).is_some_and(|registry| {
-            registry.stuck_until.max(registry.out_of_reach_until).max(registry.slow_until) > now
+            registry
+                .stuck_until
+                .max(registry.out_of_reach_until)
+                .max(registry.slow_until)
+                > now
         })
     }
 
@@ -240,9 +278,11 @@ impl Registries {
     }
 }
 
-/// Limits prefetch to `prefetch_rate` bytes per second on this node, and to about `prefetch_reads` concurrent reads in the whole cluster.
+/// Limits prefetch to `prefetch_rate` bytes per second on this node, and to about `prefetch_reads` concurrent reads in
+/// the whole cluster.
 ///
-/// Home nodes do not see each other's reads. So after each read, a home node pauses for as long as the others need to take their turns.
+/// Home nodes do not see each other's reads. So after each read, a home node pauses for as long as the others need to
+/// take their turns.
 #[derive(Debug, Default)]
 pub(crate) struct PrefetchBudget {
     next_byte: Time,
@@ -276,7 +316,10 @@ impl PrefetchBudget {
 
     /// Charges a read of `pieces` pieces against `prefetch_rate`.
     pub(crate) fn charge(&mut self, cx: &Context, pieces: u32) {
-        let Some(cost) = (PIECE * 1_000_000).checked_div(cx.config.prefetch_rate).map(Duration::from_micros) else {
+        let Some(cost) = (PIECE * 1_000_000)
+            .checked_div(cx.config.prefetch_rate)
+            .map(Duration::from_micros)
+        else {
             return;
         };
         // A node that has been idle may catch up on the rate that it has not used, but only by the bytes of one group.
@@ -285,14 +328,19 @@ impl PrefetchBudget {
 
     pub(crate) fn read_ended(&mut self, cx: &mut Context, homes: usize, started: Time) {
         let took = cx.now.since(started);
-        self.read_time = if self.read_time.is_zero() { took } else { (self.read_time * 3 + took) / 4 };
+        self.read_time = if self.read_time.is_zero() {
+            took
+        } else {
+            (self.read_time * 3 + took) / 4
+        };
         self.next_turn = cx.now + self.read_time.mul_f64(pause(cx, homes));
     }
 }
 
 /// Returns the pause between two prefetch reads of this node, as a multiple of the duration of a read.
 ///
-/// If all `homes` pause this long, about `prefetch_reads` of them read at any time. The random factor keeps them from reading in step.
+/// If all `homes` pause this long, about `prefetch_reads` of them read at any time. The random factor keeps them from
+/// reading in step.
 fn pause(cx: &mut Context, homes: usize) -> f64 {
     (homes as f64 / cx.config.prefetch_reads as f64 - 1.0).max(0.0) * (0.5 + cx.rng.f64())
 }

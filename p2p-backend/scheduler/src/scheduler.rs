@@ -2,10 +2,11 @@
 //!
 //! Four rules hold throughout:
 //!
-//! * No cycle of waits: a node that lets peers wait for a download tells them its depth (0 if it reads the registry). It then waits only for
-//!   peers whose depth is smaller than any that it has announced.
+//! * No cycle of waits: a node that lets peers wait for a download tells them its depth (0 if it reads the registry).
+//!   It then waits only for peers whose depth is smaller than any that it has announced.
 //! * Every wait ends: requests time out, and a download without progress falls back to the registry.
-//! * Referrals end: after a requester has been referred to other holders twice, the home node has to send the bytes itself.
+//! * Referrals end: after a requester has been referred to other holders twice, the home node has to send the bytes
+//!   itself.
 //! * A peer's piece is not cached, served or forwarded before its hash has matched.
 
 mod announcing;
@@ -79,7 +80,8 @@ pub struct Scheduler {
     bulk: BulkBlobs,
     clock: Clock,
     second_reads: SecondReads,
-    /// The time until which this node, as a home node, prefers leasing pieces to reading them for peers, because its disk was full or hung.
+    /// The time until which this node, as a home node, prefers leasing pieces to reading them for peers, because its
+    /// disk was full or hung.
     unfit_until: Time,
     /// Whether so many pieces wait to be written to disk that no more are fetched for local readers.
     is_disk_behind: bool,
@@ -88,7 +90,8 @@ pub struct Scheduler {
 impl Scheduler {
     /// Creates the scheduler of node `me`, which knows no members until it gets an [`Event::View`].
     ///
-    /// `generation` must rise whenever the node's cache is lost, so that peers forget what it held. `seed` determines all random choices.
+    /// `generation` must rise whenever the node's cache is lost, so that peers forget what it held. `seed` determines
+    /// all random choices.
     pub fn new(me: Peer, generation: u64, config: Config, seed: u64, now: Time) -> Self {
         let mut cx = Context::new(config, seed, now);
         cx.set_timer(now + CLEANUP_INTERVAL, Timer::Tidy);
@@ -126,7 +129,8 @@ impl Scheduler {
         }
         self.handle(event);
         while let Some(object) = self.downloads.next_ready(|urgency| {
-            self.requests.has_room(&self.cx, &self.peers, &self.reads, &self.bulk, &self.catalog, urgency)
+            self.requests
+                .has_room(&self.cx, &self.peers, &self.reads, &self.bulk, &self.catalog, urgency)
         }) {
             self.schedule(object);
         }
@@ -134,7 +138,8 @@ impl Scheduler {
         self.cx.take_commands()
     }
 
-    /// Returns the time at which the driver has to pass the next [`Event::Tick`], which is when the earliest timer is due.
+    /// Returns the time at which the driver has to pass the next [`Event::Tick`], which is when the earliest timer is
+    /// due.
     pub fn wake(&self) -> Option<Time> {
         self.cx.timers().next().map(|(at, _)| *at)
     }
@@ -144,17 +149,27 @@ impl Scheduler {
         self.cx.timers().next().map(|(_, timer)| format!("{timer:?}"))
     }
 
-    /// Returns each blob that is being downloaded and that no peer is requesting, with its first piece that has a source or some bytes.
+    /// Returns each blob that is being downloaded and that no peer is requesting, with its first piece that has a
+    /// source or some bytes.
     ///
     /// The driver uses this list to give up slow downloads for which no reader or peer waits any more.
     pub fn begun_without_peers(&self) -> Vec<(Object, u32)> {
         let has_begun = |download: &Download| !download.sources().is_empty() || download.received.bytes > 0;
-        let first = |object| self.downloads.within(object, 0..).find(|(_, download)| has_begun(download));
-        let begun = self.downloads.objects().filter_map(first).map(|(at, _)| (at.object, at.piece));
+        let first = |object| {
+            self.downloads
+                .within(object, 0..)
+                .find(|(_, download)| has_begun(download))
+        };
+        let begun = self
+            .downloads
+            .objects()
+            .filter_map(first)
+            .map(|(at, _)| (at.object, at.piece));
         begun.filter(|(object, _)| !self.uploads.serves(*object)).collect()
     }
 
-    /// Fails all downloads of a blob, without penalizing the peers or the registry that were asked. The next `step` returns the resulting commands.
+    /// Fails all downloads of a blob, without penalizing the peers or the registry that were asked. The next `step`
+    /// returns the resulting commands.
     pub fn give_up(&mut self, object: Object) {
         let all: Vec<Place> = self.downloads.within(object, 0..).map(|(at, _)| at).collect();
         all.into_iter().for_each(|at| self.fail(at, Failure::Unavailable));
@@ -171,38 +186,57 @@ impl Scheduler {
             Source::Peer(_) if self.is_receiving(*source, piece) => PieceState::Receiving,
             Source::Peer(_) => PieceState::Requested,
         };
-        let idle = if download.is_queued() { PieceState::Queued } else { PieceState::BackingOff };
-        let leased = self.directory.is_leased(object.at(piece), self.cx.now).then_some(PieceState::Leased);
+        let idle = if download.is_queued() {
+            PieceState::Queued
+        } else {
+            PieceState::BackingOff
+        };
+        let leased = self
+            .directory
+            .is_leased(object.at(piece), self.cx.now)
+            .then_some(PieceState::Leased);
         download.sources().iter().map(state).chain(leased).chain([idle]).max()
     }
 
     /// Whether a peer that can be asked is known to have a piece.
     pub fn has_holder(&self, object: &Object, piece: u32) -> bool {
-        self.directory.holders(object.at(piece)).any(|peer| self.peers.in_view(peer) && self.usable(peer))
+        self.directory
+            .holders(object.at(piece))
+            .any(|peer| self.peers.in_view(peer) && self.usable(peer))
     }
 
     /// Whether a piece is still expected on a request, for diagnostics.
     pub fn expects(&self, outgoing: OutgoingId, piece: u32) -> bool {
-        self.requests.get(outgoing).is_some_and(|request| request.expects(piece))
+        self.requests
+            .get(outgoing)
+            .is_some_and(|request| request.expects(piece))
     }
 
     /// Describes a download in full, for diagnostics.
     pub fn explain(&self, object: &Object, piece: u32) -> Option<String> {
-        let (state, download) = self.piece_state(object, piece).zip(self.downloads.get(object.at(piece)))?;
+        let (state, download) = self
+            .piece_state(object, piece)
+            .zip(self.downloads.get(object.at(piece)))?;
         Some(format!("{state:?} at {:?}: {download:?}", self.cx.now))
     }
 
-    /// Returns the peers named in a frame that have joined so recently that its receiver may not know them. The driver sends their addresses first.
+    /// Returns the peers named in a frame that have joined so recently that its receiver may not know them. The driver
+    /// sends their addresses first.
     pub fn new_in(&self, frame: &Frame) -> Vec<Peer> {
-        frame.named().filter(|peer| self.peers.is_recent(peer, self.cx.now)).collect()
+        frame
+            .named()
+            .filter(|peer| self.peers.is_recent(peer, self.cx.now))
+            .collect()
     }
 
-    /// Returns the size of a blob that local readers are told. It comes from the registry or, failing that, is only a peer's claim.
+    /// Returns the size of a blob that local readers are told. It comes from the registry or, failing that, is only a
+    /// peer's claim.
     pub fn known_size(&self, object: &Object) -> Option<u64> {
         self.catalog.get(*object).size.known()
     }
 
-    /// Returns the same size as [`Self::known_size`], but `None` if that size is a peer's claim that has been contradicted.
+    /// Returns the same size as [`Self::known_size`], but `None` if that size is a peer's claim that has been
+    /// contradicted.
     pub fn undoubted_size(&self, object: &Object) -> Option<u64> {
         self.catalog.get(*object).size.undoubted()
     }
@@ -212,7 +246,8 @@ impl Scheduler {
         self.catalog.get(*object).size.claim().is_some()
     }
 
-    /// Adds a registry to [`Config::lent`]: this node reads it with its own account, so its blobs must not be declared public to peers.
+    /// Adds a registry to [`Config::lent`]: this node reads it with its own account, so its blobs must not be declared
+    /// public to peers.
     pub fn lend(&mut self, registry: &str) {
         if !self.cx.config.lent.iter().any(|name| name == registry) {
             self.cx.config.lent.push(registry.to_owned());
@@ -233,7 +268,8 @@ impl Scheduler {
             .collect()
     }
 
-    /// Whether this node currently lets its peers read some registry in its place, because a peer's second read was much faster than its own read.
+    /// Whether this node currently lets its peers read some registry in its place, because a peer's second read was
+    /// much faster than its own read.
     pub fn has_slow_route(&self, now: Time) -> bool {
         self.registries.has_any_slow_route(now)
     }
@@ -248,7 +284,8 @@ impl Scheduler {
         self.registry_pieces.iter().map(|(cause, count)| (*cause, *count))
     }
 
-    /// Returns the authorization cache, which the driver needs to answer requests from cached pieces and to store the grants.
+    /// Returns the authorization cache, which the driver needs to answer requests from cached pieces and to store the
+    /// grants.
     pub fn auth_cache(&mut self) -> &mut AuthCache {
         &mut self.auth
     }
@@ -263,17 +300,40 @@ impl Scheduler {
         match event {
             Event::Tick => {}
             Event::View(view) => self.view_changed(view),
-            Event::Want { want, object, size, origin, pieces, urgency, order, reader } => {
+            Event::Want {
+                want,
+                object,
+                size,
+                origin,
+                pieces,
+                urgency,
+                order,
+                reader,
+            } => {
                 let end = pieces.end.min(MAX_PIECES);
-                let access = Access { caller: reader.caller, object, origin };
-                let reader = LocalReader { access, refused: false, pieces: pieces.start.min(end)..end, terms: reader };
+                let access = Access {
+                    caller: reader.caller,
+                    object,
+                    origin,
+                };
+                let reader = LocalReader {
+                    access,
+                    refused: false,
+                    pieces: pieces.start.min(end)..end,
+                    terms: reader,
+                };
                 self.want(want, reader, size, urgency, order);
             }
             Event::Unwant { want } => self.unwant(want),
             Event::Checked { access, verdict } => self.checked(&access, verdict),
             Event::Sized { object, size } => self.size_confirmed(object, size),
             Event::SizeUnknown { object } => self.size_unknown(object),
-            Event::Restored { object, size, pieces, sealed } => self.restored(object, size, pieces, sealed),
+            Event::Restored {
+                object,
+                size,
+                pieces,
+                sealed,
+            } => self.restored(object, size, pieces, sealed),
             Event::Lost { object, piece } => self.lost(object.at(piece)),
             Event::Verified { object } => self.verified(object),
             Event::Corrupt { object, pieces } => self.corrupt(object, &pieces),
@@ -285,13 +345,22 @@ impl Scheduler {
             Event::Drain => self.drain(),
             Event::Reported { from, report } => self.reported(from, &report),
             Event::Summarized { from, summary } => self.summarized(from, &summary),
-            Event::Requested { from, incoming, request } => self.requested(from, incoming, request),
+            Event::Requested {
+                from,
+                incoming,
+                request,
+            } => self.requested(from, incoming, request),
             Event::Sent { incoming, piece } => self.sent(incoming, piece),
             Event::Disconnected { incoming } => self.disconnected(incoming),
             Event::Introduced { outgoing, peer } => self.introduced(outgoing, peer),
             Event::Framed { outgoing, frame } => self.framed(outgoing, frame),
             Event::Bytes { outgoing, piece, got } => self.peer_bytes(outgoing, piece, got),
-            Event::Arrived { outgoing, piece, sum, attestation } => self.arrived(outgoing, piece, sum, attestation),
+            Event::Arrived {
+                outgoing,
+                piece,
+                sum,
+                attestation,
+            } => self.arrived(outgoing, piece, sum, attestation),
             Event::Ended { outgoing, end } => self.request_ended(outgoing, end),
             Event::RangesIgnored { object } => self.spooling(object),
             Event::ReadAccepted { reading } => self.read_accepted(reading),
@@ -328,8 +397,8 @@ impl Scheduler {
 
     /// Adjusts the timeouts after this process has not run for the duration `stall`.
     ///
-    /// The peers' responses lay unread meanwhile, so that time does not count as their silence. The stall also lengthens later timeouts,
-    /// because whatever delays this node may delay its peers too.
+    /// The peers' responses lay unread meanwhile, so that time does not count as their silence. The stall also
+    /// lengthens later timeouts, because whatever delays this node may delay its peers too.
     fn compensate_stall(&mut self, stall: Duration) {
         if stall.is_zero() || self.peers.epoch() == 0 {
             return;
@@ -376,7 +445,8 @@ impl Scheduler {
 
     /// Whether no peer can deliver a blob, so that only upstream mirrors and the registry can.
     ///
-    /// A peer that requests the blob shows that this node is not alone, even before that peer is in the membership view.
+    /// A peer that requests the blob shows that this node is not alone, even before that peer is in the membership
+    /// view.
     fn is_alone(&self, object: Object) -> bool {
         self.peers.is_empty() && !self.uploads.serves(object)
     }
@@ -411,7 +481,8 @@ impl Scheduler {
         if let Some(took) = self.cx.timing.received(more, self.cx.now) {
             self.peers.health.sample_piece_time(took);
             let is_reading_registry = self.reads.iter().any(|read| read.receiving().is_some());
-            self.clock.sample_pace(&mut self.cx, &self.peers, took, is_reading_registry);
+            self.clock
+                .sample_pace(&mut self.cx, &self.peers, took, is_reading_registry);
         }
     }
 
@@ -429,7 +500,10 @@ impl Scheduler {
             self.cx.emit(Command::Verify { object });
         }
         if self.cx.config.trust == Trust::Members || blob.is_proved(piece) {
-            self.cx.emit(Command::Trust { object, pieces: at.pieces() });
+            self.cx.emit(Command::Trust {
+                object,
+                pieces: at.pieces(),
+            });
         }
         self.end_download(at);
         self.downloads.wake(object);
@@ -439,7 +513,8 @@ impl Scheduler {
         }
     }
 
-    /// Ends a download whose piece has not arrived. Any lease for the piece is returned, and the peers that wait for it are sent away.
+    /// Ends a download whose piece has not arrived. Any lease for the piece is returned, and the peers that wait for it
+    /// are sent away.
     fn abandon(&mut self, at: Place) {
         self.return_lease(at);
         self.end_download(at);
@@ -448,15 +523,24 @@ impl Scheduler {
 
     fn fail(&mut self, at: Place, why: Failure) {
         for want in self.downloads.get(at).into_iter().flat_map(Download::readers) {
-            self.cx.emit(Command::Fail { want, pieces: at.pieces(), why });
+            self.cx.emit(Command::Fail {
+                want,
+                pieces: at.pieces(),
+                why,
+            });
         }
         self.abandon(at);
     }
 
     fn end_download(&mut self, at: Place) {
         self.end_race(at);
-        let Some(download) = self.downloads.remove(at) else { return };
-        download.sources().iter().for_each(|source| self.drop_source(*source, at));
+        let Some(download) = self.downloads.remove(at) else {
+            return;
+        };
+        download
+            .sources()
+            .iter()
+            .for_each(|source| self.drop_source(*source, at));
     }
 
     /// Tells a source that a piece is no longer needed. The request or read ends if it has no other piece to deliver.

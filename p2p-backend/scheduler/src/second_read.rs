@@ -1,7 +1,8 @@
 //! A second read fetches a piece from the registry although a late peer is delivering it.
 //!
-//! This node cannot tell from a peer's bytes whether the peer, the registry or its own link is slow, so it races the peer to find out.
-//! The race ends as soon as the second read cannot win clearly, so a lost race costs the registry only a fraction of a piece.
+//! This node cannot tell from a peer's bytes whether the peer, the registry or its own link is slow, so it races the
+//! peer to find out. The race ends as soon as the second read cannot win clearly, so a lost race costs the registry
+//! only a fraction of a piece.
 
 mod rivals;
 
@@ -13,14 +14,15 @@ use crate::time::Time;
 use crate::view::Peer;
 pub(crate) use rivals::{LATE, Rival, Rivals};
 
-/// To win, a second read must be faster than all other sources together by this factor times the number of the late peer's receivers.
-/// The receivers count because even a healthy peer gives each of them only a share of its link.
+/// To win, a second read must be faster than all other sources together by this factor times the number of the late
+/// peer's receivers. The receivers count because even a healthy peer gives each of them only a share of its link.
 const LEAD: u32 = 3;
 /// A second read that takes this long is stopped, and counts as a lost race.
 const TIME_LIMIT: Duration = Duration::from_secs(1);
 /// A node that gets a piece within this time (56 Mbit/s) is fast enough, and starts no second read.
 const GOOD_PIECE: Duration = Duration::from_millis(150);
-/// After a second read has lost, the node starts no other for this long, because the registry sends each raced piece twice.
+/// After a second read has lost, the node starts no other for this long, because the registry sends each raced piece
+/// twice.
 const PAUSE: Duration = Duration::from_secs(128);
 /// A peer that loses two races within this time is passed over, because it has not stopped using its slow route.
 const RELAPSE: Duration = Duration::from_secs(10);
@@ -38,8 +40,8 @@ pub(crate) struct SecondReads {
     running: Option<SecondRead>,
     /// The bytes that all other sources have delivered since the race began.
     other_bytes: u64,
-    /// The delay that a late peer has caused: the time of the wait, less the time that the arriving bytes were allowed to take.
-    /// A second read starts when this delay reaches the peer's `patience`.
+    /// The delay that a late peer has caused: the time of the wait, less the time that the arriving bytes were allowed
+    /// to take. A second read starts when this delay reaches the peer's `patience`.
     delay: Duration,
     /// The number of nodes among which the late peer may divide its link. It is zero if no peer is late.
     receivers: u32,
@@ -68,7 +70,8 @@ impl SecondReads {
         self.receivers > 1
     }
 
-    /// Records bytes from a source other than the second read. They lower `delay`, which postpones a race, and count against a running second read.
+    /// Records bytes from a source other than the second read. They lower `delay`, which postpones a race, and count
+    /// against a running second read.
     ///
     /// `by_itself` is the time that a piece would take without the late peer.
     pub(crate) fn credit(&mut self, bytes: u32, by_itself: Duration) {
@@ -95,7 +98,8 @@ impl SecondReads {
     }
 
     pub(crate) fn is_lost(&self, now: Time) -> bool {
-        self.running.is_some_and(|read| self.is_outrun() || now.since(read.started) >= TIME_LIMIT)
+        self.running
+            .is_some_and(|read| self.is_outrun() || now.since(read.started) >= TIME_LIMIT)
     }
 
     pub(crate) fn end(&mut self, has_won: bool, now: Time) -> Option<SecondRead> {
@@ -109,6 +113,8 @@ impl SecondReads {
 
     /// Records that a peer has lost a race, and returns whether it had also lost the previous one a short time ago.
     pub(crate) fn note_loser(&mut self, peer: Peer, now: Time) -> bool {
-        self.last_loser.replace((peer, now)).is_some_and(|(last, at)| last == peer && now.since(at) < RELAPSE)
+        self.last_loser
+            .replace((peer, now))
+            .is_some_and(|(last, at)| last == peer && now.since(at) < RELAPSE)
     }
 }

@@ -1,7 +1,7 @@
 //! Repositories that only this node reads.
 //!
-//! Home nodes lease pieces to a sole reader, which saves the way through them. Once they have done nothing else for a while, it reads the
-//! registry while it asks, and stops the read if the home node knows of another reader.
+//! Home nodes lease pieces to a sole reader, which saves the way through them. Once they have done nothing else for a
+//! while, it reads the registry while it asks, and stops the read if the home node knows of another reader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,6 @@
-//! Decides how long a node waits for its peers. The configured timeouts are lower bounds, which grow with two measurements: the *delay*
-//! (how late the node's timers and its peers' messages are) and the *piece time* (how long 1 MiB takes to arrive on its link).
+//! Decides how long a node waits for its peers. The configured timeouts are lower bounds, which grow with two
+//! measurements: the *delay* (how late the node's timers and its peers' messages are) and the *piece time* (how long 1
+//! MiB takes to arrive on its link).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,17 +11,21 @@ use crate::rules::Rule;
 use crate::time::Time;
 use crate::view::Peer;
 
-/// A measured delay is capped at this time. A longer one is an outage, and says nothing about how late the next message will be.
+/// A measured delay is capped at this time. A longer one is an outage, and says nothing about how late the next message
+/// will be.
 const MAX_DELAY: Duration = Duration::from_secs(1);
 /// The longest recent delay, which lengthens the timeouts, is halved each time that this much time has passed.
 const HALF_LIFE: Duration = Duration::from_secs(2);
-/// A measured piece time is capped at this time (4 Mbit/s), so that a slower transfer does not lengthen the timeouts without bound.
+/// A measured piece time is capped at this time (4 Mbit/s), so that a slower transfer does not lengthen the timeouts
+/// without bound.
 const MAX_PIECE_TIME: Duration = Duration::from_secs(2);
 /// This pace (40 Mbit/s) is assumed until something was received.
 const UNKNOWN_PIECE_TIME: Duration = Duration::from_millis(200);
-/// The deadline for a piece is extended by the time of this many other pieces, because the piece may wait in the upload queues of several nodes.
+/// The deadline for a piece is extended by the time of this many other pieces, because the piece may wait in the upload
+/// queues of several nodes.
 const PIECES_AHEAD: u32 = 32;
-/// Before a whole piece has arrived, the piece time is guessed from at least this many bytes. Fewer may be a burst out of a buffer, and seem too fast.
+/// Before a whole piece has arrived, the piece time is guessed from at least this many bytes. Fewer may be a burst out
+/// of a buffer, and seem too fast.
 const MIN_SAMPLE: u64 = PIECE / 4;
 /// A median is taken of this many recent samples.
 const SAMPLES: usize = 24;
@@ -35,12 +40,14 @@ struct Median {
 impl Median {
     /// Adds a sample. If it is `of` a peer, it replaces that peer's previous sample, so that each peer counts once.
     ///
-    /// If no other samples exist, the new one can only lower the median. Otherwise a slow peer would set the value by which it is judged.
+    /// If no other samples exist, the new one can only lower the median. Otherwise a slow peer would set the value by
+    /// which it is judged.
     fn add(&mut self, sample: Duration, of: Option<Peer>) {
         self.samples.retain(|(_, other)| of.is_none() || *other != of);
         self.samples.truncate(SAMPLES - 1);
         let before = self.value.filter(|_| self.samples.is_empty());
-        self.samples.push_front((before.map_or(sample, |before| before.min(sample)), of));
+        self.samples
+            .push_front((before.map_or(sample, |before| before.min(sample)), of));
         let mut times: Vec<Duration> = self.samples.iter().map(|(time, _)| *time).collect();
         self.value = Some(*times.select_nth_unstable((self.samples.len() - 1) / 2).1);
     }
@@ -48,12 +55,14 @@ impl Median {
 
 #[derive(Debug, Default)]
 pub(crate) struct Timing {
-    /// The longest recent delay of a timer or a message, as it was at `peak_at`. `delay` returns what is left of it after its decay.
+    /// The longest recent delay of a timer or a message, as it was at `peak_at`. `delay` returns what is left of it
+    /// after its decay.
     peak: Duration,
     peak_at: Time,
     /// The smoothed time to the first frame of a response.
     latency: Duration,
-    /// The smoothed time in which a piece's worth of bytes arrives, from all sources together. Timeouts and windows follow it.
+    /// The smoothed time in which a piece's worth of bytes arrives, from all sources together. Timeouts and windows
+    /// follow it.
     piece_time: Option<Duration>,
     /// The bytes and the time that have been collected for the next sample of `piece_time` and `pace`.
     sample: (u64, Duration),
@@ -72,7 +81,11 @@ impl Timing {
     }
 
     pub(crate) fn sample_latency(&mut self, took: Duration) {
-        self.latency = if self.latency.is_zero() { took } else { (self.latency * 7 + took) / 8 };
+        self.latency = if self.latency.is_zero() {
+            took
+        } else {
+            (self.latency * 7 + took) / 8
+        };
     }
 
     /// Records `more` bytes of a piece, and returns a sample of the piece time if one is complete.
@@ -91,13 +104,15 @@ impl Timing {
         self.pace.add(took, None);
     }
 
-    /// Discards all samples of the pace and starts again with `took`, because the speed of this node's link has changed.
+    /// Discards all samples of the pace and starts again with `took`, because the speed of this node's link has
+    /// changed.
     pub(crate) fn restart_pace(&mut self, took: Duration) {
         self.pace = Median::default();
         self.sample_pace(took);
     }
 
-    /// Discards the bytes and the time that were collected for the next sample of the piece time, so that a slow peer's bytes do not distort it.
+    /// Discards the bytes and the time that were collected for the next sample of the piece time, so that a slow peer's
+    /// bytes do not distort it.
     pub(crate) fn discard_sample(&mut self) {
         self.sample = (0, Duration::ZERO);
     }
@@ -114,14 +129,20 @@ impl Timing {
         self.pace.value.is_some()
     }
 
-    /// Returns the pace, which is the median time in which a piece arrives, or `UNKNOWN_PIECE_TIME` until that is measured.
+    /// Returns the pace, which is the median time in which a piece arrives, or `UNKNOWN_PIECE_TIME` until that is
+    /// measured.
     pub(crate) fn pace(&self) -> Duration {
         self.pace.value.unwrap_or(UNKNOWN_PIECE_TIME)
     }
 
     /// Returns the shortest recent sample of the pace.
     pub(crate) fn best_pace(&self) -> Duration {
-        self.pace.samples.iter().map(|(time, _)| *time).min().unwrap_or(UNKNOWN_PIECE_TIME)
+        self.pace
+            .samples
+            .iter()
+            .map(|(time, _)| *time)
+            .min()
+            .unwrap_or(UNKNOWN_PIECE_TIME)
     }
 
     fn sampled(&self, least: u64) -> Option<Duration> {
@@ -130,15 +151,21 @@ impl Timing {
     }
 
     fn delay(&self, now: Time) -> Duration {
-        // This approximates an exponential decay: the peak is halved for each full `HALF_LIFE`, and falls linearly in between.
+        // This approximates an exponential decay: the peak is halved for each full `HALF_LIFE`, and falls linearly in
+        // between.
         let (age, half_life) = (now.since(self.peak_at).as_micros(), HALF_LIFE.as_micros());
         let step = self.peak.as_micros() >> (age / half_life).min(64);
         Duration::from_micros((step - step * (age % half_life) / (2 * half_life)) as u64)
     }
 
-    /// Returns the smoothed piece time or, before the first full sample, an estimate from the bytes that have arrived so far.
+    /// Returns the smoothed piece time or, before the first full sample, an estimate from the bytes that have arrived
+    /// so far.
     fn piece_time(&self) -> Option<Duration> {
-        let measured = if Rule::PieceTime.holds() { self.piece_time } else { self.pace.value };
+        let measured = if Rule::PieceTime.holds() {
+            self.piece_time
+        } else {
+            self.pace.value
+        };
         measured.or_else(|| self.sampled(MIN_SAMPLE))
     }
 
@@ -158,12 +185,14 @@ impl Timing {
         config.hedge.max(self.latency * 3).max(self.delay(now) * 2)
     }
 
-    /// Returns the time that is added to a configured timeout for a peer's next message, to allow for the measured delays and a full link.
+    /// Returns the time that is added to a configured timeout for a peer's next message, to allow for the measured
+    /// delays and a full link.
     pub(crate) fn message_slack(&self, now: Time) -> Duration {
         self.delay(now) * 4 + self.pieces(2)
     }
 
-    /// Returns the time that is added to a configured deadline for a piece, to allow for the measured delays and the pieces queued before it.
+    /// Returns the time that is added to a configured deadline for a piece, to allow for the measured delays and the
+    /// pieces queued before it.
     pub(crate) fn piece_slack(&self, now: Time) -> Duration {
         self.delay(now) * 4 + self.piece_time().unwrap_or(UNKNOWN_PIECE_TIME) * PIECES_AHEAD
     }

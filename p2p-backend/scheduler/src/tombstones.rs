@@ -29,13 +29,18 @@ impl Tombstones {
     /// Returns whether the tombstone is new and there was room.
     pub(crate) fn insert(&mut self, object: Object, lasts: Duration, now: Time) -> bool {
         let new = !self.has(object, now) && self.expiry.len() < MAX_OBJECTS;
-        self.expiry.extend(new.then_some((object, now + lasts.min(TOMBSTONE_LIFETIME))));
+        self.expiry
+            .extend(new.then_some((object, now + lasts.min(TOMBSTONE_LIFETIME))));
         new
     }
 
     /// The local operator goes before peers that have filled the table.
     pub(crate) fn make_room(&mut self) {
-        let oldest = self.expiry.iter().min_by_key(|(_, until)| **until).map(|(object, _)| *object);
+        let oldest = self
+            .expiry
+            .iter()
+            .min_by_key(|(_, until)| **until)
+            .map(|(object, _)| *object);
         if let Some(oldest) = oldest.filter(|_| self.expiry.len() >= MAX_OBJECTS) {
             self.expiry.remove(&oldest);
         }
@@ -44,7 +49,11 @@ impl Tombstones {
     /// Returns each with its remaining seconds.
     pub(crate) fn summary(&self, now: Time) -> Vec<(Object, u32)> {
         let left = |until: &Time| u32::try_from(until.since(now).as_secs()).unwrap_or(u32::MAX);
-        self.expiry.iter().map(|(object, until)| (*object, left(until))).filter(|(_, left)| *left > 0).collect()
+        self.expiry
+            .iter()
+            .map(|(object, until)| (*object, left(until)))
+            .filter(|(_, left)| *left > 0)
+            .collect()
     }
 
     /// Gossip may be lost, and a node that was offline has missed it.
@@ -58,7 +67,9 @@ impl Tombstones {
 
     /// Returns whether they are to be gossiped now; the next pause is twice as long.
     pub(crate) fn take_due(&mut self, cx: &mut Context) -> bool {
-        let Some((_, pause)) = self.repeat.take_if(|(due, _)| *due <= cx.now) else { return false };
+        let Some((_, pause)) = self.repeat.take_if(|(due, _)| *due <= cx.now) else {
+            return false;
+        };
         self.clean_up(cx.now);
         self.repeat_within(cx, (pause * 2).min(MAX_PAUSE));
         !self.expiry.is_empty()

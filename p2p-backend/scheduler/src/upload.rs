@@ -17,7 +17,8 @@ use queue::{Upload, UploadQueue};
 
 /// The most requests that one peer may have open at this node.
 const MAX_REQUESTS: u32 = 24;
-/// The number of peers that may wait for one piece in a small cluster. With more, the last would wait long while the piece is sent to the others.
+/// The number of peers that may wait for one piece in a small cluster. With more, the last would wait long while the
+/// piece is sent to the others.
 const MIN_WAITERS: usize = 3;
 /// One more peer may wait for a piece per this many members, which keeps the tree of waiting peers shallow.
 const MEMBERS_PER_WAITER: usize = 1000;
@@ -27,11 +28,13 @@ pub(crate) struct IncomingRequest {
     pub(crate) scope: Scope,
     pub(crate) urgency: Urgency,
     pub(crate) offset: u32,
-    /// The peer may wait only for a download whose depth (distance from the registry) is less than this value, which prevents cycles of waits.
+    /// The peer may wait only for a download whose depth (distance from the registry) is less than this value, which
+    /// prevents cycles of waits.
     pub(crate) below: u8,
     /// Whether the peer can take a lease, and so read the registry itself.
     pub(crate) can_read: bool,
-    /// The origin for which a local reader of the peer still awaits authorization, if any. This node can give it by saying that the blob is public.
+    /// The origin for which a local reader of the peer still awaits authorization, if any. This node can give it by
+    /// saying that the blob is public.
     pub(crate) unauthorized: Option<Origin>,
     /// The time at which the request arrived, or at which the upload of its latest piece ended.
     pub(crate) idle_since: Time,
@@ -67,7 +70,13 @@ impl Uploads {
     }
 
     pub(crate) fn accept(&mut self, id: IncomingId, scope: Scope, request: &PieceRequest, now: Time) {
-        let &PieceRequest { urgency, offset, below, can_read, .. } = request;
+        let &PieceRequest {
+            urgency,
+            offset,
+            below,
+            can_read,
+            ..
+        } = request;
         let unauthorized = request.unauthorized.then(|| request.origin.clone());
         *self.per_peer.entry(scope.peer).or_default() += 1;
         let request = IncomingRequest {
@@ -95,7 +104,12 @@ impl Uploads {
 
     /// Ends a peer's request, and returns the pieces for whose download no other request of a peer waits any more.
     pub(crate) fn remove(&mut self, cx: &mut Context, id: IncomingId) -> Vec<Place> {
-        let Some(IncomingRequest { scope, waiting, queued, .. }) = self.requests.remove(&id) else { return Vec::new() };
+        let Some(IncomingRequest {
+            scope, waiting, queued, ..
+        }) = self.requests.remove(&id)
+        else {
+            return Vec::new();
+        };
         match self.per_peer.get_mut(&scope.peer) {
             Some(count @ 2..) => *count -= 1,
             _ => {
@@ -111,7 +125,10 @@ impl Uploads {
     }
 
     pub(crate) fn close_if_done(&mut self, cx: &mut Context, incoming: IncomingId) {
-        if self.get(incoming).is_some_and(|request| request.waiting.or(request.queued).is_empty()) {
+        if self
+            .get(incoming)
+            .is_some_and(|request| request.waiting.or(request.queued).is_empty())
+        {
             cx.emit(Command::Close { incoming });
             self.remove(cx, incoming);
         }
@@ -128,28 +145,38 @@ impl Uploads {
     }
 
     pub(crate) fn wait(&mut self, id: IncomingId, at: Place) {
-        let Some(request) = self.requests.get_mut(&id) else { return };
+        let Some(request) = self.requests.get_mut(&id) else {
+            return;
+        };
         request.waiting = request.waiting.or(at.mask());
         self.waiters.entry(at).or_default().push(id);
     }
 
     /// Removes a request from the waiters of a piece, and returns whether it was the last one.
     pub(crate) fn stop_waiting(&mut self, id: IncomingId, at: Place) -> bool {
-        self.requests.entry(id).and_modify(|request| request.waiting = request.waiting.without(at.mask()));
-        let Some(waiters) = self.waiters.get_mut(&at) else { return false };
+        self.requests
+            .entry(id)
+            .and_modify(|request| request.waiting = request.waiting.without(at.mask()));
+        let Some(waiters) = self.waiters.get_mut(&at) else {
+            return false;
+        };
         waiters.retain(|other| *other != id);
         waiters.is_empty() && self.waiters.remove(&at).is_some()
     }
 
     /// Returns the requests that wait for the download of a piece, in order of arrival.
     pub(crate) fn waiters(&self, at: Place) -> impl Iterator<Item = (IncomingId, &IncomingRequest)> {
-        self.waiters.get(&at).into_iter().flatten().filter_map(|id| Some((*id, self.get(*id)?)))
+        self.waiters
+            .get(&at)
+            .into_iter()
+            .flatten()
+            .filter_map(|id| Some((*id, self.get(*id)?)))
     }
 
     /// Whether so many peers wait for a piece that no further one should.
     ///
-    /// Several requests of one peer count once. Queued requests count too, because a request for a piece that is still arriving from the
-    /// registry is queued at once, although it has to wait for the bytes.
+    /// Several requests of one peer count once. Queued requests count too, because a request for a piece that is still
+    /// arriving from the registry is queued at once, although it has to wait for the bytes.
     pub(crate) fn has_most_waiters(&self, at: Place, view: &View, config: &Config) -> bool {
         let most = (MIN_WAITERS + view.members().len() / MEMBERS_PER_WAITER).min(config.waiters_per_piece);
         let waits = |request: &&IncomingRequest| {
@@ -157,22 +184,43 @@ impl Uploads {
                 && request.scope.group == at.group()
                 && request.waiting.or(request.queued).has(at.piece)
         };
-        self.requests.values().filter(waits).map(|request| request.scope.peer).collect::<BTreeSet<_>>().len() >= most
+        self.requests
+            .values()
+            .filter(waits)
+            .map(|request| request.scope.peer)
+            .collect::<BTreeSet<_>>()
+            .len()
+            >= most
     }
 
     pub(crate) fn enqueue(&mut self, incoming: IncomingId, at: Place) {
-        let Some(request) = self.requests.get_mut(&incoming) else { return };
+        let Some(request) = self.requests.get_mut(&incoming) else {
+            return;
+        };
         (request.queued, request.waiting) = (request.queued.or(at.mask()), request.waiting.without(at.mask()));
-        self.queue.push(Upload { incoming, at, to: request.scope.peer }, request.urgency);
+        self.queue.push(
+            Upload {
+                incoming,
+                at,
+                to: request.scope.peer,
+            },
+            request.urgency,
+        );
     }
 
     /// Moves all requests that wait for a piece into the upload queue, because the piece can be sent now.
     pub(crate) fn enqueue_waiters(&mut self, at: Place) {
-        self.waiters.remove(&at).into_iter().flatten().for_each(|id| self.enqueue(id, at));
+        self.waiters
+            .remove(&at)
+            .into_iter()
+            .flatten()
+            .for_each(|id| self.enqueue(id, at));
     }
 
     fn unqueue(&mut self, id: IncomingId, piece: u32) {
-        self.requests.entry(id).and_modify(|request| request.queued = request.queued.without(Mask::of(piece)));
+        self.requests
+            .entry(id)
+            .and_modify(|request| request.queued = request.queued.without(Mask::of(piece)));
     }
 
     /// Takes a piece out of the queue, and returns the requests that were queued for it.
@@ -190,10 +238,14 @@ impl Uploads {
 
     /// Returns the requests that are queued for a piece, in order.
     pub(crate) fn queued_for(&self, at: Place) -> Vec<(IncomingId, Scope)> {
-        self.queue.queued_for(at).filter_map(|id| Some((id, self.get(id)?.scope))).collect()
+        self.queue
+            .queued_for(at)
+            .filter_map(|id| Some((id, self.get(id)?.scope)))
+            .collect()
     }
 
-    /// Tells a peer with a `Gone` frame that a piece which was queued for it is no longer cached, and closes the request if nothing is left of it.
+    /// Tells a peer with a `Gone` frame that a piece which was queued for it is no longer cached, and closes the
+    /// request if nothing is left of it.
     pub(crate) fn refuse(&mut self, cx: &mut Context, id: IncomingId, at: Place) {
         self.unqueue(id, at.piece);
         cx.answer(id, Frame::Gone { mask: at.mask() });
@@ -216,7 +268,8 @@ impl Uploads {
         }
     }
 
-    /// Ends the upload of a piece. Returns the request's `Scope` (peer, blob and group) and how long the upload took, or `None` if none was running.
+    /// Ends the upload of a piece. Returns the request's `Scope` (peer, blob and group) and how long the upload took,
+    /// or `None` if none was running.
     pub(crate) fn finish(&mut self, id: IncomingId, piece: u32, now: Time) -> Option<(Scope, Duration)> {
         let took = self.queue.finish(id, piece, now)?;
         self.unqueue(id, piece);
@@ -242,7 +295,8 @@ impl Uploads {
         self.queue.receivers(at)
     }
 
-    /// Returns this node's backlog: about how many pieces it would send before a piece that a further peer requests now.
+    /// Returns this node's backlog: about how many pieces it would send before a piece that a further peer requests
+    /// now.
     pub(crate) fn backlog(&self) -> u8 {
         self.queue.backlog()
     }

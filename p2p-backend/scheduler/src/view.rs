@@ -82,7 +82,8 @@ impl View {
         Self::default().next(members, now)
     }
 
-    /// Returns the next view; the driver creates one when members change, and at the time that [`View::settles`] returns.
+    /// Returns the next view; the driver creates one when members change, and at the time that [`View::settles`]
+    /// returns.
     #[must_use]
     pub fn next(&self, mut members: Vec<Member>, now: Time) -> Self {
         members.sort_by_key(|member| member.peer);
@@ -102,9 +103,21 @@ impl View {
                 (u64::from(member.zone.0) << 16) | ((seed(&member.peer.0) >> 7) % parts)
             }
         };
-        let duties = members.iter().map(|member| Duty { pool: pool(member), home: is_home(member) }).collect();
+        let duties = members
+            .iter()
+            .map(|member| Duty {
+                pool: pool(member),
+                home: is_home(member),
+            })
+            .collect();
         let homes = members.iter().filter(|member| is_home(member)).count();
-        Self { members, weights, duties, homes, has_zones: sizes.len() > 1 }
+        Self {
+            members,
+            weights,
+            duties,
+            homes,
+            has_zones: sizes.len() > 1,
+        }
     }
 
     /// Returns the members, by peer.
@@ -136,7 +149,11 @@ impl View {
 
     /// Returns when the view next changes because a member settles.
     pub fn settles(&self, now: Time) -> Option<Time> {
-        self.members.iter().map(|member| member.since + Self::SETTLE).filter(|at| *at > now).min()
+        self.members
+            .iter()
+            .map(|member| member.since + Self::SETTLE)
+            .filter(|at| *at > now)
+            .min()
     }
 
     /// Returns a group's ranked home nodes among a subset of the members.
@@ -167,7 +184,10 @@ impl View {
                 zone.offer(weight, at);
             }
         }
-        Homes { zone: self.name(&zone), all: self.name(&all) }
+        Homes {
+            zone: self.name(&zone),
+            all: self.name(&all),
+        }
     }
 }
 
@@ -206,8 +226,8 @@ fn seed(name: &[u8; 32]) -> u64 {
     words.iter().fold(0, |all, word| mix(all ^ u64::from_le_bytes(*word)))
 }
 
-/// A bijection that spreads every bit over all others (the finalizer of MurmurHash3, twice with other shifts as splitmix64
-/// has it): all nodes must compute it alike, so it is written down here and never changes.
+/// A bijection that spreads every bit over all others (the finalizer of MurmurHash3, twice with other shifts as
+/// splitmix64 has it): all nodes must compute it alike, so it is written down here and never changes.
 fn mix(mut bits: u64) -> u64 {
     bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -238,7 +258,12 @@ mod tests {
     }
 
     fn member(number: u64) -> Member {
-        Member { peer: peer(number), zone: Zone(0), since: at(0), home: true }
+        Member {
+            peer: peer(number),
+            zone: Zone(0),
+            since: at(0),
+            home: true,
+        }
     }
 
     fn view(numbers: impl IntoIterator<Item = u64>) -> View {
@@ -297,7 +322,10 @@ mod tests {
     #[test]
     fn small_zones_pool_regardless_of_history() {
         let members = |zone: u32, numbers: std::ops::Range<u64>| {
-            numbers.map(move |number| Member { zone: Zone(zone), ..member(u64::from(zone) * 1000 + number) })
+            numbers.map(move |number| Member {
+                zone: Zone(zone),
+                ..member(u64::from(zone) * 1000 + number)
+            })
         };
         let mut view = View::default();
         for (size, is_pooled) in [(6, true), (8, false), (12, false), (7, true), (9, false)] {

@@ -19,8 +19,8 @@ pub const VERSION: u8 = 1;
 pub const MAX_ORIGIN: usize = 512;
 /// That of a scoped object ends with `#` and a sha256 in hex.
 const MAX_SCOPED_ORIGIN: usize = MAX_ORIGIN + 65;
-/// Stands in for the origin of a scoped object, which follows at the end. A node without scopes would take the name for a sha256, and
-/// find the pieces wrong; it reads no such origin, and so denies the request.
+/// Stands in for the origin of a scoped object, which follows at the end. A node without scopes would take the name for
+/// a sha256, and find the pieces wrong; it reads no such origin, and so denies the request.
 const NO_SOURCE: &str = "@";
 /// Maximum message size: a have-map of four nodes for the largest object, plus headroom.
 pub const MAX_MESSAGE_SIZE: usize = 5 * (MAX_PIECES as usize / 8) + 4096;
@@ -82,13 +82,17 @@ pub struct Bytes<'b> {
 impl<'b> Bytes<'b> {
     fn array<const N: usize>(&mut self) -> Result<[u8; N], WireError> {
         let rest = &self.bytes[self.at..];
-        let (array, _) = rest.split_first_chunk::<N>().ok_or(WireError::Short(self.bytes.len()))?;
+        let (array, _) = rest
+            .split_first_chunk::<N>()
+            .ok_or(WireError::Short(self.bytes.len()))?;
         self.at += N;
         Ok(*array)
     }
 
     fn slice(&mut self, length: usize) -> Result<&'b [u8], WireError> {
-        let slice = self.bytes[self.at..].get(..length).ok_or(WireError::Short(self.bytes.len()))?;
+        let slice = self.bytes[self.at..]
+            .get(..length)
+            .ok_or(WireError::Short(self.bytes.len()))?;
         self.at += length;
         Ok(slice)
     }
@@ -135,12 +139,20 @@ impl<'b> Bytes<'b> {
 
     fn group(&mut self) -> Result<u32, WireError> {
         let group = self.u32()?;
-        if group < MAX_PIECES / super::grid::GROUP { Ok(group) } else { Err(WireError::Field("group")) }
+        if group < MAX_PIECES / super::grid::GROUP {
+            Ok(group)
+        } else {
+            Err(WireError::Field("group"))
+        }
     }
 
     fn count(&mut self, most: usize, name: &'static str) -> Result<usize, WireError> {
         let count = usize::from(self.u16()?);
-        if count <= most { Ok(count) } else { Err(WireError::Field(name)) }
+        if count <= most {
+            Ok(count)
+        } else {
+            Err(WireError::Field(name))
+        }
     }
 
     /// Reads an object size; `u64::MAX` means unknown.
@@ -154,14 +166,18 @@ impl<'b> Bytes<'b> {
 
     fn origin(&mut self, most: usize) -> Result<Origin, WireError> {
         let length = self.count(most, "origin")?;
-        Ok(std::str::from_utf8(self.slice(length)?).map_err(|_| WireError::Field("origin"))?.into())
+        Ok(std::str::from_utf8(self.slice(length)?)
+            .map_err(|_| WireError::Field("origin"))?
+            .into())
     }
 
     fn pieces(&mut self) -> Result<Pieces, WireError> {
         let words = self.count(MAX_PIECES as usize / 64, "pieces")?;
         let bytes = self.slice(words * 8)?;
         let (words, _) = bytes.as_chunks::<8>();
-        Ok(Pieces::from_words(words.iter().map(|word| u64::from_le_bytes(*word)).collect()))
+        Ok(Pieces::from_words(
+            words.iter().map(|word| u64::from_le_bytes(*word)).collect(),
+        ))
     }
 }
 
@@ -214,7 +230,14 @@ impl Message for PieceRequest {
         to.push(self.below);
         to.push(u8::from(self.urgency == Urgency::Demand));
         to.push(u8::from(self.can_read));
-        put_origin(if self.object.is_scoped() { NO_SOURCE } else { &self.origin }, to);
+        put_origin(
+            if self.object.is_scoped() {
+                NO_SOURCE
+            } else {
+                &self.origin
+            },
+            to,
+        );
         put_pieces(&self.have, to);
         to.extend([self.backlog, u8::from(self.unauthorized)]);
         if self.object.is_scoped() {
@@ -240,13 +263,21 @@ impl Message for PieceRequest {
             _ => return Err(WireError::Field("mode")),
         };
         let below = from.u8()?;
-        let urgency = if from.flag("urgency")? { Urgency::Demand } else { Urgency::Prefetch };
+        let urgency = if from.flag("urgency")? {
+            Urgency::Demand
+        } else {
+            Urgency::Prefetch
+        };
         let can_read = from.flag("can_read")?;
         let origin = from.origin(MAX_ORIGIN)?;
         let (have, backlog) = (from.pieces()?, from.u8()?);
         // Optional: older nodes omit it during a rolling update.
         let unauthorized = !from.is_at_end() && from.flag("unauthorized")?;
-        let origin = if object.is_scoped() && !from.is_at_end() { from.origin(MAX_SCOPED_ORIGIN)? } else { origin };
+        let origin = if object.is_scoped() && !from.is_at_end() {
+            from.origin(MAX_SCOPED_ORIGIN)?
+        } else {
+            origin
+        };
         Ok(Self {
             object,
             size,
@@ -266,8 +297,8 @@ impl Message for PieceRequest {
 }
 
 impl Frame {
-    /// Whether a [`Frame::Public`] that was decoded from `message` rests on the registry's final answer. Nodes that omit
-    /// that field take a redirect for consent.
+    /// Whether a [`Frame::Public`] that was decoded from `message` rests on the registry's final answer. Nodes that
+    /// omit that field take a redirect for consent.
     pub fn is_final_in(&self, message: &[u8]) -> bool {
         message.starts_with(&self.encode())
     }
@@ -277,7 +308,11 @@ impl Message for Frame {
     fn put(&self, to: &mut Vec<u8>) {
         let mut simple = |kind, mask: &Mask| to.extend([kind, mask.bits()]);
         match self {
-            Self::Pending { mask, depth, retry_after } => {
+            Self::Pending {
+                mask,
+                depth,
+                retry_after,
+            } => {
                 simple(0, mask);
                 to.push(depth.map_or(0, |depth| depth.saturating_add(1)));
                 to.extend(retry_after.to_le_bytes());
@@ -321,16 +356,29 @@ impl Message for Frame {
         Ok(match kind {
             0 => {
                 let (depth, retry_after) = (from.u8()?.checked_sub(1), from.u32()?);
-                Self::Pending { mask, depth, retry_after }
+                Self::Pending {
+                    mask,
+                    depth,
+                    retry_after,
+                }
             }
             1 | 2 => {
                 let count = from.count(MAX_HOLDERS, "holders")?;
                 let holder = |from: &mut Bytes<'_>| {
                     let (peer, have, coming) = (from.peer()?, from.mask()?, from.mask()?);
-                    Ok(Holder { peer, have, coming, backlog: from.u8()? })
+                    Ok(Holder {
+                        peer,
+                        have,
+                        coming,
+                        backlog: from.u8()?,
+                    })
                 };
                 let holders = (0..count).map(|_| holder(from)).collect::<Result<_, _>>()?;
-                if kind == 1 { Self::Refer { mask, holders } } else { Self::Busy { mask, holders } }
+                if kind == 1 {
+                    Self::Refer { mask, holders }
+                } else {
+                    Self::Busy { mask, holders }
+                }
             }
             3 => Self::Gone { mask },
             4 => Self::Lease { mask },
@@ -338,15 +386,33 @@ impl Message for Frame {
             6 => {
                 let (have, coming, backlog) = (from.pieces()?, from.pieces()?, from.u8()?);
                 let count = from.count(MAX_HOLDERS, "others")?;
-                let other =
-                    |from: &mut Bytes<'_>| Ok(Other { peer: from.peer()?, have: from.pieces()?, backlog: from.u8()? });
+                let other = |from: &mut Bytes<'_>| {
+                    Ok(Other {
+                        peer: from.peer()?,
+                        have: from.pieces()?,
+                        backlog: from.u8()?,
+                    })
+                };
                 let others = (0..count).map(|_| other(from)).collect::<Result<_, _>>()?;
                 // Optional: older nodes omit it during a rolling update.
-                let stated = if from.is_at_end() { None } else { Some((from.size()?, from.flag("sure")?)) };
+                let stated = if from.is_at_end() {
+                    None
+                } else {
+                    Some((from.size()?, from.flag("sure")?))
+                };
                 let size = stated.and_then(|(size, sure)| size.map(|bytes| Size { bytes, sure }));
-                Self::Map(HaveMap { have, coming, backlog, others, size })
+                Self::Map(HaveMap {
+                    have,
+                    coming,
+                    backlog,
+                    others,
+                    size,
+                })
             }
-            7 => Self::Public { size: from.size()?.ok_or(WireError::Field("size"))?, lasts: from.u32()? },
+            7 => Self::Public {
+                size: from.size()?.ok_or(WireError::Field("size"))?,
+                lasts: from.u32()?,
+            },
             _ => return Err(WireError::Field("kind")),
         })
     }
@@ -368,7 +434,13 @@ impl Message for Report {
         let count = from.count(MAX_UPDATES, "updates")?;
         let updates = |from: &mut Bytes<'_>| {
             let (object, group, have, reading) = (from.object()?, from.group()?, from.mask()?, from.mask()?);
-            Ok(HolderUpdate { object, group, have, reading, all: from.flag("all")? })
+            Ok(HolderUpdate {
+                object,
+                group,
+                have,
+                reading,
+                all: from.flag("all")?,
+            })
         };
         let updates = (0..count).map(|_| updates(from)).collect::<Result<_, _>>()?;
         Ok(Self { backlog, updates })
@@ -393,10 +465,18 @@ impl Message for Summary {
     fn take(from: &mut Bytes<'_>) -> Result<Self, WireError> {
         let generation = from.u64()?;
         let count = from.count(MAX_OBJECTS, "objects")?;
-        let objects = (0..count).map(|_| Ok((from.object()?, from.u8()?))).collect::<Result<_, _>>()?;
+        let objects = (0..count)
+            .map(|_| Ok((from.object()?, from.u8()?)))
+            .collect::<Result<_, _>>()?;
         let count = from.count(MAX_OBJECTS, "forgotten")?;
-        let forgotten = (0..count).map(|_| Ok((from.object()?, from.u32()?))).collect::<Result<_, _>>()?;
-        Ok(Self { generation, objects, forgotten })
+        let forgotten = (0..count)
+            .map(|_| Ok((from.object()?, from.u32()?)))
+            .collect::<Result<_, _>>()?;
+        Ok(Self {
+            generation,
+            objects,
+            forgotten,
+        })
     }
 }
 
@@ -432,8 +512,21 @@ mod tests {
             RequestMode::CachedOnly,
         ]);
         let urgency = prop::sample::select(vec![Urgency::Prefetch, Urgency::Demand]);
-        let what = (object(), option::of(0..u64::MAX), "[a-z./]{0,40}", 0..1000_u32, (1..16_u8, 0..1_u32 << 20));
-        let how = (mode, any::<u8>(), urgency, (any::<bool>(), any::<bool>()), pieces(), any::<u8>());
+        let what = (
+            object(),
+            option::of(0..u64::MAX),
+            "[a-z./]{0,40}",
+            0..1000_u32,
+            (1..16_u8, 0..1_u32 << 20),
+        );
+        let how = (
+            mode,
+            any::<u8>(),
+            urgency,
+            (any::<bool>(), any::<bool>()),
+            pieces(),
+            any::<u8>(),
+        );
         (what, how).prop_map(|((object, size, origin, group, (bits, offset)), how)| {
             let (mode, below, urgency, (can_read, unauthorized), have, backlog) = how;
             let mask = Mask::from_bits(bits).unwrap();
@@ -459,12 +552,28 @@ mod tests {
     fn frame() -> impl Strategy<Value = Frame> {
         let holders = || {
             let holder = (peer(), mask(), mask(), any::<u8>());
-            vec(holder.prop_map(|(peer, have, coming, backlog)| Holder { peer, have, coming, backlog }), 0..=3)
+            vec(
+                holder.prop_map(|(peer, have, coming, backlog)| Holder {
+                    peer,
+                    have,
+                    coming,
+                    backlog,
+                }),
+                0..=3,
+            )
         };
         let other = (peer(), pieces(), any::<u8>()).prop_map(|(peer, have, backlog)| Other { peer, have, backlog });
         let size = (0..1_u64 << 40, any::<bool>()).prop_map(|(bytes, sure)| Size { bytes, sure });
         let map = (pieces(), pieces(), any::<u8>(), vec(other, 0..=3), option::of(size)).prop_map(
-            |(have, coming, backlog, others, size)| Frame::Map(HaveMap { have, coming, backlog, others, size }),
+            |(have, coming, backlog, others, size)| {
+                Frame::Map(HaveMap {
+                    have,
+                    coming,
+                    backlog,
+                    others,
+                    size,
+                })
+            },
         );
         prop_oneof![
             (mask(), option::of(0..255_u8), any::<u32>()).prop_map(|(mask, depth, retry_after)| Frame::Pending {
@@ -483,14 +592,30 @@ mod tests {
     }
 
     fn report() -> impl Strategy<Value = Report> {
-        let updates = (object(), 0..1000_u32, mask(), mask(), any::<bool>())
-            .prop_map(|(object, group, have, reading, all)| HolderUpdate { object, group, have, reading, all });
+        let updates =
+            (object(), 0..1000_u32, mask(), mask(), any::<bool>()).prop_map(|(object, group, have, reading, all)| {
+                HolderUpdate {
+                    object,
+                    group,
+                    have,
+                    reading,
+                    all,
+                }
+            });
         (any::<u8>(), vec(updates, 0..9)).prop_map(|(backlog, updates)| Report { backlog, updates })
     }
 
     fn summary() -> impl Strategy<Value = Summary> {
-        (any::<u64>(), vec((object(), 0..=10_u8), 0..9), vec((object(), any::<u32>()), 0..9))
-            .prop_map(|(generation, objects, forgotten)| Summary { generation, objects, forgotten })
+        (
+            any::<u64>(),
+            vec((object(), 0..=10_u8), 0..9),
+            vec((object(), any::<u32>()), 0..9),
+        )
+            .prop_map(|(generation, objects, forgotten)| Summary {
+                generation,
+                objects,
+                forgotten,
+            })
     }
 
     /// Older nodes omit the last `optional` bytes.
@@ -529,17 +654,38 @@ mod tests {
 
     #[test]
     fn oversized_input_is_rejected_early() {
-        assert_eq!(Frame::decode(&vec![VERSION; MAX_MESSAGE_SIZE + 1]), Err(WireError::Long(MAX_MESSAGE_SIZE + 1)));
-        assert_eq!(Frame::decode(&[VERSION, 1, 1, 255, 255]), Err(WireError::Field("holders")));
-        assert_eq!(Frame::decode(&[VERSION, 6, 0, 255, 255]), Err(WireError::Field("pieces")));
-        assert_eq!(Frame::decode(&[&[VERSION, 7, 0][..], &[255; 12]].concat()), Err(WireError::Field("size")));
+        assert_eq!(
+            Frame::decode(&vec![VERSION; MAX_MESSAGE_SIZE + 1]),
+            Err(WireError::Long(MAX_MESSAGE_SIZE + 1))
+        );
+        assert_eq!(
+            Frame::decode(&[VERSION, 1, 1, 255, 255]),
+            Err(WireError::Field("holders"))
+        );
+        assert_eq!(
+            Frame::decode(&[VERSION, 6, 0, 255, 255]),
+            Err(WireError::Field("pieces"))
+        );
+        assert_eq!(
+            Frame::decode(&[&[VERSION, 7, 0][..], &[255; 12]].concat()),
+            Err(WireError::Field("size"))
+        );
         assert_eq!(Frame::decode(&[VERSION + 1]), Err(WireError::Version(VERSION + 1)));
     }
 
     #[test]
     fn map_without_size_decodes() {
-        let map = |size| HaveMap { have: Pieces::from(0..9), backlog: 3, size, ..HaveMap::default() };
-        let text = Frame::Map(map(Some(Size { bytes: 9 << 20, sure: true }))).encode();
+        let map = |size| HaveMap {
+            have: Pieces::from(0..9),
+            backlog: 3,
+            size,
+            ..HaveMap::default()
+        };
+        let text = Frame::Map(map(Some(Size {
+            bytes: 9 << 20,
+            sure: true,
+        })))
+        .encode();
         assert_eq!(Frame::decode(&text[..text.len() - 9]), Ok(Frame::Map(map(None))));
     }
 

@@ -36,7 +36,11 @@ pub(crate) struct Attestations {
 
 impl Attestations {
     pub(crate) fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), known: Mutex::default(), noted: Notify::new() }
+        Self {
+            dir: dir.to_owned(),
+            known: Mutex::default(),
+            noted: Notify::new(),
+        }
     }
 
     fn known(&self) -> MutexGuard<'_, HashMap<Digest, HashMap<u32, SignedAttestation>>> {
@@ -73,7 +77,11 @@ impl Attestations {
     pub(crate) fn keep(&self, digest: &Digest, piece: u32) {
         let Some(signed) = self.get(digest, piece) else { return };
         let write = || {
-            let file = private::options().write(true).create(true).truncate(false).open(self.path(digest))?;
+            let file = private::options()
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .open(self.path(digest))?;
             let record = [&signed.by.0[..], &signed.signature.0].concat();
             file.write_all_at(&record, u64::from(piece) * RECORD)
         };
@@ -111,10 +119,16 @@ impl Attestations {
     /// This node attests blobs that matched their digest; other pieces need a stored attestation.
     pub(crate) fn restore(&self, pin: &Pin, identity: &Identity) -> Option<Event> {
         let (digest, (sums, sealed)) = (pin.digest(), pin.inventory());
-        let records = if sealed { HashMap::new() } else { self.read(&digest).unwrap_or_default() };
+        let records = if sealed {
+            HashMap::new()
+        } else {
+            self.read(&digest).unwrap_or_default()
+        };
         let restore = |(piece, sum)| {
             let piece = narrow(piece).filter(|piece| self.get(&digest, *piece).is_none())?;
-            let stored = records.get(&piece).map(|&(by, signature)| SignedAttestation { by, sum, signature });
+            let stored = records
+                .get(&piece)
+                .map(|&(by, signature)| SignedAttestation { by, sum, signature });
             let signed = if sealed {
                 SignedAttestation::sign(identity, &digest, piece, sum)
             } else {
@@ -124,15 +138,26 @@ impl Attestations {
             Some((piece, PieceAttestation { by: signed.by, sum }))
         };
         let pieces: Vec<_> = sums.into_iter().filter_map(restore).collect();
-        (!pieces.is_empty()).then(|| Event::Restored { object: Object(digest), size: Some(pin.size()), pieces, sealed })
+        (!pieces.is_empty()).then(|| Event::Restored {
+            object: Object(digest),
+            size: Some(pin.size()),
+            pieces,
+            sealed,
+        })
     }
 
     fn read(&self, digest: &Digest) -> io::Result<HashMap<u32, (Peer, Signature)>> {
         let bytes = input::read(&self.path(digest), input::MAX_STATE)?;
-        let records = bytes.chunks_exact(RECORD as usize).enumerate().filter_map(|(piece, record)| {
-            let by = Peer(record[..32].try_into().ok()?);
-            Some((u32::try_from(piece).ok()?, (by, Signature(record[32..].try_into().ok()?))))
-        });
+        let records = bytes
+            .chunks_exact(RECORD as usize)
+            .enumerate()
+            .filter_map(|(piece, record)| {
+                let by = Peer(record[..32].try_into().ok()?);
+                Some((
+                    u32::try_from(piece).ok()?,
+                    (by, Signature(record[32..].try_into().ok()?)),
+                ))
+            });
         Ok(records.collect())
     }
 }
@@ -154,7 +179,12 @@ mod tests {
         let read = Attestations::new(dir.path()).read(&digest).unwrap();
         let holds = |piece: u32| {
             let (by, signature) = read[&piece];
-            SignedAttestation { by, sum: [3; 32], signature }.holds(&digest, piece)
+            SignedAttestation {
+                by,
+                sum: [3; 32],
+                signature,
+            }
+            .holds(&digest, piece)
         };
         assert!(holds(0) && holds(5));
         assert!(!holds(3), "an unwritten record attests nothing");

@@ -18,7 +18,8 @@ use nydus_host::{input, private};
 use nydus_scheduler::SavedGrant;
 
 const MAGIC: &[u8; 8] = b"shoalrt2";
-/// The same layout. Its grants may rest on a redirect, so only its key is taken, under which private documents are stored.
+/// The same layout. Its grants may rest on a redirect, so only its key is taken, under which private documents are
+/// stored.
 const MAGIC_1: &[u8; 8] = b"shoalrt1";
 const HEAD: usize = 8 + 32 + 8;
 const ENTRY: usize = 32 + 8 + 4;
@@ -31,7 +32,9 @@ pub(crate) struct AuthCacheFile {
 
 impl AuthCacheFile {
     pub(crate) fn new(data_dir: &Path) -> Self {
-        Self { path: data_dir.join("rights") }
+        Self {
+            path: data_dir.join("rights"),
+        }
     }
 
     /// Returns the key and the unexpired grants, or `None` if the file is missing or corrupt. Blocks.
@@ -46,7 +49,8 @@ impl AuthCacheFile {
         }
     }
 
-    /// Replaces a file of version 1, and returns whether there was one: the data directory is then that of a release without scopes. Blocks.
+    /// Replaces a file of version 1, and returns whether there was one: the data directory is then that of a release
+    /// without scopes. Blocks.
     pub(crate) fn upgrade(&self, secret: &[u8; 32]) -> io::Result<bool> {
         let is_old = input::read(&self.path, input::MAX_STATE)?.starts_with(MAGIC_1);
         if is_old {
@@ -64,7 +68,9 @@ impl AuthCacheFile {
 }
 
 fn seconds(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
+    time.duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
 }
 
 fn encode(secret: &[u8; 32], entries: &[SavedGrant], now: SystemTime) -> Vec<u8> {
@@ -99,7 +105,11 @@ fn decode(bytes: &[u8], now: SystemTime) -> Option<([u8; 32], Vec<SavedGrant>)> 
         let (key, rest) = bytes.split_first_chunk::<32>()?;
         let (size, left) = rest.split_first_chunk::<8>()?;
         let left = Duration::from_secs(u32::from_le_bytes(*left.first_chunk::<4>()?).into());
-        Some(SavedGrant { key: *key, size: u64::from_le_bytes(*size), left: left.checked_sub(passed)? })
+        Some(SavedGrant {
+            key: *key,
+            size: u64::from_le_bytes(*size),
+            left: left.checked_sub(passed)?,
+        })
     };
     Some((*secret, rest.chunks_exact(ENTRY).filter_map(entry).collect()))
 }
@@ -119,8 +129,15 @@ mod tests {
             60f3465052ea546a6755c6f5053db76326b030a36f6c812d";
         let (secret, grants) = decode(&hex::decode(file).unwrap(), SystemTime::UNIX_EPOCH).unwrap();
         let (keys, object) = (AuthKeys(secret), Object(nydus_rafs::Algorithm::Sha256.digest(b"hello")));
-        for (caller, origin) in [(None, "r.example/a/open"), (Some(keys.caller(b"Bearer t")), "r.example/a/private")] {
-            let key = keys.key(&Access { caller, object, origin: origin.into() });
+        for (caller, origin) in [
+            (None, "r.example/a/open"),
+            (Some(keys.caller(b"Bearer t")), "r.example/a/private"),
+        ] {
+            let key = keys.key(&Access {
+                caller,
+                object,
+                origin: origin.into(),
+            });
             assert!(file.contains(&hex::encode(key)), "{origin}");
         }
         assert_eq!(grants, []);
@@ -132,8 +149,14 @@ mod tests {
         let auth_file = AuthCacheFile::new(dir.path());
         let begin = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         assert!(auth_file.read(begin).is_none());
-        let entry = |number: u8, left| SavedGrant { key: [number; 32], size: 7, left: Duration::from_secs(left) };
-        auth_file.write(&[9; 32], &[entry(1, 100), entry(2, 3600)], begin).unwrap();
+        let entry = |number: u8, left| SavedGrant {
+            key: [number; 32],
+            size: 7,
+            left: Duration::from_secs(left),
+        };
+        auth_file
+            .write(&[9; 32], &[entry(1, 100), entry(2, 3600)], begin)
+            .unwrap();
         for (passed, expected) in [
             (0, vec![entry(1, 100), entry(2, 3600)]),
             (60, vec![entry(1, 40), entry(2, 3540)]),
@@ -143,7 +166,10 @@ mod tests {
             let now = begin + Duration::from_secs(passed);
             assert_eq!(auth_file.read(now), Some(([9; 32], expected)), "after {passed} s");
         }
-        assert_eq!(auth_file.read(begin - Duration::from_secs(86_400)).unwrap().1[0], entry(1, 100));
+        assert_eq!(
+            auth_file.read(begin - Duration::from_secs(86_400)).unwrap().1[0],
+            entry(1, 100)
+        );
         use std::os::unix::fs::PermissionsExt as _;
         let path = dir.path().join("rights");
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
@@ -152,7 +178,11 @@ mod tests {
     #[test]
     fn damaged_file_is_ignored() {
         let now = SystemTime::now();
-        let entry = SavedGrant { key: [1; 32], size: 7, left: Duration::from_secs(60) };
+        let entry = SavedGrant {
+            key: [1; 32],
+            size: 7,
+            left: Duration::from_secs(60),
+        };
         let good = encode(&[9; 32], &[entry], now);
         for length in 0..good.len() {
             assert_eq!(decode(&good[..length], now), None);

@@ -1,7 +1,7 @@
 //! The files of models that a container waits for.
 //!
-//! The mirror reads such a model whole before nydusd reads any of it. Until then it has the node's only copy, which counts as data in
-//! use: evicting it would only cause a second download.
+//! The mirror reads such a model whole before nydusd reads any of it. Until then it has the node's only copy, which
+//! counts as data in use: evicting it would only cause a second download.
 
 use std::collections::HashMap;
 
@@ -10,8 +10,8 @@ use nydus_rafs::Digest;
 use super::files::Stamp;
 use super::index::Index;
 
-/// A model stops counting when none of it has been read for this long. kubelet cannot free the mirror's cache, and would go on
-/// evicting pods.
+/// A model stops counting when none of it has been read for this long. kubelet cannot free the mirror's cache, and
+/// would go on evicting pods.
 const PATIENCE: Stamp = 60_000_000;
 
 #[derive(Debug, Default)]

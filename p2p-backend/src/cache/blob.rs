@@ -1,17 +1,19 @@
 //! A blob in the cache: its pieces on the disk.
 //!
-//! A piece is *ready* once it is stored with its *sum* (checksum). It is verified only when all pieces together match the digest. On a
-//! mismatch all pieces are dropped; until the check, only readers that verify for themselves are safe.
+//! A piece is *ready* once it is stored with its *sum* (checksum). It is verified only when all pieces together match
+//! the digest. On a mismatch all pieces are dropped; until the check, only readers that verify for themselves are safe.
 //!
-//! Eviction makes a piece absent, syncs its erased record, and only then punches its hole. A read that overlaps a punch is repeated.
+//! Eviction makes a piece absent, syncs its erased record, and only then punches its hole. A read that overlaps a punch
+//! is repeated.
 //!
-//! The first pass over a large blob bypasses the page cache, because its caller keeps the bytes. A piece that is read again is in
-//! demand, and stays there.
+//! The first pass over a large blob bypasses the page cache, because its caller keeps the bytes. A piece that is read
+//! again is in demand, and stays there.
 //!
-//! A piece that nydusd has in its cache byte for byte is offloaded: it is not written, or its blocks are freed, and it is read from there.
-//! It stays ready, with its sum and its attestation, and is compared with the sum at every read. It becomes absent when
-//! nydusd no longer has it. For a blob of containerd's content store, the snapshotter is in nydusd's place.
-//! `<digest>.offload` holds the [`Saved`] state as postcard; without it such pieces fail their checksums. For a scoped blob its sha256 follows.
+//! A piece that nydusd has in its cache byte for byte is offloaded: it is not written, or its blocks are freed, and it
+//! is read from there. It stays ready, with its sum and its attestation, and is compared with the sum at every read. It
+//! becomes absent when nydusd no longer has it. For a blob of containerd's content store, the snapshotter is in
+//! nydusd's place. `<digest>.offload` holds the [`Saved`] state as postcard; without it such pieces fail their
+//! checksums. For a scoped blob its sha256 follows.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -52,7 +54,8 @@ pub(crate) enum Access {
     Check,
 }
 
-/// A blob is offloaded when neither a caller nor a peer has read it for this long. nydusd is asked about it at the same interval.
+/// A blob is offloaded when neither a caller nor a peer has read it for this long. nydusd is asked about it at the same
+/// interval.
 const QUIET: Stamp = 20_000_000;
 /// On a disk that is short of room, nydusd is asked this often about a blob that is not quiet.
 const EARLY_PAUSE: Stamp = 250_000;
@@ -66,7 +69,8 @@ const _: () = assert!(PIECE == nydus_control::offload::PIECE);
 #[derive(Debug, Default)]
 struct Offload {
     saved: Saved,
-    /// The digest by which nydusd, containerd and the operator know a scoped blob. The cache stores such a blob under another name.
+    /// The digest by which nydusd, containerd and the operator know a scoped blob. The cache stores such a blob under
+    /// another name.
     sha256: Option<Digest>,
     /// Whether this state has changed since it was written to `<digest>.offload`.
     is_dirty: bool,
@@ -110,7 +114,8 @@ pub(crate) struct Blob {
     digest: Digest,
     table: Arc<Table>,
     files: BlobFiles,
-    /// Writers of pieces share this lock, and an eviction takes it exclusively, so that it punches no hole into a newly written piece.
+    /// Writers of pieces share this lock, and an eviction takes it exclusively, so that it punches no hole into a newly
+    /// written piece.
     writing: RwLock<()>,
     /// This counter rises just before disk blocks are freed, so that a concurrent read can notice that and start again.
     punches: AtomicU64,
@@ -122,7 +127,8 @@ pub(crate) struct Blob {
     pub(crate) verifying: Mutex<()>,
     /// Active readers and fetches.
     pub(crate) pins: AtomicUsize,
-    /// Set after a digest mismatch that involved mirrors or peers: only the registry is used until the blob has matched.
+    /// Set after a digest mismatch that involved mirrors or peers: only the registry is used until the blob has
+    /// matched.
     pub(crate) registry_only: AtomicBool,
     /// How often its pieces were dropped after a digest mismatch.
     pub(crate) mismatches: AtomicU64,
@@ -151,7 +157,10 @@ pub(crate) struct Hold {
 impl Hold {
     pub(crate) fn new(blob: &Arc<Blob>, pieces: Range<u64>) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        let hold = Self { blob: blob.clone(), id: NEXT.fetch_add(1, Ordering::Relaxed) };
+        let hold = Self {
+            blob: blob.clone(),
+            id: NEXT.fetch_add(1, Ordering::Relaxed),
+        };
         hold.move_to(pieces);
         hold
     }
@@ -189,13 +198,21 @@ impl Deref for Blob {
 impl Blob {
     /// Creates a blob with no pieces.
     pub(super) fn create(dir: &Arc<BlobDir>, digest: Digest, size: u64) -> Self {
-        let map = Map { size, sums: vec![None; usize::try_from(size.div_ceil(PIECE)).unwrap_or(0)], sealed: false };
+        let map = Map {
+            size,
+            sums: vec![None; usize::try_from(size.div_ceil(PIECE)).unwrap_or(0)],
+            sealed: false,
+        };
         Self::with(dir, digest, &map, None, dir.now())
     }
 
-    /// Loads a blob with blocking I/O, and adds it to the totals of `dir`. Returns `None` if its files are inconsistent.
+    /// Loads a blob with blocking I/O, and adds it to the totals of `dir`. Returns `None` if its files are
+    /// inconsistent.
     pub(super) fn reopen(dir: &Arc<BlobDir>, digest: Digest, found: Summary) -> Option<Self> {
-        let map = Map::parse(&digest, &input::read(&dir.file(&digest, "pieces"), input::MAX_STATE).ok()?)?;
+        let map = Map::parse(
+            &digest,
+            &input::read(&dir.file(&digest, "pieces"), input::MAX_STATE).ok()?,
+        )?;
         if found.size != map.size || map.sums.iter().all(Option::is_none) {
             return None;
         }
@@ -211,7 +228,9 @@ impl Blob {
         dir.allocated.fetch_add(found.allocated, Ordering::Relaxed);
         // The file takes more space than its recorded pieces, so a crash has left unrecorded data in it.
         if found.allocated >= stored + PIECE / 2 + stored / 1024 {
-            let absent: Vec<u64> = (0..blob.pieces()).filter(|piece| blob.ready(*piece).is_none()).collect();
+            let absent: Vec<u64> = (0..blob.pieces())
+                .filter(|piece| blob.ready(*piece).is_none())
+                .collect();
             if let Err(error) = blob.punch(&absent).and_then(|()| blob.free_blocks(&blob.offloaded())) {
                 tracing::debug!(blob = %digest, %error, "could not free the blocks of absent pieces");
             }
@@ -220,9 +239,14 @@ impl Blob {
         Some(blob)
     }
 
-    /// Loads a small blob of which only a summary was in memory. Its bytes have just matched its digest, and `sum` is their checksum.
+    /// Loads a small blob of which only a summary was in memory. Its bytes have just matched its digest, and `sum` is
+    /// their checksum.
     pub(super) fn awaken(dir: &Arc<BlobDir>, digest: Digest, asleep: Summary, sum: Sum) -> Self {
-        let map = Map { size: asleep.size, sums: vec![Some(sum)], sealed: true };
+        let map = Map {
+            size: asleep.size,
+            sums: vec![Some(sum)],
+            sealed: true,
+        };
         let blob = Self::with(dir, digest, &map, Some(asleep.allocated), asleep.last_read);
         blob.checked(0, &sum);
         blob
@@ -235,7 +259,14 @@ impl Blob {
             files: BlobFiles::new(dir.clone(), digest, map.size, allocated, last_read),
             writing: RwLock::default(),
             punches: AtomicU64::new(0),
-            usage: map.sums.iter().map(|_| Usage { read_at: last_read.into(), passes: 0.into() }).collect(),
+            usage: map
+                .sums
+                .iter()
+                .map(|_| Usage {
+                    read_at: last_read.into(),
+                    passes: 0.into(),
+                })
+                .collect(),
             offload: Mutex::default(),
             holds: Mutex::default(),
             verifying: Mutex::default(),
@@ -258,7 +289,11 @@ impl Blob {
 
     pub(super) fn summary(&self) -> Summary {
         let last_read = self.files.last_read.load(Ordering::Relaxed);
-        Summary { size: self.size(), allocated: self.files.allocated(), last_read }
+        Summary {
+            size: self.size(),
+            allocated: self.files.allocated(),
+            last_read,
+        }
     }
 
     /// Whether the blob is so small that it is stored as one data file, without a map of its pieces.
@@ -297,7 +332,9 @@ impl Blob {
     /// Records a use of `piece`.
     pub(crate) fn touch(&self, piece: u64) {
         let now = self.files.dir.now();
-        self.usage.get(piece as usize).inspect(|usage| usage.read_at.store(now, Ordering::Relaxed));
+        self.usage
+            .get(piece as usize)
+            .inspect(|usage| usage.read_at.store(now, Ordering::Relaxed));
         self.files.last_read.store(now, Ordering::Relaxed);
     }
 
@@ -314,10 +351,15 @@ impl Blob {
     }
 
     fn write_map(&self, write: impl FnOnce(&std::fs::File) -> io::Result<()>) -> io::Result<()> {
-        if self.is_small() { Ok(()) } else { self.files.open(false)?.map.as_ref().map_or(Ok(()), write) }
+        if self.is_small() {
+            Ok(())
+        } else {
+            self.files.open(false)?.map.as_ref().map_or(Ok(()), write)
+        }
     }
 
-    /// Stores a fully received piece with blocking I/O, together with what `also` writes for it. Returns the claim if that fails.
+    /// Stores a fully received piece with blocking I/O, together with what `also` writes for it. Returns the claim if
+    /// that fails.
     pub(super) fn commit(
         &self,
         claim: Claim,
@@ -386,14 +428,20 @@ impl Blob {
         let holds: Vec<Range<u64>> = lock(&self.holds).values().cloned().collect();
         let ready = self.inventory().0.into_iter().map(|(piece, _)| piece);
         let free = ready.filter(|piece| !self.is_offloaded(*piece) && !holds.iter().any(|hold| hold.contains(piece)));
-        free.map(|piece| (piece, self.usage[piece as usize].read_at.load(Ordering::Relaxed))).collect()
+        free.map(|piece| (piece, self.usage[piece as usize].read_at.load(Ordering::Relaxed)))
+            .collect()
     }
 
-    /// Frees the disk space of the sorted `pieces` with blocking I/O, and returns their size. `gone` is told which of them were stored.
+    /// Frees the disk space of the sorted `pieces` with blocking I/O, and returns their size. `gone` is told which of
+    /// them were stored.
     pub(super) fn evict(&self, pieces: &[u64], gone: impl Fn(&[u64])) -> u64 {
         let _alone = write_lock(&self.writing);
         let before = self.files.allocated();
-        let dropped: Vec<u64> = pieces.iter().copied().filter(|piece| self.drop_piece(*piece).is_some()).collect();
+        let dropped: Vec<u64> = pieces
+            .iter()
+            .copied()
+            .filter(|piece| self.drop_piece(*piece).is_some())
+            .collect();
         gone(&dropped);
         if self.is_empty() {
             self.remove_all(true);
@@ -437,13 +485,25 @@ impl Blob {
 
     /// Verifies the digest if the blob is complete and unverified; blocks for about 1 s per GB, or until `stopped`.
     pub(crate) fn prove_until(&self, stopped: impl Fn() -> bool) -> Verdict {
-        let Some(mut hash) = WholeHash::new(self.digest, self.size()) else { return Verdict::NotNow };
-        let Some(proving) = self.begin_proof() else { return Verdict::NotNow };
+        let Some(mut hash) = WholeHash::new(self.digest, self.size()) else {
+            return Verdict::NotNow;
+        };
+        let Some(proving) = self.begin_proof() else {
+            return Verdict::NotNow;
+        };
         let mut same = Some(self.pieces() > 0 || hash.update(&[]));
-        let access = if self.is_large() { Access::Bulk } else { Access::Buffered };
+        let access = if self.is_large() {
+            Access::Bulk
+        } else {
+            Access::Buffered
+        };
         for piece in (0..self.pieces()).filter(|_| !proving.has_matched) {
-            // `read` compares each piece with its checksum, so that disk corruption is not blamed on the piece's source.
-            same = self.read(piece, self.extent(piece), access).filter(|_| !stopped()).map(|bytes| hash.update(&bytes));
+            // `read` compares each piece with its checksum, so that disk corruption is not blamed on the piece's
+            // source.
+            same = self
+                .read(piece, self.extent(piece), access)
+                .filter(|_| !stopped())
+                .map(|bytes| hash.update(&bytes));
             if same.is_none() {
                 break;
             }
@@ -453,7 +513,9 @@ impl Blob {
                 tracing::debug!(blob = %self.digest, %error, "could not record the verification; it is repeated after a restart");
             }
         };
-        let Some(sources) = self.end_proof(proving, same, seal) else { return Verdict::NotNow };
+        let Some(sources) = self.end_proof(proving, same, seal) else {
+            return Verdict::NotNow;
+        };
         if same == Some(true) {
             self.registry_only.store(false, Ordering::Relaxed);
             return Verdict::Proved(sources);
@@ -481,25 +543,42 @@ impl Blob {
             let whole = buffers::joined(&received.segments());
             files.data.write_all_at(&whole, piece * PIECE)?;
         }
-        files.map.iter().try_for_each(|map| Map::record(map, piece, Some(&received.sum())))
+        files
+            .map
+            .iter()
+            .try_for_each(|map| Map::record(map, piece, Some(&received.sum())))
     }
 
     /// Adds a complete piece of a large blob to the recent ones, and returns its bytes.
     pub(crate) fn keep_in_memory(&self, received: &InflightPiece) -> Bytes {
         let whole = buffers::joined(&received.segments());
-        self.files.dir.recent.put(received.sum(), whole.clone(), self.files.dir.now());
+        self.files
+            .dir
+            .recent
+            .put(received.sum(), whole.clone(), self.files.dir.now());
         whole
     }
 
-    /// Records a read of a piece from `offset` on, and decides whether it bypasses the page cache. `is_long` says that the caller wants a long range.
+    /// Records a read of a piece from `offset` on, and decides whether it bypasses the page cache. `is_long` says that
+    /// the caller wants a long range.
     pub(super) fn begin_read(&self, piece: u64, offset: u64, is_long: bool) -> Access {
-        let Some(usage) = self.usage.get(piece as usize) else { return Access::Buffered };
+        let Some(usage) = self.usage.get(piece as usize) else {
+            return Access::Buffered;
+        };
         let is_recent = usage.read_at.load(Ordering::Relaxed) + DEMAND_WINDOW > self.files.dir.now();
-        let before = if is_recent { usage.passes.load(Ordering::Relaxed) } else { 0 };
+        let before = if is_recent {
+            usage.passes.load(Ordering::Relaxed)
+        } else {
+            0
+        };
         let passes = before.saturating_add((offset == self.extent(piece).start).into());
         usage.passes.store(passes, Ordering::Relaxed);
         self.touch(piece);
-        if is_long && passes < 2 && self.is_large() { Access::Bulk } else { Access::Buffered }
+        if is_long && passes < 2 && self.is_large() {
+            Access::Bulk
+        } else {
+            Access::Buffered
+        }
     }
 
     /// Like [`Blob::read`], but only from memory; never blocks. None does not imply that the piece is absent.
@@ -509,16 +588,23 @@ impl Blob {
         if let Some(whole) = self.is_large().then(|| self.files.dir.recent.get(&sum)).flatten() {
             return Some(part(&whole, self.extent(piece).start, within));
         }
-        let files =
-            self.files.if_open().filter(|_| checked && access == Access::Buffered && !self.is_offloaded(piece))?;
-        let read = |bytes: &mut [u8]| uncached::read_cached(&files.data, bytes, within.start).then_some(()).ok_or(());
+        let files = self
+            .files
+            .if_open()
+            .filter(|_| checked && access == Access::Buffered && !self.is_offloaded(piece))?;
+        let read = |bytes: &mut [u8]| {
+            uncached::read_cached(&files.data, bytes, within.start)
+                .then_some(())
+                .ok_or(())
+        };
         let bytes = buffers::filled(usize::try_from(within.end - within.start).ok()?, read).ok();
         bytes.filter(|_| self.punches.load(Ordering::SeqCst) == punches)
     }
 
     /// Reads `within` (offsets in the blob, inside `piece`); blocks.
     ///
-    /// Returns `None` if the piece is absent, unreadable or corrupt. It is then marked absent, unless the process only ran out of file descriptors.
+    /// Returns `None` if the piece is absent, unreadable or corrupt. It is then marked absent, unless the process only
+    /// ran out of file descriptors.
     pub(crate) fn read(&self, piece: u64, within: Range<u64>, access: Access) -> Option<Bytes> {
         match self.read_checked(piece, &within, access)? {
             Ok(Some(bytes)) => return Some(bytes),
@@ -564,8 +650,16 @@ impl Blob {
             let (sum, checked) = self.ready(piece)?;
             let is_offloaded = self.is_offloaded(piece);
             let checked = checked && access != Access::Check && !is_offloaded;
-            let range = if checked && access == Access::Buffered { within.clone() } else { self.extent(piece) };
-            let read = if is_offloaded { self.read_offloaded(piece, sum) } else { self.read_file(&range, access) };
+            let range = if checked && access == Access::Buffered {
+                within.clone()
+            } else {
+                self.extent(piece)
+            };
+            let read = if is_offloaded {
+                self.read_offloaded(piece, sum)
+            } else {
+                self.read_file(&range, access)
+            };
             if self.punches.load(Ordering::SeqCst) != punches {
                 continue;
             }
@@ -632,7 +726,12 @@ impl Blob {
     pub(super) fn offloaded_bytes(&self) -> u64 {
         let pieces = &lock(&self.offload).saved.pieces;
         let last = self.pieces().saturating_sub(1);
-        pieces.len() as u64 * PIECE - if pieces.contains(&last) { PIECE - self.length(last) } else { 0 }
+        pieces.len() as u64 * PIECE
+            - if pieces.contains(&last) {
+                PIECE - self.length(last)
+            } else {
+                0
+            }
     }
 
     fn load_offload(&self) {
@@ -647,14 +746,19 @@ impl Blob {
 
     fn read_offloaded(&self, piece: u64, sum: Sum) -> io::Result<Bytes> {
         let daemon = self.daemon().ok_or(io::ErrorKind::NotFound)?;
-        let request = Request::Read { blob: self.stated().to_string(), piece, sum };
+        let request = Request::Read {
+            blob: self.stated().to_string(),
+            piece,
+            sum,
+        };
         let bytes = buffers::filled(self.length(piece) as usize, |bytes| daemon.ask_into(&request, bytes))?;
         lock(&self.offload).missed = 0;
         Ok(bytes)
     }
 
-    /// Drops an offloaded piece and, after several misses in a row, ever more of the next ones. Otherwise a reader would wait for nydusd
-    /// and then for the origin at each piece. Dropping all at once would lose the blob to one hiccup.
+    /// Drops an offloaded piece and, after several misses in a row, ever more of the next ones. Otherwise a reader
+    /// would wait for nydusd and then for the origin at each piece. Dropping all at once would lose the blob to one
+    /// hiccup.
     fn give_up_offloaded(&self, first: u64) {
         let mut offload = lock(&self.offload);
         let count = offload.missed.saturating_mul(MISS_GROWTH).max(1);
@@ -669,7 +773,9 @@ impl Blob {
 
     /// Returns the offloaded pieces that were given up since the last call.
     pub(super) fn take_given_up(&self) -> Vec<u64> {
-        std::mem::take(&mut lock(&self.offload).unreported).into_iter().collect()
+        std::mem::take(&mut lock(&self.offload).unreported)
+            .into_iter()
+            .collect()
     }
 
     /// Takes the recorded pieces without data as offloaded: the process was killed before it saved that.
@@ -684,13 +790,20 @@ impl Blob {
         Ok(())
     }
 
-    /// Updates which pieces are offloaded to nydusd, unless the blob was read lately. `gone` is told which became absent. It uses blocking I/O.
+    /// Updates which pieces are offloaded to nydusd, unless the blob was read lately. `gone` is told which became
+    /// absent. It uses blocking I/O.
     pub(super) fn follow_daemon(&self, now: Stamp, gone: impl Fn(&[u64])) {
         let blob = self.stated().to_string();
         let is_quiet = self.summary().last_read + QUIET <= now;
         let mut offload = lock(&self.offload);
-        let due = offload.saved.daemon.filter(|_| is_quiet && offload.asked + QUIET <= now);
-        let request = Request::List { blob, unless_version: offload.version };
+        let due = offload
+            .saved
+            .daemon
+            .filter(|_| is_quiet && offload.asked + QUIET <= now);
+        let request = Request::List {
+            blob,
+            unless_version: offload.version,
+        };
         offload.asked = if due.is_some() { now } else { offload.asked };
         drop(offload);
         let listing = due.map(|daemon| Ok(serde_json::from_slice::<Listing>(&daemon.ask(&request)?)?));
@@ -707,13 +820,23 @@ impl Blob {
         let mut offload = lock(&self.offload);
         // Writes wait meanwhile, so a daemon that has failed to answer is left to `follow_daemon`.
         let is_due = offload.failures == 0 && offload.asked + EARLY_PAUSE <= now && now < last_read + QUIET;
-        let Some(daemon) = offload.saved.daemon.filter(|_| is_due) else { return };
-        let request = Request::List { blob, unless_version: offload.version };
+        let Some(daemon) = offload.saved.daemon.filter(|_| is_due) else {
+            return;
+        };
+        let request = Request::List {
+            blob,
+            unless_version: offload.version,
+        };
         offload.asked = now;
         drop(offload);
-        let listing = daemon.ask(&request).and_then(|answer| Ok(serde_json::from_slice::<Listing>(&answer)?));
+        let listing = daemon
+            .ask(&request)
+            .and_then(|answer| Ok(serde_json::from_slice::<Listing>(&answer)?));
         // The pieces would otherwise be evicted, so it does not matter whether nydusd may evict them too.
-        let listing = listing.map(|listing| Listing { evicts: false, ..listing });
+        let listing = listing.map(|listing| Listing {
+            evicts: false,
+            ..listing
+        });
         if let Err(error) = self.apply(listing, gone) {
             tracing::debug!(blob = %self.digest, %error, "could not offload pieces to nydusd");
         }
@@ -722,16 +845,27 @@ impl Blob {
     fn apply(&self, listing: io::Result<Listing>, gone: impl Fn(&[u64])) -> io::Result<()> {
         let mut offload = lock(&self.offload);
         offload.failures = if listing.is_ok() { 0 } else { offload.failures + 1 };
-        let Listing { version, pieces, evicts } = match listing {
+        let Listing {
+            version,
+            pieces,
+            evicts,
+        } = match listing {
             Err(_) if offload.failures >= MAX_FAILURES => {
                 (offload.saved.daemon, offload.failures, offload.is_dirty) = (None, 0, true);
-                Listing { pieces: Some(Vec::new()), ..Listing::default() }
+                Listing {
+                    pieces: Some(Vec::new()),
+                    ..Listing::default()
+                }
             }
             listing => listing?,
         };
         drop(offload);
         let Some(pieces) = pieces else { return Ok(()) };
-        let lost: Vec<u64> = self.offloaded().into_iter().filter(|piece| !contains(&pieces, *piece)).collect();
+        let lost: Vec<u64> = self
+            .offloaded()
+            .into_iter()
+            .filter(|piece| !contains(&pieces, *piece))
+            .collect();
         if !lost.is_empty() {
             self.evict(&lost, gone);
         }
@@ -742,7 +876,8 @@ impl Blob {
         Ok(())
     }
 
-    /// Records the pieces as offloaded to `daemon`, which has all of them with these checksums. Pieces that are in flight or differ are left alone.
+    /// Records the pieces as offloaded to `daemon`, which has all of them with these checksums. Pieces that are in
+    /// flight or differ are left alone.
     pub(crate) fn adopt(&self, daemon: Name, sums: &[Sum]) -> io::Result<()> {
         let alone = write_lock(&self.writing);
         let files = self.files.open(true)?;
@@ -756,16 +891,28 @@ impl Blob {
             }
         }
         let mut offload = lock(&self.offload);
-        offload.saved.pieces.extend(freed.iter().copied().chain(claims.iter().map(|(claim, _)| claim.piece())));
+        offload.saved.pieces.extend(
+            freed
+                .iter()
+                .copied()
+                .chain(claims.iter().map(|(claim, _)| claim.piece())),
+        );
         offload.is_dirty |= offload.saved.daemon.replace(daemon) != Some(daemon) || freed.len() + claims.len() > 0;
         (offload.version, offload.failures) = (None, 0);
         drop(offload);
         // Without the records the pieces are absent after a restart, and are adopted again.
         let mut written = self.write_offload();
         for (claim, sum) in claims {
-            written =
-                written.and_then(|()| files.map.iter().try_for_each(|map| Map::record(map, claim.piece(), Some(&sum))));
-            self.files.dir.cached.fetch_add(self.length(claim.piece()), Ordering::Relaxed);
+            written = written.and_then(|()| {
+                files
+                    .map
+                    .iter()
+                    .try_for_each(|map| Map::record(map, claim.piece(), Some(&sum)))
+            });
+            self.files
+                .dir
+                .cached
+                .fetch_add(self.length(claim.piece()), Ordering::Relaxed);
             claim.adopt(sum);
         }
         let written = written.and_then(|()| self.free_blocks(&freed));
@@ -820,7 +967,9 @@ impl Blob {
 }
 
 fn contains(sorted: &[Range<u64>], piece: u64) -> bool {
-    sorted.get(sorted.partition_point(|range| range.end <= piece)).is_some_and(|range| range.contains(&piece))
+    sorted
+        .get(sorted.partition_point(|range| range.end <= piece))
+        .is_some_and(|range| range.contains(&piece))
 }
 
 /// Cuts the range `within` out of `bytes`, which begin at the offset `start` of the blob.

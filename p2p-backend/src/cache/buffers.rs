@@ -22,7 +22,8 @@ pub(super) fn filled<E>(length: usize, fill: impl FnOnce(&mut [u8]) -> Result<()
     fill(buffer.grow(length)).map(|()| Bytes::from_owner(buffer))
 }
 
-/// Returns a piece in one buffer. Its segments are copied, because each would keep the whole receive buffer of its connection in memory.
+/// Returns a piece in one buffer. Its segments are copied, because each would keep the whole receive buffer of its
+/// connection in memory.
 pub(super) fn joined(segments: &[Bytes]) -> Bytes {
     if let [whole] = segments
         && whole.len() as u64 == PIECE
@@ -39,7 +40,10 @@ pub(super) fn joined(segments: &[Bytes]) -> Bytes {
 /// Returns a part of a piece, without a copy unless many callers are slow.
 pub(super) fn part(piece: &Bytes, within: Range<usize>) -> Bytes {
     match SHARED_PARTS.try_acquire() {
-        Ok(permit) => Bytes::from_owner(SharedPart { bytes: piece.slice(within), _permit: permit }),
+        Ok(permit) => Bytes::from_owner(SharedPart {
+            bytes: piece.slice(within),
+            _permit: permit,
+        }),
         Err(_) => Bytes::copy_from_slice(&piece[within]),
     }
 }

@@ -42,8 +42,13 @@ pub(super) struct DataDir {
 impl DataDir {
     pub(super) fn new(path: &Path) -> Self {
         // Earlier releases created these with the umask's mode.
-        STATE_FILES[..4].iter().for_each(|name| private::tighten(&path.join(name)));
-        Self { path: path.to_owned(), lock: Mutex::default() }
+        STATE_FILES[..4]
+            .iter()
+            .for_each(|name| private::tighten(&path.join(name)));
+        Self {
+            path: path.to_owned(),
+            lock: Mutex::default(),
+        }
     }
 
     pub(super) fn is_locked(&self) -> bool {
@@ -58,7 +63,9 @@ impl DataDir {
     fn holds_lock_file(&self) -> bool {
         let identity = |found: io::Result<std::fs::Metadata>| found.ok().map(|found| (found.dev(), found.ino()));
         let named = identity(self.path.join("lock").metadata());
-        lock(&self.lock).as_ref().is_some_and(|held| named.is_some() && identity(held.metadata()) == named)
+        lock(&self.lock)
+            .as_ref()
+            .is_some_and(|held| named.is_some() && identity(held.metadata()) == named)
     }
 
     /// Creates and locks what is missing. Blocks.
@@ -74,14 +81,23 @@ impl DataDir {
         let file = private::options().write(true).create(true).truncate(false).open(&path);
         let locked = Flock::lock(file.map_err(StoreError::at(&path))?, FlockArg::LockExclusiveNonblock);
         *lock(&self.lock) = Some(locked.map_err(|(_, errno)| match errno {
-            nix::errno::Errno::EWOULDBLOCK => StoreError::Taken { path: self.path.clone() },
-            _ => StoreError::Io { path, source: errno.into() },
+            nix::errno::Errno::EWOULDBLOCK => StoreError::Taken {
+                path: self.path.clone(),
+            },
+            _ => StoreError::Io {
+                path,
+                source: errno.into(),
+            },
         })?);
         Ok(())
     }
 
     /// Returns the allocated bytes of the directories and the state files. Blocks.
     pub(super) fn overhead(&self) -> u64 {
-        ["", "blobs"].iter().chain(&STATE_FILES).map(|name| allocated(&self.path.join(name))).sum()
+        ["", "blobs"]
+            .iter()
+            .chain(&STATE_FILES)
+            .map(|name| allocated(&self.path.join(name)))
+            .sum()
     }
 }

@@ -1,4 +1,5 @@
-//! A document: a small answer of a source that is not read in pieces, such as a revision, a tree, a page or the headers of a file.
+//! A document: a small answer of a source that is not read in pieces, such as a revision, a tree, a page or the headers
+//! of a file.
 //!
 //! ```text
 //!     magic "shoaldc1" | head (postcard) | body | table
@@ -49,7 +50,10 @@ pub(crate) struct Head {
 }
 
 pub(crate) fn seconds_since_1970() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
+    SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
 }
 
 impl Document {
@@ -61,18 +65,28 @@ impl Document {
     pub(crate) fn decode(bytes: &Bytes) -> Option<Self> {
         let ((head, length), rest) = postcard::take_from_bytes::<(Head, usize)>(bytes.strip_prefix(MAGIC)?).ok()?;
         let (body, table) = rest.split_at_checked(length)?;
-        Some(Self { head, body: bytes.slice_ref(body), table: bytes.slice_ref(table) })
+        Some(Self {
+            head,
+            body: bytes.slice_ref(body),
+            table: bytes.slice_ref(table),
+        })
     }
 
     /// Hashes what it says, without the time.
     pub(crate) fn sum(&self) -> [u8; 32] {
         let head = postcard::to_allocvec(&(self.head.status, self.head.object, self.head.size));
-        blake3::Hasher::new().update(&head.expect("numbers can be encoded")).update(&self.body).finalize().into()
+        blake3::Hasher::new()
+            .update(&head.expect("numbers can be encoded"))
+            .update(&self.body)
+            .finalize()
+            .into()
     }
 
     /// Returns its age; none if the clock was set back.
     pub(crate) fn age(&self) -> Option<Duration> {
-        seconds_since_1970().checked_sub(self.head.fetched).map(Duration::from_secs)
+        seconds_since_1970()
+            .checked_sub(self.head.fetched)
+            .map(Duration::from_secs)
     }
 
     pub(crate) fn status(&self) -> StatusCode {
@@ -89,7 +103,11 @@ impl Document {
     }
 
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        self.head.headers.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str())
+        self.head
+            .headers
+            .iter()
+            .find(|(own, _)| own == name)
+            .map(|(_, value)| value.as_str())
     }
 
     pub(crate) fn header_value(&self, name: &str) -> Option<HeaderValue> {
@@ -104,7 +122,9 @@ impl Document {
     /// Returns the other fields of the table's line for `key`.
     pub(crate) fn row(&self, key: &str) -> Option<Vec<&str>> {
         let mut lines = std::str::from_utf8(&self.table).ok()?.lines();
-        lines.find_map(|line| line.strip_prefix(key)?.strip_prefix('\t')).map(|rest| rest.split('\t').collect())
+        lines
+            .find_map(|line| line.strip_prefix(key)?.strip_prefix('\t'))
+            .map(|rest| rest.split('\t').collect())
     }
 }
 
@@ -123,7 +143,12 @@ mod tests {
             size: Some(5),
             ..Head::default()
         };
-        let bytes = Document { head, body: "body".into(), table: "ab\tx\na\ty\tz\n".into() }.encode();
+        let bytes = Document {
+            head,
+            body: "body".into(),
+            table: "ab\tx\na\ty\tz\n".into(),
+        }
+        .encode();
         assert_eq!(
             bytes,
             b"shoaldc1\x80\xa4\xa7\xda\x06\x03hub\x01\0\0\xc8\x01\x01\x04etag\x01e\0\x01\x05\x04bodyab\tx\na\ty\tz\n"

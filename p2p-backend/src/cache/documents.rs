@@ -4,7 +4,8 @@
 //!     documents/<key>       blake3 of the rest 32 | the document
 //! ```
 //!
-//! A file is replaced whole and not synced: a torn one fails its checksum. Its modification time is that of its last use.
+//! A file is replaced whole and not synced: a torn one fails its checksum. Its modification time is that of its last
+//! use.
 
 use std::collections::HashMap;
 use std::io::{self, Write as _};
@@ -65,7 +66,13 @@ impl DocumentStore {
     /// It is empty until [`DocumentStore::load`].
     pub(crate) fn new(store: Arc<Store>) -> Self {
         let (dir, allocation) = (store.dir().with_file_name("documents"), store.allocation());
-        Self { store, dir, index: Mutex::default(), shared: Mutex::default(), allocation }
+        Self {
+            store,
+            dir,
+            index: Mutex::default(),
+            shared: Mutex::default(),
+            allocation,
+        }
     }
 
     /// Lists the directory anew. Blocks.
@@ -75,8 +82,19 @@ impl DocumentStore {
         self.allocation.set(0);
         for found in std::fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             let key = found.file_name().to_str().and_then(|name| name.parse().ok());
-            let used = found.metadata().and_then(|metadata| metadata.modified()).map_or(0, stamp);
-            key.inspect(|key| self.record(key, Some(Entry { allocated: allocated(&found.path()).max(BLOCK), used })));
+            let used = found
+                .metadata()
+                .and_then(|metadata| metadata.modified())
+                .map_or(0, stamp);
+            key.inspect(|key| {
+                self.record(
+                    key,
+                    Some(Entry {
+                        allocated: allocated(&found.path()).max(BLOCK),
+                        used,
+                    }),
+                )
+            });
         }
     }
 
@@ -127,9 +145,12 @@ impl DocumentStore {
             return Some(Bytes::from_owner(SharedFile(file)));
         }
         let file = input::read(&self.path(key), input::MAX_STATE);
-        let file =
-            Arc::new(file.inspect_err(|error| tracing::debug!(%key, %error, "could not read cached metadata")).ok()?);
-        file.split_at_checked(SUM).filter(|(sum, rest)| blake3::hash(rest) == **sum)?;
+        let file = Arc::new(
+            file.inspect_err(|error| tracing::debug!(%key, %error, "could not read cached metadata"))
+                .ok()?,
+        );
+        file.split_at_checked(SUM)
+            .filter(|(sum, rest)| blake3::hash(rest) == **sum)?;
         if let Some(shared) = &mut shared {
             shared.retain(|_, file| file.strong_count() > 0);
             shared.insert(*key, Arc::downgrade(&file));
@@ -147,11 +168,18 @@ impl DocumentStore {
             let new = self.dir.join("new");
             private::own_dir(&self.dir)?;
             let mut file = private::options().write(true).create(true).truncate(true).open(&new)?;
-            file.write_all(blake3::hash(document).as_bytes()).and_then(|()| file.write_all(document))?;
+            file.write_all(blake3::hash(document).as_bytes())
+                .and_then(|()| file.write_all(document))?;
             std::fs::rename(&new, self.path(key))
         };
         match room.as_ref().map(|_| write()) {
-            Some(Ok(())) => self.record(key, Some(Entry { allocated: cost, used: stamp(SystemTime::now()) })),
+            Some(Ok(())) => self.record(
+                key,
+                Some(Entry {
+                    allocated: cost,
+                    used: stamp(SystemTime::now()),
+                }),
+            ),
             unwritten => {
                 tracing::debug!(%key, error = ?unwritten, "document not kept: no room, or a disk error");
                 self.remove(key);
@@ -191,7 +219,11 @@ impl DocumentStore {
         if before <= most {
             return 0;
         }
-        let mut all: Vec<_> = index.entries.iter().map(|(key, entry)| (entry.used, *key, entry.allocated)).collect();
+        let mut all: Vec<_> = index
+            .entries
+            .iter()
+            .map(|(key, entry)| (entry.used, *key, entry.allocated))
+            .collect();
         drop(index);
         let retained = self.store.retained();
         all.retain(|(_, key, _)| !retained.contains_key(key));
@@ -217,7 +249,10 @@ mod tests {
     use crate::counters::Metrics;
 
     fn open(dir: &std::path::Path) -> DocumentStore {
-        let limits = Limits { quota: Some(SHARE_FRACTION * 8 * BLOCK), ..Limits::NONE };
+        let limits = Limits {
+            quota: Some(SHARE_FRACTION * 8 * BLOCK),
+            ..Limits::NONE
+        };
         let documents = DocumentStore::new(Store::open(dir, limits, Arc::new(Metrics::new())).unwrap());
         documents.load();
         documents
@@ -238,7 +273,11 @@ mod tests {
         std::fs::write(dir.path().join("documents").join(key(17).to_string()), [0; 40]).unwrap();
         let documents = open(dir.path());
         let found = [1, 17, 18, 19].map(|number| documents.get(&key(number)));
-        assert_eq!(found, [None, None, None, Some(vec![19].into())], "evicted, torn, outdated and too large, sound");
+        assert_eq!(
+            found,
+            [None, None, None, Some(vec![19].into())],
+            "evicted, torn, outdated and too large, sound"
+        );
         documents.prune(0);
         assert_eq!(std::fs::read_dir(dir.path().join("documents")).unwrap().count(), 0);
     }

@@ -48,9 +48,11 @@ pub(super) struct Load {
     pub(super) oversized: u64,
 }
 
-/// Returns the pieces to evict, so that the cache is `slack` below each limit that it exceeds. The least recently read go first, in turn
+/// Returns the pieces to evict, so that the cache is `slack` below each limit that it exceeds. The least recently read
+/// go first, in turn
 ///
-/// 1. of oversized blobs, while these take more than half of the room: one pass over such a blob would displace everything else;
+/// 1. of oversized blobs, while these take more than half of the room: one pass over such a blob would displace
+///    everything else;
 /// 2. of blobs that are not being read;
 /// 3. of any blob, if the hard limit is still exceeded.
 pub(super) fn choose(mut candidates: Vec<Candidate>, load: Load, budget: Budget, slack: u64) -> Vec<Candidate> {
@@ -69,7 +71,11 @@ pub(super) fn choose(mut candidates: Vec<Candidate>, load: Load, budget: Budget,
     let below = |limit: u64| limit.saturating_sub(slack);
     if used > budget.soft {
         let excess = load.oversized.saturating_sub(budget.soft / 2);
-        take(&mut used, below(budget.soft).max(load.used.saturating_sub(excess)), |piece| piece.is_oversized);
+        take(
+            &mut used,
+            below(budget.soft).max(load.used.saturating_sub(excess)),
+            |piece| piece.is_oversized,
+        );
     }
     if used > budget.soft {
         take(&mut used, below(budget.soft), |piece| !piece.is_in_use);
@@ -107,7 +113,8 @@ impl Evicted {
 mod tests {
     use super::*;
 
-    /// Pieces of one byte, oldest first: `i` is idle, `u` in use, `o` oversized and in use. Returns the numbers of the evicted ones.
+    /// Pieces of one byte, oldest first: `i` is idle, `u` in use, `o` oversized and in use. Returns the numbers of the
+    /// evicted ones.
     fn evicted(pieces: &str, soft: u64, hard: u64, slack: u64) -> Vec<u64> {
         let candidate = |(piece, kind)| Candidate {
             last_read: piece,
@@ -117,8 +124,16 @@ mod tests {
             is_oversized: kind == 'o',
             is_in_use: kind != 'i',
         };
-        let load = Load { used: pieces.len() as u64, oversized: pieces.matches('o').count() as u64 };
-        let chosen = choose((0..).zip(pieces.chars()).map(candidate).collect(), load, Budget { soft, hard }, slack);
+        let load = Load {
+            used: pieces.len() as u64,
+            oversized: pieces.matches('o').count() as u64,
+        };
+        let chosen = choose(
+            (0..).zip(pieces.chars()).map(candidate).collect(),
+            load,
+            Budget { soft, hard },
+            slack,
+        );
         chosen.iter().map(|candidate| candidate.piece).collect()
     }
 
@@ -127,7 +142,11 @@ mod tests {
         assert_eq!(evicted("uiui", 4, 4, 2), [0; 0]);
         assert_eq!(evicted("uiui", 3, 3, 0), [1]);
         assert_eq!(evicted("uiui", 3, 3, 1), [1, 3]);
-        assert_eq!(evicted("uiui", 0, 2, 0), [1, 3], "only the hard limit takes what is being read");
+        assert_eq!(
+            evicted("uiui", 0, 2, 0),
+            [1, 3],
+            "only the hard limit takes what is being read"
+        );
         assert_eq!(evicted("uiui", 0, 1, 0), [1, 3, 0]);
     }
 

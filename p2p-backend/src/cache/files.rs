@@ -7,7 +7,8 @@
 //!     blobs/<digest>.offload    the pieces that only nydusd's cache has
 //! ```
 //!
-//! Each file takes at least a block. So a blob of one piece has only its data, and its digest serves as the checksum, unless it has no check.
+//! Each file takes at least a block. So a blob of one piece has only its data, and its digest serves as the checksum,
+//! unless it has no check.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -41,7 +42,9 @@ const MAX_OPEN: u64 = 1024;
 pub(crate) type Stamp = u64;
 
 pub(super) fn stamp(time: SystemTime) -> Stamp {
-    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros() as Stamp
+    time.duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_micros() as Stamp
 }
 
 /// Returns the allocated bytes of a file; 0 if it is missing.
@@ -56,7 +59,10 @@ pub(super) fn is_small(digest: Digest, size: u64) -> bool {
 
 /// Whether the process or the system has no descriptor left.
 pub(super) fn lacks_descriptors(error: &io::Error) -> bool {
-    matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::EMFILE | Errno::ENFILE))
+    matches!(
+        error.raw_os_error().map(Errno::from_raw),
+        Some(Errno::EMFILE | Errno::ENFILE)
+    )
 }
 
 /// The directory `blobs/`.
@@ -81,7 +87,16 @@ impl BlobDir {
         let max_open = (descriptors / 8).clamp(1, MAX_OPEN) as usize;
         let (cached, allocated, lost_files, recent, open) = Default::default();
         let epoch = (Instant::now(), stamp(SystemTime::now()));
-        Arc::new(Self { path, cached, allocated, lost_files, recent, open, max_open, epoch })
+        Arc::new(Self {
+            path,
+            cached,
+            allocated,
+            lost_files,
+            recent,
+            open,
+            max_open,
+            epoch,
+        })
     }
 
     /// Returns the time, which never goes back while the process runs.
@@ -95,14 +110,17 @@ impl BlobDir {
 
     /// Closes the files of the blobs that were last read before `time`. A running read keeps its own reference.
     pub(super) fn close_older(&self, time: Stamp) {
-        let closed: Vec<_> = lock(&self.open).extract_if(|_, files| files.last_read() < time).collect();
+        let closed: Vec<_> = lock(&self.open)
+            .extract_if(|_, files| files.last_read() < time)
+            .collect();
         drop(closed);
     }
 
     /// Whether an open file was deleted, and so takes space that no listing shows.
     pub(super) fn holds_deleted(&self) -> bool {
         let open: Vec<_> = lock(&self.open).values().cloned().collect();
-        open.iter().any(|files| files.data.metadata().is_ok_and(|found| found.nlink() == 0))
+        open.iter()
+            .any(|files| files.data.metadata().is_ok_and(|found| found.nlink() == 0))
     }
 
     /// Removes the files of a blob.
@@ -144,13 +162,21 @@ impl OpenFiles {
     pub(super) fn punch(&self, pieces: Range<u64>) -> io::Result<()> {
         let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
         let bytes = |pieces: u64| i64::try_from(pieces * PIECE).map_err(io::Error::other);
-        Ok(fallocate(&self.data, flags, bytes(pieces.start)?, bytes(pieces.end - pieces.start)?)?)
+        Ok(fallocate(
+            &self.data,
+            flags,
+            bytes(pieces.start)?,
+            bytes(pieces.end - pieces.start)?,
+        )?)
     }
 }
 
 impl Drop for OpenFiles {
     fn drop(&mut self) {
-        if let Err(error) = self.data.set_modified(SystemTime::UNIX_EPOCH + Duration::from_micros(self.last_read())) {
+        if let Err(error) = self
+            .data
+            .set_modified(SystemTime::UNIX_EPOCH + Duration::from_micros(self.last_read()))
+        {
             tracing::debug!(%error, "could not record when a blob was last read");
         }
     }
@@ -172,7 +198,14 @@ impl BlobFiles {
     /// `found` are the allocated bytes of existing files, which the directory counts already.
     pub(super) fn new(dir: Arc<BlobDir>, digest: Digest, size: u64, found: Option<u64>, last_read: Stamp) -> Self {
         let (exist, allocated) = (Mutex::new(found.is_some()), AtomicU64::new(found.unwrap_or(0)));
-        Self { dir, digest, size, exist, allocated, last_read: Arc::new(last_read.into()) }
+        Self {
+            dir,
+            digest,
+            size,
+            exist,
+            allocated,
+            last_read: Arc::new(last_read.into()),
+        }
     }
 
     pub(super) fn allocated(&self) -> u64 {
@@ -201,15 +234,24 @@ impl BlobFiles {
             opened => opened,
         };
         let files = Arc::new(opened.inspect_err(|error| {
-            self.dir.lost_files.fetch_or(error.kind() == io::ErrorKind::NotFound, Ordering::Relaxed);
+            self.dir
+                .lost_files
+                .fetch_or(error.kind() == io::ErrorKind::NotFound, Ordering::Relaxed);
             if !*exist {
                 self.dir.remove(&self.digest);
             }
         })?);
         *exist = true;
         let mut open = lock(&self.dir.open);
-        let oldest = || open.iter().min_by_key(|(_, files)| files.last_read()).map(|(digest, _)| *digest);
-        let closed = (open.len() >= self.dir.max_open).then(oldest).flatten().and_then(|digest| open.remove(&digest));
+        let oldest = || {
+            open.iter()
+                .min_by_key(|(_, files)| files.last_read())
+                .map(|(digest, _)| *digest)
+        };
+        let closed = (open.len() >= self.dir.max_open)
+            .then(oldest)
+            .flatten()
+            .and_then(|digest| open.remove(&digest));
         open.insert(self.digest, files.clone());
         drop(open);
         drop(closed);
@@ -219,15 +261,27 @@ impl BlobFiles {
     fn open_anew(&self, create: bool) -> io::Result<OpenFiles> {
         let open = |extension| {
             let path = self.dir.file(&self.digest, extension);
-            private::options().read(true).write(true).create(create).truncate(create).open(path)
+            private::options()
+                .read(true)
+                .write(true)
+                .create(create)
+                .truncate(create)
+                .open(path)
         };
-        let map = (!is_small(self.digest, self.size)).then(|| open("pieces")).transpose()?;
+        let map = (!is_small(self.digest, self.size))
+            .then(|| open("pieces"))
+            .transpose()?;
         let data = open("data")?;
         if create {
             data.set_len(self.size)?;
-            map.iter().try_for_each(|map| Map::create(map, &self.digest, self.size))?;
+            map.iter()
+                .try_for_each(|map| Map::create(map, &self.digest, self.size))?;
         }
-        Ok(OpenFiles { data, map, last_read: self.last_read.clone() })
+        Ok(OpenFiles {
+            data,
+            map,
+            last_read: self.last_read.clone(),
+        })
     }
 
     pub(super) fn close(&self) {
@@ -235,16 +289,21 @@ impl BlobFiles {
         drop(closed);
     }
 
-    /// Counts the allocated bytes again. They are at least `written`: some file systems report new blocks only after a flush.
+    /// Counts the allocated bytes again. They are at least `written`: some file systems report new blocks only after a
+    /// flush.
     pub(super) fn measure(&self, written: u64) {
         let exist = lock(&self.exist);
-        let found = EXTENSIONS.iter().map(|extension| allocated(&self.dir.file(&self.digest, extension)));
+        let found = EXTENSIONS
+            .iter()
+            .map(|extension| allocated(&self.dir.file(&self.digest, extension)));
         self.count(if *exist { found.sum::<u64>().max(written) } else { 0 });
     }
 
     fn count(&self, now: u64) {
         let before = self.allocated.swap(now, Ordering::Relaxed);
-        self.dir.allocated.fetch_add(now.wrapping_sub(before), Ordering::Relaxed);
+        self.dir
+            .allocated
+            .fetch_add(now.wrapping_sub(before), Ordering::Relaxed);
     }
 
     /// Whether something else has deleted one of them.

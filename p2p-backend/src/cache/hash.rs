@@ -28,7 +28,11 @@ impl WholeHash {
             Check::None if Object(digest).is_scoped() => Context::new(&SHA256),
             Check::None => return None,
         };
-        Some(Self { context, digest, left: size })
+        Some(Self {
+            context,
+            digest,
+            left: size,
+        })
     }
 
     /// Hashes the next bytes. Returns false if they are the last ones, and the object is not the named one.
@@ -37,10 +41,17 @@ impl WholeHash {
         self.left = self.left.saturating_sub(bytes.len() as u64);
         if Object(self.digest).is_scoped() {
             return self.left > 0
-                || self.so_far().try_into().is_ok_and(|hash| Object(self.digest).is_copy_of(&Digest(hash)));
+                || self
+                    .so_far()
+                    .try_into()
+                    .is_ok_and(|hash| Object(self.digest).is_copy_of(&Digest(hash)));
         }
         // Every other kind of name ends with the hash, or with as much of it as fits.
-        let room = if Object(self.digest).check() == Check::Sha256 { 32 } else { 20 };
+        let room = if Object(self.digest).check() == Check::Sha256 {
+            32
+        } else {
+            20
+        };
         self.left > 0 || self.digest.0.ends_with(&self.so_far()[..room])
     }
 
@@ -52,7 +63,10 @@ impl WholeHash {
 
 impl fmt::Debug for WholeHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WholeHash").field("digest", &self.digest).field("left", &self.left).finish_non_exhaustive()
+        f.debug_struct("WholeHash")
+            .field("digest", &self.digest)
+            .field("left", &self.left)
+            .finish_non_exhaustive()
     }
 }
 
@@ -63,7 +77,12 @@ mod tests {
     #[test]
     fn name_selects_hash() {
         // From `printf hello | git hash-object --stdin`.
-        let git = Object::git(hex::decode("b6fc4c620b67d95f953a5c1c1230aaab5db5a1b0").unwrap().try_into().unwrap());
+        let git = Object::git(
+            hex::decode("b6fc4c620b67d95f953a5c1c1230aaab5db5a1b0")
+                .unwrap()
+                .try_into()
+                .unwrap(),
+        );
         let sha256 = nydus_rafs::Algorithm::Sha256.digest(b"hello");
         for digest in [git.0, sha256, Object::put(*sha256.0.first_chunk().unwrap()).0] {
             for (end, matches) in [(b"llo", true), (b"lla", false)] {

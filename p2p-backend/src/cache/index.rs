@@ -1,7 +1,7 @@
 //! The index of the cached blobs.
 //!
-//! A cache can hold millions of small blobs. So an idle blob of one piece is *asleep*: it has a few numbers here, and the scheduler
-//! knows nothing of it. It is compared with its digest when it wakes.
+//! A cache can hold millions of small blobs. So an idle blob of one piece is *asleep*: it has a few numbers here, and
+//! the scheduler knows nothing of it. It is compared with its digest when it wakes.
 
 use std::collections::HashMap;
 use std::io;
@@ -98,13 +98,16 @@ impl Index {
 
     /// Takes out a blob that nothing uses and that has no pieces; returns whether it did.
     pub(super) fn remove_if_empty(&mut self, digest: &Digest) -> bool {
-        let Some(blob) = self.awake.get(digest).filter(|blob| blob.is_idle() && blob.is_empty()) else { return false };
+        let Some(blob) = self.awake.get(digest).filter(|blob| blob.is_idle() && blob.is_empty()) else {
+            return false;
+        };
         blob.clear(true);
         // That its mirrors sent wrong bytes has to be remembered.
         !blob.registry_only.load(Ordering::Relaxed) && self.awake.remove(digest).is_some()
     }
 
-    /// Removes the empty blobs, and puts surplus small ones to sleep if they were last read before `time`. Returns both.
+    /// Removes the empty blobs, and puts surplus small ones to sleep if they were last read before `time`. Returns
+    /// both.
     ///
     /// Retained blobs stay awake, because peers find only those.
     pub(super) fn shrink(&mut self, time: Stamp, retained: &Retained) -> Vec<Digest> {
@@ -120,7 +123,8 @@ impl Index {
         if small.len() > MAX_AWAKE {
             small.sort_unstable_by_key(|(last_read, _)| std::cmp::Reverse(*last_read));
             for (_, digest) in small.drain(MAX_AWAKE..).filter(|(last_read, _)| *last_read < time) {
-                self.asleep.extend(self.awake.remove(&digest).map(|blob| (digest, blob.fall_asleep())));
+                self.asleep
+                    .extend(self.awake.remove(&digest).map(|blob| (digest, blob.fall_asleep())));
                 removed.push(digest);
             }
         }

@@ -1,6 +1,7 @@
 //! A piece in flight: readers get its bytes before it is complete.
 //!
-//! One source writes, and any number of readers follow, each with a [`PieceSubscription`]. The download ends when the last of them leaves.
+//! One source writes, and any number of readers follow, each with a [`PieceSubscription`]. The download ends when the
+//! last of them leaves.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -30,7 +31,11 @@ pub(crate) struct FetchGroup {
 
 impl FetchGroup {
     pub(crate) fn new(key: [u8; 32], registry_only: bool) -> Arc<Self> {
-        Arc::new(Self { key, registry_only, left: Notify::new() })
+        Arc::new(Self {
+            key,
+            registry_only,
+            left: Notify::new(),
+        })
     }
 }
 
@@ -79,7 +84,15 @@ pub(crate) enum Step {
 impl InflightPiece {
     pub(crate) fn new(length: u64, group: Arc<FetchGroup>) -> Self {
         let (flow, changed, demanded, readers) = Default::default();
-        Self { group, length, flow, changed, demanded, readers, fills: AtomicUsize::new(0) }
+        Self {
+            group,
+            length,
+            flow,
+            changed,
+            demanded,
+            readers,
+            fills: AtomicUsize::new(0),
+        }
     }
 
     fn flow(&self) -> MutexGuard<'_, Flow> {
@@ -176,7 +189,12 @@ impl InflightPiece {
     pub(crate) fn segments(&self) -> Vec<Bytes> {
         let mut end = 0;
         let follows = |(at, bytes): &&(u64, Bytes)| std::mem::replace(&mut end, at + bytes.len() as u64) == *at;
-        self.flow().segments.iter().take_while(follows).map(|(_, bytes)| bytes.clone()).collect()
+        self.flow()
+            .segments
+            .iter()
+            .take_while(follows)
+            .map(|(_, bytes)| bytes.clone())
+            .collect()
     }
 
     /// Sets the hash, for a source that has computed it while receiving.
@@ -188,7 +206,11 @@ impl InflightPiece {
     pub(crate) fn sum(&self) -> Sum {
         let (known, mut hash) = (self.flow().sum, blake3::Hasher::new());
         known.unwrap_or_else(|| {
-            self.segments().iter().fold(&mut hash, |hash, bytes| hash.update(bytes)).finalize().into()
+            self.segments()
+                .iter()
+                .fold(&mut hash, |hash, bytes| hash.update(bytes))
+                .finalize()
+                .into()
         })
     }
 
@@ -238,7 +260,11 @@ pub(crate) struct PieceSubscription {
 impl PieceSubscription {
     pub(crate) fn new(piece: &Arc<InflightPiece>) -> Self {
         piece.readers.fetch_add(1, Ordering::AcqRel);
-        Self { piece: piece.clone(), changed: piece.changed.subscribe(), is_fill: false }
+        Self {
+            piece: piece.clone(),
+            changed: piece.changed.subscribe(),
+            is_fill: false,
+        }
     }
 
     /// Records that no caller is behind it.
@@ -277,7 +303,10 @@ impl PieceSubscription {
         loop {
             self.changed.mark_unchanged();
             match &*self.piece.flow() {
-                Flow { end: Some(End::Failed(_) | End::Abandoned), .. } => return false,
+                Flow {
+                    end: Some(End::Failed(_) | End::Abandoned),
+                    ..
+                } => return false,
                 Flow { end: Some(_), .. } | Flow { sum: Some(_), .. } => return true,
                 _ => {}
             }
@@ -289,7 +318,10 @@ impl PieceSubscription {
     fn now(&self, offset: u64) -> Option<Step> {
         let flow = self.piece.flow();
         let before = &flow.segments[..flow.segments.partition_point(|(start, _)| *start <= offset)];
-        match before.last().filter(|(start, bytes)| offset - start < bytes.len() as u64) {
+        match before
+            .last()
+            .filter(|(start, bytes)| offset - start < bytes.len() as u64)
+        {
             Some((start, bytes)) => Some(Step::Bytes(bytes.slice((offset - start) as usize..))),
             None => flow.end.clone().map(Step::End),
         }

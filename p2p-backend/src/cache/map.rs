@@ -9,9 +9,9 @@
 //!    64   one sum per piece: blake3 of its bytes, zeros while it is absent
 //! ```
 //!
-//! Only an eviction syncs. A sum is written after its data, but a crash may lose or tear either. So each process compares a
-//! piece with its sum on the first read, and a lost or torn entry costs at most a refetch. The seal can be trusted for
-//! the same reason: it covers the sums, and the sums cover the data.
+//! Only an eviction syncs. A sum is written after its data, but a crash may lose or tear either. So each process
+//! compares a piece with its sum on the first read, and a lost or torn entry costs at most a refetch. The seal can be
+//! trusted for the same reason: it covers the sums, and the sums cover the data.
 
 use std::fs::File;
 use std::io;
@@ -67,8 +67,10 @@ impl Map {
         if sums.len() as u64 != size.div_ceil(PIECE).checked_mul(SUM)? {
             return None;
         }
-        let sums: Vec<Option<Sum>> =
-            sums.chunks_exact(32).map(|sum| Sum::try_from(sum).ok().filter(|sum| *sum != [0; 32])).collect();
+        let sums: Vec<Option<Sum>> = sums
+            .chunks_exact(32)
+            .map(|sum| Sum::try_from(sum).ok().filter(|sum| *sum != [0; 32]))
+            .collect();
         let sealed = seal(&sums).is_some_and(|seal| seal == sealed);
         Some(Self { size, sums, sealed })
     }
@@ -115,7 +117,15 @@ mod tests {
         let sums = vec![Some([1; 32]), None, Some([3; 32])];
         let bytes = written(2 * PIECE + 5, &sums, true);
         let map = Map::parse(&digest(), &bytes).unwrap();
-        assert_eq!(map, Map { size: 2 * PIECE + 5, sums, sealed: false }, "a map with gaps is never sealed");
+        assert_eq!(
+            map,
+            Map {
+                size: 2 * PIECE + 5,
+                sums,
+                sealed: false
+            },
+            "a map with gaps is never sealed"
+        );
         let sums = vec![Some([1; 32]), Some([2; 32])];
         assert!(Map::parse(&digest(), &written(2 * PIECE, &sums, true)).unwrap().sealed);
         assert!(!Map::parse(&digest(), &written(2 * PIECE, &sums, false)).unwrap().sealed);

@@ -1,9 +1,10 @@
 //! The piece table of a blob: which pieces are cached and which are in flight.
 //!
-//! A piece is 1 MiB of the blob as stored, the last one shorter. It is absent, being filled by the holder of its [`Claim`], or
-//! ready in the data file. A dropped claim makes it absent again and wakes its waiters.
+//! A piece is 1 MiB of the blob as stored, the last one shorter. It is absent, being filled by the holder of its
+//! [`Claim`], or ready in the data file. A dropped claim makes it absent again and wakes its waiters.
 //!
-//! `sync` is the standard library's; `tests/interleavings.rs` compiles this file with one that explores thread interleavings.
+//! `sync` is the standard library's; `tests/interleavings.rs` compiles this file with one that explores thread
+//! interleavings.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -35,7 +36,11 @@ pub(crate) enum PieceSource {
 enum Piece {
     Absent,
     Inflight(Arc<InflightPiece>),
-    Ready { sum: Sum, checked: bool, source: PieceSource },
+    Ready {
+        sum: Sum,
+        checked: bool,
+        source: PieceSource,
+    },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,15 +96,30 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Creates the table for `size` bytes. Pieces with a sum are ready; `sealed` means that the blob matched its digest.
+    /// Creates the table for `size` bytes. Pieces with a sum are ready; `sealed` means that the blob matched its
+    /// digest.
     pub(crate) fn new(size: u64, sums: &[Option<Sum>], sealed: bool) -> Self {
         let piece = |sum: &Option<Sum>| match sum {
-            Some(sum) => Piece::Ready { sum: *sum, checked: false, source: PieceSource::Earlier },
+            Some(sum) => Piece::Ready {
+                sum: *sum,
+                checked: false,
+                source: PieceSource::Earlier,
+            },
             None => Piece::Absent,
         };
         let (pieces, ready) = (sums.iter().map(piece).collect(), sums.iter().flatten().count());
         let proof = if sealed { Proof::Done } else { Proof::None };
-        Self { size, state: Mutex::new(State { pieces, ready, proof, drops: 0, revision: 0, matched: None }) }
+        Self {
+            size,
+            state: Mutex::new(State {
+                pieces,
+                ready,
+                proof,
+                drops: 0,
+                revision: 0,
+                matched: None,
+            }),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -159,7 +179,8 @@ impl Table {
 
     /// Claims the run of absent pieces that begins at `within.start` and ends with `within` at the latest.
     ///
-    /// The subscriptions keep the fetch alive; the claims go to the fetcher. Both are empty if the first piece is not absent.
+    /// The subscriptions keep the fetch alive; the claims go to the fetcher. Both are empty if the first piece is not
+    /// absent.
     pub(crate) fn claim(
         self: &Arc<Self>,
         within: Range<u64>,
@@ -168,11 +189,17 @@ impl Table {
         let mut state = self.state();
         let (mut claims, mut subscriptions) = (Vec::new(), Vec::new());
         for piece in within {
-            let Some(place @ Piece::Absent) = state.at(piece) else { break };
+            let Some(place @ Piece::Absent) = state.at(piece) else {
+                break;
+            };
             let inflight = Arc::new(InflightPiece::new(self.length(piece), launch.clone()));
             *place = Piece::Inflight(inflight.clone());
             subscriptions.push(PieceSubscription::new(&inflight));
-            claims.push(Claim { table: self.clone(), piece, inflight: Some(inflight) });
+            claims.push(Claim {
+                table: self.clone(),
+                piece,
+                inflight: Some(inflight),
+            });
         }
         (claims, subscriptions)
     }
@@ -196,7 +223,9 @@ impl Table {
     pub(crate) fn drop_piece(&self, piece: u64, record: impl FnOnce()) -> Option<PieceSource> {
         let mut state = self.state();
         let place = state.at(piece)?;
-        let Piece::Ready { source, .. } = *place else { return None };
+        let Piece::Ready { source, .. } = *place else {
+            return None;
+        };
         *place = Piece::Absent;
         state.ready -= 1;
         state.drops += 1;
@@ -246,11 +275,14 @@ impl Table {
             return None;
         }
         state.proof = Proof::Running;
-        Some(Proving { drops: state.drops, has_matched: state.matched == Some(state.revision) })
+        Some(Proving {
+            drops: state.drops,
+            has_matched: state.matched == Some(state.revision),
+        })
     }
 
-    /// Ends a digest check. `same` is the result, `None` after a read error. Returns the bytes per source, or `None` if the
-    /// pieces changed during the check. `seal` runs before a piece can be dropped.
+    /// Ends a digest check. `same` is the result, `None` after a read error. Returns the bytes per source, or `None` if
+    /// the pieces changed during the check. `seal` runs before a piece can be dropped.
     pub(crate) fn end_proof(
         &self,
         proving: Proving,
@@ -260,8 +292,17 @@ impl Table {
         let mut state = self.state();
         state.proof = Proof::None;
         let same = same.filter(|_| state.drops == proving.drops)?;
-        let sum = |piece: &Piece| if let Piece::Ready { sum, .. } = piece { Some(*sum) } else { None };
-        let (sources, sums) = (self.sources_in(&state), state.pieces.iter().map(sum).collect::<Vec<_>>());
+        let sum = |piece: &Piece| {
+            if let Piece::Ready { sum, .. } = piece {
+                Some(*sum)
+            } else {
+                None
+            }
+        };
+        let (sources, sums) = (
+            self.sources_in(&state),
+            state.pieces.iter().map(sum).collect::<Vec<_>>(),
+        );
         if same {
             state.proof = Proof::Done;
             seal(&sums);
@@ -317,17 +358,33 @@ impl Claim {
 
     /// Returns the buffer from which readers stream the piece.
     pub(crate) fn inflight(&self) -> &Arc<InflightPiece> {
-        self.inflight.as_ref().expect("a claim has its in-flight piece until it is consumed")
+        self.inflight
+            .as_ref()
+            .expect("a claim has its in-flight piece until it is consumed")
     }
 
     /// Ends with all bytes on the disk.
     pub(crate) fn keep(mut self, sum: Sum, source: PieceSource) {
-        self.end(Piece::Ready { sum, checked: true, source }, End::Stored);
+        self.end(
+            Piece::Ready {
+                sum,
+                checked: true,
+                source,
+            },
+            End::Stored,
+        );
     }
 
     /// Ends with the piece in another program's keeping. No byte has passed, so waiting readers look again.
     pub(crate) fn adopt(mut self, sum: Sum) {
-        self.end(Piece::Ready { sum, checked: true, source: PieceSource::Earlier }, End::Abandoned);
+        self.end(
+            Piece::Ready {
+                sum,
+                checked: true,
+                source: PieceSource::Earlier,
+            },
+            End::Abandoned,
+        );
     }
 
     /// Ends with all bytes received and not cached.

@@ -1,7 +1,8 @@
 //! The quota of a mirror that has none configured, and the share of a quota that pins and uploads may take.
 //!
-//! Such a quota is half of the file system, because nydusd needs as much again for its copy of a model. Where nydusd evicts data in use at
-//! `min_free`, what the cache holds beyond [`LEAST`] gives way at `keep_free` even while it is being read.
+//! Such a quota is half of the file system, because nydusd needs as much again for its copy of a model. Where nydusd
+//! evicts data in use at `min_free`, what the cache holds beyond [`LEAST`] gives way at `keep_free` even while it is
+//! being read.
 
 use nydus_host::space::{Budget, Data, Disk, Limits};
 
@@ -17,7 +18,10 @@ pub(super) fn of(limits: Limits, disk: Disk) -> u64 {
 
 /// Returns `limits` with that quota.
 pub(super) fn in_force(limits: Limits, disk: Disk) -> Limits {
-    Limits { quota: Some(of(limits, disk)), ..limits }
+    Limits {
+        quota: Some(of(limits, disk)),
+        ..limits
+    }
 }
 
 /// Whether a large cache gives way at `keep_free` even while it is being read.
@@ -29,13 +33,19 @@ pub(super) fn yields_early(limits: Limits) -> bool {
 pub(super) fn budget(limits: Limits, disk: Disk, used: u64) -> Budget {
     let soft = in_force(limits, disk).limit(Data::Idle, disk, used);
     let hard = in_force(limits, disk).limit(Data::Shared, disk, used);
-    let hard = if yields_early(limits) { hard.min(LEAST).max(soft) } else { hard };
+    let hard = if yields_early(limits) {
+        hard.min(LEAST).max(soft)
+    } else {
+        hard
+    };
     Budget { soft, hard }
 }
 
 /// Returns the part of the quota that pins and uploads may take.
 pub(super) fn retainable(limits: Limits, disk: Disk) -> u64 {
-    limits.quota.map_or_else(|| of(limits, disk) - LEAST_RETAINED, |quota| quota / 2)
+    limits
+        .quota
+        .map_or_else(|| of(limits, disk) - LEAST_RETAINED, |quota| quota / 2)
 }
 
 #[cfg(test)]
@@ -57,9 +67,16 @@ mod tests {
             (Some(0), 2000, 2000, 0, (0, 0, 0)),
         ] {
             let limits = Limits::new(quota.map(|quota: u64| quota * GIB), None, "16%".parse().ok()).unwrap();
-            let disk = Disk { size: size * GIB, available: available * GIB };
+            let disk = Disk {
+                size: size * GIB,
+                available: available * GIB,
+            };
             let Budget { soft, hard } = budget(limits, disk, used * GIB);
-            assert_eq!((soft / GIB, hard / GIB, retainable(limits, disk) / GIB), expected, "{quota:?} {disk:?}");
+            assert_eq!(
+                (soft / GIB, hard / GIB, retainable(limits, disk) / GIB),
+                expected,
+                "{quota:?} {disk:?}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The pieces that have last bypassed the page cache. Their readers and the peers of a crowd are usually a few pieces behind.
+//! The pieces that have last bypassed the page cache. Their readers and the peers of a crowd are usually a few pieces
+//! behind.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -25,7 +26,10 @@ pub(super) struct RecentPieces {
 
 impl RecentPieces {
     pub(super) fn get(&self, sum: &Sum) -> Option<Bytes> {
-        lock(&self.pieces).iter().rfind(|(own, ..)| own == sum).map(|(_, bytes, _)| bytes.clone())
+        lock(&self.pieces)
+            .iter()
+            .rfind(|(own, ..)| own == sum)
+            .map(|(_, bytes, _)| bytes.clone())
     }
 
     pub(super) fn put(&self, sum: Sum, bytes: Bytes, now: Stamp) {

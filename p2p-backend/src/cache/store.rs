@@ -1,8 +1,8 @@
 //! All blobs of the cache, within their limits.
 //!
-//! Pieces are evicted least recently read first. If nothing can be evicted, or the disk is full or broken, bytes are passed
-//! through uncached. Every write measures the disk, because other programs fill it too. Eviction looks at all pieces, and so frees a
-//! batch at a time.
+//! Pieces are evicted least recently read first. If nothing can be evicted, or the disk is full or broken, bytes are
+//! passed through uncached. Every write measures the disk, because other programs fill it too. Eviction looks at all
+//! pieces, and so frees a batch at a time.
 
 mod inspection;
 pub(crate) mod renaming;
@@ -52,8 +52,8 @@ const FULL_DISK_TRIES: u32 = 3;
 /// How long a caller waits for the users of a blob that has another size.
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(3);
 const RESIZE_POLL: Duration = Duration::from_millis(20);
-/// For this long after its last read, a blob is likely to be read again. Nodes complete an image within 7.5 minutes of its start, and
-/// kubelet makes room every 5 minutes.
+/// For this long after its last read, a blob is likely to be read again. Nodes complete an image within 7.5 minutes of
+/// its start, and kubelet makes room every 5 minutes.
 const ROLLOUT_TIME: Stamp = 15 * 60 * 1_000_000;
 
 fn batch(size: u64) -> u64 {
@@ -76,7 +76,9 @@ const RECORDS: u64 = 3 * BLOCK;
 pub(crate) type Retained = HashMap<Digest, u64>;
 
 fn cost(blobs: &Retained) -> u64 {
-    blobs.values().fold(0, |sum, size| sum.saturating_add(size.div_ceil(BLOCK).saturating_mul(BLOCK)))
+    blobs.values().fold(0, |sum, size| {
+        sum.saturating_add(size.div_ceil(BLOCK).saturating_mul(BLOCK))
+    })
 }
 
 /// Why the cache cannot be opened.
@@ -140,7 +142,8 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Opens or creates `data_dir`, and loads the existing blobs. Without a [`quota`] in `limits` it follows the disk. Blocks.
+    /// Opens or creates `data_dir`, and loads the existing blobs. Without a [`quota`] in `limits` it follows the disk.
+    /// Blocks.
     pub(crate) fn open(data_dir: &Path, limits: Limits, metrics: Arc<Metrics>) -> Result<Arc<Self>, StoreError> {
         let store = Self {
             data_dir: DataDir::new(data_dir),
@@ -186,7 +189,10 @@ impl Store {
             let passing = std::mem::replace(&mut *index, Index { awake, asleep }).awake;
             for (digest, blob) in passing {
                 index.remove_asleep(&self.dir, &digest, true);
-                index.awake.insert(digest, blob).inspect(|loaded| _ = loaded.clear(true));
+                index
+                    .awake
+                    .insert(digest, blob)
+                    .inspect(|loaded| _ = loaded.clear(true));
             }
             self.is_loaded.store(true, Ordering::Relaxed);
         }
@@ -239,7 +245,12 @@ impl Store {
 
     /// Returns as many of the most recently read sleeping blobs as may stay awake.
     pub(crate) fn recent_asleep(&self) -> Vec<Digest> {
-        let mut all: Vec<_> = self.index().asleep.iter().map(|(digest, blob)| (blob.last_read, *digest)).collect();
+        let mut all: Vec<_> = self
+            .index()
+            .asleep
+            .iter()
+            .map(|(digest, blob)| (blob.last_read, *digest))
+            .collect();
         all.sort_unstable_by_key(|(last_read, _)| std::cmp::Reverse(*last_read));
         all.into_iter().take(MAX_AWAKE).map(|(_, digest)| digest).collect()
     }
@@ -248,14 +259,21 @@ impl Store {
     pub(crate) fn wake(&self, digest: &Digest, is_read: bool) -> Option<Pin> {
         let asleep = self.index().asleep.get(digest).copied()?;
         let checked = self.check_asleep(digest, asleep);
-        let sum =
-            checked.inspect_err(|error| tracing::debug!(blob = %digest, %error, "could not open a blob")).ok()??;
+        let sum = checked
+            .inspect_err(|error| tracing::debug!(blob = %digest, %error, "could not open a blob"))
+            .ok()??;
         let mut index = self.index();
         // Another caller may have woken it meanwhile.
         if let Some(asleep) = index.asleep.remove(digest) {
-            index.awake.insert(*digest, Arc::new(Blob::awaken(&self.dir, *digest, asleep, sum)));
+            index
+                .awake
+                .insert(*digest, Arc::new(Blob::awaken(&self.dir, *digest, asleep, sum)));
         }
-        index.awake.get(digest).inspect(|blob| _ = is_read.then(|| blob.touch(0))).map(Pin::new)
+        index
+            .awake
+            .get(digest)
+            .inspect(|blob| _ = is_read.then(|| blob.touch(0)))
+            .map(Pin::new)
     }
 
     /// Returns the sum of a sleeping blob. Removes it if it cannot be read or does not match its digest.
@@ -312,18 +330,30 @@ impl Store {
     /// Returns the digests of the scoped blobs that are awake by their names, as far as callers have stated them.
     pub(crate) fn stated(&self) -> HashMap<Digest, Digest> {
         let index = self.index();
-        index.awake.iter().map(|(name, blob)| (*name, blob.stated())).filter(|(name, stated)| name != stated).collect()
+        index
+            .awake
+            .iter()
+            .map(|(name, blob)| (*name, blob.stated()))
+            .filter(|(name, stated)| name != stated)
+            .collect()
     }
 
     /// Returns the bytes of a blob that are on this cache's disk. That is no read of it.
     pub(crate) fn ranges(&self, digest: &Digest) -> Vec<Range<u64>> {
         let Some(pin) = self.held(digest) else {
-            return self.index().asleep.get(digest).map(|blob| 0..blob.size).into_iter().collect();
+            return self
+                .index()
+                .asleep
+                .get(digest)
+                .map(|blob| 0..blob.size)
+                .into_iter()
+                .collect();
         };
         let mut pieces = pin.inventory().0;
         pieces.retain(|(piece, _)| !pin.is_offloaded(*piece));
         let runs = pieces.chunk_by(|piece, next| piece.0 + 1 == next.0);
-        runs.map(|run| pin.extent(run[0].0).start..pin.extent(run[run.len() - 1].0).end).collect()
+        runs.map(|run| pin.extent(run[0].0).start..pin.extent(run[run.len() - 1].0).end)
+            .collect()
     }
 
     /// Returns the bytes of all ready pieces.
@@ -351,7 +381,8 @@ impl Store {
         Some(pin)
     }
 
-    /// Like [`Self::pin`], and waits briefly for a blob of another size: when a peer's size turns out false, its pieces may still be written or hashed.
+    /// Like [`Self::pin`], and waits briefly for a blob of another size: when a peer's size turns out false, its pieces
+    /// may still be written or hashed.
     pub(crate) async fn pin_when_free(&self, digest: Digest, size: u64) -> Option<Pin> {
         let end = Instant::now() + RESIZE_TIMEOUT;
         loop {
@@ -389,7 +420,11 @@ impl Store {
     /// Returns the bytes that may stay cached after their reads, if kubelet does its part; never blocks.
     pub(crate) fn room(&self) -> u64 {
         let Space { disk, budget, .. } = *lock(&self.space);
-        let limit = if self.limits.follows_kubelet() { budget.hard } else { budget.soft };
+        let limit = if self.limits.follows_kubelet() {
+            budget.hard
+        } else {
+            budget.soft
+        };
         let room = limit.min(self.used().saturating_add(disk.available));
         if self.data_dir.is_locked() { room } else { 0 }
     }
@@ -413,17 +448,26 @@ impl Store {
     /// Tells an operator how to make [room](Self::room) for `size` bytes beside the retained blobs.
     pub(crate) fn remedy(&self, size: u64) -> String {
         let disk = lock(&self.space).disk;
-        let data = if self.limits.follows_kubelet() { Data::Shared } else { Data::Idle };
+        let data = if self.limits.follows_kubelet() {
+            Data::Shared
+        } else {
+            Data::Idle
+        };
         let needed = needed_room(size.saturating_add(cost(&self.retained())));
         quota::in_force(self.limits, disk).remedy(data, disk, self.used(), needed)
     }
 
     /// The same if nydusd is to keep a copy of them on this disk.
     pub(crate) fn remedy_with_copy(&self, size: u64) -> String {
-        self.remedy(if self.room_on_disk() / 2 < size { size.saturating_mul(2) } else { size })
+        self.remedy(if self.room_on_disk() / 2 < size {
+            size.saturating_mul(2)
+        } else {
+            size
+        })
     }
 
-    /// Counts the files of a model as data in use for a while. Returns `false` if the limits do not allow for that. Never blocks.
+    /// Counts the files of a model as data in use for a while. Returns `false` if the limits do not allow for that.
+    /// Never blocks.
     pub(crate) fn expect_reader(&self, blobs: &Retained) -> bool {
         let disk = lock(&self.space).disk;
         let most = quota::in_force(self.limits, disk).limit(Data::InUse, disk, self.used());
@@ -465,14 +509,22 @@ impl Store {
     /// Returns the most that the cache could have without a quota.
     fn room_on_disk(&self) -> u64 {
         let disk = lock(&self.space).disk;
-        let limit = Limits { quota: None, ..self.limits }.limit(Data::Shared, disk, self.used());
+        let limit = Limits {
+            quota: None,
+            ..self.limits
+        }
+        .limit(Data::Shared, disk, self.used());
         limit.min(self.used().saturating_add(disk.available))
     }
 
     /// Whether the disk has less than `keep_free`, or would have with `more` bytes.
     pub(crate) fn is_short_of_disk(&self, more: u64) -> bool {
         let disk = lock(&self.space).disk;
-        Disk { available: disk.available.saturating_sub(more), ..disk }.is_below(self.limits.keep_free)
+        Disk {
+            available: disk.available.saturating_sub(more),
+            ..disk
+        }
+        .is_below(self.limits.keep_free)
     }
 
     /// Measures the disk; the last measurement stands if the directory is gone. Blocks.
@@ -480,13 +532,17 @@ impl Store {
         let used = self.used();
         let disk = Disk::of(&self.dir.path).inspect_err(|error| tracing::debug!(%error, "could not measure the disk"));
         let Ok(disk) = disk else { return *lock(&self.space) };
-        let space =
-            Space { disk, budget: quota::budget(self.limits, disk, used), awaited: self.room_for_awaited(disk) };
+        let space = Space {
+            disk,
+            budget: quota::budget(self.limits, disk, used),
+            awaited: self.room_for_awaited(disk),
+        };
         *lock(&self.space) = space;
         space
     }
 
-    /// Stores a fully received piece if there is room, and returns whether it did. `also` writes what belongs to it. Blocks.
+    /// Stores a fully received piece if there is room, and returns whether it did. `also` writes what belongs to it.
+    /// Blocks.
     pub(crate) fn keep(&self, pin: &Pin, mut claim: Claim, source: PieceSource, also: impl Fn()) -> io::Result<bool> {
         let length = pin.length(claim.piece());
         self.count_if_refetched(pin, claim.piece());
@@ -500,16 +556,23 @@ impl Store {
         };
         let mut tries = 0..FULL_DISK_TRIES;
         loop {
-            let Err((returned, error)) = pin.commit(claim, source, &also) else { return Ok(true) };
+            let Err((returned, error)) = pin.commit(claim, source, &also) else {
+                return Ok(true);
+            };
             claim = returned;
             if !(private::is_full(&error) && tries.next().is_some() && self.give_up(cost)) {
                 claim.pass();
-                return if private::is_full(&error) { Ok(false) } else { Err(error) };
+                return if private::is_full(&error) {
+                    Ok(false)
+                } else {
+                    Err(error)
+                };
             }
         }
     }
 
-    /// Like [`Self::keep`] without the bytes, which `daemon` has. Returns the claim if the piece has to be written after all. Blocks.
+    /// Like [`Self::keep`] without the bytes, which `daemon` has. Returns the claim if the piece has to be written
+    /// after all. Blocks.
     pub(crate) fn keep_offloaded(
         &self,
         pin: &Pin,
@@ -538,28 +601,50 @@ impl Store {
         let _alone = lock(&self.evicting);
         (self.data_dir.is_locked() && self.enforce(bytes)).then(|| {
             self.reserved.fetch_add(bytes, Ordering::Relaxed);
-            Reservation { reserved: self.reserved.clone(), bytes }
+            Reservation {
+                reserved: self.reserved.clone(),
+                bytes,
+            }
         })
     }
 
     /// Evicts what exceeds the limits with `more` bytes, and returns whether these fit. The caller holds `evicting`.
     fn enforce(&self, more: u64) -> bool {
-        let Space { disk, mut budget, awaited } = self.measure_without_copies();
+        let Space {
+            disk,
+            mut budget,
+            awaited,
+        } = self.measure_without_copies();
         budget.hard = budget.hard.max(awaited);
         if more > 0 && more + self.overhead.load(Ordering::Relaxed) > budget.hard {
             return false;
         }
-        // Running writes have made their room, and count twice just before they end. Only another write has to allow for them.
-        let reserved = || if more > 0 { self.reserved.load(Ordering::SeqCst) } else { 0 };
+        // Running writes have made their room, and count twice just before they end. Only another write has to allow
+        // for them.
+        let reserved = || {
+            if more > 0 {
+                self.reserved.load(Ordering::SeqCst)
+            } else {
+                0
+            }
+        };
         // In this order: a piece is counted as used before its reservation ends.
         let needed = || more + reserved() + self.used();
         let used = self.used();
         let mut at_most = needed();
         let is_critical = disk.is_below(self.limits.min_free) && at_most > budget.hard;
         if at_most > budget.soft {
-            let slack = if more > 0 { batch(self.room().max(budget.soft)) } else { 0 };
+            let slack = if more > 0 {
+                batch(self.room().max(budget.soft))
+            } else {
+                0
+            };
             let spares_recent = self.limits.follows_kubelet() && budget.soft < budget.hard;
-            let recent = if spares_recent { self.dir.now().saturating_sub(ROLLOUT_TIME) } else { Stamp::MAX };
+            let recent = if spares_recent {
+                self.dir.now().saturating_sub(ROLLOUT_TIME)
+            } else {
+                Stamp::MAX
+            };
             let (freed, took_used) = self.evict_sparing(recent, at_most, budget, slack, |_| true);
             at_most = at_most.saturating_sub(freed);
             let is_for_disk = budget.hard < quota::of(self.limits, disk);
@@ -577,7 +662,8 @@ impl Store {
         at_most.min(needed()) <= budget.hard
     }
 
-    /// Measures the disk. Before it fills so far that data of a rollout has to go, this frees the pieces that nydusd has too. Blocks.
+    /// Measures the disk. Before it fills so far that data of a rollout has to go, this frees the pieces that nydusd
+    /// has too. Blocks.
     fn measure_without_copies(&self) -> Space {
         let space = self.measure();
         if !(self.limits.follows_kubelet() && space.disk.is_below(self.limits.min_free)) {
@@ -597,19 +683,30 @@ impl Store {
         let _alone = lock(&self.evicting);
         let used = self.used();
         let most = used.saturating_sub(bytes);
-        self.evict(used, Budget { soft: most, hard: most }, batch(used), |_| true).0 > 0
+        self.evict(used, Budget { soft: most, hard: most }, batch(used), |_| true)
+            .0
+            > 0
     }
 
     /// Evicts a batch of small blobs: each takes an inode, and they can use up those long before the bytes.
     fn free_inodes(&self) {
         let _alone = lock(&self.evicting);
         let index = self.index();
-        let awake = index.awake.values().filter(|blob| blob.is_small()).map(|blob| blob.digest());
+        let awake = index
+            .awake
+            .values()
+            .filter(|blob| blob.is_small())
+            .map(|blob| blob.digest());
         let small: HashSet<Digest> = awake.chain(index.asleep.keys().copied()).collect();
         drop(index);
         let used = self.used();
-        let budget = Budget { soft: used.saturating_sub(1), hard: u64::MAX };
-        self.evict(used, budget, batch(small.len() as u64 * BLOCK), |digest| small.contains(digest));
+        let budget = Budget {
+            soft: used.saturating_sub(1),
+            hard: u64::MAX,
+        };
+        self.evict(used, budget, batch(small.len() as u64 * BLOCK), |digest| {
+            small.contains(digest)
+        });
     }
 
     /// Evicts pieces of the blobs that pass `selects`. Returns the freed bytes, and whether a blob in use lost some.
@@ -631,7 +728,12 @@ impl Store {
         let retained = self.retained();
         let selects = |digest: &Digest| selects(digest) && !retained.contains_key(digest);
         let index = self.index();
-        let awake: Vec<_> = index.awake.values().filter(|blob| selects(&blob.digest())).cloned().collect();
+        let awake: Vec<_> = index
+            .awake
+            .values()
+            .filter(|blob| selects(&blob.digest()))
+            .cloned()
+            .collect();
         for (digest, blob) in index.asleep.iter().filter(|(digest, _)| selects(digest)) {
             let last_read = blob.last_read;
             let digest = *digest;
@@ -655,9 +757,20 @@ impl Store {
             load.oversized += if is_oversized { allocated } else { 0 };
             if is_oversized || !is_in_use || used > budget.hard {
                 candidates.extend(blob.evictable().into_iter().map(|(piece, last_read)| {
-                    let bytes = if blob.is_small() { allocated } else { blob.length(piece).next_multiple_of(BLOCK) };
+                    let bytes = if blob.is_small() {
+                        allocated
+                    } else {
+                        blob.length(piece).next_multiple_of(BLOCK)
+                    };
                     let last_read = if is_awaited { Stamp::MAX } else { last_read };
-                    Candidate { last_read, digest, piece, bytes, is_oversized, is_in_use }
+                    Candidate {
+                        last_read,
+                        digest,
+                        piece,
+                        bytes,
+                        is_oversized,
+                        is_in_use,
+                    }
                 }));
             }
         }
@@ -667,7 +780,10 @@ impl Store {
             by_blob.entry(candidate.digest).or_default().push(candidate.piece);
             took_used |= candidate.is_in_use;
         }
-        let freed = by_blob.into_iter().map(|(digest, pieces)| self.evict_from(digest, pieces)).sum();
+        let freed = by_blob
+            .into_iter()
+            .map(|(digest, pieces)| self.evict_from(digest, pieces))
+            .sum();
         self.report();
         (freed, took_used)
     }
@@ -676,7 +792,9 @@ impl Store {
     fn evict_from(&self, digest: Digest, mut pieces: Vec<u64>) -> u64 {
         let note = |pieces: &[u64], bytes: u64| {
             self.metrics.evicted.inc_by(bytes);
-            pieces.iter().for_each(|piece| lock(&self.evicted).insert(&digest, *piece));
+            pieces
+                .iter()
+                .for_each(|piece| lock(&self.evicted).insert(&digest, *piece));
             self.notify(digest, pieces.to_vec());
         };
         let asleep = self.index().remove_asleep(&self.dir, &digest, true);
@@ -687,7 +805,9 @@ impl Store {
         }
         let Some(pin) = self.held(&digest) else { return 0 };
         pieces.sort_unstable();
-        let freed = pin.evict(&pieces, |gone| note(gone, gone.iter().map(|piece| pin.length(*piece)).sum()));
+        let freed = pin.evict(&pieces, |gone| {
+            note(gone, gone.iter().map(|piece| pin.length(*piece)).sum())
+        });
         tracing::debug!(blob = %digest, pieces = pieces.len(), freed, "evicted");
         self.metrics.evictions.inc_by(pin.is_empty().into());
         drop(pin);
@@ -697,7 +817,10 @@ impl Store {
 
     /// Starts to count the bytes of a file that is not a blob's.
     pub(crate) fn allocation(&self) -> Allocation {
-        Allocation { dir: self.dir.clone(), bytes: AtomicU64::new(0) }
+        Allocation {
+            dir: self.dir.clone(),
+            bytes: AtomicU64::new(0),
+        }
     }
 
     pub(crate) fn retained(&self) -> Arc<Retained> {
@@ -722,7 +845,11 @@ impl Store {
         let most = quota::retainable(self.limits, disk);
         if all > most {
             let remedy = self.remedy_to_retain(all);
-            let share = if self.limits.quota.is_some() { "half of" } else { "all but 10 GiB of" };
+            let share = if self.limits.quota.is_some() {
+                "half of"
+            } else {
+                "all but 10 GiB of"
+            };
             return Some(format!(
                 "no room for {more}: pinned and put data may take {share} the mirror's quota, {}, and takes {}; {remedy}, or use \
                  `nydusctl cache unpin` or `rm`",
@@ -730,17 +857,28 @@ impl Store {
                 Size(before)
             ));
         }
-        let room = if self.retained_as(all) == Data::Idle { budget.soft } else { budget.hard };
+        let room = if self.retained_as(all) == Data::Idle {
+            budget.soft
+        } else {
+            budget.hard
+        };
         if self.is_locked() && fits(all, room.min(self.used().saturating_add(disk.available))) {
             return None;
         }
         let path = self.data_dir.path.display();
-        Some(format!("no room for {more} and a reserve of a tenth in {path}; {}", self.remedy_to_retain(all)))
+        Some(format!(
+            "no room for {more} and a reserve of a tenth in {path}; {}",
+            self.remedy_to_retain(all)
+        ))
     }
 
     /// Returns the kind of data whose limit applies if so many `bytes` are retained.
     fn retained_as(&self, bytes: u64) -> Data {
-        if quota::yields_early(self.limits) && bytes > quota::LEAST_RETAINED { Data::Idle } else { Data::Shared }
+        if quota::yields_early(self.limits) && bytes > quota::LEAST_RETAINED {
+            Data::Idle
+        } else {
+            Data::Shared
+        }
     }
 
     /// Tells an operator how so many `bytes` could be retained in all.
@@ -749,7 +887,8 @@ impl Store {
         if bytes > quota::retainable(self.limits, disk) {
             return format!("raise `quota` to {}MiB", bytes.saturating_mul(2).div_ceil(1 << 20));
         }
-        self.limits.remedy(self.retained_as(bytes), disk, self.used(), needed_room(bytes))
+        self.limits
+            .remedy(self.retained_as(bytes), disk, self.used(), needed_room(bytes))
     }
 
     /// Returns about how many bytes may be retained in all; never blocks.
@@ -814,7 +953,10 @@ pub(crate) struct Allocation {
 
 impl Allocation {
     pub(crate) fn set(&self, bytes: u64) {
-        self.dir.allocated.fetch_add(bytes.wrapping_sub(self.bytes.swap(bytes, Ordering::Relaxed)), Ordering::Relaxed);
+        self.dir.allocated.fetch_add(
+            bytes.wrapping_sub(self.bytes.swap(bytes, Ordering::Relaxed)),
+            Ordering::Relaxed,
+        );
     }
 }
 
@@ -848,7 +990,10 @@ impl Pin {
             return Some(bytes);
         }
         let pin = self.clone();
-        tokio::task::spawn_blocking(move || pin.read(piece, within, access)).await.ok().flatten()
+        tokio::task::spawn_blocking(move || pin.read(piece, within, access))
+            .await
+            .ok()
+            .flatten()
     }
 }
 
@@ -891,7 +1036,10 @@ mod tests {
     #[test]
     fn upkeep_evicts_nothing_for_a_write_that_has_its_room() {
         let dir = tempfile::tempdir().unwrap();
-        let limits = Limits { quota: Some(PIECE * 5 / 2), ..Limits::NONE };
+        let limits = Limits {
+            quota: Some(PIECE * 5 / 2),
+            ..Limits::NONE
+        };
         std::fs::create_dir(dir.path().join("blobs")).unwrap();
         let cached = Digest([1; 32]);
         std::fs::write(dir.path().join(format!("blobs/{cached}.data")), vec![1; PIECE as usize]).unwrap();

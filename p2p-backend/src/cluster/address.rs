@@ -1,15 +1,17 @@
 //! Chooses the address that this node advertises.
 //!
-//! Unless the configuration fixes it, the node starts with a guess, and replaces it with the address that a member observes and can dial
-//! back.
+//! Unless the configuration fixes it, the node starts with a guess, and replaces it with the address that a member
+//! observes and can dial back.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use nydus_registry::http::Reach;
 
 /// Addresses reserved for documentation (RFC 5737, RFC 3849), which only a default route covers.
-const DEFAULT_ROUTE_PROBES: [IpAddr; 2] =
-    [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
+const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+];
 
 /// The configuration's constraint on the advertised address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,7 +65,11 @@ impl Addressing {
 
 /// Returns the source address for packets to `ip`; none without a route.
 pub(super) fn source_towards(ip: IpAddr) -> Option<IpAddr> {
-    let any: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr = if ip.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     // Connecting a UDP socket only consults the routing table; nothing is sent.
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect((ip, 9)).ok()?;

@@ -27,7 +27,11 @@ impl SignedAttestation {
     /// Attests that `piece` of `object` hashes to `sum`.
     pub fn sign(identity: &Identity, object: &Digest, piece: u32, sum: [u8; 32]) -> Self {
         let signature = identity.sign(&text(object, piece, &sum));
-        Self { by: identity.peer(), sum, signature }
+        Self {
+            by: identity.peer(),
+            sum,
+            signature,
+        }
     }
 
     /// Whether the signature is valid for this piece.

@@ -172,7 +172,10 @@ impl Config {
             return Err(("swarm.advertise", reason));
         }
         if self.zone.len() > MAX_ZONE_LEN || !self.zone.bytes().all(|byte| byte.is_ascii_graphic()) {
-            let reason = format!("`{}` is not a name of at most {MAX_ZONE_LEN} visible ASCII characters", self.zone);
+            let reason = format!(
+                "`{}` is not a name of at most {MAX_ZONE_LEN} visible ASCII characters",
+                self.zone
+            );
             return Err(("swarm.zone", reason));
         }
         for (key, count, max) in [
@@ -192,7 +195,10 @@ impl Config {
             }
         }
         if !(MIN_MEMBERS..=MAX_MEMBERS).contains(&self.most_members) {
-            let reason = format!("{} is out of range; give {MIN_MEMBERS} to {MAX_MEMBERS}", self.most_members);
+            let reason = format!(
+                "{} is out of range; give {MIN_MEMBERS} to {MAX_MEMBERS}",
+                self.most_members
+            );
             return Err(("swarm.most_members", reason));
         }
         for (key, duration, min, max) in [
@@ -226,8 +232,18 @@ impl Config {
         // Waiters and leases get a keepalive every `keepalive_interval`; a shorter timeout would drop healthy peers.
         for (key, duration, than, shorter) in [
             ("swarm.peer_timeout", self.peer_timeout, "swarm.hedge", self.hedge),
-            ("swarm.peer_timeout", self.peer_timeout, "swarm.keepalive_interval", self.keepalive_interval),
-            ("swarm.lease", self.lease, "swarm.keepalive_interval", self.keepalive_interval),
+            (
+                "swarm.peer_timeout",
+                self.peer_timeout,
+                "swarm.keepalive_interval",
+                self.keepalive_interval,
+            ),
+            (
+                "swarm.lease",
+                self.lease,
+                "swarm.keepalive_interval",
+                self.keepalive_interval,
+            ),
         ] {
             if duration <= shorter {
                 return Err((key, format!("{duration:?} is not longer than {than} ({shorter:?})")));
@@ -280,7 +296,9 @@ fn trust<'de, D: Deserializer<'de>>(from: D) -> Result<Trust, D::Error> {
     match String::deserialize(from)?.as_str() {
         "members" => Ok(Trust::Members),
         "proof" => Ok(Trust::Proof),
-        other => Err(serde::de::Error::custom(format!("`{other}` is neither `members` nor `proof`"))),
+        other => Err(serde::de::Error::custom(format!(
+            "`{other}` is neither `members` nor `proof`"
+        ))),
     }
 }
 

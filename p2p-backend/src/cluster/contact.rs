@@ -1,7 +1,8 @@
 //! Tracks whether members answer this node's membership packets.
 //!
-//! A node without answers cannot tell which member is down: the fault is more likely its own address, port or link. It then declares no
-//! member down, and waits longer while members are slow (after the local health of Lifeguard, Dadgar et al. 2018).
+//! A node without answers cannot tell which member is down: the fault is more likely its own address, port or link. It
+//! then declares no member down, and waits longer while members are slow (after the local health of Lifeguard, Dadgar
+//! et al. 2018).
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -45,7 +46,11 @@ impl ContactTracker {
     /// `incarnations` is their sum over all members, which rises whenever one refutes a suspicion.
     pub(super) fn tick(&mut self, lag: Duration, incarnations: u64) {
         let refuted = incarnations > std::mem::replace(&mut self.incarnations, incarnations);
-        self.overloaded = if refuted || lag > LAG { OVERLOAD_PERIOD } else { self.overloaded.saturating_sub(1) };
+        self.overloaded = if refuted || lag > LAG {
+            OVERLOAD_PERIOD
+        } else {
+            self.overloaded.saturating_sub(1)
+        };
         self.since_answer = self.since_answer.saturating_add(1);
         self.since_packet = self.since_packet.map(|ticks| ticks.saturating_add(1));
     }

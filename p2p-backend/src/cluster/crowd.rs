@@ -27,7 +27,13 @@ impl Crowd {
             let sealer = Sealer::new(&identity, &keys).map_err(io::Error::other)?;
             let opener = Opener::new(identity.peer(), keys.clone());
             let socket = tokio::net::UdpSocket::from_std(socket)?;
-            crowd.push(Members::start(Start { me, socket, sealer, opener, capacity }));
+            crowd.push(Members::start(Start {
+                me,
+                socket,
+                sealer,
+                opener,
+                capacity,
+            }));
         }
         let list = write_list(all);
         for members in &crowd {

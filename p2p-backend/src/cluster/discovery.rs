@@ -38,7 +38,11 @@ pub(super) struct Discovery {
 impl Discovery {
     /// Uses the system's DNS configuration to resolve `seeds`.
     pub(super) fn new(seeds: Vec<String>, mdns: Option<Mdns>) -> Self {
-        Self { seeds, resolver: None, mdns }
+        Self {
+            seeds,
+            resolver: None,
+            mdns,
+        }
     }
 
     /// Waits until mDNS finds a new peer; never returns without mDNS.
@@ -55,12 +59,16 @@ impl Discovery {
         if self.resolver.is_none() && self.seeds.iter().any(|seed| is_service(seed)) {
             match TokioResolver::builder_tokio().and_then(|builder| builder.build()) {
                 Ok(resolver) => self.resolver = Some(resolver),
-                Err(error) => failures
-                    .push(format!("SRV records in swarm.seeds cannot be looked up: {error}; check /etc/resolv.conf")),
+                Err(error) => failures.push(format!(
+                    "SRV records in swarm.seeds cannot be looked up: {error}; check /etc/resolv.conf"
+                )),
             }
         }
         let mut all: BTreeSet<SocketAddr> = self.mdns.iter().flat_map(Mdns::addresses).collect();
-        let lookups = self.seeds.iter().map(|seed| tokio::time::timeout(DNS_TIMEOUT, self.look_up(seed)));
+        let lookups = self
+            .seeds
+            .iter()
+            .map(|seed| tokio::time::timeout(DNS_TIMEOUT, self.look_up(seed)));
         for (seed, found) in self.seeds.iter().zip(futures::future::join_all(lookups).await) {
             let reason = match found {
                 Ok(Ok(found)) if found.is_empty() => "no address".to_owned(),
@@ -71,7 +79,9 @@ impl Discovery {
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => format!("no answer within {DNS_TIMEOUT:?}"),
             };
-            failures.push(format!("seed `{seed}` does not resolve: {reason}; check swarm.seeds and DNS"));
+            failures.push(format!(
+                "seed `{seed}` does not resolve: {reason}; check swarm.seeds and DNS"
+            ));
         }
         if !failures.is_empty() {
             self.resolver = None;
@@ -158,7 +168,9 @@ mod tests {
         tokio::spawn(async move {
             let mut packet = [0; 512];
             while let Ok((length, from)) = socket.recv_from(&mut packet).await {
-                let _ = socket.send_to(&answer(&packet[..length], &records).unwrap(), from).await;
+                let _ = socket
+                    .send_to(&answer(&packet[..length], &records).unwrap(), from)
+                    .await;
             }
         });
         address
@@ -175,11 +187,28 @@ mod tests {
         ])
         .await;
         let mut server = NameServerConfig::udp(dns.ip());
-        server.connections.iter_mut().for_each(|connection| connection.port = dns.port());
+        server
+            .connections
+            .iter_mut()
+            .for_each(|connection| connection.port = dns.port());
         let config = ResolverConfig::from_parts(None, Vec::new(), vec![server]);
-        let resolver = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default()).build().unwrap();
+        let resolver = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default())
+            .build()
+            .unwrap();
         let seeds = vec![service.into(), "_other._tcp.nodes.example".into()];
-        let (found, _) = Discovery { seeds, resolver: Some(resolver), mdns: None }.addresses().await;
-        assert_eq!(found, [SocketAddr::from(([10, 0, 0, 1], 5000)), SocketAddr::from(([10, 0, 0, 2], 5001))]);
+        let (found, _) = Discovery {
+            seeds,
+            resolver: Some(resolver),
+            mdns: None,
+        }
+        .addresses()
+        .await;
+        assert_eq!(
+            found,
+            [
+                SocketAddr::from(([10, 0, 0, 1], 5000)),
+                SocketAddr::from(([10, 0, 0, 2], 5001))
+            ]
+        );
     }
 }

@@ -1,6 +1,7 @@
 //! The first seconds of a node, in which its cluster may be starting too.
 //!
-//! Nodes that read before they know each other would each read the registry. So work that is not urgent waits for [`Formed`].
+//! Nodes that read before they know each other would each read the registry. So work that is not urgent waits for
+//! [`Formed`].
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use super::members::Members;
 const LIMIT: Duration = Duration::from_secs(3);
 /// Until then missing seeds are asked at this interval.
 pub(super) const INTERVAL: Duration = Duration::from_millis(100);
-/// A member list is complete when it has not changed for this long: in that time the nodes that ask for a seed have found it.
+/// A member list is complete when it has not changed for this long: in that time the nodes that ask for a seed have
+/// found it.
 const QUIET: Duration = Duration::from_millis(400);
 /// Members that are asked for their lists in each interval.
 const FANOUT: usize = 2;
@@ -43,7 +45,9 @@ impl Formed {
 
     #[cfg(feature = "mirror")]
     pub(crate) async fn wait(&self) {
-        self.early.run_until_cancelled(tokio::time::sleep_until(self.deadline)).await;
+        self.early
+            .run_until_cancelled(tokio::time::sleep_until(self.deadline))
+            .await;
     }
 }
 
@@ -57,7 +61,13 @@ pub(super) struct Forming {
 
 impl Forming {
     pub(super) fn begin() -> Self {
-        Self { formed: Formed { early: CancellationToken::new(), deadline: Instant::now() + LIMIT }, watched: None }
+        Self {
+            formed: Formed {
+                early: CancellationToken::new(),
+                deadline: Instant::now() + LIMIT,
+            },
+            watched: None,
+        }
     }
 
     /// Takes the result of a round of discovery.
@@ -104,7 +114,8 @@ mod tests {
     use super::super::peer::Peer;
     use super::*;
 
-    /// Returns the milliseconds until the end. Each round has its missing seeds and its ready members, and the last one repeats.
+    /// Returns the milliseconds until the end. Each round has its missing seeds and its ready members, and the last one
+    /// repeats.
     async fn duration(include_this_node: bool, rounds: &[(usize, u8)]) -> u128 {
         let member = |number| {
             let mut member = Member::new(Peer([number; 32]), ([10, 0, 0, 1], 1).into(), "", 1, 1);
@@ -114,7 +125,13 @@ mod tests {
         let begin = Instant::now();
         let mut forming = Forming::begin();
         for &(missing, ready) in rounds.iter().chain(rounds.last().into_iter().cycle()) {
-            forming.observe(Seeds { missing, include_this_node }, Table::new((0..ready).map(member).collect()));
+            forming.observe(
+                Seeds {
+                    missing,
+                    include_this_node,
+                },
+                Table::new((0..ready).map(member).collect()),
+            );
             if forming.formed.is_reached() {
                 break;
             }
@@ -126,7 +143,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn node_waits_only_while_others_may_be_starting() {
         assert_eq!(duration(false, &[(0, 1)]).await, 0, "no seeds");
-        assert_eq!(duration(false, &[(1, 3)]).await, 0, "a running cluster with a dead seed");
+        assert_eq!(
+            duration(false, &[(1, 3)]).await,
+            0,
+            "a running cluster with a dead seed"
+        );
         assert_eq!(duration(true, &[(0, 1)]).await, 400, "the only seed");
         assert_eq!(duration(false, &[(2, 1), (0, 3), (0, 8)]).await, 600, "late seeds");
         assert_eq!(duration(true, &[(1, 1)]).await, 3000, "a seed that never comes");

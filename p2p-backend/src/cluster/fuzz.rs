@@ -47,14 +47,25 @@ pub fn packet(bytes: &[u8]) {
 
 /// The membership handshake, as server and as client.
 pub fn greeting(bytes: &[u8]) {
-    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_time().build() else { return };
-    let (us, plain) = (Identity::from_seed([1; 32]), Channel { peer: None, exported: [0; 32] });
+    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_time().build() else {
+        return;
+    };
+    let (us, plain) = (
+        Identity::from_seed([1; 32]),
+        Channel {
+            peer: None,
+            exported: [0; 32],
+        },
+    );
     runtime.block_on(async {
         let mut stream = tokio::io::join(Cursor::new(bytes), tokio::io::sink());
         let accepted = proof::accept(&mut stream, &us, &keys(), plain).await;
         let mut stream = tokio::io::join(Cursor::new(bytes), tokio::io::sink());
         let connected = proof::connect(&mut stream, &us, &keys(), plain, None).await;
-        assert!(accepted.is_err() && connected.is_err(), "a proof must depend on our nonce");
+        assert!(
+            accepted.is_err() && connected.is_err(),
+            "a proof must depend on our nonce"
+        );
     });
 }
 
@@ -62,13 +73,22 @@ pub fn greeting(bytes: &[u8]) {
 pub fn list(bytes: &[u8]) {
     if let Ok((_, list)) = postcard::take_from_bytes::<std::net::IpAddr>(bytes) {
         let all = read_list(list).unwrap_or_default();
-        assert!(all.iter().all(|member| member.id().is_valid()), "invalid member in the list");
+        assert!(
+            all.iter().all(|member| member.id().is_valid()),
+            "invalid member in the list"
+        );
     }
 }
 
 /// The SWIM payload of a packet.
 pub fn gossip(bytes: &[u8]) {
-    let me = Member::new(Identity::from_seed([1; 32]).peer(), ([10, 0, 0, 1], 4011).into(), "a", 1, 1);
+    let me = Member::new(
+        Identity::from_seed([1; 32]).peer(),
+        ([10, 0, 0, 1], 4011).into(),
+        "a",
+        1,
+        1,
+    );
     let mut foca: Foca<Member, PostcardCodec, StdRng, foca::NoCustomBroadcast> =
         Foca::new(me, members::config(), StdRng::seed_from_u64(1), PostcardCodec);
     let mut runtime = AccumulatingRuntime::new();

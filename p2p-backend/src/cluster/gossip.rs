@@ -2,8 +2,8 @@
 //!
 //! Cache summaries and tombstones use a separate mesh, so that bulk transfers never delay them. Noise authenticates the
 //! remote peer, and only peers in the member list, which the cluster key guards, are admitted. Each node dials four
-//! peers at growing distances in id order and hangs up on former ones, so it has about eight connections in a cluster of
-//! any size. The mesh stays connected while every node reaches its successor.
+//! peers at growing distances in id order and hangs up on former ones, so it has about eight connections in a cluster
+//! of any size. The mesh stays connected while every node reaches its successor.
 //!
 //! In a large cluster a node publishes to its zone only, which bounds the traffic per node. It subscribes to both
 //! topics, since nodes cross the size threshold at different times and operator commands are cluster-wide. Messages are
@@ -39,7 +39,8 @@ use super::server::HANDSHAKES;
 
 /// Outgoing connections to peers that receive this node's summaries.
 const LINKS: usize = 4;
-/// Incoming connections of members: in total, and of one. Those of a member that has lost power look open for many minutes.
+/// Incoming connections of members: in total, and of one. Those of a member that has lost power look open for many
+/// minutes.
 const CONNECTIONS: Share = Share { one_in: 16, most: 512 };
 const MAX_PER_MEMBER: u32 = 16;
 /// How long the connection to a former neighbour stays, so that the mesh can move to the new one first.
@@ -53,7 +54,8 @@ const MAX_MESSAGE_BYTES: usize = 320 << 10;
 
 /// How long a joining node may take to appear in the member list.
 const JOIN_GRACE: Duration = Duration::from_secs(5);
-/// How many rejected peers are tracked, and for how long after their last attempt; they redial every [`REDIAL_INTERVAL`].
+/// How many rejected peers are tracked, and for how long after their last attempt; they redial every
+/// [`REDIAL_INTERVAL`].
 const MAX_REJECTED: usize = 64;
 const REJECTED_TTL: Duration = Duration::from_secs(8);
 
@@ -76,12 +78,20 @@ pub enum Audience {
 impl Topics {
     fn of(zone: &str, large: usize) -> Self {
         let all = "shoal/summary/1";
-        Self { all: IdentTopic::new(all), zone: IdentTopic::new(format!("{all}/zone/{zone}")), large }
+        Self {
+            all: IdentTopic::new(all),
+            zone: IdentTopic::new(format!("{all}/zone/{zone}")),
+            large,
+        }
     }
 
     /// Returns the topic to publish on in a cluster of this size.
     fn select(&self, audience: Audience, members: usize) -> &IdentTopic {
-        if members > self.large && audience == Audience::Near { &self.zone } else { &self.all }
+        if members > self.large && audience == Audience::Near {
+            &self.zone
+        } else {
+            &self.all
+        }
     }
 }
 
@@ -109,7 +119,9 @@ pub(super) struct Bound {
 
 impl std::fmt::Debug for Bound {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Bound").field("port", &self.port).finish_non_exhaustive()
+        f.debug_struct("Bound")
+            .field("port", &self.port)
+            .finish_non_exhaustive()
     }
 }
 
@@ -195,13 +207,20 @@ impl Bound {
             .map_err(|error| failed(&error))?
             .with_behaviour(|pair| {
                 let gossip = gossipsub::Behaviour::new(MessageAuthenticity::Signed(pair.clone()), config)?;
-                Ok(MeshBehaviour { allowed: allow_block_list::Behaviour::default(), limits, gossip })
+                Ok(MeshBehaviour {
+                    allowed: allow_block_list::Behaviour::default(),
+                    limits,
+                    gossip,
+                })
             })
             .map_err(|error| failed(&error))?
             .build();
         let topics = Topics::of(zone, large);
         for topic in [&topics.all, &topics.zone] {
-            mesh.behaviour_mut().gossip.subscribe(topic).map_err(|error| failed(&error))?;
+            mesh.behaviour_mut()
+                .gossip
+                .subscribe(topic)
+                .map_err(|error| failed(&error))?;
         }
         mesh.listen_on(address(listen)).map_err(|error| failed(&error))?;
         let mut port = listen.port();
@@ -220,8 +239,13 @@ impl Bound {
         }
         // libp2p's IPv6 listeners accept no IPv4.
         if dual_stack && listen.ip().is_unspecified() {
-            let other = if listen.is_ipv6() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-            mesh.listen_on(address(SocketAddr::new(other, port))).map_err(|error| failed(&error))?;
+            let other = if listen.is_ipv6() {
+                Ipv4Addr::UNSPECIFIED.into()
+            } else {
+                Ipv6Addr::UNSPECIFIED.into()
+            };
+            mesh.listen_on(address(SocketAddr::new(other, port)))
+                .map_err(|error| failed(&error))?;
         }
         Ok(Self { mesh, topics, port })
     }
@@ -253,7 +277,12 @@ impl Bound {
                 () = ended.cancelled() => {}
             }
         });
-        Gossip { publish, port: self.port, linked, end }
+        Gossip {
+            publish,
+            port: self.port,
+            linked,
+            end,
+        }
     }
 }
 
@@ -335,7 +364,10 @@ impl Task {
         let table = self.table.borrow().clone();
         let before = std::mem::replace(&mut self.synced, table.clone());
         let address = |table: &Table, peer: &Peer| {
-            table.binary_search_by_key(peer, Member::peer).ok().map(|at| table[at].address)
+            table
+                .binary_search_by_key(peer, Member::peer)
+                .ok()
+                .map(|at| table[at].address)
         };
         // A connection from or to an address that is gone looks open for many minutes.
         let moved = |peer: &Peer| address(&before, peer) != address(&table, peer);
@@ -351,7 +383,11 @@ impl Task {
             }
             stays
         });
-        for peer in table.iter().map(Member::peer).filter(|peer| address(&before, peer).is_none()) {
+        for peer in table
+            .iter()
+            .map(Member::peer)
+            .filter(|peer| address(&before, peer).is_none())
+        {
             if let Some(id) = peer_id(peer) {
                 self.mesh.behaviour_mut().allowed.allow_peer(id);
                 self.members.insert(id, peer);
@@ -365,10 +401,16 @@ impl Task {
         let (table, now) = (self.synced.clone(), Instant::now());
         for member in neighbours(&table, &self.me, self.topics.large) {
             let Some(peer) = peer_id(member.peer()) else { continue };
-            self.dialled.values_mut().filter(|link| link.peer == peer).for_each(|link| link.wanted = now);
+            self.dialled
+                .values_mut()
+                .filter(|link| link.peer == peer)
+                .for_each(|link| link.wanted = now);
             let at = SocketAddr::new(member.address.ip(), member.gossip);
             // From the listener's port, two nodes that dial each other at once would share one TCP connection.
-            let dial = DialOpts::peer_id(peer).addresses(vec![address(at)]).allocate_new_port().build();
+            let dial = DialOpts::peer_id(peer)
+                .addresses(vec![address(at)])
+                .allocate_new_port()
+                .build();
             let connection = dial.connection_id();
             match self.mesh.dial(dial) {
                 Ok(()) => {
@@ -387,7 +429,10 @@ impl Task {
     }
 
     fn publish_links(&self) {
-        let linked = self.mesh.connected_peers().filter_map(|id| self.members.get(id).copied());
+        let linked = self
+            .mesh
+            .connected_peers()
+            .filter_map(|id| self.members.get(id).copied());
         self.linked.send_replace(linked.collect());
     }
 
@@ -396,11 +441,15 @@ impl Task {
         let now = Instant::now();
         let members = &self.members;
         // A pause resets the record: the peer may be a member that restarted.
-        self.rejected.retain(|id, peer| now - peer.last < REJECTED_TTL && !members.contains_key(id));
+        self.rejected
+            .retain(|id, peer| now - peer.last < REJECTED_TTL && !members.contains_key(id));
         if members.contains_key(&id) || self.former.contains(&id) || self.rejected.len() >= MAX_REJECTED {
             return false;
         }
-        let peer = self.rejected.entry(id).or_insert(RejectedPeer { since: now, last: now });
+        let peer = self
+            .rejected
+            .entry(id)
+            .or_insert(RejectedPeer { since: now, last: now });
         peer.last = now;
         now - peer.since >= JOIN_GRACE
     }
@@ -412,12 +461,16 @@ impl Task {
                 message_id,
                 message,
             })) => {
-                let author = message.source.and_then(|id| self.members.get(&id).map(|peer| (*peer, id)));
+                let author = message
+                    .source
+                    .and_then(|id| self.members.get(&id).map(|peer| (*peer, id)));
                 let acceptance = match author {
                     Some((peer, id)) => {
                         let now = Instant::now();
-                        let too_soon =
-                            self.last_message.insert(id, now).is_some_and(|before| now - before < MIN_INTERVAL);
+                        let too_soon = self
+                            .last_message
+                            .insert(id, now)
+                            .is_some_and(|before| now - before < MIN_INTERVAL);
                         if too_soon {
                             MessageAcceptance::Ignore
                         } else {
@@ -431,7 +484,12 @@ impl Task {
                 let gossip = &mut self.mesh.behaviour_mut().gossip;
                 let _ = gossip.report_message_validation_result(&message_id, &propagation_source, acceptance);
             }
-            SwarmEvent::IncomingConnectionError { send_back_addr, peer_id, error, .. } => {
+            SwarmEvent::IncomingConnectionError {
+                send_back_addr,
+                peer_id,
+                error,
+                ..
+            } => {
                 if peer_id.is_some_and(|id| self.record_rejection(id)) && self.rejection_log.now() {
                     tracing::warn!(
                         from = %send_back_addr, peer = ?peer_id,
@@ -441,7 +499,11 @@ impl Task {
                     tracing::debug!(from = %send_back_addr, %error, "incoming gossip connection failed");
                 }
             }
-            SwarmEvent::OutgoingConnectionError { connection_id, peer_id, error } => {
+            SwarmEvent::OutgoingConnectionError {
+                connection_id,
+                peer_id,
+                error,
+            } => {
                 self.dialled.remove(&connection_id);
                 tracing::debug!(peer = ?peer_id, %error, "gossip peer unreachable; check that the port of swarm.gossip_listen is open");
             }
@@ -459,20 +521,28 @@ impl Task {
 /// the node's zone, plus one from another zone, which carries cluster-wide messages. A joining node dials none.
 fn neighbours<'t>(table: &'t Table, me: &Peer, large: usize) -> Vec<&'t Member> {
     let large = table.len() > large;
-    let Ok(place) = table.binary_search_by_key(me, Member::peer) else { return Vec::new() };
+    let Ok(place) = table.binary_search_by_key(me, Member::peer) else {
+        return Vec::new();
+    };
     let me = &table[place];
     if me.standing == Standing::Joining {
         return Vec::new();
     }
     let listens = |member: &&Member| member.gossip != 0 && member.standing == Standing::Ready;
     let concerns = |member: &&Member| !large || member.zone == me.zone;
-    let all = table.iter().filter(|member| member.peer() == me.peer() || (listens(member) && concerns(member)));
+    let all = table
+        .iter()
+        .filter(|member| member.peer() == me.peer() || (listens(member) && concerns(member)));
     let all: Vec<&Member> = all.collect();
-    let Some(own) = all.iter().position(|member| member.peer() == me.peer()) else { return Vec::new() };
+    let Some(own) = all.iter().position(|member| member.peer() == me.peer()) else {
+        return Vec::new();
+    };
     // At least 2, which keeps the distances apart.
     let base = (all.len() as f64).powf(1.0 / LINKS as f64).max(2.0);
     let distances = std::iter::successors(Some(1.0), |distance| Some(distance * base));
-    let distances = distances.map(|distance| distance.round() as usize).take_while(|distance| *distance < all.len());
+    let distances = distances
+        .map(|distance| distance.round() as usize)
+        .take_while(|distance| *distance < all.len());
     let near = distances.map(|distance| all[(own + distance) % all.len()]);
     let behind = table[place..].iter().chain(&table[..place]).filter(listens);
     let beyond = behind.filter(|member| large && member.zone != me.zone).take(1);
@@ -500,7 +570,9 @@ mod tests {
             let mut links = HashMap::<Peer, usize>::new();
             for member in table.iter() {
                 for other in neighbours(&table, &member.peer(), 2000) {
-                    [member, other].iter().for_each(|end| *links.entry(end.peer()).or_default() += 1);
+                    [member, other]
+                        .iter()
+                        .for_each(|end| *links.entry(end.peer()).or_default() += 1);
                 }
             }
             assert!(links.len() == table.len() && links.values().all(|count| *count == 8));
@@ -536,7 +608,9 @@ mod tests {
         for (table, counts, reach, hops) in cases {
             let near = |peer: &Peer| {
                 let all = neighbours(&table, peer, 2000).into_iter();
-                all.filter(|member| counts(member, &table[0])).map(Member::peer).collect::<Vec<_>>()
+                all.filter(|member| counts(member, &table[0]))
+                    .map(Member::peer)
+                    .collect::<Vec<_>>()
             };
             let mut reached = std::collections::BTreeSet::from([table[0].peer()]);
             let mut edge = vec![table[0].peer()];

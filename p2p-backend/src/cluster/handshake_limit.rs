@@ -43,7 +43,9 @@ impl<O: 'static> Transport for HandshakeLimit<O> {
         context: &mut Context<'_>,
     ) -> Poll<TransportEvent<Self::ListenerUpgrade, io::Error>> {
         let event = ready!(Pin::new(&mut self.transport).poll(context));
-        let TransportEvent::Incoming { send_back_addr, .. } = &event else { return Poll::Ready(event) };
+        let TransportEvent::Incoming { send_back_addr, .. } = &event else {
+            return Poll::Ready(event);
+        };
         let slot = match send_back_addr.iter().next() {
             Some(Protocol::Ip4(from)) => self.slots.for_handshake(from.into()),
             Some(Protocol::Ip6(from)) => self.slots.for_handshake(from.into()),

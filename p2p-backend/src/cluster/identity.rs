@@ -113,7 +113,15 @@ impl Identity {
             Some(found) => found,
             None => {
                 let seed = random::<32>()?;
-                (IdentityFile { secret: hex::encode(seed), boot: 0, cache: String::new(), generation: 0 }, seed)
+                (
+                    IdentityFile {
+                        secret: hex::encode(seed),
+                        boot: 0,
+                        cache: String::new(),
+                        generation: 0,
+                    },
+                    seed,
+                )
             }
         };
         let cache = data_dir.join("blobs/id");
@@ -131,7 +139,11 @@ impl Identity {
         let identity = Self {
             boot: stored.boot.wrapping_add(1).into(),
             generation: stored.generation,
-            storage: Mutex::new(Some(Storage { data_dir: data_dir.to_owned(), file: stored, new_cache })),
+            storage: Mutex::new(Some(Storage {
+                data_dir: data_dir.to_owned(),
+                file: stored,
+                new_cache,
+            })),
             ..Self::from_seed(seed)
         };
         match identity.save() {
@@ -146,14 +158,27 @@ impl Identity {
     /// Writes the files that are out of date. Blocks.
     pub(super) fn save(&self) -> Result<(), IdentityError> {
         let mut storage = lock(&self.storage);
-        let Some(Storage { data_dir, file, new_cache }) = &mut *storage else { return Ok(()) };
+        let Some(Storage {
+            data_dir,
+            file,
+            new_cache,
+        }) = &mut *storage
+        else {
+            return Ok(());
+        };
         if *new_cache {
             let path = data_dir.join("blobs/id");
             private::own_dir(&data_dir.join("blobs")).map_err(failed(&path))?;
             private::write(&path, &file.cache).map_err(failed(&path))?;
             *new_cache = false;
         }
-        let (path, current) = (data_dir.join("identity"), IdentityFile { boot: self.boot(), ..file.clone() });
+        let (path, current) = (
+            data_dir.join("identity"),
+            IdentityFile {
+                boot: self.boot(),
+                ..file.clone()
+            },
+        );
         if current.boot != file.boot {
             write(&path, &current).map_err(failed(&path))?;
             *file = current;
@@ -183,8 +208,21 @@ impl Identity {
     /// Returns the identity for this seed, with boot and generation 1.
     pub fn from_seed(seed: [u8; 32]) -> Self {
         let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("every 32 bytes are a seed");
-        let peer = Peer(pair.public_key().as_ref().try_into().expect("Ed25519 keys have 32 bytes"));
-        Self { seed, pair, peer, boot: 1.into(), generation: 1, storage: Mutex::default(), nonces: Mutex::default() }
+        let peer = Peer(
+            pair.public_key()
+                .as_ref()
+                .try_into()
+                .expect("Ed25519 keys have 32 bytes"),
+        );
+        Self {
+            seed,
+            pair,
+            peer,
+            boot: 1.into(),
+            generation: 1,
+            storage: Mutex::default(),
+            nonces: Mutex::default(),
+        }
     }
 
     /// Returns the peer id.
@@ -204,7 +242,13 @@ impl Identity {
 
     /// Signs `text`, which must start with a domain separator.
     pub fn sign(&self, text: &[u8]) -> Signature {
-        Signature(self.pair.sign(text).as_ref().try_into().expect("Ed25519 signatures have 64 bytes"))
+        Signature(
+            self.pair
+                .sign(text)
+                .as_ref()
+                .try_into()
+                .expect("Ed25519 signatures have 64 bytes"),
+        )
     }
 
     /// Creates and registers a handshake nonce.
@@ -231,7 +275,10 @@ impl Identity {
 
 impl std::fmt::Debug for Identity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Identity").field("peer", &self.peer).field("boot", &self.boot).finish_non_exhaustive()
+        f.debug_struct("Identity")
+            .field("peer", &self.peer)
+            .field("boot", &self.boot)
+            .finish_non_exhaustive()
     }
 }
 
@@ -242,7 +289,10 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
 
 /// Returns the parsed file and the key's seed; none if the file is missing.
 fn read(path: &Path) -> Result<Option<(IdentityFile, [u8; 32])>, IdentityError> {
-    let damaged = |reason: &str| IdentityError::Damaged { path: path.to_owned(), reason: reason.to_owned() };
+    let damaged = |reason: &str| IdentityError::Damaged {
+        path: path.to_owned(),
+        reason: reason.to_owned(),
+    };
     let text = match input::read_text(path, input::MAX_CONFIG) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -250,7 +300,10 @@ fn read(path: &Path) -> Result<Option<(IdentityFile, [u8; 32])>, IdentityError> 
     };
     let mode = path.metadata().map_err(failed(path))?.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
-        return Err(IdentityError::Readable { path: path.to_owned(), mode });
+        return Err(IdentityError::Readable {
+            path: path.to_owned(),
+            mode,
+        });
     }
     let stored =
         toml::from_str::<IdentityFile>(&text).map_err(|error| damaged(&text::without_value(error.message())))?;
@@ -262,7 +315,9 @@ fn read(path: &Path) -> Result<Option<(IdentityFile, [u8; 32])>, IdentityError> 
 /// Returns cryptographically secure random bytes.
 pub(super) fn random<const N: usize>() -> Result<[u8; N], IdentityError> {
     let mut bytes = [0; N];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| IdentityError::Random)?;
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .map_err(|_| IdentityError::Random)?;
     Ok(bytes)
 }
 
@@ -270,7 +325,11 @@ pub(super) fn random<const N: usize>() -> Result<[u8; N], IdentityError> {
 fn write(path: &Path, stored: &IdentityFile) -> io::Result<()> {
     let draft = path.with_extension("draft");
     let _ = std::fs::remove_file(&draft);
-    let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&draft)?;
+    let mut file = std::fs::OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&draft)?;
     file.write_all(toml::to_string(stored).map_err(io::Error::other)?.as_bytes())?;
     file.sync_all()?;
     std::fs::rename(draft, path)
@@ -285,9 +344,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let first = Identity::take_up(dir.path()).unwrap();
         assert_eq!((first.boot(), first.generation()), (1, 1));
-        assert_eq!(dir.path().join("identity").metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            dir.path().join("identity").metadata().unwrap().permissions().mode() & 0o777,
+            0o600
+        );
         let second = Identity::take_up(dir.path()).unwrap();
-        assert_eq!((second.peer(), second.boot(), second.generation()), (first.peer(), 2, 1));
+        assert_eq!(
+            (second.peer(), second.boot(), second.generation()),
+            (first.peer(), 2, 1)
+        );
         std::fs::remove_dir_all(dir.path().join("blobs")).unwrap();
         let third = Identity::take_up(dir.path()).unwrap();
         assert_eq!((third.peer(), third.boot(), third.generation()), (first.peer(), 3, 2));
@@ -301,8 +366,14 @@ mod tests {
         let good = std::fs::read_to_string(&path).unwrap();
         std::fs::write(&path, &good[..40]).unwrap();
         let message = Identity::take_up(dir.path()).unwrap_err().to_string();
-        assert!(message.contains("identity") && message.contains("remove it"), "{message}");
-        assert!(!message.contains(&good[12..30]), "the secret is never printed: {message}");
+        assert!(
+            message.contains("identity") && message.contains("remove it"),
+            "{message}"
+        );
+        assert!(
+            !message.contains(&good[12..30]),
+            "the secret is never printed: {message}"
+        );
         std::fs::write(&path, good).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
         for message in [Identity::take_up(dir.path()).map(drop), Identity::check(dir.path())] {

@@ -2,8 +2,8 @@
 //!
 //! A node asks a peer from [`discovery`](super::discovery) for the member list, its own observed address, and a
 //! dial-back to the address it will advertise. It is ready to serve once a member has also answered over UDP. It goes
-//! through these steps again whenever the answers stop, as they do when its address changes. The first node of a cluster
-//! has no peer to ask, so it asks the first one that joins through it.
+//! through these steps again whenever the answers stop, as they do when its address changes. The first node of a
+//! cluster has no peer to ask, so it asks the first one that joins through it.
 //!
 //! Discovery keeps running: a seed or former member that is missing from the list is either new or across a partition.
 
@@ -92,7 +92,11 @@ enum JoinError {
     #[error(
         "dial-back failed: a member cannot reach us at {address}, so this node serves no peers: {by} reports: {reason}; open the port of swarm.listen for TCP and UDP, or set swarm.advertise to an address that others reach"
     )]
-    DialBack { address: SocketAddr, by: SocketAddr, reason: String },
+    DialBack {
+        address: SocketAddr,
+        by: SocketAddr,
+        reason: String,
+    },
     #[error(
         "no answer over UDP from {peer}, although TCP works, so this node serves no peers; open the port of swarm.listen ({address}) for UDP on both nodes"
     )]
@@ -142,15 +146,25 @@ impl Joining {
     }
 
     fn seeds(&self) -> Seeds {
-        let History { seeds, unresolved, listening, .. } = &self.history;
+        let History {
+            seeds,
+            unresolved,
+            listening,
+            ..
+        } = &self.history;
         let own = self.members.own().address;
         let table = self.members.table();
         let is_own = |seed: &SocketAddr| {
             *seed == own || (seed.port() == own.port() && source_towards(seed.ip()) == Some(seed.ip()))
         };
         let is_member = |seed: &SocketAddr| table.iter().any(|member| canonical(member.address) == *seed);
-        let missing = seeds.iter().filter(|seed| !(is_member(seed) || listening.contains(seed) || is_own(seed)));
-        Seeds { missing: unresolved + missing.count(), include_this_node: seeds.iter().any(is_own) }
+        let missing = seeds
+            .iter()
+            .filter(|seed| !(is_member(seed) || listening.contains(seed) || is_own(seed)));
+        Seeds {
+            missing: unresolved + missing.count(),
+            include_this_node: seeds.iter().any(is_own),
+        }
     }
 
     /// Whether this node is a member whose address and boot counter are known to work.
@@ -164,9 +178,15 @@ impl Joining {
         let (mut candidates, mut tried) = (self.candidates().await, Vec::new());
         let (mut absent, mut unreachable) = (Vec::new(), None);
         while tried.len() <= MAX_CANDIDATES + 2 * SAMPLE {
-            let mut next =
-                self.members.contact().caller.into_iter().chain(std::iter::from_fn(|| candidates.pop_front()));
-            let Some(address) = next.find(|address| !tried.contains(address)) else { break };
+            let mut next = self
+                .members
+                .contact()
+                .caller
+                .into_iter()
+                .chain(std::iter::from_fn(|| candidates.pop_front()));
+            let Some(address) = next.find(|address| !tried.contains(address)) else {
+                break;
+            };
             tried.push(address);
             match self.join_via(address).await {
                 // One peer provides the whole list.
@@ -200,7 +220,14 @@ impl Joining {
         let (own, table) = (self.members.own(), self.members.table());
         let others = table.iter().filter(|member| member.peer() != own.peer());
         let mut others: Vec<&Member> = others.collect();
-        self.peer_cache.note(&others.iter().map(|member| canonical(member.address)).collect::<Vec<_>>()).await;
+        self.peer_cache
+            .note(
+                &others
+                    .iter()
+                    .map(|member| canonical(member.address))
+                    .collect::<Vec<_>>(),
+            )
+            .await;
         others.shuffle(&mut self.rng);
         others.sort_by_key(|member| member.standing != Standing::Ready);
         let mut current: Vec<SocketAddr> = others.iter().map(|member| canonical(member.address)).collect();
@@ -224,7 +251,10 @@ impl Joining {
 
     async fn resolve_seeds(&mut self, alone: bool) -> Vec<SocketAddr> {
         let (mut addresses, mut failures) = self.discovery.addresses().await;
-        let foreign = addresses.iter().find(|address| !self.addressing.serves(address.ip())).copied();
+        let foreign = addresses
+            .iter()
+            .find(|address| !self.addressing.serves(address.ip()))
+            .copied();
         addresses.retain(|address| self.addressing.serves(address.ip()));
         self.history.seeds.clone_from(&addresses);
         self.history.unresolved = failures.len();
@@ -239,7 +269,11 @@ impl Joining {
             self.problems.clear(Subject::Names);
         } else if self.problems.set(Subject::Names, &text) {
             // The name of a node that restarts may be missing for a moment.
-            if alone && addresses.is_empty() { tracing::warn!("{text}") } else { tracing::info!("{text}") }
+            if alone && addresses.is_empty() {
+                tracing::warn!("{text}")
+            } else {
+                tracing::info!("{text}")
+            }
         }
         addresses
     }
@@ -252,15 +286,24 @@ impl Joining {
         if let Some((address, reason)) = absent.first() {
             let text = format!("no seed or former member reachable, such as {address}: {reason}");
             if self.problems.set(Subject::Seeds, &text) && own.standing == Standing::Joining {
-                tracing::info!(named = absent.len(), "no seed reachable yet; starting as a single-node cluster");
+                tracing::info!(
+                    named = absent.len(),
+                    "no seed reachable yet; starting as a single-node cluster"
+                );
             }
         } else {
             self.problems.clear(Subject::Seeds);
         }
         // The network may have come up or changed since the last guess.
         let guess = self.addressing != Addressing::Fixed && self.members.table().len() == 1;
-        let ip = if guess { self.addressing.guess() } else { own.address.ip() };
-        self.members.change(Standing::Ready, Some(SocketAddr::new(ip, own.address.port()))).await;
+        let ip = if guess {
+            self.addressing.guess()
+        } else {
+            own.address.ip()
+        };
+        self.members
+            .change(Standing::Ready, Some(SocketAddr::new(ip, own.address.port())))
+            .await;
         tried == 0 && self.problems.list().is_empty()
     }
 
@@ -274,10 +317,18 @@ impl Joining {
             // The clock is ahead of any count.
             self.history.boot_from_clock = true;
             let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-            self.raise_boot(u32::try_from(now).unwrap_or(0).max(self.identity.boot())).await;
+            self.raise_boot(u32::try_from(now).unwrap_or(0).max(self.identity.boot()))
+                .await;
         }
-        // The first node of a cluster has an open port if it receives a newcomer's packets; the newcomer reports its own problem.
-        let others_ready = self.members.table().iter().filter(|member| member.standing == Standing::Ready).count() > 1;
+        // The first node of a cluster has an open port if it receives a newcomer's packets; the newcomer reports its
+        // own problem.
+        let others_ready = self
+            .members
+            .table()
+            .iter()
+            .filter(|member| member.standing == Standing::Ready)
+            .count()
+            > 1;
         let first = self.members.own().standing == Standing::Ready && !others_ready;
         let peers_fault = matches!(error, JoinError::NoUdp { .. }) && first && self.members.contact().heard;
         if self.history.unreachable < 2 || peers_fault {
@@ -302,13 +353,21 @@ impl Joining {
         let known = self.members.table().binary_search_by_key(&peer, Member::peer).is_ok();
         self.check_own_records(&records).await?;
         let found = self.members.apply(list).await.ok_or_else(malformed)?;
-        let other = found.iter().find(|member| member.peer() == peer).ok_or_else(malformed)?;
+        let other = found
+            .iter()
+            .find(|member| member.peer() == peer)
+            .ok_or_else(malformed)?;
         if !(confirmed && known) {
             let own = self.members.own();
-            let at = self.dial_back(address, self.addressing.offers(own.address, confirmed, seen)).await?;
+            let at = self
+                .dial_back(address, self.addressing.offers(own.address, confirmed, seen))
+                .await?;
             self.members.change(own.standing, Some(at)).await;
             if !self.await_answer(other).await {
-                return Err(JoinError::NoUdp { address: at, peer: other.address });
+                return Err(JoinError::NoUdp {
+                    address: at,
+                    peer: other.address,
+                });
             }
             self.members.change(Standing::Ready, None).await;
             if own.standing == Standing::Joining || at != own.address {
@@ -342,7 +401,10 @@ impl Joining {
     /// Raises the boot counter above the one that members know; until then they drop this node's packets as replays.
     async fn catch_up(&mut self, known: u32) {
         if known > self.identity.boot() {
-            tracing::info!(known, "members know a later boot of this node, as after a restore; raising the counter");
+            tracing::info!(
+                known,
+                "members know a later boot of this node, as after a restore; raising the counter"
+            );
             self.raise_boot(known).await;
         }
     }
@@ -368,7 +430,11 @@ impl Joining {
             match self.request(by, REACH, address.to_string()).await {
                 Ok(_) => return Ok(address),
                 Err(RequestError::Status { text, .. }) => {
-                    failure.get_or_insert(JoinError::DialBack { address, by, reason: text });
+                    failure.get_or_insert(JoinError::DialBack {
+                        address,
+                        by,
+                        reason: text,
+                    });
                 }
                 Err(error) => return Err(self.failed(by, &error)),
             }
@@ -403,11 +469,15 @@ impl Joining {
     async fn check_gossip(&mut self) -> bool {
         let (own, table) = (self.members.own(), self.members.table());
         let address = SocketAddr::new(own.address.ip(), self.gossip.port());
-        let mut others: Vec<&Member> =
-            table.iter().filter(|member| member.peer() != own.peer() && member.standing == Standing::Ready).collect();
+        let mut others: Vec<&Member> = table
+            .iter()
+            .filter(|member| member.peer() != own.peer() && member.standing == Standing::Ready)
+            .collect();
         others.shuffle(&mut self.rng);
         let works = self.history.gossip_confirmed == Some(address) && !self.gossip.linked().is_empty();
-        let Some(by) = others.first().filter(|_| !works).map(|member| member.address) else { return true };
+        let Some(by) = others.first().filter(|_| !works).map(|member| member.address) else {
+            return true;
+        };
         match self.request(by, REACH_GOSSIP, address.to_string()).await {
             Ok(_) => {
                 (self.history.gossip_confirmed, self.history.gossip_unreachable) = (Some(address), 0);
@@ -417,7 +487,10 @@ impl Joining {
                 }
                 true
             }
-            Err(RequestError::Status { status: StatusCode::FAILED_DEPENDENCY, text }) => {
+            Err(RequestError::Status {
+                status: StatusCode::FAILED_DEPENDENCY,
+                text,
+            }) => {
                 self.history.gossip_confirmed = None;
                 self.history.gossip_unreachable += 1;
                 if self.history.gossip_unreachable >= 2 {
@@ -445,7 +518,9 @@ impl Joining {
             Ok((peer, answer.whole(MAX_LIST_BYTES).await?))
         };
         let timed_out = |_| Err(LinkError::Connect(std::io::ErrorKind::TimedOut.into()).into());
-        tokio::time::timeout(REQUEST_TIMEOUT, request).await.unwrap_or_else(timed_out)
+        tokio::time::timeout(REQUEST_TIMEOUT, request)
+            .await
+            .unwrap_or_else(timed_out)
     }
 
     fn failed(&mut self, address: SocketAddr, error: &RequestError) -> JoinError {

@@ -69,7 +69,10 @@ impl ClusterKey {
     /// Returns the key of these bytes.
     pub fn new(secret: [u8; 32]) -> Self {
         let hash = blake3::derive_key("shoal swarm: fingerprint of a cluster key, version 1", &secret);
-        Self { secret, fingerprint: Fingerprint([hash[0], hash[1], hash[2], hash[3]]) }
+        Self {
+            secret,
+            fingerprint: Fingerprint([hash[0], hash[1], hash[2], hash[3]]),
+        }
     }
 
     /// Returns the fingerprint, which is safe to log.
@@ -96,13 +99,22 @@ pub struct ClusterKeys(Vec<ClusterKey>);
 impl ClusterKeys {
     /// Reads the file. Blocks.
     pub fn read(path: &Path) -> Result<Self, KeyError> {
-        let failed = |source| KeyError::Io { path: path.to_owned(), source };
+        let failed = |source| KeyError::Io {
+            path: path.to_owned(),
+            source,
+        };
         let text = input::read_text(path, input::MAX_CONFIG).map_err(failed)?;
         let mode = path.metadata().map_err(failed)?.permissions().mode() & 0o777;
         if mode & 0o007 != 0 {
-            return Err(KeyError::Readable { path: path.to_owned(), mode });
+            return Err(KeyError::Readable {
+                path: path.to_owned(),
+                mode,
+            });
         }
-        Self::parse(&text).map_err(|reason| KeyError::Form { path: path.to_owned(), reason })
+        Self::parse(&text).map_err(|reason| KeyError::Form {
+            path: path.to_owned(),
+            reason,
+        })
     }
 
     fn parse(text: &str) -> Result<Self, String> {
@@ -149,7 +161,10 @@ mod tests {
         let (a, b) = ("ab".repeat(32), "cd".repeat(32));
         let keys = ClusterKeys::parse(&format!("# the new one\n{a}\n\n  {b}\n")).unwrap();
         let other = ClusterKeys::parse(&b).unwrap();
-        assert_eq!(keys.find(other.own().fingerprint()).unwrap().derive("x"), other.own().derive("x"));
+        assert_eq!(
+            keys.find(other.own().fingerprint()).unwrap().derive("x"),
+            other.own().derive("x")
+        );
         assert!(other.find(keys.own().fingerprint()).is_none());
         for (text, reason) in [
             (String::new(), "no key"),
@@ -166,7 +181,12 @@ mod tests {
     fn missing_or_world_readable_key_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
-        assert!(ClusterKeys::read(&path).unwrap_err().to_string().contains("openssl rand -hex 32"));
+        assert!(
+            ClusterKeys::read(&path)
+                .unwrap_err()
+                .to_string()
+                .contains("openssl rand -hex 32")
+        );
         std::fs::write(&path, "ab".repeat(32)).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
         assert!(ClusterKeys::read(&path).unwrap_err().to_string().contains("chmod 600"));

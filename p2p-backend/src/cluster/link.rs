@@ -24,8 +24,8 @@ const READ_BUFFER: usize = 32 << 10;
 /// The same at the end that receives pieces.
 const PIECE_READ_BUFFER: usize = 128 << 10;
 
-/// Limits a socket's unsent bytes. With the default of megabytes, uploads would seem to end at once, and later frames would wait behind
-/// them.
+/// Limits a socket's unsent bytes. With the default of megabytes, uploads would seem to end at once, and later frames
+/// would wait behind them.
 const MAX_UNSENT: u32 = 128 << 10;
 
 /// The pause before a second and a third attempt to connect.
@@ -65,7 +65,10 @@ impl LinkError {
 
 fn is_disconnect(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
-    matches!(error.kind(), UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe)
+    matches!(
+        error.kind(),
+        UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe
+    )
 }
 
 /// A peer without TLS greets at once, so silence is no sign of that.
@@ -106,13 +109,21 @@ impl Linker {
     ) -> Result<Link, LinkError> {
         let timed_out = || io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {TIMEOUT:?}"));
         let connecting = tokio::time::timeout(TIMEOUT, dial(address)).await;
-        let mut stream = connecting.unwrap_or_else(|_| Err(timed_out())).map_err(LinkError::Connect)?;
+        let mut stream = connecting
+            .unwrap_or_else(|_| Err(timed_out()))
+            .map_err(LinkError::Connect)?;
         on_step();
         stream.set_nodelay(true).map_err(LinkError::Connect)?;
         let Some(tls) = &self.tls else {
-            let plain = Channel { peer: None, exported: [0; 32] };
+            let plain = Channel {
+                peer: None,
+                exported: [0; 32],
+            };
             let peer = proof::connect(&mut stream, &self.identity, &self.keys, plain, expected).await?;
-            return Ok(Link { peer, stream: Box::new(stream) });
+            return Ok(Link {
+                peer,
+                stream: Box::new(stream),
+            });
         };
         let name = ServerName::from(address.ip());
         let stream = BufReader::with_capacity(PIECE_READ_BUFFER, stream);
@@ -130,17 +141,28 @@ impl Linker {
             error => error.into(),
         })?;
         on_step();
-        Ok(Link { peer, stream: Box::new(stream) })
+        Ok(Link {
+            peer,
+            stream: Box::new(stream),
+        })
     }
 
     /// Authenticates an incoming connection.
     pub(super) async fn accept(&self, mut stream: TcpStream) -> Result<Link, LinkError> {
         stream.set_nodelay(true).map_err(LinkError::Connect)?;
-        socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT).map_err(LinkError::Connect)?;
+        socket2::SockRef::from(&stream)
+            .set_tcp_notsent_lowat(MAX_UNSENT)
+            .map_err(LinkError::Connect)?;
         let Some(tls) = &self.tls else {
-            let plain = Channel { peer: None, exported: [0; 32] };
+            let plain = Channel {
+                peer: None,
+                exported: [0; 32],
+            };
             let peer = proof::accept(&mut stream, &self.identity, &self.keys, plain).await?;
-            return Ok(Link { peer, stream: Box::new(stream) });
+            return Ok(Link {
+                peer,
+                stream: Box::new(stream),
+            });
         };
         let timed_out = || io::Error::new(io::ErrorKind::TimedOut, format!("no handshake within {TIMEOUT:?}"));
         let stream = BufReader::with_capacity(READ_BUFFER, stream);
@@ -150,7 +172,10 @@ impl Linker {
         let exported = session.export_keying_material([0; 32], tls::EXPORTED, None);
         let channel = channel(session.peer_certificates(), exported)?;
         let peer = proof::accept(&mut stream, &self.identity, &self.keys, channel).await?;
-        Ok(Link { peer, stream: Box::new(stream) })
+        Ok(Link {
+            peer,
+            stream: Box::new(stream),
+        })
     }
 }
 
@@ -174,7 +199,10 @@ fn channel(
 ) -> Result<Channel, LinkError> {
     let exported = exported.map_err(|error| LinkError::Tls(io::Error::other(error)))?;
     let peer = tls::peer(shown).ok_or(ProofError::Stranger)?;
-    Ok(Channel { peer: Some(peer), exported })
+    Ok(Channel {
+        peer: Some(peer),
+        exported,
+    })
 }
 
 #[cfg(test)]
@@ -188,7 +216,11 @@ mod tests {
     fn linker(seed: u8, key: u8, tls: bool) -> Linker {
         let identity = Arc::new(Identity::from_seed([seed; 32]));
         let tls = tls.then(|| Tls::new(&identity).unwrap());
-        Linker { identity, keys: ClusterKey::new([key; 32]).into(), tls }
+        Linker {
+            identity,
+            keys: ClusterKey::new([key; 32]).into(),
+            tls,
+        }
     }
 
     async fn handshake(server: Linker, client: Linker, expected: Option<Peer>) -> [Result<Peer, String>; 2] {
@@ -198,7 +230,10 @@ mod tests {
             let (stream, _) = listener.accept().await.unwrap();
             let mut link = server.accept(stream).await.map_err(|error| error.to_string())?;
             let mut text = [0; 4];
-            link.stream.read_exact(&mut text).await.map_err(|error| error.to_string())?;
+            link.stream
+                .read_exact(&mut text)
+                .await
+                .map_err(|error| error.to_string())?;
             assert_eq!(&text, b"ping");
             Ok(link.peer)
         });
@@ -237,7 +272,10 @@ mod tests {
             };
             let (dialled, _open) = tokio::join!(client.connect(listener.local_addr().unwrap(), None), server);
             let message = dialled.err().unwrap().to_string();
-            assert!(message.contains("does not answer") && !message.contains("swarm.tls"), "{message}");
+            assert!(
+                message.contains("does not answer") && !message.contains("swarm.tls"),
+                "{message}"
+            );
         }
     }
 
@@ -247,9 +285,16 @@ mod tests {
             let [_, dialled] = handshake(linker(1, 7, tls), linker(2, 7, tls), Some(peer(3))).await;
             assert!(dialled.unwrap_err().contains(&peer(3).to_string()));
             let both = handshake(linker(1, 7, tls), linker(2, 8, tls), None).await;
-            assert!(both.iter().all(|message| message.as_ref().unwrap_err().contains("cluster_key_file")), "{both:?}");
+            assert!(
+                both.iter()
+                    .all(|message| message.as_ref().unwrap_err().contains("cluster_key_file")),
+                "{both:?}"
+            );
             let [_, dialled] = handshake(linker(1, 7, tls), linker(2, 7, !tls), None).await;
-            assert!(dialled.as_ref().is_err_and(|message| message.contains("swarm.tls")), "{dialled:?}");
+            assert!(
+                dialled.as_ref().is_err_and(|message| message.contains("swarm.tls")),
+                "{dialled:?}"
+            );
         }
     }
 }

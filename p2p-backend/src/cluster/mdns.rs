@@ -63,7 +63,11 @@ fn member(service: &ResolvedService, keys: &ClusterKeys) -> Option<SocketAddr> {
     hex::decode_to_slice(service.txt_properties.get_property_val_str(KEY)?, &mut fingerprint).ok()?;
     keys.find(Fingerprint(fingerprint))?;
     // IPv4 first, loopback last.
-    let ip = service.addresses.iter().map(|ip| ip.to_ip_addr()).min_by_key(|ip| (ip.is_loopback(), *ip))?;
+    let ip = service
+        .addresses
+        .iter()
+        .map(|ip| ip.to_ip_addr())
+        .min_by_key(|ip| (ip.is_loopback(), *ip))?;
     Some(SocketAddr::new(ip, service.port))
 }
 
@@ -117,7 +121,10 @@ async fn listen_to(events: Receiver<ServiceEvent>, peers: Arc<DiscoveredPeers>, 
 
 impl std::fmt::Debug for Mdns {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Mdns").field("name", &self.name).field("heard", &self.peers).finish_non_exhaustive()
+        f.debug_struct("Mdns")
+            .field("name", &self.name)
+            .field("heard", &self.peers)
+            .finish_non_exhaustive()
     }
 }
 
@@ -135,8 +142,14 @@ mod tests {
     use super::*;
 
     fn resolved(name: u16, port: u16, key: &str) -> ServiceEvent {
-        let service =
-            ServiceInfo::new(SERVICE, &format!("node{name}"), "host.local.", "10.0.0.7", port, &[(KEY, key)][..]);
+        let service = ServiceInfo::new(
+            SERVICE,
+            &format!("node{name}"),
+            "host.local.",
+            "10.0.0.7",
+            port,
+            &[(KEY, key)][..],
+        );
         ServiceEvent::ServiceResolved(Box::new(service.unwrap().as_resolved_service()))
     }
 
@@ -150,8 +163,16 @@ mod tests {
         peers.handle(resolved(3, 4013, "no fingerprint"), &ours, "me");
         peers.handle(resolved(4, 4014, &key), &ours, &format!("node4.{SERVICE}"));
         let all: Vec<SocketAddr> = peers.found().values().copied().collect();
-        assert_eq!(all, [SocketAddr::from(([10, 0, 0, 7], 4011))], "not another cluster's, nor ourselves");
-        peers.handle(ServiceEvent::ServiceRemoved(SERVICE.into(), format!("node1.{SERVICE}")), &ours, "me");
+        assert_eq!(
+            all,
+            [SocketAddr::from(([10, 0, 0, 7], 4011))],
+            "not another cluster's, nor ourselves"
+        );
+        peers.handle(
+            ServiceEvent::ServiceRemoved(SERVICE.into(), format!("node1.{SERVICE}")),
+            &ours,
+            "me",
+        );
         assert!(peers.found().is_empty());
         for name in 0..2 * MAX_PEERS as u16 {
             peers.handle(resolved(name, 4011, &key), &ours, "me");

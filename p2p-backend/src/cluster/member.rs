@@ -67,7 +67,10 @@ impl Member {
 
     /// Returns the next revision of this record.
     pub(super) fn later(&self) -> Self {
-        Self { revision: self.revision.wrapping_add(1), ..self.clone() }
+        Self {
+            revision: self.revision.wrapping_add(1),
+            ..self.clone()
+        }
     }
 
     /// Validates a record received from the network.
@@ -102,9 +105,14 @@ mod tests {
     fn bad_addresses_and_long_zones_are_invalid() {
         let at = |address: &str| Member::new(Peer([1; 32]), address.parse().unwrap(), "a", 1, 1);
         assert!(at("10.0.0.2:4011").is_valid() && at("[fd00::2]:4011").is_valid());
-        for address in
-            ["0.0.0.0:4011", "169.254.169.254:80", "[fe80::1]:4011", "224.0.0.1:4011", "10.0.0.2:0", "[::]:4011"]
-        {
+        for address in [
+            "0.0.0.0:4011",
+            "169.254.169.254:80",
+            "[fe80::1]:4011",
+            "224.0.0.1:4011",
+            "10.0.0.2:0",
+            "[::]:4011",
+        ] {
             assert!(!at(address).is_valid(), "{address}");
         }
         let long = Member::new(Peer([1; 32]), "10.0.0.2:1".parse().unwrap(), &"z".repeat(64), 1, 1);

@@ -37,7 +37,12 @@ impl Members {
         let (sender, table) = watch::channel(Table::new(vec![start.me.clone()]));
         let (me, contact) = (start.me.peer(), watch::Sender::default());
         tokio::spawn(Task::new(start, sender, contact.clone()).run(receiver));
-        Self { me, commands, table, contact }
+        Self {
+            me,
+            commands,
+            table,
+            contact,
+        }
     }
 
     /// Returns the live members.
@@ -48,7 +53,10 @@ impl Members {
     /// Returns this node's record.
     pub(super) fn own(&self) -> Member {
         let table = self.table.borrow();
-        table[table.binary_search_by_key(&self.me, Member::peer).expect("the list includes this node")].clone()
+        table[table
+            .binary_search_by_key(&self.me, Member::peer)
+            .expect("the list includes this node")]
+        .clone()
     }
 
     pub(super) fn contact(&self) -> Contact {
@@ -62,7 +70,8 @@ impl Members {
     /// Records a peer that joins through this node, and can confirm its address if no member has yet.
     pub(super) fn note_caller(&self, address: SocketAddr) {
         let caller = canonical(address);
-        self.contact.send_if_modified(|contact| !contact.answered && contact.caller.replace(caller) != Some(caller));
+        self.contact
+            .send_if_modified(|contact| !contact.answered && contact.caller.replace(caller) != Some(caller));
     }
 
     /// Subscribes to changes of the member list.
@@ -100,7 +109,8 @@ impl Members {
 
     /// Updates this node's standing and address.
     pub(super) async fn change(&self, standing: Standing, address: Option<SocketAddr>) {
-        self.edit(move |me| (me.standing, me.address) = (standing, address.unwrap_or(me.address))).await;
+        self.edit(move |me| (me.standing, me.address) = (standing, address.unwrap_or(me.address)))
+            .await;
     }
 
     /// Updates the gossip port in this node's record; zero is none.
@@ -116,7 +126,12 @@ impl Members {
     /// Returns when the member list has the edited record.
     async fn edit(&self, edit: impl FnOnce(&mut Member) + Send + 'static) {
         let (answer, done) = oneshot::channel();
-        if self.commands.send(Command::Change(Box::new(edit), answer)).await.is_ok() {
+        if self
+            .commands
+            .send(Command::Change(Box::new(edit), answer))
+            .await
+            .is_ok()
+        {
             let _ = done.await;
         }
     }

@@ -36,7 +36,11 @@ impl PeerCache {
                 String::new()
             }
         };
-        let addresses = text.lines().filter_map(|line| line.parse().ok()).take(MAX_ADDRESSES).collect();
+        let addresses = text
+            .lines()
+            .filter_map(|line| line.parse().ok())
+            .take(MAX_ADDRESSES)
+            .collect();
         Self { path, addresses }
     }
 
@@ -93,6 +97,9 @@ mod tests {
         let addresses = PeerCache::read(dir.path()).addresses();
         assert_eq!((addresses.len(), addresses[0]), (MAX_ADDRESSES, at(299)));
         std::fs::write(dir.path().join("members"), "10.0.0.1:4011\nnonsense\n\u{0}").unwrap();
-        assert_eq!(PeerCache::read(dir.path()).addresses(), [SocketAddr::from(([10, 0, 0, 1], 4011))]);
+        assert_eq!(
+            PeerCache::read(dir.path()).addresses(),
+            [SocketAddr::from(([10, 0, 0, 1], 4011))]
+        );
     }
 }

@@ -111,7 +111,13 @@ impl Answer {
                 return Ok(Some(bytes));
             }
         }
-        if let Some(Checkout { pool, peer, sender, _permit }) = self.checkout.take() {
+        if let Some(Checkout {
+            pool,
+            peer,
+            sender,
+            _permit,
+        }) = self.checkout.take()
+        {
             let mut slots = pool.slots();
             let slot = slots.entry(peer).or_default();
             slot.idle.retain(|(_, since)| since.elapsed() < IDLE_TIMEOUT);
@@ -135,7 +141,10 @@ impl Answer {
 
 impl Pool {
     pub(super) fn new(linker: Linker) -> Arc<Self> {
-        Arc::new(Self { linker, slots: Mutex::default() })
+        Arc::new(Self {
+            linker,
+            slots: Mutex::default(),
+        })
     }
 
     pub(super) fn linker(&self) -> &Linker {
@@ -148,7 +157,8 @@ impl Pool {
 
     /// Drops idle connections to former members.
     pub(super) fn forget(&self, is_member: impl Fn(&Peer) -> bool) {
-        self.slots().retain(|peer, slot| is_member(peer) || slot.requests.available_permits() < MAX_PER_PEER);
+        self.slots()
+            .retain(|peer, slot| is_member(peer) || slot.requests.available_permits() < MAX_PER_PEER);
     }
 
     /// Sends a piece request; `own` is this node's member record, if the peer may lack it.
@@ -278,8 +288,20 @@ impl Pool {
         answer: http::Response<Incoming>,
     ) -> Result<Answer, RequestError> {
         let (head, body) = answer.into_parts();
-        let checkout = Checkout { pool: self.clone(), peer, sender, _permit: permit };
-        check_status(Answer { body, checkout: Some(checkout) }, head.status).await
+        let checkout = Checkout {
+            pool: self.clone(),
+            peer,
+            sender,
+            _permit: permit,
+        };
+        check_status(
+            Answer {
+                body,
+                checkout: Some(checkout),
+            },
+            head.status,
+        )
+        .await
     }
 }
 
@@ -288,7 +310,10 @@ async fn check_status(mut answer: Answer, status: StatusCode) -> Result<Answer, 
         return Ok(answer);
     }
     let text = answer.whole(4096).await.unwrap_or_default();
-    Err(RequestError::Status { status, text: String::from_utf8_lossy(&text).trim().to_owned() })
+    Err(RequestError::Status {
+        status,
+        text: String::from_utf8_lossy(&text).trim().to_owned(),
+    })
 }
 
 fn request(address: SocketAddr, path: &'static str, body: Bytes) -> Request<Full<Bytes>> {

@@ -114,7 +114,11 @@ impl Transcript {
         let text = self.text(role);
         message.extend(key.fingerprint().0);
         message.extend(keyed(key, &text).as_bytes());
-        let signature = if channel.peer.is_some() { Signature([0; 64]) } else { identity.sign(&text) };
+        let signature = if channel.peer.is_some() {
+            Signature([0; 64])
+        } else {
+            identity.sign(&text)
+        };
         message.extend(signature.0);
     }
 
@@ -140,7 +144,13 @@ impl Hello {
     /// Returns this node's hello, and a guard that keeps its nonce registered during the handshake.
     fn ours(identity: &Identity) -> Result<(Self, NonceGuard<'_>), ProofError> {
         let guard = identity.new_nonce().map_err(io::Error::other)?;
-        Ok((Self { nonce: guard.nonce, peer: identity.peer() }, guard))
+        Ok((
+            Self {
+                nonce: guard.nonce,
+                peer: identity.peer(),
+            },
+            guard,
+        ))
     }
 
     fn bytes(&self) -> Vec<u8> {
@@ -158,7 +168,10 @@ impl Hello {
             return Err(ProofError::Version(rest[0]));
         }
         let part = |at: usize| rest[at..at + 32].try_into().expect("a hello has two parts of 32 bytes");
-        Ok(Self { nonce: part(1), peer: Peer(part(33)) })
+        Ok(Self {
+            nonce: part(1),
+            peer: Peer(part(33)),
+        })
     }
 }
 
@@ -197,7 +210,10 @@ pub(super) async fn accept(
         let key = keys.find(proof.fingerprint);
         let (status, outcome) = match key {
             None => {
-                let wrong = ProofError::WrongKey { ours: keys.own().fingerprint(), theirs: proof.fingerprint };
+                let wrong = ProofError::WrongKey {
+                    ours: keys.own().fingerprint(),
+                    theirs: proof.fingerprint,
+                };
                 (Status::WrongKey, Err(wrong))
             }
             Some(key) if !transcript.proves("client", &theirs.peer, key, &channel, &proof) => {
@@ -213,7 +229,9 @@ pub(super) async fn accept(
         stream.flush().await?;
         outcome
     };
-    tokio::time::timeout(TIMEOUT, exchange).await.unwrap_or(Err(ProofError::Silent))
+    tokio::time::timeout(TIMEOUT, exchange)
+        .await
+        .unwrap_or(Err(ProofError::Silent))
 }
 
 /// Runs the client side of the handshake; returns the authenticated peer.
@@ -232,7 +250,10 @@ pub(super) async fn connect(
             return Err(ProofError::Ourselves);
         }
         if let Some(expected) = expected.filter(|expected| *expected != theirs.peer) {
-            return Err(ProofError::Another { expected, found: theirs.peer });
+            return Err(ProofError::Another {
+                expected,
+                found: theirs.peer,
+            });
         }
         let (ours, _guard) = Hello::ours(identity)?;
         let transcript = Transcript::new(&theirs, &ours, &channel.exported);
@@ -243,7 +264,10 @@ pub(super) async fn connect(
         let status = stream.read_u8().await?;
         let proof = Proof::read(stream).await?;
         if status == Status::WrongKey as u8 {
-            return Err(ProofError::WrongKey { ours: keys.own().fingerprint(), theirs: proof.fingerprint });
+            return Err(ProofError::WrongKey {
+                ours: keys.own().fingerprint(),
+                theirs: proof.fingerprint,
+            });
         }
         let key = keys.find(proof.fingerprint).ok_or(ProofError::Unproved)?;
         if !transcript.proves("server", &theirs.peer, key, &channel, &proof) {
@@ -255,13 +279,18 @@ pub(super) async fn connect(
             _ => Err(ProofError::Stranger),
         }
     };
-    tokio::time::timeout(TIMEOUT, exchange).await.unwrap_or(Err(ProofError::Silent))
+    tokio::time::timeout(TIMEOUT, exchange)
+        .await
+        .unwrap_or(Err(ProofError::Silent))
 }
 
 /// Compares the claimed peer id with the one that TLS authenticated.
 fn check_peer(channel: &Channel, claimed: Peer) -> Result<(), ProofError> {
     match channel.peer {
-        Some(proved) if proved != claimed => Err(ProofError::Another { expected: claimed, found: proved }),
+        Some(proved) if proved != claimed => Err(ProofError::Another {
+            expected: claimed,
+            found: proved,
+        }),
         _ => Ok(()),
     }
 }
@@ -270,7 +299,10 @@ fn check_peer(channel: &Channel, claimed: Peer) -> Result<(), ProofError> {
 mod tests {
     use super::*;
 
-    const PLAIN: Channel = Channel { peer: None, exported: [0; 32] };
+    const PLAIN: Channel = Channel {
+        peer: None,
+        exported: [0; 32],
+    };
 
     fn keys(numbers: &[u8]) -> ClusterKeys {
         let text: Vec<String> = numbers.iter().map(|number| hex::encode([*number; 32])).collect();
@@ -296,7 +328,10 @@ mod tests {
         };
         let connecting = connect(&mut near, &ours, &our_keys, client.2, None);
         let (server, client) = tokio::join!(serving, connecting);
-        (server.map_err(|error| error.to_string()), client.map_err(|error| error.to_string()))
+        (
+            server.map_err(|error| error.to_string()),
+            client.map_err(|error| error.to_string()),
+        )
     }
 
     fn peer(seed: u8) -> Peer {
@@ -305,8 +340,16 @@ mod tests {
 
     #[tokio::test]
     async fn handshake_works_during_key_rotation() {
-        for (server, client) in [(&[7][..], &[7][..]), (&[7, 8], &[7]), (&[7, 8], &[8, 7]), (&[8, 7], &[7, 8])] {
-            assert_eq!(handshake((1, server, PLAIN), (2, client, PLAIN)).await, (Ok(peer(2)), Ok(peer(1))));
+        for (server, client) in [
+            (&[7][..], &[7][..]),
+            (&[7, 8], &[7]),
+            (&[7, 8], &[8, 7]),
+            (&[8, 7], &[7, 8]),
+        ] {
+            assert_eq!(
+                handshake((1, server, PLAIN), (2, client, PLAIN)).await,
+                (Ok(peer(2)), Ok(peer(1)))
+            );
         }
     }
 
@@ -325,7 +368,10 @@ mod tests {
     async fn duplicate_peer_id_is_detected() {
         let (server, client) = handshake((1, &[7], PLAIN), (1, &[7], PLAIN)).await;
         for message in [server.unwrap_err(), client.unwrap_err()] {
-            assert!(message.contains("copied") && message.contains(&peer(1).to_string()), "{message}");
+            assert!(
+                message.contains("copied") && message.contains(&peer(1).to_string()),
+                "{message}"
+            );
         }
     }
 
@@ -345,13 +391,22 @@ mod tests {
         };
         let (server, client) = tokio::join!(serving, connecting);
         assert!(matches!(client, Err(ProofError::Ourselves)), "{client:?}");
-        assert!(matches!(server, Err(ProofError::Io(_))), "{server:?}: the server sees only a disconnect");
+        assert!(
+            matches!(server, Err(ProofError::Io(_))),
+            "{server:?}: the server sees only a disconnect"
+        );
     }
 
     #[tokio::test]
     async fn proof_binds_tls_peer_and_session() {
-        let tls = |seed, exported| Channel { peer: Some(peer(seed)), exported: [exported; 32] };
-        assert_eq!(handshake((1, &[7], tls(2, 5)), (2, &[7], tls(1, 5))).await, (Ok(peer(2)), Ok(peer(1))));
+        let tls = |seed, exported| Channel {
+            peer: Some(peer(seed)),
+            exported: [exported; 32],
+        };
+        assert_eq!(
+            handshake((1, &[7], tls(2, 5)), (2, &[7], tls(1, 5))).await,
+            (Ok(peer(2)), Ok(peer(1)))
+        );
         let (server, _) = handshake((1, &[7], tls(3, 5)), (2, &[7], tls(1, 5))).await;
         assert!(server.unwrap_err().contains(&peer(2).to_string()));
         // A man in the middle has two sessions, and a relayed proof fits neither.
@@ -365,7 +420,9 @@ mod tests {
         let identity = Identity::from_seed([1; 32]);
         let silent = accept(&mut far, &identity, &keys(&[7]), PLAIN).await.unwrap_err();
         assert!(matches!(silent, ProofError::Silent));
-        near.write_all(&[b"GET / HTTP/1.1\r\n".as_slice(), &[b' '; 300]].concat()).await.unwrap();
+        near.write_all(&[b"GET / HTTP/1.1\r\n".as_slice(), &[b' '; 300]].concat())
+            .await
+            .unwrap();
         let mismatch = accept(&mut far, &identity, &keys(&[7]), PLAIN).await.unwrap_err();
         assert!(matches!(mismatch, ProofError::Stranger), "{mismatch}");
     }

@@ -117,7 +117,9 @@ impl Records {
             self.left -= take as u32;
             return Ok(Some(Record::Bytes(self.part.split_to(take))));
         }
-        let Some(kind) = self.buffer.first().or(self.part.first()).copied() else { return Ok(None) };
+        let Some(kind) = self.buffer.first().or(self.part.first()).copied() else {
+            return Ok(None);
+        };
         let head = match kind {
             1 | 4 => 5,
             2 => 13,
@@ -141,7 +143,11 @@ impl Records {
                     return Ok(None);
                 }
                 let text = self.buffer.split().freeze().slice(head..);
-                if kind == 1 { Record::Message(text) } else { Record::Introduction(text) }
+                if kind == 1 {
+                    Record::Message(text)
+                } else {
+                    Record::Introduction(text)
+                }
             }
             2 => {
                 let (piece, offset, length) = (number(1), number(5), number(9));
@@ -156,7 +162,10 @@ impl Records {
                 let by = Peer(part(5, 37).try_into().expect("32 bytes"));
                 let sum = part(37, 69).try_into().expect("32 bytes");
                 let signature = Signature(part(69, 133).try_into().expect("64 bytes"));
-                Record::Attestation { piece: number(1), signed: SignedAttestation { by, sum, signature } }
+                Record::Attestation {
+                    piece: number(1),
+                    signed: SignedAttestation { by, sum, signature },
+                }
             }
         };
         self.buffer.clear();
@@ -184,14 +193,26 @@ mod tests {
             .prop_map(|(by, sum, half)| [by, sum, half])
             .prop_map(|[by, sum, half]| {
                 let signature = Signature([half, half].concat().try_into().unwrap());
-                SignedAttestation { by: Peer(by), sum, signature }
+                SignedAttestation {
+                    by: Peer(by),
+                    sum,
+                    signature,
+                }
             });
         prop_oneof![
             bytes(300).prop_map(|message| vec![Record::Message(message)]),
             bytes(300).prop_map(|list| vec![Record::Introduction(list)]),
             (any::<u32>(), 0..1000_u32, bytes(2000)).prop_map(|(piece, offset, bytes)| {
-                let head = Record::Piece { piece, offset, length: bytes.len() as u32 };
-                if bytes.is_empty() { vec![head] } else { vec![head, Record::Bytes(bytes)] }
+                let head = Record::Piece {
+                    piece,
+                    offset,
+                    length: bytes.len() as u32,
+                };
+                if bytes.is_empty() {
+                    vec![head]
+                } else {
+                    vec![head, Record::Bytes(bytes)]
+                }
             }),
             (any::<u32>(), signed).prop_map(|(piece, signed)| vec![Record::Attestation { piece, signed }]),
         ]
@@ -245,7 +266,10 @@ mod tests {
             reader.read()
         };
         assert_eq!(refused(&[1, 0, 0, 0x20, 0]), Err(RecordError::Length(0x20_0000)));
-        assert_eq!(refused(&[2, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0x10, 0]), Err(RecordError::Length(0x10_0000)));
+        assert_eq!(
+            refused(&[2, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0x10, 0]),
+            Err(RecordError::Length(0x10_0000))
+        );
         assert_eq!(refused(&[4, 1, 8, 0, 0]), Err(RecordError::Length(0x801)));
         assert_eq!(refused(&[5]), Err(RecordError::Kind(5)));
     }

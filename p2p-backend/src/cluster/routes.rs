@@ -48,17 +48,22 @@ impl PeerRoutes {
         F: Future<Output = Option<Bytes>> + Send + 'static,
     {
         let owner = owner.clone();
-        self.0.insert(route.0, Box::new(move |from, body| answer(owner.clone(), from, body).boxed()));
+        self.0.insert(
+            route.0,
+            Box::new(move |from, body| answer(owner.clone(), from, body).boxed()),
+        );
         self
     }
 
     /// Returns the routes of a program that answers through [`PeerHandler::asked_about_document`].
     pub(super) fn of_handler(handler: &Arc<dyn PeerHandler>) -> Self {
-        DocumentRequest::ALL.into_iter().fold(Self::default(), |routes, request| {
-            routes.with(request.route(), handler, move |handler, from, body| {
-                handler.asked_about_document(from, request, body)
+        DocumentRequest::ALL
+            .into_iter()
+            .fold(Self::default(), |routes, request| {
+                routes.with(request.route(), handler, move |handler, from, body| {
+                    handler.asked_about_document(from, request, body)
+                })
             })
-        })
     }
 
     /// None if no route has this path.
@@ -86,7 +91,14 @@ pub enum DocumentRequest {
 
 // The enum is public and cannot grow. A further request is a `PeerRoute` beside the code that answers it.
 impl DocumentRequest {
-    const ALL: [Self; 6] = [Self::Offer, Self::Get, Self::Keep, Self::Preheat, Self::Demand, Self::Summary];
+    const ALL: [Self; 6] = [
+        Self::Offer,
+        Self::Get,
+        Self::Keep,
+        Self::Preheat,
+        Self::Demand,
+        Self::Summary,
+    ];
 
     pub(crate) const fn route(self) -> PeerRoute {
         PeerRoute(match self {

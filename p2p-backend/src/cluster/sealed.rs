@@ -46,7 +46,8 @@ pub(super) enum Dropped {
     /// A duplicate.
     #[error("replayed packet")]
     Replayed,
-    /// Authentic, but replayed or from a restored disk. `ahead` exceeds the packet's boot, and is at least the known one.
+    /// Authentic, but replayed or from a restored disk. `ahead` exceeds the packet's boot, and is at least the known
+    /// one.
     #[error("packet of an earlier boot")]
     EarlierBoot { ahead: u32 },
     /// Another node has this node's peer id.
@@ -67,7 +68,9 @@ pub(super) struct Sealer {
 
 impl std::fmt::Debug for Sealer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Sealer").field("number", &self.number).finish_non_exhaustive()
+        f.debug_struct("Sealer")
+            .field("number", &self.number)
+            .finish_non_exhaustive()
     }
 }
 
@@ -79,7 +82,12 @@ impl Sealer {
         prefix[5..37].copy_from_slice(&identity.peer().0);
         prefix[37..41].copy_from_slice(&identity.boot().to_be_bytes());
         prefix[41..].copy_from_slice(&random::<8>()?);
-        Ok(Self { cluster_key: key.clone(), prefix, key: sender_key(key, &prefix), number: 0 })
+        Ok(Self {
+            cluster_key: key.clone(),
+            prefix,
+            key: sender_key(key, &prefix),
+            number: 0,
+        })
     }
 
     /// Sets the boot counter, and derives its key.
@@ -139,7 +147,11 @@ impl Sender {
 
     fn note(&mut self, number: u64) {
         if let Some(ahead) = number.checked_sub(self.highest) {
-            self.seen = u32::try_from(ahead).ok().and_then(|ahead| self.seen.checked_shl(ahead)).unwrap_or(0) | 1;
+            self.seen = u32::try_from(ahead)
+                .ok()
+                .and_then(|ahead| self.seen.checked_shl(ahead))
+                .unwrap_or(0)
+                | 1;
             self.highest = number;
         } else {
             self.seen |= 1 << (self.highest - number);
@@ -158,13 +170,20 @@ pub(super) struct Opener {
 
 impl std::fmt::Debug for Opener {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Opener").field("senders", &self.senders.len()).finish_non_exhaustive()
+        f.debug_struct("Opener")
+            .field("senders", &self.senders.len())
+            .finish_non_exhaustive()
     }
 }
 
 impl Opener {
     pub(super) fn new(me: Peer, keys: ClusterKeys) -> Self {
-        Self { me, own: None, keys, senders: HashMap::new() }
+        Self {
+            me,
+            own: None,
+            keys,
+            senders: HashMap::new(),
+        }
     }
 
     /// Registers this node's sealer, so that its packets are not reported as a duplicate peer id.
@@ -177,7 +196,10 @@ impl Opener {
         if packet.len() < OVERHEAD || packet[0] != VERSION {
             return Err(Dropped::Foreign);
         }
-        if self.own.is_some_and(|own| packet[..37] == own[..37] && packet[41..49] == own[41..]) {
+        if self
+            .own
+            .is_some_and(|own| packet[..37] == own[..37] && packet[41..49] == own[41..])
+        {
             return Err(Dropped::Own);
         }
         let (header, body) = packet.split_at_mut(HEADER);
@@ -196,7 +218,11 @@ impl Opener {
                 let text = sender.key.open_in_place(nonce(number), Aad::from(&*header), body);
                 let text = text.map_err(|_| Dropped::Forged)?;
                 sender.note(number);
-                if peer == self.me { Err(Dropped::DuplicateId) } else { Ok((peer, text)) }
+                if peer == self.me {
+                    Err(Dropped::DuplicateId)
+                } else {
+                    Ok((peer, text))
+                }
             }
             known => {
                 // The same boot and salt under the other cluster key counts as newer.
@@ -217,7 +243,16 @@ impl Opener {
                     return Err(Dropped::EarlierBoot { ahead });
                 }
                 let prefix = header[..49].try_into().expect("49 bytes");
-                self.senders.insert(peer, Sender { boot, prefix, key, highest: number, seen: 1 });
+                self.senders.insert(
+                    peer,
+                    Sender {
+                        boot,
+                        prefix,
+                        key,
+                        highest: number,
+                        seen: 1,
+                    },
+                );
                 Ok((peer, text))
             }
         }
@@ -259,7 +294,10 @@ mod tests {
             assert_eq!(opener.open(&mut packet.clone()), Err(Dropped::Replayed));
         }
         let mut other = Opener::new(identity(2).peer(), keys(8));
-        assert_eq!(other.open(&mut one.clone()), Err(Dropped::WrongKey(keys(7).own().fingerprint())));
+        assert_eq!(
+            other.open(&mut one.clone()),
+            Err(Dropped::WrongKey(keys(7).own().fingerprint()))
+        );
         let mut copy = Opener::new(ann.peer(), keys(7));
         assert_eq!(copy.open(&mut one.clone()), Err(Dropped::DuplicateId));
     }
@@ -279,8 +317,10 @@ mod tests {
 
     #[test]
     fn own_packets_differ_from_clones() {
-        let (mut ours, mut copys) =
-            (Sealer::new(&identity(1), &keys(7)).unwrap(), Sealer::new(&identity(1), &keys(7)).unwrap());
+        let (mut ours, mut copys) = (
+            Sealer::new(&identity(1), &keys(7)).unwrap(),
+            Sealer::new(&identity(1), &keys(7)).unwrap(),
+        );
         let mut opener = Opener::new(identity(1).peer(), keys(7));
         opener.register_own(&ours);
         assert_eq!(opener.open(&mut ours.seal(b"x")), Err(Dropped::Own));
@@ -302,7 +342,10 @@ mod tests {
         // A restored disk starts the same boot once more, and overtakes it.
         let mut restored = Sealer::new(&new, &keys(7)).unwrap();
         let refused = restored.seal(b"again");
-        assert_eq!(opener.open(&mut refused.clone()), Err(Dropped::EarlierBoot { ahead: 3 }));
+        assert_eq!(
+            opener.open(&mut refused.clone()),
+            Err(Dropped::EarlierBoot { ahead: 3 })
+        );
         restored.set_boot(4);
         assert!(opener.open(&mut restored.seal(b"now")).is_ok());
         for mut replayed in [first, later, refused, sealer.seal(b"z")] {

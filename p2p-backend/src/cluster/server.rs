@@ -182,7 +182,9 @@ impl Server {
                     continue;
                 }
             };
-            let Some(waiting) = pending.for_handshake(from.ip()) else { continue };
+            let Some(waiting) = pending.for_handshake(from.ip()) else {
+                continue;
+            };
             let (server, quit) = (self.clone(), quit.clone());
             tasks.spawn(server.serve(stream, from, waiting, permits.clone(), quit));
         }
@@ -240,7 +242,10 @@ impl Server {
             async move { Ok::<_, Infallible>(server.answer(peer, from.ip(), request).await) }
         });
         let mut builder = http1::Builder::new();
-        builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(64 << 10);
+        builder
+            .timer(TokioTimer::new())
+            .header_read_timeout(IDLE_TIMEOUT)
+            .max_buf_size(64 << 10);
         // Idle connections must not use up the limit: a refused peer marks this node unreachable.
         builder.keep_alive(!is_crowded);
         let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(link.stream), service));
@@ -296,7 +301,9 @@ impl Server {
 
     /// Adds an unknown requester to the member list, so that peers referred to it can find it.
     async fn add_requester(&self, from: Peer, header: Option<&HeaderValue>) {
-        let Some(header) = header.filter(|header| header.len() <= MAX_MEMBER_HEADER) else { return };
+        let Some(header) = header.filter(|header| header.len() <= MAX_MEMBER_HEADER) else {
+            return;
+        };
         if self.members.table().binary_search_by_key(&from, Member::peer).is_ok() {
             return;
         }
@@ -315,10 +322,14 @@ impl Server {
         };
         let reached = if path == REACH {
             let link = self.linker.connect(address, Some(from)).await;
-            link.map(|_| self.members.note_caller(address)).map_err(|error| error.to_string())
+            link.map(|_| self.members.note_caller(address))
+                .map_err(|error| error.to_string())
         } else {
             let stream = tokio::time::timeout(GOSSIP_TIMEOUT, TcpStream::connect(address)).await;
-            stream.unwrap_or_else(|elapsed| Err(elapsed.into())).map(drop).map_err(|error| error.to_string())
+            stream
+                .unwrap_or_else(|elapsed| Err(elapsed.into()))
+                .map(drop)
+                .map_err(|error| error.to_string())
         };
         match reached {
             Ok(()) => status(StatusCode::OK, ""),
@@ -354,7 +365,9 @@ impl Body for Reply {
             Self::Whole(whole) => Pin::new(whole)
                 .poll_frame(context)
                 .map(|frame| frame.map(|frame| frame.map_err(|never| match never {}))),
-            Self::Parts(parts) => parts.poll_recv(context).map(|part| part.map(|part| part.map(Frame::data))),
+            Self::Parts(parts) => parts
+                .poll_recv(context)
+                .map(|part| part.map(|part| part.map(Frame::data))),
         }
     }
 }
@@ -367,7 +380,9 @@ mod tests {
     fn connection_slots_are_limited_and_released() {
         let connections = Mutex::default();
         let acquire = |number| ConnectionSlot::acquire(&connections, Peer([number; 32]), MAX_PER_MEMBER);
-        let mut held: Vec<_> = (0..MAX_PER_MEMBER).map(|_| acquire(1).expect("one of the first")).collect();
+        let mut held: Vec<_> = (0..MAX_PER_MEMBER)
+            .map(|_| acquire(1).expect("one of the first"))
+            .collect();
         assert!(acquire(1).is_none());
         assert!(acquire(2).is_some(), "other peers are unaffected");
         held.pop();

@@ -22,7 +22,13 @@ impl PeerHandler for Echo {
         let (sender, parts) = tokio::sync::mpsc::channel(4);
         let broken = body == b"break off";
         sender.try_send(Ok(Bytes::copy_from_slice(body))).unwrap();
-        sender.try_send(if broken { Err(BrokenOff) } else { Ok(Bytes::copy_from_slice(&from.0)) }).unwrap();
+        sender
+            .try_send(if broken {
+                Err(BrokenOff)
+            } else {
+                Ok(Bytes::copy_from_slice(&from.0))
+            })
+            .unwrap();
         Ok(parts)
     }
 
@@ -53,7 +59,13 @@ impl Fixture {
         std::fs::set_permissions(&cluster_key_file, std::fs::Permissions::from_mode(0o600)).unwrap();
         let listen = SocketAddr::from(([127, 0, 0, 1], 0));
         let seeds = seeds.iter().map(|seed| seed.own().address.to_string()).collect();
-        let config = Config { listen, gossip_listen: listen, cluster_key_file, seeds, ..Config::default() };
+        let config = Config {
+            listen,
+            gossip_listen: listen,
+            cluster_key_file,
+            seeds,
+            ..Config::default()
+        };
         Self { dir, config }
     }
 
@@ -62,7 +74,11 @@ impl Fixture {
     }
 
     async fn start_with(&self, echo: Arc<Echo>) -> Node {
-        Bound::bind(self.config.clone(), self.dir.path()).await.unwrap().start(echo).unwrap()
+        Bound::bind(self.config.clone(), self.dir.path())
+            .await
+            .unwrap()
+            .start(echo)
+            .unwrap()
     }
 }
 
@@ -73,7 +89,9 @@ impl Node {
     }
 
     async fn until(&self, what: impl Fn(&Table) -> bool) {
-        wait::until_async("a change of the members", async || what(&self.table())).await.unwrap();
+        wait::until_async("a change of the members", async || what(&self.table()))
+            .await
+            .unwrap();
     }
 }
 
@@ -85,7 +103,10 @@ fn ready(count: usize) -> impl Fn(&Table) -> bool {
 async fn nodes_join_through_seed_and_exchange_requests() {
     let first = Fixture::new(7, &[]).start().await;
     first.until(ready(1)).await;
-    let (second, third) = (Fixture::new(7, &[&first]).start().await, Fixture::new(7, &[&first]).start().await);
+    let (second, third) = (
+        Fixture::new(7, &[&first]).start().await,
+        Fixture::new(7, &[&first]).start().await,
+    );
     for node in [&first, &second, &third] {
         node.until(ready(3)).await;
     }
@@ -98,8 +119,17 @@ async fn nodes_join_through_seed_and_exchange_requests() {
         let answer = whole(b"what have you").await.unwrap();
         assert_eq!(answer, [&b"what have you"[..], &second.identity.peer().0].concat());
     }
-    assert!(whole(b"malformed").await.unwrap_err().to_string().contains("invalid request"));
-    assert!(whole(b"break off").await.is_err(), "an aborted response must not look complete");
+    assert!(
+        whole(b"malformed")
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("invalid request")
+    );
+    assert!(
+        whole(b"break off").await.is_err(),
+        "an aborted response must not look complete"
+    );
     assert!(whole(b"and again").await.is_ok());
     // The address belongs to a different peer.
     let other = Member::new(first.identity.peer(), to.address, "", 1, 1);
@@ -108,7 +138,9 @@ async fn nodes_join_through_seed_and_exchange_requests() {
 
     let gone = third.identity.peer();
     third.leave(soon()).await;
-    first.until(|table| table.iter().all(|member| member.peer() != gone)).await;
+    first
+        .until(|table| table.iter().all(|member| member.peer() != gone))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -130,10 +162,16 @@ async fn gossip_reaches_only_members() {
     let has_arrived = async || {
         number += 1;
         third.gossip(Audience::Near, format!("news {number}").into());
-        handlers[..2].iter().all(|handler| received(handler).iter().any(|(from, _)| *from == third.identity.peer()))
+        handlers[..2]
+            .iter()
+            .all(|handler| received(handler).iter().any(|(from, _)| *from == third.identity.peer()))
     };
     wait::until_async("the gossip mesh", has_arrived).await.unwrap();
-    assert!(received(&handlers[0]).iter().all(|(_, text)| text.starts_with(b"news ")));
+    assert!(
+        received(&handlers[0])
+            .iter()
+            .all(|(_, text)| text.starts_with(b"news "))
+    );
     assert!(received(&handlers[3]).is_empty());
     drop(outsider);
 }
@@ -141,14 +179,23 @@ async fn gossip_reaches_only_members() {
 #[tokio::test(flavor = "multi_thread")]
 async fn new_requester_can_be_introduced() {
     // No seeds, so SWIM cannot connect them.
-    let (home, joiner, third) =
-        (Fixture::new(7, &[]).start().await, Fixture::new(7, &[]).start().await, Fixture::new(7, &[]).start().await);
+    let (home, joiner, third) = (
+        Fixture::new(7, &[]).start().await,
+        Fixture::new(7, &[]).start().await,
+        Fixture::new(7, &[]).start().await,
+    );
     for node in [&home, &joiner, &third] {
         node.until(ready(1)).await;
     }
     let new = joiner.identity.peer();
     assert!(home.introduction(&[new]).is_none(), "its address is unknown");
-    joiner.request(&home.own(), Bytes::from_static(b"what have you")).await.unwrap().whole(1000).await.unwrap();
+    joiner
+        .request(&home.own(), Bytes::from_static(b"what have you"))
+        .await
+        .unwrap()
+        .whole(1000)
+        .await
+        .unwrap();
     // On a loaded machine the update may outlast the timeout in `introduce`.
     let knows = |table: &Table| table.iter().any(|member| member.peer() == new);
     home.until(knows).await;
@@ -156,7 +203,12 @@ async fn new_requester_can_be_introduced() {
     third.introduce(&introduction).await;
     third.until(knows).await;
     assert_eq!(third.introduce(&introduction).await, [new]);
-    let to = third.table().iter().find(|member| member.peer() == new).cloned().expect("it is in the list");
+    let to = third
+        .table()
+        .iter()
+        .find(|member| member.peer() == new)
+        .cloned()
+        .expect("it is in the list");
     assert!(third.request(&to, Bytes::from_static(b"and you")).await.is_ok());
     assert!(third.introduce(b"malformed").await.is_empty());
 }
@@ -207,7 +259,11 @@ async fn restarted_node_rejoins_with_higher_boot() {
 impl Node {
     /// Waits for a problem with this text.
     async fn reports(&self, text: &str) {
-        wait::until_async(text, async || self.problems().iter().any(|problem| problem.contains(text))).await.unwrap();
+        wait::until_async(text, async || {
+            self.problems().iter().any(|problem| problem.contains(text))
+        })
+        .await
+        .unwrap();
     }
 }
 
@@ -231,7 +287,11 @@ async fn restored_node_rejoins() {
         first.until(ready(2)).await;
         let boot = restored.own().boot;
         assert!(boot > before.own().boot);
-        assert!(std::fs::read_to_string(&path).unwrap().contains(&format!("boot = {boot}\n")));
+        assert!(
+            std::fs::read_to_string(&path)
+                .unwrap()
+                .contains(&format!("boot = {boot}\n"))
+        );
     }
 }
 
@@ -270,10 +330,18 @@ async fn closed_gossip_port_is_reported_and_avoided() {
     first.until(ready(1)).await;
     let second = closed(&[&first]).start().await;
     second.reports("swarm.gossip_listen").await;
-    first.until(|table| table.iter().any(|member| member.peer() == second.identity.peer() && member.gossip == 0)).await;
+    first
+        .until(|table| {
+            table
+                .iter()
+                .any(|member| member.peer() == second.identity.peer() && member.gossip == 0)
+        })
+        .await;
     assert_eq!(second.gossip_reach(), 1);
     let open = Fixture::new(7, &[&first]).start().await;
-    wait::until_async("the gossip mesh", async || open.gossip_reach() == 3).await.unwrap();
+    wait::until_async("the gossip mesh", async || open.gossip_reach() == 3)
+        .await
+        .unwrap();
     assert_eq!(open.problems(), [""; 0]);
 }
 
@@ -281,7 +349,11 @@ async fn closed_gossip_port_is_reported_and_avoided() {
 async fn unresolvable_seed_is_reported() {
     let mut fixture = Fixture::new(7, &[]);
     fixture.config.seeds = vec!["seed.invalid".into()];
-    fixture.start().await.reports("seed `seed.invalid` does not resolve").await;
+    fixture
+        .start()
+        .await
+        .reports("seed `seed.invalid` does not resolve")
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -293,7 +365,9 @@ async fn former_neighbours_are_disconnected() {
     }
     // At distances 1, 2, 4 and 8 in both directions, of which the last two coincide.
     wait::until_async("the gossip mesh", async || {
-        nodes.iter().all(|node| node.gossip_reach() == 16 && node.gossip.linked().len() == 7)
+        nodes
+            .iter()
+            .all(|node| node.gossip_reach() == 16 && node.gossip.linked().len() == 7)
     })
     .await
     .unwrap();

@@ -52,12 +52,15 @@ impl Timers {
 
     /// Cancels the timers that would declare `peer` down.
     pub(super) fn cancel_suspicion(&mut self, peer: Peer) {
-        self.due.retain(|_, entry| entry.suspect().is_none_or(|member| member.peer() != peer));
+        self.due
+            .retain(|_, entry| entry.suspect().is_none_or(|member| member.peer() != peer));
     }
 
     /// Waits for the next timer and removes it; never returns if the queue is empty.
     pub(super) async fn next(&mut self) -> Entry {
-        let Some(next) = self.due.first_entry() else { return std::future::pending().await };
+        let Some(next) = self.due.first_entry() else {
+            return std::future::pending().await;
+        };
         tokio::time::sleep_until(next.key().0).await;
         next.remove()
     }

@@ -25,8 +25,9 @@ const ALPN: &[u8] = b"shoal-swarm/1";
 /// The beginning of an Ed25519 key as SubjectPublicKeyInfo (RFC 8410, section 4).
 const SPKI: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 /// The beginning of an Ed25519 seed as PKCS #8 (RFC 8410, section 7).
-const PKCS8: [u8; 16] =
-    [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
+const PKCS8: [u8; 16] = [
+    0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
+];
 
 /// The exporter label that binds the membership proof to the session.
 pub(super) const EXPORTED: &[u8] = b"EXPORTER-shoal-swarm-membership";
@@ -51,7 +52,9 @@ impl Tls {
         let key = suites.key_provider.load_private_key(key.into())?;
         let shown = CertificateDer::from([&SPKI[..], &identity.peer().0].concat());
         let key = Arc::new(CertifiedKey::new(vec![shown], key));
-        let verifier = Arc::new(AnyKey { algorithms: suites.signature_verification_algorithms });
+        let verifier = Arc::new(AnyKey {
+            algorithms: suites.signature_verification_algorithms,
+        });
         let mut server = ServerConfig::builder_with_provider(suites.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_client_cert_verifier(verifier.clone())
@@ -67,7 +70,10 @@ impl Tls {
         client.alpn_protocols = vec![ALPN.to_vec()];
         client.resumption = Resumption::disabled();
         client.enable_sni = false;
-        Ok(Self { server: Arc::new(server), client: Arc::new(client) })
+        Ok(Self {
+            server: Arc::new(server),
+            client: Arc::new(client),
+        })
     }
 }
 
@@ -85,7 +91,9 @@ struct AnyKey {
 
 impl AnyKey {
     fn check(&self, shown: &CertificateDer<'_>) -> Result<(), Error> {
-        peer(Some(std::slice::from_ref(shown))).map(drop).ok_or(CertificateError::BadEncoding.into())
+        peer(Some(std::slice::from_ref(shown)))
+            .map(drop)
+            .ok_or(CertificateError::BadEncoding.into())
     }
 
     fn check_signature(

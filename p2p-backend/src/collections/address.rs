@@ -65,14 +65,38 @@ pub(crate) enum Address {
 
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let below = |path: &str| if path.is_empty() { String::new() } else { format!("/{path}") };
-        match self {
-            Self::Hub { source, is_first, repository, revision, path } => {
-                write!(f, "hf://{repository}@{}{}", revision.replace('/', "%2F"), below(path))?;
-                if *is_first { Ok(()) } else { write!(f, "?source={source}") }
+        let below = |path: &str| {
+            if path.is_empty() {
+                String::new()
+            } else {
+                format!("/{path}")
             }
-            Self::Artifact { registry, repository, revision } => {
-                write!(f, "oci://{registry}/{repository}{}{revision}", if revision.contains(':') { '@' } else { ':' })
+        };
+        match self {
+            Self::Hub {
+                source,
+                is_first,
+                repository,
+                revision,
+                path,
+            } => {
+                write!(f, "hf://{repository}@{}{}", revision.replace('/', "%2F"), below(path))?;
+                if *is_first {
+                    Ok(())
+                } else {
+                    write!(f, "?source={source}")
+                }
+            }
+            Self::Artifact {
+                registry,
+                repository,
+                revision,
+            } => {
+                write!(
+                    f,
+                    "oci://{registry}/{repository}{}{revision}",
+                    if revision.contains(':') { '@' } else { ':' }
+                )
             }
             Self::Put { id, path } => write!(f, "put://{id}{}", below(path)),
             Self::File { url, .. } => f.write_str(url),
@@ -114,13 +138,22 @@ impl Address {
     /// Returns the repository of its image, without a revision; none if it cannot be one.
     pub(crate) fn image_repository(&self) -> Option<String> {
         match self {
-            Self::Hub { source, repository, path, .. } if path.is_empty() && repository.contains('/') => Some(format!(
+            Self::Hub {
+                source,
+                repository,
+                path,
+                ..
+            } if path.is_empty() && repository.contains('/') => Some(format!(
                 "hf/{source}/{}",
-                repository.split('/').map(spelling::spelled).collect::<Vec<_>>().join("/")
+                repository
+                    .split('/')
+                    .map(spelling::spelled)
+                    .collect::<Vec<_>>()
+                    .join("/")
             )),
-            Self::Artifact { registry, repository, .. } => {
-                Some(format!("model/{}/{repository}", registry.replace(':', "-")))
-            }
+            Self::Artifact {
+                registry, repository, ..
+            } => Some(format!("model/{}/{repository}", registry.replace(':', "-"))),
             Self::Put { id, path } if path.is_empty() => Some(format!("put/{id}")),
             _ => None,
         }
@@ -141,7 +174,11 @@ impl Addresses {
         if listen.ip().is_unspecified() {
             listen.set_ip(std::net::Ipv4Addr::LOCALHOST.into());
         }
-        Arc::new(Self { parser: proxy.parser.clone(), catalog: catalog.clone(), listen })
+        Arc::new(Self {
+            parser: proxy.parser.clone(),
+            catalog: catalog.clone(),
+            listen,
+        })
     }
 
     fn hub(&self, name: Option<&str>, repository: String, revision: &str, path: &str) -> Result<Address, Error> {
@@ -150,14 +187,24 @@ impl Addresses {
         let source = found.ok_or_else(|| {
             let named = name.map(|name| format!(" {name:?}")).unwrap_or_default();
             let others = Vec::from_iter(self.catalog.hubs()).join(", ");
-            let others = if others.is_empty() { others } else { format!(", or name one of: {others}") };
+            let others = if others.is_empty() {
+                others
+            } else {
+                format!(", or name one of: {others}")
+            };
             Error::Invalid(format!(
                 "no hub{named} is configured on this mirror; add a [[source]] with kind = \"huggingface\"{others}"
             ))
         })?;
         let revision = revision.to_owned();
         let path = path.trim_matches('/').to_owned();
-        Ok(Address::Hub { source: source.to_owned(), is_first: found == first, repository, revision, path })
+        Ok(Address::Hub {
+            source: source.to_owned(),
+            is_first: found == first,
+            repository,
+            revision,
+            path,
+        })
     }
 
     /// Returns the address of one file of a source.
@@ -169,23 +216,37 @@ impl Addresses {
             Located::Package => format!("pypi://{source}/{locator}"),
             Located::File(url) => url.into(),
         };
-        Some(Address::File { source: source.to_owned(), locator: locator.to_owned(), url })
+        Some(Address::File {
+            source: source.to_owned(),
+            locator: locator.to_owned(),
+            url,
+        })
     }
 
     /// None if the repository is not one of a collection.
     pub(crate) fn of_image(&self, repository: &str) -> Option<Result<Address, Error>> {
         match repository.split('/').collect::<Vec<_>>()[..] {
-            ["put", id] => Some(Ok(Address::Put { id: id.parse().ok()?, path: String::new() })),
+            ["put", id] => Some(Ok(Address::Put {
+                id: id.parse().ok()?,
+                path: String::new(),
+            })),
             ["model", named, ref rest @ ..] if !rest.is_empty() => {
                 let mut registries = self.parser.registries.iter();
                 let registry = registries.find(|registry| registry.replace(':', "-") == named)?.clone();
-                Some(Ok(Address::Artifact { registry, repository: rest.join("/"), revision: LATEST.into() }))
+                Some(Ok(Address::Artifact {
+                    registry,
+                    repository: rest.join("/"),
+                    revision: LATEST.into(),
+                }))
             }
             ["hf", source, ref rest @ ..] if !rest.is_empty() && self.catalog.hubs().any(|hub| hub == source) => {
                 let length = if OTHER_KINDS.contains(&rest[0]) { 3 } else { 2 };
                 let parts = rest.split_at_checked(length).filter(|(_, revision)| revision.len() < 2);
                 let plain = parts.and_then(|(name, revision)| {
-                    let name = name.iter().map(|part| spelling::plain(part)).collect::<Option<Vec<_>>>()?;
+                    let name = name
+                        .iter()
+                        .map(|part| spelling::plain(part))
+                        .collect::<Option<Vec<_>>>()?;
                     Some(self.hub(
                         Some(source),
                         name.join("/"),
@@ -207,7 +268,8 @@ impl Addresses {
             && !self.parser.registries.contains(&canonical(registry))
     }
 
-    /// Reads a URL. Its query becomes the caller's credential. Also returns the digest, if it names an image of this mirror by one.
+    /// Reads a URL. Its query becomes the caller's credential. Also returns the digest, if it names an image of this
+    /// mirror by one.
     pub(crate) fn parse(&self, url: &str, caller: &mut Caller) -> Result<(Address, Option<Digest>), Error> {
         let parsed = self.read(url, caller)?;
         if let (Address::Hub { .. }, None) = (&parsed.0, &caller.credential.authorization) {
@@ -224,30 +286,49 @@ impl Addresses {
         let (first, below) = rest.split_once('/').unwrap_or((rest, ""));
         let address = match &*scheme.to_ascii_lowercase() {
             "hf" => {
-                let (rest, source) =
-                    rest.rsplit_once("?source=").map_or((rest, None), |(rest, name)| (rest, Some(name)));
+                let (rest, source) = rest
+                    .rsplit_once("?source=")
+                    .map_or((rest, None), |(rest, name)| (rest, Some(name)));
                 let rest = rest.trim_start_matches('/');
                 let rest = rest.strip_prefix("models/").unwrap_or(rest);
                 if rest.starts_with("buckets/") {
-                    return Err(invalid("a hub's bucket has no commits, and is not shared; use `hf buckets cp`"));
+                    return Err(invalid(
+                        "a hub's bucket has no commits, and is not shared; use `hf buckets cp`",
+                    ));
                 }
-                let length = if OTHER_KINDS.iter().any(|kind| rest.starts_with(&format!("{kind}/"))) { 3 } else { 2 };
+                let length = if OTHER_KINDS.iter().any(|kind| rest.starts_with(&format!("{kind}/"))) {
+                    3
+                } else {
+                    2
+                };
                 let parts: Vec<&str> = rest.splitn(length + 1, '/').collect();
-                let name = parts.get(..length).filter(|name| !name.contains(&"")).map(|name| name.join("/"));
+                let name = parts
+                    .get(..length)
+                    .filter(|name| !name.contains(&""))
+                    .map(|name| name.join("/"));
                 let name = name.ok_or_else(|| invalid("write hf://ORG/MODEL[@REVISION][/PATH]"))?;
                 let (repository, revision) = name.split_once('@').unwrap_or((&name, MAIN));
-                self.hub(source, repository.to_owned(), &path::decode(revision), parts.get(length).unwrap_or(&""))?
+                self.hub(
+                    source,
+                    repository.to_owned(),
+                    &path::decode(revision),
+                    parts.get(length).unwrap_or(&""),
+                )?
             }
             "oci" => {
                 let reference: Reference = rest.parse().map_err(|error| Error::Invalid(format!("{error}")))?;
                 if self.is_own(reference.registry()) {
                     let address = self.of_image(reference.repository()).ok_or_else(|| invalid(NAMES))??;
-                    let digest = reference.digest().and_then(|digest| digest.strip_prefix("sha256:")?.parse().ok());
+                    let digest = reference
+                        .digest()
+                        .and_then(|digest| digest.strip_prefix("sha256:")?.parse().ok());
                     return Ok((address.tagged(reference.tag().unwrap_or(LATEST)), digest));
                 }
                 let registry = canonical(reference.registry());
                 if !self.parser.admits(&registry) {
-                    return Err(Error::Invalid(crate::proxy::request::Refused::Registry(registry).to_string()));
+                    return Err(Error::Invalid(
+                        crate::proxy::request::Refused::Registry(registry).to_string(),
+                    ));
                 }
                 Address::Artifact {
                     registry,
@@ -256,23 +337,35 @@ impl Addresses {
                 }
             }
             "put" => {
-                let id = first.parse().map_err(|()| invalid("give the whole name that `nydusctl put` has printed"))?;
-                Address::Put { id, path: below.trim_matches('/').to_owned() }
+                let id = first
+                    .parse()
+                    .map_err(|()| invalid("give the whole name that `nydusctl put` has printed"))?;
+                Address::Put {
+                    id,
+                    path: below.trim_matches('/').to_owned(),
+                }
             }
             "pypi" => self.of_locator(first, below).ok_or_else(unknown)?,
             "s3" => {
                 let fix =
                     "no source of this mirror has it; add a [[source]] with kind = \"files\" and the bucket's url";
                 let (source, _) = self.catalog.source_of_key(first, below).ok_or_else(|| invalid(fix))?;
-                let account =
-                    caller.credential.authorization.as_ref().and_then(|value| value.as_bytes().strip_prefix(b"Basic "));
+                let account = caller
+                    .credential
+                    .authorization
+                    .as_ref()
+                    .and_then(|value| value.as_bytes().strip_prefix(b"Basic "));
                 if let Some(Ok(mut key)) =
                     account.map(|account| http::HeaderValue::from_bytes(&[S3_SCHEME.as_bytes(), account].concat()))
                 {
                     key.set_sensitive(true);
                     caller.credential.authorization = Some(key);
                 }
-                Address::Bucket { source: source.to_owned(), bucket: first.to_owned(), key: below.to_owned() }
+                Address::Bucket {
+                    source: source.to_owned(),
+                    bucket: first.to_owned(),
+                    key: below.to_owned(),
+                }
             }
             "http" | "https" => {
                 let image = image_of_manifest_url(url.trim());
@@ -298,7 +391,11 @@ impl Addresses {
                 }
                 address
             }
-            _ => return Err(invalid("write a URL that begins with hf://, https://, http://, s3://, oci:// or put://")),
+            _ => {
+                return Err(invalid(
+                    "write a URL that begins with hf://, https://, http://, s3://, oci:// or put://",
+                ));
+            }
         };
         Ok((address, None))
     }

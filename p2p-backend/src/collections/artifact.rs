@@ -52,35 +52,56 @@ impl Platform {
         };
         let parts: Vec<String> = text.split('/').map(name).collect();
         let is_valid = (2..=3).contains(&parts.len()) && !parts.iter().any(String::is_empty);
-        let invalid = || Error::Invalid(format!("{text:?} is no platform; write it like linux/amd64 or linux/arm/v7"));
+        let invalid = || {
+            Error::Invalid(format!(
+                "{text:?} is no platform; write it like linux/amd64 or linux/arm/v7"
+            ))
+        };
         is_valid.then_some(Self(parts)).ok_or_else(invalid)
     }
 
     fn is(&self, listed: &image::Platform) -> bool {
-        let mut parts = [&listed.os, &listed.architecture, &listed.variant].into_iter().zip(&self.0);
+        let mut parts = [&listed.os, &listed.architecture, &listed.variant]
+            .into_iter()
+            .zip(&self.0);
         // arm64 is v8 unless it says otherwise.
         parts.all(|(listed, own)| listed == own || (own == "v8" && listed.is_empty()))
     }
 }
 
 fn object_of(blob: &Descriptor) -> Result<Object, Error> {
-    let object = blob.sha256().map(Object).filter(|object| object.check() == Check::Sha256);
+    let object = blob
+        .sha256()
+        .map(Object)
+        .filter(|object| object.check() == Check::Sha256);
     object.ok_or_else(|| {
-        Error::Invalid(format!("its manifest has the digest {:?}; only sha256 is supported", blob.digest))
+        Error::Invalid(format!(
+            "its manifest has the digest {:?}; only sha256 is supported",
+            blob.digest
+        ))
     })
 }
 
 /// Returns the path of a layer that is a file as it is: a ModelPack's raw one, or one that ORAS does not unpack.
 fn path_of(blob: &Descriptor) -> Option<&str> {
-    let is_model =
-        ["cncf", "cnai"].iter().any(|body| blob.media_type.starts_with(&format!("application/vnd.{body}.model.")));
+    let is_model = ["cncf", "cnai"]
+        .iter()
+        .any(|body| blob.media_type.starts_with(&format!("application/vnd.{body}.model.")));
     let is_raw = if is_model {
         blob.media_type.ends_with(".raw")
     } else {
         blob.annotation("io.deis.oras.content.unpack") != Some("true")
     };
-    let names = ["org.cncf.model.filepath", "org.cnai.model.filepath", "org.opencontainers.image.title"];
-    names.iter().find_map(|name| blob.annotation(name)).filter(|_| is_raw).map(|path| path.trim_start_matches("./"))
+    let names = [
+        "org.cncf.model.filepath",
+        "org.cnai.model.filepath",
+        "org.opencontainers.image.title",
+    ];
+    names
+        .iter()
+        .find_map(|name| blob.annotation(name))
+        .filter(|_| is_raw)
+        .map(|path| path.trim_start_matches("./"))
 }
 
 /// Returns a layer that `nydusify convert` refuses.
@@ -88,7 +109,9 @@ fn unconvertible<'l>(config: Option<&Descriptor>, layers: &'l [Descriptor]) -> O
     let is_image = config.is_some_and(|config| IMAGE_CONFIGS.contains(&&*config.media_type));
     layers.iter().find(|layer| {
         let kind = &layer.media_type;
-        let is_tar = ["tar", "tar+gzip", "tar+zstd", "tar.gzip", "tar.zstd"].iter().any(|end| kind.ends_with(end));
+        let is_tar = ["tar", "tar+gzip", "tar+zstd", "tar.gzip", "tar.zstd"]
+            .iter()
+            .any(|end| kind.ends_with(end));
         let is_named = ["org.cncf.model.filepath", "org.opencontainers.image.title"]
             .iter()
             .any(|name| layer.annotation(name).is_some());
@@ -102,12 +125,18 @@ fn unconvertible<'l>(config: Option<&Descriptor>, layers: &'l [Descriptor]) -> O
 
 /// Whether a layer may be stored outside the registry, as those of Windows images are.
 fn is_foreign(layer: &Descriptor) -> bool {
-    !layer.urls.is_empty() || [".foreign.", ".nondistributable."].iter().any(|kind| layer.media_type.contains(kind))
+    !layer.urls.is_empty()
+        || [".foreign.", ".nondistributable."]
+            .iter()
+            .any(|kind| layer.media_type.contains(kind))
 }
 
 /// Ranks an entry of an index; none if it is for another platform.
 fn rank(entry: &Descriptor, wanted: &Platform) -> Option<bool> {
-    let platform = entry.platform.as_ref().filter(|platform| !platform.architecture.is_empty());
+    let platform = entry
+        .platform
+        .as_ref()
+        .filter(|platform| !platform.architecture.is_empty());
     let is_nydus = entry.artifact_type.contains("nydus")
         || (platform.is_some() && entry.features().any(|feature| feature.contains("nydus")));
     platform.is_none_or(|platform| wanted.is(platform)).then_some(is_nydus)
@@ -148,7 +177,8 @@ impl Artifacts {
         revision: &str,
         caller: &Caller,
     ) -> Result<Bytes, Error> {
-        self.document(registry, repository, &format!("manifests/{revision}"), caller).await
+        self.document(registry, repository, &format!("manifests/{revision}"), caller)
+            .await
     }
 
     /// Returns the blobs of the signed layer indexes of an image, whichever keys they have.
@@ -159,7 +189,10 @@ impl Artifacts {
         digest: &str,
         caller: &Caller,
     ) -> Result<Vec<File>, Error> {
-        let listed = match self.document(registry, repo, &format!("referrers/{digest}"), caller).await {
+        let listed = match self
+            .document(registry, repo, &format!("referrers/{digest}"), caller)
+            .await
+        {
             // Registries without the referrers API refuse it in many ways.
             Err(_) => self.manifest(registry, repo, &digest.replace(':', "-"), caller).await,
             listed => listed,
@@ -171,7 +204,10 @@ impl Artifacts {
         artifacts.retain(|entry| entry.artifact_type == signed_index::ARTIFACT_TYPE);
         let mut files = Vec::new();
         for artifact in artifacts.into_iter().rev().take(MAX_SIGNED) {
-            match self.list_artifact(registry, repo, &format!("sha256:{}", object_of(&artifact)?.0), caller).await {
+            match self
+                .list_artifact(registry, repo, &format!("sha256:{}", object_of(&artifact)?.0), caller)
+                .await
+            {
                 Err(Error::Missing(_)) => {}
                 listing => {
                     let listing = listing?;
@@ -185,22 +221,35 @@ impl Artifacts {
 
     async fn document(&self, registry: &str, repository: &str, route: &str, caller: &Caller) -> Result<Bytes, Error> {
         let path = format!("/v2/{repository}/{route}");
-        let mut request = http::Request::get(&path).header(REGISTRY, registry).header(ACCEPT, &ANY_MANIFEST);
-        if let Some(authorization) =
-            self.logins.log_in(registry, repository, &path, caller.credential.authorization.as_ref()).await?
+        let mut request = http::Request::get(&path)
+            .header(REGISTRY, registry)
+            .header(ACCEPT, &ANY_MANIFEST);
+        if let Some(authorization) = self
+            .logins
+            .log_in(registry, repository, &path, caller.credential.authorization.as_ref())
+            .await?
         {
             request = request.header(AUTHORIZATION, authorization);
         }
-        let request = request.body(Body::empty()).map_err(|error| Error::Invalid(error.to_string()))?;
+        let request = request
+            .body(Body::empty())
+            .map_err(|error| Error::Invalid(error.to_string()))?;
         let (head, body) = Box::pin(self.proxy.clone().answer(request)).await.into_parts();
-        let body = to_bytes(body, MAX_MANIFEST).await.map_err(|error| Error::Unavailable(error.to_string()))?;
+        let body = to_bytes(body, MAX_MANIFEST)
+            .await
+            .map_err(|error| Error::Unavailable(error.to_string()))?;
         if head.status.is_success() {
             return Ok(body);
         }
         let said = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
         let said = said["errors"][0]["message"].as_str().unwrap_or_default();
         let error = Error::of_status(head.status, format!("the registry returned {} ({said})", head.status));
-        self.logins.log_out(registry, repository, caller.credential.authorization.as_ref(), error.status());
+        self.logins.log_out(
+            registry,
+            repository,
+            caller.credential.authorization.as_ref(),
+            error.status(),
+        );
         Err(error)
     }
 
@@ -220,11 +269,21 @@ impl Artifacts {
             }
             let own = || Platform::parse(&format!("linux/{}", std::env::consts::ARCH));
             let wanted = caller.platform.clone().map_or_else(own, Ok)?;
-            let ranked = manifest.manifests.iter().rev().filter_map(|entry| Some((rank(entry, &wanted)?, entry)));
-            let missing =
-                || Error::Missing(format!("its image index has nothing for the platform {}", wanted.0.join("/")));
+            let ranked = manifest
+                .manifests
+                .iter()
+                .rev()
+                .filter_map(|entry| Some((rank(entry, &wanted)?, entry)));
+            let missing = || {
+                Error::Missing(format!(
+                    "its image index has nothing for the platform {}",
+                    wanted.0.join("/")
+                ))
+            };
             let (_, best) = ranked.max_by_key(|(rank, _)| *rank).ok_or_else(missing)?;
-            bytes = self.manifest(registry, repo, &format!("sha256:{}", object_of(best)?.0), caller).await?;
+            bytes = self
+                .manifest(registry, repo, &format!("sha256:{}", object_of(best)?.0), caller)
+                .await?;
             manifest = read_manifest(&bytes)?;
         }
         if !manifest.manifests.is_empty() {
@@ -233,19 +292,29 @@ impl Artifacts {
             )));
         }
         if manifest.config.is_none() && manifest.layers.is_empty() {
-            return Err(Error::Invalid("its manifest lists neither images nor layers; push it again".into()));
+            return Err(Error::Invalid(
+                "its manifest lists neither images nor layers; push it again".into(),
+            ));
         }
         let origin = Origin::Registry { registry, repo };
         let Manifest { config, layers, .. } = manifest;
         let revision = format!("sha256:{}", Algorithm::Sha256.digest(&bytes));
-        let address = Address::Artifact { registry: registry.to_owned(), repository: repo.to_owned(), revision };
+        let address = Address::Artifact {
+            registry: registry.to_owned(),
+            repository: repo.to_owned(),
+            revision,
+        };
         let access =
             |layer: &Descriptor| object_of(layer).map(|stated| self.scopes.access(&origin.to_string(), stated));
         let file = |path: &str, layer: &Descriptor| {
-            let size = layer.size.ok_or_else(|| Error::Invalid(format!("its manifest lacks the size of {path:?}")))?;
+            let size = layer
+                .size
+                .ok_or_else(|| Error::Invalid(format!("its manifest lacks the size of {path:?}")))?;
             Ok(File::of_access(path.to_owned(), size, &access(layer)?))
         };
-        let is_image = config.as_ref().is_some_and(|config| IMAGE_CONFIGS.contains(&&*config.media_type));
+        let is_image = config
+            .as_ref()
+            .is_some_and(|config| IMAGE_CONFIGS.contains(&&*config.media_type));
         if let (Some(wanted), Some(config)) = (&caller.platform, &config)
             && is_image
             && !is_index
@@ -269,7 +338,11 @@ impl Artifacts {
             .filter(|_| !is_image)
         {
             let listing = Listing::new(address, repo, Shape::Directory, files?)?;
-            listing.files.iter().try_for_each(|file| check_title(&file.path)).map_err(Error::Invalid)?;
+            listing
+                .files
+                .iter()
+                .try_for_each(|file| check_title(&file.path))
+                .map_err(Error::Invalid)?;
             return Ok(listing);
         }
         let bootstrap = layers

@@ -1,7 +1,8 @@
 //! Any files of a commit as a `WORD`, which fits into a URL, a tag and the name of an image.
 //!
-//! `files-CHECK-2-1-4-3` skips two of the sorted paths, takes one, skips four and takes three. `CHECK` begins the hash of all paths, so
-//! the word never chooses from another list. Users pin such names: the same word chooses the same files in every release.
+//! `files-CHECK-2-1-4-3` skips two of the sorted paths, takes one, skips four and takes three. `CHECK` begins the hash
+//! of all paths, so the word never chooses from another list. Users pin such names: the same word chooses the same
+//! files in every release.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +32,10 @@ pub(super) fn word_of(paths: &BTreeSet<&str>, is_chosen: impl Fn(&str) -> bool) 
     if verdicts[0] {
         word += "-0";
     }
-    let end = verdicts.iter().rposition(|is_chosen| *is_chosen).map_or(0, |last| last + 1);
+    let end = verdicts
+        .iter()
+        .rposition(|is_chosen| *is_chosen)
+        .map_or(0, |last| last + 1);
     for run in verdicts[..end].chunk_by(|one, next| one == next) {
         word += &format!("-{}", run.len());
     }
@@ -49,14 +53,20 @@ pub(super) fn is_choice(word: &str) -> bool {
     word == ALL || parse(word).is_some()
 }
 
-/// Returns a revision without its choice. The files of an image show that choice, and its digest does not depend on how they were named.
+/// Returns a revision without its choice. The files of an image show that choice, and its digest does not depend on how
+/// they were named.
 pub(crate) fn without_choice(revision: &str) -> &str {
-    revision.rsplit_once("--").filter(|(_, word)| is_choice(word)).map_or(revision, |(commit, _)| commit)
+    revision
+        .rsplit_once("--")
+        .filter(|(_, word)| is_choice(word))
+        .map_or(revision, |(commit, _)| commit)
 }
 
 /// Returns the paths that a choice names.
 pub(super) fn chosen<'p>(word: &str, paths: &BTreeSet<&'p str>) -> Result<BTreeSet<&'p str>, Error> {
-    let Some((check, runs)) = parse(word) else { return Ok(paths.clone()) };
+    let Some((check, runs)) = parse(word) else {
+        return Ok(paths.clone());
+    };
     let mut rest = paths.iter().copied();
     let mut chosen = BTreeSet::new();
     for (number, length) in runs.into_iter().enumerate() {
@@ -64,7 +74,9 @@ pub(super) fn chosen<'p>(word: &str, paths: &BTreeSet<&'p str>) -> Result<BTreeS
     }
     if check != check_of(paths) || chosen.is_empty() {
         let fix = "name the commit that it was made for, or choose again with --include";
-        return Err(Error::Missing(format!("`--{word}` is a choice from another list of files; {fix}")));
+        return Err(Error::Missing(format!(
+            "`--{word}` is a choice from another list of files; {fix}"
+        )));
     }
     Ok(chosen)
 }
@@ -82,7 +94,10 @@ mod tests {
         for mask in 1..1 << PATHS.len() {
             let wanted = BTreeSet::from_iter((0..PATHS.len()).filter(|at| mask >> at & 1 == 1).map(|at| PATHS[at]));
             let word = word_of(&paths, |path| wanted.contains(path));
-            assert!(is_part(&word) && without_choice(&format!("commit--{word}")) == "commit", "{word}");
+            assert!(
+                is_part(&word) && without_choice(&format!("commit--{word}")) == "commit",
+                "{word}"
+            );
             assert_eq!(chosen(&word, &paths).unwrap(), wanted);
         }
         assert_eq!(without_choice("commit--files-q4-1"), "commit--files-q4-1");
@@ -91,7 +106,9 @@ mod tests {
     /// Users have pinned such words.
     #[test]
     fn words_never_change_and_fit_no_other_list() {
-        let word = word_of(&BTreeSet::from(PATHS), |path| path == "README.md" || path == "m-Q4.gguf");
+        let word = word_of(&BTreeSet::from(PATHS), |path| {
+            path == "README.md" || path == "m-Q4.gguf"
+        });
         assert_eq!(word, "files-6d65d495-0-1-2-1");
         assert!(chosen(&word, &PATHS[1..].iter().copied().collect()).is_err());
     }

@@ -112,7 +112,11 @@ impl From<Arc<UpstreamError>> for Error {
 impl From<std::io::Error> for Error {
     fn from(error: std::io::Error) -> Self {
         let text = format!("could not write to the mirror's data_dir: {error}; check its disk");
-        if nydus_host::private::is_full(&error) { Self::NoRoom(text) } else { Self::Unavailable(text) }
+        if nydus_host::private::is_full(&error) {
+            Self::NoRoom(text)
+        } else {
+            Self::Unavailable(text)
+        }
     }
 }
 

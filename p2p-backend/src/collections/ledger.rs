@@ -84,11 +84,16 @@ impl Record {
     }
 
     pub(crate) fn refuted(&self) -> impl Iterator<Item = String> {
-        self.claims.iter().filter(|claim| claim.is_refuted).map(|claim| claim.layer.clone())
+        self.claims
+            .iter()
+            .filter(|claim| claim.is_refuted)
+            .map(|claim| claim.layer.clone())
     }
 
     pub(crate) fn digests(&self) -> impl Iterator<Item = (Digest, u64)> {
-        self.blobs.iter().filter_map(|(digest, size)| Some((digest.parse().ok()?, *size)))
+        self.blobs
+            .iter()
+            .filter_map(|(digest, size)| Some((digest.parse().ok()?, *size)))
     }
 
     pub(crate) fn describe(&self) -> Item {
@@ -139,7 +144,14 @@ impl Ledger {
             }
         }
         let removals = Removals::load(dir.with_file_name("removed"));
-        let ledger = Self { store, tasks, dir, removals, records: Mutex::new(records), reservations: Mutex::default() };
+        let ledger = Self {
+            store,
+            tasks,
+            dir,
+            removals,
+            records: Mutex::new(records),
+            reservations: Mutex::default(),
+        };
         ledger.store.retain(ledger.retained(&mut Vec::new()));
         Arc::new(ledger)
     }
@@ -153,10 +165,19 @@ impl Ledger {
     }
 
     fn retained(&self, reservations: &mut Vec<Weak<Retained>>) -> Retained {
-        let mut all: Retained =
-            self.records().iter().filter(|record| record.keeps()).flat_map(|record| record.digests()).collect();
+        let mut all: Retained = self
+            .records()
+            .iter()
+            .filter(|record| record.keeps())
+            .flat_map(|record| record.digests())
+            .collect();
         for record in self.records().iter().filter(|record| record.keeps()) {
-            all.extend(record.documents.iter().filter_map(|key| Some((key.parse::<Digest>().ok()?, 0))));
+            all.extend(
+                record
+                    .documents
+                    .iter()
+                    .filter_map(|key| Some((key.parse::<Digest>().ok()?, 0))),
+            );
         }
         reservations.retain(|reservation| reservation.upgrade().map(|blobs| all.extend(&*blobs)).is_some());
         all
@@ -220,8 +241,13 @@ impl Ledger {
         }
         private::own_dir(&self.dir)?;
         match record {
-            None => std::fs::remove_file(path)
-                .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })?,
+            None => std::fs::remove_file(path).or_else(|error| {
+                if error.kind() == io::ErrorKind::NotFound {
+                    Ok(())
+                } else {
+                    Err(error)
+                }
+            })?,
             Some(record) => {
                 let mut file = private::options().write(true).create(true).truncate(true).open(&new)?;
                 file.write_all(&serde_json::to_vec(record)?)?;
@@ -231,7 +257,11 @@ impl Ledger {
                 std::fs::rename(new, path)?;
             }
         }
-        if syncs { std::fs::File::open(&self.dir)?.sync_all() } else { Ok(()) }
+        if syncs {
+            std::fs::File::open(&self.dir)?.sync_all()
+        } else {
+            Ok(())
+        }
     }
 
     pub(crate) async fn change(
@@ -249,12 +279,24 @@ impl Ledger {
         listing: &Listing,
         change: impl FnOnce(&mut Record) + Send + 'static,
     ) -> Result<(), Error> {
-        let blobs = listing.distinct().map(|file| (file.object.0.to_string(), file.size)).collect();
-        let expires = if let Address::Put { id, .. } = &listing.address { Some(id.expires.into()) } else { None };
+        let blobs = listing
+            .distinct()
+            .map(|file| (file.object.0.to_string(), file.size))
+            .collect();
+        let expires = if let Address::Put { id, .. } = &listing.address {
+            Some(id.expires.into())
+        } else {
+            None
+        };
         let url = listing.url();
         self.change(url.clone(), move |record| {
-            let mut updated =
-                Record { url, blobs, expires, listed: seconds_since_1970(), ..record.take().unwrap_or_default() };
+            let mut updated = Record {
+                url,
+                blobs,
+                expires,
+                listed: seconds_since_1970(),
+                ..record.take().unwrap_or_default()
+            };
             change(&mut updated);
             *record = Some(updated);
         })
@@ -296,11 +338,16 @@ impl Ledger {
     /// Fails for a put that was removed, or has expired.
     pub(crate) fn require_alive(&self, id: &PutId) -> Result<(), Error> {
         if self.removals.contains(id) {
-            return Err(Error::Missing("it was removed with `nydusctl cache rm`; put it again".into()));
+            return Err(Error::Missing(
+                "it was removed with `nydusctl cache rm`; put it again".into(),
+            ));
         }
         let url = id.address().to_string();
-        let is_pinned =
-            || self.records().iter().any(|record| record.url.starts_with(&url) && record.pinned_until.is_some());
+        let is_pinned = || {
+            self.records()
+                .iter()
+                .any(|record| record.url.starts_with(&url) && record.pinned_until.is_some())
+        };
         if u64::from(id.expires) > seconds_since_1970() || is_pinned() {
             return Ok(());
         }

@@ -60,7 +60,11 @@ impl Lister {
             reader: reader.clone(),
             ledger: ledger.clone(),
             revisions: revisions.clone(),
-            weights: settings.sources.iter().map(|source| (source.name.clone(), source.weights.clone())).collect(),
+            weights: settings
+                .sources
+                .iter()
+                .map(|source| (source.name.clone(), source.weights.clone()))
+                .collect(),
             listings: Mutex::default(),
         })
     }
@@ -98,14 +102,31 @@ impl Lister {
         if listing.shape == Shape::File {
             return Ok(url.to_owned());
         }
-        let Snapshot { source, repository, revision, .. } = snapshot;
+        let Snapshot {
+            source,
+            repository,
+            revision,
+            ..
+        } = snapshot;
         let credential = self.catalog.credential(source, &caller.credential, caller.listener)?;
-        let (_, files) = self.catalog.list_repository(source, repository, revision, &credential).await?;
+        let (_, files) = self
+            .catalog
+            .list_repository(source, repository, revision, &credential)
+            .await?;
         let listed = BTreeSet::from_iter(files.iter().map(|file| &*file.path));
-        let in_repository = |path: &String| if folder.is_empty() { path.clone() } else { format!("{folder}/{path}") };
+        let in_repository = |path: &String| {
+            if folder.is_empty() {
+                path.clone()
+            } else {
+                format!("{folder}/{path}")
+            }
+        };
         let chosen = BTreeSet::from_iter(paths.iter().map(in_repository));
         if chosen.is_empty() || !chosen.iter().all(|path| listed.contains(&**path)) {
-            return Err(Error::Missing(format!("{} lacks a chosen file; list it again", listing.address)));
+            return Err(Error::Missing(format!(
+                "{} lacks a chosen file; list it again",
+                listing.address
+            )));
         }
         let word = choice::word_of(&listed, |path| chosen.contains(path));
         Ok(listing.address.at(&format!("{revision}--{word}")).to_string())
@@ -113,17 +134,28 @@ impl Lister {
 
     pub(crate) fn listed(&self, suits: impl Fn(&Listing) -> bool) -> Option<Arc<Listing>> {
         let mut listings = lock(&self.listings);
-        let found = listings.iter().position(|listing| suits(listing)).and_then(|at| listings.remove(at))?;
+        let found = listings
+            .iter()
+            .position(|listing| suits(listing))
+            .and_then(|at| listings.remove(at))?;
         listings.push_front(found.clone());
         Some(found)
     }
 
     pub(crate) async fn list(self: &Arc<Self>, address: &Address, caller: &Caller) -> Result<Arc<Listing>, Error> {
-        let listing = Arc::new(Box::pin(self.list_anew(address, caller)).await.map_err(|error| error.about(address))?);
+        let listing = Arc::new(
+            Box::pin(self.list_anew(address, caller))
+                .await
+                .map_err(|error| error.about(address))?,
+        );
         self.ledger.note_listing(&listing).await;
         // The pull of an image shows no warning.
         if self.listed(|other| other.address == listing.address).is_none() {
-            listing.omissions.warnings.iter().for_each(|warning| tracing::warn!(url = listing.url(), "{warning}"));
+            listing
+                .omissions
+                .warnings
+                .iter()
+                .for_each(|warning| tracing::warn!(url = listing.url(), "{warning}"));
         }
         let mut listings = lock(&self.listings);
         let mut files = 0;
@@ -138,7 +170,13 @@ impl Lister {
 
     async fn list_anew(self: &Arc<Self>, address: &Address, caller: &Caller) -> Result<Listing, Error> {
         match address {
-            Address::Hub { source, repository, revision, path, .. } => {
+            Address::Hub {
+                source,
+                repository,
+                revision,
+                path,
+                ..
+            } => {
                 let credential = self.catalog.credential(source, &caller.credential, caller.listener)?;
                 let mut missing = None;
                 // A branch may have `--` in its own name. The first reading that names something counts.
@@ -146,7 +184,10 @@ impl Lister {
                 let mut readings = Vec::from_iter(splits.map(|(at, _)| (&revision[..at], Some(&revision[at + 2..]))));
                 readings.push((revision, None));
                 for (revision, word) in readings {
-                    let listed = self.catalog.list_repository(source, repository, revision, &credential).await;
+                    let listed = self
+                        .catalog
+                        .list_repository(source, repository, revision, &credential)
+                        .await;
                     let (commit, files) = match listed.map_err(|failure| explain(failure, revision)) {
                         Err(error @ Error::Missing(_)) => {
                             missing.get_or_insert(error);
@@ -169,8 +210,14 @@ impl Lister {
                 }
                 Err(missing.expect("there is at least one reading"))
             }
-            Address::Artifact { registry, repository, revision } => {
-                self.artifacts.list_artifact(registry, repository, revision, caller).await
+            Address::Artifact {
+                registry,
+                repository,
+                revision,
+            } => {
+                self.artifacts
+                    .list_artifact(registry, repository, revision, caller)
+                    .await
             }
             Address::Put { id, path } => self.list_put(id, path).await,
             Address::File { source, locator, .. } => self.list_file(address, source, locator, caller).await,
@@ -215,16 +262,27 @@ impl Lister {
         let odd = files.extract_if(.., |file| is_odd(&file.path)).map(|file| file.path);
         let odd = Vec::from_iter(odd.filter(|odd| omissions::is_within(odd, path)));
         let odd = omissions::of_paths(&odd);
-        if let Some(odd) = odd.as_ref().filter(|_| !files.iter().any(|file| omissions::is_within(&file.path, path))) {
+        if let Some(odd) = odd
+            .as_ref()
+            .filter(|_| !files.iter().any(|file| omissions::is_within(&file.path, path)))
+        {
             return Err(Error::Invalid(odd.clone()));
         }
-        let all = Vec::from_iter(files.iter().map(|file| &file.path).filter(|path| weights::is_weights(path)).cloned());
+        let all = Vec::from_iter(
+            files
+                .iter()
+                .map(|file| &file.path)
+                .filter(|path| weights::is_weights(path))
+                .cloned(),
+        );
         let count = files.len();
         let word = word.map(str::to_lowercase);
         if let Some(word) = word.as_ref().filter(|_| choice.is_none()) {
             if !weights::select(&mut files, |file| &file.path, &[format!("*{word}*")]) {
                 let some = &all[..all.len().min(30)];
-                return Err(Error::Missing(format!("no weight file has {word:?} in its path; there are {some:?}")));
+                return Err(Error::Missing(format!(
+                    "no weight file has {word:?} in its path; there are {some:?}"
+                )));
             }
         } else if word.is_none() && path.is_empty() {
             weights::select(
@@ -233,13 +291,19 @@ impl Lister {
                 self.weights.get(&snapshot.source).map_or(&[], Vec::as_slice),
             );
         }
-        let selection = word.as_ref().map_or_else(|| "the key `weights`".to_owned(), |word| format!("`--{word}`"));
+        let selection = word
+            .as_ref()
+            .map_or_else(|| "the key `weights`".to_owned(), |word| format!("`--{word}`"));
         let lost = omissions::of_weights(&all, &files, path, &selection);
         let with_word = |word: &str| address.at(&format!("{}--{word}", snapshot.commit));
         let is_chosen_by_key = word.is_none() && files.len() < count;
         let exact_revision = is_chosen_by_key.then(|| {
             let kept = BTreeSet::from_iter(files.iter().map(|file| &*file.path));
-            format!("{}--{}", snapshot.commit, choice::word_of(&listed, |path| kept.contains(path)))
+            format!(
+                "{}--{}",
+                snapshot.commit,
+                choice::word_of(&listed, |path| kept.contains(path))
+            )
         });
         let all_weights = is_chosen_by_key.then(|| with_word(weights::ALL).to_string());
         let fixed = word.as_deref().map_or_else(|| address.at(&snapshot.commit), with_word);
@@ -254,7 +318,10 @@ impl Lister {
 
     /// Anyone may list a gated repository, and read its README.
     async fn admitted(&self, listing: Listing, caller: &Caller) -> Result<Listing, Error> {
-        if let Some(largest) = listing.distinct().max_by_key(|file| (consent::protects(&file.path), file.size)) {
+        if let Some(largest) = listing
+            .distinct()
+            .max_by_key(|file| (consent::protects(&file.path), file.size))
+        {
             self.reader.admit(largest, caller).await?;
         }
         Ok(listing)
@@ -262,16 +329,30 @@ impl Lister {
 
     /// Adds what a node reads of a plain image that has signed layer indexes. The image is of use without that.
     pub(crate) async fn with_signed_indexes(&self, image: &Arc<Listing>, caller: &Caller) -> Arc<Listing> {
-        let (Address::Artifact { registry, repository, revision }, Shape::Layers { bootstrap: None }) =
-            (&image.address, image.shape)
+        let (
+            Address::Artifact {
+                registry,
+                repository,
+                revision,
+            },
+            Shape::Layers { bootstrap: None },
+        ) = (&image.address, image.shape)
         else {
             return image.clone();
         };
         let signed = Box::pin(self.artifacts.signed_indexes(registry, repository, revision, caller)).await;
         let joined = signed.and_then(|signed| {
-            let all: HashMap<String, File> =
-                signed.into_iter().chain(image.files.clone()).map(|it| (it.path.clone(), it)).collect();
-            Listing::new(image.address.clone(), &image.name, image.shape, all.into_values().collect())
+            let all: HashMap<String, File> = signed
+                .into_iter()
+                .chain(image.files.clone())
+                .map(|it| (it.path.clone(), it))
+                .collect();
+            Listing::new(
+                image.address.clone(),
+                &image.name,
+                image.shape,
+                all.into_values().collect(),
+            )
         });
         let warn = |error: &Error| tracing::warn!(url = image.url(), %error, "signed layer indexes are left out");
         joined.inspect_err(warn).map_or_else(|_| image.clone(), Arc::new)
@@ -279,8 +360,12 @@ impl Lister {
 
     /// Gets the documents with which a model loads during an outage, and returns their keys.
     pub(crate) async fn prepare_for_outage(&self, listing: &Listing, caller: &Caller) -> Result<Vec<Digest>, Error> {
-        let Some(snapshot) = &listing.snapshot else { return Ok(Vec::new()) };
-        let credential = self.catalog.credential(&snapshot.source, &caller.credential, caller.listener)?;
+        let Some(snapshot) = &listing.snapshot else {
+            return Ok(Vec::new());
+        };
+        let credential = self
+            .catalog
+            .credential(&snapshot.source, &caller.credential, caller.listener)?;
         let source = self.catalog.named(&snapshot.source)?;
         let mut keys = Box::pin(snapshot.prepare_for_outage(source, &credential)).await?;
         keys.extend(snapshot.deliveries(source, &Vec::from_iter(listing.distinct().map(|file| file.object)))?);
@@ -301,9 +386,10 @@ impl Lister {
         odd.extend(omissions::remove_markers(&mut files));
         let odd = omissions::of_paths(&odd);
         if files.is_empty() {
-            return Err(
-                odd.map_or_else(|| Error::Missing("there is no such key, and none below it".into()), Error::Invalid)
-            );
+            return Err(odd.map_or_else(
+                || Error::Missing("there is no such key, and none below it".into()),
+                Error::Invalid,
+            ));
         }
         let mut listing = Listing::new(address.clone(), &format!("{bucket}/{prefix}"), Shape::Directory, files)?;
         listing.omissions.warnings.extend(odd);
@@ -315,7 +401,11 @@ impl Lister {
         let (context, size) = self.catalog.admit(name, locator, &credential, true).await?;
         let file = File::of_access(path::decode(locator), size, &context.access);
         // That of the access may be shortened.
-        let origin = file.origin.replacen(split_hash(&file.origin).0, &Origin::Source { name, locator }.to_string(), 1);
+        let origin = file.origin.replacen(
+            split_hash(&file.origin).0,
+            &Origin::Source { name, locator }.to_string(),
+            1,
+        );
         Listing::single(address.clone(), File { origin, ..file })
     }
 
@@ -325,7 +415,15 @@ impl Lister {
         if index.expires != u64::from(id.expires) {
             return Err(Error::Missing("no such name was put".into()));
         }
-        let mut listing = Listing::below(Address::Put { id: *id, path: path.to_owned() }, &index.name, path, files)?;
+        let mut listing = Listing::below(
+            Address::Put {
+                id: *id,
+                path: path.to_owned(),
+            },
+            &index.name,
+            path,
+            files,
+        )?;
         listing.shape = if index.is_file { Shape::File } else { listing.shape };
         listing.index = Some(id.index());
         Ok(listing)

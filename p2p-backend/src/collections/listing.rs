@@ -31,18 +31,46 @@ pub(crate) struct File {
 impl File {
     pub(crate) fn new(path: String, size: u64, object: Object, origin: Origin<'_>) -> Self {
         let sha256 = (object.check() == Check::Sha256).then_some(object.0);
-        Self { path, size, object, origin: origin.to_string(), sha256, is_executable: false, sums: None }
+        Self {
+            path,
+            size,
+            object,
+            origin: origin.to_string(),
+            sha256,
+            is_executable: false,
+            sums: None,
+        }
     }
 
     /// The same for an object that may have a scope.
     pub(crate) fn of_access(path: String, size: u64, access: &Access) -> Self {
         let stated = Object(scope::stated(&access.origin, access.object));
         let file = Self::new(path, size, stated, Origin::parse(&access.origin));
-        Self { object: access.object, origin: access.origin.to_string(), ..file }
+        Self {
+            object: access.object,
+            origin: access.origin.to_string(),
+            ..file
+        }
     }
 
-    pub(super) fn of_source(name: &str, Listed { path, size, object, locator }: Listed) -> Self {
-        Self::new(path, size, object, Origin::Source { name, locator: &locator })
+    pub(super) fn of_source(
+        name: &str,
+        Listed {
+            path,
+            size,
+            object,
+            locator,
+        }: Listed,
+    ) -> Self {
+        Self::new(
+            path,
+            size,
+            object,
+            Origin::Source {
+                name,
+                locator: &locator,
+            },
+        )
     }
 }
 
@@ -83,13 +111,24 @@ impl Listing {
         let mut by_object = HashMap::new();
         for (at, file) in files.iter().enumerate().filter(|(_, file)| file.size > 0) {
             if file.size > u64::from(MAX_PIECES) * PIECE {
-                return Err(Error::Invalid(format!("{:?} exceeds the limit of 1 TiB for a file", file.path)));
+                return Err(Error::Invalid(format!(
+                    "{:?} exceeds the limit of 1 TiB for a file",
+                    file.path
+                )));
             }
             if files[*by_object.entry(file.object).or_insert(at)].size != file.size {
-                return Err(Error::Invalid(format!("{:?} has the hash of another file, and not its size", file.path)));
+                return Err(Error::Invalid(format!(
+                    "{:?} has the hash of another file, and not its size",
+                    file.path
+                )));
             }
         }
-        let name = name.trim_end_matches('/').rsplit('/').next().unwrap_or_default().to_owned();
+        let name = name
+            .trim_end_matches('/')
+            .rsplit('/')
+            .next()
+            .unwrap_or_default()
+            .to_owned();
         Ok(Self {
             address,
             name,
@@ -113,7 +152,11 @@ impl Listing {
             return Self::single(address, file.clone());
         }
         files.retain_mut(|file| {
-            let rest = file.path.strip_prefix(path).and_then(|rest| rest.strip_prefix('/')).map(str::to_owned);
+            let rest = file
+                .path
+                .strip_prefix(path)
+                .and_then(|rest| rest.strip_prefix('/'))
+                .map(str::to_owned);
             rest.map(|rest| file.path = rest).is_some()
         });
         if files.is_empty() {
@@ -139,7 +182,12 @@ impl Listing {
     /// Returns each file with bytes once, and the index.
     pub(crate) fn distinct(&self) -> impl Iterator<Item = &File> {
         let is_first = |(at, file): &(usize, &File)| self.by_object.get(&file.object) == Some(at);
-        self.files.iter().enumerate().filter(is_first).map(|(_, file)| file).chain(&self.index)
+        self.files
+            .iter()
+            .enumerate()
+            .filter(is_first)
+            .map(|(_, file)| file)
+            .chain(&self.index)
     }
 
     pub(crate) fn blobs(&self) -> Retained {
@@ -153,7 +201,8 @@ impl Listing {
     /// Hashes the objects in their order, which is all that their sums depend on.
     pub(crate) fn id(&self) -> Digest {
         let mut hash = blake3::Hasher::new_derive_key("shoal collections: the objects of a listing");
-        self.distinct().for_each(|file| _ = hash.update(&file.object.0.0).update(&file.size.to_le_bytes()));
+        self.distinct()
+            .for_each(|file| _ = hash.update(&file.object.0.0).update(&file.size.to_le_bytes()));
         Digest(hash.finalize().into())
     }
 
@@ -168,9 +217,10 @@ impl Listing {
         let fix = "its layers are archives, not files; `nydusify convert` makes an image of it, which can be mounted";
         match self.shape {
             Shape::Layers { bootstrap: None } => Err(Error::Invalid(format!("{}: {fix}", self.address))),
-            Shape::Layers { .. } => {
-                Err(Error::Invalid(format!("{} is a Nydus image; mount or pull it by that name", self.address)))
-            }
+            Shape::Layers { .. } => Err(Error::Invalid(format!(
+                "{} is a Nydus image; mount or pull it by that name",
+                self.address
+            ))),
             Shape::File | Shape::Directory => Ok(()),
         }
     }
@@ -187,6 +237,11 @@ impl Listing {
         };
         let is_file = self.shape == Shape::File;
         let files = self.files.iter().map(describe).collect();
-        Ok(api::Listing { url: self.url(), name: self.name.clone(), is_file, files })
+        Ok(api::Listing {
+            url: self.url(),
+            name: self.name.clone(),
+            is_file,
+            files,
+        })
     }
 }

@@ -38,7 +38,10 @@ pub(super) fn of_weights(all: &[String], kept: &[File], folder: &str, selection:
 
 /// The empty folder is the root.
 pub(super) fn is_within(path: &str, folder: &str) -> bool {
-    folder.is_empty() || path.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    folder.is_empty()
+        || path
+            .strip_prefix(folder)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// Removes the keys of a bucket that other keys have as a folder. Returns those that are more than its empty marker.

@@ -38,7 +38,10 @@ pub(crate) struct Loan {
 
 impl Providers {
     pub(super) fn new(addresses: &Arc<Addresses>) -> Arc<Self> {
-        Arc::new(Self { addresses: addresses.clone(), questions: Questions::default() })
+        Arc::new(Self {
+            addresses: addresses.clone(),
+            questions: Questions::default(),
+        })
     }
 
     /// Waits for a question, for the program that runs the providers.
@@ -54,7 +57,10 @@ impl Providers {
     async fn ask(&self, image: &str) -> Option<HeaderValue> {
         let reply = self.questions.ask(image.to_owned()).await?;
         let Ok(Ok(authorization)) = timeout(ANSWER_TIMEOUT, reply).await else {
-            tracing::warn!(image, "the node's credential providers have not answered; see the snapshotter's log");
+            tracing::warn!(
+                image,
+                "the node's credential providers have not answered; see the snapshotter's log"
+            );
             return None;
         };
         let mut value = HeaderValue::try_from(authorization?).ok()?;
@@ -62,7 +68,8 @@ impl Providers {
         Some(value)
     }
 
-    /// Runs `attempt` for a caller. If a registry refuses one that has no credential, runs it again with that of a provider.
+    /// Runs `attempt` for a caller. If a registry refuses one that has no credential, runs it again with that of a
+    /// provider.
     pub(crate) async fn with_loan<T, F: Future<Output = Result<T, Error>>>(
         self: &Arc<Self>,
         url: &str,
@@ -72,11 +79,18 @@ impl Providers {
         let mut outcome = attempt(caller.clone()).await;
         let mut issued = None;
         // Some registries hide a private repository behind 404.
-        let is_refused = matches!(outcome, Err(Error::Unauthorized(_) | Error::Forbidden(_) | Error::Missing(_)));
+        let is_refused = matches!(
+            outcome,
+            Err(Error::Unauthorized(_) | Error::Forbidden(_) | Error::Missing(_))
+        );
         if is_refused
             && caller.credential.authorization.is_none()
-            && let Ok((Address::Artifact { registry, repository, .. }, _)) =
-                self.addresses.parse(url, &mut caller.clone())
+            && let Ok((
+                Address::Artifact {
+                    registry, repository, ..
+                },
+                _,
+            )) = self.addresses.parse(url, &mut caller.clone())
         {
             let image = format!("{registry}/{repository}");
             if let Some(authorization) = self.ask(&image).await {
@@ -89,7 +103,14 @@ impl Providers {
                 *text += "; no credential provider of the node has issued a password, and the snapshotter's log says why if one has failed";
             }
         }
-        Ok((outcome?, Loan { providers: self.clone(), authorization: Mutex::default(), issued: issued.into() }))
+        Ok((
+            outcome?,
+            Loan {
+                providers: self.clone(),
+                authorization: Mutex::default(),
+                issued: issued.into(),
+            },
+        ))
     }
 }
 
@@ -104,7 +125,9 @@ impl Loan {
     /// Replaces the password after a failure, because it may have expired.
     pub(crate) async fn renew(&self) {
         let mut issued = self.issued.lock().await;
-        let Some((image, at)) = issued.as_mut().filter(|(_, at)| at.elapsed() >= RENEWAL_INTERVAL) else { return };
+        let Some((image, at)) = issued.as_mut().filter(|(_, at)| at.elapsed() >= RENEWAL_INTERVAL) else {
+            return;
+        };
         if let Some(authorization) = self.providers.ask(image).await {
             *lock(&self.authorization) = Some(authorization);
         }

@@ -1,7 +1,7 @@
 //! The name and the index of a put.
 //!
-//! The files and their *index* are blobs of a kind that no registry has. A name is the hash, size and end of the index, which holds each file's
-//! sums: a reader with the name can verify every chunk, and needs no attestation.
+//! The files and their *index* are blobs of a kind that no registry has. A name is the hash, size and end of the index,
+//! which holds each file's sums: a reader with the name can verify every chunk, and needs no attestation.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -42,7 +42,11 @@ impl FromStr for PutId {
     fn from_str(text: &str) -> Result<Self, ()> {
         let bytes: [u8; 28] = hex::decode(text).map_err(drop)?.try_into().map_err(drop)?;
         let number = |at: usize| u32::from_be_bytes(std::array::from_fn(|byte| bytes[at + byte]));
-        let id = Self { hash: std::array::from_fn(|at| bytes[at]), size: number(20), expires: number(24) };
+        let id = Self {
+            hash: std::array::from_fn(|at| bytes[at]),
+            size: number(20),
+            expires: number(24),
+        };
         (1..=MAX_INDEX).contains(&id.size).then_some(id).ok_or(())
     }
 }
@@ -53,11 +57,17 @@ impl PutId {
     }
 
     pub(crate) fn address(self) -> Address {
-        Address::Put { id: self, path: String::new() }
+        Address::Put {
+            id: self,
+            path: String::new(),
+        }
     }
 }
 
-pub(crate) const ORIGIN: Origin<'static> = Origin::Source { name: PUT_SOURCE, locator: "-" };
+pub(crate) const ORIGIN: Origin<'static> = Origin::Source {
+    name: PUT_SOURCE,
+    locator: "-",
+};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Index {
@@ -73,8 +83,11 @@ pub(crate) fn read_index(bytes: &[u8]) -> Result<(Index, Vec<File>), Error> {
     let index: Index = serde_json::from_slice(bytes)
         .map_err(|error| Error::Invalid(format!("its file list is malformed: {error}")))?;
     let mut files = files_of(&index.name, index.is_file, &index.files)?;
-    let sums: HashMap<&String, Bytes> =
-        index.sums.iter().filter_map(|(sha256, sums)| Some((sha256, hex::decode(sums).ok()?.into()))).collect();
+    let sums: HashMap<&String, Bytes> = index
+        .sums
+        .iter()
+        .filter_map(|(sha256, sums)| Some((sha256, hex::decode(sums).ok()?.into())))
+        .collect();
     for file in files.iter_mut().filter(|file| file.size > 0) {
         let sums = file
             .sha256

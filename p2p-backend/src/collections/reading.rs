@@ -77,7 +77,11 @@ impl Reader {
 
     /// Returns the context with which the caller may read a file.
     pub(crate) async fn admit(&self, file: &File, caller: &Caller) -> Result<FetchContext, Error> {
-        let access = |caller| Access { caller, object: file.object, origin: file.origin.as_str().into() };
+        let access = |caller| Access {
+            caller,
+            object: file.object,
+            origin: file.origin.as_str().into(),
+        };
         let context = |access: Access| {
             let key = self.keys.key(&access);
             FetchContext::new(access)
@@ -89,9 +93,15 @@ impl Reader {
                 // As a private blob it is never read speculatively from its origin, which does not exist.
                 let context = context(access(Some([0; 32])))?;
                 self.driver.wake(file.object.0).await;
-                self.store.held(&file.object.0).inspect(|pin| pin.registry_only.store(false, Ordering::Relaxed));
+                self.store
+                    .held(&file.object.0)
+                    .inspect(|pin| pin.registry_only.store(false, Ordering::Relaxed));
                 // The size of an index is a caller's claim.
-                if self.store.held(&file.object.0).is_some_and(|pin| !pin.is_empty() && pin.size() != file.size) {
+                if self
+                    .store
+                    .held(&file.object.0)
+                    .is_some_and(|pin| !pin.is_empty() && pin.size() != file.size)
+                {
                     return Err(Error::Missing("its size is not that of the cached file".into()));
                 }
                 self.driver.admit(&context.access, file.size);
@@ -104,14 +114,29 @@ impl Reader {
             Origin::Registry { registry, repo } => {
                 let authorization = self
                     .logins
-                    .log_in(registry, repo, &context(access(None))?.path, caller.credential.authorization.as_ref())
+                    .log_in(
+                        registry,
+                        repo,
+                        &context(access(None))?.path,
+                        caller.credential.authorization.as_ref(),
+                    )
                     .await?;
-                let context = context(access(authorization.as_ref().map(|value| self.keys.caller(value.as_bytes()))))?;
-                let context =
-                    FetchContext { credential: Credential { authorization, ..Credential::default() }, ..context };
+                let context = context(access(
+                    authorization.as_ref().map(|value| self.keys.caller(value.as_bytes())),
+                ))?;
+                let context = FetchContext {
+                    credential: Credential {
+                        authorization,
+                        ..Credential::default()
+                    },
+                    ..context
+                };
                 let size = self.blobs.admit_blob(&context).await.map_err(Error::from);
                 let theirs = caller.credential.authorization.as_ref();
-                (context, size.inspect_err(|error| self.logins.log_out(registry, repo, theirs, error.status()))?)
+                (
+                    context,
+                    size.inspect_err(|error| self.logins.log_out(registry, repo, theirs, error.status()))?,
+                )
             }
         };
         if (context.access.object, size) == (file.object, file.size) {
@@ -124,10 +149,17 @@ impl Reader {
     /// Succeeds if the caller may read all files of a listing.
     pub(crate) async fn admit_all(&self, listing: &Listing, caller: &Caller) -> Result<(), Error> {
         let admit = |file: File| async move {
-            self.admit(&file, caller).await.map(drop).map_err(|error| error.about(format_args!("{:?}", file.path)))
+            self.admit(&file, caller)
+                .await
+                .map(drop)
+                .map_err(|error| error.about(format_args!("{:?}", file.path)))
         };
         let files: Vec<File> = listing.distinct().cloned().collect();
-        futures::stream::iter(files).map(admit).buffer_unordered(CONCURRENCY).try_collect().await
+        futures::stream::iter(files)
+            .map(admit)
+            .buffer_unordered(CONCURRENCY)
+            .try_collect()
+            .await
     }
 
     /// Succeeds if the origin itself has just accepted the caller for a file.
@@ -142,7 +174,8 @@ impl Reader {
         }
     }
 
-    /// Answers a request for the bytes of a file. All of them are compared with its hash, and a range rests on attestations.
+    /// Answers a request for the bytes of a file. All of them are compared with its hash, and a range rests on
+    /// attestations.
     pub(crate) async fn content(
         &self,
         listing: &Listing,
@@ -155,7 +188,9 @@ impl Reader {
             .ok()
             .and_then(|digest| {
                 // A scoped file is also found by its digest.
-                listing.find(Object(digest)).or_else(|| listing.distinct().find(|file| file.sha256 == Some(digest)))
+                listing
+                    .find(Object(digest))
+                    .or_else(|| listing.distinct().find(|file| file.sha256 == Some(digest)))
             })
             .ok_or_else(|| Error::Changed(listing.url()))?;
         self.content_of(file, caller, request).await
@@ -165,16 +200,31 @@ impl Reader {
         let context = self.admit(file, caller).await?;
         // Nothing but its hash can prove a part of what was put.
         let verifies = has_no_origin(file) && request.headers.contains_key(http::header::RANGE);
-        let context = FetchContext { whole: true, verifies, ..context };
-        self.blobs.admitted_blob(context, file.size, request).await.map_err(|failure| explain(file, failure.into()))
+        let context = FetchContext {
+            whole: true,
+            verifies,
+            ..context
+        };
+        self.blobs
+            .admitted_blob(context, file.size, request)
+            .await
+            .map_err(|failure| explain(file, failure.into()))
     }
 
     pub(crate) fn status(&self, listing: &Listing) -> Status {
         let mut status = Status::default();
         for file in listing.distinct() {
-            let asleep = || self.store.is_asleep(&file.object.0).then(|| vec![(PieceSource::Earlier, file.size)]);
-            for (source, bytes) in
-                self.store.held(&file.object.0).map(|pin| pin.sources()).or_else(asleep).unwrap_or_default()
+            let asleep = || {
+                self.store
+                    .is_asleep(&file.object.0)
+                    .then(|| vec![(PieceSource::Earlier, file.size)])
+            };
+            for (source, bytes) in self
+                .store
+                .held(&file.object.0)
+                .map(|pin| pin.sources())
+                .or_else(asleep)
+                .unwrap_or_default()
             {
                 status.cached += bytes;
                 match source {
@@ -188,7 +238,11 @@ impl Reader {
     }
 
     async fn open(&self, file: &File, caller: &Caller, urgency: Urgency) -> Result<(Pin, Arc<FetchContext>), Error> {
-        let context = FetchContext { whole: true, urgency, ..self.admit(file, caller).await? };
+        let context = FetchContext {
+            whole: true,
+            urgency,
+            ..self.admit(file, caller).await?
+        };
         let pin = self.store.pin(file.object.0, file.size);
         Ok((
             pin.ok_or_else(|| Error::Unavailable("it is being read with another size; try again".into()))?,
@@ -198,7 +252,13 @@ impl Reader {
 
     /// Passes all bytes of a file to `take`, none of them twice. It fails unless they match the file's hash.
     async fn read(&self, pin: &Pin, context: &Arc<FetchContext>, mut take: impl FnMut(Bytes)) -> Result<(), Error> {
-        let reader = BlobReader::new(self.driver.clone(), pin.clone(), context.clone(), 0..pin.size(), Held::new());
+        let reader = BlobReader::new(
+            self.driver.clone(),
+            pin.clone(),
+            context.clone(),
+            0..pin.size(),
+            Held::new(),
+        );
         let mut reader = reader.with(Verification::of_whole(pin));
         let limit = self.stall.max(self.upstreams.whole_blob());
         let silent = |_| Error::Unavailable(format!("no source has sent a byte for {limit:?}"));
@@ -214,7 +274,9 @@ impl Reader {
     pub(crate) async fn read_all(&self, file: &File, caller: &Caller) -> Result<Vec<u8>, Error> {
         let (pin, context) = self.open(file, caller, Urgency::Demand).await?;
         let mut all = Vec::new();
-        self.read(&pin, &context, |bytes| all.extend_from_slice(&bytes)).await.map_err(|error| explain(file, error))?;
+        self.read(&pin, &context, |bytes| all.extend_from_slice(&bytes))
+            .await
+            .map_err(|error| explain(file, error))?;
         Ok(all)
     }
 
@@ -268,13 +330,20 @@ impl Reader {
         progress.set((0, listing.size()));
         let prove = |file: File| async move {
             let sums = self.prove_file(&file, caller, urgency, progress).await;
-            sums.map(|sums| (file.object, sums)).map_err(|error| error.about(format_args!("{:?}", file.path)))
+            sums.map(|sums| (file.object, sums))
+                .map_err(|error| error.about(format_args!("{:?}", file.path)))
         };
         let (small, large): (Vec<File>, Vec<File>) = listing.distinct().cloned().partition(|file| file.size <= PIECE);
         let all = |files, at_once| futures::stream::iter(files).map(prove).buffer_unordered(at_once);
         let sums: HashMap<Object, Vec<u8>> =
-            futures::stream::select(all(small, SMALL_CONCURRENCY), all(large, CONCURRENCY)).try_collect().await?;
-        Ok(listing.distinct().flat_map(|file| &sums[&file.object]).copied().collect())
+            futures::stream::select(all(small, SMALL_CONCURRENCY), all(large, CONCURRENCY))
+                .try_collect()
+                .await?;
+        Ok(listing
+            .distinct()
+            .flat_map(|file| &sums[&file.object])
+            .copied()
+            .collect())
     }
 
     /// Brings all files of a listing, which are retained, onto this node's disk.
@@ -282,13 +351,21 @@ impl Reader {
         let store = self.store.clone();
         let blobs = listing.blobs();
         self.tasks
-            .blocking(move || blobs.keys().filter_map(|digest| store.held(digest)).for_each(|pin| store.reclaim(&pin)))
+            .blocking(move || {
+                blobs
+                    .keys()
+                    .filter_map(|digest| store.held(digest))
+                    .for_each(|pin| store.reclaim(&pin))
+            })
             .await;
         self.prove(listing, caller, Urgency::Demand, progress).await?;
         for file in listing.distinct() {
             let (pin, context) = self.open(file, caller, Urgency::Demand).await?;
-            if let Err(Some(error)) =
-                self.driver.filler().fill_range(&pin, &context, 0..pin.pieces(), Fill::Awaited, || true).await
+            if let Err(Some(error)) = self
+                .driver
+                .filler()
+                .fill_range(&pin, &context, 0..pin.pieces(), Fill::Awaited, || true)
+                .await
             {
                 return Err(explain(file, error.into()));
             }

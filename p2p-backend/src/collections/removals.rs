@@ -35,8 +35,16 @@ impl Removals {
             }
             String::new()
         });
-        let ids = text.lines().filter_map(|line| line.parse().ok()).take(MAX_REMOVALS).collect();
-        Self { path, ids: Mutex::new(ids), writing: Mutex::default() }
+        let ids = text
+            .lines()
+            .filter_map(|line| line.parse().ok())
+            .take(MAX_REMOVALS)
+            .collect();
+        Self {
+            path,
+            ids: Mutex::new(ids),
+            writing: Mutex::default(),
+        }
     }
 
     pub(crate) fn contains(&self, id: &PutId) -> bool {

@@ -1,7 +1,7 @@
 //! Which revision a digest belongs to: requests for manifests and blobs name none.
 //!
-//! Each repository has one document, with a line for each image: its revision, and the beginnings of its parts' digests. It is only a hint:
-//! the origin lists the revision for the caller, and the image must have the digest.
+//! Each repository has one document, with a line for each image: its revision, and the beginnings of its parts'
+//! digests. It is only a hint: the origin lists the revision for the caller, and the image must have the digest.
 
 use std::sync::{Arc, Mutex};
 
@@ -20,7 +20,10 @@ const MAX_REPOSITORIES: usize = 256;
 
 fn key_of(address: &Address) -> Digest {
     let repository = address.image_repository().unwrap_or_default();
-    Digest(blake3::derive_key("shoal documents: the images of a repository", repository.as_bytes()))
+    Digest(blake3::derive_key(
+        "shoal documents: the images of a repository",
+        repository.as_bytes(),
+    ))
 }
 
 fn short(digest: &Digest) -> String {
@@ -47,7 +50,10 @@ pub(crate) struct Revisions {
 
 impl Revisions {
     pub(crate) fn new(services: &Services) -> Arc<Self> {
-        Arc::new(Self { documents: services.documents.clone(), bodies: Mutex::default() })
+        Arc::new(Self {
+            documents: services.documents.clone(),
+            bodies: Mutex::default(),
+        })
     }
 
     /// Returns this node's lines and, unless those have `digest`, the cluster's.
@@ -62,14 +68,21 @@ impl Revisions {
         add(&mut lines, lock(&self.bodies).get(&key).map_or(&[], String::as_bytes));
         add(&mut lines, &self.documents.get(key).await.unwrap_or_default().body);
         if digest.is_none_or(|digest| revision_of(&lines, digest).is_none()) {
-            add(&mut lines, &self.documents.hint_of_peers(key).await.unwrap_or_default().body);
+            add(
+                &mut lines,
+                &self.documents.hint_of_peers(key).await.unwrap_or_default().body,
+            );
         }
         lines
     }
 
     /// Returns the address of the image that has a digest, as far as it is known.
     pub(crate) async fn with_digest(&self, address: Address, digest: &Digest) -> Address {
-        let lines = if address.is_default() { self.lines(&address, Some(digest)).await } else { Vec::new() };
+        let lines = if address.is_default() {
+            self.lines(&address, Some(digest)).await
+        } else {
+            Vec::new()
+        };
         revision_of(&lines, digest).map_or_else(|| address.clone(), |revision| address.at(revision))
     }
 
@@ -91,6 +104,8 @@ impl Revisions {
         lines.truncate(MAX_LINES);
         let body = lines.join("\n");
         lock(&self.bodies).insert(key, body.clone());
-        self.documents.keep(key, &among_members(body.into()), before.as_ref()).await;
+        self.documents
+            .keep(key, &among_members(body.into()), before.as_ref())
+            .await;
     }
 }

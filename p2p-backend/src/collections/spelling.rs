@@ -17,7 +17,11 @@ pub(crate) fn spelled(name: &str) -> String {
     }
     let capitals = name.bytes().zip(1_u32..).filter(|(byte, _)| byte.is_ascii_uppercase());
     let positions: String = capitals.map(|(_, position)| format!("-{position}")).collect();
-    if positions.is_empty() { lower } else { format!("{lower}-{positions}") }
+    if positions.is_empty() {
+        lower
+    } else {
+        format!("{lower}-{positions}")
+    }
 }
 
 /// None if a position is not that of a letter.
@@ -27,7 +31,9 @@ pub(crate) fn plain(part: &str) -> Option<String> {
             .ok()
             .filter(|name| !name.is_empty() && !name.contains('/'));
     }
-    let Some((lower, positions)) = part.split_once("--") else { return is_part(part).then(|| part.to_owned()) };
+    let Some((lower, positions)) = part.split_once("--") else {
+        return is_part(part).then(|| part.to_owned());
+    };
     let mut name = lower.as_bytes().to_vec();
     for position in positions.split('-') {
         let letter = name.get_mut(position.parse::<usize>().ok()?.checked_sub(1)?)?;
@@ -65,18 +71,30 @@ mod tests {
             ("Qwen2.5-7B", "qwen2.5-7b--1-10"),
             ("a_-b", "615f2d62--x"),
         ] {
-            assert_eq!((spelled(name).as_str(), plain(expected).as_deref()), (expected, Some(name)));
+            assert_eq!(
+                (spelled(name).as_str(), plain(expected).as_deref()),
+                (expected, Some(name))
+            );
             assert!(is_part(expected));
         }
-        assert_eq!(["a--0", "a--2", "a1--2", "a--b", "zz--x", "2f--x"].map(plain), [const { None }; 6]);
+        assert_eq!(
+            ["a--0", "a--2", "a1--2", "a--b", "zz--x", "2f--x"].map(plain),
+            [const { None }; 6]
+        );
     }
 
     #[test]
     fn every_word_has_a_spelling() {
-        for (revision, expected) in
-            [("c1", "c1"), ("c1--q4_k", "c1--q4_k"), ("c1--.", "c1--2e--x"), ("c1--61--x", "c1--61--x")]
-        {
-            assert_eq!([spelled_revision(revision), plain_revision(expected)], [expected, revision]);
+        for (revision, expected) in [
+            ("c1", "c1"),
+            ("c1--q4_k", "c1--q4_k"),
+            ("c1--.", "c1--2e--x"),
+            ("c1--61--x", "c1--61--x"),
+        ] {
+            assert_eq!(
+                [spelled_revision(revision), plain_revision(expected)],
+                [expected, revision]
+            );
         }
     }
 }

@@ -38,11 +38,16 @@ fn of_weights(path: &str) -> Option<String> {
 
 /// `*` stands for any text.
 fn matches(pattern: &str, path: &str) -> bool {
-    let Some((first, rest)) = pattern.split_once('*') else { return pattern == path };
+    let Some((first, rest)) = pattern.split_once('*') else {
+        return pattern == path;
+    };
     let (middle, last) = rest.rsplit_once('*').unwrap_or(("", rest));
     let between = path.strip_prefix(first).and_then(|path| path.strip_suffix(last));
     between.is_some_and(|between| {
-        middle.split('*').try_fold(between, |left, part| Some(left.split_once(part)?.1)).is_some()
+        middle
+            .split('*')
+            .try_fold(between, |left, part| Some(left.split_once(part)?.1))
+            .is_some()
     })
 }
 
@@ -51,7 +56,9 @@ pub(super) fn select<T>(files: &mut Vec<T>, path: impl Fn(&T) -> &str, patterns:
     let verdict = |pattern: &str, file: &T| of_weights(path(file)).map(|path| matches(pattern, &path));
     let mut patterns = patterns.iter().map(|pattern| pattern.to_lowercase());
     let chosen = patterns.find(|pattern| files.iter().any(|file| verdict(pattern, file) == Some(true)));
-    chosen.map(|pattern| files.retain(|file| verdict(&pattern, file) != Some(false))).is_some()
+    chosen
+        .map(|pattern| files.retain(|file| verdict(&pattern, file) != Some(false)))
+        .is_some()
 }
 
 pub(super) fn is_weights(path: &str) -> bool {
@@ -69,8 +76,9 @@ fn part_of(path: &str) -> Option<(&str, Vec<String>)> {
     let mut part = Vec::new();
     let mut is_precision = false;
     for word in words.into_iter().filter(|word| !FRAMEWORKS.contains(word)) {
-        let begins =
-            word.split_once(|c: char| c.is_ascii_digit()).is_some_and(|(letters, _)| PRECISIONS.contains(&letters));
+        let begins = word
+            .split_once(|c: char| c.is_ascii_digit())
+            .is_some_and(|(letters, _)| PRECISIONS.contains(&letters));
         // As in `q4_k_m`.
         is_precision = begins || (is_precision && (word.len() <= 2 || word == "xxs"));
         part.extend((!is_precision).then(|| word.to_owned()));
@@ -84,7 +92,9 @@ pub(super) fn lost<'p>(all: impl Iterator<Item = &'p str>, kept: impl Iterator<I
     let folders: BTreeSet<&str> = parts.iter().map(|(folder, _)| *folder).chain([""]).collect();
     let named = all.filter_map(|path| {
         let (folder, part) = part_of(path)?;
-        parts.insert((folder, part)).then_some(if folders.contains(folder) { path } else { folder })
+        parts
+            .insert((folder, part))
+            .then_some(if folders.contains(folder) { path } else { folder })
     });
     BTreeSet::from_iter(named).into_iter().map(str::to_owned).collect()
 }
@@ -96,24 +106,55 @@ mod tests {
     #[test]
     fn other_formats_of_a_kept_part_are_no_loss() {
         for (kept, dropped, expected) in [
-            ("model.safetensors", "pytorch_model.bin tf_model.h5 2_Dense/pytorch_model.bin 2_Dense/a.pt", "2_Dense/"),
-            ("model-00001-of-00002.safetensors", "pytorch_model.bin.index.json colbert_linear.pt", "colbert_linear.pt"),
-            ("m-7b-Q4_K_M.gguf", "m-7b-IQ2_XXS.gguf m-7b-f16.gguf mmproj-m-7b-f16.gguf", "mmproj-m-7b-f16.gguf"),
-            ("u/diffusion_pytorch_model.fp16.safetensors", "u/diffusion_pytorch_model.bin all.ckpt", "all.ckpt"),
+            (
+                "model.safetensors",
+                "pytorch_model.bin tf_model.h5 2_Dense/pytorch_model.bin 2_Dense/a.pt",
+                "2_Dense/",
+            ),
+            (
+                "model-00001-of-00002.safetensors",
+                "pytorch_model.bin.index.json colbert_linear.pt",
+                "colbert_linear.pt",
+            ),
+            (
+                "m-7b-Q4_K_M.gguf",
+                "m-7b-IQ2_XXS.gguf m-7b-f16.gguf mmproj-m-7b-f16.gguf",
+                "mmproj-m-7b-f16.gguf",
+            ),
+            (
+                "u/diffusion_pytorch_model.fp16.safetensors",
+                "u/diffusion_pytorch_model.bin all.ckpt",
+                "all.ckpt",
+            ),
             ("m-q4_0.gguf", "m-q8_0-vae.gguf config.json", "m-q8_0-vae.gguf"),
         ] {
-            assert_eq!(lost(kept.split(' ').chain(dropped.split(' ')), kept.split(' ')).join(" "), expected);
+            assert_eq!(
+                lost(kept.split(' ').chain(dropped.split(' ')), kept.split(' ')).join(" "),
+                expected
+            );
         }
     }
 
     #[test]
     fn first_matching_pattern_selects_weights_only() {
-        let all = ["tokenizer.model", "m-1.safetensors", "m.safetensors.index.json", "p.bin", "q/m.Q4_K_M.gguf"];
+        let all = [
+            "tokenizer.model",
+            "m-1.safetensors",
+            "m.safetensors.index.json",
+            "p.bin",
+            "q/m.Q4_K_M.gguf",
+        ];
         let selected = |patterns: &[&str]| {
-            let (mut files, patterns) = (all.to_vec(), patterns.iter().map(|it| (*it).to_owned()).collect::<Vec<_>>());
+            let (mut files, patterns) = (
+                all.to_vec(),
+                patterns.iter().map(|it| (*it).to_owned()).collect::<Vec<_>>(),
+            );
             select(&mut files, |path| path, &patterns).then(|| files.join(" "))
         };
-        assert_eq!(selected(&["*.h5", "*.safetensors", "*.bin"]).unwrap(), all[..3].join(" "));
+        assert_eq!(
+            selected(&["*.h5", "*.safetensors", "*.bin"]).unwrap(),
+            all[..3].join(" ")
+        );
         assert_eq!(selected(&["p.bin"]).unwrap(), "tokenizer.model p.bin");
         assert_eq!(selected(&["q*q4_K*.gguf"]).unwrap(), "tokenizer.model q/m.Q4_K_M.gguf");
         assert_eq!([selected(&[]), selected(&["*.model", "p.b*.bin"])], [None, None]);

@@ -25,12 +25,18 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn new(services: &Services) -> Arc<Self> {
-        Arc::new(Self { driver: services.driver.clone(), store: services.store.clone() })
+        Arc::new(Self {
+            driver: services.driver.clone(),
+            store: services.store.clone(),
+        })
     }
 
     pub(crate) async fn pin_of(&self, file: &File) -> Result<Pin, Error> {
         self.driver.wake(file.object.0).await;
-        let is_other = self.store.held(&file.object.0).is_some_and(|pin| pin.proved() && pin.size() != file.size);
+        let is_other = self
+            .store
+            .held(&file.object.0)
+            .is_some_and(|pin| pin.proved() && pin.size() != file.size);
         let pin = (!is_other).then(|| self.store.pin(file.object.0, file.size)).flatten();
         pin.ok_or_else(|| Error::Invalid(format!("{:?} has the sha256 of a file of another size", file.path)))
     }
@@ -73,5 +79,7 @@ impl Writer {
 
 async fn written(task: tokio::task::JoinHandle<std::io::Result<bool>>) -> Result<(), Error> {
     let is_stored = task.await.map_err(std::io::Error::other)??;
-    is_stored.then_some(()).ok_or_else(|| Error::NoRoom("the mirror's disk is full; free some space".into()))
+    is_stored
+        .then_some(())
+        .ok_or_else(|| Error::NoRoom("the mirror's disk is full; free some space".into()))
 }

@@ -42,15 +42,24 @@ const LAYERED: &[(&str, &str)] = &[
 /// Puts directives for today's modules before `filter`, whose own therefore win. Doing it twice changes nothing.
 pub(crate) fn with_moved_targets(filter: &str) -> String {
     let mut added = Vec::new();
-    for directive in filter.split(',').filter_map(|directive| directive.trim().strip_prefix("nydus_backend")) {
+    for directive in filter
+        .split(',')
+        .filter_map(|directive| directive.trim().strip_prefix("nydus_backend"))
+    {
         let (path, rest) = directive.split_at(directive.find(['=', '[']).unwrap_or(directive.len()));
         let module = path.trim_start_matches("::");
         let mut targets = match module.split("::").next() {
             Some("" | "config" | "credentials" | "http" | "registry") => vec![format!("nydus_registry{path}")],
-            _ if module == "mirror" => ["cache", "proxy", "transfer"].map(|new| format!("nydus_backend::{new}")).into(),
+            _ if module == "mirror" => ["cache", "proxy", "transfer"]
+                .map(|new| format!("nydus_backend::{new}"))
+                .into(),
             _ => Vec::new(),
         };
-        if let Some((below, new)) = MOVED.iter().rev().find_map(|(old, new)| Some((module.strip_prefix(old)?, new))) {
+        if let Some((below, new)) = MOVED
+            .iter()
+            .rev()
+            .find_map(|(old, new)| Some((module.strip_prefix(old)?, new)))
+        {
             targets.extend(new.iter().map(|new| format!("nydus_backend::{new}{below}")));
         }
         added.extend(targets.into_iter().map(|target| format!("{target}{rest},")));
@@ -63,9 +72,12 @@ pub(crate) fn with_moved_targets(filter: &str) -> String {
 
 /// Returns directives for the lines that have left a module which `filter` names.
 fn with_layered_targets(filter: &str) -> Vec<String> {
-    let directives = filter.split(',').filter_map(|directive| directive.trim().strip_prefix("nydus_backend::"));
-    let mut directives: Vec<_> =
-        directives.map(|text| text.split_at(text.find(['=', '[']).unwrap_or(text.len()))).collect();
+    let directives = filter
+        .split(',')
+        .filter_map(|directive| directive.trim().strip_prefix("nydus_backend::"));
+    let mut directives: Vec<_> = directives
+        .map(|text| text.split_at(text.find(['=', '[']).unwrap_or(text.len())))
+        .collect();
     // Of two directives for one target the later wins, and that must be the more specific one.
     directives.sort_by_key(|(module, _)| module.len());
     let mut added = Vec::new();
@@ -90,18 +102,33 @@ mod tests {
         for (filter, added) in [
             ("info,nydus_backend::proxy=off", ""),
             ("info,nydus_backend=debug", "nydus_registry=debug,"),
-            ("nydus_backend::registry::token=trace", "nydus_registry::registry::token=trace,"),
+            (
+                "nydus_backend::registry::token=trace",
+                "nydus_registry::registry::token=trace,",
+            ),
             ("nydus_backend::node::gossip=off", "nydus_backend::cluster::gossip=off,"),
-            ("nydus_backend::mirror::driver::asking=trace", "nydus_backend::transfer::peer_requests=trace,"),
+            (
+                "nydus_backend::mirror::driver::asking=trace",
+                "nydus_backend::transfer::peer_requests=trace,",
+            ),
             (
                 "nydus_backend::mirror",
                 "nydus_backend::cache,nydus_backend::proxy,nydus_backend::transfer,\
                  nydus_backend::peers,nydus_backend::mirror::upkeep,nydus_backend::upstream,",
             ),
-            ("nydus_backend::transfer::upstream::link=off", "nydus_backend::upstream::link=off,"),
-            ("nydus_backend::sources=debug", "nydus_backend::upstream::source::s3=debug,"),
+            (
+                "nydus_backend::transfer::upstream::link=off",
+                "nydus_backend::upstream::link=off,",
+            ),
+            (
+                "nydus_backend::sources=debug",
+                "nydus_backend::upstream::source::s3=debug,",
+            ),
         ] {
-            assert_eq!(with_moved_targets(&with_moved_targets(filter)), format!("{added}{filter}"));
+            assert_eq!(
+                with_moved_targets(&with_moved_targets(filter)),
+                format!("{added}{filter}")
+            );
         }
     }
 }

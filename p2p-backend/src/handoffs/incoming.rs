@@ -28,7 +28,13 @@ impl Incoming {
         let path = store.dir().join(format!("incoming-{}", rand::random::<u64>()));
         let file = private::options().read(true).write(true).create_new(true).open(&path)?;
         fs::remove_file(&path)?;
-        Ok(Self { allocation: store.allocation(), store, file, size: 0, hash: Sha256::default() })
+        Ok(Self {
+            allocation: store.allocation(),
+            store,
+            file,
+            size: 0,
+            hash: Sha256::default(),
+        })
     }
 
     pub(super) fn size(&self) -> u64 {

@@ -74,7 +74,11 @@ impl Control {
             }
             listener => Some(listener?),
         };
-        Ok(Self { listener, path, in_cluster })
+        Ok(Self {
+            listener,
+            path,
+            in_cluster,
+        })
     }
 
     /// Serves until dropped, and makes the socket again if it is deleted.
@@ -93,8 +97,14 @@ impl Control {
         };
         let mut router = Router::new()
             .route("/cache", get(move |services| list(services, listed)))
-            .route("/status", get(async move || Json(&status.cluster().await.full).into_response()))
-            .route("/hosts", get(hosts_sha256).put(replace_hosts).with_state(features.hosts.clone()))
+            .route(
+                "/status",
+                get(async move || Json(&status.cluster().await.full).into_response()),
+            )
+            .route(
+                "/hosts",
+                get(hosts_sha256).put(replace_hosts).with_state(features.hosts.clone()),
+            )
             .route("/status/failures", post(failures))
             .route("/cache/prune", post(prune))
             .route("/store/epoch", post(async move || Json(asked.load(Ordering::Relaxed))))
@@ -118,8 +128,9 @@ impl Control {
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
             if services.store.owns_dir() {
-                self.listener =
-                    listen(&self.path).inspect_err(|error| tracing::debug!(%error, "no control socket yet")).ok();
+                self.listener = listen(&self.path)
+                    .inspect_err(|error| tracing::debug!(%error, "no control socket yet"))
+                    .ok();
             }
         }
     }
@@ -144,15 +155,27 @@ async fn replace_hosts(State(hosts): State<Arc<HostsFile>>, body: Bytes) -> Repl
 }
 
 async fn forget(State(services): State<Services>, Part(digest): Part<String>) -> Reply {
-    let digest = digest.strip_prefix("sha256:").and_then(|hex| hex.parse::<Digest>().ok());
-    let digest = digest.ok_or((StatusCode::BAD_REQUEST, "give a digest: sha256: and 64 hex digits".into()))?;
+    let digest = digest
+        .strip_prefix("sha256:")
+        .and_then(|hex| hex.parse::<Digest>().ok());
+    let digest = digest.ok_or((
+        StatusCode::BAD_REQUEST,
+        "give a digest: sha256: and 64 hex digits".into(),
+    ))?;
     Ok((StatusCode::ACCEPTED, Json(services.driver.eraser().forget(digest))).into_response())
 }
 
 async fn list(State(services): State<Services>, pins: Arc<Pins>) -> Reply {
     blocking(move || {
         let (items, sources) = pins.items();
-        by_digests(Cache { items, sources, ..Inspector::of(&services.store).describe() }, &services)
+        by_digests(
+            Cache {
+                items,
+                sources,
+                ..Inspector::of(&services.store).describe()
+            },
+            &services,
+        )
     })
     .await
 }
@@ -161,13 +184,23 @@ async fn list(State(services): State<Services>, pins: Arc<Pins>) -> Reply {
 fn stated(services: &Services) -> HashMap<Digest, Digest> {
     let of_file = |document| Some((services.scopes.object_of(&document)?.0, document.object()?.0));
     let mut stated = services.store.stated();
-    stated.extend(services.documents.disk().files().filter_map(of_file).filter(|(name, digest)| name != digest));
+    stated.extend(
+        services
+            .documents
+            .disk()
+            .files()
+            .filter_map(of_file)
+            .filter(|(name, digest)| name != digest),
+    );
     stated
 }
 
 /// Returns the digest under which a blob is listed.
 fn listed_as(name: String, stated: &HashMap<Digest, Digest>) -> String {
-    name.parse().ok().and_then(|name| stated.get(&name)).map_or(name, Digest::to_string)
+    name.parse()
+        .ok()
+        .and_then(|name| stated.get(&name))
+        .map_or(name, Digest::to_string)
 }
 
 /// Lists scoped blobs under the digests by which images and indexes name them. Copies in several scopes add up.
@@ -175,7 +208,9 @@ fn by_digests(mut cache: Cache, services: &Services) -> Cache {
     let stated = stated(services);
     for (name, digest) in &stated {
         let name = name.to_string();
-        let Some(mut copy) = cache.blobs.remove(&name) else { continue };
+        let Some(mut copy) = cache.blobs.remove(&name) else {
+            continue;
+        };
         if let Some(other) = cache.blobs.get(&digest.to_string()) {
             copy.used += other.used;
             copy.cached = copy.cached.max(other.cached);
@@ -183,15 +218,28 @@ fn by_digests(mut cache: Cache, services: &Services) -> Cache {
         }
         cache.blobs.insert(digest.to_string(), copy);
     }
-    for blobs in cache.items.iter_mut().map(|item| &mut item.blobs).chain(cache.sources.values_mut()) {
-        *blobs = std::mem::take(blobs).into_iter().map(|name| listed_as(name, &stated)).collect();
+    for blobs in cache
+        .items
+        .iter_mut()
+        .map(|item| &mut item.blobs)
+        .chain(cache.sources.values_mut())
+    {
+        *blobs = std::mem::take(blobs)
+            .into_iter()
+            .map(|name| listed_as(name, &stated))
+            .collect();
     }
     cache
 }
 
 /// Adds the scoped blobs that are listed under these digests.
 fn with_copies(mut digests: HashSet<Digest>, stated: &HashMap<Digest, Digest>) -> HashSet<Digest> {
-    let copies = Vec::from_iter(stated.iter().filter(|(_, digest)| digests.contains(digest)).map(|(name, _)| *name));
+    let copies = Vec::from_iter(
+        stated
+            .iter()
+            .filter(|(_, digest)| digests.contains(digest))
+            .map(|(name, _)| *name),
+    );
     digests.extend(copies);
     digests
 }
@@ -203,18 +251,34 @@ async fn prune(State(services): State<Services>, body: Bytes) -> Reply {
         let stated = stated(&services);
         let blobs = blobs.map(|blobs| with_copies(blobs, &stated));
         services.upstreams.close_idle(blobs.is_none());
-        let documents = if blobs.is_none() { services.documents.disk().prune(to) } else { 0 };
+        let documents = if blobs.is_none() {
+            services.documents.disk().prune(to)
+        } else {
+            0
+        };
         let pruned = Inspector::of(&services.store).prune(blobs.as_ref(), to);
-        let kept = pruned.kept.into_iter().map(|(name, reason)| (listed_as(name, &stated), reason)).collect();
-        Pruned { freed: pruned.freed + documents, kept }
+        let kept = pruned
+            .kept
+            .into_iter()
+            .map(|(name, reason)| (listed_as(name, &stated), reason))
+            .collect();
+        Pruned {
+            freed: pruned.freed + documents,
+            kept,
+        }
     })
     .await
 }
 
 async fn verify(State(services): State<Services>, body: Bytes) -> Reply {
     let blobs = digests(parse::<Verify>(&body)?.blobs)?;
-    blocking(move || services.driver.checker().verify_cache(blobs.map(|blobs| with_copies(blobs, &stated(&services)))))
-        .await
+    blocking(move || {
+        services
+            .driver
+            .checker()
+            .verify_cache(blobs.map(|blobs| with_copies(blobs, &stated(&services))))
+    })
+    .await
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, (StatusCode, String)> {
@@ -222,8 +286,20 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, (StatusCode, String)> {
 }
 
 fn digests(blobs: Option<Vec<String>>) -> Result<Option<HashSet<Digest>>, (StatusCode, String)> {
-    let malformed = |hex: &str| (StatusCode::BAD_REQUEST, format!("{hex:?} is not a digest: give 64 hex digits"));
-    blobs.map(|blobs| blobs.iter().map(|hex| hex.parse().map_err(|_| malformed(hex))).collect()).transpose()
+    let malformed = |hex: &str| {
+        (
+            StatusCode::BAD_REQUEST,
+            format!("{hex:?} is not a digest: give 64 hex digits"),
+        )
+    };
+    blobs
+        .map(|blobs| {
+            blobs
+                .iter()
+                .map(|hex| hex.parse().map_err(|_| malformed(hex)))
+                .collect()
+        })
+        .transpose()
 }
 
 async fn blocking<T: Serialize>(work: impl FnOnce() -> T + Send + 'static) -> Reply {

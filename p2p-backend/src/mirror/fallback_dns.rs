@@ -27,5 +27,10 @@ async fn resolve(path: PathBuf, name: String) -> io::Result<Vec<IpAddr>> {
         builder.with_options(options).build().map_err(io::Error::other)
     };
     let resolver = tokio::task::spawn_blocking(build).await??;
-    Ok(resolver.lookup_ip(name).await.map_err(io::Error::other)?.iter().collect())
+    Ok(resolver
+        .lookup_ip(name)
+        .await
+        .map_err(io::Error::other)?
+        .iter()
+        .collect())
 }

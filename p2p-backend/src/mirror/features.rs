@@ -117,7 +117,11 @@ impl Features {
         PeerRoutes::default()
             .with(documents::GET, &services.documents, Documents::answer_get)
             .with(documents::OFFER, &services.documents, Documents::answer_offer)
-            .with(shortcut::LOCATE, &Arc::from(&services.sources[..]), shortcut::answer_peer)
+            .with(
+                shortcut::LOCATE,
+                &Arc::from(&services.sources[..]),
+                shortcut::answer_peer,
+            )
             .with(KEEP, &self.replicas, Replicas::answer_peer)
             .with(ORDER, &self.worker, Worker::answer_order)
             .with(DEMAND, &self.worker, Worker::answer_demand)

@@ -1,4 +1,5 @@
-//! Takes the requests of `listen` and `pod_listen`: checks the password, applies the proxy rules, and chooses the front end.
+//! Takes the requests of `listen` and `pod_listen`: checks the password, applies the proxy rules, and chooses the front
+//! end.
 
 use std::sync::Arc;
 
@@ -57,18 +58,27 @@ impl std::fmt::Debug for Password {
 impl Password {
     /// Blocks.
     pub(super) fn read(config: &ProxyConfig) -> Result<Option<Self>, PrepareError> {
-        let Some((user, path)) = config.username.as_ref().zip(config.password_file.as_ref()) else { return Ok(None) };
+        let Some((user, path)) = config.username.as_ref().zip(config.password_file.as_ref()) else {
+            return Ok(None);
+        };
         let read = || {
             let text = input::read_text(path, input::MAX_CONFIG)?;
             let password = text.lines().next().map(str::trim).filter(|line| !line.is_empty());
             let password = password.ok_or_else(|| std::io::Error::other("its first line is empty"))?;
             Ok(Some(Self(blake3::hash(format!("{user}:{password}").as_bytes()))))
         };
-        read().map_err(|source| PrepareError::Password { of: "[proxy]".into(), path: path.clone(), source })
+        read().map_err(|source| PrepareError::Password {
+            of: "[proxy]".into(),
+            path: path.clone(),
+            source,
+        })
     }
 
     fn accepts(&self, header: &HeaderValue) -> bool {
-        let basic = header.as_bytes().split_at_checked(6).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"basic "));
+        let basic = header
+            .as_bytes()
+            .split_at_checked(6)
+            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"basic "));
         let account =
             basic.and_then(|(_, rest)| base64::engine::general_purpose::STANDARD.decode(rest.trim_ascii()).ok());
         account.is_some_and(|account| blake3::hash(&account) == self.0)
@@ -92,7 +102,10 @@ impl Front {
         {
             let why = "send the account of this mirror's [proxy] section as Proxy-Authorization, as in http_proxy=http://USER:PASSWORD@HOST:PORT";
             let mut answer = self.refuse(StatusCode::PROXY_AUTHENTICATION_REQUIRED, why);
-            answer.headers_mut().insert(PROXY_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"nydus-p2p\""));
+            answer.headers_mut().insert(
+                PROXY_AUTHENTICATE,
+                HeaderValue::from_static("Basic realm=\"nydus-p2p\""),
+            );
             return answer;
         }
         if listener == Listener::Node && !is_proxied && request.headers().contains_key(FOLLOWED) {
@@ -103,7 +116,10 @@ impl Front {
         }
         // A startup profile is all that a caller can store without a token.
         if request.method() == Method::PUT && !is_local && request.uri().path().contains("/profiles/") {
-            return self.refuse(StatusCode::FORBIDDEN, "startup profiles are taken only from this machine");
+            return self.refuse(
+                StatusCode::FORBIDDEN,
+                "startup profiles are taken only from this machine",
+            );
         }
         if !is_proxied && !is_tunnel && Handoffs::serves(request.uri()) {
             return Box::pin(self.handoffs.answer(request)).await;
@@ -135,7 +151,9 @@ impl Front {
         if !path.starts_with("/v2")
             && !is_tunnel
             && let Err(refused @ Refused::Path(_)) =
-                self.proxy.parser.read(request.method(), request.uri(), request.headers())
+                self.proxy
+                    .parser
+                    .read(request.method(), request.uri(), request.headers())
         {
             return self.refuse(refused.status(), &format!("{refused}. {}", self.sources.routes()));
         }
@@ -153,7 +171,10 @@ impl Front {
         let realm = has_realm.then(|| OwnRealm::of(&request, has_login, guarded)).flatten();
         let mut answer = match realm.as_ref().and_then(|_| OwnRealm::answer(&request, has_login)) {
             Some(answer) => {
-                let labels = ResponseLabels { kind: "ping", code: answer.status().as_u16() };
+                let labels = ResponseLabels {
+                    kind: "ping",
+                    code: answer.status().as_u16(),
+                };
                 self.metrics.requests.get_or_create(&labels).inc();
                 answer
             }
@@ -172,11 +193,18 @@ impl Front {
         let url = rule.map_or_else(|| Some(asked.clone()), |rule| rule.rewrite(&asked));
         let url = url.ok_or("the `redirect` of the matching rule gives no URL; correct it")?;
         let is_for_registry = |uri: &Uri| self.proxy.parser.read(request.method(), uri, request.headers()).is_ok();
-        if let Some(uri) = url.as_str().parse().ok().filter(|uri| listener == Listener::Node && is_for_registry(uri)) {
+        if let Some(uri) = url
+            .as_str()
+            .parse()
+            .ok()
+            .filter(|uri| listener == Listener::Node && is_for_registry(uri))
+        {
             return Ok(Destination::Uri(uri));
         }
-        let is_forced =
-            request.headers().get(USE_P2P).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"));
+        let is_forced = request
+            .headers()
+            .get(USE_P2P)
+            .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"));
         if let Some((source, locator)) = self.catalog.server_of(&url) {
             return Ok(Destination::File(Proxied {
                 source,
@@ -201,12 +229,22 @@ impl Front {
     }
 
     fn refuse(&self, status: StatusCode, why: &str) -> Response {
-        let labels = ResponseLabels { kind: "refused", code: status.as_u16() };
+        let labels = ResponseLabels {
+            kind: "refused",
+            code: status.as_u16(),
+        };
         self.metrics.requests.get_or_create(&labels).inc();
-        let headers = [("x-dragonfly-error-type", "proxy"), (X_CONTENT_TYPE_OPTIONS.as_str(), "nosniff")];
+        let headers = [
+            ("x-dragonfly-error-type", "proxy"),
+            (X_CONTENT_TYPE_OPTIONS.as_str(), "nosniff"),
+        ];
         let mut answer = (status, headers, format!("nydus-p2p: {why}\n")).into_response();
         // A hub's clients print it, also for HEAD.
-        answer.headers_mut().extend(why.parse().ok().map(|why| (HeaderName::from_static("x-error-message"), why)));
+        answer.headers_mut().extend(
+            why.parse()
+                .ok()
+                .map(|why| (HeaderName::from_static("x-error-message"), why)),
+        );
         answer
     }
 }

@@ -17,16 +17,25 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    /// With the query `alive`, any answer will do: a restart helps against a hang, but not against a slow disk or many callers.
+    /// With the query `alive`, any answer will do: a restart helps against a hang, but not against a slow disk or many
+    /// callers.
     pub(crate) async fn answer(&self, query: Option<&str>) -> (StatusCode, String) {
-        if query == Some("alive") { (StatusCode::OK, "ok\n".into()) } else { self.check().await }
+        if query == Some("alive") {
+            (StatusCode::OK, "ok\n".into())
+        } else {
+            self.check().await
+        }
     }
 
     /// Checks listener and disk; the response names the failure.
     pub(crate) async fn check(&self) -> (StatusCode, String) {
         let mut to = self.listen;
         if to.ip().is_unspecified() {
-            to.set_ip(if to.is_ipv4() { [127, 0, 0, 1].into() } else { std::net::Ipv6Addr::LOCALHOST.into() });
+            to.set_ip(if to.is_ipv4() {
+                [127, 0, 0, 1].into()
+            } else {
+                std::net::Ipv6Addr::LOCALHOST.into()
+            });
         }
         let listener = match tokio::time::timeout(CHECK_TIMEOUT, tokio::net::TcpStream::connect(to)).await {
             Ok(Ok(_)) => None,

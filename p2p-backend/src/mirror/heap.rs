@@ -1,7 +1,7 @@
 //! Gives freed memory back to the kernel.
 //!
-//! Once glibc has seen a block of a piece's size freed, it takes such blocks from its heaps, and it shrinks a heap only at the end. Mapping
-//! each piece anew instead would cost a page fault for every 4 KiB.
+//! Once glibc has seen a block of a piece's size freed, it takes such blocks from its heaps, and it shrinks a heap only
+//! at the end. Mapping each piece anew instead would cost a page fault for every 4 KiB.
 
 use std::time::Duration;
 

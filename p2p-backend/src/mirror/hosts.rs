@@ -1,4 +1,5 @@
-//! Takes the node's hosts of registries from a program that may read containerd's files, and keeps them for the next start.
+//! Takes the node's hosts of registries from a program that may read containerd's files, and keeps them for the next
+//! start.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -59,7 +60,11 @@ impl HostsFile {
         let hosts: Hosts = serde_json::from_slice(table)?;
         let mut sha256 = lock(&self.sha256);
         self.registries.set_hosts(&hosts);
-        if self.upstreams.links().follow(hosts, |registry| self.driver.lend(registry)) {
+        if self
+            .upstreams
+            .links()
+            .follow(hosts, |registry| self.driver.lend(registry))
+        {
             self.driver.auth_cache(|cache, _| cache.revoke_all());
         }
         *sha256 = Algorithm::Sha256.digest(table).to_string();

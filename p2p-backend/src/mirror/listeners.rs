@@ -1,7 +1,7 @@
 //! The limits of the mirror's HTTP listeners.
 //!
-//! A request may need a second descriptor for its origin, and the cache and the cluster have shares too. So pods and other machines get
-//! only about a sixth of the descriptors here.
+//! A request may need a second descriptor for its origin, and the cache and the cluster have shares too. So pods and
+//! other machines get only about a sixth of the descriptors here.
 
 use std::time::Duration;
 
@@ -20,10 +20,19 @@ const SILENCE: Duration = Duration::from_secs(600);
 
 /// Returns the servers of `listen`, `health_listen`, `metrics_listen` and `pod_listen`.
 pub(super) fn servers(settings: &Settings) -> [HttpServer; 4] {
-    let hosts = AllowedHosts { key: "allowed_hosts", names: settings.allowed_hosts.clone() };
+    let hosts = AllowedHosts {
+        key: "allowed_hosts",
+        names: settings.allowed_hosts.clone(),
+    };
     // The check of the caller and the read may each wait that long.
     let silence = SILENCE.max(2 * settings.timeouts.whole_blob);
-    let server = |key, local, remote| HttpServer { key, local, remote, silence, hosts: hosts.clone() };
+    let server = |key, local, remote| HttpServer {
+        key,
+        local,
+        remote,
+        silence,
+        hosts: hosts.clone(),
+    };
     [
         server("listen", NODE, OTHER_MACHINES),
         server("health_listen", Share::MONITORING, Share::MONITORING),

@@ -45,7 +45,13 @@ struct Tmpfs<'p>(&'p Path);
 impl<'p> Tmpfs<'p> {
     /// None if the test has to be skipped.
     fn mount(at: &'p Path, options: &str) -> Option<Self> {
-        let mounted = nix::mount::mount(Some("tmpfs"), at, Some("tmpfs"), nix::mount::MsFlags::empty(), Some(options));
+        let mounted = nix::mount::mount(
+            Some("tmpfs"),
+            at,
+            Some("tmpfs"),
+            nix::mount::MsFlags::empty(),
+            Some(options),
+        );
         let skip = |error| nydus_test_support::needs::skip(format_args!("permission to mount a tmpfs ({error})"));
         mounted.map_err(skip).ok().map(|()| Self(at))
     }
@@ -86,7 +92,12 @@ impl Node {
     }
 
     async fn with(config: Config, registry: String) -> Self {
-        Self::with_extra(config, ExtraConfig::parse("keep_free = \"0%\"", Path::new("test")).unwrap(), registry).await
+        Self::with_extra(
+            config,
+            ExtraConfig::parse("keep_free = \"0%\"", Path::new("test")).unwrap(),
+            registry,
+        )
+        .await
     }
 
     async fn with_extra(config: Config, extra: ExtraConfig, registry: String) -> Self {
@@ -141,8 +152,15 @@ impl Node {
     }
 
     async fn metric(&self, name: &str) -> u64 {
-        let text =
-            self.client.get(format!("http://{}/metrics", self.metrics)).send().await.unwrap().text().await.unwrap();
+        let text = self
+            .client
+            .get(format!("http://{}/metrics", self.metrics))
+            .send()
+            .await
+            .unwrap()
+            .text()
+            .await
+            .unwrap();
         Scrape::parse(&text).unwrap().count(name)
     }
 
@@ -190,12 +208,18 @@ async fn concurrent_callers_fetch_each_piece_once() {
                 } else {
                     node.part(&path, &format!("bytes={start}-{}", end - 1)).await
                 };
-                let wanted = if status == 200 { &content[..] } else { &content[start..end] };
+                let wanted = if status == 200 {
+                    &content[..]
+                } else {
+                    &content[start..end]
+                };
                 assert!(bytes == wanted, "caller {caller}: {} bytes", bytes.len());
             })
         })
         .collect();
-    wait::until_async("a body at the gate", async || origin.open_bodies() > 0).await.unwrap();
+    wait::until_async("a body at the gate", async || origin.open_bodies() > 0)
+        .await
+        .unwrap();
     origin.open_gate();
     for caller in callers {
         caller.await.unwrap();
@@ -210,7 +234,11 @@ async fn concurrent_callers_fetch_each_piece_once() {
         next = last + 1;
     }
     assert_eq!(next, content.len() as u64);
-    assert_eq!(origin.count("HEAD"), 0, "the first request for bytes is the question about the right as well");
+    assert_eq!(
+        origin.count("HEAD"),
+        0,
+        "the first request for bytes is the question about the right as well"
+    );
     assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
     assert!(node.metric("nydus_p2p_joins_total").await > 0);
 }
@@ -227,7 +255,8 @@ async fn disconnecting_caller_does_not_affect_others() {
         let (node, path) = (node.clone(), path.clone());
         tokio::spawn(async move { node.whole(&path).await })
     };
-    node.until("nydus_p2p_source_bytes_total{source=\"registry\"}", 64 << 10).await;
+    node.until("nydus_p2p_source_bytes_total{source=\"registry\"}", 64 << 10)
+        .await;
     let second = {
         let (node, path) = (node.clone(), path.clone());
         tokio::spawn(async move { node.whole(&path).await })
@@ -253,7 +282,9 @@ async fn abandoned_pieces_are_not_fetched() {
     assert!(answer.chunk().await.unwrap().is_some());
     drop(answer);
     origin.open_gate();
-    wait::until_async("the end of the body", async || origin.open_bodies() == 0).await.unwrap();
+    wait::until_async("the end of the body", async || origin.open_bodies() == 0)
+        .await
+        .unwrap();
     assert_eq!(origin.gets().len(), 1, "no further window is asked for");
     assert!(node.metric("nydus_p2p_disk_usage_bytes").await <= 8 * MIB as u64);
     // The next caller uses the fetched pieces.
@@ -271,7 +302,10 @@ async fn prefetch_option_fetches_whole_blob() {
     let (status, _, bytes) = node.part(&path, "bytes=9000000-9000009").await;
     assert_eq!((status, &bytes[..]), (206, &content[9_000_000..9_000_010]));
     assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
-    assert_eq!(node.metric("nydus_p2p_source_bytes_total{source=\"registry\"}").await, content.len() as u64);
+    assert_eq!(
+        node.metric("nydus_p2p_source_bytes_total{source=\"registry\"}").await,
+        content.len() as u64
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -285,7 +319,10 @@ async fn ns_query_selects_registry() {
     assert_eq!(answer.text().await.unwrap(), "hello");
     let (status, _, body) = send(node.client.get(url("evil.example"))).await;
     let body = String::from_utf8(body).unwrap();
-    assert!(status == 502 && body.contains("evil.example") && body.contains("[[registry]]"), "{status} {body}");
+    assert!(
+        status == 502 && body.contains("evil.example") && body.contains("[[registry]]"),
+        "{status} {body}"
+    );
     let (status, _, _) = send(node.client.get(format!("http://{}{path}", node.at))).await;
     assert_eq!(status, 400, "no registry named, no default");
     let (status, headers, _) = send(node.request(Method::HEAD, &path)).await;
@@ -301,8 +338,15 @@ async fn health_ignores_registry_outage() {
     let origin = MockRegistry::start();
     origin.set(Mode::Status(500));
     let node = Node::start(dir.path(), &origin, "").await;
-    let healthy =
-        async || node.client.get(format!("http://{}/healthy", node.health)).send().await.unwrap().status().as_u16();
+    let healthy = async || {
+        node.client
+            .get(format!("http://{}/healthy", node.health))
+            .send()
+            .await
+            .unwrap()
+            .status()
+            .as_u16()
+    };
     assert_eq!(healthy().await, 200);
     std::fs::remove_file(dir.path().join("healthy")).unwrap();
     std::fs::create_dir(dir.path().join("healthy")).unwrap();
@@ -326,17 +370,28 @@ async fn manifests_are_cached_and_tags_revalidated() {
     origin.manifest("a/b", "v1", "{\"two\":2}");
     assert_eq!(node.whole(tag).await, b"{\"two\":2}", "a tag that moved is followed");
     origin.set(Mode::Status(503));
-    assert_eq!(node.whole(tag).await, b"{\"two\":2}", "a registry that is down leaves its last answer");
+    assert_eq!(
+        node.whole(tag).await,
+        b"{\"two\":2}",
+        "a registry that is down leaves its last answer"
+    );
     let (status, headers, body) = send(node.request(Method::HEAD, tag)).await;
     assert_eq!((status, body.len()), (200, 0));
-    assert_eq!(headers["docker-content-digest"].to_str().unwrap(), digest(b"{\"two\":2}"));
+    assert_eq!(
+        headers["docker-content-digest"].to_str().unwrap(),
+        digest(b"{\"two\":2}")
+    );
     let (status, ..) = send(node.get(tag).header("Authorization", "Bearer x")).await;
     assert_eq!(status, 502, "but only to authorized callers");
     origin.set(Mode::Plain);
     assert_eq!(send(node.get("/v2/a/b/manifests/v2")).await.0, 404);
     origin.set(Mode::Corrupt);
     let other = origin.manifest("a/b", "v3", "{\"three\":3}");
-    assert_eq!(send(node.get(&other)).await.0, 502, "a manifest with a wrong digest is not relayed");
+    assert_eq!(
+        send(node.get(&other)).await.0,
+        502,
+        "a manifest with a wrong digest is not relayed"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

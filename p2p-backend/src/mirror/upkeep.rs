@@ -54,11 +54,19 @@ impl Upkeep {
     async fn tend_store(self: Arc<Self>) {
         let mut interval = tokio::time::interval(INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut condition = if self.store.is_locked() { Condition::Intact } else { Condition::Unusable };
+        let mut condition = if self.store.is_locked() {
+            Condition::Intact
+        } else {
+            Condition::Unusable
+        };
         loop {
             interval.tick().await;
             let own = self.clone();
-            condition = self.tasks.spawn_blocking(move || own.tend_once(condition)).await.unwrap_or(condition);
+            condition = self
+                .tasks
+                .spawn_blocking(move || own.tend_once(condition))
+                .await
+                .unwrap_or(condition);
             if condition == Condition::Forbidden {
                 self.lost_data_dir.notify_one();
             }
@@ -71,13 +79,18 @@ impl Upkeep {
             tokio::time::sleep(INTERVAL).await;
             let own = self.clone();
             // It fails only when the runtime shuts down.
-            drop(self.tasks.spawn_blocking(move || Caretaker::of(&own.store).follow_daemons()).await);
+            drop(
+                self.tasks
+                    .spawn_blocking(move || Caretaker::of(&own.store).follow_daemons())
+                    .await,
+            );
         }
     }
 
     fn tend_once(&self, before: Condition) -> Condition {
         let condition = Caretaker::of(&self.store).tend(before);
-        self.upstreams.close_idle(condition != Condition::Intact || self.store.used() > self.store.room());
+        self.upstreams
+            .close_idle(condition != Condition::Intact || self.store.used() > self.store.room());
         if condition == Condition::Restored {
             self.documents.disk().load();
         }

@@ -1,7 +1,8 @@
 //! Makes a Nydus image of a listing and its sums. No I/O.
 //!
-//! A piece's sum is the digest of an uncompressed chunk, so each file is a blob as it is, and the only layer is the bootstrap. Users pin
-//! the digest: the same input gives the same bytes in every release. That is why the layer is not compressed.
+//! A piece's sum is the digest of an uncompressed chunk, so each file is a blob as it is, and the only layer is the
+//! bootstrap. Users pin the digest: the same input gives the same bytes in every release. That is why the layer is not
+//! compressed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
@@ -38,13 +39,24 @@ pub(super) struct Part {
 impl Part {
     fn new(media_type: &'static str, bytes: impl Into<Bytes>) -> Self {
         let bytes = bytes.into();
-        Self { media_type, digest: Algorithm::Sha256.digest(&bytes), bytes }
+        Self {
+            media_type,
+            digest: Algorithm::Sha256.digest(&bytes),
+            bytes,
+        }
     }
 
     /// The keys are in their order, so that a map that keeps the order of insertion writes the same.
     fn descriptor(&self, before: &str, after: &str) -> String {
-        let Self { media_type, digest, bytes } = self;
-        format!(r#"{{{before}"digest":"sha256:{digest}","mediaType":"{media_type}",{after}"size":{}}}"#, bytes.len())
+        let Self {
+            media_type,
+            digest,
+            bytes,
+        } = self;
+        format!(
+            r#"{{{before}"digest":"sha256:{digest}","mediaType":"{media_type}",{after}"size":{}}}"#,
+            bytes.len()
+        )
     }
 }
 
@@ -70,7 +82,10 @@ impl Image {
             let platform = format!(r#""architecture":"{architecture}","os":"linux""#);
             let config = Part::new(
                 CONFIG,
-                format!(r#"{{{platform},"rootfs":{{"diff_ids":["sha256:{}"],"type":"layers"}}}}"#, layer.digest),
+                format!(
+                    r#"{{{platform},"rootfs":{{"diff_ids":["sha256:{}"],"type":"layers"}}}}"#,
+                    layer.digest
+                ),
             );
             let described = config.descriptor("", "");
             let layers = layer.descriptor(&labels, "");
@@ -85,7 +100,11 @@ impl Image {
             r#"{{"annotations":{revision},"manifests":[{}],"mediaType":"{INDEX}","schemaVersion":2}}"#,
             entries.join(",")
         );
-        Ok(Self { index: Part::new(INDEX, index), layer, others })
+        Ok(Self {
+            index: Part::new(INDEX, index),
+            layer,
+            others,
+        })
     }
 
     pub(super) fn parts(&self) -> impl Iterator<Item = &Part> {
@@ -100,7 +119,9 @@ impl Image {
 /// Splits the sums of a listing by file; none if they are too few.
 pub(super) fn by_file<'a>(listing: &'a Listing, mut sums: &'a [u8]) -> Option<Vec<(&'a File, &'a [u8])>> {
     let files = listing.distinct().filter(|file| listing.find(file.object).is_some());
-    files.map(|file| Some((file, sums.split_off(..file.size.div_ceil(PIECE) as usize * 32)?))).collect()
+    files
+        .map(|file| Some((file, sums.split_off(..file.size.div_ceil(PIECE) as usize * 32)?)))
+        .collect()
 }
 
 fn bootstrap(listing: &Listing, sums: &[u8]) -> Result<(Vec<u8>, Version), Error> {
@@ -132,30 +153,69 @@ fn bootstrap(listing: &Listing, sums: &[u8]) -> Result<(Vec<u8>, Version), Error
         });
         tables.push(chunks);
     }
-    let stat = |permissions| Stat { permissions, ..Stat::default() };
-    let node = |permissions, kind| Node { stat: stat(permissions), xattrs: Default::default(), kind, implied: false };
+    let stat = |permissions| Stat {
+        permissions,
+        ..Stat::default()
+    };
+    let node = |permissions, kind| Node {
+        stat: stat(permissions),
+        xattrs: Default::default(),
+        kind,
+        implied: false,
+    };
     let mut tree = Tree::new(stat(0o755));
     let mut prefetch = Vec::new();
     for file in &listing.files {
         let mut parent = Tree::ROOT;
         let (folders, name) = file.path.rsplit_once('/').unwrap_or(("", &file.path));
         for folder in folders.split_terminator('/') {
-            let known = tree.children(parent).and_then(|children| children.get(OsStr::new(folder))).copied();
-            parent = known
-                .unwrap_or_else(|| link(&mut tree, parent, folder, node(0o755, NodeKind::Directory(BTreeMap::new()))));
+            let known = tree
+                .children(parent)
+                .and_then(|children| children.get(OsStr::new(folder)))
+                .copied();
+            parent = known.unwrap_or_else(|| {
+                link(
+                    &mut tree,
+                    parent,
+                    folder,
+                    node(0o755, NodeKind::Directory(BTreeMap::new())),
+                )
+            });
         }
         if !name.is_empty() {
-            let chunk = |index| ChunkRef { blob: numbers[&file.object], chunk: ChunkIndex(index as u32) };
-            let kind =
-                NodeKind::Regular { size: file.size, chunks: (0..file.size.div_ceil(PIECE)).map(chunk).collect() };
-            let id = link(&mut tree, parent, name, node(if file.is_executable { 0o755 } else { 0o644 }, kind));
+            let chunk = |index| ChunkRef {
+                blob: numbers[&file.object],
+                chunk: ChunkIndex(index as u32),
+            };
+            let kind = NodeKind::Regular {
+                size: file.size,
+                chunks: (0..file.size.div_ceil(PIECE)).map(chunk).collect(),
+            };
+            let id = link(
+                &mut tree,
+                parent,
+                name,
+                node(if file.is_executable { 0o755 } else { 0o644 }, kind),
+            );
             prefetch.extend((file.size > 0).then_some(id));
         }
     }
-    let version = if blobs.len() > MAX_V6_BLOBS { Version::V5 } else { Version::V6 };
-    let options =
-        Options { version, chunk_size: PIECE as u32, compressor: Compressor::None, prefetch, ..Options::default() };
-    Ok((write(&tree, &blobs, &tables, &options).map_err(|error| Error::Invalid(error.to_string()))?, version))
+    let version = if blobs.len() > MAX_V6_BLOBS {
+        Version::V5
+    } else {
+        Version::V6
+    };
+    let options = Options {
+        version,
+        chunk_size: PIECE as u32,
+        compressor: Compressor::None,
+        prefetch,
+        ..Options::default()
+    };
+    Ok((
+        write(&tree, &blobs, &tables, &options).map_err(|error| Error::Invalid(error.to_string()))?,
+        version,
+    ))
 }
 
 fn link(tree: &mut Tree, parent: NodeId, name: &str, node: Node) -> NodeId {
@@ -180,9 +240,12 @@ fn archive(bootstrap: &[u8]) -> Vec<u8> {
         block[148..155].copy_from_slice(checksum.as_bytes());
         block
     };
-    let mut tar =
-        [&header("image/", 0o755, 0, '5')[..], &header("image/image.boot", 0o444, bootstrap.len(), '0'), bootstrap]
-            .concat();
+    let mut tar = [
+        &header("image/", 0o755, 0, '5')[..],
+        &header("image/image.boot", 0o444, bootstrap.len(), '0'),
+        bootstrap,
+    ]
+    .concat();
     tar.resize(tar.len().next_multiple_of(BLOCK) + 2 * BLOCK, 0);
     tar
 }
@@ -209,7 +272,11 @@ mod tests {
                     Origin::parse("r/r"),
                 )
             };
-            let address = Address::Artifact { registry: "r".into(), repository: "r".into(), revision: "v".into() };
+            let address = Address::Artifact {
+                registry: "r".into(),
+                repository: "r".into(),
+                revision: "v".into(),
+            };
             let listing = Listing::new(address, "", Shape::Directory, (0..count).map(file).collect()).unwrap();
             let sums: Vec<u8> = (0..count * 96).map(|byte| (byte % 251) as u8).collect();
             Image::new(&listing, &sums).unwrap().index.digest.to_string()

@@ -113,7 +113,9 @@ impl ModelRegistry {
                 tracing::warn!(path = request.uri.path(), %error, "could not make an image");
             }
             tracing::debug!(path = request.uri.path(), %error, "refused");
-            let wait = RetryAfter::find(&error.to_string()).map_or(1, |wait| wait.0.as_secs()).to_string();
+            let wait = RetryAfter::find(&error.to_string())
+                .map_or(1, |wait| wait.0.as_secs())
+                .to_string();
             let (code, header) = match error {
                 Error::Unauthorized(_) => ("UNAUTHORIZED", Some((WWW_AUTHENTICATE, "Basic realm=\"nydus-p2p\""))),
                 Error::Forbidden(_) => ("DENIED", None),
@@ -125,7 +127,13 @@ impl ModelRegistry {
             let body = Json(json!({"errors": [{"code": code, "message": format!("nydus-p2p: {error}")}]}));
             (error.status(), header.map(|header| [header]), body).into_response()
         });
-        self.metrics.requests.get_or_create(&ResponseLabels { kind: "image", code: answer.status().as_u16() }).inc();
+        self.metrics
+            .requests
+            .get_or_create(&ResponseLabels {
+                kind: "image",
+                code: answer.status().as_u16(),
+            })
+            .inc();
         answer
     }
 
@@ -137,19 +145,36 @@ impl ModelRegistry {
         let [repository, verb, reference] = match request.uri.path() {
             "/v2" | "/v2/" => return Ok(ping()),
             REFUTED => {
-                return Ok(Json(self.ledger.records().iter().flat_map(|record| record.refuted()).collect::<Vec<_>>())
-                    .into_response());
+                return Ok(Json(
+                    self.ledger
+                        .records()
+                        .iter()
+                        .flat_map(|record| record.refuted())
+                        .collect::<Vec<_>>(),
+                )
+                .into_response());
             }
             path => split(path).ok_or_else(missing)?,
         };
         let address = self.addresses.of_image(repository).ok_or_else(missing)??;
         let caller = Caller::new(&request.headers, Listener::Pods);
-        match (verb, reference.strip_prefix("sha256:").and_then(|hex| hex.parse::<Digest>().ok())) {
+        match (
+            verb,
+            reference
+                .strip_prefix("sha256:")
+                .and_then(|hex| hex.parse::<Digest>().ok()),
+        ) {
             ("manifests", None) if is_tag(reference) => {
                 self.part(&address.tagged(reference), None, &caller, request).await
             }
             ("manifests", Some(digest)) => {
-                self.part(&self.revisions.with_digest(address, &digest).await, Some(&digest), &caller, request).await
+                self.part(
+                    &self.revisions.with_digest(address, &digest).await,
+                    Some(&digest),
+                    &caller,
+                    request,
+                )
+                .await
             }
             ("blobs", Some(digest)) => self.blob(&address, Object(digest), &caller, request).await,
             _ => Err(missing()),
@@ -165,8 +190,11 @@ impl ModelRegistry {
         request: &Parts,
     ) -> Result<Response, Error> {
         let progress = Progress::default();
-        let image =
-            async { self.models.image(&self.lister.list(address, caller).await?, caller, wanted, &progress).await };
+        let image = async {
+            self.models
+                .image(&self.lister.list(address, caller).await?, caller, wanted, &progress)
+                .await
+        };
         let (image, _) = tokio::time::timeout(PATIENCE, image).await.map_err(|_| {
             let (done, total) = progress.get();
             Error::Busy(format!(
@@ -175,8 +203,14 @@ impl ModelRegistry {
                 Size(total)
             ))
         })??;
-        let Part { media_type, digest, bytes } =
-            wanted.and_then(|wanted| image.part(wanted)).unwrap_or(&image.index).clone();
+        let Part {
+            media_type,
+            digest,
+            bytes,
+        } = wanted
+            .and_then(|wanted| image.part(wanted))
+            .unwrap_or(&image.index)
+            .clone();
         let size = bytes.len() as u64;
         let mut answer = Response::new(Body::empty());
         let range = match Wanted::of(request.headers.get(RANGE).and_then(|range| range.to_str().ok()), size) {
@@ -196,7 +230,12 @@ impl ModelRegistry {
             (CONTENT_TYPE, HeaderValue::from_static(media_type)),
             (CONTENT_LENGTH, (range.end - range.start).into()),
         ]);
-        answer.headers_mut().extend(format!("sha256:{digest}").parse().ok().map(|digest| (CONTENT_DIGEST, digest)));
+        answer.headers_mut().extend(
+            format!("sha256:{digest}")
+                .parse()
+                .ok()
+                .map(|digest| (CONTENT_DIGEST, digest)),
+        );
         *answer.body_mut() = bytes.slice(range.start as usize..range.end as usize).into();
         Ok(answer)
     }
@@ -221,7 +260,10 @@ impl ModelRegistry {
         }
         // The mirror has restarted under a mount, whose branch may have moved since.
         let mut revisions: Vec<&str> = lines.iter().filter_map(|line| Some(line.split_once('\t')?.0)).collect();
-        revisions.insert(if address.is_default() { revisions.len() } else { 0 }, address.revision());
+        revisions.insert(
+            if address.is_default() { revisions.len() } else { 0 },
+            address.revision(),
+        );
         revisions.dedup();
         let mut failure = Error::Missing(format!(
             "no known revision of {address} has the blob sha256:{}; pull the image again",
@@ -251,18 +293,25 @@ impl ModelRegistry {
         let file = listing.find(object).ok_or_else(|| Error::Changed(listing.url()))?;
         let headers = &request.headers;
         if let Address::Put { id, .. } = &listing.address {
-            self.ledger.require_alive(id).map_err(|error| error.about(&listing.address))?;
+            self.ledger
+                .require_alive(id)
+                .map_err(|error| error.about(&listing.address))?;
         }
         let context = self.reader.admit(file, caller).await?;
         self.models.note_reader(listing, caller);
-        if let (Origin::Source { name, locator }, true) =
-            (Origin::parse(&file.origin), request.method == Method::HEAD && headers.contains_key(CONFIRM))
-        {
+        if let (Origin::Source { name, locator }, true) = (
+            Origin::parse(&file.origin),
+            request.method == Method::HEAD && headers.contains_key(CONFIRM),
+        ) {
             // The replicas of a put never evict it.
             if name != PUT_SOURCE {
                 self.catalog.confirm(name, locator, &context.credential).await?;
             }
-            return Ok([(CONFIRM, "1".to_owned()), (CONTENT_LENGTH.as_str(), file.size.to_string())].into_response());
+            return Ok([
+                (CONFIRM, "1".to_owned()),
+                (CONTENT_LENGTH.as_str(), file.size.to_string()),
+            ]
+            .into_response());
         }
         let context = FetchContext {
             // A replica would drop its piece, and has no origin to read it from.

@@ -1,6 +1,7 @@
 //! Brings pieces that nydusd has not needed into the cluster, so that other nodes get them while the registry is down.
 //!
-//! Each group is ordered from its home node, which knows its holders. What that cannot fetch, as for lack of a token, this node does.
+//! Each group is ordered from its home node, which knows its holders. What that cannot fetch, as for lack of a token,
+//! this node does.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -97,7 +98,10 @@ impl Seeder {
         let Worker { driver, store, .. } = &*self.worker;
         let digest = context.stated();
         for pieces in groups(ranges, size) {
-            if store.held(&context.digest()).is_some_and(|pin| pieces.clone().all(|piece| pin.ready(piece).is_some())) {
+            if store
+                .held(&context.digest())
+                .is_some_and(|pin| pieces.clone().all(|piece| pin.ready(piece).is_some()))
+            {
                 continue;
             }
             if driver.has_demand() {
@@ -130,12 +134,22 @@ impl Seeder {
         if self.worker.driver.slow_peers().contains(&home.peer()) {
             return Err("its home node is slow".into());
         }
-        let order =
-            Order { total: part.bytes(), parts: vec![part.clone()], unless_held: true, snapshot: None }.unscoped();
+        let order = Order {
+            total: part.bytes(),
+            parts: vec![part.clone()],
+            unless_held: true,
+            snapshot: None,
+        }
+        .unscoped();
         let order = serde_json::to_vec(&order).map_err(|error| error.to_string())?;
-        let answer =
-            tokio::time::timeout(ORDER_TIMEOUT, self.peers.ask_member(&home, ORDER, order.into(), MAX_ANSWER)).await;
-        let answer = answer.map_err(|_| "its home node is late")?.map_err(|error| format!("its home node {error}"))?;
+        let answer = tokio::time::timeout(
+            ORDER_TIMEOUT,
+            self.peers.ask_member(&home, ORDER, order.into(), MAX_ANSWER),
+        )
+        .await;
+        let answer = answer
+            .map_err(|_| "its home node is late")?
+            .map_err(|error| format!("its home node {error}"))?;
         let answer: Answer = serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
         answer.failure.map_or(Ok(()), Err)
     }

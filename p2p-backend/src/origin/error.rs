@@ -22,16 +22,34 @@ pub(crate) enum ErrorBody {
 pub(crate) enum UpstreamError {
     /// Access denied, or not found.
     #[error("{by} returned {status}")]
-    Refused { by: String, status: StatusCode, challenges: Vec<HeaderValue>, body: Bytes },
+    Refused {
+        by: String,
+        status: StatusCode,
+        challenges: Vec<HeaderValue>,
+        body: Bytes,
+    },
     /// Rate-limited.
     #[error("{by} returned 429")]
-    Busy { by: String, retry_after: Option<Duration>, body: Bytes },
+    Busy {
+        by: String,
+        retry_after: Option<Duration>,
+        body: Bytes,
+    },
     /// A hub limits the requests of one identity and kind, which says nothing about others.
     #[error("{by} has reached its rate limit for {identity}{}", RetryAfter(*wait))]
-    Limited { by: String, identity: &'static str, kind: &'static str, wait: Duration },
+    Limited {
+        by: String,
+        identity: &'static str,
+        kind: &'static str,
+        wait: Duration,
+    },
     /// A server error.
     #[error("{by} returned {status}")]
-    Broken { by: String, status: StatusCode, body: Bytes },
+    Broken {
+        by: String,
+        status: StatusCode,
+        body: Bytes,
+    },
     /// The connection failed or was lost.
     #[error("{by}: {source}")]
     Unreachable { by: String, source: HttpError },
@@ -61,31 +79,61 @@ impl UpstreamError {
         let by = by.to_owned();
         match error {
             RegistryError::Refused(refusal) => match refusal.status.as_u16() {
-                429 => Self::Busy { by, retry_after: refusal.retry_after, body: refusal.body },
+                429 => Self::Busy {
+                    by,
+                    retry_after: refusal.retry_after,
+                    body: refusal.body,
+                },
                 400..500 => {
-                    let Refusal { status, challenges, body, .. } = *refusal;
-                    Self::Refused { by, status, challenges, body }
+                    let Refusal {
+                        status,
+                        challenges,
+                        body,
+                        ..
+                    } = *refusal;
+                    Self::Refused {
+                        by,
+                        status,
+                        challenges,
+                        body,
+                    }
                 }
-                500.. => Self::Broken { by, status: refusal.status, body: refusal.body },
-                _ => Self::Invalid { by, reason: refusal.to_string() },
+                500.. => Self::Broken {
+                    by,
+                    status: refusal.status,
+                    body: refusal.body,
+                },
+                _ => Self::Invalid {
+                    by,
+                    reason: refusal.to_string(),
+                },
             },
             RegistryError::Http(HttpError::Silent { limit, .. } | HttpError::Stalled { limit, .. }) => {
                 Self::Silent { by, limit }
             }
-            RegistryError::Http(error @ HttpError::Forbidden { .. }) => Self::Invalid { by, reason: error.to_string() },
+            RegistryError::Http(error @ HttpError::Forbidden { .. }) => Self::Invalid {
+                by,
+                reason: error.to_string(),
+            },
             RegistryError::Http(error) if error.is_not_public() => Self::Unlisted { by },
             RegistryError::Http(source) => Self::Unreachable { by, source },
-            RegistryError::Token { .. } if error.status() == Some(StatusCode::TOO_MANY_REQUESTS) => {
-                Self::Busy { by, retry_after: error.retry_after(), body: Bytes::new() }
-            }
+            RegistryError::Token { .. } if error.status() == Some(StatusCode::TOO_MANY_REQUESTS) => Self::Busy {
+                by,
+                retry_after: error.retry_after(),
+                body: Bytes::new(),
+            },
             // An outage of the token service is one of the registry.
             RegistryError::Token { source, .. } if source.is_transient() => Self::of(&by, *source),
-            // Tokens are requested with the lent account, or anonymously after a redirect, so a failure is not the caller's.
+            // Tokens are requested with the lent account, or anonymously after a redirect, so a failure is not the
+            // caller's.
             error @ RegistryError::Token { .. } => Self::Invalid {
                 by,
                 reason: format!("{error}; check its [registry.lend], or whether it redirects to a private registry"),
             },
-            other => Self::Invalid { by, reason: other.to_string() },
+            other => Self::Invalid {
+                by,
+                reason: other.to_string(),
+            },
         }
     }
 
@@ -96,11 +144,17 @@ impl UpstreamError {
         };
         if let Ok(mut answer) = serde_json::from_slice::<serde_json::Value>(body) {
             let errors = answer.get_mut("errors").map(serde_json::Value::take);
-            return errors.filter(|errors| errors.as_array().is_some_and(|all| !all.is_empty())).map(ErrorBody::Errors);
+            return errors
+                .filter(|errors| errors.as_array().is_some_and(|all| !all.is_empty()))
+                .map(ErrorBody::Errors);
         }
         // Keep one line of text, but no markup.
         let text = String::from_utf8_lossy(body);
-        let line = text.lines().next().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('<'))?;
+        let line = text
+            .lines()
+            .next()
+            .map(str::trim)
+            .filter(|line| !line.is_empty() && !line.starts_with('<'))?;
         Some(ErrorBody::Text(line.chars().take(400).collect()))
     }
 
@@ -111,7 +165,10 @@ impl UpstreamError {
 
     /// Whether the upstream has failed, and so has said nothing about the request.
     pub(crate) fn says_nothing(&self) -> bool {
-        matches!(self, Self::Busy { .. } | Self::Broken { .. } | Self::Unreachable { .. } | Self::Silent { .. })
+        matches!(
+            self,
+            Self::Busy { .. } | Self::Broken { .. } | Self::Unreachable { .. } | Self::Silent { .. }
+        )
     }
 
     /// Whether another credential may fare better.
@@ -126,12 +183,22 @@ impl UpstreamError {
 
     /// Whether it is a timeout, which used up the caller's time.
     pub(crate) fn is_timeout(&self) -> bool {
-        matches!(self, Self::Silent { .. } | Self::Unreachable { source: HttpError::Connect { slow: true, .. }, .. })
+        matches!(
+            self,
+            Self::Silent { .. }
+                | Self::Unreachable {
+                    source: HttpError::Connect { slow: true, .. },
+                    ..
+                }
+        )
     }
 
     /// Whether it concerns the upstream's health, so that an operator can act.
     pub(crate) fn is_upstream_fault(&self) -> bool {
-        !matches!(self, Self::Refused { .. } | Self::Busy { .. } | Self::Limited { .. } | Self::Entangled)
+        !matches!(
+            self,
+            Self::Refused { .. } | Self::Busy { .. } | Self::Limited { .. } | Self::Entangled
+        )
     }
 
     /// Whether the upstream is unreachable or timed out.
@@ -142,12 +209,14 @@ impl UpstreamError {
     /// Returns the suggested fix; begins with `; ` or is empty.
     pub(crate) fn advice(&self) -> &'static str {
         match self {
-            Self::Unreachable { source: HttpError::Untrusted { .. }, .. } => {
-                "; add its CA certificate to its `ca_files`"
-            }
-            Self::Unreachable { source: HttpError::Connect { proxy: Some(_), .. }, .. } => {
-                "; check HTTPS_PROXY, HTTP_PROXY and NO_PROXY, and whether the proxy lets us through"
-            }
+            Self::Unreachable {
+                source: HttpError::Untrusted { .. },
+                ..
+            } => "; add its CA certificate to its `ca_files`",
+            Self::Unreachable {
+                source: HttpError::Connect { proxy: Some(_), .. },
+                ..
+            } => "; check HTTPS_PROXY, HTTP_PROXY and NO_PROXY, and whether the proxy lets us through",
             Self::Unreachable { .. } => "; check its `url`, DNS and that it is running",
             Self::Silent { .. } => "; it accepts connections but does not answer: check its load and the network",
             Self::Broken { .. } => "; see its own log",
@@ -170,7 +239,10 @@ mod tests {
             body: Bytes::new(),
         };
         assert!(!refused.is_upstream_fault());
-        let source = HttpError::Untrusted { host: by.clone(), reason: "UnknownIssuer".into() };
+        let source = HttpError::Untrusted {
+            host: by.clone(),
+            reason: "UnknownIssuer".into(),
+        };
         let wrong = UpstreamError::Unreachable { by, source };
         assert!(wrong.is_upstream_fault() && wrong.advice().contains("ca_files"));
     }
@@ -180,7 +252,12 @@ mod tests {
         let error_body = |body: &'static str| {
             let by = "r.example".to_owned();
             let status = StatusCode::BAD_GATEWAY;
-            UpstreamError::Broken { by, status, body: Bytes::from_static(body.as_bytes()) }.error_body()
+            UpstreamError::Broken {
+                by,
+                status,
+                body: Bytes::from_static(body.as_bytes()),
+            }
+            .error_body()
         };
         let errors = r#"[{"code":"DENIED","message":"pay first","detail":{"url":"https://r.example"}}]"#;
         let errors: serde_json::Value = serde_json::from_str(errors).unwrap();
@@ -188,7 +265,10 @@ mod tests {
             error_body(r#"{"errors":[{"code":"DENIED","message":"pay first","detail":{"url":"https://r.example"}}]}"#),
             Some(ErrorBody::Errors(errors))
         );
-        assert_eq!(error_body("toomanyrequests: wait\nmore"), Some(ErrorBody::Text("toomanyrequests: wait".into())));
+        assert_eq!(
+            error_body("toomanyrequests: wait\nmore"),
+            Some(ErrorBody::Text("toomanyrequests: wait".into()))
+        );
         for nothing in ["", "<html>", "{}", r#"{"errors":[]}"#] {
             assert_eq!(error_body(nothing), None, "{nothing}");
         }

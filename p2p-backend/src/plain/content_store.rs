@@ -1,4 +1,5 @@
-//! Takes the blobs of containerd's content store as offloaded ones, which the snapshotter serves as nydusd does its cache.
+//! Takes the blobs of containerd's content store as offloaded ones, which the snapshotter serves as nydusd does its
+//! cache.
 
 use std::io;
 use std::sync::Arc;
@@ -26,7 +27,11 @@ pub(crate) struct ContentStore {
 
 impl ContentStore {
     pub(crate) fn new(services: &Services) -> Arc<Self> {
-        Arc::new(Self { driver: services.driver.clone(), store: services.store.clone(), tasks: services.tasks.clone() })
+        Arc::new(Self {
+            driver: services.driver.clone(),
+            store: services.store.clone(),
+            tasks: services.tasks.clone(),
+        })
     }
 
     /// Offers a blob to peers, and frees this cache's own copy. Returns true if the request must be repeated with sums.
@@ -39,22 +44,35 @@ impl ContentStore {
 
     /// Blocks.
     fn adopt_now(&self, blob: &StoredBlob) -> io::Result<bool> {
-        let digest = blob.digest.parse::<Digest>().ok().filter(|digest| Object(*digest).check() == Check::Sha256);
+        let digest = blob
+            .digest
+            .parse::<Digest>()
+            .ok()
+            .filter(|digest| Object(*digest).check() == Check::Sha256);
         let digest = digest.ok_or_else(|| io::Error::other("give a sha256 of 64 hex digits"))?;
         self.offload_copies(blob, &digest)?;
         let is_wanted = !self.driver.eraser().is_forgotten(&digest) && !self.store.retained().contains_key(&digest);
         if !is_wanted || blob.size == 0 || self.store.is_asleep(&digest) || !self.store.is_locked() {
             return Ok(false);
         }
-        let cached = self.store.held(&digest).filter(|pin| self.driver.checker().verify_now(pin) && pin.proved());
+        let cached = self
+            .store
+            .held(&digest)
+            .filter(|pin| self.driver.checker().verify_now(pin) && pin.proved());
         if let Some(pin) = cached {
             let sums: Vec<_> = pin.inventory().0.into_iter().map(|(_, sum)| sum).collect();
-            return if pin.is_small() { Ok(false) } else { pin.adopt(blob.daemon, &sums).map(|()| false) };
+            return if pin.is_small() {
+                Ok(false)
+            } else {
+                pin.adopt(blob.daemon, &sums).map(|()| false)
+            };
         }
         let Some(sums) = &blob.sums else { return Ok(true) };
         let last = self.read_whole(blob, digest, sums)?;
-        let pin =
-            self.store.pin(digest, blob.size).ok_or_else(|| io::Error::other("it is being read with another size"))?;
+        let pin = self
+            .store
+            .pin(digest, blob.size)
+            .ok_or_else(|| io::Error::other("it is being read with another size"))?;
         if pin.is_small() {
             self.driver.insert(&pin, 0, &last)?;
         } else {
@@ -65,11 +83,15 @@ impl ContentStore {
         Ok(false)
     }
 
-    /// Frees the scoped copies that are whole. None is made or completed: containerd may have the blob from another registry.
+    /// Frees the scoped copies that are whole. None is made or completed: containerd may have the blob from another
+    /// registry.
     fn offload_copies(&self, blob: &StoredBlob, digest: &Digest) -> io::Result<()> {
         let retained = self.store.retained();
-        let copies =
-            self.store.stated().into_iter().filter(|(name, stated)| stated == digest && !retained.contains_key(name));
+        let copies = self
+            .store
+            .stated()
+            .into_iter()
+            .filter(|(name, stated)| stated == digest && !retained.contains_key(name));
         for pin in copies.filter_map(|(name, _)| self.store.held(&name)) {
             if self.store.is_locked() && !pin.is_small() && self.driver.checker().verify_now(&pin) && pin.proved() {
                 let sums: Vec<_> = pin.inventory().0.into_iter().map(|(_, sum)| sum).collect();
@@ -85,7 +107,11 @@ impl ContentStore {
         let mut hash = WholeHash::new(digest, blob.size).ok_or_else(damaged)?;
         let mut left = blob.size;
         for (piece, sum) in (0..).zip(sums).take_while(|_| !self.tasks.is_stopping()) {
-            let bytes = blob.daemon.ask(&Request::Read { blob: digest.to_string(), piece, sum: *sum })?;
+            let bytes = blob.daemon.ask(&Request::Read {
+                blob: digest.to_string(),
+                piece,
+                sum: *sum,
+            })?;
             if bytes.len() as u64 != left.min(nydus_control::offload::PIECE) || blake3::hash(&bytes) != *sum {
                 break;
             }

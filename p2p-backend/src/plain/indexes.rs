@@ -1,7 +1,9 @@
-//! The indexes of plain layers: a signed document for each layer names one, which travels in pieces, as a blob without an origin.
+//! The indexes of plain layers: a signed document for each layer names one, which travels in pieces, as a blob without
+//! an origin.
 //!
 //! An index holds file contents, so only the control socket serves it. The snapshotter builds, checks and proves it.
-//! For a registry without an entry of its own, the document is that of the scoped layer: a node signs it when that registry has delivered all of it.
+//! For a registry without an entry of its own, the document is that of the scoped layer: a node signs it when that
+//! registry has delivered all of it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,31 +40,53 @@ const URGENT: Duration = Duration::from_millis(170);
 const MAX_LAYERS: usize = 512;
 
 fn key_of(layer: &Digest) -> Digest {
-    Digest(blake3::derive_key("shoal documents: the index of a layer, version 1", &layer.0))
+    Digest(blake3::derive_key(
+        "shoal documents: the index of a layer, version 1",
+        &layer.0,
+    ))
 }
 
 /// A quarantine ends with a restart, and this document does not.
 fn key_of_liar(signer: &Peer) -> Digest {
-    Digest(blake3::derive_key("shoal documents: the signer of a false index", &signer.0))
+    Digest(blake3::derive_key(
+        "shoal documents: the signer of a false index",
+        &signer.0,
+    ))
 }
 
 fn digest(hex: &str) -> Result<Digest, Error> {
-    hex.parse().map_err(|_| Error::Invalid("a digest has 64 hex digits".into()))
+    hex.parse()
+        .map_err(|_| Error::Invalid("a digest has 64 hex digits".into()))
 }
 
 fn file_of(claim: &Claim) -> Result<File, Error> {
     let object = Object(digest(&claim.sha256)?);
     if !(1..=MAX_INDEX).contains(&claim.size) || object.check() != Check::Sha256 {
-        return Err(Error::Invalid(format!("a layer index has a sha256, and 1 to {MAX_INDEX} bytes")));
+        return Err(Error::Invalid(format!(
+            "a layer index has a sha256, and 1 to {MAX_INDEX} bytes"
+        )));
     }
-    Ok(File::new(format!("the layer index of sha256:{}", claim.layer), claim.size, object, ORIGIN))
+    Ok(File::new(
+        format!("the layer index of sha256:{}", claim.layer),
+        claim.size,
+        object,
+        ORIGIN,
+    ))
 }
 
 /// The body of a document is the tar's digest, the index's digest and its size.
 fn claim_in(layer: &Digest, body: &[u8]) -> Option<Claim> {
     let (diff_id, sha256, size): ([u8; 32], [u8; 32], u64) = postcard::from_bytes(body).ok()?;
     let [layer, diff_id, sha256] = [layer.0, diff_id, sha256].map(hex::encode);
-    Some(Claim { layer, diff_id, sha256, size, signer: None, is_held: false }).filter(|claim| file_of(claim).is_ok())
+    Some(Claim {
+        layer,
+        diff_id,
+        sha256,
+        size,
+        signer: None,
+        is_held: false,
+    })
+    .filter(|claim| file_of(claim).is_ok())
 }
 
 /// Finds, serves and signs indexes.
@@ -92,13 +116,18 @@ impl Indexes {
         })
     }
 
-    /// Returns for each layer this node's own index, or else that of a member. With `registry`, only one that an image of that registry may use.
+    /// Returns for each layer this node's own index, or else that of a member. With `registry`, only one that an image
+    /// of that registry may use.
     pub(crate) async fn find_indexes(
         self: &Arc<Self>,
         asked: &Layers,
         registry: Option<&str>,
     ) -> Result<Vec<Option<Claim>>, Error> {
-        let layers: Vec<Digest> = asked.layers.iter().map(|layer| digest(layer)).collect::<Result<_, _>>()?;
+        let layers: Vec<Digest> = asked
+            .layers
+            .iter()
+            .map(|layer| digest(layer))
+            .collect::<Result<_, _>>()?;
         if layers.len() > MAX_LAYERS {
             return Err(Error::Invalid(format!("ask for at most {MAX_LAYERS} layers")));
         }
@@ -127,13 +156,22 @@ impl Indexes {
         if is_urgent && let Some(claim) = self.trusted_claim(&layer, key, self.documents.held_copy(key).await) {
             return Some(claim);
         }
-        self.trusted_claim(&layer, key, self.documents.of_peers_within(key, is_urgent.then_some(URGENT)).await)
+        self.trusted_claim(
+            &layer,
+            key,
+            self.documents.of_peers_within(key, is_urgent.then_some(URGENT)).await,
+        )
     }
 
     fn trusted_claim(&self, layer: &Digest, key: Digest, theirs: Option<Document>) -> Option<Claim> {
         let theirs = theirs?;
-        let signer = self.peers.trusted_signer(&key, &theirs.body, &hex::decode(theirs.header(SIGNATURE)?).ok()?)?;
-        let claim = Claim { signer: Some(hex::encode(signer.0)), ..claim_in(layer, &theirs.body)? };
+        let signer = self
+            .peers
+            .trusted_signer(&key, &theirs.body, &hex::decode(theirs.header(SIGNATURE)?).ok()?)?;
+        let claim = Claim {
+            signer: Some(hex::encode(signer.0)),
+            ..claim_in(layer, &theirs.body)?
+        };
         (!self.documents.disk().has(&key_of_liar(&signer))).then_some(claim)
     }
 
@@ -142,7 +180,11 @@ impl Indexes {
         let store = self.store.clone();
         for name in self.tasks.blocking(move || store.copies(&layer)).await {
             self.driver.wake(name).await;
-            if self.documents.get(key_of(&name)).await.is_none_or(|own| is_due(&own) || own.body != *body)
+            if self
+                .documents
+                .get(key_of(&name))
+                .await
+                .is_none_or(|own| is_due(&own) || own.body != *body)
                 && let Some(pin) = self.store.held(&name)
                 && self.driver.checker().is_whole(&pin).await
             {
@@ -177,7 +219,9 @@ impl Indexes {
         let signer = Peer(digest(claim.signer.as_deref().unwrap_or_default())?.0);
         tracing::error!(%signer, layer = claim.layer, "a peer has signed a false layer index; the snapshotter's log names the containers");
         self.driver.distrust(signer, Object(digest(&claim.layer)?));
-        self.documents.keep(key_of_liar(&signer), &Document::default(), None).await;
+        self.documents
+            .keep(key_of_liar(&signer), &Document::default(), None)
+            .await;
         Ok(())
     }
 }

@@ -21,15 +21,25 @@ fn is_called(typed: &str, host: &str, address: Option<IpAddr>) -> bool {
     if let Ok(typed) = typed.parse::<IpAddr>() {
         return Some(typed) == address;
     }
-    let begins =
-        |full: &str, short: &str| full.split('.').next().is_some_and(|first| first.eq_ignore_ascii_case(short));
+    let begins = |full: &str, short: &str| {
+        full.split('.')
+            .next()
+            .is_some_and(|first| first.eq_ignore_ascii_case(short))
+    };
     typed.eq_ignore_ascii_case(host) || begins(typed, host) || begins(host, typed)
 }
 
 /// Every answer to an order has the name, and an empty order costs nothing.
 async fn host_of(peers: &Peers, member: &Member) -> Option<String> {
-    let order = Order { total: 0, parts: Vec::new(), unless_held: false, snapshot: None };
-    let answer = peers.ask(member.peer(), ORDER, serde_json::to_vec(&order).ok()?.into(), TIMEOUT).await?;
+    let order = Order {
+        total: 0,
+        parts: Vec::new(),
+        unless_held: false,
+        snapshot: None,
+    };
+    let answer = peers
+        .ask(member.peer(), ORDER, serde_json::to_vec(&order).ok()?.into(), TIMEOUT)
+        .await?;
     Some(serde_json::from_slice::<Answer>(&answer).ok()?.name)
 }
 
@@ -41,9 +51,18 @@ pub(super) async fn retain(
     others: &mut Vec<Member>,
 ) -> Result<bool, Error> {
     let ask = |member: Member| async move {
-        (host_of(peers, &member).await.unwrap_or_else(|| member.address.ip().to_string()), Some(member.address.ip()))
+        (
+            host_of(peers, &member)
+                .await
+                .unwrap_or_else(|| member.address.ip().to_string()),
+            Some(member.address.ip()),
+        )
     };
-    let mut nodes: Vec<_> = futures::stream::iter(others.clone()).map(ask).buffered(CONCURRENCY).collect().await;
+    let mut nodes: Vec<_> = futures::stream::iter(others.clone())
+        .map(ask)
+        .buffered(CONCURRENCY)
+        .collect()
+        .await;
     nodes.push((host_name(), own.map(|own| own.address.ip())));
     let is_unknown = |typed: &&String| !nodes.iter().any(|(host, address)| is_called(typed, host, *address));
     if let Some(unknown) = names.iter().find(is_unknown) {
@@ -53,7 +72,9 @@ pub(super) async fn retain(
             nodes.len()
         )));
     }
-    let mut verdicts = nodes.iter().map(|(host, address)| names.iter().any(|typed| is_called(typed, host, *address)));
+    let mut verdicts = nodes
+        .iter()
+        .map(|(host, address)| names.iter().any(|typed| is_called(typed, host, *address)));
     others.retain(|_| verdicts.next() == Some(true));
     Ok(verdicts.next() == Some(true))
 }
@@ -73,7 +94,11 @@ mod tests {
             ("gpu-1", "gpu-10", false),
             ("a.west", "a.east", false),
         ] {
-            assert_eq!(is_called(typed, host, "10.0.0.1".parse().ok()), expected, "{typed} {host}");
+            assert_eq!(
+                is_called(typed, host, "10.0.0.1".parse().ok()),
+                expected,
+                "{typed} {host}"
+            );
         }
     }
 }

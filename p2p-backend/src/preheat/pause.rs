@@ -1,6 +1,7 @@
 //! Pauses a preheat on all its nodes while readers on one of them wait for pieces.
 //!
-//! Priority alone does not suffice: it orders the requests of one node, but the links of the origin and of the peers are shared.
+//! Priority alone does not suffice: it orders the requests of one node, but the links of the origin and of the peers
+//! are shared.
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -36,8 +36,8 @@ const RECHECK: Duration = Duration::from_secs(5);
 const MAX_SILENT: usize = 1024;
 
 type Check = BoxFuture<'static, Result<(u64, Held), Arc<UpstreamError>>>;
-/// Running checks by access, hops, `no_peer` and urgency: two mirrors that ask each other must not share one, and a demand does not
-/// wait for the check of a prefetch to start its pieces.
+/// Running checks by access, hops, `no_peer` and urgency: two mirrors that ask each other must not share one, and a
+/// demand does not wait for the check of a prefetch to start its pieces.
 type Checks = BTreeMap<([u8; 32], Vec<String>, bool, Urgency), WeakShared<Check>>;
 
 /// A request for a blob, or for a manifest by its digest.
@@ -96,13 +96,19 @@ impl Admission {
         })
     }
 
-    /// Returns the size of the content if the caller may read it, and the pieces of the bytes `first` that are in flight by then.
+    /// Returns the size of the content if the caller may read it, and the pieces of the bytes `first` that are in
+    /// flight by then.
     pub(super) async fn admit(
         self: &Arc<Self>,
         content: &ContentRequest,
         first: Option<Range<u64>>,
     ) -> Result<(u64, Held), Failure> {
-        let ContentRequest { context, mark, admitted, .. } = content;
+        let ContentRequest {
+            context,
+            mark,
+            admitted,
+            ..
+        } = content;
         if let Some(size) = admitted {
             return Ok((*size, Held::new()));
         }
@@ -112,7 +118,14 @@ impl Admission {
             self.driver.auth_cache(|cache, now| {
                 let [own, mark, anonymous] = [context.access.caller, *mark, ANONYMOUS_TOKEN]
                     .map(|caller| cache.lookup(&context.access.by(caller), now));
-                Facts { registry, own, mark, anonymous, cached, recorded }
+                Facts {
+                    registry,
+                    own,
+                    mark,
+                    anonymous,
+                    cached,
+                    recorded,
+                }
             })
         };
         let mut known = facts(Word::Unasked, None);
@@ -124,7 +137,11 @@ impl Admission {
         if known.earlier().is_none() && lock(&self.silent).contains_key(context.registry()) {
             known.recorded = self.records.public_size(context).await;
         }
-        if let Decision::Earlier(size) = (Facts { registry: Word::Failed, ..known }).decide()
+        if let Decision::Earlier(size) = (Facts {
+            registry: Word::Failed,
+            ..known
+        })
+        .decide()
             && self.is_silent(content)
         {
             count("unknown_but_known_before");
@@ -162,11 +179,13 @@ impl Admission {
             }
             (Err(error), _) => {
                 count("unknown");
-                Err(if let UpstreamError::Busy { .. } | UpstreamError::Unlisted { .. } = *error {
-                    Failure::Upstream(error)
-                } else {
-                    Failure::Unchecked(error)
-                })
+                Err(
+                    if let UpstreamError::Busy { .. } | UpstreamError::Unlisted { .. } = *error {
+                        Failure::Upstream(error)
+                    } else {
+                        Failure::Unchecked(error)
+                    },
+                )
             }
         }
     }
@@ -174,7 +193,8 @@ impl Admission {
     /// Takes from a caller what the registry's answer to its own request ends.
     pub(super) fn note_refusal(&self, context: &FetchContext, mark: Option<[u8; 32]>, error: &UpstreamError) {
         let ends = Ends::of(error, context.credential.authorization.as_ref());
-        self.driver.auth_cache(|cache, now| ends.apply(cache, &context.access, mark, now));
+        self.driver
+            .auth_cache(|cache, now| ends.apply(cache, &context.access, mark, now));
     }
 
     /// Times out with the headers timeout, unless the caller wants the whole blob and has no grant to fall back on.
@@ -191,7 +211,10 @@ impl Admission {
         let limit = self.headers_within;
         let check = self.check(content, first.clone());
         if !waits_for_whole {
-            let silent = |_| UpstreamError::Silent { by: content.context.registry().to_owned(), limit };
+            let silent = |_| UpstreamError::Silent {
+                by: content.context.registry().to_owned(),
+                limit,
+            };
             return tokio::time::timeout(limit, check).await.map_err(silent)?;
         }
         let is_early = || begun.elapsed() < self.upstreams.whole_blob() / 2;
@@ -209,7 +232,8 @@ impl Admission {
         lock(&self.silent).insert(registry.to_owned(), Instant::now());
     }
 
-    /// Whether the registry's last check timed out. Stale grants are then used at once, and it is asked again in the background.
+    /// Whether the registry's last check timed out. Stale grants are then used at once, and it is asked again in the
+    /// background.
     fn is_silent(self: &Arc<Self>, content: &ContentRequest) -> bool {
         match lock(&self.silent).get_mut(content.context.registry()) {
             None => return false,
@@ -217,7 +241,9 @@ impl Admission {
             Some(asked) => *asked = Instant::now(),
         }
         self.tasks.spawn(
-            self.driver.authorizer().check_in_background(content.context.access.object, self.check(content, None)),
+            self.driver
+                .authorizer()
+                .check_in_background(content.context.access.object, self.check(content, None)),
         );
         true
     }
@@ -244,7 +270,8 @@ impl Admission {
             }
             match (&answer, mark) {
                 (Ok(_), Some(mark)) => {
-                    this.driver.auth_cache(|cache, now| cache.extend_to_mark(&context.access, mark, now));
+                    this.driver
+                        .auth_cache(|cache, now| cache.extend_to_mark(&context.access, mark, now));
                 }
                 (Ok(_), None) => {}
                 (Err(error), _) => this.note_refusal(&context, mark, error),

@@ -98,13 +98,24 @@ impl Blobs {
         size: u64,
         request: &Parts,
     ) -> Result<Response, Failure> {
-        let permit = self.requests.clone().try_acquire_owned().map_err(|_| Failure::Overloaded)?;
+        let permit = self
+            .requests
+            .clone()
+            .try_acquire_owned()
+            .map_err(|_| Failure::Overloaded)?;
         let head = request.method == Method::HEAD;
         let daemon = daemon(&request.headers);
         let context = Arc::new(context);
         let prefetches = prefetch::is_wanted(&request.headers, self.prefetch);
-        let content =
-            ContentRequest { context, head, mark: None, daemon, admitted: Some(size), prefetches, has_own_way: false };
+        let content = ContentRequest {
+            context,
+            head,
+            mark: None,
+            daemon,
+            admitted: Some(size),
+            prefetches,
+            has_own_way: false,
+        };
         self.blob(&content, &request.headers, permit).await
     }
 
@@ -127,7 +138,11 @@ impl Blobs {
         // Otherwise the answer is replaced, and needs only its headers.
         let holds = Precondition::of(headers, Some(&etag)) == Precondition::Holds;
         let fetches = holds && (!content.head || headers.contains_key(AWAITED));
-        let first = if fetches && !headers.contains_key(IF_RANGE) { begins(asked) } else { None };
+        let first = if fetches && !headers.contains_key(IF_RANGE) {
+            begins(asked)
+        } else {
+            None
+        };
         let (size, held) = self.admission.admit(content, first).await?;
         let mut answer = Response::new(Body::empty());
         let response_headers = answer.headers_mut();
@@ -139,10 +154,18 @@ impl Blobs {
             response_headers.insert(EXACT_RANGES, HeaderValue::from_static("1"));
         }
         if lists {
-            response_headers.insert(CACHED, text(&format_ranges(self.store.ranges(&content.context.digest()))));
+            response_headers.insert(
+                CACHED,
+                text(&format_ranges(self.store.ranges(&content.context.digest()))),
+            );
         }
-        if let Some(ranges) = headers.get(SEED).filter(|_| content.head).and_then(|it| parse_ranges(it.to_str().ok()?))
-            && !self.seeder.seed(&content.context, size, ranges, content.daemon.is_some())
+        if let Some(ranges) = headers
+            .get(SEED)
+            .filter(|_| content.head)
+            .and_then(|it| parse_ranges(it.to_str().ok()?))
+            && !self
+                .seeder
+                .seed(&content.context, size, ranges, content.daemon.is_some())
         {
             response_headers.insert(SEED, HeaderValue::from_static(SEED_PENDING));
         }
@@ -165,7 +188,9 @@ impl Blobs {
             }
             Wanted::Unsatisfiable => return Err(Failure::Range { size }),
         };
-        answer.headers_mut().insert(CONTENT_LENGTH, (range.end - range.start).into());
+        answer
+            .headers_mut()
+            .insert(CONTENT_LENGTH, (range.end - range.start).into());
         *answer.body_mut() = self.body(content, size, range, held, begun, permit).await?;
         Ok(answer)
     }
@@ -175,7 +200,10 @@ impl Blobs {
         let context = &content.context;
         let limit = self.headers_within;
         let confirmed = tokio::time::timeout(limit, Box::pin(self.upstreams.probe().confirm(&context.call()))).await;
-        let confirmed = confirmed.map_err(|_| UpstreamError::Silent { by: context.registry().to_owned(), limit })?;
+        let confirmed = confirmed.map_err(|_| UpstreamError::Silent {
+            by: context.registry().to_owned(),
+            limit,
+        })?;
         // Peers may still have a blob that the registry has lost.
         let is_refusal = |error| Ends::of(error, context.credential.authorization.as_ref()).is_repository();
         if let Some(error) = confirmed.as_ref().err().filter(|error| is_refusal(error)) {
@@ -184,7 +212,9 @@ impl Blobs {
         let size = confirmed?;
         let mut answer = Response::new(Body::empty());
         answer.headers_mut().insert(CONFIRM, HeaderValue::from_static("1"));
-        answer.headers_mut().extend(size.map(|size| (CONTENT_LENGTH, size.into())));
+        answer
+            .headers_mut()
+            .extend(size.map(|size| (CONTENT_LENGTH, size.into())));
         Ok(answer)
     }
 
@@ -197,7 +227,11 @@ impl Blobs {
         held: Held,
         begun: Instant,
     ) -> Result<(), Failure> {
-        let pin = self.store.pin_when_free(content.context.digest(), size).await.ok_or(Failure::Size)?;
+        let pin = self
+            .store
+            .pin_when_free(content.context.digest(), size)
+            .await
+            .ok_or(Failure::Size)?;
         let reader = BlobReader::new(self.driver.clone(), pin, content.context.clone(), range, held);
         let fetched = tokio::time::timeout(self.headers_within.saturating_sub(begun.elapsed()), reader.skip()).await;
         fetched.unwrap_or(Ok(())).map_err(Failure::Upstream)
@@ -223,21 +257,38 @@ impl Blobs {
         }
         let prefetches = content.prefetches && range.end - range.start < size;
         let is_verified = range == (0..size) && !context.verifies;
-        let verification = if is_verified { Verification::of_whole(&pin) } else { Verification::None };
+        let verification = if is_verified {
+            Verification::of_whole(&pin)
+        } else {
+            Verification::None
+        };
         let mut reader = BlobReader::new(self.driver.clone(), pin, context, range, held).with(verification);
         if prefetches {
             reader.prefetch_rest();
         }
-        let limit = if content.context.whole { self.upstreams.whole_blob() } else { self.headers_within };
-        let first = body::first_bytes(&mut reader, limit.saturating_sub(begun.elapsed())).await.map_err(|error| {
-            if error.is_invalid() {
-                // The cached size may be wrong.
-                for caller in [content.context.access.caller, None] {
-                    self.driver.auth_cache(|cache, _| cache.revoke(&content.context.access.by(caller)));
+        let limit = if content.context.whole {
+            self.upstreams.whole_blob()
+        } else {
+            self.headers_within
+        };
+        let first = body::first_bytes(&mut reader, limit.saturating_sub(begun.elapsed()))
+            .await
+            .map_err(|error| {
+                if error.is_invalid() {
+                    // The cached size may be wrong.
+                    for caller in [content.context.access.caller, None] {
+                        self.driver
+                            .auth_cache(|cache, _| cache.revoke(&content.context.access.by(caller)));
+                    }
                 }
-            }
-            Failure::Upstream(error)
-        })?;
-        Ok(body::stream(first, reader, self.stall, vec![self.metrics.served.clone()], permit))
+                Failure::Upstream(error)
+            })?;
+        Ok(body::stream(
+            first,
+            reader,
+            self.stall,
+            vec![self.metrics.served.clone()],
+            permit,
+        ))
     }
 }

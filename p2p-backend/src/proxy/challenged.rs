@@ -30,7 +30,9 @@ impl Challenged {
 
     /// Removes the expired challenges and returns their number.
     pub(super) fn expire(&mut self, now: Instant) -> u64 {
-        self.0.extract_if(|_, since| now.saturating_duration_since(*since) >= TOKEN_TIMEOUT).count() as u64
+        self.0
+            .extract_if(|_, since| now.saturating_duration_since(*since) >= TOKEN_TIMEOUT)
+            .count() as u64
     }
 }
 
@@ -46,6 +48,9 @@ mod tests {
         all.record_challenge("r/a".into(), begin + TOKEN_TIMEOUT);
         all.record_token("r/b");
         assert_eq!(all.expire(begin + TOKEN_TIMEOUT / 2), 0);
-        assert_eq!([all.expire(begin + TOKEN_TIMEOUT), all.expire(begin + TOKEN_TIMEOUT)], [1, 0]);
+        assert_eq!(
+            [all.expire(begin + TOKEN_TIMEOUT), all.expire(begin + TOKEN_TIMEOUT)],
+            [1, 0]
+        );
     }
 }

@@ -1,8 +1,9 @@
 //! Answers containerd so that a pull ends as it would without the mirror.
 //!
-//! containerd goes on to its next host after any failure, but reports only one of them. Version 1 reports the first that is no 404.
-//! Version 2 reports the first status other than 404, or else a 404, or else the first failed request. For a download, both report
-//! the first failure of any kind. So a 502 of the mirror would hide whatever the registry says afterwards.
+//! containerd goes on to its next host after any failure, but reports only one of them. Version 1 reports the first
+//! that is no 404. Version 2 reports the first status other than 404, or else a 404, or else the first failed request.
+//! For a download, both report the first failure of any kind. So a 502 of the mirror would hide whatever the registry
+//! says afterwards.
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -35,9 +36,14 @@ impl Containerd {
     pub(super) fn of(uri: &Uri, headers: &HeaderMap) -> Option<Self> {
         namespace(uri)?;
         let agent = headers.get(USER_AGENT)?.to_str().ok()?;
-        let (_, version) = agent.split_once("containerd/").or(agent.split_once("containerd-client/"))?;
+        let (_, version) = agent
+            .split_once("containerd/")
+            .or(agent.split_once("containerd-client/"))?;
         let is_version_1 = version.trim_start_matches('v').starts_with("1.");
-        Some(Self { is_version_1, came_back: headers.contains_key(CAME_BACK) })
+        Some(Self {
+            is_version_1,
+            came_back: headers.contains_key(CAME_BACK),
+        })
     }
 
     /// Returns what takes the place of a failure's usual answer, if anything does.
@@ -70,7 +76,8 @@ impl Containerd {
             Some(UpstreamError::Broken { status, .. }) if !resolves => return Some(relay(request, failure, *status)),
             // The next host gets the same status, and containerd retries there.
             Some(UpstreamError::Busy { .. } | UpstreamError::Broken { .. } | UpstreamError::Silent { .. }) => {}
-            // containerd would wait once more, which only a tag's record is worth, unless `dial_timeout` keeps that short.
+            // containerd would wait once more, which only a tag's record is worth, unless `dial_timeout` keeps that
+            // short.
             Some(error) if error.is_timeout() && !has_record && (self.is_version_1 || !resolves) => {}
             // The further ranges of a parallel download would come back here.
             _ if self.came_back || request.headers.contains_key(RANGE) => {}
@@ -97,14 +104,17 @@ pub(super) fn namespace(uri: &Uri) -> Option<String> {
 pub(super) fn take_outage_route(request: &mut Request) -> bool {
     request.headers_mut().remove(CAME_BACK);
     let target = request.uri().path_and_query().map_or("", |target| target.as_str());
-    let ordinary = target.strip_prefix(OUTAGE_ROUTE).and_then(|rest| format!("/v2{rest}").parse().ok());
+    let ordinary = target
+        .strip_prefix(OUTAGE_ROUTE)
+        .and_then(|rest| format!("/v2{rest}").parse().ok());
     let Some(uri) = ordinary else { return false };
     *request.uri_mut() = uri;
     request.headers_mut().insert(CAME_BACK, HeaderValue::from_static("1"));
     true
 }
 
-/// Whether containerd looks among the blobs for a manifest that no host had. A grant for that digest would make it seem to be one.
+/// Whether containerd looks among the blobs for a manifest that no host had. A grant for that digest would make it seem
+/// to be one.
 pub(super) fn resolves_at_blobs(request: &Request) -> bool {
     let wants_manifest = |accept: &HeaderValue| accept.to_str().is_ok_and(|types| types.contains(".manifest."));
     request.method() == Method::HEAD
@@ -116,7 +126,9 @@ pub(super) fn resolves_at_blobs(request: &Request) -> bool {
 /// Sends a client on with an answer that it does not report, provided that an earlier request has failed too.
 pub(super) fn pass(request: &Request) -> Response {
     match Containerd::of(request.uri(), request.headers()) {
-        Some(Containerd { is_version_1: false, .. }) => failed_request("this request is for the next host"),
+        Some(Containerd {
+            is_version_1: false, ..
+        }) => failed_request("this request is for the next host"),
         _ => StatusCode::NOT_FOUND.into_response(),
     }
 }
@@ -132,7 +144,11 @@ fn relay(request: &Parts, failure: &Failure, status: StatusCode) -> Response {
 fn detour(uri: &Uri, way: &Way) -> Option<Response> {
     let detour = way.detour.as_ref()?;
     let path = uri.path().strip_prefix("/v2")?;
-    let query = uri.query().filter(|_| detour.is_foreign).map(|query| format!("?{query}")).unwrap_or_default();
+    let query = uri
+        .query()
+        .filter(|_| detour.is_foreign)
+        .map(|query| format!("?{query}"))
+        .unwrap_or_default();
     let location = HeaderValue::try_from(format!("{}{path}{query}", detour.root)).ok()?;
     Some((StatusCode::TEMPORARY_REDIRECT, [(LOCATION, location)]).into_response())
 }
@@ -140,14 +156,18 @@ fn detour(uri: &Uri, way: &Way) -> Option<Response> {
 /// Returns an answer that counts as a failed request, which ranks lowest, and whose message quotes `cause`.
 fn failed_request(cause: &str) -> Response {
     // Go refuses a location that begins with a colon.
-    let printable = cause.chars().filter(|letter| *letter == ' ' || letter.is_ascii_graphic());
+    let printable = cause
+        .chars()
+        .filter(|letter| *letter == ' ' || letter.is_ascii_graphic());
     let location: String = ": ".chars().chain(printable).collect();
     (StatusCode::TEMPORARY_REDIRECT, [(LOCATION, location)], Body::empty()).into_response()
 }
 
 /// Adds Go's words for a cause, which are those that operators search for.
 fn describe(error: &UpstreamError) -> String {
-    let UpstreamError::Unreachable { source, .. } = error else { return error.to_string() };
+    let UpstreamError::Unreachable { source, .. } = error else {
+        return error.to_string();
+    };
     let reason = source.to_string().to_lowercase();
     let has = |word| reason.contains(word);
     let words = match source {
@@ -167,7 +187,8 @@ fn describe(error: &UpstreamError) -> String {
     format!("{words} ({source})")
 }
 
-/// Keeps a download on one request. containerd resumes that at another host, but sends all parts of a parallel download to the first.
+/// Keeps a download on one request. containerd resumes that at another host, but sends all parts of a parallel download
+/// to the first.
 pub(super) fn keep_on_one_request(request: &HeaderMap, answer: &mut Response) {
     let asked = request.get(RANGE).and_then(|range| range.to_str().ok());
     if answer.status() != StatusCode::PARTIAL_CONTENT || !range::is_open_ended(asked) {

@@ -119,7 +119,11 @@ impl Failure {
             Some(ErrorBody::Text(text)) => error(code, &format!("nydus-p2p: {self}: {text}")),
             None => error(code, &format!("nydus-p2p: {self}")),
         };
-        let mut answer = Response::new(if head { Body::empty() } else { Body::from(body.to_string()) });
+        let mut answer = Response::new(if head {
+            Body::empty()
+        } else {
+            Body::from(body.to_string())
+        });
         *answer.status_mut() = status;
         let headers = answer.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));

@@ -41,7 +41,12 @@ impl StallGuard {
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%error, "could not set TCP_NODELAY");
         }
-        Self { stream, stall, check: Box::pin(sleep(stall)), blocked: None }
+        Self {
+            stream,
+            stall,
+            check: Box::pin(sleep(stall)),
+            blocked: None,
+        }
     }
 
     /// Returns the result of a write, or a timeout if it is blocked and the caller has not read for too long.
@@ -52,7 +57,10 @@ impl StallGuard {
         }
         let blocked = self.blocked.get_or_insert_with(|| {
             self.check.as_mut().reset(Instant::now() + self.stall / CHECKS);
-            Blocked { unread: None, since: Instant::now() }
+            Blocked {
+                unread: None,
+                since: Instant::now(),
+            }
         });
         loop {
             ready!(self.check.as_mut().poll(context));
@@ -60,7 +68,10 @@ impl StallGuard {
                 .inspect_err(|error| tracing::debug!(%error, "sock_diag failed; a slow caller may count as stalled"))
                 .ok();
             if unread.is_some() && unread != blocked.unread {
-                *blocked = Blocked { unread, since: Instant::now() };
+                *blocked = Blocked {
+                    unread,
+                    since: Instant::now(),
+                };
             } else if blocked.since.elapsed() >= self.stall {
                 tracing::debug!(stall = ?self.stall, "caller stalled, closing the connection");
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));

@@ -48,10 +48,15 @@ pub(crate) struct Logins {
 
 impl Logins {
     pub(crate) fn new(services: &Services) -> Arc<Self> {
-        Arc::new(Self { upstreams: services.upstreams.clone(), keys: services.keys, logins: Mutex::default() })
+        Arc::new(Self {
+            upstreams: services.upstreams.clone(),
+            keys: services.keys,
+            logins: Mutex::default(),
+        })
     }
 
-    /// Returns the header with which a caller with the header `theirs` reads a repository. `path` is something that it is about to read there.
+    /// Returns the header with which a caller with the header `theirs` reads a repository. `path` is something that it
+    /// is about to read there.
     pub(crate) async fn log_in(
         &self,
         registry: &str,
@@ -90,9 +95,15 @@ impl Logins {
         };
         let known = known.filter(|known| known.client.host() == own.host());
         let attempt = async {
-            let client = known.as_ref().map_or_else(|| own.as_user(credential), |known| Ok(known.client.clone()))?;
-            let mut call =
-                Call::new(Method::HEAD, client.url(path.trim_start_matches('/')).await?, repository, Access::Pull);
+            let client = known
+                .as_ref()
+                .map_or_else(|| own.as_user(credential), |known| Ok(known.client.clone()))?;
+            let mut call = Call::new(
+                Method::HEAD,
+                client.url(path.trim_start_matches('/')).await?,
+                repository,
+                Access::Pull,
+            );
             call.headers.insert(ACCEPT, ANY_MANIFEST.clone());
             call.is_tentative = path.rsplit('/').nth(1) == Some("blobs");
             if known.is_none() {
@@ -108,13 +119,20 @@ impl Logins {
                     answer => drop(answer?),
                 }
             }
-            Ok::<_, RegistryError>(Login { last: client.authorization(&call).await?, client, used: Instant::now() })
+            Ok::<_, RegistryError>(Login {
+                last: client.authorization(&call).await?,
+                client,
+                used: Instant::now(),
+            })
         };
         match Box::pin(attempt).await {
             Ok(login) => {
                 let mut logins = lock(&self.logins);
                 if logins.len() >= MAX_LOGINS && !logins.contains_key(&key) {
-                    let oldest = logins.iter().min_by_key(|(_, login)| login.used).map(|(key, _)| key.clone());
+                    let oldest = logins
+                        .iter()
+                        .min_by_key(|(_, login)| login.used)
+                        .map(|(key, _)| key.clone());
                     oldest.iter().for_each(|oldest| _ = logins.remove(oldest));
                 }
                 Ok(logins.entry(key).insert_entry(login).get().last.clone())
@@ -125,7 +143,10 @@ impl Logins {
                 if Ends::of_login(&error).is_repository() {
                     lock(&self.logins).remove(&key);
                 }
-                Err(LoginError(error.status().unwrap_or(StatusCode::BAD_GATEWAY), text::report(&error)))
+                Err(LoginError(
+                    error.status().unwrap_or(StatusCode::BAD_GATEWAY),
+                    text::report(&error),
+                ))
             }
         }
     }
@@ -139,18 +160,28 @@ impl Logins {
     }
 
     fn key(&self, registry: &str, repository: &str, theirs: Option<&HeaderValue>) -> Key {
-        (registry.to_owned(), repository.to_owned(), theirs.map(|value| self.keys.caller(value.as_bytes())))
+        (
+            registry.to_owned(),
+            repository.to_owned(),
+            theirs.map(|value| self.keys.caller(value.as_bytes())),
+        )
     }
 
     /// Answers a request whose caller has a password or nothing, with the token that the mirror gets for it.
     pub(crate) async fn answer(&self, mut request: Request, proxy: &Arc<Proxy>) -> Response {
         let mut logged_in = None;
         // The proxy reports a request that does not parse, and the registry's answer to one without a token.
-        let parsed = proxy.parser.read(request.method(), request.uri(), request.headers()).ok();
+        let parsed = proxy
+            .parser
+            .read(request.method(), request.uri(), request.headers())
+            .ok();
         if let Some(parsed) = &parsed
             && let Some((registry, repo)) = parsed.registry.as_deref().zip(parsed.target.repo())
         {
-            match self.log_in(registry, repo, request.uri().path(), parsed.authorization.as_ref()).await {
+            match self
+                .log_in(registry, repo, request.uri().path(), parsed.authorization.as_ref())
+                .await
+            {
                 Ok(token) => {
                     logged_in = Some((registry, repo, parsed.authorization.as_ref(), token.is_some()));
                     token.map(|token| request.headers_mut().insert(AUTHORIZATION, token));
@@ -161,8 +192,11 @@ impl Logins {
         let answer = proxy.clone().answer(request).await;
         if let Some((registry, repo, theirs, has_token)) = logged_in {
             self.log_out(registry, repo, theirs, answer.status());
-            if let Some(Ok(digest)) =
-                answer.headers().get(CONTENT_DIGEST).filter(|_| has_token).map(HeaderValue::to_str)
+            if let Some(Ok(digest)) = answer
+                .headers()
+                .get(CONTENT_DIGEST)
+                .filter(|_| has_token)
+                .map(HeaderValue::to_str)
             {
                 proxy.naming.publish_if_public(registry, repo, digest);
             }

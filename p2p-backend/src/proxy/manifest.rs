@@ -38,9 +38,11 @@ use crate::upstream::consent::may_be_message;
 use crate::upstream::refusal::Ends;
 use crate::upstream::{Anonymous, Call, Upstreams};
 
-/// Marks a tag response that is served during an outage, with its age in milliseconds: a downstream mirror may have a newer one.
+/// Marks a tag response that is served during an outage, with its age in milliseconds: a downstream mirror may have a
+/// newer one.
 const STALE: HeaderName = HeaderName::from_static("x-shoal-stale");
-/// For a newer record of a tag than this node's own answer: as long as a peer has to answer. After it the caller gets the older image.
+/// For a newer record of a tag than this node's own answer: as long as a peer has to answer. After it the caller gets
+/// the older image.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A caller's request for a tag.
@@ -50,7 +52,8 @@ struct TagRequest<'r> {
     key: TagKey,
     /// The hash of its `Accept`.
     accept: [u8; 32],
-    /// Granted when the caller has resolved the tag. Its object is a hash that includes the caller, so that no public grant applies.
+    /// Granted when the caller has resolved the tag. Its object is a hash that includes the caller, so that no public
+    /// grant applies.
     access: Access,
 }
 
@@ -59,8 +62,18 @@ impl<'r> TagRequest<'r> {
         let key = hash(&[call.registry.as_bytes(), call.path.as_bytes()]);
         let accept = hash(&[call.accept.map_or(&[], HeaderValue::as_bytes)]);
         let object = Object(Digest(hash(&[&key, &caller.unwrap_or_default()])));
-        let access = Access { caller, object, origin: format!("{}/{}", call.registry, call.repo).into() };
-        Self { call, head, key, accept, access }
+        let access = Access {
+            caller,
+            object,
+            origin: format!("{}/{}", call.registry, call.repo).into(),
+        };
+        Self {
+            call,
+            head,
+            key,
+            accept,
+            access,
+        }
     }
 
     /// Returns the same request by an anonymous token.
@@ -113,7 +126,9 @@ impl Manifests {
     }
 
     fn access_to(&self, request: &TagRequest<'_>, digest: Digest) -> Access {
-        self.scopes.access(&request.access.origin, Object(digest)).by(request.access.caller)
+        self.scopes
+            .access(&request.access.origin, Object(digest))
+            .by(request.access.caller)
     }
 
     /// Returns the cached manifest that `origin` may open by stating its digest.
@@ -124,7 +139,9 @@ impl Manifests {
     /// Returns the cached manifest that the headers of a tag describe.
     fn described_manifest(&self, request: &TagRequest<'_>, headers: &HeaderMap) -> Option<Manifest> {
         let kept = self.kept_manifest(&request.access.origin, digest_of(headers)?)?;
-        length(headers).is_none_or(|size| size == 0 || size == kept.body.len() as u64).then_some(kept)
+        length(headers)
+            .is_none_or(|size| size == 0 || size == kept.body.len() as u64)
+            .then_some(kept)
     }
 
     pub(super) async fn manifest(
@@ -133,13 +150,22 @@ impl Manifests {
         headers: &HeaderMap,
     ) -> Result<Response, Failure> {
         let accept = accepted(headers);
-        let call = Call { accept: accept.as_ref(), ..content.context.call() };
+        let call = Call {
+            accept: accept.as_ref(),
+            ..content.context.call()
+        };
         let note = |error: &UpstreamError| {
             self.reachability.note(call.registry, Some(error));
             self.admission.note_refusal(&content.context, content.mark, error);
         };
-        let reachable = if content.has_own_way { self.reachability.check(call.registry) } else { Ok(()) };
-        let mut kept = lock(&self.cache).get(&content.context.digest()).filter(|_| !content.context.no_peer);
+        let reachable = if content.has_own_way {
+            self.reachability.check(call.registry)
+        } else {
+            Ok(())
+        };
+        let mut kept = lock(&self.cache)
+            .get(&content.context.digest())
+            .filter(|_| !content.context.no_peer);
         // A pull by digest begins with HEAD, and must fail if the image is deleted or forbidden by now.
         if kept.is_some() && content.head && content.has_own_way && reachable.is_ok() {
             match tokio::time::timeout(RECORD_TIMEOUT, self.look(&call)).await {
@@ -163,10 +189,14 @@ impl Manifests {
         {
             return Ok(relay(&answer));
         }
-        let (manifest, answer) = self.fetch_manifest(&call, Some(&content.context.stated())).await.inspect_err(note)?;
+        let (manifest, answer) = self
+            .fetch_manifest(&call, Some(&content.context.stated()))
+            .await
+            .inspect_err(note)?;
         self.reachability.note(call.registry, None);
         let size = manifest.body.len() as u64;
-        self.driver.auth_cache(|cache, now| cache.grant(&content.context.access, Some(size), now));
+        self.driver
+            .auth_cache(|cache, now| cache.grant(&content.context.access, Some(size), now));
         self.outages.probe_content(&content.context, size);
         Ok(manifest_response(&manifest, content.head, &answer))
     }
@@ -182,7 +212,13 @@ impl Manifests {
     ) -> Result<Response, Failure> {
         let path = format!("/v2/{repo}/manifests/{tag}");
         let accept = accepted(headers);
-        let call = Call { registry, repo, path: &path, accept: accept.as_ref(), ..relayed(parsed) };
+        let call = Call {
+            registry,
+            repo,
+            path: &path,
+            accept: accept.as_ref(),
+            ..relayed(parsed)
+        };
         let request = TagRequest::new(call, parsed.head, caller);
         let begun = Instant::now();
         let known = match parsed.containerd {
@@ -209,7 +245,10 @@ impl Manifests {
         mark: Caller,
     ) -> Result<Response, UpstreamError> {
         let waiting = |patience| {
-            let call = Call { patience: Some(patience), ..request.call.clone() };
+            let call = Call {
+                patience: Some(patience),
+                ..request.call.clone()
+            };
             TagRequest::new(call, request.head, request.access.caller)
         };
         let patience = self.first_byte.max(stale::PATIENCE);
@@ -219,7 +258,10 @@ impl Manifests {
             return outcome;
         }
         if !self.has_record(parsed).await {
-            return Err(UpstreamError::Silent { by: request.call.registry.to_owned(), limit: self.first_byte });
+            return Err(UpstreamError::Silent {
+                by: request.call.registry.to_owned(),
+                limit: self.first_byte,
+            });
         }
         // Only the first request may be stuck.
         let second = waiting(patience);
@@ -245,13 +287,19 @@ impl Manifests {
                 }
             }
             Err(error @ UpstreamError::Refused { status, .. }) => {
-                // Some registries return 404 to callers without access, so other callers keep the tag. Only its public record ends.
+                // Some registries return 404 to callers without access, so other callers keep the tag. Only its public
+                // record ends.
                 if matches!(*status, StatusCode::NOT_FOUND | StatusCode::GONE) && self.is_granted(&request.access) {
-                    let gone = Resolution { descriptor: None, accept: request.accept, asked };
+                    let gone = Resolution {
+                        descriptor: None,
+                        accept: request.accept,
+                        asked,
+                    };
                     lock(&self.tags).note(gone_key(&request.key), gone);
                 }
                 let ends = Ends::of(error, request.call.authorization);
-                self.driver.auth_cache(|cache, now| ends.apply(cache, &request.access, mark, now));
+                self.driver
+                    .auth_cache(|cache, now| ends.apply(cache, &request.access, mark, now));
                 // The tag may be gone or private by now.
                 if self.is_granted(&anonymous.access) {
                     self.probe_tag(request);
@@ -262,7 +310,8 @@ impl Manifests {
         outcome
     }
 
-    /// Answers with the tag's last known digest, if there is one and repeated attempts meet an outage that the caller would meet too.
+    /// Answers with the tag's last known digest, if there is one and repeated attempts meet an outage that the caller
+    /// would meet too.
     async fn fall_back(
         self: &Arc<Self>,
         parsed: &ParsedRequest,
@@ -280,7 +329,11 @@ impl Manifests {
         if !self.serves_stale_tags || !is_outage(&error) || self.last_known(parsed, request, &error).await.is_none() {
             // The status of a single failure would hide that containerd's login is refused.
             let is_status = matches!(error, UpstreamError::Busy { .. } | UpstreamError::Broken { .. });
-            return if is_status && parsed.containerd.is_some() { self.ask(request, mark).await } else { Err(error) };
+            return if is_status && parsed.containerd.is_some() {
+                self.ask(request, mark).await
+            } else {
+                Err(error)
+            };
         }
         // Its second attempt has run beside the first.
         let has_repeated = parsed.containerd.is_some() && matches!(error, UpstreamError::Silent { .. });
@@ -296,12 +349,17 @@ impl Manifests {
         }
         // containerd's own account would help unless its first request fails too, which has no credential.
         if way.has_unlent_account && parsed.containerd.is_some() && request.call.authorization.is_some() {
-            let first = Call { authorization: None, ..request.call.clone() };
+            let first = Call {
+                authorization: None,
+                ..request.call.clone()
+            };
             if !self.look(&first).await.is_err_and(|error| is_outage(&error)) {
                 return Err(error);
             }
         }
-        let Some((digest, answer)) = self.last_known(parsed, request, &error).await else { return Err(error) };
+        let Some((digest, answer)) = self.last_known(parsed, request, &error).await else {
+            return Err(error);
+        };
         if let (Some(_), Target::Tag { repo, tag }) = (parsed.containerd, &parsed.target) {
             let question = Question {
                 registry: registry.to_owned(),
@@ -332,9 +390,14 @@ impl Manifests {
         request: &TagRequest<'_>,
         error: &UpstreamError,
     ) -> Option<(Digest, Response)> {
-        let own = self.last_answer(request).or_else(|| self.last_answer(&request.anonymous()));
+        let own = self
+            .last_answer(request)
+            .or_else(|| self.last_answer(&request.anonymous()));
         let recorded = match &own {
-            Some(_) => tokio::time::timeout(RECORD_TIMEOUT, self.public_manifest(parsed)).await.ok().flatten(),
+            Some(_) => tokio::time::timeout(RECORD_TIMEOUT, self.public_manifest(parsed))
+                .await
+                .ok()
+                .flatten(),
             None => self.public_manifest(parsed).await,
         };
         match recorded {
@@ -354,19 +417,31 @@ impl Manifests {
         let [registry, repo, path] = [request.call.registry, request.call.repo, request.call.path].map(str::to_owned);
         let this = self.clone();
         let accept = request.call.accept.cloned();
-        self.outages.probe(TagRequest::new(request.call.clone(), true, ANONYMOUS_TOKEN).access, true, async move {
-            let call =
-                Call { registry: &registry, repo: &repo, path: &path, accept: accept.as_ref(), ..Call::default() };
-            let request = TagRequest::new(call, true, ANONYMOUS_TOKEN);
-            let asked = Instant::now();
-            let answer = this.upstreams.probe().head_anonymously(&request.call).await;
-            let Anonymous::Granted(headers) = &answer else { return answer };
-            let kept = this.described_manifest(&request, headers);
-            let Some(descriptor) = kept.as_ref().map(describe).or_else(|| descriptor_of(headers)) else {
-                return Anonymous::Refused(Ends::Content);
-            };
-            this.note_answer(&request, Some(descriptor), headers, asked).map_or(Anonymous::Unknown, |()| answer)
-        });
+        self.outages.probe(
+            TagRequest::new(request.call.clone(), true, ANONYMOUS_TOKEN).access,
+            true,
+            async move {
+                let call = Call {
+                    registry: &registry,
+                    repo: &repo,
+                    path: &path,
+                    accept: accept.as_ref(),
+                    ..Call::default()
+                };
+                let request = TagRequest::new(call, true, ANONYMOUS_TOKEN);
+                let asked = Instant::now();
+                let answer = this.upstreams.probe().head_anonymously(&request.call).await;
+                let Anonymous::Granted(headers) = &answer else {
+                    return answer;
+                };
+                let kept = this.described_manifest(&request, headers);
+                let Some(descriptor) = kept.as_ref().map(describe).or_else(|| descriptor_of(headers)) else {
+                    return Anonymous::Refused(Ends::Content);
+                };
+                this.note_answer(&request, Some(descriptor), headers, asked)
+                    .map_or(Anonymous::Unknown, |()| answer)
+            },
+        );
     }
 
     async fn resolve(&self, request: &TagRequest<'_>) -> Result<Response, UpstreamError> {
@@ -394,7 +469,8 @@ impl Manifests {
         Ok(manifest_response(&manifest, request.head, &answer))
     }
 
-    /// Records an upstream's answer, and grants the caller the tag and its manifest. Fails for a mirror's fallback that is outdated.
+    /// Records an upstream's answer, and grants the caller the tag and its manifest. Fails for a mirror's fallback that
+    /// is outdated.
     fn note_answer(
         &self,
         request: &TagRequest<'_>,
@@ -404,11 +480,17 @@ impl Manifests {
     ) -> Result<(), UpstreamError> {
         let age = age_of(answer);
         let asked = asked.checked_sub(age.unwrap_or_default());
-        let resolution =
-            asked.map(|asked| Resolution { descriptor: descriptor.clone(), accept: request.accept, asked });
+        let resolution = asked.map(|asked| Resolution {
+            descriptor: descriptor.clone(),
+            accept: request.accept,
+            asked,
+        });
         if !resolution.is_some_and(|resolution| lock(&self.tags).note(request.key, resolution)) && age.is_some() {
             let reason = "unreachable, and a mirror has only an outdated digest of the tag".into();
-            return Err(UpstreamError::Invalid { by: request.call.registry.into(), reason });
+            return Err(UpstreamError::Invalid {
+                by: request.call.registry.into(),
+                reason,
+            });
         }
         self.driver.auth_cache(|cache, now| {
             cache.grant(&request.access, None, now);
@@ -421,7 +503,11 @@ impl Manifests {
 
     /// Answers with the newest digest of a tag, if the caller has grants for both and accepts its type.
     fn last_answer(&self, request: &TagRequest<'_>) -> Option<(Digest, Response)> {
-        let Resolution { descriptor, accept, asked } = lock(&self.tags).get(&request.key)?.clone();
+        let Resolution {
+            descriptor,
+            accept,
+            asked,
+        } = lock(&self.tags).get(&request.key)?.clone();
         let descriptor = descriptor.filter(|descriptor| {
             (accept == request.accept || accepts(request.call.accept, &descriptor.media_type))
                 && self.is_granted(&request.access)
@@ -458,7 +544,10 @@ impl Manifests {
             _ => return None,
         };
         let registry = parsed.registry.as_deref()?;
-        let record = self.records.public_record(&format!("{registry}/{repo}"), &reference).await?;
+        let record = self
+            .records
+            .public_record(&format!("{registry}/{repo}"), &reference)
+            .await?;
         let digest = Algorithm::Sha256.digest(&record.body);
         let is_current = match &parsed.target {
             Target::Manifest { digest: wanted, .. } => *wanted == digest,
@@ -466,12 +555,21 @@ impl Manifests {
         };
         let media_type = record.header_value(MEDIA_TYPE)?;
         let age = record.age()?;
-        is_current.then_some((Manifest { digest, media_type, body: record.body }, age))
+        is_current.then_some((
+            Manifest {
+                digest,
+                media_type,
+                body: record.body,
+            },
+            age,
+        ))
     }
 
     /// Whether this node or the cluster knows a digest of the tag that a request is for.
     pub(super) async fn has_record(&self, parsed: &ParsedRequest) -> bool {
-        let (Some(registry), Target::Tag { repo, tag }) = (&parsed.registry, &parsed.target) else { return false };
+        let (Some(registry), Target::Tag { repo, tag }) = (&parsed.registry, &parsed.target) else {
+            return false;
+        };
         self.may_know(registry, repo, tag) || (self.serves_stale_tags && self.public_manifest(parsed).await.is_some())
     }
 
@@ -484,7 +582,10 @@ impl Manifests {
     fn knows_better(&self, [registry, repo, tag]: [&str; 3], digest: &Digest, age: Duration) -> bool {
         let key = tag_key(registry, repo, tag);
         let tags = lock(&self.tags);
-        let newest = [key, gone_key(&key)].iter().filter_map(|key| tags.get(key)).max_by_key(|known| known.asked);
+        let newest = [key, gone_key(&key)]
+            .iter()
+            .filter_map(|key| tags.get(key))
+            .max_by_key(|known| known.asked);
         newest.is_some_and(|known| {
             // A record's time has whole seconds.
             known.descriptor.as_ref().map(|it| &it.digest) != Some(digest)
@@ -498,7 +599,10 @@ impl Manifests {
 
     /// Requests the headers of a manifest; returns `None` if no upstream answers HEAD.
     async fn look(&self, call: &Call<'_>) -> Result<Option<HeaderMap>, UpstreamError> {
-        let call = Call { method: Method::HEAD, ..call.clone() };
+        let call = Call {
+            method: Method::HEAD,
+            ..call.clone()
+        };
         let upstream = &self.upstreams;
         for via in upstream.links().mirrors(true) {
             if let Ok(answer) = upstream.send(via, &call).await
@@ -553,20 +657,31 @@ impl Manifests {
         if digest.is_some_and(|digest| *digest != found) {
             return Err(invalid("the manifest does not match its digest"));
         }
-        let stated = answer.headers.get(CONTENT_DIGEST).and_then(|stated| stated.to_str().ok());
+        let stated = answer
+            .headers
+            .get(CONTENT_DIGEST)
+            .and_then(|stated| stated.to_str().ok());
         if stated.is_some_and(|stated| stated.starts_with("sha256:") && stated != format!("sha256:{found}")) {
             return Err(invalid("the manifest does not match the digest in its header"));
         }
         let media_type = match answer.headers.get(CONTENT_TYPE) {
             Some(_) if is_page(&answer.headers) => return Err(invalid("answers with a web page")),
             _ if digest.is_none() && may_be_message(&answer.headers) && !is_manifest(&body) => {
-                return Err(invalid("answers with a text that is no manifest; is a login page or proxy in between?"));
+                return Err(invalid(
+                    "answers with a text that is no manifest; is a login page or proxy in between?",
+                ));
             }
             Some(is) => is.clone(),
             None => HeaderValue::from_static("application/vnd.oci.image.manifest.v1+json"),
         };
-        let manifest = Manifest { digest: found, media_type, body: body.freeze() };
-        let object = self.scopes.object(&format!("{}/{}", call.registry, call.repo), Object(found));
+        let manifest = Manifest {
+            digest: found,
+            media_type,
+            body: body.freeze(),
+        };
+        let object = self
+            .scopes
+            .object(&format!("{}/{}", call.registry, call.repo), Object(found));
         lock(&self.cache).keep(object.0, manifest.clone());
         Ok((manifest, answer.headers))
     }
@@ -575,7 +690,13 @@ impl Manifests {
 type Fetched = (Manifest, HeaderMap);
 
 fn age_of(headers: &HeaderMap) -> Option<Duration> {
-    headers.get(STALE)?.to_str().ok()?.parse().ok().map(Duration::from_millis)
+    headers
+        .get(STALE)?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()
+        .map(Duration::from_millis)
 }
 
 fn stale_headers(age: Duration) -> HeaderMap {
@@ -607,35 +728,65 @@ fn hash(parts: &[&[u8]]) -> [u8; 32] {
 /// Joins the Accept headers: some clients send one per media type.
 pub(super) fn accepted(headers: &HeaderMap) -> Option<HeaderValue> {
     let lines: Vec<&[u8]> = headers.get_all(ACCEPT).iter().map(HeaderValue::as_bytes).collect();
-    HeaderValue::from_bytes(&lines.join(&b", "[..])).ok().filter(|all| !all.is_empty())
+    HeaderValue::from_bytes(&lines.join(&b", "[..]))
+        .ok()
+        .filter(|all| !all.is_empty())
 }
 
 pub(super) fn digest_of(headers: &HeaderMap) -> Option<Digest> {
-    headers.get(CONTENT_DIGEST)?.to_str().ok()?.strip_prefix("sha256:")?.parse().ok()
+    headers
+        .get(CONTENT_DIGEST)?
+        .to_str()
+        .ok()?
+        .strip_prefix("sha256:")?
+        .parse()
+        .ok()
 }
 
 fn descriptor_of(headers: &HeaderMap) -> Option<Descriptor> {
     // Some registries report an unknown length as zero.
     let size = length(headers).filter(|size| *size > 0);
-    Some(Descriptor { digest: digest_of(headers)?, media_type: headers.get(CONTENT_TYPE)?.clone(), size })
+    Some(Descriptor {
+        digest: digest_of(headers)?,
+        media_type: headers.get(CONTENT_TYPE)?.clone(),
+        size,
+    })
 }
 
 fn describe(manifest: &Manifest) -> Descriptor {
     let size = Some(manifest.body.len() as u64);
-    Descriptor { digest: manifest.digest, media_type: manifest.media_type.clone(), size }
+    Descriptor {
+        digest: manifest.digest,
+        media_type: manifest.media_type.clone(),
+        size,
+    }
 }
 
 /// Relays the headers of a HEAD response.
 fn relay(upstream: &HeaderMap) -> Response {
     let mut answer = Response::new(Body::empty());
-    copy_headers(upstream, [CONTENT_TYPE, CONTENT_LENGTH, CONTENT_DIGEST, ETAG, WARNING, STALE], &mut answer);
+    copy_headers(
+        upstream,
+        [CONTENT_TYPE, CONTENT_LENGTH, CONTENT_DIGEST, ETAG, WARNING, STALE],
+        &mut answer,
+    );
     // The same as once the manifest is cached.
-    answer.headers_mut().extend(digest_of(upstream).map(|digest| (ETAG, etag(&digest))));
+    answer
+        .headers_mut()
+        .extend(digest_of(upstream).map(|digest| (ETAG, etag(&digest))));
     answer
 }
 
 fn manifest_response(manifest: &Manifest, head: bool, upstream: &HeaderMap) -> Response {
-    respond(&describe(manifest), if head { Body::empty() } else { Body::from(manifest.body.clone()) }, upstream)
+    respond(
+        &describe(manifest),
+        if head {
+            Body::empty()
+        } else {
+            Body::from(manifest.body.clone())
+        },
+        upstream,
+    )
 }
 
 fn respond(descriptor: &Descriptor, body: Body, upstream: &HeaderMap) -> Response {

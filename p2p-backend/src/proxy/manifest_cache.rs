@@ -54,8 +54,14 @@ impl ManifestCache {
             self.bytes -= old.manifest.body.len();
         }
         while self.bytes > MAX_BYTES {
-            let oldest = self.kept.iter().min_by_key(|(_, kept)| kept.used).map(|(digest, _)| *digest);
-            let Some(old) = oldest.and_then(|digest| self.kept.remove(&digest)) else { return };
+            let oldest = self
+                .kept
+                .iter()
+                .min_by_key(|(_, kept)| kept.used)
+                .map(|(digest, _)| *digest);
+            let Some(old) = oldest.and_then(|digest| self.kept.remove(&digest)) else {
+                return;
+            };
             self.bytes -= old.manifest.body.len();
         }
     }

@@ -50,17 +50,24 @@ impl Naming {
             Target::Manifest { repo, .. } => (repo, None),
             _ => return,
         };
-        let Some((registry, digest)) = parsed.registry.as_deref().zip(digest_of(answer)) else { return };
+        let Some((registry, digest)) = parsed.registry.as_deref().zip(digest_of(answer)) else {
+            return;
+        };
         let origin = Origin::Registry { registry, repo }.to_string();
         tag.inspect(|tag| self.names.note_tag(&origin, &digest, tag));
         let manifest = self.manifests.kept_manifest(&origin, digest);
         manifest.and_then(|manifest| self.names.note_manifest(&self.scopes, &origin, tag, &manifest.body));
     }
 
-    /// Asks in the background whether a manifest, named by its digest, needs no credential. For callers whose token the mirror has got:
-    /// their repositories have challenged no request, so the probes of `outage` pass them by.
+    /// Asks in the background whether a manifest, named by its digest, needs no credential. For callers whose token the
+    /// mirror has got: their repositories have challenged no request, so the probes of `outage` pass them by.
     pub(crate) fn publish_if_public(self: &Arc<Self>, registry: &str, repo: &str, digest: &str) {
-        let Some(parsed) = digest.strip_prefix("sha256:").and_then(|hex| hex.parse::<Digest>().ok()) else { return };
+        let Some(parsed) = digest
+            .strip_prefix("sha256:")
+            .and_then(|hex| hex.parse::<Digest>().ok())
+        else {
+            return;
+        };
         let key = key(&[Origin::Registry { registry, repo }.to_string().as_bytes(), &parsed.0]);
         if !self.names.should_ask(key) {
             return;
@@ -69,8 +76,13 @@ impl Naming {
         let path = format!("/v2/{repo}/manifests/{digest}");
         let [registry, repo] = [registry, repo].map(str::to_owned);
         self.tasks.spawn(async move {
-            let call =
-                Call { registry: &registry, repo: &repo, path: &path, accept: Some(&ANY_MANIFEST), ..Call::default() };
+            let call = Call {
+                registry: &registry,
+                repo: &repo,
+                path: &path,
+                accept: Some(&ANY_MANIFEST),
+                ..Call::default()
+            };
             if let Anonymous::Granted(_) = own.upstreams.probe().head_anonymously(&call).await {
                 own.names.publish(key);
             }
@@ -83,7 +95,9 @@ impl Naming {
             |access: &Access| self.driver.auth_cache(|cache, now| cache.lookup(access, now)) != Authorization::Unknown;
         for (key, access) in self.names.unsettled() {
             // A caller without a credential may have read with the lent account.
-            let Origin::Registry { registry, .. } = Origin::parse(&access.origin) else { continue };
+            let Origin::Registry { registry, .. } = Origin::parse(&access.origin) else {
+                continue;
+            };
             let lends =
                 self.parser.lists(registry) && self.upstreams.links().registry_client(registry).is_some_and(|it| it.1);
             if !lends && is_granted(&access.by(ANONYMOUS_TOKEN)) {

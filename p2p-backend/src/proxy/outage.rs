@@ -1,7 +1,9 @@
-//! What a caller needs to begin a pull during an outage: the repository's challenge, and grants for what anonymous tokens may read.
+//! What a caller needs to begin a pull during an outage: the repository's challenge, and grants for what anonymous
+//! tokens may read.
 //!
-//! containerd begins each pull without Authorization and then brings a new token, which has no grant. A token does not tell whether
-//! it is anonymous, so the mirror gets one itself and repeats with HEAD, in the background, what callers were allowed to read.
+//! containerd begins each pull without Authorization and then brings a new token, which has no grant. A token does not
+//! tell whether it is anonymous, so the mirror gets one itself and repeats with HEAD, in the background, what callers
+//! were allowed to read.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -27,8 +29,8 @@ use crate::transfer::context::FetchContext;
 use crate::upstream::refusal::Ends;
 use crate::upstream::{Anonymous, Upstreams};
 
-/// Holds the grants of anonymous tokens; no hash of a token or mark equals it. They count only during an outage: unlike a public
-/// grant, they do not mean that the registry can be read without a token.
+/// Holds the grants of anonymous tokens; no hash of a token or mark equals it. They count only during an outage: unlike
+/// a public grant, they do not mean that the registry can be read without a token.
 pub(super) const ANONYMOUS_TOKEN: Caller = Some([0xff; 32]);
 /// Beyond this many repositories, the one with the oldest challenge is dropped.
 const MAX_REPOSITORIES: usize = 4096;
@@ -66,10 +68,19 @@ impl Repositories {
         let probes = self.0.remove(&origin).and_then(|known| known.probes);
         self.0.insert(
             origin,
-            Repository { challenges: challenges.to_vec(), challenger, challenged: Instant::now(), probes },
+            Repository {
+                challenges: challenges.to_vec(),
+                challenger,
+                challenged: Instant::now(),
+                probes,
+            },
         );
         if self.0.len() > MAX_REPOSITORIES
-            && let Some(oldest) = self.0.iter().min_by_key(|(_, known)| known.challenged).map(|(key, _)| key.clone())
+            && let Some(oldest) = self
+                .0
+                .iter()
+                .min_by_key(|(_, known)| known.challenged)
+                .map(|(key, _)| key.clone())
         {
             self.0.remove(&oldest);
         }
@@ -112,31 +123,48 @@ impl Outages {
         })
     }
 
-    /// Remembers the challenge to a request for a manifest without Authorization, and repeats it in place of an outage's error.
+    /// Remembers the challenge to a request for a manifest without Authorization, and repeats it in place of an
+    /// outage's error.
     pub(super) fn challenge_in_outage(&self, parsed: &ParsedRequest, failure: Failure) -> Failure {
         let (Some(registry), None, Target::Tag { repo, .. } | Target::Manifest { repo, .. }) =
             (&parsed.registry, &parsed.authorization, &parsed.target)
         else {
             return failure;
         };
-        let (Failure::Upstream(error) | Failure::Unchecked(error)) = &failure else { return failure };
+        let (Failure::Upstream(error) | Failure::Unchecked(error)) = &failure else {
+            return failure;
+        };
         let origin = format!("{registry}/{repo}");
         let challenger = self.upstreams.challenger_name(registry, repo);
         let mut repositories = lock(&self.repositories);
         match &**error {
-            UpstreamError::Refused { status: StatusCode::UNAUTHORIZED, challenges, .. } if !challenges.is_empty() => {
+            UpstreamError::Refused {
+                status: StatusCode::UNAUTHORIZED,
+                challenges,
+                ..
+            } if !challenges.is_empty() => {
                 repositories.note(origin, challenges, challenger);
             }
             UpstreamError::Busy { .. }
             | UpstreamError::Broken { .. }
             | UpstreamError::Unreachable { .. }
             | UpstreamError::Silent { .. } => {
-                if let Some(known) = repositories.0.get(&origin).filter(|known| known.challenger == challenger) {
+                if let Some(known) = repositories
+                    .0
+                    .get(&origin)
+                    .filter(|known| known.challenger == challenger)
+                {
                     let by = registry.clone();
                     let status = StatusCode::UNAUTHORIZED;
                     let challenges = known.challenges.clone();
                     let body = Bytes::from(format!("its last challenge, repeated because {error}"));
-                    return UpstreamError::Refused { by, status, challenges, body }.into();
+                    return UpstreamError::Refused {
+                        by,
+                        status,
+                        challenges,
+                        body,
+                    }
+                    .into();
                 }
             }
             _ => {}
@@ -154,24 +182,38 @@ impl Outages {
         else {
             return;
         };
-        let UpstreamError::Refused { challenges, .. } = &**error else { return };
+        let UpstreamError::Refused { challenges, .. } = &**error else {
+            return;
+        };
         let ends = Ends::of(error, None);
         if ends.is_repository() && !challenges.iter().any(|challenge| is_bearer(Some(challenge))) {
             let origin = format!("{registry}/{repo}").into();
-            self.end_public(&Access { caller: ANONYMOUS_TOKEN, object: Object(Digest([0; 32])), origin }, ends).await;
+            self.end_public(
+                &Access {
+                    caller: ANONYMOUS_TOKEN,
+                    object: Object(Digest([0; 32])),
+                    origin,
+                },
+                ends,
+            )
+            .await;
         }
     }
 
     /// Takes the refusal of an anonymous token.
     async fn end_public(&self, access: &Access, ends: Ends) {
-        self.driver.auth_cache(|cache, now| ends.apply(cache, access, None, now));
+        self.driver
+            .auth_cache(|cache, now| ends.apply(cache, access, None, now));
         if ends.is_repository() {
             self.records.close(split_hash(&access.origin).0).await;
         }
     }
 
     pub(super) fn is_fresh(&self, access: &Access) -> bool {
-        matches!(self.driver.auth_cache(|cache, now| cache.lookup(access, now)), Authorization::Fresh(_))
+        matches!(
+            self.driver.auth_cache(|cache, now| cache.lookup(access, now)),
+            Authorization::Fresh(_)
+        )
     }
 
     /// Checks whether an anonymous token may read a blob or manifest that a caller's token may read.
@@ -207,7 +249,9 @@ impl Outages {
     ) {
         let turn = {
             let mut repositories = lock(&self.repositories);
-            let Some(repository) = repositories.0.get_mut(split_hash(&access.origin).0) else { return };
+            let Some(repository) = repositories.0.get_mut(split_hash(&access.origin).0) else {
+                return;
+            };
             let probes = repository.probes.get_or_insert_default();
             if probes.is_paused() || probes.waiting.len() >= MAX_PROBES || !probes.waiting.insert(access.clone()) {
                 return;
@@ -217,7 +261,9 @@ impl Outages {
         let this = self.clone();
         self.tasks.spawn(async move {
             let mut is_open = turn.lock().await;
-            let is_due = lock(&this.repositories).probes(&access).is_some_and(|probes| !probes.is_paused());
+            let is_due = lock(&this.repositories)
+                .probes(&access)
+                .is_some_and(|probes| !probes.is_paused());
             let mut pause = None;
             if is_due && (is_tag || *is_open) {
                 match Box::pin(probe).await {

@@ -1,7 +1,7 @@
 //! The token service of a mirror whose address stands both for registries and for the images of a hub.
 //!
-//! A client sends its login for that address to the realm of any challenge, so a registry's would get a hub's token. This
-//! realm hands the login back as the token, and the mirror decides for each request where it may go.
+//! A client sends its login for that address to the realm of any challenge, so a registry's would get a hub's token.
+//! This realm hands the login back as the token, and the mirror decides for each request where it may go.
 
 use axum::Json;
 use axum::extract::Request;
@@ -21,9 +21,15 @@ const PREFIX: &str = "shoal-login.";
 
 /// Replaces a token of this realm with the login that it holds. Returns whether the request had one.
 pub(crate) fn take_login(headers: &mut HeaderMap) -> bool {
-    let token = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
-    let Some(account) = token.and_then(|token| token.strip_prefix(PREFIX)) else { return false };
-    let login = HeaderValue::try_from(format!("Basic {account}")).ok().filter(|_| !account.is_empty());
+    let token = headers
+        .get(AUTHORIZATION)
+        .and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
+    let Some(account) = token.and_then(|token| token.strip_prefix(PREFIX)) else {
+        return false;
+    };
+    let login = HeaderValue::try_from(format!("Basic {account}"))
+        .ok()
+        .filter(|_| !account.is_empty());
     headers.remove(AUTHORIZATION);
     headers.extend(login.map(|login| (AUTHORIZATION, login)));
     true
@@ -34,7 +40,8 @@ pub(crate) fn take_login(headers: &mut HeaderMap) -> bool {
 pub(crate) struct Guarded {
     /// Those that name no registry.
     pub(crate) default_registry: bool,
-    /// Those that containerd's resolver sends to a host of `hosts.toml`. nerdctl answers their challenges with its login for that host.
+    /// Those that containerd's resolver sends to a host of `hosts.toml`. nerdctl answers their challenges with its
+    /// login for that host.
     pub(crate) mirrored_pulls: bool,
 }
 
@@ -58,12 +65,22 @@ impl OwnRealm {
             return None;
         }
         let text = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
-        let host: Authority = request.uri().authority().cloned().or_else(|| text(HOST.as_str())?.parse().ok())?;
-        let scheme = if text("x-forwarded-proto") == Some("https") { "https" } else { "http" };
+        let host: Authority = request
+            .uri()
+            .authority()
+            .cloned()
+            .or_else(|| text(HOST.as_str())?.parse().ok())?;
+        let scheme = if text("x-forwarded-proto") == Some("https") {
+            "https"
+        } else {
+            "http"
+        };
         // containerd tries again only if the challenge names an error.
         let error = if has_login { ",error=\"invalid_token\"" } else { "" };
         let challenge = format!("Bearer realm=\"{scheme}://{host}{ROUTE}\",service=\"nydus-p2p\"{error}");
-        Some(Self { challenge: challenge.parse().ok()? })
+        Some(Self {
+            challenge: challenge.parse().ok()?,
+        })
     }
 
     /// Answers the requests of a login, of which no registry hears. None for any other request.
@@ -72,7 +89,10 @@ impl OwnRealm {
             "/v2" | "/v2/" if has_login => ping(),
             "/v2" | "/v2/" => StatusCode::UNAUTHORIZED.into_response(),
             ROUTE if request.method() == Method::GET => {
-                let login = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+                let login = request
+                    .headers()
+                    .get(AUTHORIZATION)
+                    .and_then(|value| value.to_str().ok());
                 let account = login.and_then(|login| login.strip_prefix("Basic ")).unwrap_or_default();
                 let token = json!({"token": format!("{PREFIX}{account}"), "expires_in": 3600});
                 ([(CACHE_CONTROL, "no-store")], Json(token)).into_response()

@@ -1,6 +1,7 @@
 //! Requests that name their registry in the path, as podman, CRI-O and skopeo do: `/v2/REGISTRY/REPOSITORY/…`.
 //!
-//! These clients learn how to authenticate from `/v2/`, which names no registry, and ignore later challenges. So the mirror gets their token.
+//! These clients learn how to authenticate from `/v2/`, which names no registry, and ignore later challenges. So the
+//! mirror gets their token.
 
 use std::sync::Arc;
 
@@ -34,7 +35,12 @@ impl Prefixed {
         if !is_read || parser.registry(request.uri(), request.headers()) != Ok(None) {
             return None;
         }
-        let (prefix, rest) = request.uri().path_and_query()?.as_str().strip_prefix("/v2/")?.split_once('/')?;
+        let (prefix, rest) = request
+            .uri()
+            .path_and_query()?
+            .as_str()
+            .strip_prefix("/v2/")?
+            .split_once('/')?;
         // A repository's name has no colon, so a port follows a hyphen.
         let with_port = prefix.rsplit_once('-').filter(|(_, port)| port.parse::<u16>().is_ok());
         let with_port = with_port.map(|(host, port)| format!("{host}:{port}"));
@@ -42,7 +48,11 @@ impl Prefixed {
         let is_registry = !RESERVED.contains(&prefix) && (parser.lists(&name) || name.contains('.'));
         let registry = name.parse().ok()?;
         let uri = format!("/v2/{rest}").parse().ok()?;
-        is_registry.then(|| Self { prefix: prefix.to_owned(), registry, uri })
+        is_registry.then(|| Self {
+            prefix: prefix.to_owned(),
+            registry,
+            uri,
+        })
     }
 
     pub(crate) async fn answer(self, mut request: Request, proxy: Arc<Proxy>, logins: &Logins) -> Response {
@@ -50,7 +60,10 @@ impl Prefixed {
         request.headers_mut().insert(REGISTRY, self.registry);
         let mut answer = logins.answer(request, &proxy).await;
         // The next page of a list.
-        let next = answer.headers().get(LINK).and_then(|link| link.to_str().ok()?.strip_prefix("</v2/"));
+        let next = answer
+            .headers()
+            .get(LINK)
+            .and_then(|link| link.to_str().ok()?.strip_prefix("</v2/"));
         if let Some(next) = next.and_then(|rest| HeaderValue::try_from(format!("</v2/{}/{rest}", self.prefix)).ok()) {
             answer.headers_mut().insert(LINK, next);
         }
@@ -66,8 +79,11 @@ mod tests {
 
     fn split(default_registry: Option<&str>, uri: &str) -> Option<String> {
         let registries = ["docker.io", "lan:5000", "rack-1", "model"].map(String::from).into();
-        let parser =
-            RequestParser { registries, default_registry: default_registry.map(String::from), id: "me".into() };
+        let parser = RequestParser {
+            registries,
+            default_registry: default_registry.map(String::from),
+            id: "me".into(),
+        };
         let found = Prefixed::of(&parser, &Request::get(uri).body(Body::empty()).unwrap())?;
         Some(format!("{} {}", found.registry.to_str().unwrap(), found.uri))
     }

@@ -1,6 +1,7 @@
 //! Keeps the startup profile of each repository as a document, for the nydusd of every node.
 //!
-//! A caller that may read a blob of the repository may read and replace it. The mirror does not look inside: nydusd treats it as a hint.
+//! A caller that may read a blob of the repository may read and replace it. The mirror does not look inside: nydusd
+//! treats it as a hint.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,8 +41,13 @@ impl Profiles {
         let key = key_of(blob);
         let lookup = async { Ok(tokio::join!(self.documents.get(key), self.documents.of_peers(key))) };
         let (_, (own, theirs)) = tokio::try_join!(self.admission.admit(blob, None), lookup)?;
-        let newest = theirs.into_iter().chain(own).max_by_key(|document| document.head.fetched);
-        let body = newest.map(|document| document.body).filter(|body| body.len() <= MAX_PROFILE);
+        let newest = theirs
+            .into_iter()
+            .chain(own)
+            .max_by_key(|document| document.head.fetched);
+        let body = newest
+            .map(|document| document.body)
+            .filter(|body| body.len() <= MAX_PROFILE);
         Ok(Response::new(body.unwrap_or_default().into()))
     }
 
@@ -50,12 +56,30 @@ impl Profiles {
         let body = tokio::time::timeout(self.stall, to_bytes(body, MAX_PROFILE)).await;
         let body = body.ok().and_then(Result::ok).ok_or(Refused::Profile)?;
         // Public among the members, which may read every cached piece too.
-        let head = Head { fetched: seconds_since_1970(), is_public: true, status: 200, ..Head::default() };
-        self.documents.keep(key_of(blob), &Document { head, body, ..Document::default() }, None).await;
+        let head = Head {
+            fetched: seconds_since_1970(),
+            is_public: true,
+            status: 200,
+            ..Head::default()
+        };
+        self.documents
+            .keep(
+                key_of(blob),
+                &Document {
+                    head,
+                    body,
+                    ..Document::default()
+                },
+                None,
+            )
+            .await;
         Ok(Response::new(Body::empty()))
     }
 }
 
 fn key_of(blob: &ContentRequest) -> Digest {
-    Digest(blake3::derive_key("shoal documents: a startup profile", blob.context.origin().as_bytes()))
+    Digest(blake3::derive_key(
+        "shoal documents: a startup profile",
+        blob.context.origin().as_bytes(),
+    ))
 }

@@ -1,7 +1,7 @@
 //! Records which images of containerd's store are public, so that any node can serve them while their registry is down.
 //!
-//! Each tag, manifest and blob has a document for its repository. Only the registry's answer to an anonymous caller makes one, and it is
-//! used only when the registry fails.
+//! Each tag, manifest and blob has a document for its repository. Only the registry's answer to an anonymous caller
+//! makes one, and it is used only when the registry fails.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,9 +31,13 @@ const RECHECK: Duration = Duration::from_secs(86_400);
 const OFFLINE: Duration = Duration::from_secs(30 * 86_400);
 pub(super) const MEDIA_TYPE: &str = "content-type";
 
-/// `reference` is a tag, or a digest with its `sha256:`. Records of version 1 may rest on a redirect, and are never read.
+/// `reference` is a tag, or a digest with its `sha256:`. Records of version 1 may rest on a redirect, and are never
+/// read.
 fn key_of(origin: &str, reference: &str) -> Digest {
-    Digest(blake3::derive_key("shoal documents: public content, version 2", format!("{origin} {reference}").as_bytes()))
+    Digest(blake3::derive_key(
+        "shoal documents: public content, version 2",
+        format!("{origin} {reference}").as_bytes(),
+    ))
 }
 
 /// A tag, manifest or blob that containerd has.
@@ -70,7 +74,12 @@ impl PublicRecords {
     pub(crate) async fn record_if_public(&self, image: &StoredImage) -> bool {
         let manifest = |text| {
             let digest = Algorithm::Sha256.digest(str::as_bytes(text));
-            Content { reference: format!("sha256:{digest}"), digest, size: text.len() as u64, manifest: Some(text) }
+            Content {
+                reference: format!("sha256:{digest}"),
+                digest,
+                size: text.len() as u64,
+                manifest: Some(text),
+            }
         };
         let blob = |(digest, size): &(String, u64)| {
             Some(Content {
@@ -81,14 +90,26 @@ impl PublicRecords {
             })
         };
         let tag = image.tag.clone().zip(image.manifests.first());
-        let tag = tag.map(|(reference, text)| Content { reference, ..manifest(text) });
-        let contents = image.manifests.iter().map(|text| manifest(text)).chain(image.blobs.iter().filter_map(blob));
+        let tag = tag.map(|(reference, text)| Content {
+            reference,
+            ..manifest(text)
+        });
+        let contents = image
+            .manifests
+            .iter()
+            .map(|text| manifest(text))
+            .chain(image.blobs.iter().filter_map(blob));
         // The tag comes last, so that it never names what cannot be pulled.
         let mut is_refused = false;
         let names = &self.names;
         let origin = format!("{}/{}", canonical(&image.registry), image.repository);
         let note = |(at, text): (usize, &String)| {
-            names.note_manifest(&self.scopes, &origin, image.tag.as_deref().filter(|_| at == 0), text.as_bytes())
+            names.note_manifest(
+                &self.scopes,
+                &origin,
+                image.tag.as_deref().filter(|_| at == 0),
+                text.as_bytes(),
+            )
         };
         let named: Vec<_> = image.manifests.iter().enumerate().filter_map(note).collect();
         for content in contents.chain(tag) {
@@ -97,18 +118,27 @@ impl PublicRecords {
                 None => return false,
             }
         }
-        named.into_iter().filter(|_| !is_refused).for_each(|key| names.publish(key));
+        named
+            .into_iter()
+            .filter(|_| !is_refused)
+            .for_each(|key| names.publish(key));
         true
     }
 
     /// Returns whether the content is public; none if the registry has failed.
     async fn record(&self, image: &StoredImage, content: &Content<'_>, is_refused: bool) -> Option<bool> {
         let repo = &image.repository;
-        let kind = if content.manifest.is_some() { "manifests" } else { "blobs" };
+        let kind = if content.manifest.is_some() {
+            "manifests"
+        } else {
+            "blobs"
+        };
         let path = format!("/v2/{repo}/{kind}/{}", content.reference);
         let uri = format!("{path}?ns={}", image.registry).parse().ok();
         let parsed = uri.and_then(|uri| self.parser.read(&Method::HEAD, &uri, &HeaderMap::new()).ok());
-        let Some(registry) = parsed.and_then(|parsed| parsed.registry) else { return Some(false) };
+        let Some(registry) = parsed.and_then(|parsed| parsed.registry) else {
+            return Some(false);
+        };
         let origin = format!("{registry}/{repo}");
         let key = key_of(&origin, &content.reference);
         let before = self.newest_record(key).await;
@@ -117,14 +147,26 @@ impl PublicRecords {
             before.head.object == Some(content.digest.0)
                 && (before.head.is_refusal || closed < Some(before.head.fetched))
         };
-        if let Some(before) =
-            before.as_ref().filter(is_same).filter(|before| before.age().is_some_and(|age| age < RECHECK))
+        if let Some(before) = before
+            .as_ref()
+            .filter(is_same)
+            .filter(|before| before.age().is_some_and(|age| age < RECHECK))
         {
             return Some(!before.head.is_refusal);
         }
-        let (accept, blob) =
-            if content.manifest.is_some() { (Some(&ANY_MANIFEST), None) } else { (None, Some(content.digest)) };
-        let call = Call { registry: &registry, repo, path: &path, accept, blob, ..Call::default() };
+        let (accept, blob) = if content.manifest.is_some() {
+            (Some(&ANY_MANIFEST), None)
+        } else {
+            (None, Some(content.digest))
+        };
+        let call = Call {
+            registry: &registry,
+            repo,
+            path: &path,
+            accept,
+            blob,
+            ..Call::default()
+        };
         let granted = match is_refused {
             true => None,
             false => match self.ask_anonymously(&call, content).await {
@@ -160,7 +202,10 @@ impl PublicRecords {
             size: Some(content.size),
             ..Head::default()
         };
-        let mut document = Document { head, ..Document::default() };
+        let mut document = Document {
+            head,
+            ..Document::default()
+        };
         if let Some(text) = content.manifest.filter(|_| granted.is_some()) {
             document.body = Bytes::copy_from_slice(text.as_bytes());
             let manifest = nydus_registry::registry::Manifest::of("", document.body.clone());
@@ -170,7 +215,8 @@ impl PublicRecords {
         Some(granted.is_some())
     }
 
-    /// A record has the text of a manifest, which containerd may have from another registry. So one with a scope must deliver it.
+    /// A record has the text of a manifest, which containerd may have from another registry. So one with a scope must
+    /// deliver it.
     async fn ask_anonymously(&self, call: &Call<'_>, content: &Content<'_>) -> Anonymous {
         let upstreams = &self.upstreams;
         let answer = upstreams.probe().head_anonymously(call).await;
@@ -188,7 +234,10 @@ impl PublicRecords {
 
     async fn newest_record(&self, key: Digest) -> Option<Document> {
         let (own, theirs) = tokio::join!(self.documents.get(key), self.documents.of_peers(key));
-        theirs.into_iter().chain(own).max_by_key(|document| (document.head.fetched, document.head.is_refusal))
+        theirs
+            .into_iter()
+            .chain(own)
+            .max_by_key(|document| (document.head.fetched, document.head.is_refusal))
     }
 
     pub(super) async fn public_record(&self, origin: &str, reference: &str) -> Option<Document> {
@@ -199,8 +248,22 @@ impl PublicRecords {
 
     /// Stops this node from using the records that a repository has so far: it has refused an anonymous caller.
     pub(super) async fn close(&self, origin: &str) {
-        let head = Head { fetched: seconds_since_1970(), is_refusal: true, status: 403, ..Head::default() };
-        self.documents.keep(key_of(origin, ""), &Document { head, ..Document::default() }, None).await;
+        let head = Head {
+            fetched: seconds_since_1970(),
+            is_refusal: true,
+            status: 403,
+            ..Head::default()
+        };
+        self.documents
+            .keep(
+                key_of(origin, ""),
+                &Document {
+                    head,
+                    ..Document::default()
+                },
+                None,
+            )
+            .await;
     }
 
     async fn closed_at(&self, origin: &str) -> Option<u64> {
@@ -209,6 +272,9 @@ impl PublicRecords {
 
     /// Returns the size of a blob or manifest that is recorded as public.
     pub(super) async fn public_size(&self, context: &FetchContext) -> Option<u64> {
-        self.public_record(context.origin(), &format!("sha256:{}", context.stated())).await?.head.size
+        self.public_record(context.origin(), &format!("sha256:{}", context.stated()))
+            .await?
+            .head
+            .size
     }
 }

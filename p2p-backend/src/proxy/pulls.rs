@@ -14,7 +14,8 @@ use crate::settings::canonical;
 
 const MAX_MANIFESTS: usize = 16384;
 const MAX_REPOSITORIES: usize = 4096;
-/// A failure explains a pull whose manifest has arrived this much later at most. containerd may first wait for a timeout of its own.
+/// A failure explains a pull whose manifest has arrived this much later at most. containerd may first wait for a
+/// timeout of its own.
 const EXPLAINS_FOR: Duration = Duration::from_secs(120);
 
 /// Why containerd went past the mirror.
@@ -45,7 +46,11 @@ pub(crate) struct Pulls {
 
 impl Pulls {
     pub(super) fn new() -> Self {
-        Self { started: SystemTime::now(), served: Mutex::default(), refusals: Mutex::default() }
+        Self {
+            started: SystemTime::now(),
+            served: Mutex::default(),
+            refusals: Mutex::default(),
+        }
     }
 
     /// Records an answer to containerd. `manifest` is the digest that it names.
@@ -66,7 +71,14 @@ impl Pulls {
             Some(UpstreamError::Refused { status, .. }) if matches!(status.as_u16(), 401 | 403 | 404) => Cause::Login,
             _ => Cause::Failed(failure.to_string()),
         };
-        lock(&self.refusals).insert(place, Refusal { at: SystemTime::now(), cause, is_for_blob });
+        lock(&self.refusals).insert(
+            place,
+            Refusal {
+                at: SystemTime::now(),
+                cause,
+                is_for_blob,
+            },
+        );
     }
 
     /// Returns none if the mirror has served the pull, or was not running yet.

@@ -1,4 +1,5 @@
-//! Remembers the registries to which the mirror could not connect, so that callers with a way of their own do not wait each time.
+//! Remembers the registries to which the mirror could not connect, so that callers with a way of their own do not wait
+//! each time.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -46,14 +47,23 @@ impl Reachability {
     /// Takes the outcome of a request to a registry.
     pub(super) fn note(&self, registry: &str, error: Option<&UpstreamError>) {
         let mut unreachable = lock(&self.unreachable);
-        let Some(error) = error.filter(|error| matches!(error, UpstreamError::Unreachable { .. })).cloned() else {
+        let Some(error) = error
+            .filter(|error| matches!(error, UpstreamError::Unreachable { .. }))
+            .cloned()
+        else {
             unreachable.remove(registry);
             return;
         };
         match unreachable.get_mut(registry) {
             Some(known) => known.error = error,
             None => {
-                unreachable.insert(registry.to_owned(), Unreachable { error, is_probed: false });
+                unreachable.insert(
+                    registry.to_owned(),
+                    Unreachable {
+                        error,
+                        is_probed: false,
+                    },
+                );
             }
         }
     }
@@ -66,8 +76,13 @@ impl Reachability {
     /// Fails at once if the last connection has timed out, and then tries another in the background.
     pub(super) fn check(self: &Arc<Self>, registry: &str) -> Result<(), UpstreamError> {
         let mut unreachable = lock(&self.unreachable);
-        let Some(known) = unreachable.get_mut(registry) else { return Ok(()) };
-        let UpstreamError::Unreachable { source: HttpError::Connect { host, slow: true, .. }, .. } = &known.error
+        let Some(known) = unreachable.get_mut(registry) else {
+            return Ok(());
+        };
+        let UpstreamError::Unreachable {
+            source: HttpError::Connect { host, slow: true, .. },
+            ..
+        } = &known.error
         else {
             return Ok(());
         };
@@ -78,11 +93,16 @@ impl Reachability {
         Err(known.error.clone())
     }
 
-    /// `host` may be the registry's store of blobs. Any outcome but another timeout makes a real attempt worth its time.
+    /// `host` may be the registry's store of blobs. Any outcome but another timeout makes a real attempt worth its
+    /// time.
     async fn probe(self: Arc<Self>, registry: String, host: String) {
         let client = self.upstreams.links().registry_client(&registry);
         let outcome = match client.zip(format!("https://{host}/v2/").parse().ok()) {
-            Some(((client, _), url)) => client.http().send(reqwest::Request::new(http::Method::HEAD, url)).await.err(),
+            Some(((client, _), url)) => client
+                .http()
+                .send(reqwest::Request::new(http::Method::HEAD, url))
+                .await
+                .err(),
             None => None,
         };
         let mut unreachable = lock(&self.unreachable);
@@ -95,7 +115,9 @@ impl Reachability {
 
     /// Whether the node knows better than the last known digest of a tag. False if no program answers for it.
     pub(super) async fn node_objects(&self, question: Question) -> bool {
-        let Some(reply) = self.witness.ask(question).await else { return false };
+        let Some(reply) = self.witness.ask(question).await else {
+            return false;
+        };
         matches!(tokio::time::timeout(WITNESS_TIMEOUT, reply).await, Ok(Ok(true)))
     }
 }

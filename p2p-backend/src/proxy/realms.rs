@@ -1,7 +1,7 @@
 //! Passes requests for tokens to a registry that issues them on its own host, as Harbor does.
 //!
-//! A client with `http_proxy` cannot exempt one path of a host. Only the path that the registry's challenge names is passed, with the
-//! caller's own credential, and nothing is cached.
+//! A client with `http_proxy` cannot exempt one path of a host. Only the path that the registry's challenge names is
+//! passed, with the caller's own credential, and nothing is cached.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -53,21 +53,36 @@ pub(crate) struct Realm {
 
 impl Realms {
     pub(super) fn new(services: &Services, parser: &Arc<RequestParser>) -> Self {
-        Self { upstreams: services.upstreams.clone(), parser: parser.clone(), registries: Mutex::default() }
+        Self {
+            upstreams: services.upstreams.clone(),
+            parser: parser.clone(),
+            registries: Mutex::default(),
+        }
     }
 
     /// Records the realms in a registry's refusal.
     pub(super) fn note(&self, registry: &str, error: &UpstreamError) {
-        let UpstreamError::Refused { by, challenges: offered, .. } = error else { return };
+        let UpstreamError::Refused {
+            by,
+            challenges: offered,
+            ..
+        } = error
+        else {
+            return;
+        };
         if by != registry || !self.parser.lists(registry) {
             return;
         }
-        let Some((client, _)) = self.upstreams.links().registry_client(registry) else { return };
+        let Some((client, _)) = self.upstreams.links().registry_client(registry) else {
+            return;
+        };
         let headers: HeaderMap = offered.iter().map(|value| (WWW_AUTHENTICATE, value.clone())).collect();
-        let realms = challenges(&headers).into_iter().filter_map(|challenge| match challenge {
-            Challenge::Bearer { realm, .. } => Url::parse(&realm).ok(),
-            Challenge::Basic => None,
-        });
+        let realms = challenges(&headers)
+            .into_iter()
+            .filter_map(|challenge| match challenge {
+                Challenge::Bearer { realm, .. } => Url::parse(&realm).ok(),
+                Challenge::Basic => None,
+            });
         let is_own = |host: &str| canonical(host) == registry || host == client.host();
         // HTTPS goes through a tunnel.
         for realm in realms.filter(|realm| realm.scheme() == "http" && is_own(&authority(realm))) {
@@ -77,19 +92,28 @@ impl Realms {
 
     /// Returns the realm that a request to the proxy is for, if any.
     pub(crate) async fn find(&self, method: &Method, uri: &Uri) -> Option<Realm> {
-        let url = Url::parse(&uri.to_string()).ok().filter(|_| matches!(*method, Method::GET | Method::POST))?;
+        let url = Url::parse(&uri.to_string())
+            .ok()
+            .filter(|_| matches!(*method, Method::GET | Method::POST))?;
         let known = || lock(&self.registries).get(&url[..Position::AfterPath]).cloned();
         let may_want_token =
             method == Method::POST || url.query_pairs().any(|(key, _)| key == "service" || key == "scope");
         let host = canonical(&authority(&url));
         // The caller may have its challenge from before this mirror started.
         if may_want_token && self.parser.lists(&host) && known().is_none() {
-            let ping = Call { registry: &host, path: "/v2/", ..Call::default() };
+            let ping = Call {
+                registry: &host,
+                path: "/v2/",
+                ..Call::default()
+            };
             if let Err(error) = self.upstreams.send(Upstream::Registry, &ping).await {
                 self.note(&host, &error);
             }
         }
-        Some(Realm { registry: known()?, url })
+        Some(Realm {
+            registry: known()?,
+            url,
+        })
     }
 
     pub(super) async fn relay(&self, realm: Realm, request: Request) -> Result<Response, Failure> {
@@ -100,7 +124,9 @@ impl Realms {
         let (theirs, form) = request.into_parts();
         let mut request = reqwest::Request::new(theirs.method, url);
         for name in [ACCEPT, AUTHORIZATION, CONTENT_TYPE] {
-            request.headers_mut().extend(theirs.headers.get(&name).map(|value| (name, value.clone())));
+            request
+                .headers_mut()
+                .extend(theirs.headers.get(&name).map(|value| (name, value.clone())));
         }
         if request.method() == Method::POST {
             let Ok(Ok(form)) = timeout(BODY_TIMEOUT, to_bytes(form, MAX_FORM)).await else {
@@ -108,13 +134,23 @@ impl Realms {
             };
             *request.body_mut() = Some(form.into());
         }
-        let upstream =
-            client.relay_to_token_service(request).await.map_err(|error| UpstreamError::of(&registry, error))?;
+        let upstream = client
+            .relay_to_token_service(request)
+            .await
+            .map_err(|error| UpstreamError::of(&registry, error))?;
         let mut answer = Response::new(Body::empty());
         // A form is not sent on to another host. After 405, clients ask again with GET.
         let is_moved = upstream.status().is_redirection();
-        *answer.status_mut() = if is_moved { http::StatusCode::METHOD_NOT_ALLOWED } else { upstream.status() };
-        copy_headers(upstream.headers(), [CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER], &mut answer);
+        *answer.status_mut() = if is_moved {
+            http::StatusCode::METHOD_NOT_ALLOWED
+        } else {
+            upstream.status()
+        };
+        copy_headers(
+            upstream.headers(),
+            [CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER],
+            &mut answer,
+        );
         let Ok((body, true)) = timeout(BODY_TIMEOUT, client.http().body(upstream).beginning(MAX_ANSWER)).await else {
             let reason = "the answer of its token service is incomplete, or larger than 1 MiB".to_owned();
             return Err(UpstreamError::Invalid { by: registry, reason }.into());

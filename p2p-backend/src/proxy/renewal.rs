@@ -1,7 +1,7 @@
 //! Makes containerd renew a token that has expired during a download.
 //!
-//! A direct download shows its token once, and the mirror with every range. containerd resumes the response that ends there, but asks for
-//! a new token only if the challenge names an error, which not every registry's does.
+//! A direct download shows its token once, and the mirror with every range. containerd resumes the response that ends
+//! there, but asks for a new token only if the challenge names an error, which not every registry's does.
 
 use http::header::{AUTHORIZATION, Entry, RANGE, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue};
@@ -13,7 +13,9 @@ pub(super) fn resumes_with_token(request: &HeaderMap) -> bool {
 
 /// Adds the error of RFC 6750, section 3.1, to the challenges that have none.
 pub(super) fn blame_token(response: &mut HeaderMap) {
-    let Entry::Occupied(mut challenges) = response.entry(WWW_AUTHENTICATE) else { return };
+    let Entry::Occupied(mut challenges) = response.entry(WWW_AUTHENTICATE) else {
+        return;
+    };
     for challenge in challenges.iter_mut().filter(|challenge| is_bearer(challenge)) {
         if let Ok(text) = challenge.to_str()
             && !text.to_ascii_lowercase().contains("error=")
@@ -25,5 +27,8 @@ pub(super) fn blame_token(response: &mut HeaderMap) {
 }
 
 fn is_bearer(value: &HeaderValue) -> bool {
-    value.as_bytes().get(..7).is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer "))
+    value
+        .as_bytes()
+        .get(..7)
+        .is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer "))
 }

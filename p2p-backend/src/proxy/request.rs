@@ -202,14 +202,21 @@ impl RequestParser {
         });
         let named = match (of_proxy, headers.get(REGISTRY), from_query) {
             (Some(host), ..) => host,
-            (None, Some(header), _) => header.to_str().map_err(|_| Refused::Registry("(not text)".into()))?.to_owned(),
+            (None, Some(header), _) => header
+                .to_str()
+                .map_err(|_| Refused::Registry("(not text)".into()))?
+                .to_owned(),
             (None, None, Some(ns)) => ns,
             (None, None, None) => return Ok(self.default_registry.clone()),
         };
         // `https://index.docker.io/v1/` and `docker.io` are the same registry; its URL comes from the configuration.
         let host = named.split_once("://").map_or(named.as_str(), |(_, rest)| rest);
         let name = canonical(host.split('/').next().unwrap_or_default());
-        if self.admits(&name) { Ok(Some(name)) } else { Err(Refused::Registry(named)) }
+        if self.admits(&name) {
+            Ok(Some(name))
+        } else {
+            Err(Refused::Registry(named))
+        }
     }
 
     /// Whether callers may name a registry.
@@ -224,7 +231,10 @@ impl RequestParser {
 }
 
 pub(super) fn daemon(headers: &HeaderMap) -> Option<offload::Name> {
-    headers.get(offload::HEADER).and_then(|name| name.to_str().ok()?.parse().ok()).map(offload::Name)
+    headers
+        .get(offload::HEADER)
+        .and_then(|name| name.to_str().ok()?.parse().ok())
+        .map(offload::Name)
 }
 
 pub(crate) fn urgency(headers: &HeaderMap) -> Urgency {
@@ -237,8 +247,14 @@ pub(crate) fn urgency(headers: &HeaderMap) -> Urgency {
 
 /// Returns the ids of the mirrors that a request came through.
 pub(super) fn hops(headers: &HeaderMap) -> Vec<String> {
-    let list = headers.get(HOPS).and_then(|hops| hops.to_str().ok()).unwrap_or_default();
-    list.split(',').map(|hop| hop.trim().to_owned()).filter(|hop| !hop.is_empty()).collect()
+    let list = headers
+        .get(HOPS)
+        .and_then(|hops| hops.to_str().ok())
+        .unwrap_or_default();
+    list.split(',')
+        .map(|hop| hop.trim().to_owned())
+        .filter(|hop| !hop.is_empty())
+        .collect()
 }
 
 fn target(path: &str, query: Option<&str>) -> Option<Target> {
@@ -260,18 +276,34 @@ fn target(path: &str, query: Option<&str>) -> Option<Target> {
     match verb {
         "blobs" => match sha256(last) {
             Some(digest) => Some(Target::Blob { repo, digest }),
-            None => is_foreign_digest(last).then(|| Target::Other { repo, path: path.to_owned() }),
+            None => is_foreign_digest(last).then(|| Target::Other {
+                repo,
+                path: path.to_owned(),
+            }),
         },
         "manifests" => match sha256(last) {
             Some(digest) => Some(Target::Manifest { repo, digest }),
-            None if is_tag(last) => Some(Target::Tag { repo, tag: last.to_owned() }),
-            None => is_foreign_digest(last).then(|| Target::Other { repo, path: path.to_owned() }),
+            None if is_tag(last) => Some(Target::Tag {
+                repo,
+                tag: last.to_owned(),
+            }),
+            None => is_foreign_digest(last).then(|| Target::Other {
+                repo,
+                path: path.to_owned(),
+            }),
         },
-        "profiles" => Some(Target::Profile { repo, digest: sha256(last)? }),
-        "tags" if last == "list" => Some(Target::Other { repo, path: with_query(path, query) }),
-        "referrers" if sha256(last).is_some() || is_foreign_digest(last) => {
-            Some(Target::Other { repo, path: with_query(path, query) })
-        }
+        "profiles" => Some(Target::Profile {
+            repo,
+            digest: sha256(last)?,
+        }),
+        "tags" if last == "list" => Some(Target::Other {
+            repo,
+            path: with_query(path, query),
+        }),
+        "referrers" if sha256(last).is_some() || is_foreign_digest(last) => Some(Target::Other {
+            repo,
+            path: with_query(path, query),
+        }),
         _ => None,
     }
 }
@@ -285,7 +317,11 @@ fn with_query(path: &str, query: Option<&str>) -> String {
         }
     }
     let kept = kept.finish();
-    if kept.is_empty() { path.to_owned() } else { format!("{path}?{kept}") }
+    if kept.is_empty() {
+        path.to_owned()
+    } else {
+        format!("{path}?{kept}")
+    }
 }
 
 fn sha256(text: &str) -> Option<Digest> {
@@ -300,7 +336,9 @@ fn is_foreign_digest(text: &str) -> bool {
     text.split_once(':').is_some_and(|(algorithm, hex)| {
         algorithm != "sha256"
             && !algorithm.is_empty()
-            && algorithm.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
+            && algorithm
+                .bytes()
+                .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
             && (32..=256).contains(&hex.len())
             && hex.bytes().all(|byte| byte.is_ascii_hexdigit())
     })
@@ -349,7 +387,13 @@ mod tests {
             let headers: Vec<_> = header.map(|value| (REGISTRY, value)).into_iter().collect();
             let parsed = read(&uri, &headers).unwrap();
             assert_eq!(parsed.registry.as_deref(), Some(registry), "{uri} {header:?}");
-            assert_eq!(parsed.target, Target::Blob { repo: "library/py.thon".into(), digest: HEX.parse().unwrap() });
+            assert_eq!(
+                parsed.target,
+                Target::Blob {
+                    repo: "library/py.thon".into(),
+                    digest: HEX.parse().unwrap()
+                }
+            );
         }
         assert_eq!(read(&path, &[]).unwrap_err(), Refused::NoRegistry);
     }
@@ -361,10 +405,26 @@ mod tests {
             |uri: String, headers: &[(&'static str, &str)]| read(&uri, headers).map(|parsed| parsed.registry);
         let hub = Ok(Some("docker.io".to_owned()));
         assert_eq!(registry(format!("http://registry-1.docker.io{path}"), &[]), hub);
-        assert_eq!(registry(format!("http://index.docker.io:80{path}"), &[(REGISTRY, "localhost:5000")]), hub);
-        assert_eq!(registry(format!("http://localhost:5000{path}"), &[]), Ok(Some("localhost:5000".to_owned())));
-        let other = RequestParser { default_registry: Some("docker.io".into()), ..parser() };
-        let asked = other.read(&Method::GET, &format!("http://else.example{path}").parse().unwrap(), &HeaderMap::new());
+        assert_eq!(
+            registry(
+                format!("http://index.docker.io:80{path}"),
+                &[(REGISTRY, "localhost:5000")]
+            ),
+            hub
+        );
+        assert_eq!(
+            registry(format!("http://localhost:5000{path}"), &[]),
+            Ok(Some("localhost:5000".to_owned()))
+        );
+        let other = RequestParser {
+            default_registry: Some("docker.io".into()),
+            ..parser()
+        };
+        let asked = other.read(
+            &Method::GET,
+            &format!("http://else.example{path}").parse().unwrap(),
+            &HeaderMap::new(),
+        );
         assert_eq!(asked.unwrap_err(), Refused::Registry("else.example".into()));
     }
 
@@ -379,7 +439,10 @@ mod tests {
             "",
             "docker.io.evil.example",
         ] {
-            assert!(matches!(read(&path, &[(REGISTRY, name)]), Err(Refused::Registry(_))), "{name}");
+            assert!(
+                matches!(read(&path, &[(REGISTRY, name)]), Err(Refused::Registry(_))),
+                "{name}"
+            );
         }
     }
 
@@ -389,14 +452,32 @@ mod tests {
         let target = |path: &str| read(path, &header).map(|parsed| parsed.target);
         assert_eq!(target("/v2/"), Ok(Target::Ping));
         assert_eq!(target("/v2"), Ok(Target::Ping));
-        assert_eq!(target("/v2/a/b/c/manifests/v1.2"), Ok(Target::Tag { repo: "a/b/c".into(), tag: "v1.2".into() }));
-        assert!(matches!(target(&format!("/v2/a/manifests/sha256:{HEX}")), Ok(Target::Manifest { .. })));
+        assert_eq!(
+            target("/v2/a/b/c/manifests/v1.2"),
+            Ok(Target::Tag {
+                repo: "a/b/c".into(),
+                tag: "v1.2".into()
+            })
+        );
+        assert!(matches!(
+            target(&format!("/v2/a/manifests/sha256:{HEX}")),
+            Ok(Target::Manifest { .. })
+        ));
         assert_eq!(
             target("/v2/a/tags/list?n=5&ns=docker.io"),
-            Ok(Target::Other { repo: "a".into(), path: "/v2/a/tags/list?n=5".into() })
+            Ok(Target::Other {
+                repo: "a".into(),
+                path: "/v2/a/tags/list?n=5".into()
+            })
         );
         let sha512 = format!("/v2/a/blobs/sha512:{HEX}{HEX}");
-        assert_eq!(target(&sha512), Ok(Target::Other { repo: "a".into(), path: sha512 }));
+        assert_eq!(
+            target(&sha512),
+            Ok(Target::Other {
+                repo: "a".into(),
+                path: sha512
+            })
+        );
         for path in [
             "/",
             "/token",
@@ -419,10 +500,22 @@ mod tests {
     #[test]
     fn loops_output_paths_and_writes_are_refused() {
         let path = format!("/v2/a/blobs/sha256:{HEX}");
-        assert_eq!(read(&path, &[(REGISTRY, "docker.io"), (HOPS, "you, me")]).unwrap_err(), Refused::Loop);
-        assert_eq!(read(&path, &[(REGISTRY, "docker.io"), (HOPS, "1,2,3,4,5,6,7,8")]).unwrap_err(), Refused::Loop);
-        assert_eq!(read(&path, &[(REGISTRY, "docker.io"), (HOPS, "you")]).unwrap().hops, ["you"]);
-        let output = read(&path, &[(REGISTRY, "docker.io"), ("x-dragonfly-output-path", "/etc/passwd")]);
+        assert_eq!(
+            read(&path, &[(REGISTRY, "docker.io"), (HOPS, "you, me")]).unwrap_err(),
+            Refused::Loop
+        );
+        assert_eq!(
+            read(&path, &[(REGISTRY, "docker.io"), (HOPS, "1,2,3,4,5,6,7,8")]).unwrap_err(),
+            Refused::Loop
+        );
+        assert_eq!(
+            read(&path, &[(REGISTRY, "docker.io"), (HOPS, "you")]).unwrap().hops,
+            ["you"]
+        );
+        let output = read(
+            &path,
+            &[(REGISTRY, "docker.io"), ("x-dragonfly-output-path", "/etc/passwd")],
+        );
         assert_eq!(output.unwrap_err(), Refused::OutputPath);
         let put = parser().read(&Method::PUT, &path.parse().unwrap(), &HeaderMap::new());
         assert_eq!(put.unwrap_err(), Refused::Method);

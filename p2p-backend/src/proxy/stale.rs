@@ -24,7 +24,13 @@ pub(super) fn is_shared_outage(error: &UpstreamError, containerd: Option<Contain
     match (error, containerd) {
         (UpstreamError::Refused { .. }, _) => false,
         // The registry is there, and it is the mirror's settings that do not fit.
-        (UpstreamError::Unreachable { source: HttpError::Untrusted { .. } | HttpError::Client(_), .. }, _) => false,
+        (
+            UpstreamError::Unreachable {
+                source: HttpError::Untrusted { .. } | HttpError::Client(_),
+                ..
+            },
+            _,
+        ) => false,
         (UpstreamError::Unreachable { source, .. }, _) if source.is_refused_by_proxy() => false,
         (_, None) => true,
         (_, Some(_)) if way.differs => false,
@@ -34,7 +40,8 @@ pub(super) fn is_shared_outage(error: &UpstreamError, containerd: Option<Contain
     }
 }
 
-/// Whether containerd is to try the registry itself first. Only that shows whether the missing route is the mirror's alone.
+/// Whether containerd is to try the registry itself first. Only that shows whether the missing route is the mirror's
+/// alone.
 pub(super) fn awaits_detour(error: &UpstreamError, containerd: Option<Containerd>, way: &Way) -> bool {
     let is_first_visit = containerd.is_some_and(|containerd| !containerd.came_back);
     is_first_visit && way.comes_back && matches!(error, UpstreamError::Unreachable { .. })

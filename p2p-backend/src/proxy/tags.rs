@@ -47,7 +47,9 @@ pub(super) fn accepts(accept: Option<&HeaderValue>, media_type: &HeaderValue) ->
     fn essence(text: &str) -> &str {
         text.split(';').next().unwrap_or_default().trim()
     }
-    let (Some(accept), Ok(media_type)) = (accept, media_type.to_str().map(essence)) else { return accept.is_none() };
+    let (Some(accept), Ok(media_type)) = (accept, media_type.to_str().map(essence)) else {
+        return accept.is_none();
+    };
     let mut ranges = accept.to_str().unwrap_or_default().split(',').map(essence);
     ranges.any(|range| ["*/*", "application/*"].contains(&range) || range.eq_ignore_ascii_case(media_type))
 }

@@ -27,15 +27,29 @@ pub(super) struct Tunnels {
 
 impl Tunnels {
     pub(super) fn new(services: &Services, parser: &Arc<RequestParser>) -> Arc<Self> {
-        Arc::new(Self { upstreams: services.upstreams.clone(), tasks: services.tasks.clone(), parser: parser.clone() })
+        Arc::new(Self {
+            upstreams: services.upstreams.clone(),
+            tasks: services.tasks.clone(),
+            parser: parser.clone(),
+        })
     }
 
     /// Connects a caller to a configured registry, through the environment's proxy unless `NO_PROXY` exempts it.
     pub(super) async fn tunnel(&self, request: Request) -> Result<Response, Failure> {
-        let place = request.uri().authority().map(|authority| authority.as_str().to_owned()).unwrap_or_default();
+        let place = request
+            .uri()
+            .authority()
+            .map(|authority| authority.as_str().to_owned())
+            .unwrap_or_default();
         // It counts as a connection and not as a request, so that idle tunnels give way to pulls.
-        let connection = request.extensions().get::<Connection>().cloned().expect("CONNECT comes only from a listener");
-        let url = Url::parse(&format!("https://{place}")).ok().filter(|_| !place.contains('@'));
+        let connection = request
+            .extensions()
+            .get::<Connection>()
+            .cloned()
+            .expect("CONNECT comes only from a listener");
+        let url = Url::parse(&format!("https://{place}"))
+            .ok()
+            .filter(|_| !place.contains('@'));
         let Some((http, url)) = url.and_then(|url| Some((self.upstreams.links().client_at(&url)?, url))) else {
             return Err(Refused::Registry(place).into());
         };
@@ -45,7 +59,10 @@ impl Tunnels {
         hops.push(self.parser.id.clone());
         let hops = hops.join(", ").parse().ok().filter(|_| !is_own);
         let headers = hops.map(|hops| HeaderMap::from_iter([(http::HeaderName::from_static(HOPS), hops)]));
-        let unreachable = |source| UpstreamError::Unreachable { by: place.clone(), source };
+        let unreachable = |source| UpstreamError::Unreachable {
+            by: place.clone(),
+            source,
+        };
         let mut registry = http.tunnel(&url, headers).await.map_err(unreachable)?;
         tracing::debug!(place, "CONNECT tunnel opened");
         let relay = async move {

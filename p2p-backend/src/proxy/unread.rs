@@ -1,7 +1,7 @@
 //! Counts the bytes of a TCP connection that the other end has not read, with the kernel's `sock_diag(7)`.
 //!
-//! Writability is too coarse: it takes a third of a send buffer of some MiB, and a receiver opens its window in steps of up to a sixteenth
-//! of its own buffer.
+//! Writability is too coarse: it takes a third of a send buffer of some MiB, and a receiver opens its window in steps
+//! of up to a sixteenth of its own buffer.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -21,24 +21,36 @@ const STATE: usize = 1;
 const RECEIVE_QUEUE: usize = 56;
 const SEND_QUEUE: usize = 60;
 
-/// Returns the bytes in the send queue at `local`, and in the receive queue at `remote` if that is in this network namespace.
+/// Returns the bytes in the send queue at `local`, and in the receive queue at `remote` if that is in this network
+/// namespace.
 pub(super) fn unread(local: SocketAddr, remote: SocketAddr) -> io::Result<u64> {
     let unsent = queue(local, remote, SEND_QUEUE)?.ok_or(io::ErrorKind::NotFound)?;
     Ok(u64::from(unsent) + u64::from(queue(remote, local, RECEIVE_QUEUE)?.unwrap_or(0)))
 }
 
-/// Returns the length of one queue of the socket at `own` that is connected to `other`, if there is such a socket. Does not block.
+/// Returns the length of one queue of the socket at `own` that is connected to `other`, if there is such a socket. Does
+/// not block.
 fn queue(own: SocketAddr, other: SocketAddr, offset: usize) -> io::Result<Option<u32>> {
-    let netlink =
-        socket(AddressFamily::Netlink, SockType::Datagram, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkSockDiag)?;
+    let netlink = socket(
+        AddressFamily::Netlink,
+        SockType::Datagram,
+        SockFlag::SOCK_CLOEXEC,
+        SockProtocol::NetlinkSockDiag,
+    )?;
     send(netlink.as_raw_fd(), &request(own, other), MsgFlags::MSG_DONTWAIT)?;
     // The kernel has answered when `send` returns. Attributes beyond the buffer are cut off.
     let mut answer = [0; 256];
     let length = recv(netlink.as_raw_fd(), &mut answer, MsgFlags::MSG_DONTWAIT)?;
-    let (header, body) = answer[..length].split_at_checked(HEADER).ok_or(io::ErrorKind::InvalidData)?;
+    let (header, body) = answer[..length]
+        .split_at_checked(HEADER)
+        .ok_or(io::ErrorKind::InvalidData)?;
     // The other answer is an error. Without a connection the kernel may find a listener on the port.
     let is_found = header[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes() && body.get(STATE) != Some(&TCP_LISTEN);
-    Ok(body.get(offset..).and_then(<[u8]>::first_chunk).filter(|_| is_found).map(|bytes| u32::from_ne_bytes(*bytes)))
+    Ok(body
+        .get(offset..)
+        .and_then(<[u8]>::first_chunk)
+        .filter(|_| is_found)
+        .map(|bytes| u32::from_ne_bytes(*bytes)))
 }
 
 fn request(own: SocketAddr, other: SocketAddr) -> Vec<u8> {
@@ -46,8 +58,16 @@ fn request(own: SocketAddr, other: SocketAddr) -> Vec<u8> {
         IpAddr::V4(address) => [&address.octets()[..], &[0; 12]].concat(),
         IpAddr::V6(address) => address.octets().to_vec(),
     };
-    let family = if own.ip().to_canonical().is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-    let interface = if let SocketAddr::V6(own) = own { own.scope_id() } else { 0 };
+    let family = if own.ip().to_canonical().is_ipv4() {
+        libc::AF_INET
+    } else {
+        libc::AF_INET6
+    };
+    let interface = if let SocketAddr::V6(own) = own {
+        own.scope_id()
+    } else {
+        0
+    };
     let (sequence_and_port, all_states, no_cookie) = ([0; 8], [0xff; 4], [0xff; 8]);
     [
         &((HEADER + REQUEST) as u32).to_ne_bytes()[..],
@@ -75,9 +95,15 @@ mod tests {
 
     #[test]
     fn unread_bytes_are_exact_in_both_families() {
-        for (listen, connect) in [("127.0.0.1", "127.0.0.1"), ("::1", "::1"), ("::ffff:127.0.0.1", "127.0.0.1")] {
+        for (listen, connect) in [
+            ("127.0.0.1", "127.0.0.1"),
+            ("::1", "::1"),
+            ("::ffff:127.0.0.1", "127.0.0.1"),
+        ] {
             // A machine may have no IPv6.
-            let Ok(listener) = TcpListener::bind((listen, 0)) else { continue };
+            let Ok(listener) = TcpListener::bind((listen, 0)) else {
+                continue;
+            };
             let mut caller = TcpStream::connect((connect, listener.local_addr().unwrap().port())).unwrap();
             let (mut stream, remote) = listener.accept().unwrap();
             stream.write_all(&[0; 1000]).unwrap();

@@ -1,4 +1,5 @@
-//! Has other nodes hold a put. They fetch it as any reader does; the node that asks polls them, and so keeps no state that a kill could lose.
+//! Has other nodes hold a put. They fetch it as any reader does; the node that asks polls them, and so keeps no state
+//! that a kill could lose.
 //!
 //! Every node that hears of a removal remembers it. One that was away asks some members about the puts that it has.
 
@@ -70,7 +71,11 @@ enum Request {
 
 impl Request {
     fn keep(id: PutId, replica: Option<Replica>) -> Self {
-        Self::Keep { id: id.to_string(), replica, is_removal: false }
+        Self::Keep {
+            id: id.to_string(),
+            replica,
+            is_removal: false,
+        }
     }
 }
 
@@ -115,8 +120,14 @@ impl Replicas {
     /// Answers [`KEEP`].
     pub(crate) async fn answer_peer(self: Arc<Self>, _: Peer, request: Bytes) -> Option<Bytes> {
         let answer = match serde_json::from_slice(&request).ok()? {
-            Request::Keep { id, replica: Some(replica), .. } => self.hold(id.parse().ok()?, replica).await,
-            Request::Keep { id, is_removal: false, .. } => self.drop_put(id.parse().ok()?).await.map(|_| Answer::Done),
+            Request::Keep {
+                id,
+                replica: Some(replica),
+                ..
+            } => self.hold(id.parse().ok()?, replica).await,
+            Request::Keep {
+                id, is_removal: false, ..
+            } => self.drop_put(id.parse().ok()?).await.map(|_| Answer::Done),
             Request::Keep { id, .. } => {
                 let id = id.parse().ok()?;
                 let holders = self.holders(id);
@@ -127,14 +138,20 @@ impl Replicas {
                 Ok(Answer::Removed(ids))
             }
         };
-        serde_json::to_vec(&answer.unwrap_or_else(|error| Answer::Failed(error.to_string()))).ok().map(Bytes::from)
+        serde_json::to_vec(&answer.unwrap_or_else(|error| Answer::Failed(error.to_string())))
+            .ok()
+            .map(Bytes::from)
     }
 
     async fn hold(self: &Arc<Self>, id: PutId, replica: Replica) -> Result<Answer, Error> {
         let url = id.address().to_string();
         if self.ledger.get(&url).is_some_and(|record| record.replica.is_some()) {
             self.ledger
-                .change(url, |record| record.iter_mut().for_each(move |record| record.replica = Some(replica.clone())))
+                .change(url, |record| {
+                    record
+                        .iter_mut()
+                        .for_each(move |record| record.replica = Some(replica.clone()))
+                })
                 .await?;
             return Ok(Answer::Done);
         }
@@ -149,7 +166,9 @@ impl Replicas {
                         let listing = own.lister.list(&id.address(), &Caller::node()).await?;
                         let _reservation = own.ledger.reserve(listing.blobs()).await?;
                         own.reader.fetch(&listing, &Caller::node(), &fetch.progress).await?;
-                        own.ledger.update(&listing, |record| record.replica = Some(replica)).await
+                        own.ledger
+                            .update(&listing, |record| record.replica = Some(replica))
+                            .await
                     };
                     match held.await {
                         Ok(()) => drop(lock(&own.fetching).remove(&id)),
@@ -171,7 +190,12 @@ impl Replicas {
         let url = id.address().to_string();
         let mut blobs = Vec::new();
         self.lister.forget(&url);
-        for record in self.ledger.records().iter().filter(|record| record.url.starts_with(&url)) {
+        for record in self
+            .ledger
+            .records()
+            .iter()
+            .filter(|record| record.url.starts_with(&url))
+        {
             self.ledger.change(record.url.clone(), |record| *record = None).await?;
             blobs.extend(record.digests().map(|(digest, _)| digest));
         }
@@ -180,7 +204,9 @@ impl Replicas {
 
     fn holders(&self, id: PutId) -> BTreeSet<[u8; 32]> {
         let record = self.ledger.get(&id.address().to_string());
-        record.and_then(|record| Some(record.replica.as_ref()?.holders.clone())).unwrap_or_default()
+        record
+            .and_then(|record| Some(record.replica.as_ref()?.holders.clone()))
+            .unwrap_or_default()
     }
 
     /// Drops a put, and refuses its name from now on.
@@ -196,7 +222,13 @@ impl Replicas {
     /// Removes a put from the cluster. Returns the bytes freed here, and the nodes that may still have it.
     pub(crate) async fn remove_everywhere(&self, id: PutId) -> Result<(u64, Vec<String>), Error> {
         let mut holders = self.holders(id);
-        let answers = self.ask_all(&Request::Keep { id: id.to_string(), replica: None, is_removal: true }).await;
+        let answers = self
+            .ask_all(&Request::Keep {
+                id: id.to_string(),
+                replica: None,
+                is_removal: true,
+            })
+            .await;
         let freed = self.remove(id).await?;
         let mut reached = BTreeSet::from_iter(self.peers.peer().map(|me| me.0));
         for (peer, answer) in answers {
@@ -220,15 +252,24 @@ impl Replicas {
             Some(member) => format!("{peer} ({})", member.address),
             None => peer.to_string(),
         };
-        Ok((freed, holders.difference(&reached).copied().map(Peer).map(describe).collect()))
+        Ok((
+            freed,
+            holders.difference(&reached).copied().map(Peer).map(describe).collect(),
+        ))
     }
 
     /// Catches up on the removals that this node has missed, for as long as it is in a cluster.
     pub(crate) async fn follow_removals(self: Arc<Self>) {
-        let Some(mut members) = self.peers.node().map(Node::watch) else { return };
+        let Some(mut members) = self.peers.node().map(Node::watch) else {
+            return;
+        };
         loop {
             let held: HashSet<PutId> = self.ledger.records().iter().filter_map(|record| record.put()).collect();
-            let witnesses = self.peers.other_members().into_iter().sample(&mut rand::make_rng::<StdRng>(), WITNESSES);
+            let witnesses = self
+                .peers
+                .other_members()
+                .into_iter()
+                .sample(&mut rand::make_rng::<StdRng>(), WITNESSES);
             for ids in Vec::from_iter(held).chunks(MAX_INQUIRED) {
                 join_all(witnesses.iter().map(|(peer, _)| self.inquire(*peer, ids))).await;
             }
@@ -242,8 +283,12 @@ impl Replicas {
     }
 
     async fn inquire(&self, peer: Peer, ids: &[PutId]) {
-        let request = Request::Inquiry { which_removed: ids.iter().map(PutId::to_string).collect() };
-        let Some(Answer::Removed(removed)) = self.ask(peer, &request).await else { return };
+        let request = Request::Inquiry {
+            which_removed: ids.iter().map(PutId::to_string).collect(),
+        };
+        let Some(Answer::Removed(removed)) = self.ask(peer, &request).await else {
+            return;
+        };
         for id in ids.iter().filter(|id| removed.contains(&id.to_string())) {
             let url = id.address();
             match self.remove(*id).await {
@@ -255,7 +300,11 @@ impl Replicas {
 
     async fn ask_all(&self, request: &Request) -> Vec<(Peer, Option<Answer>)> {
         let ask = |(peer, _)| async move { (peer, self.ask(peer, request).await) };
-        futures::stream::iter(self.peers.other_members()).map(ask).buffer_unordered(CONCURRENCY).collect().await
+        futures::stream::iter(self.peers.other_members())
+            .map(ask)
+            .buffer_unordered(CONCURRENCY)
+            .collect()
+            .await
     }
 
     async fn ask(&self, peer: Peer, request: &Request) -> Option<Answer> {
@@ -271,20 +320,30 @@ impl Replicas {
         wanted: u8,
         progress: &Progress,
     ) -> Result<(), Error> {
-        let before = self.ledger.get(&listing.url()).and_then(|record| record.replica.clone());
+        let before = self
+            .ledger
+            .get(&listing.url())
+            .and_then(|record| record.replica.clone());
         let is_holder = |peer: &Peer| before.as_ref().is_some_and(|before| before.holders.contains(&peer.0));
         // The best last: holders, then other zones, and else in an order that a repeated put finds again.
         let mut candidates = self.peers.other_members();
         candidates.sort_by_cached_key(|(peer, is_near)| {
-            (is_holder(peer), !is_near, *blake3::keyed_hash(&peer.0, id.to_string().as_bytes()).as_bytes())
+            (
+                is_holder(peer),
+                !is_near,
+                *blake3::keyed_hash(&peer.0, id.to_string().as_bytes()).as_bytes(),
+            )
         });
         let me = self.peers.peer().map(|me| me.0);
         let others = usize::from(wanted).saturating_sub(1);
         let mut chosen = Vec::<(Peer, u32)>::new();
         let mut reasons = BTreeSet::new();
         let replica = loop {
-            chosen
-                .extend(std::iter::from_fn(|| candidates.pop()).take(others - chosen.len()).map(|(peer, _)| (peer, 0)));
+            chosen.extend(
+                std::iter::from_fn(|| candidates.pop())
+                    .take(others - chosen.len())
+                    .map(|(peer, _)| (peer, 0)),
+            );
             if chosen.len() < others {
                 if before.is_none() {
                     self.ask_all(&Request::keep(id, None)).await;
@@ -296,9 +355,14 @@ impl Replicas {
                     chosen.len() + 1
                 )));
             }
-            let replica = Replica { wanted, holders: chosen.iter().map(|(peer, _)| peer.0).chain(me).collect() };
+            let replica = Replica {
+                wanted,
+                holders: chosen.iter().map(|(peer, _)| peer.0).chain(me).collect(),
+            };
             let request = Request::keep(id, Some(replica.clone()));
-            let mut answers = join_all(chosen.iter().map(|(peer, _)| self.ask(*peer, &request))).await.into_iter();
+            let mut answers = join_all(chosen.iter().map(|(peer, _)| self.ask(*peer, &request)))
+                .await
+                .into_iter();
             let mut held = 0;
             let mut bytes = 0;
             chosen.retain_mut(|(peer, silences)| {
@@ -325,20 +389,33 @@ impl Replicas {
             }
             tokio::time::sleep(POLL).await;
         };
-        self.ledger.update(listing, |record| record.replica = Some(replica)).await
+        self.ledger
+            .update(listing, |record| record.replica = Some(replica))
+            .await
     }
 
     /// Replaces the lost holders of a put, if this node is the first of those that are left.
     pub(crate) async fn repair(self: &Arc<Self>, record: &Record) -> Result<(), Error> {
-        let (Some(replica), Some(me)) = (&record.replica, self.peers.peer()) else { return Ok(()) };
-        let members: BTreeSet<[u8; 32]> =
-            self.peers.other_members().iter().map(|(peer, _)| peer.0).chain([me.0]).collect();
+        let (Some(replica), Some(me)) = (&record.replica, self.peers.peer()) else {
+            return Ok(());
+        };
+        let members: BTreeSet<[u8; 32]> = self
+            .peers
+            .other_members()
+            .iter()
+            .map(|(peer, _)| peer.0)
+            .chain([me.0])
+            .collect();
         let left: Vec<&[u8; 32]> = {
             let mut absent = lock(&self.absent);
             absent.retain(|peer, _| !members.contains(peer));
             let mut is_lost =
                 |peer: &[u8; 32]| absent.entry(*peer).or_insert_with(Instant::now).elapsed() >= LOST_AFTER;
-            replica.holders.iter().filter(|peer| members.contains(*peer) || !is_lost(peer)).collect()
+            replica
+                .holders
+                .iter()
+                .filter(|peer| members.contains(*peer) || !is_lost(peer))
+                .collect()
         };
         let wanted = usize::from(replica.wanted);
         if left.len() >= wanted
@@ -349,7 +426,8 @@ impl Replicas {
         }
         let listing = self.lister.recall(&record.url, &mut Caller::node()).await?;
         if let Address::Put { id, .. } = listing.address {
-            self.replicate(&listing, id, replica.wanted, &Progress::default()).await?;
+            self.replicate(&listing, id, replica.wanted, &Progress::default())
+                .await?;
             tracing::info!(url = record.url, replicas = wanted, "a lost replica was replaced");
         }
         Ok(())

@@ -17,7 +17,8 @@ pub(crate) async fn first_bytes(reader: &mut BlobReader, limit: Duration) -> Res
     tokio::time::timeout(limit, reader.next()).await.unwrap_or(Ok(None))
 }
 
-/// Streams `first` and the rest of `reader`, and counts them. It breaks off after `stall` without bytes, so that the caller tries another source.
+/// Streams `first` and the rest of `reader`, and counts them. It breaks off after `stall` without bytes, so that the
+/// caller tries another source.
 pub(crate) fn stream(
     first: Option<Bytes>,
     reader: BlobReader,
@@ -33,7 +34,12 @@ pub(crate) fn stream(
                 Some(bytes) => Some(bytes),
                 None => {
                     let next = tokio::time::timeout(stall, reader.next()).await;
-                    let silent = || Err(Arc::new(UpstreamError::Silent { by: "every source".into(), limit: stall }));
+                    let silent = || {
+                        Err(Arc::new(UpstreamError::Silent {
+                            by: "every source".into(),
+                            limit: stall,
+                        }))
+                    };
                     next.unwrap_or_else(|_| silent()).map_err(|error| {
                         tracing::warn!(%error, path = reader.path(), missing = reader.left(), "response truncated");
                         std::io::Error::other(error.to_string())

@@ -15,7 +15,11 @@ impl Precondition {
     pub(crate) fn of(request: &HeaderMap, etag: Option<&HeaderValue>) -> Self {
         let current = etag.and_then(|etag| etag.to_str().ok()).map(entity_tag);
         let lists = |name: HeaderName, is_strong: bool| {
-            let mut tags = request.get_all(name).iter().filter_map(|line| line.to_str().ok()).flat_map(members);
+            let mut tags = request
+                .get_all(name)
+                .iter()
+                .filter_map(|line| line.to_str().ok())
+                .flat_map(members);
             tags.any(|tag| {
                 let (is_weak, opaque) = entity_tag(tag);
                 tag == "*" || current.is_some_and(|own| own.1 == opaque && !(is_strong && (is_weak || own.0)))
@@ -43,7 +47,10 @@ fn members(list: &str) -> impl Iterator<Item = &str> {
 
 /// Returns whether a tag is weak, and its text. Docker's clients send digests without quotes.
 fn entity_tag(tag: &str) -> (bool, &str) {
-    (tag.starts_with("W/"), tag.strip_prefix("W/").unwrap_or(tag).trim_matches('"'))
+    (
+        tag.starts_with("W/"),
+        tag.strip_prefix("W/").unwrap_or(tag).trim_matches('"'),
+    )
 }
 
 #[cfg(test)]
@@ -68,9 +75,15 @@ mod tests {
             (None, Some(r#""b,a""#), Some(r#""b,a""#), NotModified),
         ] {
             let headers = [(IF_MATCH, if_match), (IF_NONE_MATCH, if_none_match)].into_iter();
-            let request = headers.filter_map(|(name, value)| Some((name, HeaderValue::from_static(value?)))).collect();
+            let request = headers
+                .filter_map(|(name, value)| Some((name, HeaderValue::from_static(value?))))
+                .collect();
             let etag = etag.map(HeaderValue::from_static);
-            assert_eq!(Precondition::of(&request, etag.as_ref()), expected, "{request:?} {etag:?}");
+            assert_eq!(
+                Precondition::of(&request, etag.as_ref()),
+                expected,
+                "{request:?} {etag:?}"
+            );
         }
     }
 }

@@ -7,7 +7,10 @@ pub(crate) const VERIFIES: &str = "x-shoal-verifies";
 
 /// `X-Dragonfly-Prefetch` decides, else the key `prefetch`. Our nydusd always sends that header, for Dragonfly's sake.
 pub(crate) fn is_wanted(headers: &HeaderMap, configured: bool) -> bool {
-    match headers.get("x-dragonfly-prefetch").filter(|_| !headers.contains_key(VERIFIES)) {
+    match headers
+        .get("x-dragonfly-prefetch")
+        .filter(|_| !headers.contains_key(VERIFIES))
+    {
         Some(value) => value.as_bytes().eq_ignore_ascii_case(b"true"),
         None => configured,
     }

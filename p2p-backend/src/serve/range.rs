@@ -37,7 +37,11 @@ impl Wanted {
     }
 
     fn part(range: Range<u64>, size: u64) -> Self {
-        if range.start >= size || range.is_empty() { Self::Unsatisfiable } else { Self::Part(range) }
+        if range.start >= size || range.is_empty() {
+            Self::Unsatisfiable
+        } else {
+            Self::Part(range)
+        }
     }
 }
 

@@ -18,33 +18,66 @@ const PASSWORD_FILE: &str = "/etc/nydus/proxy.password";
 const SECTIONS: [&str; 6] = ["proxy", "download", "upload", "storage", "host", "gc"];
 /// Why the keys that begin so have no equivalent.
 const REASONS: [(&[&str], &str); 6] = [
-    (&["manager", "scheduler", "dynconfig", "seedPeer"], "there are no servers and no seed peers"),
+    (
+        &["manager", "scheduler", "dynconfig", "seedPeer"],
+        "there are no servers and no seed peers",
+    ),
     (&["proxy.server.ca", "proxy.hijackHTTPS"], "TLS is not intercepted"),
-    (&["proxy.whiteList"], "only configured registries and sources are reached"),
-    (&["gc", "storage.taskExpireTime"], "the cache evicts by `quota` and `keep_free`, not by age"),
-    (&["storage.dir", "dataDir"], "the caches differ, so data_dir is a directory of its own"),
-    (&["upload.server", "upload.tcpListen", "security"], "peers use swarm.listen and the cluster key"),
+    (
+        &["proxy.whiteList"],
+        "only configured registries and sources are reached",
+    ),
+    (
+        &["gc", "storage.taskExpireTime"],
+        "the cache evicts by `quota` and `keep_free`, not by age",
+    ),
+    (
+        &["storage.dir", "dataDir"],
+        "the caches differ, so data_dir is a directory of its own",
+    ),
+    (
+        &["upload.server", "upload.tcpListen", "security"],
+        "peers use swarm.listen and the cluster key",
+    ),
 ];
 
 /// Returns the text of a `nydus-p2p.toml` for a `dfdaemon.yaml`. Its comments name the keys that have no equivalent.
 pub fn from_dragonfly(path: &Path) -> Result<String, ConfigError> {
     let text = input::read_text(path, input::MAX_CONFIG);
-    translate(&text.map_err(|source| ConfigError::Read { path: path.to_owned(), source })?, path)
+    translate(
+        &text.map_err(|source| ConfigError::Read {
+            path: path.to_owned(),
+            source,
+        })?,
+        path,
+    )
 }
 
 pub(crate) fn translate(text: &str, path: &Path) -> Result<String, ConfigError> {
-    let wrong = |reason: String| ConfigError::Value { key: path.display().to_string(), reason };
+    let wrong = |reason: String| ConfigError::Value {
+        key: path.display().to_string(),
+        reason,
+    };
     // The parser's message quotes lines, which may hold a password.
     let documents: Vec<Value> = serde_saphyr::from_multiple(text).map_err(|error| {
-        let place = error.location().map(|at| format!(" in line {}, column {}", at.line(), at.column()));
-        wrong(format!("it is not valid YAML{}; give dfdaemon's configuration file", place.unwrap_or_default()))
+        let place = error
+            .location()
+            .map(|at| format!(" in line {}, column {}", at.line(), at.column()));
+        wrong(format!(
+            "it is not valid YAML{}; give dfdaemon's configuration file",
+            place.unwrap_or_default()
+        ))
     })?;
     let is_dfdaemons = |document: &Value| SECTIONS.iter().any(|section| document.get(section).is_some());
     let Some(yaml) = documents.into_iter().find(is_dfdaemons) else {
         let fix = "give dfdaemon's own file; of a ConfigMap or a chart's values, the part with `proxy` and `download`";
         return Err(wrong(format!("it has none of dfdaemon's sections; {fix}")));
     };
-    let mut translation = Translation { left: yaml, out: Table::new(), notes: Vec::new() };
+    let mut translation = Translation {
+        left: yaml,
+        out: Table::new(),
+        notes: Vec::new(),
+    };
     translation.listeners()?;
     translation.limits()?;
     translation.registry()?;
@@ -65,12 +98,21 @@ struct Translation {
 }
 
 fn invalid(key: &str, expected: &str) -> ConfigError {
-    ConfigError::Value { key: key.into(), reason: format!("give {expected}") }
+    ConfigError::Value {
+        key: key.into(),
+        reason: format!("give {expected}"),
+    }
 }
 
 fn remove(value: &mut Value, key: &str) -> Option<Value> {
-    let (parent, last) = key.rsplit_once('.').map_or((String::new(), key), |(it, last)| (format!(".{it}"), last));
-    value.pointer_mut(&parent.replace('.', "/"))?.as_object_mut()?.remove(last).filter(|it| !it.is_null() && it != "")
+    let (parent, last) = key
+        .rsplit_once('.')
+        .map_or((String::new(), key), |(it, last)| (format!(".{it}"), last));
+    value
+        .pointer_mut(&parent.replace('.', "/"))?
+        .as_object_mut()?
+        .remove(last)
+        .filter(|it| !it.is_null() && it != "")
 }
 
 fn scalar(value: &Value) -> String {
@@ -80,7 +122,9 @@ fn scalar(value: &Value) -> String {
 /// Collects the names of all values that are set.
 fn leaves(value: &Value, name: &str, all: &mut Vec<String>) {
     match value {
-        Value::Object(keys) => keys.iter().for_each(|(key, value)| leaves(value, &format!("{name}.{key}"), all)),
+        Value::Object(keys) => keys
+            .iter()
+            .for_each(|(key, value)| leaves(value, &format!("{name}.{key}"), all)),
         Value::Null => {}
         _ => all.push(name.trim_start_matches('.').to_owned()),
     }
@@ -88,11 +132,19 @@ fn leaves(value: &Value, name: &str, all: &mut Vec<String>) {
 
 /// Returns the scheme and host that a regular expression begins with, if they are literal.
 fn literal_origin(regex: &str) -> Option<Url> {
-    let plain = regex.trim_start_matches('^').replace("\\.", ".").replace("\\/", "/").replace("https?", "http");
+    let plain = regex
+        .trim_start_matches('^')
+        .replace("\\.", ".")
+        .replace("\\/", "/")
+        .replace("https?", "http");
     let (host, _) = plain.strip_prefix("http://").unwrap_or(&plain).split_once('/')?;
     let is_host = host.contains(['.', ':']) || plain.starts_with("http://");
-    let is_literal = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-:".contains(&byte));
-    Url::parse(&format!("http://{host}")).ok().filter(|_| is_host && is_literal)
+    let is_literal = host
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b".-:".contains(&byte));
+    Url::parse(&format!("http://{host}"))
+        .ok()
+        .filter(|_| is_host && is_literal)
 }
 
 impl Translation {
@@ -102,7 +154,11 @@ impl Translation {
     }
 
     fn section(&mut self, name: &str) -> &mut Table {
-        self.out.entry(name).or_insert_with(|| Table::new().into()).as_table_mut().expect("sections are tables")
+        self.out
+            .entry(name)
+            .or_insert_with(|| Table::new().into())
+            .as_table_mut()
+            .expect("sections are tables")
     }
 
     fn set(&mut self, key: &str, value: impl Into<toml::Value>) {
@@ -123,9 +179,13 @@ impl Translation {
             ("metrics_listen", 4002, &["metrics.server.ip"], &["metrics.server.port"]),
             ("health_listen", 4003, &["health.server.ip"], &["health.server.port"]),
         ] {
-            let ip = self.take(ips).map(|(key, ip)| scalar(&ip).parse().map_err(|_| invalid(key, "an IP address")));
+            let ip = self
+                .take(ips)
+                .map(|(key, ip)| scalar(&ip).parse().map_err(|_| invalid(key, "an IP address")));
             let port = self.take(ports).map(|(key, port)| {
-                scalar(port.get("start").unwrap_or(&port)).parse().map_err(|_| invalid(key, "a port number"))
+                scalar(port.get("start").unwrap_or(&port))
+                    .parse()
+                    .map_err(|_| invalid(key, "a port number"))
             });
             if ip.is_none() && own == "listen" {
                 self.notes.push(
@@ -134,27 +194,39 @@ impl Translation {
                 );
             }
             let ip = ip.transpose()?.unwrap_or(IpAddr::from([127, 0, 0, 1]));
-            self.set(own, std::net::SocketAddr::new(ip, port.transpose()?.unwrap_or(default)).to_string());
+            self.set(
+                own,
+                std::net::SocketAddr::new(ip, port.transpose()?.unwrap_or(default)).to_string(),
+            );
         }
         // The older client has one text for address and port.
-        if let Some(address) = self.left["metrics"].as_str().filter(|address| !address.is_empty()).map(str::to_owned) {
+        if let Some(address) = self.left["metrics"]
+            .as_str()
+            .filter(|address| !address.is_empty())
+            .map(str::to_owned)
+        {
             self.take(&["metrics"]);
             self.set(
                 "metrics_listen",
-                address.strip_prefix(':').map_or(address.clone(), |port| format!("127.0.0.1:{port}")),
+                address
+                    .strip_prefix(':')
+                    .map_or(address.clone(), |port| format!("127.0.0.1:{port}")),
             );
         }
         if let Some((_, user)) = self.take(&["proxy.server.basicAuth.username", "proxy.basicAuth.username"]) {
             self.take(&["proxy.server.basicAuth.password", "proxy.basicAuth.password"]);
             self.set("proxy.username", scalar(&user));
             self.set("proxy.password_file", PASSWORD_FILE);
-            self.notes.push(format!("write the password of basicAuth into {PASSWORD_FILE}"));
+            self.notes
+                .push(format!("write the password of basicAuth into {PASSWORD_FILE}"));
         }
         if let Some((_, level)) = self.take(&["log.level", "logLevel"]) {
             self.set("log_level", scalar(&level).to_lowercase());
         }
-        self.section("swarm").insert("seeds".into(), toml::Value::Array(Vec::new()));
-        self.notes.push("list some nodes in swarm.seeds, and give all the same /etc/nydus/cluster.key".into());
+        self.section("swarm")
+            .insert("seeds".into(), toml::Value::Array(Vec::new()));
+        self.notes
+            .push("list some nodes in swarm.seeds, and give all the same /etc/nydus/cluster.key".into());
         if let Some((_, zone)) = self.take(&["host.idc"]) {
             self.set(
                 "swarm.zone",
@@ -172,14 +244,36 @@ impl Translation {
 
     fn limits(&mut self) -> Result<(), ConfigError> {
         for (own, keys) in [
-            ("swarm.download_rate", &["download.rateLimit", "download.bandwidthLimit", "download.totalRateLimit"][..]),
+            (
+                "swarm.download_rate",
+                &[
+                    "download.rateLimit",
+                    "download.bandwidthLimit",
+                    "download.totalRateLimit",
+                ][..],
+            ),
             ("swarm.upload_rate", &["upload.rateLimit", "upload.bandwidthLimit"]),
-            ("swarm.source_rate", &["download.backToSourceBandwidthLimit", "download.backToSourceRateLimit"]),
-            ("swarm.prefetch_rate", &["proxy.prefetchRateLimit", "proxy.prefetchBandwidthLimit"]),
-            ("quota", &["gc.policy.distThreshold", "gc.policy.diskThreshold", "storage.diskGCThreshold"]),
+            (
+                "swarm.source_rate",
+                &["download.backToSourceBandwidthLimit", "download.backToSourceRateLimit"],
+            ),
+            (
+                "swarm.prefetch_rate",
+                &["proxy.prefetchRateLimit", "proxy.prefetchBandwidthLimit"],
+            ),
+            (
+                "quota",
+                &[
+                    "gc.policy.distThreshold",
+                    "gc.policy.diskThreshold",
+                    "storage.diskGCThreshold",
+                ],
+            ),
         ] {
             if let Some((key, size)) = self.take(keys) {
-                let Size(bytes) = scalar(&size).parse().map_err(|_| invalid(key, "a size such as 10GiB"))?;
+                let Size(bytes) = scalar(&size)
+                    .parse()
+                    .map_err(|_| invalid(key, "a size such as 10GiB"))?;
                 // For dfdaemon 0 is no limit.
                 if bytes > 0 {
                     self.set(own, scalar(&size));
@@ -193,32 +287,46 @@ impl Translation {
         ];
         if let Some((key, used)) = self.take(&used) {
             let free = scalar(&used).parse().ok().and_then(|used: u8| 100_u8.checked_sub(used));
-            self.set("keep_free", format!("{}%", free.ok_or_else(|| invalid(key, "a number from 0 to 100"))?));
+            self.set(
+                "keep_free",
+                format!("{}%", free.ok_or_else(|| invalid(key, "a number from 0 to 100"))?),
+            );
         }
         if let Some((key, prefetch)) = self.take(&["proxy.prefetch", "download.prefetch"]) {
-            self.set("prefetch", prefetch.as_bool().ok_or_else(|| invalid(key, "true or false"))?);
+            self.set(
+                "prefetch",
+                prefetch.as_bool().ok_or_else(|| invalid(key, "true or false"))?,
+            );
         }
         Ok(())
     }
 
     fn registry(&mut self) -> Result<(), ConfigError> {
-        self.notes.push("add a [[registry]] for each further registry that callers name".into());
+        self.notes
+            .push("add a [[registry]] for each further registry that callers name".into());
         let Some((key, address)) = self.take(&["proxy.registryMirror.addr", "proxy.registryMirror.url"]) else {
             self.set("default_registry", "docker.io");
             return Ok(());
         };
-        let url = Url::parse(&scalar(&address)).ok().filter(Url::has_host).ok_or_else(|| invalid(key, "a URL"))?;
+        let url = Url::parse(&scalar(&address))
+            .ok()
+            .filter(Url::has_host)
+            .ok_or_else(|| invalid(key, "a URL"))?;
         let (name, mut entry) = (canonical(&authority(&url)), Table::new());
         self.set("default_registry", name.clone());
         if name != "docker.io" {
             entry.insert("url".into(), url.origin().ascii_serialization().into());
         }
         if let Some((_, files)) = self.take(&["proxy.registryMirror.cert", "proxy.registryMirror.certs"]) {
-            let files: Vec<String> =
-                files.as_array().map_or_else(|| vec![scalar(&files)], |all| all.iter().map(scalar).collect());
+            let files: Vec<String> = files
+                .as_array()
+                .map_or_else(|| vec![scalar(&files)], |all| all.iter().map(scalar).collect());
             entry.insert("ca_files".into(), files.into());
         }
-        if self.take(&["proxy.registryMirror.insecure"]).is_some_and(|(_, insecure)| insecure == true) {
+        if self
+            .take(&["proxy.registryMirror.insecure"])
+            .is_some_and(|(_, insecure)| insecure == true)
+        {
             entry.insert("skip_verify".into(), true.into());
         }
         entry.insert("name".into(), name.into());
@@ -227,22 +335,34 @@ impl Translation {
     }
 
     fn rules(&mut self) -> Result<(), ConfigError> {
-        let Some((key, all)) = self.take(&["proxy.rules", "proxy.proxies"]) else { return Ok(()) };
+        let Some((key, all)) = self.take(&["proxy.rules", "proxy.proxies"]) else {
+            return Ok(());
+        };
         let list = |value: Value| match value {
             Value::Array(names) => names.iter().map(scalar).collect::<Vec<_>>(),
             joined => scalar(&joined).split('&').map(str::to_owned).collect(),
         };
         let default_filter = self.take(&["proxy.defaultFilter"]).map(|(_, names)| list(names));
         let (mut rules, mut origins, mut left) = (Vec::new(), BTreeSet::new(), serde_json::Map::new());
-        for (at, mut theirs) in all.as_array().ok_or_else(|| invalid(key, "a list"))?.iter().cloned().enumerate() {
+        for (at, mut theirs) in all
+            .as_array()
+            .ok_or_else(|| invalid(key, "a list"))?
+            .iter()
+            .cloned()
+            .enumerate()
+        {
             let mut take = |keys: &[&str]| keys.iter().find_map(|key| remove(&mut theirs, key));
             let regex = take(&["regex", "regx"]).ok_or_else(|| invalid(key, "each rule a `regex`"))?;
             let (regex, redirect) = (scalar(&regex), take(&["redirect"]).map(|it| scalar(&it)));
             let [use_tls, direct] =
                 [&["useTLS", "useHTTPS"][..], &["direct"]].map(|keys| take(keys) == Some(true.into()));
-            let filter = take(&["filteredQueryParams"]).map(list).or_else(|| default_filter.clone());
+            let filter = take(&["filteredQueryParams"])
+                .map(list)
+                .or_else(|| default_filter.clone());
             if let Err(error) = regex_lite::Regex::new(&regex) {
-                self.notes.push(format!("the rule {regex:?} is left out; rewrite its expression: {error}"));
+                self.notes.push(format!(
+                    "the rule {regex:?} is left out; rewrite its expression: {error}"
+                ));
                 continue;
             }
             let mut rule = Table::from_iter([("regex".to_owned(), regex.clone().into())]);
@@ -278,7 +398,10 @@ impl Translation {
             Table::from_iter(fields.map(|(key, value)| (key.to_owned(), value.into())))
         };
         if !origins.is_empty() {
-            self.set("source", origins.into_iter().enumerate().map(source).collect::<Vec<_>>());
+            self.set(
+                "source",
+                origins.into_iter().enumerate().map(source).collect::<Vec<_>>(),
+            );
         }
         Ok(())
     }
@@ -286,7 +409,11 @@ impl Translation {
     fn print(self) -> String {
         let (mut text, mut keys) = (String::new(), Vec::new());
         leaves(&self.left, "", &mut keys);
-        let reason = |key: &str| REASONS.iter().find(|(starts, _)| starts.iter().any(|start| key.starts_with(start)));
+        let reason = |key: &str| {
+            REASONS
+                .iter()
+                .find(|(starts, _)| starts.iter().any(|start| key.starts_with(start)))
+        };
         let lines = self.notes.iter().map(|note| format!("to do: {note}"));
         let missing = keys.iter().map(|key| match reason(key) {
             Some((_, why)) => format!("no equivalent: {key} ({why})"),
@@ -305,7 +432,9 @@ mod tests {
 
     fn translated(yaml: &str) -> (Table, Vec<String>) {
         let text = translate(yaml, Path::new("d.yaml")).unwrap();
-        let missing = text.lines().filter_map(|line| line.strip_prefix("# no equivalent: ")?.split(' ').next());
+        let missing = text
+            .lines()
+            .filter_map(|line| line.strip_prefix("# no equivalent: ")?.split(' ').next());
         assert!(!text.contains("secret"), "{text}");
         (text.parse().unwrap(), missing.map(str::to_owned).collect())
     }
@@ -343,7 +472,13 @@ mod tests {
             rule = [{ regex = "blobs/sha256.*" }, { regex = "data\\.example/.*", use_tls = true, filtered_query_params = ["t"] }]
         };
         assert_eq!(found, expected);
-        let named = ["gc.policy.taskTTL", "host.hostname", "manager.addr", "proxy.server.caCert", "proxy.rules.1.odd"];
+        let named = [
+            "gc.policy.taskTTL",
+            "host.hostname",
+            "manager.addr",
+            "proxy.server.caCert",
+            "proxy.rules.1.odd",
+        ];
         assert_eq!(BTreeSet::from_iter(missing), named.map(String::from).into());
     }
 
@@ -355,8 +490,14 @@ mod tests {
         );
         let rules = &found["proxy"]["rule"];
         assert_eq!(rules[0]["filtered_query_params"], vec!["a", "b"].into());
-        assert_eq!([&rules[1]["direct"], &found["source"][0]["url"]], [&true.into(), &"http://b".into()]);
-        assert_eq!([&found["listen"], &found["quota"]], [&"127.0.0.1:65001".into(), &"50Gi".into()]);
+        assert_eq!(
+            [&rules[1]["direct"], &found["source"][0]["url"]],
+            [&true.into(), &"http://b".into()]
+        );
+        assert_eq!(
+            [&found["listen"], &found["quota"]],
+            [&"127.0.0.1:65001".into(), &"50Gi".into()]
+        );
         assert_eq!(found["metrics_listen"], "127.0.0.1:8000".into());
         assert!(missing.is_empty() && rules.get(2).is_none());
     }
@@ -368,7 +509,10 @@ mod tests {
             ("- secret", "none of"),
             ("", "none of"),
             ("kind: ConfigMap", "none of"),
-            ("proxy: {rules: [{regex: a, redirect: 'http://u:secret@h/'}]}", "source.lend"),
+            (
+                "proxy: {rules: [{regex: a, redirect: 'http://u:secret@h/'}]}",
+                "source.lend",
+            ),
             ("proxy: {server: {port: secret}}", "proxy.server.port"),
             ("proxy: {rules: [{useTLS: true}]}", "regex"),
         ] {

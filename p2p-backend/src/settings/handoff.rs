@@ -32,7 +32,10 @@ impl HandoffConfig {
             return Ok(());
         }
         let reason = format!("{:?} is out of range; give 1s to 365d", self.lifetime);
-        Err(ConfigError::Value { key: "handoff.lifetime".into(), reason })
+        Err(ConfigError::Value {
+            key: "handoff.lifetime".into(),
+            reason,
+        })
     }
 
     /// Returns the hash of the token, which compares in constant time. Blocks.
@@ -42,11 +45,17 @@ impl HandoffConfig {
             let token = text.lines().next().unwrap_or_default().trim();
             if token.len() < MIN_TOKEN {
                 let fix = "make one with `openssl rand -hex 32`";
-                return Err(io::Error::other(format!("its first line has fewer than {MIN_TOKEN} characters; {fix}")));
+                return Err(io::Error::other(format!(
+                    "its first line has fewer than {MIN_TOKEN} characters; {fix}"
+                )));
             }
             Ok(blake3::hash(token.as_bytes()))
         };
         let of = "[handoff] (token_file)".to_owned();
-        read().map_err(|source| PrepareError::Password { of, path: self.token_file.clone(), source })
+        read().map_err(|source| PrepareError::Password {
+            of,
+            path: self.token_file.clone(),
+            source,
+        })
     }
 }

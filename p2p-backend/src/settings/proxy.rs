@@ -45,9 +45,17 @@ fn regex<'de, D: Deserializer<'de>>(from: D) -> Result<Regex, D::Error> {
 
 impl ProxyConfig {
     pub(super) fn check(&self) -> Result<(), ConfigError> {
-        let value = |key: &str, reason: String| Err(ConfigError::Value { key: format!("proxy.{key}"), reason });
+        let value = |key: &str, reason: String| {
+            Err(ConfigError::Value {
+                key: format!("proxy.{key}"),
+                reason,
+            })
+        };
         if self.username.is_some() != self.password_file.is_some() {
-            return value("username", "give both `username` and `password_file`, or neither".into());
+            return value(
+                "username",
+                "give both `username` and `password_file`, or neither".into(),
+            );
         }
         if self.username.as_ref().is_some_and(|name| name.contains(':')) {
             return value("username", "basic authentication allows no colon in it".into());
@@ -56,12 +64,22 @@ impl ProxyConfig {
         if let Some(rule) = self.rules.iter().find(has_account) {
             return value(
                 "rule.redirect",
-                format!("that of `{}` has an account, which belongs into [source.lend]", rule.regex),
+                format!(
+                    "that of `{}` has an account, which belongs into [source.lend]",
+                    rule.regex
+                ),
             );
         }
         let example = Url::parse("http://example/").expect("a URL");
-        match self.rules.iter().find(|rule| !rule.redirect.contains('/') && rule.rewrite(&example).is_none()) {
-            Some(rule) => value("rule.redirect", format!("that of `{}` is neither host[:port] nor a URL", rule.regex)),
+        match self
+            .rules
+            .iter()
+            .find(|rule| !rule.redirect.contains('/') && rule.rewrite(&example).is_none())
+        {
+            Some(rule) => value(
+                "rule.redirect",
+                format!("that of `{}` is neither host[:port] nor a URL", rule.regex),
+            ),
             None => Ok(()),
         }
     }
@@ -118,9 +136,15 @@ mod tests {
             ("regex = 'b/c'", Some("http://a.example/b/c?d=1")),
             ("regex = '^b/c'", None),
             ("regex = 'a.example/'\nuseTLS = true", Some("https://a.example/b/c?d=1")),
-            ("regex = 'a'\nredirect = 'z:8443'\nuse_tls = true", Some("https://z:8443/b/c?d=1")),
+            (
+                "regex = 'a'\nredirect = 'z:8443'\nuse_tls = true",
+                Some("https://z:8443/b/c?d=1"),
+            ),
             ("regex = 'a'\nredirect = 'https://z/'", Some("https://z/b/c?d=1")),
-            ("regex = '^http://a.example/b/(.*)'\nredirect = 'http://z/y/$1'", Some("http://z/y/c?d=1")),
+            (
+                "regex = '^http://a.example/b/(.*)'\nredirect = 'http://z/y/$1'",
+                Some("http://z/y/c?d=1"),
+            ),
         ] {
             assert_eq!(rewritten(rule).unwrap().as_deref(), expected, "{rule}");
         }

@@ -166,13 +166,18 @@ impl Account {
     pub(crate) fn credential(&self) -> std::io::Result<Credential> {
         let text = input::read_text(&self.password_file, input::MAX_CONFIG)?;
         let password = text.lines().next().unwrap_or_default().to_owned();
-        Ok(Credential::Basic { user: self.username.clone(), password })
+        Ok(Credential::Basic {
+            user: self.username.clone(),
+            password,
+        })
     }
 }
 
 impl std::fmt::Debug for Account {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Account").field("username", &self.username).finish_non_exhaustive()
+        f.debug_struct("Account")
+            .field("username", &self.username)
+            .finish_non_exhaustive()
     }
 }
 
@@ -204,8 +209,23 @@ impl From<Settings> for Config {
 
 impl From<TimeLimits> for Timeouts {
     fn from(written: TimeLimits) -> Self {
-        let TimeLimits { connect, first_byte_mirror, first_byte_registry, stall, headers, drain, .. } = written;
-        Self { connect, first_byte_mirror, first_byte_registry, stall, headers, drain }
+        let TimeLimits {
+            connect,
+            first_byte_mirror,
+            first_byte_registry,
+            stall,
+            headers,
+            drain,
+            ..
+        } = written;
+        Self {
+            connect,
+            first_byte_mirror,
+            first_byte_registry,
+            stall,
+            headers,
+            drain,
+        }
     }
 }
 
@@ -225,28 +245,45 @@ impl Default for Timeouts {
 impl Default for AuthTtl {
     fn default() -> Self {
         let hour = Duration::from_secs(3600);
-        Self { grant: Duration::from_secs(300), public: hour, grace: hour }
+        Self {
+            grant: Duration::from_secs(300),
+            public: hour,
+            grace: hour,
+        }
     }
 }
 
 impl Config {
     /// Reads `path` and checks it.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let text = input::read_text(path, input::MAX_CONFIG)
-            .map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
+        let text = input::read_text(path, input::MAX_CONFIG).map_err(|source| ConfigError::Read {
+            path: path.to_owned(),
+            source,
+        })?;
         Self::parse(&text, path)
     }
 
     /// Reads `text`, which came from `path`.
     pub fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
-        from_toml(text).map_err(|error| ConfigError::Parse { path: path.to_owned(), error: Box::new(error) })
+        from_toml(text).map_err(|error| ConfigError::Parse {
+            path: path.to_owned(),
+            error: Box::new(error),
+        })
     }
 
     /// Validates the values, and adds Docker Hub where it is not configured.
     pub fn checked(mut self) -> Result<Self, ConfigError> {
-        let value = |key: &str, reason: String| Err(ConfigError::Value { key: key.into(), reason });
+        let value = |key: &str, reason: String| {
+            Err(ConfigError::Value {
+                key: key.into(),
+                reason,
+            })
+        };
         if self.data_dir.as_os_str().is_empty() || !self.data_dir.is_absolute() {
-            return value("data_dir", format!("`{}` is not an absolute path", self.data_dir.display()));
+            return value(
+                "data_dir",
+                format!("`{}` is not an absolute path", self.data_dir.display()),
+            );
         }
         for (key, duration) in [
             ("timeouts.connect", self.timeouts.connect),
@@ -271,7 +308,11 @@ impl Config {
         for mirror in &self.mirrors {
             usable(&mirror.url, "mirror.url")?;
         }
-        if !self.registries.iter().any(|registry| canonical(&registry.name) == "docker.io") {
+        if !self
+            .registries
+            .iter()
+            .any(|registry| canonical(&registry.name) == "docker.io")
+        {
             self.registries.push(Registry {
                 name: "docker.io".into(),
                 url: None,
@@ -284,17 +325,30 @@ impl Config {
         for registry in &mut self.registries {
             registry.name = canonical(&registry.name);
             if registry.name.is_empty() || registry.name.contains(['/', '@', ' ', '?', '#']) {
-                return value("registry.name", format!("`{}` is not host[:port]", without_userinfo(&registry.name)));
+                return value(
+                    "registry.name",
+                    format!("`{}` is not host[:port]", without_userinfo(&registry.name)),
+                );
             }
             if !names.insert(registry.name.clone()) {
-                return value("registry.name", format!("`{}` is configured twice; remove one", registry.name));
+                return value(
+                    "registry.name",
+                    format!("`{}` is configured twice; remove one", registry.name),
+                );
             }
             if registry.name == ANY_REGISTRY {
                 if registry.url.is_some() || registry.skip_verify || registry.lend.is_some() {
-                    return value("registry.name", "`*` takes only ca_files; list the registry by its name".into());
+                    return value(
+                        "registry.name",
+                        "`*` takes only ca_files; list the registry by its name".into(),
+                    );
                 }
             } else if registry.url.is_none() {
-                let host = if registry.name == "docker.io" { "registry-1.docker.io" } else { &registry.name };
+                let host = if registry.name == "docker.io" {
+                    "registry-1.docker.io"
+                } else {
+                    &registry.name
+                };
                 let url = Url::parse(&format!("https://{host}")).map_err(|source| ConfigError::Value {
                     key: "registry.name".into(),
                     reason: format!("`{}` is not host[:port]: {source}", registry.name),
@@ -326,8 +380,15 @@ impl Config {
     ///
     /// The gossip libraries warn of what any restart of a peer causes, so they log only from `debug` on, or by name.
     pub fn log_filter(&self) -> String {
-        let verbose = self.log_level.split(',').any(|directive| matches!(directive.trim(), "debug" | "trace"));
-        let libraries = if verbose { "libp2p_swarm=warn" } else { "libp2p=off,yamux=off,multistream_select=off" };
+        let verbose = self
+            .log_level
+            .split(',')
+            .any(|directive| matches!(directive.trim(), "debug" | "trace"));
+        let libraries = if verbose {
+            "libp2p_swarm=warn"
+        } else {
+            "libp2p=off,yamux=off,multistream_select=off"
+        };
         format!("{libraries},{}", self.log_level)
     }
 }
@@ -338,7 +399,8 @@ impl Config {
 pub struct ExtraConfig {
     /// Timeout for the first byte of a whole-blob request.
     pub whole_blob: Duration,
-    /// Whether [`Config::quota`], unless it was changed, grows with the file system. That is so for a file without the key.
+    /// Whether [`Config::quota`], unless it was changed, grows with the file system. That is so for a file without the
+    /// key.
     pub quota_follows_disk: bool,
     /// Boxed, because callers keep copies of this in their futures.
     pub(crate) file: Box<Settings>,
@@ -355,13 +417,19 @@ impl Default for ExtraConfig {
 
 impl ExtraConfig {
     fn of(file: Settings) -> Self {
-        Self { whole_blob: file.timeouts.whole_blob, quota_follows_disk: file.quota.is_none(), file: Box::new(file) }
+        Self {
+            whole_blob: file.timeouts.whole_blob,
+            quota_follows_disk: file.quota.is_none(),
+            file: Box::new(file),
+        }
     }
 
     /// Reads `path`, which must be a valid [`Config`].
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let text = input::read_text(path, input::MAX_CONFIG)
-            .map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
+        let text = input::read_text(path, input::MAX_CONFIG).map_err(|source| ConfigError::Read {
+            path: path.to_owned(),
+            source,
+        })?;
         Self::parse(&text, path)
     }
 
@@ -371,15 +439,25 @@ impl ExtraConfig {
 }
 
 fn usable(url: &Url, key: &str) -> Result<(), ConfigError> {
-    let value = |reason: String| Err(ConfigError::Value { key: key.into(), reason });
+    let value = |reason: String| {
+        Err(ConfigError::Value {
+            key: key.into(),
+            reason,
+        })
+    };
     if !matches!(url.scheme(), "http" | "https") || url.host_str().is_none() {
-        return value(format!("`{}` is not http://host[:port] or https://host[:port]", without_userinfo(url.as_str())));
+        return value(format!(
+            "`{}` is not http://host[:port] or https://host[:port]",
+            without_userinfo(url.as_str())
+        ));
     }
     if !url.username().is_empty() || url.password().is_some() {
         return value("credentials do not belong into a URL; use [registry.lend]".into());
     }
     if url.fragment().is_some() || url.query().is_some() {
-        return value(format!("`{url}` has a query or fragment; give scheme, host, port and path only"));
+        return value(format!(
+            "`{url}` has a query or fragment; give scheme, host, port and path only"
+        ));
     }
     if !Reach::NotLinkLocal.covers_url(url) {
         return value(format!("`{url}` is a link-local address, which is never asked"));
@@ -400,7 +478,9 @@ fn url<'de, D: Deserializer<'de>>(from: D) -> Result<Url, D::Error> {
     let text = String::deserialize(from)?;
     let shown = without_userinfo(&text);
     let wrong = |error| {
-        serde::de::Error::custom(format!("`{shown}` is not http://host[:port] or https://host[:port]: {error}"))
+        serde::de::Error::custom(format!(
+            "`{shown}` is not http://host[:port] or https://host[:port]: {error}"
+        ))
     };
     Url::parse(&text).map_err(wrong)
 }
@@ -447,7 +527,10 @@ mod tests {
     fn sample_matches_defaults_and_lists_every_key() {
         let text = include_str!("../../../config/nydus-p2p.toml");
         let sample = parse(text).unwrap();
-        assert_eq!(format!("{sample:?}"), format!("{:?}", Config::default().checked().unwrap()));
+        assert_eq!(
+            format!("{sample:?}"),
+            format!("{:?}", Config::default().checked().unwrap())
+        );
         // The commented examples must load too.
         let all: String = text
             .lines()
@@ -458,7 +541,10 @@ mod tests {
         assert_eq!(all.mirrors.len(), 1);
         assert_eq!(all.registries.len(), 2);
         assert!(all.registries.iter().any(|registry| registry.lend.is_some()));
-        assert_eq!(format!("{:?}", all.swarm.unwrap()), format!("{:?}", cluster::Config::default()));
+        assert_eq!(
+            format!("{:?}", all.swarm.unwrap()),
+            format!("{:?}", cluster::Config::default())
+        );
         let keys = "listen health_listen metrics_listen data_dir quota keep_free min_free default_registry prefetch log_level connect
             first_byte_mirror first_byte_registry stall headers whole_blob drain grant public grace url
             trusted skip_verify ca_files name username password_file advertise gossip_listen cluster_key_file
@@ -469,7 +555,8 @@ mod tests {
             show_private_names regex use_tls redirect filtered_query_params direct token_file lifetime";
         for key in keys.split_whitespace() {
             assert!(
-                text.lines().any(|line| line.trim_start_matches("#: ").starts_with(&format!("{key} = "))),
+                text.lines()
+                    .any(|line| line.trim_start_matches("#: ").starts_with(&format!("{key} = "))),
                 "{key} is not in the sample"
             );
         }
@@ -483,7 +570,16 @@ mod tests {
         assert_eq!(quota(parse("").unwrap(), extra("")), None);
         assert_eq!(quota(parse(set).unwrap(), extra(set)), Some(20 << 30));
         assert_eq!(quota(parse(set).unwrap(), ExtraConfig::default()), Some(20 << 30));
-        assert_eq!(quota(Config { quota: 0, ..Config::default() }, extra("")), Some(0));
+        assert_eq!(
+            quota(
+                Config {
+                    quota: 0,
+                    ..Config::default()
+                },
+                extra("")
+            ),
+            Some(0)
+        );
     }
 
     #[test]
@@ -503,17 +599,36 @@ mod tests {
         assert!(error_of("keep_free = 20").contains("keep_free"));
         let limits = |text| ExtraConfig::parse(text, Path::new("x")).map(|extra| extra.file.limits);
         assert_eq!(limits("keep_free = \"0%\"").unwrap(), Limits::NONE);
-        assert!(limits("min_free = \"30%\"").unwrap_err().to_string().starts_with("`min_free`: 30% is more than"));
+        assert!(
+            limits("min_free = \"30%\"")
+                .unwrap_err()
+                .to_string()
+                .starts_with("`min_free`: 30% is more than")
+        );
         assert!(error_of("data_dir = \"x\"").contains("data_dir"));
         let malformed = error_of("[timeouts]\nstall = \"soon\"");
-        assert!(malformed.contains("timeouts.stall") && malformed.contains("500ms"), "{malformed}");
+        assert!(
+            malformed.contains("timeouts.stall") && malformed.contains("500ms"),
+            "{malformed}"
+        );
         assert!(error_of("[timeouts]\nstall = \"1h\"").contains("`timeouts.stall`: 3600s is out of range"));
-        assert_eq!(parse("[rights]\ngrace = \"1h30m\"").unwrap().rights.grace, Duration::from_secs(5400));
+        assert_eq!(
+            parse("[rights]\ngrace = \"1h30m\"").unwrap().rights.grace,
+            Duration::from_secs(5400)
+        );
         assert!(error_of("[timeouts]\nstall = \"0s\"").contains("timeouts.stall"));
         let extra = |text| ExtraConfig::parse(text, Path::new("x")).map(|extra| extra.whole_blob);
-        assert_eq!(extra("[timeouts]\nwhole_blob = \"5m\"").unwrap(), Duration::from_secs(300));
+        assert_eq!(
+            extra("[timeouts]\nwhole_blob = \"5m\"").unwrap(),
+            Duration::from_secs(300)
+        );
         assert_eq!(extra("quota = \"1GiB\"").unwrap(), WHOLE_BLOB);
-        assert!(extra("[timeouts]\nwhole_blob = \"0s\"").unwrap_err().to_string().contains("timeouts.whole_blob"));
+        assert!(
+            extra("[timeouts]\nwhole_blob = \"0s\"")
+                .unwrap_err()
+                .to_string()
+                .contains("timeouts.whole_blob")
+        );
         assert!(error_of("[rights]\ngrace = \"9999m\"").contains("rights.grace"));
         assert!(error_of("[[mirror]]\nurl = \"ftp://x\"").contains("mirror.url"));
         assert!(error_of("[[registry]]\nname = \"x\"\nurl = \"http://169.254.169.254\"").contains("link-local"));
@@ -521,7 +636,11 @@ mod tests {
         assert!(error_of("[[registry]]\nname = \"a/b\"").contains("host[:port]"));
         assert!(error_of("[[registry]]\nname = \"x\"\n[[registry]]\nname = \"X\"").contains("twice"));
         assert!(error_of("default_registry = \"quay.io\"").contains("[[registry]]"));
-        for key in ["url = 'http://x'", "skip_verify = true", "lend = { username = 'u', password_file = '/p' }"] {
+        for key in [
+            "url = 'http://x'",
+            "skip_verify = true",
+            "lend = { username = 'u', password_file = '/p' }",
+        ] {
             assert!(error_of(&format!("[[registry]]\nname = '*'\n{key}")).contains("only ca_files"));
         }
         assert!(error_of("default_registry = '*'\n[[registry]]\nname = '*'").contains("default_registry"));
@@ -555,8 +674,14 @@ mod tests {
     #[test]
     fn released_swarm_keys_still_work() {
         let swarm = |keys: &str| {
-            let lines = keys.split(' ').zip(1..).map(|(key, at)| format!("{key} = \"{}ms\"\n", 200 - at));
-            format!("{:?}", parse(&format!("[swarm]\n{}", lines.collect::<String>())).unwrap())
+            let lines = keys
+                .split(' ')
+                .zip(1..)
+                .map(|(key, at)| format!("{key} = \"{}ms\"\n", 200 - at));
+            format!(
+                "{:?}",
+                parse(&format!("[swarm]\n{}", lines.collect::<String>())).unwrap()
+            )
         };
         let new = "registry_fallback_after registry_fallback_jitter peer_timeout peer_retry_after keepalive_interval eviction_notice";
         assert_eq!(swarm("alone alone_spread silence dead pending withdrawn"), swarm(new));
@@ -566,7 +691,10 @@ mod tests {
     fn docker_hub_is_built_in_and_canonical() {
         let config = parse("").unwrap();
         assert_eq!(config.registries.len(), 1);
-        assert_eq!(config.registries[0].url.as_ref().unwrap().as_str(), "https://registry-1.docker.io/");
+        assert_eq!(
+            config.registries[0].url.as_ref().unwrap().as_str(),
+            "https://registry-1.docker.io/"
+        );
         for name in ["index.docker.io", "registry-1.docker.io", "Docker.IO"] {
             assert_eq!(canonical(name), "docker.io");
         }
@@ -575,10 +703,17 @@ mod tests {
     #[test]
     fn gossip_libraries_log_only_on_request() {
         use tracing_subscriber::layer::SubscriberExt as _;
-        for (level, logs) in
-            [("info", false), ("debug", true), ("info,libp2p_gossipsub=warn", true), ("libp2p=warn", true)]
-        {
-            let filter = Config { log_level: level.into(), ..Config::default() }.log_filter();
+        for (level, logs) in [
+            ("info", false),
+            ("debug", true),
+            ("info,libp2p_gossipsub=warn", true),
+            ("libp2p=warn", true),
+        ] {
+            let filter = Config {
+                log_level: level.into(),
+                ..Config::default()
+            }
+            .log_filter();
             let subscriber = tracing_subscriber::registry().with(tracing_subscriber::EnvFilter::new(filter));
             let warns = || tracing::enabled!(target: "libp2p_gossipsub::behaviour", tracing::Level::WARN);
             assert_eq!(tracing::subscriber::with_default(subscriber, warns), logs, "{level}");

@@ -67,22 +67,34 @@ impl SourceConfig {
     /// Returns its URL, which ends with a slash.
     pub(crate) fn url(&self) -> Result<Url, ConfigError> {
         let wrong = |why: &str| self.error("url", &format!("`{}` {why}", without_userinfo(&self.url)));
-        let url = Url::parse(self.url.trim()).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+        let url = Url::parse(self.url.trim())
+            .ok()
+            .filter(|url| matches!(url.scheme(), "http" | "https"));
         let mut url = url.ok_or_else(|| wrong("is not http://host[:port][/path] or https://host[:port][/path]"))?;
         if !url.username().is_empty() || url.password().is_some() || url.query().is_some() || url.fragment().is_some() {
-            return Err(self.error("url", "give no user, query or fragment; an account belongs into [source.lend]"));
+            return Err(self.error(
+                "url",
+                "give no user, query or fragment; an account belongs into [source.lend]",
+            ));
         }
         if !Reach::NotLinkLocal.covers_url(&url) {
             return Err(wrong("is a link-local address, which is never asked"));
         }
         let is_bare_index = self.kind == Kind::PyPi && url.path() == "/" && !self.url.ends_with("/.");
-        let path = if is_bare_index { "/simple" } else { url.path().trim_end_matches('/') };
+        let path = if is_bare_index {
+            "/simple"
+        } else {
+            url.path().trim_end_matches('/')
+        };
         url.set_path(&format!("{path}/"));
         Ok(url)
     }
 
     fn error(&self, key: &str, reason: &str) -> ConfigError {
-        ConfigError::Value { key: format!("source.{key}"), reason: format!("of source {:?}: {reason}", self.name) }
+        ConfigError::Value {
+            key: format!("source.{key}"),
+            reason: format!("of source {:?}: {reason}", self.name),
+        }
     }
 }
 
@@ -108,7 +120,13 @@ pub(super) fn check(sources: &[SourceConfig]) -> Result<(), ConfigError> {
 }
 
 fn check_lend(source: &SourceConfig, lend: &Lend) -> Result<(), ConfigError> {
-    let Lend { username, password_file, s3_region, role, .. } = lend;
+    let Lend {
+        username,
+        password_file,
+        s3_region,
+        role,
+        ..
+    } = lend;
     let is_for_s3 = s3_region.is_some() && source.kind == Kind::Files;
     if *role {
         if !is_for_s3 || username.is_some() || password_file.is_some() {
@@ -118,7 +136,10 @@ fn check_lend(source: &SourceConfig, lend: &Lend) -> Result<(), ConfigError> {
     } else if password_file.is_none() {
         return Err(source.error("lend.password_file", "it is missing; give it, or for S3 `role = true`"));
     } else if s3_region.is_some() && !(is_for_s3 && username.is_some()) {
-        return Err(source.error("lend.s3_region", "it needs kind = \"files\", and the access key id as `username`"));
+        return Err(source.error(
+            "lend.s3_region",
+            "it needs kind = \"files\", and the access key id as `username`",
+        ));
     }
     Ok(())
 }
@@ -142,7 +163,11 @@ mod tests {
             ("files", "http://h:81/a/b", "http://h:81/a/b/"),
             ("pypi", "https://index.example/", "https://index.example/simple/"),
             ("pypi", "https://index.example/.", "https://index.example/"),
-            ("pypi", "https://index.example/whl/cpu", "https://index.example/whl/cpu/"),
+            (
+                "pypi",
+                "https://index.example/whl/cpu",
+                "https://index.example/whl/cpu/",
+            ),
         ] {
             assert_eq!(url_of("a", kind, written, "").unwrap(), meant);
         }
@@ -160,10 +185,28 @@ mod tests {
             ("a", "files", "http://u:secret@h", "", "[source.lend]"),
             ("a", "files", "http://h/?secret", "", "[source.lend]"),
             ("a", "files", "http://169.254.0.1", "", "link-local"),
-            ("a", "files", "http://h", "[source.lend]\npassword_file = \"p\"\ns3_region = \"r\"", "access key id"),
-            ("a", "files", "http://h", "[source.lend]\ns3_region = \"r\"", "role = true"),
+            (
+                "a",
+                "files",
+                "http://h",
+                "[source.lend]\npassword_file = \"p\"\ns3_region = \"r\"",
+                "access key id",
+            ),
+            (
+                "a",
+                "files",
+                "http://h",
+                "[source.lend]\ns3_region = \"r\"",
+                "role = true",
+            ),
             ("a", "files", "http://h", "[source.lend]\nrole = true", "s3_region"),
-            ("a", "pypi", "http://h", "[source.lend]\nrole = true\ns3_region = \"r\"", "lend.role"),
+            (
+                "a",
+                "pypi",
+                "http://h",
+                "[source.lend]\nrole = true\ns3_region = \"r\"",
+                "lend.role",
+            ),
         ] {
             let error = url_of(name, kind, url, more).unwrap_err();
             assert!(error.contains(expected) && !error.contains("secret"), "{error}");

@@ -5,9 +5,21 @@ use super::{ANY_REGISTRY, Settings};
 
 /// Returns a line for the log about each.
 pub(crate) fn warnings(settings: &Settings) -> Vec<String> {
-    let mirrors = settings.mirrors.iter().filter(|it| it.skip_verify).map(|it| it.url.origin().ascii_serialization());
-    let registries = settings.registries.iter().filter(|it| it.skip_verify).map(|it| it.name.clone());
-    let sources = settings.sources.iter().filter(|it| it.skip_verify).map(|it| format!("source {}", it.name));
+    let mirrors = settings
+        .mirrors
+        .iter()
+        .filter(|it| it.skip_verify)
+        .map(|it| it.url.origin().ascii_serialization());
+    let registries = settings
+        .registries
+        .iter()
+        .filter(|it| it.skip_verify)
+        .map(|it| it.name.clone());
+    let sources = settings
+        .sources
+        .iter()
+        .filter(|it| it.skip_verify)
+        .map(|it| format!("source {}", it.name));
     let unverified = |name| {
         format!(
             "certificates are NOT verified for {name} and the hosts that it redirects to; use ca_files instead of skip_verify"
@@ -34,7 +46,12 @@ pub(crate) fn warnings(settings: &Settings) -> Vec<String> {
             "proxy rules apply only to configured hosts, and no file server is; add a [[source]] with kind = \"files\" for each",
         ),
     ];
-    lines.extend(others.into_iter().filter(|(applies, _)| *applies).map(|(_, line)| line.to_owned()));
+    lines.extend(
+        others
+            .into_iter()
+            .filter(|(applies, _)| *applies)
+            .map(|(_, line)| line.to_owned()),
+    );
     lines
 }
 
@@ -49,20 +66,39 @@ mod tests {
     fn each_weakening_gets_one_line() {
         let of = |text: &str| {
             let config = Config::parse(text, Path::new("x")).unwrap().checked().unwrap();
-            warnings(&Settings::new(config, ExtraConfig::parse(text, Path::new("x")).unwrap()))
+            warnings(&Settings::new(
+                config,
+                ExtraConfig::parse(text, Path::new("x")).unwrap(),
+            ))
         };
         let lent = "listen = '0.0.0.0:1'\n[[registry]]\nname = 'r'\nlend = { username = 'u', password_file = '/p' }\n";
         for (text, expected) in [
-            ("[[registry]]\nname = 'r.example'\nskip_verify = true", "NOT verified for r.example"),
-            ("[[mirror]]\nurl = 'https://m'\nskip_verify = true", "NOT verified for https://m "),
-            ("[[source]]\nname = 's'\nkind = 'pypi'\nurl = 'https://s'\nskip_verify = true", "for source s "),
+            (
+                "[[registry]]\nname = 'r.example'\nskip_verify = true",
+                "NOT verified for r.example",
+            ),
+            (
+                "[[mirror]]\nurl = 'https://m'\nskip_verify = true",
+                "NOT verified for https://m ",
+            ),
+            (
+                "[[source]]\nname = 's'\nkind = 'pypi'\nurl = 'https://s'\nskip_verify = true",
+                "for source s ",
+            ),
             ("[[registry]]\nname = '*'", "any public host"),
             ("[swarm]\ntls = false", "swarm.tls"),
             (lent, "proxy.username"),
             ("[[proxy.rule]]\nregex = '.*'", "configured hosts"),
         ] {
-            assert!(matches!(&of(text)[..], [line] if line.contains(expected)), "{text}: {:?}", of(text));
+            assert!(
+                matches!(&of(text)[..], [line] if line.contains(expected)),
+                "{text}: {:?}",
+                of(text)
+            );
         }
-        assert_eq!(of(&format!("{lent}[proxy]\nusername = 'u'\npassword_file = '/p'\n[swarm]")), [""; 0]);
+        assert_eq!(
+            of(&format!("{lent}[proxy]\nusername = 'u'\npassword_file = '/p'\n[swarm]")),
+            [""; 0]
+        );
     }
 }

@@ -58,7 +58,9 @@ impl Catalog {
     pub(crate) fn new(services: &Services, settings: &Settings) -> Arc<Self> {
         let sent = Arc::new(SentPrefixes::load(&settings.data_dir));
         let endpoint = |source| Endpoint::new(services, source, &sent, settings.prefetch);
-        Arc::new(Self { endpoints: services.sources.iter().map(endpoint).collect() })
+        Arc::new(Self {
+            endpoints: services.sources.iter().map(endpoint).collect(),
+        })
     }
 
     pub(super) fn sources(&self) -> impl Iterator<Item = &Arc<Source>> {
@@ -66,7 +68,10 @@ impl Catalog {
     }
 
     pub(super) fn endpoint(&self, name: &str) -> Result<&Arc<Endpoint>, Failure> {
-        let found = self.endpoints.iter().find(|endpoint| endpoint.source.client.name == name);
+        let found = self
+            .endpoints
+            .iter()
+            .find(|endpoint| endpoint.source.client.name == name);
         found.ok_or_else(|| Failure::Source(name.to_owned()))
     }
 
@@ -76,7 +81,9 @@ impl Catalog {
 
     /// Returns the names of the hubs, in the order of the configuration.
     pub(crate) fn hubs(&self) -> impl Iterator<Item = &str> {
-        self.sources().filter(|source| source.kind == Kind::HuggingFace).map(|source| &*source.client.name)
+        self.sources()
+            .filter(|source| source.kind == Kind::HuggingFace)
+            .map(|source| &*source.client.name)
     }
 
     /// Returns what a source is shown for a caller. A hub takes the password of an account as the token.
@@ -94,25 +101,38 @@ impl Catalog {
             token.set_sensitive(true);
             Some(token)
         };
-        let for_hub = theirs.authorization.as_ref().filter(|_| source.kind == Kind::HuggingFace).and_then(token);
+        let for_hub = theirs
+            .authorization
+            .as_ref()
+            .filter(|_| source.kind == Kind::HuggingFace)
+            .and_then(token);
         let authorization = for_hub.or_else(|| theirs.authorization.clone());
         let query = theirs.query.clone();
         let is_lent = source.client.lends(listener) && authorization.is_none() && query.is_none();
-        Ok(Credential { authorization, query, is_lent, spelling: theirs.spelling.clone(), ..Credential::default() })
+        Ok(Credential {
+            authorization,
+            query,
+            is_lent,
+            spelling: theirs.spelling.clone(),
+            ..Credential::default()
+        })
     }
 
     /// Returns the source with the longest URL above `url`, and the path there as `url` spells it.
     pub(crate) fn source_of(&self, url: &Url) -> Option<(&str, String)> {
         let path = path::canonical(url.path())?;
-        let below =
-            self.sources().filter(|source| source.kind != Kind::PyPi && source.client.url.origin() == url.origin());
+        let below = self
+            .sources()
+            .filter(|source| source.kind != Kind::PyPi && source.client.url.origin() == url.origin());
         let depth = |source: &Source| {
             let base = path::canonical(source.client.url.path())?;
             path.starts_with(&base).then(|| base.matches('/').count())
         };
         let below =
             below.filter_map(|source| Some((&*source.client.name, url.path().splitn(depth(source)? + 1, '/').last()?)));
-        below.min_by_key(|(_, rest)| rest.len()).map(|(name, rest)| (name, rest.to_owned()))
+        below
+            .min_by_key(|(_, rest)| rest.len())
+            .map(|(name, rest)| (name, rest.to_owned()))
     }
 
     /// The same if that source is a file server.
@@ -123,7 +143,9 @@ impl Catalog {
 
     /// Records the name of a file before it is read.
     pub(crate) fn note_name(&self, name: &str, locator: &str, object: Object, size: u64) {
-        self.endpoint(name).iter().for_each(|endpoint| endpoint.note_name(locator, object, size, false));
+        self.endpoint(name)
+            .iter()
+            .for_each(|endpoint| endpoint.note_name(locator, object, size, false));
     }
 
     /// Returns the source that has a key of a bucket, and the locator there.
@@ -152,7 +174,8 @@ impl Catalog {
         Box::pin(hub::list(self.endpoint(name)?, repository, revision, credential)).await
     }
 
-    /// Returns the files below `prefix`, which ends with a slash unless it is empty. Also returns the keys that cannot be asked for.
+    /// Returns the files below `prefix`, which ends with a slash unless it is empty. Also returns the keys that cannot
+    /// be asked for.
     pub(crate) async fn list_bucket(
         &self,
         name: &str,
@@ -175,10 +198,18 @@ impl Catalog {
                 locator,
             })
         };
-        Ok((futures::stream::iter(keys).map(describe).buffered(CONCURRENCY).try_collect().await?, odd))
+        Ok((
+            futures::stream::iter(keys)
+                .map(describe)
+                .buffered(CONCURRENCY)
+                .try_collect()
+                .await?,
+            odd,
+        ))
     }
 
-    /// Returns the context and the size of a file that the caller may read. A listing `revalidates`: it names the file as it is now.
+    /// Returns the context and the size of a file that the caller may read. A listing `revalidates`: it names the file
+    /// as it is now.
     pub(crate) async fn admit(
         &self,
         name: &str,

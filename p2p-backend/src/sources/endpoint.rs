@@ -1,5 +1,5 @@
-//! Serves a file whose document has authorized the caller: from pieces, and verified if the response runs to the file's end.
-//! What cannot be cached is passed on.
+//! Serves a file whose document has authorized the caller: from pieces, and verified if the response runs to the file's
+//! end. What cannot be cached is passed on.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -51,11 +51,22 @@ use crate::upstream::{files, index};
 
 /// Begins the name of the files of an index.
 pub(super) const PACKAGES: &str = "packages of source ";
-const REQUEST_HEADERS: [HeaderName; 6] =
-    [header::ACCEPT, RANGE, IF_RANGE, header::IF_MATCH, header::IF_NONE_MATCH, header::IF_MODIFIED_SINCE];
+const REQUEST_HEADERS: [HeaderName; 6] = [
+    header::ACCEPT,
+    RANGE,
+    IF_RANGE,
+    header::IF_MATCH,
+    header::IF_NONE_MATCH,
+    header::IF_MODIFIED_SINCE,
+];
 /// Besides those that documents keep.
-const RESPONSE_HEADERS: [HeaderName; 5] =
-    [CONTENT_LENGTH, CONTENT_RANGE, CONTENT_ENCODING, ACCEPT_RANGES, header::CACHE_CONTROL];
+const RESPONSE_HEADERS: [HeaderName; 5] = [
+    CONTENT_LENGTH,
+    CONTENT_RANGE,
+    CONTENT_ENCODING,
+    ACCEPT_RANGES,
+    header::CACHE_CONTROL,
+];
 
 /// A file that a caller may read.
 pub(super) struct File {
@@ -128,29 +139,53 @@ impl Endpoint {
                 }
             }
             let size = file.document.head.size;
-            answer.headers_mut().extend(size.map(|size| (CONTENT_LENGTH, size.into())));
+            answer
+                .headers_mut()
+                .extend(size.map(|size| (CONTENT_LENGTH, size.into())));
             let shared = self.shared(&file);
             if shared.is_some() {
-                answer.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+                answer
+                    .headers_mut()
+                    .insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
             }
             if request.method == Method::HEAD || size == Some(0) {
                 return Ok(answer);
             }
-            let Some((access, size)) = shared else { return self.pass_through(request, &file, answer, permit).await };
+            let Some((access, size)) = shared else {
+                return self.pass_through(request, &file, answer, permit).await;
+            };
             let validators = [ETAG, LAST_MODIFIED].map(|name| answer.headers().get(name).cloned());
-            let is_same =
-                request.headers.get(IF_RANGE).is_none_or(|theirs| validators.iter().flatten().any(|own| own == theirs));
+            let is_same = request
+                .headers
+                .get(IF_RANGE)
+                .is_none_or(|theirs| validators.iter().flatten().any(|own| own == theirs));
             let asked = request.header(RANGE).filter(|_| is_same);
-            match self.open_range(&file, access, size, asked, request.headers.contains_key(BULK)).await {
-                Ok((Opened { range, reader, first, trickle }, is_partial)) => {
-                    // Not before the first bytes: if a node has read them from this repository, the hub need not be asked.
+            match self
+                .open_range(&file, access, size, asked, request.headers.contains_key(BULK))
+                .await
+            {
+                Ok((
+                    Opened {
+                        range,
+                        reader,
+                        first,
+                        trickle,
+                    },
+                    is_partial,
+                )) => {
+                    // Not before the first bytes: if a node has read them from this repository, the hub need not be
+                    // asked.
                     if deliveries::in_doubt(&file.document).is_some() {
                         let known = Some(file.document.clone());
                         let (document, credential) =
                             hub::describe(&self.source, &file.locator, &request.credential, known).await?;
                         let document = successful(document)?;
                         if (document.object(), document.head.size) != (file.document.object(), Some(size)) {
-                            file = File { document, credential, ..file };
+                            file = File {
+                                document,
+                                credential,
+                                ..file
+                            };
                             continue;
                         }
                     }
@@ -162,11 +197,20 @@ impl Endpoint {
                         answer.headers_mut().extend(value.map(|value| (CONTENT_RANGE, value)));
                         *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
                     }
-                    answer.headers_mut().insert(CONTENT_LENGTH, (range.end - range.start).into());
+                    answer
+                        .headers_mut()
+                        .insert(CONTENT_LENGTH, (range.end - range.start).into());
                     let stall = self.source.timeouts.stall;
                     let served = self.served();
                     *answer.body_mut() = match trickle {
-                        Some(trickle) => SlowResume { reader, trickle, stall, served, permit }.into_body(),
+                        Some(trickle) => SlowResume {
+                            reader,
+                            trickle,
+                            stall,
+                            served,
+                            permit,
+                        }
+                        .into_body(),
                         None => body::stream(first, reader, stall, served, permit),
                     };
                     return Ok(answer);
@@ -176,8 +220,11 @@ impl Endpoint {
                     let question = self.source.about_file(&file.locator, &file.credential);
                     let before = Some(file.document);
                     let key = self.source.key(&file_name(&file.locator), &file.credential);
-                    let answer =
-                        self.source.flight(key, question, before).await.map_err(|_| Failure::Upstream(error))?;
+                    let answer = self
+                        .source
+                        .flight(key, question, before)
+                        .await
+                        .map_err(|_| Failure::Upstream(error))?;
                     (file.document, is_last_try) = (successful(answer)?, true);
                 }
                 Err(failure) => return Err(failure),
@@ -187,11 +234,21 @@ impl Endpoint {
 
     /// Returns the access and the size of a file that can be read in pieces.
     pub(super) fn shared(&self, file: &File) -> Option<(Access, u64)> {
-        let size = file.document.head.size.filter(|size| *size <= u64::from(MAX_PIECES) * PIECE)?;
-        Some((self.source.access(&file.locator, &file.document)?.by(self.source.caller(&file.credential)), size))
+        let size = file
+            .document
+            .head
+            .size
+            .filter(|size| *size <= u64::from(MAX_PIECES) * PIECE)?;
+        Some((
+            self.source
+                .access(&file.locator, &file.document)?
+                .by(self.source.caller(&file.credential)),
+            size,
+        ))
     }
 
-    /// Begins to read what the header `asked` names, or all of the file if it cannot be resumed. Also returns whether it is a part.
+    /// Begins to read what the header `asked` names, or all of the file if it cannot be resumed. Also returns whether
+    /// it is a part.
     async fn open_range(
         &self,
         file: &File,
@@ -208,24 +265,33 @@ impl Endpoint {
         let begun = Instant::now();
         let Object(digest) = access.object;
         self.driver.wake(digest).await;
-        self.driver.agreed_size(access.object, size, &self.source.client.label())?;
+        self.driver
+            .agreed_size(access.object, size, &self.source.client.label())?;
         let pin = self.store.pin(digest, size);
         let pin = pin.ok_or_else(|| {
-            self.source.client.invalid("states another size for a file that is being read; try again")
+            self.source
+                .client
+                .invalid("states another size for a file that is being read; try again")
         })?;
         if !pin.proved() && self.sent.of(&digest).is_some_and(|record| record.is_hopeless()) {
             return Err(Failure::Corrupt);
         }
         pin.note_stated(crate::scope::stated(&access.origin, access.object));
         let whole = range == (0..size) || is_open_ended(asked);
-        let context = Arc::new(FetchContext { whole, is_bulk, ..self.context(file, access, size)? });
+        let context = Arc::new(FetchContext {
+            whole,
+            is_bulk,
+            ..self.context(file, access, size)?
+        });
         let (mut opened, is_partial) = match self.resume(&pin, &context, range).await? {
             Some(opened) => (opened, is_partial),
             None => (self.verified(&pin, &context, 0..size), false),
         };
         if opened.first.is_none() && opened.trickle.is_none() {
             let limit = self.source.timeouts.headers.saturating_sub(begun.elapsed());
-            opened.first = body::first_bytes(&mut opened.reader, limit).await.map_err(Failure::Upstream)?;
+            opened.first = body::first_bytes(&mut opened.reader, limit)
+                .await
+                .map_err(Failure::Upstream)?;
         }
         Ok((opened, is_partial))
     }
@@ -241,13 +307,18 @@ impl Endpoint {
         let reader = match Verification::of_proved(pin).filter(|_| !is_doubted) {
             Some(sums) => self.reader(pin, context, range.clone()).with(sums),
             None => match hashed() {
-                Some(verifier) => {
-                    self.reader(pin, context, 0..range.end).with(Verification::Stream(Box::new(verifier)))
-                }
+                Some(verifier) => self
+                    .reader(pin, context, 0..range.end)
+                    .with(Verification::Stream(Box::new(verifier))),
                 None => self.reader(pin, context, range.clone()),
             },
         };
-        Opened { range, reader, first: None, trickle: None }
+        Opened {
+            range,
+            reader,
+            first: None,
+            trickle: None,
+        }
     }
 
     /// Opens a range; none if it continues a download whose beginning is wrong.
@@ -297,11 +368,15 @@ impl Endpoint {
         let metrics = &self.metrics;
         vec![
             metrics.served.clone(),
-            metrics.served_by_source.get_or_create(&NameLabel::new(&self.source.client.name)).clone(),
+            metrics
+                .served_by_source
+                .get_or_create(&NameLabel::new(&self.source.client.name))
+                .clone(),
         ]
     }
 
-    /// Returns a response of the source as it is, but for its headers. With a `hash` its end is held back unless it matches.
+    /// Returns a response of the source as it is, but for its headers. With a `hash` its end is held back unless it
+    /// matches.
     pub(super) fn relay(
         &self,
         response: reqwest::Response,
@@ -310,7 +385,11 @@ impl Endpoint {
     ) -> Response {
         let mut answer = Response::new(no_body());
         *answer.status_mut() = response.status();
-        for name in KEPT_HEADERS.map(HeaderName::from_static).into_iter().chain(RESPONSE_HEADERS) {
+        for name in KEPT_HEADERS
+            .map(HeaderName::from_static)
+            .into_iter()
+            .chain(RESPONSE_HEADERS)
+        {
             response
                 .headers()
                 .get_all(&name)
@@ -321,12 +400,19 @@ impl Endpoint {
         let state = (self.source.client.client.http().body(response), hash, counters, permit);
         *answer.body_mut() = Body::from_stream(stream::try_unfold(state, async |mut state| {
             let (body, hash, counters, _) = &mut state;
-            let Some(bytes) = body.next().await.map_err(std::io::Error::other)? else { return Ok(None) };
+            let Some(bytes) = body.next().await.map_err(std::io::Error::other)? else {
+                return Ok(None);
+            };
             if hash.as_mut().is_some_and(|hash| !hash.update(&bytes)) {
-                tracing::warn!(?hash, "digest mismatch in a file that is passed through: its end is held back");
+                tracing::warn!(
+                    ?hash,
+                    "digest mismatch in a file that is passed through: its end is held back"
+                );
                 return Err(std::io::Error::other("digest mismatch"));
             }
-            counters.iter().for_each(|counter| _ = counter.inc_by(bytes.len() as u64));
+            counters
+                .iter()
+                .for_each(|counter| _ = counter.inc_by(bytes.len() as u64));
             Ok(Some((bytes, state)))
         }));
         answer
@@ -344,27 +430,36 @@ impl Endpoint {
         let url = resolved.url;
         let document = successful(resolved.document)?;
         Reason::of(self.source.kind, &document).report(self, request);
-        let hash = document.object().zip(document.head.size).and_then(|(object, size)| WholeHash::new(object.0, size));
+        let hash = document
+            .object()
+            .zip(document.head.size)
+            .and_then(|(object, size)| WholeHash::new(object.0, size));
         let asked = request.header(RANGE);
         let size = document.head.size.unwrap_or_default();
         let is_bounded =
             matches!(Wanted::of(asked, size), Wanted::Part(part) if part != (0..size)) && !is_open_ended(asked);
         if hash.is_none() {
             return Ok(self.relay(
-                self.source.client.send(forwarded(request, url), &file.credential).await?,
+                self.source
+                    .client
+                    .send(forwarded(request, url), &file.credential)
+                    .await?,
                 None,
                 permit,
             ));
         }
         // A resume gets the whole, because its beginning cannot be checked.
         let range = request.headers.get(RANGE).cloned().filter(|_| is_bounded);
-        let response =
-            self.source.client.send(Outgoing::new(Method::GET, url).with(RANGE, range), &file.credential).await?;
+        let response = self
+            .source
+            .client
+            .send(Outgoing::new(Method::GET, url).with(RANGE, range), &file.credential)
+            .await?;
         match response.status() {
             StatusCode::PARTIAL_CONTENT if is_bounded => Ok(self.relay(response, None, permit)),
-            StatusCode::OK if length(response.headers()).is_none_or(|length| length == size) => {
-                Ok(Response::from_parts(head.into_parts().0, self.relay(response, hash, permit).into_body()))
-            }
+            StatusCode::OK if length(response.headers()).is_none_or(|length| length == size) => Ok(
+                Response::from_parts(head.into_parts().0, self.relay(response, hash, permit).into_body()),
+            ),
             status => Err(self
                 .source
                 .client
@@ -385,18 +480,27 @@ impl Endpoint {
         }
         let (document, credential) = match self.source.kind {
             Kind::HuggingFace => hub::describe(&self.source, locator, credential, None).await?,
-            Kind::PyPi => {
-                (index::describe_file(&self.source, locator, credential, revalidates).await?, credential.clone())
-            }
-            Kind::Files => (files::describe(&self.source, locator, credential, revalidates).await?, credential.clone()),
+            Kind::PyPi => (
+                index::describe_file(&self.source, locator, credential, revalidates).await?,
+                credential.clone(),
+            ),
+            Kind::Files => (
+                files::describe(&self.source, locator, credential, revalidates).await?,
+                credential.clone(),
+            ),
         };
-        let mut file = File { document: successful(document)?, locator: locator.to_owned(), credential };
+        let mut file = File {
+            document: successful(document)?,
+            locator: locator.to_owned(),
+            credential,
+        };
         if file.document.head.size == Some(0) {
             file.document.head.object.get_or_insert(Object::unchecked(&[]).0.0);
         }
         let (access, size) = self.shared(&file).ok_or(Failure::Unshared)?;
         self.driver.wake(access.object.0).await;
-        self.driver.agreed_size(access.object, size, &self.source.client.label())?;
+        self.driver
+            .agreed_size(access.object, size, &self.source.client.label())?;
         Ok((self.context(&file, access, size)?, size))
     }
 
@@ -410,7 +514,11 @@ impl Endpoint {
         let mut credential = file.credential.clone();
         // The origin may have only the hash of the locator.
         credential.spelling.get_or_insert_with(|| file.locator.as_str().into());
-        Ok(FetchContext { key: self.keys.key(&access), credential, ..FetchContext::new(access).ok_or(Failure::Path)? })
+        Ok(FetchContext {
+            key: self.keys.key(&access),
+            credential,
+            ..FetchContext::new(access).ok_or(Failure::Path)?
+        })
     }
 
     /// Records what the operator calls a file: its model, its URL, or its group.
@@ -434,7 +542,9 @@ impl Endpoint {
 /// Returns a caller's read as a request for `url`.
 pub(super) fn forwarded(request: &Request, url: url::Url) -> Outgoing {
     let with = |outgoing: Outgoing, name: HeaderName| outgoing.with(name.clone(), request.headers.get(name).cloned());
-    REQUEST_HEADERS.into_iter().fold(Outgoing::new(request.method.clone(), url), with)
+    REQUEST_HEADERS
+        .into_iter()
+        .fold(Outgoing::new(request.method.clone(), url), with)
 }
 
 /// Returns a body of which nothing is known, so that no length is stated for it.
@@ -451,7 +561,11 @@ pub(super) fn respond(document: &Document) -> Response {
     let mut answer = Response::new(Body::from(document.body.clone()));
     *answer.status_mut() = document.status();
     // A peer's copy may name any header.
-    for name in KEPT_HEADERS.map(HeaderName::from_static).into_iter().chain([WARNING, CONTENT_ENCODING]) {
+    for name in KEPT_HEADERS
+        .map(HeaderName::from_static)
+        .into_iter()
+        .chain([WARNING, CONTENT_ENCODING])
+    {
         let values = document.head.headers.iter().filter(|(own, _)| *own == name.as_str());
         for value in values.filter_map(|(_, value)| HeaderValue::try_from(value).ok()) {
             answer.headers_mut().append(&name, value);

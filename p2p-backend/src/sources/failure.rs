@@ -1,4 +1,5 @@
-//! Why a request to a source is answered with an error. No failure is a 404: pip would take the package from another index.
+//! Why a request to a source is answered with an error. No failure is a 404: pip would take the package from another
+//! index.
 
 use std::sync::Arc;
 
@@ -113,7 +114,11 @@ impl Failure {
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
         headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         // A hub's clients print it, also for HEAD.
-        headers.extend(text.parse().ok().map(|text| (http::HeaderName::from_static("x-error-message"), text)));
+        headers.extend(
+            text.parse()
+                .ok()
+                .map(|text| (http::HeaderName::from_static("x-error-message"), text)),
+        );
         match self {
             // The text is ours, unless the source has one.
             Self::Answer(document) if document.is_failure() && document.body.is_empty() => {
@@ -123,10 +128,18 @@ impl Failure {
             }
             Self::Answer(document) => answer = respond(document),
             Self::Range { size } => {
-                headers.extend(format!("bytes */{size}").parse().ok().map(|range| (CONTENT_RANGE, range)));
+                headers.extend(
+                    format!("bytes */{size}")
+                        .parse()
+                        .ok()
+                        .map(|range| (CONTENT_RANGE, range)),
+                );
             }
             Self::Upstream(error) => match **error {
-                UpstreamError::Busy { retry_after: Some(after), .. } => {
+                UpstreamError::Busy {
+                    retry_after: Some(after),
+                    ..
+                } => {
                     _ = headers.insert(RETRY_AFTER, after.as_secs().into());
                 }
                 // Some releases of the hub's client read only the second.

@@ -20,7 +20,10 @@ pub(super) async fn relay(
 ) -> Result<Response, Failure> {
     let source = &endpoint.source;
     let credential = credential(request);
-    let response = source.client.send(forwarded(request, url(source, &request.path, &credential)), &credential).await?;
+    let response = source
+        .client
+        .send(forwarded(request, url(source, &request.path, &credential)), &credential)
+        .await?;
     if response.status().is_success() {
         reason.report(endpoint, request);
     }
@@ -55,5 +58,15 @@ pub(super) async fn answer(
     if is_relayed {
         return relay(endpoint, request, Reason::of(source.kind, &document), permit).await;
     }
-    endpoint.download(request, File { document: successful(document)?, locator, credential }, permit).await
+    endpoint
+        .download(
+            request,
+            File {
+                document: successful(document)?,
+                locator,
+                credential,
+            },
+            permit,
+        )
+        .await
 }

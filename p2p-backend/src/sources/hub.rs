@@ -1,6 +1,7 @@
 //! The front end for Hugging Face hubs: `/hf/NAME/` stands for the hub's root.
 //!
-//! Clients send their token for public repositories too, so the hub is asked anonymously first: that answer is everyone's.
+//! Clients send their token for public repositories too, so the hub is asked anonymously first: that answer is
+//! everyone's.
 
 mod api;
 mod file;
@@ -44,7 +45,14 @@ pub(super) async fn answer(
     match Route::of(&request.path) {
         Route::PathsInfo(place) if is_post => api::paths_info(lookup, place, form(source, body).await?).await,
         Route::Other if is_post && relay::is_bucket_query(&request.path) => {
-            relay::answer(endpoint, request, &request.spelling, Some(form(source, body).await?), permit).await
+            relay::answer(
+                endpoint,
+                request,
+                &request.spelling,
+                Some(form(source, body).await?),
+                permit,
+            )
+            .await
         }
         _ if !request.is_read() => Err(Failure::Method),
         Route::File(place) => file::answer(endpoint, request, place, permit).await,
@@ -53,7 +61,14 @@ pub(super) async fn answer(
         Route::Refs(main) => refs::answer(lookup, main).await,
         Route::Commits(place) => {
             let revision = &api::Settled::of(lookup, place).await?.revision;
-            relay::answer(endpoint, request, &Place { revision, ..place }.api("commits"), None, permit).await
+            relay::answer(
+                endpoint,
+                request,
+                &Place { revision, ..place }.api("commits"),
+                None,
+                permit,
+            )
+            .await
         }
         Route::PathsInfo(_) | Route::Other => relay::answer(endpoint, request, &request.spelling, None, permit).await,
     }
@@ -64,10 +79,17 @@ async fn form(source: &Source, body: Body) -> Result<Bytes, Failure> {
     body.ok().and_then(Result::ok).ok_or(Failure::Body(MAX_FORM))
 }
 
-/// Points a client at the next page: it would follow the hub's own link past the mirror, with its token, and cannot follow a relative one.
+/// Points a client at the next page: it would follow the hub's own link past the mirror, with its token, and cannot
+/// follow a relative one.
 fn link_next(answer: &mut Response, request: &Request, path: &str, query: Option<&str>) {
-    let link = request.base.as_ref().zip(query).map(|(base, query)| format!("<{base}{path}?{query}>; rel=\"next\""));
-    answer.headers_mut().extend(link.and_then(|link| link.parse().ok()).map(|link| (LINK, link)));
+    let link = request
+        .base
+        .as_ref()
+        .zip(query)
+        .map(|(base, query)| format!("<{base}{path}?{query}>; rel=\"next\""));
+    answer
+        .headers_mut()
+        .extend(link.and_then(|link| link.parse().ok()).map(|link| (LINK, link)));
 }
 
 /// For fuzzing only.
@@ -83,7 +105,10 @@ pub(super) fn read_tree(bytes: &[u8]) {
     let mut document = Document::default();
     if entries.add(bytes).is_ok() {
         entries.write_into(&mut document);
-        assert!(tree::Tree::default().add(&document.body).is_ok(), "the written tree is malformed");
+        assert!(
+            tree::Tree::default().add(&document.body).is_ok(),
+            "the written tree is malformed"
+        );
         drop(tree::listing(&[document], "a", false));
     }
 }

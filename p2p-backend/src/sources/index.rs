@@ -37,7 +37,9 @@ pub(super) async fn answer(
         [last @ "simple"] | ["simple", last] if !last.is_empty() => {
             let mut answer = Response::new(Body::empty());
             *answer.status_mut() = StatusCode::MOVED_PERMANENTLY;
-            answer.headers_mut().extend(format!("{last}/").parse().ok().map(|url| (LOCATION, url)));
+            answer
+                .headers_mut()
+                .extend(format!("{last}/").parse().ok().map(|url| (LOCATION, url)));
             Ok(answer)
         }
         ["simple", project @ ""] => page(source, request, project).await,
@@ -48,11 +50,29 @@ pub(super) async fn answer(
             let document = successful(describe_file(source, &locator, &credential, request.revalidates).await?)?;
             // Other indexes let a file be uploaded again.
             let lasts = document.head.is_immutable
-                && document.header(CACHE_CONTROL.as_str()).is_some_and(|it| it.contains("immutable"));
-            let caching = if lasts { "private, max-age=31536000, immutable" } else { "no-cache" };
-            let mut answer = endpoint.download(request, File { document, locator, credential }, permit).await?;
+                && document
+                    .header(CACHE_CONTROL.as_str())
+                    .is_some_and(|it| it.contains("immutable"));
+            let caching = if lasts {
+                "private, max-age=31536000, immutable"
+            } else {
+                "no-cache"
+            };
+            let mut answer = endpoint
+                .download(
+                    request,
+                    File {
+                        document,
+                        locator,
+                        credential,
+                    },
+                    permit,
+                )
+                .await?;
             if answer.status().is_success() {
-                answer.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static(caching));
+                answer
+                    .headers_mut()
+                    .insert(CACHE_CONTROL, HeaderValue::from_static(caching));
             }
             Ok(answer)
         }
@@ -61,12 +81,19 @@ pub(super) async fn answer(
 }
 
 async fn page(source: &Arc<Source>, request: &Request, project: &str) -> Result<Response, Failure> {
-    let question = about_page(source, project, Format::accepted(request.header(ACCEPT)), &request.credential).await;
+    let question = about_page(
+        source,
+        project,
+        Format::accepted(request.header(ACCEPT)),
+        &request.credential,
+    )
+    .await;
     let revalidates = request.revalidates || !is_reusable(source, &question, &request.credential).await;
     let mut answer = respond(&successful(source.document(question.revalidated(revalidates)).await?)?);
-    answer
-        .headers_mut()
-        .extend([(VARY, HeaderValue::from_static("Accept")), (CACHE_CONTROL, HeaderValue::from_static("no-cache"))]);
+    answer.headers_mut().extend([
+        (VARY, HeaderValue::from_static("Accept")),
+        (CACHE_CONTROL, HeaderValue::from_static("no-cache")),
+    ]);
     if Precondition::of(&request.headers, answer.headers().get(ETAG)) == Precondition::NotModified {
         (*answer.status_mut(), *answer.body_mut()) = (StatusCode::NOT_MODIFIED, no_body());
     }

@@ -1,7 +1,8 @@
 //! Takes over the packages and models that earlier releases have cached.
 //!
-//! They did not record which origin delivered a blob, and a page or a tree can state any hash. So a blob is taken over only if this node
-//! knows it as nothing else, or all that name it are public. The source is asked about any other once more.
+//! They did not record which origin delivered a blob, and a page or a tree can state any hash. So a blob is taken over
+//! only if this node knows it as nothing else, or all that name it are public. The source is asked about any other once
+//! more.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -21,11 +22,19 @@ use crate::upstream::hub::{deliveries, listed};
 ///
 /// Call it once, after the documents and the names are loaded, and before any caller could add a document. Blocks.
 pub(crate) fn move_packages(services: &Services) {
-    let Services { store, documents, names, scopes, .. } = services;
+    let Services {
+        store,
+        documents,
+        names,
+        scopes,
+        ..
+    } = services;
     // For each cached blob, the objects that its documents now stand for, and whether each is public.
     let mut claims = BTreeMap::<Object, BTreeMap<Object, bool>>::new();
     for document in documents.disk().files() {
-        let Some(stated) = document.object().filter(|stated| store.has(&stated.0)) else { continue };
+        let Some(stated) = document.object().filter(|stated| store.has(&stated.0)) else {
+            continue;
+        };
         let object = scopes.object_of(&document).unwrap_or(stated);
         *claims.entry(stated).or_default().entry(object).or_default() |= document.head.is_public;
     }
@@ -37,7 +46,11 @@ pub(crate) fn move_packages(services: &Services) {
         if !(is_only_package && has_one_audience) {
             continue;
         }
-        let names: Vec<_> = objects.into_keys().map(|object| object.0).filter(|name| !store.has(name)).collect();
+        let names: Vec<_> = objects
+            .into_keys()
+            .map(|object| object.0)
+            .filter(|name| !store.has(name))
+            .collect();
         match rename(store, &stated.0, &names) {
             Ok(is_moved) => moved += usize::from(is_moved),
             Err(error) => {
@@ -48,22 +61,33 @@ pub(crate) fn move_packages(services: &Services) {
     tracing::debug!(moved, "cached packages moved into their scopes");
 }
 
-/// Records the deliveries of the cached LFS files that only a tree has named, so that they still open in an outage. Returns the keys
-/// of the new documents.
+/// Records the deliveries of the cached LFS files that only a tree has named, so that they still open in an outage.
+/// Returns the keys of the new documents.
 ///
 /// Call it once, as [`move_packages`]. A blob that arrives later may be another caller's.
 pub(crate) fn infer_deliveries(services: &Services) -> Vec<Digest> {
-    let Services { store, documents, names, sources, .. } = services;
+    let Services {
+        store,
+        documents,
+        names,
+        sources,
+        ..
+    } = services;
     let mut files = BTreeMap::<Object, Vec<Document>>::new();
     for document in documents.disk().files() {
-        if let Some(object) = document.object().filter(|it| deliveries::needs_delivery(*it) && store.has(&it.0)) {
+        if let Some(object) = document
+            .object()
+            .filter(|it| deliveries::needs_delivery(*it) && store.has(&it.0))
+        {
             files.entry(object).or_default().push(document);
         }
     }
     let names = names.all();
     let mut names_of = HashMap::<Key, Vec<&Name>>::new();
     for name in &names {
-        name.blobs.keys().for_each(|blob| names_of.entry(*blob).or_default().push(name));
+        name.blobs
+            .keys()
+            .for_each(|blob| names_of.entry(*blob).or_default().push(name));
     }
     let mut keys = Vec::new();
     for (object, files) in files {

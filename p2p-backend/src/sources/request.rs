@@ -31,12 +31,31 @@ impl Request {
         let text = |name| parts.headers.get(name).and_then(|value| value.to_str().ok());
         let mut authorization = parts.headers.get(AUTHORIZATION).cloned();
         authorization.iter_mut().for_each(|value| value.set_sensitive(true));
-        let credential =
-            Credential { is_lent: lends && authorization.is_none(), authorization, ..Credential::default() };
-        let mut directives = text(CACHE_CONTROL.as_str()).unwrap_or_default().split(',').map(str::trim);
-        let host = parts.uri.authority().cloned().or_else(|| text(HOST.as_str())?.parse().ok());
-        let scheme = if text("x-forwarded-proto") == Some("https") { "https" } else { "http" };
-        let route = parts.uri.path().strip_suffix(rest).unwrap_or_default().trim_end_matches('/');
+        let credential = Credential {
+            is_lent: lends && authorization.is_none(),
+            authorization,
+            ..Credential::default()
+        };
+        let mut directives = text(CACHE_CONTROL.as_str())
+            .unwrap_or_default()
+            .split(',')
+            .map(str::trim);
+        let host = parts
+            .uri
+            .authority()
+            .cloned()
+            .or_else(|| text(HOST.as_str())?.parse().ok());
+        let scheme = if text("x-forwarded-proto") == Some("https") {
+            "https"
+        } else {
+            "http"
+        };
+        let route = parts
+            .uri
+            .path()
+            .strip_suffix(rest)
+            .unwrap_or_default()
+            .trim_end_matches('/');
         Ok(Self {
             method: parts.method.clone(),
             path: path::canonical(rest).ok_or(Failure::Path)?,

@@ -1,8 +1,8 @@
 //! Makes sure that a resumed download has the right beginning.
 //!
-//! Clients keep what they got of a response that broke off, and some check no hash. So the node records the hash of each beginning that it
-//! has sent unverified. A resume is hashed from the file's first byte, and has to arrive at all of these.
-//! A running response keeps its beginning in a [`Journal`], in case the mirror is killed.
+//! Clients keep what they got of a response that broke off, and some check no hash. So the node records the hash of
+//! each beginning that it has sent unverified. A resume is hashed from the file's first byte, and has to arrive at all
+//! of these. A running response keeps its beginning in a [`Journal`], in case the mirror is killed.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -69,11 +69,18 @@ impl SentPrefixes {
     /// Blocks.
     pub(super) fn load(data_dir: &Path) -> Self {
         let path = data_dir.join("resumes");
-        let records = input::read(&path, input::MAX_STATE).ok().and_then(|bytes| postcard::from_bytes(&bytes).ok());
-        let sent = Self { path, records: Mutex::new(records.unwrap_or_default()) };
+        let records = input::read(&path, input::MAX_STATE)
+            .ok()
+            .and_then(|bytes| postcard::from_bytes(&bytes).ok());
+        let sent = Self {
+            path,
+            records: Mutex::new(records.unwrap_or_default()),
+        };
         for entry in fs::read_dir(data_dir).into_iter().flatten().flatten() {
             let name = entry.file_name();
-            let digest = name.to_str().and_then(|name| name.strip_prefix(JOURNAL)?.split('.').next()?.parse().ok());
+            let digest = name
+                .to_str()
+                .and_then(|name| name.strip_prefix(JOURNAL)?.split('.').next()?.parse().ok());
             if let Some(digest) = digest {
                 sent.take_over(&digest, &entry.path());
             }
@@ -93,7 +100,10 @@ impl SentPrefixes {
     }
 
     pub(super) fn of(&self, digest: &Digest) -> Option<Record> {
-        lock(&self.records).get(&digest.0).filter(|record| seconds_since_1970() < record.changed + LIFETIME).cloned()
+        lock(&self.records)
+            .get(&digest.0)
+            .filter(|record| seconds_since_1970() < record.changed + LIFETIME)
+            .cloned()
     }
 
     pub(super) fn note_wrong(&self, digest: &Digest) {
@@ -125,19 +135,24 @@ impl SentPrefixes {
             records.remove(&digest.0);
         }
         if records.len() > MAX_OBJECTS
-            && let Some((&oldest, _)) = records.iter().min_by_key(|(_, record)| (record.is_wrong, record.changed))
+            && let Some((&oldest, _)) = records
+                .iter()
+                .min_by_key(|(_, record)| (record.is_wrong, record.changed))
         {
             records.remove(&oldest);
         }
-        let (new, bytes) =
-            (self.path.with_extension("new"), postcard::to_allocvec(&*records).expect("numbers can be encoded"));
+        let (new, bytes) = (
+            self.path.with_extension("new"),
+            postcard::to_allocvec(&*records).expect("numbers can be encoded"),
+        );
         if let Err(error) = private::write(&new, bytes).and_then(|()| fs::rename(&new, &self.path)) {
             tracing::warn!(path = %self.path.display(), %error, "could not save which downloads broke off; check the disk of data_dir");
         }
     }
 }
 
-/// What a running response would record if it broke off now. It is written before the bytes are sent, and removed when it is dropped.
+/// What a running response would record if it broke off now. It is written before the bytes are sent, and removed when
+/// it is dropped.
 #[derive(Debug)]
 pub(super) struct Journal {
     path: PathBuf,
@@ -149,7 +164,11 @@ impl Journal {
     pub(super) fn new(sent: &SentPrefixes, digest: &Digest) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let name = format!("{JOURNAL}{digest}.{}", NEXT.fetch_add(1, Ordering::Relaxed));
-        Self { path: sent.path.with_file_name(name), file: None, has_failed: false }
+        Self {
+            path: sent.path.with_file_name(name),
+            file: None,
+            has_failed: false,
+        }
     }
 
     pub(super) fn note_unhashed(&mut self, offset: u64, bytes: &[u8]) {
@@ -168,7 +187,9 @@ impl Journal {
     fn write(&mut self, prefix: &Prefix) -> io::Result<()> {
         let file = match &self.file {
             Some(file) => file,
-            None => self.file.insert(private::options().write(true).create(true).open(&self.path)?),
+            None => self
+                .file
+                .insert(private::options().write(true).create(true).open(&self.path)?),
         };
         file.write_all_at(&postcard::to_allocvec(prefix).map_err(io::Error::other)?, 0)
     }
@@ -208,7 +229,15 @@ impl ResumeVerifier {
         let mut prefixes = sent.of(&digest).unwrap_or_default().prefixes;
         prefixes.sort_unstable();
         let hash = WholeHash::new(digest, range.end)?;
-        Some(Self { sent: sent.clone(), digest, hash, at: 0, range, prefixes, journal: Journal::new(sent, &digest) })
+        Some(Self {
+            sent: sent.clone(),
+            digest,
+            hash,
+            at: 0,
+            range,
+            prefixes,
+            journal: Journal::new(sent, &digest),
+        })
     }
 
     /// Returns what the caller has got unverified, if anything.
@@ -235,8 +264,16 @@ impl Verifier for ResumeVerifier {
             let mut here = (marked - OFFSET..end).zip(sent).filter(|(at, _)| *at >= start);
             here.any(|(at, byte)| bytes[(at - start) as usize] != *byte)
         };
-        if self.prefixes.iter().filter(|(length, _)| (start + 1..=end).contains(length)).any(differs)
-            || self.prefixes.iter().filter(|(marked, _)| *marked >= OFFSET).any(has_other_bytes)
+        if self
+            .prefixes
+            .iter()
+            .filter(|(length, _)| (start + 1..=end).contains(length))
+            .any(differs)
+            || self
+                .prefixes
+                .iter()
+                .filter(|(marked, _)| *marked >= OFFSET)
+                .any(has_other_bytes)
         {
             self.sent.note_wrong(&self.digest);
             if self.range.start > 0 {
@@ -279,9 +316,13 @@ mod tests {
 
     const FILE: &[u8] = b"0123456789";
 
-    /// Sends these parts after a restart; returns the outcome, and whether the file is then known to have been sent wrong.
+    /// Sends these parts after a restart; returns the outcome, and whether the file is then known to have been sent
+    /// wrong.
     fn send(dir: &Path, from: u64, parts: &[&[u8]]) -> (Result<(), Rejection>, Option<bool>) {
-        let (sent, digest) = (Arc::new(SentPrefixes::load(dir)), nydus_rafs::Algorithm::Sha256.digest(FILE));
+        let (sent, digest) = (
+            Arc::new(SentPrefixes::load(dir)),
+            nydus_rafs::Algorithm::Sha256.digest(FILE),
+        );
         let mut verifier = ResumeVerifier::new(&sent, digest, from..10).unwrap();
         let outcome = parts.iter().try_for_each(|part| verifier.verify(part));
         drop(verifier);
@@ -300,7 +341,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(send(dir.path(), 0, &[b"0X23"]), (Ok(()), Some(false)));
         assert_eq!(send(dir.path(), 3, &[FILE]), (Err(Rejection::Prefix), Some(true)));
-        assert_eq!(send(dir.path(), 0, &[FILE]), (Ok(()), Some(true)), "another client may have the same");
+        assert_eq!(
+            send(dir.path(), 0, &[FILE]),
+            (Ok(()), Some(true)),
+            "another client may have the same"
+        );
     }
 
     #[test]
@@ -328,7 +373,13 @@ mod tests {
     #[test]
     fn mismatch_counts_once_bytes_were_sent() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(send(dir.path(), 0, &[b"0X23456789"]), (Err(Rejection::Object), Some(false)));
-        assert_eq!(send(dir.path(), 0, &[b"0X23", b"456789"]), (Err(Rejection::Object), Some(true)));
+        assert_eq!(
+            send(dir.path(), 0, &[b"0X23456789"]),
+            (Err(Rejection::Object), Some(false))
+        );
+        assert_eq!(
+            send(dir.path(), 0, &[b"0X23", b"456789"]),
+            (Err(Rejection::Object), Some(true))
+        );
     }
 }

@@ -1,6 +1,8 @@
-//! Resumes a download whose beginning this node has yet to fetch and hash, which may take longer than any client waits for a byte.
+//! Resumes a download whose beginning this node has yet to fetch and hash, which may take longer than any client waits
+//! for a byte.
 //!
-//! Meanwhile the client gets the first bytes of its range one at a time. They are compared with those that the hash covers.
+//! Meanwhile the client gets the first bytes of its range one at a time. They are compared with those that the hash
+//! covers.
 
 use std::io;
 use std::ops::Range;
@@ -90,7 +92,8 @@ impl Trickle {
 impl Drop for Trickle {
     fn drop(&mut self) {
         if !self.sent.is_empty() {
-            self.records.note_unhashed(&self.digest, self.range.start, std::mem::take(&mut self.sent));
+            self.records
+                .note_unhashed(&self.digest, self.range.start, std::mem::take(&mut self.sent));
         }
     }
 }
@@ -110,9 +113,14 @@ impl SlowResume {
             let Some((own, heard)) = state else { return Ok(None) };
             let path = own.reader.path().to_owned();
             let part = Box::pin(own.next_part(heard)).await;
-            part.map(Some).inspect_err(|error| tracing::warn!(%error, path, "response truncated"))
+            part.map(Some)
+                .inspect_err(|error| tracing::warn!(%error, path, "response truncated"))
         });
-        Body::from_stream(parts.map_ok(|part| part.into_data_stream().map_err(io::Error::other)).try_flatten())
+        Body::from_stream(
+            parts
+                .map_ok(|part| part.into_data_stream().map_err(io::Error::other))
+                .try_flatten(),
+        )
     }
 
     /// Returns one byte, or all the rest once the hash has caught up. `heard` is the time of the reader's last bytes.
@@ -130,9 +138,14 @@ impl SlowResume {
                 hashed = hashing => hashed?.map_err(io::Error::other)?,
             };
             heard = Instant::now();
-            let first = self.trickle.compare(hashed.ok_or(io::ErrorKind::UnexpectedEof)?, self.reader.left())?;
+            let first = self
+                .trickle
+                .compare(hashed.ok_or(io::ErrorKind::UnexpectedEof)?, self.reader.left())?;
             if !first.is_empty() {
-                return Ok((body::stream(Some(first), self.reader, self.stall, self.served, self.permit), None));
+                return Ok((
+                    body::stream(Some(first), self.reader, self.stall, self.served, self.permit),
+                    None,
+                ));
             }
         }
     }

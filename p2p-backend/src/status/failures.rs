@@ -1,4 +1,5 @@
-//! The images that this node's containers could not read. The mirror cannot tell by itself, because nydusd has other sources.
+//! The images that this node's containers could not read. The mirror cannot tell by itself, because nydusd has other
+//! sources.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,8 +15,8 @@ const MAX_ENTRIES: usize = 1024;
 pub(super) struct Failures(BTreeMap<(String, String), Instant>);
 
 impl Failures {
-    /// Adds a report, and forgets what is no longer recent. An image stays although it is not reported again: the error may have ended
-    /// its last container.
+    /// Adds a report, and forgets what is no longer recent. An image stays although it is not reported again: the error
+    /// may have ended its last container.
     pub(super) fn update(&mut self, reported: Vec<UnreadableImage>, now: Instant) {
         for UnreadableImage { image, cause, age } in reported {
             let until = now + Duration::from_secs(RECENT_FAILURE.saturating_sub(age));
@@ -49,7 +50,11 @@ mod tests {
         let mut failures = Failures::default();
         let now = Instant::now();
         failures.update(
-            vec![UnreadableImage { image: "r/app".into(), cause: "denied".into(), age: RECENT_FAILURE - 2 }],
+            vec![UnreadableImage {
+                image: "r/app".into(),
+                cause: "denied".into(),
+                age: RECENT_FAILURE - 2,
+            }],
             now,
         );
         failures.update(Vec::new(), now + Duration::from_secs(1));

@@ -27,10 +27,18 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
     let shown = |name: &Name| (name.is_public || shows_private).then(|| name.text.clone());
     let mut by_blob = HashMap::<Key, Vec<usize>>::new();
     for (at, name) in names.iter().enumerate() {
-        name.blobs.keys().for_each(|blob| by_blob.entry(*blob).or_default().push(at));
+        name.blobs
+            .keys()
+            .for_each(|blob| by_blob.entry(*blob).or_default().push(at));
     }
-    let mut items: Vec<Item> =
-        names.iter().map(|name| Item { name: shown(name), size: name.size(), held: Vec::new() }).collect();
+    let mut items: Vec<Item> = names
+        .iter()
+        .map(|name| Item {
+            name: shown(name),
+            size: name.size(),
+            held: Vec::new(),
+        })
+        .collect();
     let mut transfers = Vec::new();
     let mut problems = Vec::new();
     for (node, Reported { summary, .. }) in all.iter().enumerate() {
@@ -41,12 +49,17 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
                 *sum = sum.saturating_add(names[*at].blobs[blob].min(*bytes));
             }
         }
-        held.iter().filter(|(_, bytes)| **bytes > 0).for_each(|(at, bytes)| items[*at].held.push((node, *bytes)));
+        held.iter()
+            .filter(|(_, bytes)| **bytes > 0)
+            .for_each(|(at, bytes)| items[*at].held.push((node, *bytes)));
         let mut running = BTreeMap::<Option<usize>, Transfer>::new();
         for fetching in &summary.fetching {
             // Of the images that share a layer, one that this node has been asked for.
             let is_own = |at: &&usize| summary.names.iter().any(|own| own.key == names[**at].key);
-            let at = by_blob.get(&fetching.blob).and_then(|all| all.iter().find(is_own).or(all.first())).copied();
+            let at = by_blob
+                .get(&fetching.blob)
+                .and_then(|all| all.iter().find(is_own).or(all.first()))
+                .copied();
             let transfer = running.entry(at).or_insert_with(|| Transfer {
                 node,
                 name: at.map_or_else(|| Some(UNNAMED.into()), |at| items[at].name.clone()),
@@ -60,7 +73,10 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
         }
         transfers.extend(running.into_values());
         let mut texts = summary.problems.clone();
-        if let Some(first) = texts.first_mut().filter(|_| shows_private && !summary.unreadable.is_empty()) {
+        if let Some(first) = texts
+            .first_mut()
+            .filter(|_| shows_private && !summary.unreadable.is_empty())
+        {
             *first = format!("{first}; affected: {}", summary.unreadable.join(", "));
         }
         problems.extend(texts.into_iter().map(|text| Problem { node, text }));
@@ -80,18 +96,33 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
         sent: total(|it| it.sent),
     };
     let saved = traffic.served.saturating_sub(traffic.origin);
-    Cluster { nodes: nodes(all), traffic, saved, items, more_items, transfers, problems, ..Cluster::default() }
+    Cluster {
+        nodes: nodes(all),
+        traffic,
+        saved,
+        items,
+        more_items,
+        transfers,
+        problems,
+        ..Cluster::default()
+    }
 }
 
 /// Names the nodes that their peers pass over. One that is down has a problem already.
 fn slow_nodes(all: &[Reported]) -> Vec<Problem> {
     let witnesses_of = |slow: &Reported| -> Vec<usize> {
-        (0..all.len()).filter(|at| all[*at].summary.slow_peers.contains(&slow.node.address)).collect()
+        (0..all.len())
+            .filter(|at| all[*at].summary.slow_peers.contains(&slow.node.address))
+            .collect()
     };
     let witnesses: Vec<Vec<usize>> = all.iter().map(witnesses_of).collect();
     let problem = |(node, own): (usize, &Vec<usize>)| {
         // To a slow node all others seem slow.
-        let peers = match own.iter().filter(|witness| witnesses[**witness].len() <= own.len()).count() {
+        let peers = match own
+            .iter()
+            .filter(|witness| witnesses[**witness].len() <= own.len())
+            .count()
+        {
             0 => return None,
             1 => "1 peer passes".to_owned(),
             count => format!("{count} peers pass"),
@@ -107,9 +138,21 @@ fn slow_nodes(all: &[Reported]) -> Vec<Problem> {
 fn nodes(all: &[Reported]) -> Vec<Node> {
     let describe = |Reported { node, summary }: &Reported| {
         let is_unique = all.iter().filter(|other| other.summary.name == summary.name).count() == 1;
-        let name = if is_unique && !summary.name.is_empty() { &summary.name } else { &node.address };
-        let Summary { traffic, stored, room, .. } = *summary;
-        Node { name: name.clone(), traffic, stored, room, ..node.clone() }
+        let name = if is_unique && !summary.name.is_empty() {
+            &summary.name
+        } else {
+            &node.address
+        };
+        let Summary {
+            traffic, stored, room, ..
+        } = *summary;
+        Node {
+            name: name.clone(),
+            traffic,
+            stored,
+            room,
+            ..node.clone()
+        }
     };
     all.iter().map(describe).collect()
 }
@@ -128,12 +171,18 @@ fn merge(all: &[Reported]) -> Vec<Name> {
     let (mut repositories, mut names): (Vec<Name>, Vec<Name>) =
         merged.into_values().partition(|name| name.rank == Rank::Repository);
     let mut named: HashSet<Key> = names.iter().flat_map(|name| name.blobs.keys()).copied().collect();
-    repositories.iter_mut().for_each(|name| name.blobs.retain(|blob, _| named.insert(*blob)));
+    repositories
+        .iter_mut()
+        .for_each(|name| name.blobs.retain(|blob, _| named.insert(*blob)));
     // What is left of most is a configuration, which is no layer.
     names.extend(repositories.into_iter().filter(|name| name.size() >= MIN_SIZE));
     let mut rest = Name::default();
     (rest.text, rest.is_public) = (UNNAMED.into(), true);
-    for (blob, bytes) in all.iter().flat_map(|one| &one.summary.held).filter(|(blob, _)| !named.contains(blob)) {
+    for (blob, bytes) in all
+        .iter()
+        .flat_map(|one| &one.summary.held)
+        .filter(|(blob, _)| !named.contains(blob))
+    {
         let size = rest.blobs.entry(*blob).or_default();
         *size = (*size).max(*bytes);
     }
@@ -148,18 +197,27 @@ mod tests {
     use super::*;
 
     fn reported(summary: &Value) -> Reported {
-        Reported { node: Node::default(), summary: Summary::decode(summary.to_string().as_bytes()).unwrap() }
+        Reported {
+            node: Node::default(),
+            summary: Summary::decode(summary.to_string().as_bytes()).unwrap(),
+        }
     }
 
     #[test]
     fn slow_node_is_named_and_its_complaints_are_not() {
         let node = |(address, slow): (&str, &[&str])| Reported {
-            node: Node { address: address.into(), ..Node::default() },
+            node: Node {
+                address: address.into(),
+                ..Node::default()
+            },
             ..reported(&json!({"slow_peers": slow}))
         };
         let mut all = [("a", &["c"][..]), ("b", &["c", "gone"]), ("c", &["a", "b"])].map(node);
         let problems = join(&all, false).problems;
-        assert!(matches!(&problems[..], [Problem { node: 2, text }] if text.contains("2 peers")), "{problems:?}");
+        assert!(
+            matches!(&problems[..], [Problem { node: 2, text }] if text.contains("2 peers")),
+            "{problems:?}"
+        );
         all[2].node.state = NodeState::Leaving;
         assert_eq!(join(&all, false).problems, []);
     }
@@ -175,12 +233,22 @@ mod tests {
                    "fetching": [{"blob": 1, "is_prefetch": true, "reads_origin": false}]}),
         ]
         .map(|summary| reported(&summary));
-        let item = |name: &str, size, held: &[_]| Item { name: Some(name.into()), size: size * MIB, held: held.into() };
+        let item = |name: &str, size, held: &[_]| Item {
+            name: Some(name.into()),
+            size: size * MIB,
+            held: held.into(),
+        };
         let full = join(&all, true);
         let public = join(&all, false);
         let rest = [item("r/app", 3, &[(1, MIB)]), item(UNNAMED, 1, &[(1, MIB)])];
-        assert_eq!(full.items, [&[item("r/app:1", 6, &[(0, 6 * MIB), (1, MIB)])][..], &rest].concat());
-        assert_eq!((full.saved, full.transfers[0].name.as_deref(), full.transfers[0].held), (8, Some("r/app:1"), MIB));
+        assert_eq!(
+            full.items,
+            [&[item("r/app:1", 6, &[(0, 6 * MIB), (1, MIB)])][..], &rest].concat()
+        );
+        assert_eq!(
+            (full.saved, full.transfers[0].name.as_deref(), full.transfers[0].held),
+            (8, Some("r/app:1"), MIB)
+        );
         assert!(!serde_json::to_string(&public).unwrap().contains("app:1") && public.items[1..] == rest);
     }
 }

@@ -60,12 +60,17 @@ impl Overview {
             egress_ratio: (taken > 0).then(|| registry as f64 / taken as f64),
             quarantines: metrics.quarantines.get(),
         };
-        Some(Diagnosis { status, problems: node.problems() })
+        Some(Diagnosis {
+            status,
+            problems: node.problems(),
+        })
     }
 
     /// Lists the cluster members.
     pub(crate) fn peers(&self) -> Vec<Peer> {
-        let Some(node) = self.peers.node() else { return Vec::new() };
+        let Some(node) = self.peers.node() else {
+            return Vec::new();
+        };
         let me = node.identity().peer();
         let describe = |member: &Member| Peer {
             peer: member.peer().to_string(),

@@ -13,8 +13,16 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
                       base-uri 'none'; form-action 'none'";
 const FILES: [(&str, &str, &str); 3] = [
     ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
-    ("/status.css", "text/css; charset=utf-8", include_str!("page/status.css")),
-    ("/status.js", "text/javascript; charset=utf-8", include_str!("page/status.js")),
+    (
+        "/status.css",
+        "text/css; charset=utf-8",
+        include_str!("page/status.css"),
+    ),
+    (
+        "/status.js",
+        "text/javascript; charset=utf-8",
+        include_str!("page/status.js"),
+    ),
 ];
 
 pub(crate) fn routes(status: Arc<Status>, shows_private: bool) -> Router {
@@ -28,7 +36,11 @@ pub(crate) fn routes(status: Arc<Status>, shows_private: bool) -> Router {
     };
     let data = get(async move || {
         let collected = status.cluster().await;
-        let cluster = if shows_private { &collected.full } else { &collected.public };
+        let cluster = if shows_private {
+            &collected.full
+        } else {
+            &collected.public
+        };
         (headers("application/json"), Json(cluster)).into_response()
     });
     let files = |router: Router, (path, kind, text)| router.route(path, get(async move || (headers(kind), text)));

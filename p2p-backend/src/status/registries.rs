@@ -1,4 +1,5 @@
-//! Judges whether containerd pulls through this mirror: by its settings for each registry of its images, and by its recent pulls.
+//! Judges whether containerd pulls through this mirror: by its settings for each registry of its images, and by its
+//! recent pulls.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -31,7 +32,13 @@ pub(crate) struct Registries {
 
 impl Registries {
     pub(crate) fn new(proxy: Arc<Proxy>, listen: SocketAddr) -> Self {
-        Self { proxy, listen, pulled: Mutex::default(), passed: Mutex::default(), hosts: Mutex::default() }
+        Self {
+            proxy,
+            listen,
+            pulled: Mutex::default(),
+            passed: Mutex::default(),
+            hosts: Mutex::default(),
+        }
     }
 
     pub(crate) fn set_pulled(&self, mut registries: Vec<String>) {
@@ -40,12 +47,17 @@ impl Registries {
     }
 
     pub(crate) fn set_pulls(&self, pulls: &[Pull]) {
-        let passed = pulls.iter().filter_map(|pull| Some((canonical(&pull.registry), self.proxy.pulls.judge(pull)?)));
+        let passed = pulls
+            .iter()
+            .filter_map(|pull| Some((canonical(&pull.registry), self.proxy.pulls.judge(pull)?)));
         *lock(&self.passed) = passed.collect();
     }
 
     pub(crate) fn set_hosts(&self, hosts: &Hosts) {
-        *lock(&self.hosts) = Hosts { registries: hosts.registries.clone(), ..Hosts::default() };
+        *lock(&self.hosts) = Hosts {
+            registries: hosts.registries.clone(),
+            ..Hosts::default()
+        };
     }
 
     /// Judges the registries of containerd's images, and `others`.
@@ -54,7 +66,10 @@ impl Registries {
         let pulled = lock(&self.pulled).clone();
         for registry in pulled.iter().chain(others).map(|name| canonical(name)) {
             // The images of models are named after the mirror.
-            if format!("http://{registry}").parse().is_ok_and(|url| is_own_host(&url, self.listen)) {
+            if format!("http://{registry}")
+                .parse()
+                .is_ok_and(|url| is_own_host(&url, self.listen))
+            {
                 continue;
             }
             let hosts = lock(&self.hosts).of(&registry);
@@ -63,9 +78,17 @@ impl Registries {
                 unshared.unlisted.insert(registry);
             } else if !hosts.iter().any(|host| !host.is_ignored_by_cri && is_own(host)) {
                 let rewrites = hosts.iter().any(|host| host.rewrites);
-                let reason = if rewrites { &mut unshared.rewritten } else { &mut unshared.bypassed };
+                let reason = if rewrites {
+                    &mut unshared.rewritten
+                } else {
+                    &mut unshared.bypassed
+                };
                 reason.insert(registry);
-            } else if hosts.iter().find(|host| !is_own(host)).is_some_and(|first| first.is_stripped) {
+            } else if hosts
+                .iter()
+                .find(|host| !is_own(host))
+                .is_some_and(|first| first.is_stripped)
+            {
                 unshared.unlent.insert(registry);
             } else {
                 self.add_passes(&registry, &mut unshared);
@@ -100,5 +123,11 @@ pub(super) fn merge(all: &mut Unshared, of_node: &Unshared) {
     add(&mut all.with_login, &of_node.with_login);
     add(&mut all.unasked, &of_node.unasked);
     let room = MAX_REGISTRIES.saturating_sub(all.failed.len());
-    all.failed.extend(of_node.failed.iter().take(room).map(|(name, cause)| (shortened(name), shortened(cause))));
+    all.failed.extend(
+        of_node
+            .failed
+            .iter()
+            .take(room)
+            .map(|(name, cause)| (shortened(name), shortened(cause))),
+    );
 }

@@ -54,9 +54,15 @@ impl Summary {
         summary.fetching.truncate(MAX_TRANSFERS);
         summary.slow_peers.truncate(MAX_SLOW_PEERS);
         summary.names.truncate(MAX_NAMES);
-        summary.problems.iter_mut().for_each(|text| *text = text.chars().take(1000).collect());
+        summary
+            .problems
+            .iter_mut()
+            .for_each(|text| *text = text.chars().take(1000).collect());
         let texts = summary.names.iter_mut().map(|name| &mut name.text);
-        texts.chain(&mut summary.unreadable).chain([&mut summary.name]).for_each(|text| *text = shortened(text));
+        texts
+            .chain(&mut summary.unreadable)
+            .chain([&mut summary.name])
+            .for_each(|text| *text = shortened(text));
         let named: usize = summary.names.iter().map(|name| name.blobs.len()).sum();
         (named.max(summary.held.len()) <= MAX_BLOBS).then_some(summary)
     }
@@ -65,9 +71,18 @@ impl Summary {
 type Symptom = (fn(&Metrics) -> u64, &'static str);
 /// Counters that stay still on a healthy node. `COUNT` stands for the value.
 const SYMPTOMS: [Symptom; 4] = [
-    (|all| all.quarantines.get(), "has quarantined a peer for wrong data; its log names that peer"),
-    (|all| all.digest_mismatches.get(), "has dropped a blob that did not match its digest; its log names the sources"),
-    (|all| all.uncached.get(), "could not cache what it served; check its quota, free space and disk"),
+    (
+        |all| all.quarantines.get(),
+        "has quarantined a peer for wrong data; its log names that peer",
+    ),
+    (
+        |all| all.digest_mismatches.get(),
+        "has dropped a blob that did not match its digest; its log names the sources",
+    ),
+    (
+        |all| all.uncached.get(),
+        "could not cache what it served; check its quota, free space and disk",
+    ),
     (
         |all| all.stale_tags.get(),
         "has answered tags with their last known digest in an outage (COUNT since its start), so pods may run older images; its log names them",
@@ -81,12 +96,17 @@ pub(super) struct Symptoms([(u64, Option<Instant>); SYMPTOMS.len()]);
 impl Symptoms {
     /// Returns those that have recently risen.
     pub(super) fn observe(&mut self, metrics: &Metrics) -> Vec<String> {
-        let recent = SYMPTOMS.iter().zip(&mut self.0).filter_map(|((count, text), (last, risen))| {
-            if std::mem::replace(last, count(metrics)) < *last {
-                *risen = Some(Instant::now());
-            }
-            risen.filter(|risen| risen.elapsed() < RECENT).map(|_| text.replace("COUNT", &last.to_string()))
-        });
+        let recent = SYMPTOMS
+            .iter()
+            .zip(&mut self.0)
+            .filter_map(|((count, text), (last, risen))| {
+                if std::mem::replace(last, count(metrics)) < *last {
+                    *risen = Some(Instant::now());
+                }
+                risen
+                    .filter(|risen| risen.elapsed() < RECENT)
+                    .map(|_| text.replace("COUNT", &last.to_string()))
+            });
         recent.collect()
     }
 }

@@ -1,7 +1,7 @@
 //! Gives up transfers that no caller or peer waits for.
 //!
-//! They go on for a while, so that a caller's next try finds their bytes. But an origin that drips, or whose body has no end, never runs
-//! into the stall timeout.
+//! They go on for a while, so that a caller's next try finds their bytes. But an origin that drips, or whose body has
+//! no end, never runs into the stall timeout.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -34,7 +34,13 @@ pub(super) async fn end_abandoned_downloads(driver: Arc<Driver>) {
             tracing::debug!(digest = %object.0, piece, "slow download without a caller given up");
             let reason = "the download was slow and had no caller".into();
             // A fill would claim the pieces again if they were only released.
-            state.inflight.fail_blob(&object.0, &Arc::new(UpstreamError::Invalid { by: "scheduler".into(), reason }));
+            state.inflight.fail_blob(
+                &object.0,
+                &Arc::new(UpstreamError::Invalid {
+                    by: "scheduler".into(),
+                    reason,
+                }),
+            );
             state.scheduler.give_up(object);
             driver.feed_all(&mut state, [Event::Tick]);
             driver.upstreams.give_up(&object.0);

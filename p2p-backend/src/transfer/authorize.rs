@@ -1,7 +1,7 @@
 //! Asks the registry whether a caller may read a blob, while its first pieces are already being fetched.
 //!
-//! If this node reads the registry with the caller's token, that answer is the check; otherwise it is a probe. Pieces that come from peers before
-//! the size of the blob is known wait in memory, a group at most.
+//! If this node reads the registry with the caller's token, that answer is the check; otherwise it is a probe. Pieces
+//! that come from peers before the size of the blob is known wait in memory, a group at most.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -50,7 +50,12 @@ struct EarlyReader<'d> {
 impl EarlyReader<'_> {
     fn take_begun(&self, piece: u64) -> Option<(u64, PieceSubscription)> {
         let mut state = self.driver.state();
-        state.readers.get_mut(&self.id)?.begun.extract_if(.., |(number, _)| *number == piece).last()
+        state
+            .readers
+            .get_mut(&self.id)?
+            .begun
+            .extract_if(.., |(number, _)| *number == piece)
+            .last()
     }
 }
 
@@ -63,7 +68,10 @@ impl Drop for EarlyReader<'_> {
             .entry(self.id)
             .and_modify(|reader| (reader.verdict, reader.is_early, reader.begun) = Default::default());
         if !state.has_early_reader(object) {
-            let lost = state.take_early(object).into_iter().map(|(piece, _)| Event::Lost { object, piece });
+            let lost = state
+                .take_early(object)
+                .into_iter()
+                .map(|(piece, _)| Event::Lost { object, piece });
             self.driver.feed_all(&mut state, lost);
         }
         if self.claimed.is_empty() {
@@ -85,16 +93,24 @@ impl Driver {
     ) {
         let FetchContext { access, credential, .. } = context;
         let is_registry = matches!(Origin::parse(&access.origin), Origin::Registry { .. });
-        let Some(error) = error.filter(|_| is_registry) else { return self.feed_all(state, [event]) };
+        let Some(error) = error.filter(|_| is_registry) else {
+            return self.feed_all(state, [event]);
+        };
         // A read whose caller has left is sent without its token.
         let is_callers = access.caller.is_some() == credential.authorization.is_some();
-        let ends = if is_callers { Ends::of(error, credential.authorization.as_ref()) } else { Ends::Nothing };
+        let ends = if is_callers {
+            Ends::of(error, credential.authorization.as_ref())
+        } else {
+            Ends::Nothing
+        };
         let now = self.now();
         ends.apply(state.scheduler.auth_cache(), access, None, now);
         // The scheduler drops the grant at any refusal, so that it stops reading. It may still serve in an outage.
         let spared = state.scheduler.auth_cache().copy(access, now);
         self.feed_all(state, [event]);
-        spared.into_iter().for_each(|grant| state.scheduler.auth_cache().put_back(grant, now));
+        spared
+            .into_iter()
+            .for_each(|grant| state.scheduler.auth_cache().put_back(grant, now));
     }
 }
 
@@ -105,7 +121,8 @@ pub(crate) struct Authorizer {
 }
 
 impl Authorizer {
-    /// Returns the size of a blob if the caller may read it, and those pieces of the bytes `first` that are in flight by then.
+    /// Returns the size of a blob if the caller may read it, and those pieces of the bytes `first` that are in flight
+    /// by then.
     pub(crate) async fn authorize(
         &self,
         context: &Arc<FetchContext>,
@@ -145,20 +162,29 @@ impl Authorizer {
         let group = reader.group.clone();
         let (id, event) = self.driver.state().add_reader(reader, pin.as_ref());
         drop(pin);
-        let mut early = EarlyReader { driver: &self.driver, id, object, claimed: Vec::new() };
+        let mut early = EarlyReader {
+            driver: &self.driver,
+            id,
+            object,
+            claimed: Vec::new(),
+        };
         self.driver.feed(event);
         verdict.await.expect("the sender lives as long as `early`")?;
 
         let mut state = self.driver.state();
         // Only the registry can say that a range is beyond the end.
         let is_usable = |size: &u64| !(is_behind(first, *size) && state.scheduler.size_is_claimed(&object));
-        let Some(size) = state.scheduler.known_size(&object).filter(is_usable) else { return Ok(None) };
+        let Some(size) = state.scheduler.known_size(&object).filter(is_usable) else {
+            return Ok(None);
+        };
         // The known size may be from the answer to another caller.
         let grant = state.scheduler.auth_cache().lookup(&context.access, self.driver.now());
         if matches!(grant, Authorization::Fresh(Some(granted)) if granted != size) {
             return Ok(None);
         }
-        let Some(pin) = self.driver.store.pin(object.0, size) else { return Ok(Some((size, Held::new()))) };
+        let Some(pin) = self.driver.store.pin(object.0, size) else {
+            return Ok(Some((size, Held::new())));
+        };
         for (piece, arrived) in state.take_early(object) {
             self.driver.storer().keep_arrived(&mut state, &pin, piece, arrived);
         }
@@ -187,7 +213,8 @@ impl Authorizer {
         Ok(Some((size, held)))
     }
 
-    /// Returns the absent pieces that one request brings for the bytes `first`, and the part to read first if that is out of order.
+    /// Returns the absent pieces that one request brings for the bytes `first`, and the part to read first if that is
+    /// out of order.
     fn first_pieces(
         &self,
         context: &FetchContext,
@@ -209,10 +236,18 @@ impl Authorizer {
         });
         let end = end.min(start + self.driver.state().room_ahead(context).max(1));
         let is_absent = |piece: &u64| pin.is_none_or(|pin| matches!(pin.look(*piece), PieceLookup::Absent));
-        let Some(start) = (start..end).find(is_absent) else { return (0..0, None) };
+        let Some(start) = (start..end).find(is_absent) else {
+            return (0..0, None);
+        };
         let extent = pin.map_or(start * PIECE..(start + 1) * PIECE, |pin| pin.extent(start));
         let part = self.driver.sparse_part(context, first, extent);
-        (start..(start + 1..end).find(|piece| part.is_some() || !is_absent(piece)).unwrap_or(end), part)
+        (
+            start
+                ..(start + 1..end)
+                    .find(|piece| part.is_some() || !is_absent(piece))
+                    .unwrap_or(end),
+            part,
+        )
     }
 
     /// Carries out [`Command::Check`](nydus_scheduler::Command::Check).
@@ -221,8 +256,13 @@ impl Authorizer {
             let (context, read) = {
                 let state = self.driver.state();
                 let waits = |reader: &&LocalReader| reader.verdict.is_some() && reader.context.access == access;
-                let Some(reader) = state.readers.values().find(waits) else { return };
-                (reader.context.clone(), state.reads.values().find_map(|read| read.pending_verdict(&access)))
+                let Some(reader) = state.readers.values().find(waits) else {
+                    return;
+                };
+                (
+                    reader.context.clone(),
+                    state.reads.values().find_map(|read| read.pending_verdict(&access)),
+                )
             };
             match read {
                 Some(answered) => answered.cancelled().await,
@@ -239,7 +279,12 @@ impl Authorizer {
         let cached = self.driver.store.held(&object.0).map(|pin| pin.size());
         let size = cached.filter(|_| !self.driver.state().scheduler.size_is_claimed(&object));
         let takes_all = without_size != WithoutSize::Fail && self.driver.state().scheduler.takes_unranged(object);
-        let call = Call { size, takes_all, authorizes: true, ..context.call() };
+        let call = Call {
+            size,
+            takes_all,
+            authorizes: true,
+            ..context.call()
+        };
         let mut probed = self.driver.upstreams.probe().size(&call, context.no_peer).await;
         if matches!(probed, Err(UpstreamError::Unsized { .. })) && !takes_all {
             if without_size == WithoutSize::Fail {
@@ -248,14 +293,29 @@ impl Authorizer {
             if without_size == WithoutSize::AwaitPeers
                 && let Some(size) = self.size_from_peers(object).await
             {
-                self.driver.feed(Event::Checked { access, verdict: Verdict::Granted });
+                self.driver.feed(Event::Checked {
+                    access,
+                    verdict: Verdict::Granted,
+                });
                 return Ok(size);
             }
-            probed = self.driver.upstreams.probe().size(&Call { takes_all: true, ..call }, context.no_peer).await;
+            probed = self
+                .driver
+                .upstreams
+                .probe()
+                .size(
+                    &Call {
+                        takes_all: true,
+                        ..call
+                    },
+                    context.no_peer,
+                )
+                .await;
         }
         let probed = probed.and_then(|size| supported(size, context.registry()));
-        let probed =
-            probed.and_then(|size| self.driver.agreed_size(object, size, context.registry())).map_err(Arc::new);
+        let probed = probed
+            .and_then(|size| self.driver.agreed_size(object, size, context.registry()))
+            .map_err(Arc::new);
         let mut state = self.driver.state();
         let verdict = match &probed {
             Ok(size) => {
@@ -264,10 +324,19 @@ impl Authorizer {
             }
             Err(error) => {
                 state.note_error(&access, error);
-                if error.is_refusal() { Verdict::Denied } else { Verdict::Unknown }
+                if error.is_refusal() {
+                    Verdict::Denied
+                } else {
+                    Verdict::Unknown
+                }
             }
         };
-        self.driver.feed_answer(&mut state, context, probed.as_ref().err(), Event::Checked { access, verdict });
+        self.driver.feed_answer(
+            &mut state,
+            context,
+            probed.as_ref().err(),
+            Event::Checked { access, verdict },
+        );
         probed
     }
 
@@ -308,5 +377,10 @@ fn is_behind(wanted: &Range<u64>, size: u64) -> bool {
 /// Refuses a blob with more pieces than can be numbered.
 pub(super) fn supported(size: u64, by: &str) -> Result<u64, UpstreamError> {
     let reason = || format!("a blob of {size} bytes exceeds the limit of 1 TiB; read it without the mirror");
-    narrow(size.div_ceil(PIECE)).map(|_| size).ok_or_else(|| UpstreamError::Invalid { by: by.into(), reason: reason() })
+    narrow(size.div_ceil(PIECE))
+        .map(|_| size)
+        .ok_or_else(|| UpstreamError::Invalid {
+            by: by.into(),
+            reason: reason(),
+        })
 }

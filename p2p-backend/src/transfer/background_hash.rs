@@ -1,4 +1,5 @@
-//! Hashes a large blob beside its delivery. Without SHA extensions the hash takes a core, and would hold up the sockets of its thread.
+//! Hashes a large blob beside its delivery. Without SHA extensions the hash takes a core, and would hold up the sockets
+//! of its thread.
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -19,7 +20,10 @@ pub(crate) struct BackgroundHash {
 impl BackgroundHash {
     pub(super) fn start(hash: WholeHash) -> Self {
         let (parts, queued) = mpsc::channel(QUEUE);
-        Self { parts: Some(parts), task: tokio::spawn(run(hash, queued)) }
+        Self {
+            parts: Some(parts),
+            task: tokio::spawn(run(hash, queued)),
+        }
     }
 
     /// Adds the next bytes, which must not be the blob's last. Cancel-safe.

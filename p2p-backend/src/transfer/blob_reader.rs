@@ -54,7 +54,8 @@ pub(crate) struct BlobReader {
     hold: Hold,
     /// The piece at which read-ahead last ran.
     looked: Option<u64>,
-    /// If the caller wants the registry's own bytes, the cached pieces below this index have already been dropped for it.
+    /// If the caller wants the registry's own bytes, the cached pieces below this index have already been dropped for
+    /// it.
     refetched: u64,
     tries: u32,
     /// Set if this reader may only get verified pieces.
@@ -121,16 +122,24 @@ impl BlobReader {
     pub(crate) fn with(self, verification: Verification) -> Self {
         let hashes =
             matches!(verification, Verification::Stream(_) | Verification::Background(_)) && self.pin.is_large();
-        // The reader's hash counts for the cache only if both have the same bytes, which is not sure of a held piece that was never stored.
+        // The reader's hash counts for the cache only if both have the same bytes, which is not sure of a held piece
+        // that was never stored.
         let is_current = |(piece, held): (&u64, &PieceSubscription)| {
             matches!(self.pin.look(*piece), PieceLookup::Inflight(now) if Arc::ptr_eq(&now.piece, &held.piece))
                 || held.piece.is_stored()
         };
-        let hasher = hashes.then(|| Hasher::new(&self.driver, &self.pin)).filter(|_| self.held.iter().all(is_current));
-        Self { hasher, verification, ..self }
+        let hasher = hashes
+            .then(|| Hasher::new(&self.driver, &self.pin))
+            .filter(|_| self.held.iter().all(is_current));
+        Self {
+            hasher,
+            verification,
+            ..self
+        }
     }
 
-    /// Returns how long its next bytes may be queued: behind demand, or in a busy cluster behind later pieces of a long range.
+    /// Returns how long its next bytes may be queued: behind demand, or in a busy cluster behind later pieces of a long
+    /// range.
     pub(crate) fn patience(&self) -> Option<Duration> {
         let reads_far_ahead = self.far.is_on() && self.left() > WINDOW * PIECE;
         (self.context.whole || reads_far_ahead || self.context.urgency == Urgency::Prefetch)
@@ -230,7 +239,10 @@ impl BlobReader {
             self.tries = 0;
             self.wait.iter_mut().for_each(Stopwatch::pause);
             self.wait.take_if(|_| self.at == extent.end.min(self.end));
-            self.hasher.take_if(|_| self.at == self.pin.size()).into_iter().for_each(Hasher::matched);
+            self.hasher
+                .take_if(|_| self.at == self.pin.size())
+                .into_iter()
+                .for_each(Hasher::matched);
             return Ok(Some(bytes));
         }
         self.held.clear();
@@ -254,11 +266,17 @@ impl BlobReader {
             Verification::Stream(verifier) => verifier.verify(bytes).err(),
             Verification::Sums(sums) => {
                 let inflight = self.held.get(&piece).map(|subscription| subscription.piece.sum());
-                let Some(sum) = inflight.or_else(|| Some(self.pin.ready(piece)?.0)) else { return Ok(false) };
+                let Some(sum) = inflight.or_else(|| Some(self.pin.ready(piece)?.0)) else {
+                    return Ok(false);
+                };
                 (sums.get(piece as usize) != Some(&sum)).then_some(Rejection::Object)
             }
         };
-        let by = self.driver.upstreams.links().name(Upstream::Registry, self.context.registry());
+        let by = self
+            .driver
+            .upstreams
+            .links()
+            .name(Upstream::Registry, self.context.registry());
         let error = match rejection {
             None => return Ok(true),
             Some(Rejection::Prefix) => UpstreamError::Invalid {
@@ -266,7 +284,11 @@ impl BlobReader {
                 reason: "wrong bytes of this file were sent earlier; download it from its beginning".into(),
             },
             Some(Rejection::Object) => {
-                tracing::warn!(upstream = by, path = self.context.path, "wrong bytes from the upstream or a peer");
+                tracing::warn!(
+                    upstream = by,
+                    path = self.context.path,
+                    "wrong bytes from the upstream or a peer"
+                );
                 self.driver.checker().refute(&self.pin, self.mismatches);
                 UpstreamError::Mismatch { by: by.into() }
             }
@@ -304,7 +326,10 @@ impl BlobReader {
             return Ok(());
         }
         let reason = format!("piece {} could not be fetched in {MAX_ATTEMPTS} tries", self.at / PIECE);
-        Err(Arc::new(UpstreamError::Invalid { by: self.context.registry().into(), reason }))
+        Err(Arc::new(UpstreamError::Invalid {
+            by: self.context.registry().into(),
+            reason,
+        }))
     }
 
     /// Gives up on a digest check of the whole blob.
@@ -326,7 +351,8 @@ impl BlobReader {
             if driver.is_proved(&self.pin, piece) {
                 return Ok(true);
             }
-            // The blob cannot become complete for a digest check if an earlier piece is missing, because this reader does not fetch it again.
+            // The blob cannot become complete for a digest check if an earlier piece is missing, because this reader
+            // does not fetch it again.
             if self.pin.next_absent(0).is_some_and(|absent| absent < piece) || !driver.store.fits(self.pin.size()) {
                 self.go_direct();
             }
@@ -354,7 +380,9 @@ impl BlobReader {
         let mut from = piece;
         while let Some(absent) = self.pin.next_absent(from).filter(|_| self.whole) {
             from = absent + 1;
-            for (number, subscription) in self.driver.launch(&self.pin, &self.context, absent..self.pin.pieces(), None)
+            for (number, subscription) in self
+                .driver
+                .launch(&self.pin, &self.context, absent..self.pin.pieces(), None)
             {
                 self.held.insert(number, subscription);
                 from = number + 1;
@@ -367,15 +395,26 @@ impl BlobReader {
         let extent = self.pin.extent(piece);
         let within = self.at..extent.end.min(self.end).min(self.at + READ);
         let bytes = self.driver.store.read(&self.pin, piece, within, self.is_long).await?;
-        self.driver.metrics.bytes.get_or_create(&SourceLabel { source: "cache" }).inc_by(bytes.len() as u64);
+        self.driver
+            .metrics
+            .bytes
+            .get_or_create(&SourceLabel { source: "cache" })
+            .inc_by(bytes.len() as u64);
         Some(bytes)
     }
 
     async fn look_ahead(&mut self, piece: u64) -> Result<(), Arc<UpstreamError>> {
-        self.driver.start_gate.pass(&self.context, &self.pin, piece..self.end.div_ceil(PIECE)).await;
+        self.driver
+            .start_gate
+            .pass(&self.context, &self.pin, piece..self.end.div_ceil(PIECE))
+            .await;
         self.held = self.held.split_off(&piece);
         let ahead = piece..self.end.div_ceil(PIECE).min(piece + WINDOW.max(self.far.distance()));
-        self.hold.move_to(if self.needs_proof && self.whole { 0..self.pin.pieces() } else { ahead });
+        self.hold.move_to(if self.needs_proof && self.whole {
+            0..self.pin.pieces()
+        } else {
+            ahead
+        });
         // Ignore failures from before this reader started.
         self.held.retain(|_, subscription| !subscription.failed());
         let end = (piece + WINDOW).min((self.end - 1) / PIECE + 1);
@@ -412,7 +451,8 @@ impl BlobReader {
                     }
                     return Err(Arc::new(UpstreamError::Entangled));
                 }
-                // The piece in flight may have the very bytes that the caller found wrong, so it is dropped once it is stored.
+                // The piece in flight may have the very bytes that the caller found wrong, so it is dropped once it is
+                // stored.
                 PieceLookup::Inflight(mut subscription)
                     if self.must_refetch(next) && !subscription.piece.group.registry_only =>
                 {
@@ -446,31 +486,57 @@ impl BlobReader {
             self.driver.raise(&self.pin, piece..end);
         }
         for (number, subscription) in &self.held {
-            subscription.piece.demand(urgent_part(&self.context, &(self.at..self.end), self.pin.extent(*number)));
+            subscription.piece.demand(urgent_part(
+                &self.context,
+                &(self.at..self.end),
+                self.pin.extent(*number),
+            ));
         }
         self.far.advance(&self.pin, piece);
         self.looked = Some(piece);
         Ok(())
     }
 
-    /// Starts to fetch an absent piece and the following ones that the range covers completely, up to `most` pieces in all.
+    /// Starts to fetch an absent piece and the following ones that the range covers completely, up to `most` pieces in
+    /// all.
     fn launch(&self, piece: u64, most: u64) -> Held {
         // A sequential caller will ask for the rest of the piece next, so the whole piece is fetched for it.
         let is_stream = self.is_long
             && piece >= STREAM
-            && self.pin.next_absent(piece - STREAM).is_none_or(|absent| absent >= piece);
+            && self
+                .pin
+                .next_absent(piece - STREAM)
+                .is_none_or(|absent| absent >= piece);
         let part = |piece| {
-            self.driver.sparse_part(&self.context, &(self.at..self.end), self.pin.extent(piece)).filter(|_| !is_stream)
+            self.driver
+                .sparse_part(&self.context, &(self.at..self.end), self.pin.extent(piece))
+                .filter(|_| !is_stream)
         };
         if let Some(first) = part(piece) {
-            return self.driver.launch(&self.pin, &self.context, piece..piece + 1, Some(first));
+            return self
+                .driver
+                .launch(&self.pin, &self.context, piece..piece + 1, Some(first));
         }
         let last = (self.end - 1) / PIECE;
-        let end = if last > piece && part(last).is_some() { last } else { last + 1 };
+        let end = if last > piece && part(last).is_some() {
+            last
+        } else {
+            last + 1
+        };
         // A blob that needs a digest check is requested whole.
-        let until = if self.needs_proof && self.whole { end } else { (piece + most).min(end) };
-        let direct = self.direct.then(|| Arc::new(FetchContext { no_peer: true, ..(*self.context).clone() }));
-        self.driver.launch(&self.pin, direct.as_ref().unwrap_or(&self.context), piece..until, None)
+        let until = if self.needs_proof && self.whole {
+            end
+        } else {
+            (piece + most).min(end)
+        };
+        let direct = self.direct.then(|| {
+            Arc::new(FetchContext {
+                no_peer: true,
+                ..(*self.context).clone()
+            })
+        });
+        self.driver
+            .launch(&self.pin, direct.as_ref().unwrap_or(&self.context), piece..until, None)
     }
 
     fn must_prove(&self, piece: u64) -> bool {

@@ -1,6 +1,7 @@
 //! Ends a response whose credential the origin has stopped accepting.
 //!
-//! The scheduler would look for another credential among the peers for seconds, while the caller can renew its own at once.
+//! The scheduler would look for another credential among the peers for seconds, while the caller can renew its own at
+//! once.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -26,9 +27,13 @@ type Refusal = Option<Arc<UpstreamError>>;
 pub(super) struct Expiries(Mutex<BTreeMap<Access, watch::Sender<Refusal>>>);
 
 impl Expiries {
-    /// Takes the error of a read of the origin. A 404 does not concern the credential, and peers may still have the blob.
+    /// Takes the error of a read of the origin. A 404 does not concern the credential, and peers may still have the
+    /// blob.
     pub(super) fn note(&self, access: &Access, error: &Arc<UpstreamError>) {
-        if let UpstreamError::Refused { status: StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, .. } = **error
+        if let UpstreamError::Refused {
+            status: StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN,
+            ..
+        } = **error
             && let Some(responses) = lock(&self.0).remove(access)
         {
             responses.send_replace(Some(error.clone()));
@@ -51,7 +56,11 @@ impl Expiry {
         let mut all = lock(&driver.expiries.0);
         all.retain(|_, responses| !responses.is_closed());
         let refusal = all.entry(context.access.clone()).or_default().subscribe();
-        Some(Self { driver: driver.clone(), context: context.clone(), refusal })
+        Some(Self {
+            driver: driver.clone(),
+            context: context.clone(),
+            refusal,
+        })
     }
 
     /// Returns the refusal once it holds up this piece. Bytes that are on their way still reach the caller.
@@ -60,14 +69,20 @@ impl Expiry {
         let access = &self.context.access;
         loop {
             tokio::time::sleep(GRACE).await;
-            let state = self.driver.state().scheduler.piece_state(&access.object, narrow(piece)?);
+            let state = self
+                .driver
+                .state()
+                .scheduler
+                .piece_state(&access.object, narrow(piece)?);
             let is_coming = matches!(
                 state,
                 None | Some(PieceState::Receiving | PieceState::ReadingMirror | PieceState::ReadingRegistry)
             );
             // The blob may have turned out to be public.
-            let is_granted =
-                matches!(self.driver.auth_cache(|cache, now| cache.lookup(access, now)), Authorization::Fresh(_));
+            let is_granted = matches!(
+                self.driver.auth_cache(|cache, now| cache.lookup(access, now)),
+                Authorization::Fresh(_)
+            );
             if !is_coming && !is_granted {
                 return refusal;
             }

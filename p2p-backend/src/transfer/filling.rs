@@ -27,7 +27,10 @@ pub(super) struct Fills {
 
 impl Default for Fills {
     fn default() -> Self {
-        Self { blobs: Mutex::default(), turns: Semaphore::new(2) }
+        Self {
+            blobs: Mutex::default(),
+            turns: Semaphore::new(2),
+        }
     }
 }
 
@@ -52,11 +55,17 @@ impl Filler {
         }
         let own = self.clone();
         let pin = pin.clone();
-        let context = Arc::new(FetchContext { urgency: Urgency::Prefetch, ..context.clone() });
+        let context = Arc::new(FetchContext {
+            urgency: Urgency::Prefetch,
+            ..context.clone()
+        });
         self.driver.tasks.spawn(async move {
             if let Ok(_turn) = own.driver.fills.turns.acquire().await {
                 let has_room = || !own.driver.store.is_short_of_disk(u64::from(MAX_READ_PIECES) * PIECE);
-                if let Err(error) = own.fill_range(&pin, &context, 0..pin.pieces(), Fill::Background, has_room).await {
+                if let Err(error) = own
+                    .fill_range(&pin, &context, 0..pin.pieces(), Fill::Background, has_room)
+                    .await
+                {
                     tracing::debug!(path = context.path, ?error, "prefetch of a blob ended early");
                 }
             }
@@ -64,8 +73,8 @@ impl Filler {
         });
     }
 
-    /// Fetches those of `pieces` that are missing, while their blob fits and `may_go_on`. Fails without a cause if one is not cached.
-    /// `context` has no hops.
+    /// Fetches those of `pieces` that are missing, while their blob fits and `may_go_on`. Fails without a cause if one
+    /// is not cached. `context` has no hops.
     pub(crate) async fn fill_range(
         &self,
         pin: &Pin,
@@ -84,7 +93,8 @@ impl Filler {
                 _ if !(self.driver.store.fits(pin.size()) && may_go_on()) => return Err(None),
                 PieceLookup::Inflight(subscription) => vec![(piece, subscription)],
                 PieceLookup::Absent => {
-                    self.driver.launch(pin, context, piece..end.min(piece + u64::from(MAX_READ_PIECES)), None)
+                    self.driver
+                        .launch(pin, context, piece..end.min(piece + u64::from(MAX_READ_PIECES)), None)
                 }
             };
             for (_, subscription) in &mut held {

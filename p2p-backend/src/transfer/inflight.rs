@@ -1,4 +1,5 @@
-//! The pieces in flight: which reader or read holds each claim, which read writes it, and the unverified bytes from peers.
+//! The pieces in flight: which reader or read holds each claim, which read writes it, and the unverified bytes from
+//! peers.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -37,7 +38,13 @@ pub(super) struct Entry {
 
 impl Entry {
     pub(super) fn new(claim: Claim, owner: Owner) -> Self {
-        Self { claim, owner, writer: None, source: PieceSource::Registry, permits: Vec::new() }
+        Self {
+            claim,
+            owner,
+            writer: None,
+            source: PieceSource::Registry,
+            permits: Vec::new(),
+        }
     }
 }
 
@@ -66,7 +73,10 @@ impl InflightPieces {
 
     /// Returns the blobs with a piece that a caller or a peer waits for.
     pub(super) fn awaited_blobs(&self) -> HashSet<Digest> {
-        let awaited = self.entries.iter().filter(|(_, entry)| entry.claim.inflight().is_awaited());
+        let awaited = self
+            .entries
+            .iter()
+            .filter(|(_, entry)| entry.claim.inflight().is_awaited());
         awaited.map(|((digest, _), _)| *digest).collect()
     }
 
@@ -78,9 +88,11 @@ impl InflightPieces {
 
     /// Drops the claims of `owner` for which there is no `heir`.
     pub(super) fn release(&mut self, owner: Owner, heir: impl Fn(Key) -> Option<Owner>) {
-        self.entries.retain(|key, entry| entry.owner != owner || heir(*key).map(|heir| entry.owner = heir).is_some());
+        self.entries
+            .retain(|key, entry| entry.owner != owner || heir(*key).map(|heir| entry.owner = heir).is_some());
         if self.entries.is_empty() {
-            self.drafts.retain(|_, drafts| drafts.iter().any(|draft| draft.strong_count() > 0));
+            self.drafts
+                .retain(|_, drafts| drafts.iter().any(|draft| draft.strong_count() > 0));
             self.interrupted.retain(|key, _| self.drafts.contains_key(key));
         }
     }

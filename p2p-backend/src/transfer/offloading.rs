@@ -1,7 +1,9 @@
-//! Delays the write of a piece that the node's nydusd is about to cache byte for byte, so that the disk takes those bytes once.
+//! Delays the write of a piece that the node's nydusd is about to cache byte for byte, so that the disk takes those
+//! bytes once.
 //!
-//! The piece stays in flight meanwhile, so callers and peers read it from memory. It is offloaded when nydusd confirms that it has it.
-//! In every other case it is written: nydusd does not answer or does not want it, time or memory runs out, or the mirror stops.
+//! The piece stays in flight meanwhile, so callers and peers read it from memory. It is offloaded when nydusd confirms
+//! that it has it. In every other case it is written: nydusd does not answer or does not want it, time or memory runs
+//! out, or the mirror stops.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -45,7 +47,11 @@ struct DelayedPiece {
 impl DelayedWrites {
     pub(super) fn new() -> Self {
         let memory = Arc::new(Semaphore::new(CAPACITY as usize));
-        Self { by_blob: Mutex::default(), memory, is_closed: AtomicBool::new(false) }
+        Self {
+            by_blob: Mutex::default(),
+            memory,
+            is_closed: AtomicBool::new(false),
+        }
     }
 
     /// Delays no further piece, and waits until each present one is offloaded or being written.
@@ -83,11 +89,18 @@ impl Offloader {
     pub(super) fn delay(self, claim: Claim, source: PieceSource) -> Result<(), Claim> {
         let delayed = &self.driver.delayed_writes;
         // The permit comes first, so that a concurrent `close` waits for this piece.
-        let Ok(memory) = delayed.memory.clone().try_acquire_owned() else { return Err(claim) };
+        let Ok(memory) = delayed.memory.clone().try_acquire_owned() else {
+            return Err(claim);
+        };
         if delayed.is_closed() || self.pin.daemon().is_none() || self.needs_own_copy(&claim) {
             return Err(claim);
         }
-        let piece = DelayedPiece { claim, source, since: Instant::now(), memory };
+        let piece = DelayedPiece {
+            claim,
+            source,
+            since: Instant::now(),
+            memory,
+        };
         match lock(&delayed.by_blob).entry(self.pin.digest()) {
             Entry::Occupied(entry) => entry.into_mut().push(piece),
             Entry::Vacant(entry) => {
@@ -158,13 +171,18 @@ impl Offloader {
         }
         let number = piece.claim.piece() as u32;
         let attest = || driver.attestations.keep(&self.pin.digest(), number);
-        match driver.store.keep_offloaded(&self.pin, piece.claim, piece.source, daemon, attest) {
+        match driver
+            .store
+            .keep_offloaded(&self.pin, piece.claim, piece.source, daemon, attest)
+        {
             Ok(()) => driver.checker().verify(&self.pin),
             Err(claim) => self.write(DelayedPiece { claim, ..piece }),
         }
     }
 
     fn write(&self, piece: DelayedPiece) {
-        self.driver.storer().write(self.pin.clone(), piece.claim, piece.source, vec![piece.memory]);
+        self.driver
+            .storer()
+            .write(self.pin.clone(), piece.claim, piece.source, vec![piece.memory]);
     }
 }

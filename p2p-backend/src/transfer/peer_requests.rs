@@ -23,7 +23,8 @@ const STEP: usize = 64 << 10;
 /// Or after this time on a slow link, because any byte shows that the peer is alive.
 pub(super) const STEP_TIME: Duration = Duration::from_millis(50);
 
-/// Delay of a peer request for pieces that are also being read from the registry, so that it does not hold up that read.
+/// Delay of a peer request for pieces that are also being read from the registry, so that it does not hold up that
+/// read.
 const REGISTRY_FIRST: Duration = Duration::from_millis(1);
 
 /// Maximum introductions per response: one per message.
@@ -89,7 +90,10 @@ impl Requester {
     pub(super) fn request(&self, state: &mut DriverState, outgoing: OutgoingId, to: Peer, request: PieceRequest) {
         let member = self.driver.peers.node().and_then(|node| find(&node.table(), &to));
         let Some(member) = member else {
-            state.events.push_back(Event::Ended { outgoing, end: End::Refused });
+            state.events.push_back(Event::Ended {
+                outgoing,
+                end: End::Refused,
+            });
             return;
         };
         tracing::trace!(%to, ?outgoing, group = request.group, mask = ?request.mask, mode = ?request.mode, "sending a piece request");
@@ -108,8 +112,15 @@ impl Requester {
                 tokio::time::sleep(REGISTRY_FIRST).await;
             }
             let Some(node) = own.driver.peers.node() else { return };
-            let message = if is_bulk { request.encode_as_bulk() } else { request.encode() };
-            let end = match node.request_with(&member, message.into(), &|| own.driver.connecting(outgoing)).await {
+            let message = if is_bulk {
+                request.encode_as_bulk()
+            } else {
+                request.encode()
+            };
+            let end = match node
+                .request_with(&member, message.into(), &|| own.driver.connecting(outgoing))
+                .await
+            {
                 Ok(answer) => receiver.receive(answer).await,
                 Err(error) => {
                     tracing::debug!(%to, %error, "piece request failed");
@@ -124,7 +135,14 @@ impl Requester {
             };
             receiver.end(end);
         });
-        state.peer_requests.insert(outgoing, PeerRequest { to, task, arrived: HashMap::new() });
+        state.peer_requests.insert(
+            outgoing,
+            PeerRequest {
+                to,
+                task,
+                arrived: HashMap::new(),
+            },
+        );
     }
 
     /// Whether a registry read overlaps the request.
@@ -149,7 +167,10 @@ impl Requester {
     pub(super) fn gossip(&self, summary: &Summary) {
         let Some(node) = self.driver.peers.node() else { return };
         self.driver.eraser().save_tombstones(&summary.forgotten);
-        node.gossip(self.driver.tombstones.audience(&summary.forgotten), summary.encode().into());
+        node.gossip(
+            self.driver.tombstones.audience(&summary.forgotten),
+            summary.encode().into(),
+        );
     }
 }
 
@@ -198,7 +219,10 @@ impl Receiver {
         self.arrive(None);
         let Some(node) = self.driver.peers.node() else { return };
         for peer in node.introduce(list).await {
-            self.driver.feed(Event::Introduced { outgoing: self.outgoing, peer });
+            self.driver.feed(Event::Introduced {
+                outgoing: self.outgoing,
+                peer,
+            });
         }
     }
 
@@ -207,7 +231,9 @@ impl Receiver {
         match record {
             Record::Message(message) => {
                 self.arrive(None);
-                let Ok(frame) = Frame::decode(&message) else { return false };
+                let Ok(frame) = Frame::decode(&message) else {
+                    return false;
+                };
                 tracing::trace!(outgoing = ?self.outgoing, ?frame, "frame received");
                 match &frame {
                     Frame::Map(map) => self.size_at_peer = map.size.map(|size| size.bytes).or(self.size_at_peer),
@@ -215,11 +241,16 @@ impl Receiver {
                     Frame::Public { .. } if !frame.is_final_in(&message) => return true,
                     _ => {}
                 }
-                self.driver.feed(Event::Framed { outgoing: self.outgoing, frame });
+                self.driver.feed(Event::Framed {
+                    outgoing: self.outgoing,
+                    frame,
+                });
             }
             Record::Piece { piece, offset, length } => {
                 self.arrive(None);
-                let whole = self.size.map(|size| size.saturating_sub(u64::from(piece) * PIECE).min(PIECE));
+                let whole = self
+                    .size
+                    .map(|size| size.saturating_sub(u64::from(piece) * PIECE).min(PIECE));
                 let end = u64::from(offset) + u64::from(length);
                 if end > PIECE || whole.is_some_and(|whole| whole != end) {
                     return false;
@@ -229,8 +260,14 @@ impl Receiver {
                 let Some(draft) = draft else { return false };
                 let mut hash = Box::new(blake3::Hasher::new());
                 hash.update(&lock(&draft));
-                self.coming =
-                    Some(PartialPiece { piece, draft, hash, reported: 0, reported_at: Instant::now(), left: length });
+                self.coming = Some(PartialPiece {
+                    piece,
+                    draft,
+                    hash,
+                    reported: 0,
+                    reported_at: Instant::now(),
+                    left: length,
+                });
             }
             Record::Bytes(bytes) => {
                 let Some(coming) = &mut self.coming else { return false };
@@ -240,18 +277,28 @@ impl Receiver {
                     draft.len()
                 };
                 coming.hash.update(&bytes);
-                coming.left = coming.left.saturating_sub(u32::try_from(bytes.len()).unwrap_or(u32::MAX));
+                coming.left = coming
+                    .left
+                    .saturating_sub(u32::try_from(bytes.len()).unwrap_or(u32::MAX));
                 if coming.reported == 0 || got >= coming.reported + STEP || coming.reported_at.elapsed() >= STEP_TIME {
                     (coming.reported, coming.reported_at) = (got, Instant::now());
                     let piece = coming.piece;
                     let got = u32::try_from(got).unwrap_or(u32::MAX);
-                    self.driver.feed(Event::Bytes { outgoing: self.outgoing, piece, got });
+                    self.driver.feed(Event::Bytes {
+                        outgoing: self.outgoing,
+                        piece,
+                        got,
+                    });
                 }
             }
             // Handled by [`Self::meet`].
             Record::Introduction(_) => return false,
             Record::Attestation { piece, signed } => {
-                if self.coming.as_ref().is_none_or(|coming| coming.piece != piece || coming.left > 0) {
+                if self
+                    .coming
+                    .as_ref()
+                    .is_none_or(|coming| coming.piece != piece || coming.left > 0)
+                {
                     return false;
                 }
                 self.arrive(Some(signed));
@@ -262,7 +309,16 @@ impl Receiver {
 
     /// Ends the current piece, complete or not.
     fn arrive(&mut self, signed: Option<SignedAttestation>) {
-        let Some(PartialPiece { piece, draft, hash, left, .. }) = self.coming.take() else { return };
+        let Some(PartialPiece {
+            piece,
+            draft,
+            hash,
+            left,
+            ..
+        }) = self.coming.take()
+        else {
+            return;
+        };
         let outgoing = self.outgoing;
         let object = self.object;
         if left > 0 {
@@ -271,26 +327,55 @@ impl Receiver {
         let bytes = Bytes::from_owner(std::mem::take(&mut *lock(&draft)));
         let sum = *hash.finalize().as_bytes();
         let signed = signed.filter(|signed| signed.holds(&object.0, piece));
-        let attestation = signed.map(|signed| PieceAttestation { by: signed.by, sum: signed.sum });
+        let attestation = signed.map(|signed| PieceAttestation {
+            by: signed.by,
+            sum: signed.sum,
+        });
         let mut state = self.driver.state();
         if let Some((peer_requests, signed)) = state.peer_requests.get_mut(&outgoing).zip(signed) {
             let from = peer_requests.to;
-            peer_requests.arrived.insert(piece, Arrived { from, bytes, sum, signed, blob_size: self.size_at_peer });
+            peer_requests.arrived.insert(
+                piece,
+                Arrived {
+                    from,
+                    bytes,
+                    sum,
+                    signed,
+                    blob_size: self.size_at_peer,
+                },
+            );
         }
-        self.driver.feed_all(&mut state, [Event::Arrived { outgoing, piece, sum, attestation }]);
+        self.driver.feed_all(
+            &mut state,
+            [Event::Arrived {
+                outgoing,
+                piece,
+                sum,
+                attestation,
+            }],
+        );
     }
 
     fn end(&mut self, end: End) {
         self.break_off();
         tracing::trace!(outgoing = ?self.outgoing, ?end, "piece request ended");
         let mut state = self.driver.state();
-        self.driver.feed_all(&mut state, [Event::Ended { outgoing: self.outgoing, end }]);
+        self.driver.feed_all(
+            &mut state,
+            [Event::Ended {
+                outgoing: self.outgoing,
+                end,
+            }],
+        );
         state.peer_requests.remove(&self.outgoing);
     }
 
     fn break_off(&mut self) {
         if let Some(coming) = self.coming.take() {
-            self.driver.state().inflight.interrupt((self.object.0, coming.piece), &coming.draft);
+            self.driver
+                .state()
+                .inflight
+                .interrupt((self.object.0, coming.piece), &coming.draft);
         }
     }
 }

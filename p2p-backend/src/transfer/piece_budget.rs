@@ -1,7 +1,8 @@
 //! Bounds the memory of the pieces that are fetched ahead of callers.
 //!
-//! A piece is in memory while it is in flight, and until its last caller has read it if the cache has no room. Callers share one budget
-//! for that; beyond it each fetches only the piece that it is at. nydusd is exempt: it limits its own requests, and reads them at once.
+//! A piece is in memory while it is in flight, and until its last caller has read it if the cache has no room. Callers
+//! share one budget for that; beyond it each fetches only the piece that it is at. nydusd is exempt: it limits its own
+//! requests, and reads them at once.
 
 use std::sync::{Arc, Weak};
 

@@ -25,12 +25,19 @@ pub(crate) struct RateLimit {
 
 impl RateLimit {
     pub(crate) fn new(rate: u64) -> Self {
-        Self { rate, free_at: Mutex::new(Instant::now()) }
+        Self {
+            rate,
+            free_at: Mutex::new(Instant::now()),
+        }
     }
 
     /// Returns the slice size in bytes, capped at `most`.
     pub(crate) fn part(&self, most: u64) -> u64 {
-        if self.rate == 0 { most } else { (self.rate / PART).clamp(1, most) }
+        if self.rate == 0 {
+            most
+        } else {
+            (self.rate / PART).clamp(1, most)
+        }
     }
 
     /// Waits until `bytes` may be transferred.
@@ -82,7 +89,10 @@ mod tests {
         };
         tokio::join!(pass(), pass());
         let took = begin.elapsed();
-        assert!((Duration::from_millis(9_800)..Duration::from_millis(10_100)).contains(&took), "{took:?}");
+        assert!(
+            (Duration::from_millis(9_800)..Duration::from_millis(10_100)).contains(&took),
+            "{took:?}"
+        );
         assert_eq!([pace.part(1 << 20), RateLimit::new(0).part(1 << 20)], [100, 1 << 20]);
     }
 

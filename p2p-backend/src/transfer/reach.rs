@@ -1,4 +1,5 @@
-//! Finds out whether a registry that keeps a read waiting can be reached at all. Peers wait for a late one, and otherwise read it themselves.
+//! Finds out whether a registry that keeps a read waiting can be reached at all. Peers wait for a late one, and
+//! otherwise read it themselves.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -42,12 +43,20 @@ impl ConnectChecks {
             Some(last) => last.connect_time,
             None => Duration::ZERO,
         };
-        checks.insert(registry.to_owned(), Check { began: Instant::now(), connect_time });
+        checks.insert(
+            registry.to_owned(),
+            Check {
+                began: Instant::now(),
+                connect_time,
+            },
+        );
         Some(PROMPT + 2 * connect_time)
     }
 
     fn connected(&self, registry: String) {
-        lock(&self.0).entry(registry).and_modify(|check| check.connect_time = check.began.elapsed());
+        lock(&self.0)
+            .entry(registry)
+            .and_modify(|check| check.connect_time = check.began.elapsed());
     }
 }
 
@@ -57,7 +66,10 @@ pub(super) async fn watch(read: &Transfer, contact: &Contact) -> Infallible {
     let registry = read.context.registry();
     loop {
         tokio::time::sleep(QUIET).await;
-        let is_quiet = driver.state().scheduler.keeps_peers_waiting(read.request.reading, driver.now() - QUIET);
+        let is_quiet = driver
+            .state()
+            .scheduler
+            .keeps_peers_waiting(read.request.reading, driver.now() - QUIET);
         if is_quiet && let Some(limit) = driver.connect_checks.begin(registry) {
             // It outlives the read, which its result may end.
             driver.tasks.spawn(check(
@@ -75,7 +87,11 @@ async fn check(driver: Arc<Driver>, contact: Contact, registry: String, origin: 
     let mut connecting = std::pin::pin!(contact.connect());
     let mut outcome = timeout(limit, &mut connecting).await;
     if !matches!(outcome, Ok(Ok(()))) {
-        tracing::debug!(registry, ?outcome, "no prompt connection; peers read in place of this node");
+        tracing::debug!(
+            registry,
+            ?outcome,
+            "no prompt connection; peers read in place of this node"
+        );
         driver.tell(|scheduler, now| scheduler.cannot_connect(now, &origin));
     }
     if outcome.is_err() {

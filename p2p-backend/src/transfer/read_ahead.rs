@@ -1,6 +1,7 @@
 //! Fetches the pieces far ahead of a caller into the cache, as [`nydus_scheduler::read_ahead`] decides.
 //!
-//! These pieces go straight to the disk instead of into the caller's response, and so take no memory until the caller reaches them.
+//! These pieces go straight to the disk instead of into the caller's response, and so take no memory until the caller
+//! reaches them.
 
 use std::sync::Arc;
 
@@ -12,7 +13,8 @@ use super::readers::LocalReader;
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
 
-/// The read-ahead for one caller of the mirror. Dropping it cancels the downloads of those pieces that no other caller wants.
+/// The read-ahead for one caller of the mirror. Dropping it cancels the downloads of those pieces that no other caller
+/// wants.
 #[derive(Debug)]
 pub(super) struct ReadAhead {
     driver: Arc<Driver>,
@@ -61,7 +63,12 @@ impl ReadAhead {
             let is_in_cluster = driver.peers.node().is_some();
             plan = read_ahead::ReadAhead::new(reading, is_in_cluster, &mut driver.state().windows);
         }
-        Self { driver: driver.clone(), context: context.clone(), plan, uncached: driver.metrics.uncached.get() }
+        Self {
+            driver: driver.clone(),
+            context: context.clone(),
+            plan,
+            uncached: driver.metrics.uncached.get(),
+        }
     }
 
     pub(super) fn is_on(&self) -> bool {
@@ -73,12 +80,16 @@ impl ReadAhead {
         self.plan.as_ref().map_or(0, read_ahead::ReadAhead::distance)
     }
 
-    /// Notes that the caller has reached `piece`, stops wanting the pieces behind it, and asks the scheduler for further pieces ahead of it.
+    /// Notes that the caller has reached `piece`, stops wanting the pieces behind it, and asks the scheduler for
+    /// further pieces ahead of it.
     pub(super) fn advance(&mut self, pin: &Pin, piece: u64) {
         let Some(plan) = &mut self.plan else { return };
         let driver = &self.driver;
         let state = &mut *driver.state();
-        let cache = CachedBlob { pin, can_store: driver.metrics.uncached.get() == self.uncached };
+        let cache = CachedBlob {
+            pin,
+            can_store: driver.metrics.uncached.get() == self.uncached,
+        };
         let changes = plan.advance(&mut state.scheduler, &mut state.windows, &cache, driver.now(), piece);
         if let Some(pieces) = changes.recent {
             driver.store.keep_recent(pieces);

@@ -29,7 +29,8 @@ pub(crate) struct LocalReader {
     pub(super) first: Option<Range<u64>>,
     /// It began before its caller was authorized, and has not claimed its pieces yet.
     pub(super) is_early: bool,
-    /// The pieces that a read has begun for it while it is early. Without room in the cache they would be gone before it subscribes.
+    /// The pieces that a read has begun for it while it is early. Without room in the cache they would be gone before
+    /// it subscribes.
     pub(super) begun: Held,
     pub(super) hold: Option<Hold>,
     /// Present until it is authorized or refused.
@@ -73,7 +74,16 @@ impl LocalReader {
             relayed: self.context.is_relayed_by_cluster(),
         };
         let size = pin.map(|pin| pin.size());
-        Event::Want { want, object, size, origin, pieces, urgency, order: Order::InOrder, reader }
+        Event::Want {
+            want,
+            object,
+            size,
+            origin,
+            pieces,
+            urgency,
+            order: Order::InOrder,
+            reader,
+        }
     }
 
     pub(super) fn decide(&mut self, verdict: Result<(), Arc<UpstreamError>>) {

@@ -1,4 +1,5 @@
-//! The one reader of registries and mirrors: carries out a [`ReadRequest`]. The scheduler decides what follows a failure.
+//! The one reader of registries and mirrors: carries out a [`ReadRequest`]. The scheduler decides what follows a
+//! failure.
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -89,13 +90,25 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
     let piece = request.pieces.start;
     let has_mirrors = matches!(Origin::parse(&access.origin), Origin::Registry { .. });
     let is_reachable = request.upstream == Upstream::Registry
-        || has_mirrors && driver.upstreams.links().mirrors(false).any(|mirror| mirror == request.upstream);
+        || has_mirrors
+            && driver
+                .upstreams
+                .links()
+                .mirrors(false)
+                .any(|mirror| mirror == request.upstream);
     let is_permitted = driver.scopes.permits(&access.origin, access.object);
     let Some(mut context) = FetchContext::new(access.clone()).filter(|_| is_reachable && is_permitted) else {
-        return state.events.push_back(Event::ReadEnded { reading: id, end: ReadEnd::Failed });
+        return state.events.push_back(Event::ReadEnded {
+            reading: id,
+            end: ReadEnd::Failed,
+        });
     };
     let mut first = None;
-    for reader in state.readers.values_mut().filter(|reader| reader.wants(access.object, piece)) {
+    for reader in state
+        .readers
+        .values_mut()
+        .filter(|reader| reader.wants(access.object, piece))
+    {
         let theirs = &reader.context;
         // A token goes only to the repository that its caller named.
         if theirs.access == access {
@@ -111,7 +124,10 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
     context.whole |= state.scheduler.keeps_peers_waiting(id, driver.now())
         && !state.readers.values().any(|reader| reader.wants(access.object, piece));
     tracing::debug!(digest = %access.object.0, pieces = ?request.pieces, upstream = ?request.upstream, "reading upstream");
-    let resumed = state.inflight.get_mut((access.object.0, piece)).map(|entry| entry.claim.inflight());
+    let resumed = state
+        .inflight
+        .get_mut((access.object.0, piece))
+        .map(|entry| entry.claim.inflight());
     let resumed = resumed.filter(|piece| request.offset > 0 && piece.missing() > 0);
     let prefix = resumed.map(|piece| piece.segments()).unwrap_or_default();
     let answered = CancellationToken::new();
@@ -127,7 +143,14 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
         reported: Mutex::new(Instant::now()),
         answered: answered.clone(),
     };
-    state.reads.insert(id, Read { task: driver.tasks.spawn(transfer.run(first)), request, answered });
+    state.reads.insert(
+        id,
+        Read {
+            task: driver.tasks.spawn(transfer.run(first)),
+            request,
+            answered,
+        },
+    );
 }
 
 impl Drop for Transfer {
@@ -157,7 +180,10 @@ impl Transfer {
         let cannot_connect = self.request.upstream == Upstream::Registry
             && matches!(
                 outcome,
-                Err(UpstreamError::Unreachable { source: HttpError::Connect { .. } | HttpError::Untrusted { .. }, .. })
+                Err(UpstreamError::Unreachable {
+                    source: HttpError::Connect { .. } | HttpError::Untrusted { .. },
+                    ..
+                })
             );
         let mut state = self.driver.state();
         let id = self.request.reading;
@@ -165,10 +191,18 @@ impl Transfer {
         let end = outcome.unwrap_or_else(|error| {
             tracing::debug!(%error, path = self.context.path, "upstream read failed");
             // Some servers limit concurrent requests with 403. If it is meant, the oldest read gets it too.
-            let is_surplus = matches!(error, UpstreamError::Refused { status: StatusCode::FORBIDDEN, .. })
-                && self.context.is_bulk
+            let is_surplus = matches!(
+                error,
+                UpstreamError::Refused {
+                    status: StatusCode::FORBIDDEN,
+                    ..
+                }
+            ) && self.context.is_bulk
                 && !self.request.authorizes
-                && state.reads.iter().any(|(other, read)| *other < id && read.object() == self.request.object);
+                && state
+                    .reads
+                    .iter()
+                    .any(|(other, read)| *other < id && read.object() == self.request.object);
             if is_surplus {
                 return ReadEnd::Failed;
             }
@@ -194,11 +228,17 @@ impl Transfer {
             end
         });
         state.reads.remove(&id);
-        self.driver.feed_answer(&mut state, &self.context, of_origin.as_ref(), Event::ReadEnded { reading: id, end });
+        self.driver.feed_answer(
+            &mut state,
+            &self.context,
+            of_origin.as_ref(),
+            Event::ReadEnded { reading: id, end },
+        );
         state.release(Owner::Read(id));
         drop(state);
         if cannot_connect {
-            self.driver.tell(|scheduler, now| scheduler.cannot_connect(now, &self.request.origin));
+            self.driver
+                .tell(|scheduler, now| scheduler.cannot_connect(now, &self.request.origin));
         }
     }
 
@@ -236,7 +276,8 @@ impl Transfer {
                     continue;
                 };
                 let bytes = match next {
-                    // The end of this read would break its uploads off, and their receivers would read the same registry.
+                    // The end of this read would break its uploads off, and their receivers would read the same
+                    // registry.
                     Err(error @ UpstreamError::Silent { .. })
                         if may_reconnect && at > range.start && !self.driver.state().uploads.is_empty() =>
                     {
@@ -271,7 +312,9 @@ impl Transfer {
         loop {
             timer.begin();
             let opening = Box::pin(self.open(range.clone(), self.request.size));
-            let Some(opened) = timer.limit(Step::Headers, opening).await.transpose()? else { continue };
+            let Some(opened) = timer.limit(Step::Headers, opening).await.transpose()? else {
+                continue;
+            };
             if opened.as_ref().is_some_and(|(_, body)| body.answer.is_ranged()) {
                 timer.end(Step::Headers);
             } else {
@@ -288,11 +331,22 @@ impl Transfer {
         known: Option<u64>,
     ) -> Result<Option<(Pin, Body)>, UpstreamError> {
         let driver = &self.driver;
-        let &ReadRequest { upstream, object, all, .. } = &self.request;
+        let &ReadRequest {
+            upstream, object, all, ..
+        } = &self.request;
         let range = range.start..range.end.min(known.unwrap_or(u64::MAX));
         let authorizes = self.request.authorizes && !self.answered.is_cancelled();
-        let call = Call { range: Some(range.clone()), takes_all: all, size: known, authorizes, ..self.context.call() };
-        let answer = driver.upstreams.in_time(upstream, &call, driver.upstreams.send(upstream, &call)).await?;
+        let call = Call {
+            range: Some(range.clone()),
+            takes_all: all,
+            size: known,
+            authorizes,
+            ..self.context.call()
+        };
+        let answer = driver
+            .upstreams
+            .in_time(upstream, &call, driver.upstreams.send(upstream, &call))
+            .await?;
         if let Some(reason) = no_blob(&answer.headers) {
             return Err(self.invalid(format!("answers a range {reason}")));
         }
@@ -314,7 +368,9 @@ impl Transfer {
         if let Some(size) = stated.filter(|_| is_trusted && driver.state().scheduler.size_is_claimed(&object)) {
             driver.feed(Event::Sized { object, size });
         }
-        let size = stated.or(known).filter(|size| known.is_none_or(|known| known == *size) && range.start < *size);
+        let size = stated
+            .or(known)
+            .filter(|size| known.is_none_or(|known| known == *size) && range.start < *size);
         let pin = size.and_then(|size| driver.store.pin(object.0, size));
         let pin =
             pin.ok_or_else(|| self.invalid(format!("size mismatch: states {stated:?} bytes, expected {known:?}")))?;
@@ -322,14 +378,26 @@ impl Transfer {
         if answer.brings_all() {
             self.cache_spooled(&pin);
         }
-        Ok(Some((pin, Body { at: range.start, answer, buffered: Bytes::new() })))
+        Ok(Some((
+            pin,
+            Body {
+                at: range.start,
+                answer,
+                buffered: Bytes::new(),
+            },
+        )))
     }
 
     fn accept(&self, size: Option<u64>) {
-        let sized = size.map(|size| Event::Sized { object: self.request.object, size });
+        let sized = size.map(|size| Event::Sized {
+            object: self.request.object,
+            size,
+        });
         self.driver.feed_all(
             &mut self.driver.state(),
-            sized.into_iter().chain([Event::ReadAccepted { reading: self.request.reading }]),
+            sized.into_iter().chain([Event::ReadAccepted {
+                reading: self.request.reading,
+            }]),
         );
         self.answered.cancel();
     }
@@ -337,20 +405,37 @@ impl Transfer {
     /// The spool of a blob that was sent whole is short-lived, so all of it goes into the cache if it fits.
     fn cache_spooled(&self, pin: &Pin) {
         if self.request.upstream == Upstream::Registry {
-            self.driver.feed(Event::RangesIgnored { object: self.request.object });
+            self.driver.feed(Event::RangesIgnored {
+                object: self.request.object,
+            });
         }
-        let context = Arc::new(FetchContext { hops: Vec::new(), verifies: true, whole: true, ..self.context.clone() });
+        let context = Arc::new(FetchContext {
+            hops: Vec::new(),
+            verifies: true,
+            whole: true,
+            ..self.context.clone()
+        });
         let driver = self.driver.clone();
         let pin = pin.clone();
         // Its readers see their own failures.
         self.driver.tasks.spawn(async move {
-            drop(driver.filler().fill_range(&pin, &context, 0..pin.pieces(), Fill::Background, || true).await);
+            drop(
+                driver
+                    .filler()
+                    .fill_range(&pin, &context, 0..pin.pieces(), Fill::Background, || true)
+                    .await,
+            );
         });
     }
 
     pub(super) fn invalid(&self, reason: String) -> UpstreamError {
         UpstreamError::Invalid {
-            by: self.driver.upstreams.links().name(self.request.upstream, self.context.registry()).into(),
+            by: self
+                .driver
+                .upstreams
+                .links()
+                .name(self.request.upstream, self.context.registry())
+                .into(),
             reason,
         }
     }
@@ -362,7 +447,9 @@ impl Transfer {
             body.buffered = next.ok_or_else(|| self.invalid("ended the body early".into()))?;
             self.driver.limits.source.take(body.buffered.len() as u64).await;
         }
-        let bytes = body.buffered.split_to(body.buffered.len().min((end - body.at) as usize));
+        let bytes = body
+            .buffered
+            .split_to(body.buffered.len().min((end - body.at) as usize));
         body.at += bytes.len() as u64;
         Ok(bytes)
     }
@@ -375,9 +462,16 @@ impl Transfer {
             being_stored.finished().await;
         }
         let state = &mut *self.driver.state();
-        let is_free =
-            |entry: &&mut Entry| entry.writer.is_none_or(|other| other < id || !state.reads.contains_key(&other));
-        let entry = state.inflight.get_mut(key).filter(is_free).filter(|_| state.reads.contains_key(&id))?;
+        let is_free = |entry: &&mut Entry| {
+            entry
+                .writer
+                .is_none_or(|other| other < id || !state.reads.contains_key(&other))
+        };
+        let entry = state
+            .inflight
+            .get_mut(key)
+            .filter(is_free)
+            .filter(|_| state.reads.contains_key(&id))?;
         entry.source = match self.request.upstream {
             Upstream::Mirror(index) => PieceSource::Mirror(index),
             Upstream::Registry if prefix.is_empty() => PieceSource::Registry,
@@ -404,10 +498,16 @@ impl Transfer {
             PieceLookup::Ready if state.scheduler.piece_state(&object, piece).is_some() => _ = pin.drop_piece(number),
             PieceLookup::Ready | PieceLookup::Absent => {}
         }
-        let early = state.readers.iter_mut().find(|(_, reader)| reader.is_early && reader.wants(object, piece));
+        let early = state
+            .readers
+            .iter_mut()
+            .find(|(_, reader)| reader.is_early && reader.wants(object, piece));
         let (owner, group) = match &early {
             Some((id, reader)) => (Owner::Reader(**id), reader.group.clone()),
-            None => (Owner::Read(self.request.reading), FetchGroup::new(self.context.key, false)),
+            None => (
+                Owner::Read(self.request.reading),
+                FetchGroup::new(self.context.key, false),
+            ),
         };
         let (mut claims, mut subscriptions) = pin.blob().claim(number..number + 1, &group);
         let (claim, subscription) = claims.pop().zip(subscriptions.pop())?;
@@ -424,7 +524,9 @@ impl Transfer {
     /// Changes a piece if this read still writes it, and passes the resulting event on.
     fn as_writer(&self, state: &mut DriverState, piece: u32, change: impl FnOnce(&mut Entry) -> Option<Event>) {
         let entry = state.inflight.get_mut((self.request.object.0, piece));
-        let event = entry.filter(|entry| entry.writer == Some(self.request.reading)).and_then(change);
+        let event = entry
+            .filter(|entry| entry.writer == Some(self.request.reading))
+            .and_then(change);
         self.driver.feed_all(state, event);
     }
 
@@ -444,14 +546,21 @@ impl Transfer {
             if is_due {
                 *lock(&self.reported) = Instant::now();
             }
-            is_due.then_some(Event::ReadBytes { reading: self.request.reading, piece, got: got as u32 })
+            is_due.then_some(Event::ReadBytes {
+                reading: self.request.reading,
+                piece,
+                got: got as u32,
+            })
         });
     }
 
     pub(super) fn complete(&self, piece: u32, sum: Sum) {
         let mut state = self.driver.state();
         let reading = self.request.reading;
-        state.reads.entry(reading).and_modify(|read| read.request.pieces.start = piece + 1);
+        state
+            .reads
+            .entry(reading)
+            .and_modify(|read| read.request.pieces.start = piece + 1);
         self.as_writer(&mut state, piece, |entry| {
             entry.claim.inflight().set_sum(sum);
             Some(Event::ReadPiece { reading, piece, sum })

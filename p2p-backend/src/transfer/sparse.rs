@@ -1,7 +1,7 @@
 //! A piece that is read out of order: first the ranges that callers wait for, then the rest (the *backfill*).
 //!
-//! A container's start reads a third of the bytes of the pieces that it touches. Each byte is still requested once, and only a complete
-//! piece is cached. When a transfer breaks, the scheduler has the piece read in order.
+//! A container's start reads a third of the bytes of the pieces that it touches. Each byte is still requested once, and
+//! only a complete piece is cached. When a transfer breaks, the scheduler has the piece read in order.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -32,8 +32,8 @@ const QUIET: Duration = Duration::from_millis(50);
 /// After this time a backfill does not wait for a quiet link.
 const MAX_BACKFILL_DELAY: Duration = Duration::from_secs(10);
 
-/// Returns the bytes of the piece at `extent` that are read first for a caller of `wanted`. nydusd reads ahead by itself; other
-/// callers mostly continue where they stopped, so for them it is read to the end of the piece.
+/// Returns the bytes of the piece at `extent` that are read first for a caller of `wanted`. nydusd reads ahead by
+/// itself; other callers mostly continue where they stopped, so for them it is read to the end of the piece.
 pub(crate) fn urgent_part(context: &FetchContext, wanted: &Range<u64>, extent: Range<u64>) -> Range<u64> {
     let skips_start = wanted.start.saturating_sub(extent.start) >= MIN_REMAINDER;
     let skips_end = context.verifies && extent.end.saturating_sub(wanted.end) >= MIN_REMAINDER;
@@ -98,7 +98,10 @@ impl Backfill {
 
     async fn quiet(&self) {
         let mut urgent = self.urgent.subscribe();
-        while let Ok(ended) = urgent.wait_for(|(transfers, _)| *transfers == 0).await.map(|state| state.1)
+        while let Ok(ended) = urgent
+            .wait_for(|(transfers, _)| *transfers == 0)
+            .await
+            .map(|state| state.1)
             && ended.elapsed() < QUIET
         {
             tokio::time::sleep_until(ended + QUIET).await;
@@ -108,7 +111,9 @@ impl Backfill {
 
 impl Drop for Urgent<'_> {
     fn drop(&mut self) {
-        self.0.urgent.send_modify(|state| *state = (state.0 - 1, Instant::now()));
+        self.0
+            .urgent
+            .send_modify(|state| *state = (state.0 - 1, Instant::now()));
     }
 }
 
@@ -142,10 +147,19 @@ pub(super) async fn read_sparse(
 ) -> Result<ReadEnd, UpstreamError> {
     let piece = read.request.pieces.start;
     let backfill = &read.driver.backfill;
-    let latest = Instant::now() + if read.context.verifies { MAX_BACKFILL_DELAY } else { Duration::ZERO };
+    let latest = Instant::now()
+        + if read.context.verifies {
+            MAX_BACKFILL_DELAY
+        } else {
+            Duration::ZERO
+        };
     let urgent = backfill.hold_back();
     // With a known size, further callers' ranges are requested without waiting for the first answer.
-    let (pin, opened) = match read.request.size.and_then(|size| read.driver.store.pin(read.request.object.0, size)) {
+    let (pin, opened) = match read
+        .request
+        .size
+        .and_then(|size| read.driver.store.pin(read.request.object.0, size))
+    {
         Some(pin) => (pin, None),
         None => match read.open(first.clone(), read.request.size).await? {
             Some((pin, body)) => (pin, Some(body)),
@@ -154,11 +168,16 @@ pub(super) async fn read_sparse(
     };
     let extent = pin.extent(piece.into());
     let size = pin.size();
-    let Some(inflight) = read.take_over(&pin, piece, &[]).await else { return Ok(ReadEnd::Finished) };
+    let Some(inflight) = read.take_over(&pin, piece, &[]).await else {
+        return Ok(ReadEnd::Finished);
+    };
     read.hold(piece, Some(memory));
     let begin = |range, opened, urgent| read_range(read, range, size, opened, urgent);
     let mut unrequested = Unrequested(vec![extent.clone()]);
-    let first = unrequested.take(&first).pop().map(|first| begin(first, opened, Some(urgent)));
+    let first = unrequested
+        .take(&first)
+        .pop()
+        .map(|first| begin(first, opened, Some(urgent)));
     let mut transfers = FuturesUnordered::from_iter(first);
     let mut requests = 1;
     let mut _turn = None;
@@ -200,7 +219,12 @@ async fn read_range(
         let at = body.at;
         let bytes = read.next(&mut body, range.end).await?;
         // A slice would hold its connection's whole buffer for seconds.
-        read.deliver(read.request.pieces.start, at % PIECE, Bytes::copy_from_slice(&bytes), at == range.start);
+        read.deliver(
+            read.request.pieces.start,
+            at % PIECE,
+            Bytes::copy_from_slice(&bytes),
+            at == range.start,
+        );
     }
     Ok(())
 }

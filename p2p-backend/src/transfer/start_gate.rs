@@ -23,11 +23,17 @@ pub(super) struct StartGate {
 
 impl StartGate {
     pub(super) fn new(peers: &Arc<Peers>) -> Self {
-        Self { peers: peers.clone(), demands: watch::Sender::default() }
+        Self {
+            peers: peers.clone(),
+            demands: watch::Sender::default(),
+        }
     }
 
     fn pending(&self) -> Option<&Formed> {
-        self.peers.node().map(Node::formed).filter(|formed| !formed.is_reached())
+        self.peers
+            .node()
+            .map(Node::formed)
+            .filter(|formed| !formed.is_reached())
     }
 
     /// Whether a caller may not fetch yet.

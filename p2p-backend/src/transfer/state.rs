@@ -74,7 +74,8 @@ impl DriverState {
         self.readers.entry(id).and_modify(|reader| reader.decide(Ok(())));
     }
 
-    /// Tells the readers of a blob why a request for `access` has failed. The refusal of one caller is no answer to another.
+    /// Tells the readers of a blob why a request for `access` has failed. The refusal of one caller is no answer to
+    /// another.
     pub(super) fn note_error(&mut self, access: &Access, error: &Arc<UpstreamError>) {
         for reader in self.readers.values_mut() {
             let own = &reader.context.access;
@@ -87,22 +88,36 @@ impl DriverState {
     }
 
     pub(super) fn fail(&mut self, id: ReaderId, pieces: &Pieces, why: Failure) {
-        let Some(reader) = self.readers.get_mut(&id) else { return };
+        let Some(reader) = self.readers.get_mut(&id) else {
+            return;
+        };
         let reason = match why {
             Failure::Denied | Failure::Unproved => "the caller could not be authorized",
             Failure::Refused => "the registry refuses this node and every waiting peer",
             Failure::Unavailable => "no peer has the piece, and the registry fails",
             Failure::Forgotten => "the blob was deleted with `nydusctl swarm forget`, and is refused for a day",
         };
-        let own = || Arc::new(UpstreamError::Invalid { by: "scheduler".into(), reason: reason.into() });
-        let error = reader.error.clone().filter(|_| why != Failure::Forgotten).unwrap_or_else(own);
+        let own = || {
+            Arc::new(UpstreamError::Invalid {
+                by: "scheduler".into(),
+                reason: reason.into(),
+            })
+        };
+        let error = reader
+            .error
+            .clone()
+            .filter(|_| why != Failure::Forgotten)
+            .unwrap_or_else(own);
         // These may concern only the range, such as one beyond the end; the check then continues with HEAD.
         let is_inconclusive = error.is_refusal() || matches!(*error, UpstreamError::Invalid { .. });
         if !(matches!(why, Failure::Unavailable | Failure::Refused) && is_inconclusive) {
             reader.decide(Err(error.clone()));
         }
         for key in pieces.iter().map(|piece| (reader.context.digest(), piece)) {
-            if self.inflight.get_mut(key).is_some_and(|entry| entry.owner == Owner::Reader(id))
+            if self
+                .inflight
+                .get_mut(key)
+                .is_some_and(|entry| entry.owner == Owner::Reader(id))
                 && let Some(entry) = self.inflight.remove(key)
             {
                 entry.claim.fail(error.clone());
@@ -123,7 +138,9 @@ impl DriverState {
     }
 
     pub(super) fn has_early_reader(&self, object: Object) -> bool {
-        self.readers.values().any(|reader| reader.is_early && reader.context.access.object == object)
+        self.readers
+            .values()
+            .any(|reader| reader.is_early && reader.context.access.object == object)
     }
 
     pub(super) fn take_early(&mut self, object: Object) -> Vec<(u32, Arrived)> {
@@ -138,7 +155,10 @@ impl DriverState {
         if context.verifies {
             return WINDOW;
         }
-        let unclaimed = self.readers.values().filter(|reader| reader.is_early && !reader.context.verifies);
+        let unclaimed = self
+            .readers
+            .values()
+            .filter(|reader| reader.is_early && !reader.context.verifies);
         let claimed = self.piece_budget.used();
         let used = claimed + unclaimed.map(|reader| reader.pieces.len()).sum::<usize>();
         BUDGET.saturating_sub(used as u64).min(WINDOW)

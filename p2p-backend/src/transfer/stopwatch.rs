@@ -19,13 +19,19 @@ pub(super) struct Stopwatch {
 impl Stopwatch {
     /// None for a prefetch, for which no reader waits.
     pub(super) fn start(histogram: &Histogram, context: &FetchContext) -> Option<Self> {
-        let start =
-            || Self { histogram: histogram.clone(), running_since: Some(Instant::now()), total: Duration::ZERO };
+        let start = || Self {
+            histogram: histogram.clone(),
+            running_since: Some(Instant::now()),
+            total: Duration::ZERO,
+        };
         (context.urgency == Urgency::Demand).then(start)
     }
 
     pub(super) fn pause(&mut self) {
-        self.total += self.running_since.take().map_or(Duration::ZERO, |since| since.elapsed());
+        self.total += self
+            .running_since
+            .take()
+            .map_or(Duration::ZERO, |since| since.elapsed());
     }
 
     pub(super) fn resume(&mut self) {

@@ -33,7 +33,10 @@ impl Storer {
             .store
             .held(&object.0)
             .or_else(|| self.driver.store.pin(object.0, state.scheduler.known_size(&object)?));
-        let read = from.is_none().then(|| state.inflight.remove((object.0, piece))).flatten();
+        let read = from
+            .is_none()
+            .then(|| state.inflight.remove((object.0, piece)))
+            .flatten();
         match (pin, read, from.and_then(|id| state.take_arrived(id, piece))) {
             (Some(pin), Some(entry), _) => self.store(pin, entry.claim, entry.source, entry.permits),
             (Some(pin), _, Some(arrived)) => self.keep_arrived(state, &pin, piece, arrived),
@@ -48,18 +51,30 @@ impl Storer {
     pub(super) fn keep_arrived(&self, state: &mut DriverState, pin: &Pin, piece: u32, arrived: Arrived) {
         let object = Object(pin.digest());
         let number = u64::from(piece);
-        let claim = state.inflight.remove((object.0, piece)).map(|entry| entry.claim).or_else(|| {
-            // A cached copy without attestation is replaced, unless the blob has matched its digest.
-            if !pin.proved() {
-                pin.drop_piece(number);
-            }
-            pin.blob().claim(number..number + 1, &FetchGroup::new([0; 32], false)).0.pop()
-        });
-        let Some(claim) = claim else { return state.events.push_back(Event::Lost { object, piece }) };
+        let claim = state
+            .inflight
+            .remove((object.0, piece))
+            .map(|entry| entry.claim)
+            .or_else(|| {
+                // A cached copy without attestation is replaced, unless the blob has matched its digest.
+                if !pin.proved() {
+                    pin.drop_piece(number);
+                }
+                pin.blob()
+                    .claim(number..number + 1, &FetchGroup::new([0; 32], false))
+                    .0
+                    .pop()
+            });
+        let Some(claim) = claim else {
+            return state.events.push_back(Event::Lost { object, piece });
+        };
         // What the registry has granted with another size is not the blob that the peer holds.
         let is_other = arrived.blob_size.is_some_and(|size| size != pin.size());
         if is_other || !claim.inflight().complete(&arrived.bytes, arrived.sum) {
-            return state.events.push_back(Event::Corrupt { object, pieces: (piece..piece + 1).into() });
+            return state.events.push_back(Event::Corrupt {
+                object,
+                pieces: (piece..piece + 1).into(),
+            });
         }
         self.driver.attestations.note(&object.0, piece, arrived.signed);
         self.driver.metrics.count_peers(claim.inflight().got());
@@ -70,11 +85,15 @@ impl Storer {
         if source == PieceSource::Registry {
             claim.inflight().mark_from_registry();
         }
-        // Only a piece that was read out of order has permits. Its caller wanted a small part, and others may wait for the permits.
+        // Only a piece that was read out of order has permits. Its caller wanted a small part, and others may wait for
+        // the permits.
         if !permits.is_empty() {
             return self.write(pin, claim, source, permits);
         }
-        let offloader = Offloader { driver: self.driver.clone(), pin: pin.clone() };
+        let offloader = Offloader {
+            driver: self.driver.clone(),
+            pin: pin.clone(),
+        };
         if let Err(claim) = offloader.delay(claim, source) {
             self.write(pin, claim, source, permits);
         }
@@ -153,7 +172,13 @@ impl Storer {
     fn report_lost(&self, state: &mut DriverState, UncachedPiece { pin, piece, .. }: &UncachedPiece) {
         // A later copy may have been cached.
         if !matches!(pin.look((*piece).into()), PieceLookup::Ready) {
-            self.driver.feed_all(state, [Event::Lost { object: Object(pin.digest()), piece: *piece }]);
+            self.driver.feed_all(
+                state,
+                [Event::Lost {
+                    object: Object(pin.digest()),
+                    piece: *piece,
+                }],
+            );
         }
     }
 }

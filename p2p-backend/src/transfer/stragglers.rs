@@ -1,7 +1,7 @@
 //! Notices the read of a large blob that is much slower than the others.
 //!
-//! Of hundreds of requests to an object store, some get a bad server or path. A caller reads in order, so one of them holds up all. Its
-//! rest is requested on another connection, which costs only the bytes in flight.
+//! Of hundreds of requests to an object store, some get a bad server or path. A caller reads in order, so one of them
+//! holds up all. Its rest is requested on another connection, which costs only the bytes in flight.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -43,7 +43,12 @@ pub(super) struct StepTimer<'t> {
 impl UsualTimes {
     pub(super) fn timer(&self, object: Option<Object>) -> StepTimer<'_> {
         lock(&self.0).retain(|_, (_, measured)| measured.elapsed() < MEMORY);
-        StepTimer { usual: self, object, began: Instant::now(), repeats: 0 }
+        StepTimer {
+            usual: self,
+            object,
+            began: Instant::now(),
+            repeats: 0,
+        }
     }
 }
 
@@ -60,13 +65,17 @@ impl StepTimer<'_> {
         let Some(object) = self.object else { return };
         let took = self.began.elapsed();
         let mut all = lock(&self.usual.0);
-        let usual = all.get(&(object, step)).map_or(took, |(usual, _)| (*usual * 7 + took) / 8);
+        let usual = all
+            .get(&(object, step))
+            .map_or(took, |(usual, _)| (*usual * 7 + took) / 8);
         all.insert((object, step), (usual, Instant::now()));
     }
 
     /// Runs a part of the current step; none if the request is to be repeated.
     pub(super) async fn limit<T>(&mut self, step: Step, work: impl Future<Output = T>) -> Option<T> {
-        let Some(object) = self.object.filter(|_| self.repeats < MAX_REPEATS) else { return Some(work.await) };
+        let Some(object) = self.object.filter(|_| self.repeats < MAX_REPEATS) else {
+            return Some(work.await);
+        };
         let mut work = std::pin::pin!(work);
         let mut check_at = self.began + MIN_LIMIT;
         loop {

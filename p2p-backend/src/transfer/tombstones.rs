@@ -38,7 +38,9 @@ pub(super) struct Tombstones {
 }
 
 fn seconds(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
+    time.duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
 }
 
 impl Tombstones {
@@ -68,7 +70,11 @@ impl Tombstones {
     /// repeat it to nearby ones.
     pub(super) fn audience(&self, forgotten: &[(Object, u32)]) -> Audience {
         let own = self.own();
-        if forgotten.iter().any(|(object, _)| own.contains(&object.0)) { Audience::All } else { Audience::Near }
+        if forgotten.iter().any(|(object, _)| own.contains(&object.0)) {
+            Audience::All
+        } else {
+            Audience::Near
+        }
     }
 
     /// Returns the unexpired tombstones and their remaining lifetimes. Blocks.
@@ -76,7 +82,11 @@ impl Tombstones {
         let text = input::read_text(&self.path, input::MAX_STATE).unwrap_or_default();
         let tomb = |line: &str| {
             let (digest, end) = line.split_once(' ')?;
-            let left = end.parse::<u64>().ok()?.checked_sub(seconds(now)).filter(|left| *left > 0)?;
+            let left = end
+                .parse::<u64>()
+                .ok()?
+                .checked_sub(seconds(now))
+                .filter(|left| *left > 0)?;
             Some((Object(digest.parse().ok()?), Duration::from_secs(left)))
         };
         text.lines().filter_map(tomb).collect()
@@ -107,9 +117,15 @@ impl Eraser {
         tracing::warn!(digest = %format_args!("sha256:{digest}"), "tombstone set by the operator: all members delete the blob and do not cache it for 24 h");
         self.driver.tombstones.own().insert(digest);
         self.add_tombstone(Object(digest), nydus_scheduler::TOMBSTONE_LIFETIME);
-        let (reachable, members) =
-            self.driver.peers.node().map_or((1, 1), |node| (node.gossip_reach(), node.table().len()));
-        Delivery { reachable: reachable as u64, members: members as u64 }
+        let (reachable, members) = self
+            .driver
+            .peers
+            .node()
+            .map_or((1, 1), |node| (node.gossip_reach(), node.table().len()));
+        Delivery {
+            reachable: reachable as u64,
+            members: members as u64,
+        }
     }
 
     pub(crate) fn is_forgotten(&self, digest: &Digest) -> bool {
@@ -124,7 +140,10 @@ impl Eraser {
 
     /// Applies tombstones from peers.
     pub(super) fn note_tombstones(&self, forgotten: &[(Object, u32)]) {
-        self.driver.tombstones.active().extend(forgotten.iter().map(|(object, _)| object.0));
+        self.driver
+            .tombstones
+            .active()
+            .extend(forgotten.iter().map(|(object, _)| object.0));
     }
 
     /// Removes a blob's files; a tombstoned blob is removed as soon as it has no local reader.
@@ -154,9 +173,14 @@ impl Eraser {
         }
         *kept = forgotten.to_vec();
         drop(kept);
-        self.driver.tombstones.active().retain(|digest| digests.contains(digest));
+        self.driver
+            .tombstones
+            .active()
+            .retain(|digest| digests.contains(digest));
         let own = self.clone();
-        self.driver.tasks.spawn_blocking(move || own.driver.tombstones.write(SystemTime::now()));
+        self.driver
+            .tasks
+            .spawn_blocking(move || own.driver.tombstones.write(SystemTime::now()));
     }
 }
 
@@ -174,7 +198,10 @@ mod tests {
         *tombstones.kept() = vec![(one, 100), (other, 5)];
         tombstones.write(begin);
         let later = begin + Duration::from_secs(10);
-        assert_eq!(Tombstones::new(dir.path()).read(later), [(one, Duration::from_secs(90))]);
+        assert_eq!(
+            Tombstones::new(dir.path()).read(later),
+            [(one, Duration::from_secs(90))]
+        );
         std::fs::write(dir.path().join("forgotten"), "nonsense\n\u{0} 7\n").unwrap();
         assert_eq!(tombstones.read(begin), []);
     }

@@ -1,4 +1,5 @@
-//! The last pieces that the disk has not taken. Peers get them from memory, or a crowd with full disks would read each several times.
+//! The last pieces that the disk has not taken. Peers get them from memory, or a crowd with full disks would read each
+//! several times.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -38,7 +39,11 @@ impl UncachedPieces {
     pub(super) fn insert(&mut self, new: UncachedPiece) -> Option<UncachedPiece> {
         self.remove(Object(new.pin.digest()), new.piece);
         self.0.push_back(new);
-        if self.0.len() > CAPACITY { self.0.pop_front() } else { None }
+        if self.0.len() > CAPACITY {
+            self.0.pop_front()
+        } else {
+            None
+        }
     }
 
     pub(super) fn has(&self, object: Object) -> bool {
@@ -46,7 +51,10 @@ impl UncachedPieces {
     }
 
     pub(super) fn subscribe(&self, object: Object, piece: u32) -> Option<PieceSubscription> {
-        self.0.iter().find(|held| held.is(object, piece)).map(|held| PieceSubscription::new(&held.bytes))
+        self.0
+            .iter()
+            .find(|held| held.is(object, piece))
+            .map(|held| PieceSubscription::new(&held.bytes))
     }
 
     pub(super) fn remove(&mut self, object: Object, piece: u32) {
@@ -55,6 +63,7 @@ impl UncachedPieces {
 
     /// Takes this copy of a piece, and no later one.
     pub(super) fn take(&mut self, bytes: &Arc<InflightPiece>) -> Option<UncachedPiece> {
-        self.0.remove(self.0.iter().position(|held| Arc::ptr_eq(&held.bytes, bytes))?)
+        self.0
+            .remove(self.0.iter().position(|held| Arc::ptr_eq(&held.bytes, bytes))?)
     }
 }

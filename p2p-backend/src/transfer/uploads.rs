@@ -24,14 +24,21 @@ const BUFFERED: usize = 1;
 /// Bytes of one read from the disk.
 const READ: u64 = 256 << 10;
 
-/// Dropping it ends the response. The scheduler bounds what is queued; a send fails only if the task has reported a disconnect.
+/// Dropping it ends the response. The scheduler bounds what is queued; a send fails only if the task has reported a
+/// disconnect.
 pub(super) type ResponseWriter = mpsc::UnboundedSender<ResponsePart>;
 type Connection = mpsc::Sender<Result<Bytes, BrokenOff>>;
 
 #[derive(Debug)]
 pub(super) enum ResponsePart {
     Record(Record),
-    Piece { pin: Pin, _hold: Hold, piece: u32, offset: u32, inflight: Option<PieceSubscription> },
+    Piece {
+        pin: Pin,
+        _hold: Hold,
+        piece: u32,
+        offset: u32,
+        inflight: Option<PieceSubscription>,
+    },
     Abort,
 }
 
@@ -55,7 +62,10 @@ impl PeerHandler for Uploader {
         if !self.driver.scopes.permits(&request.origin, request.object) {
             tracing::debug!(%from, origin = &*request.origin, "piece request denied: this node keeps that origin in a scope");
             let denied = Record::Message(Frame::Denied { mask: request.mask }.encode().into());
-            return connection.try_send(Ok(denied.encode())).map(|()| parts).map_err(|error| error.to_string());
+            return connection
+                .try_send(Ok(denied.encode()))
+                .map(|()| parts)
+                .map_err(|error| error.to_string());
         }
         let mut state = self.driver.state();
         state.next += 1;
@@ -65,8 +75,13 @@ impl PeerHandler for Uploader {
             state.scheduler.mark_as_bulk(incoming);
         }
         let digest = request.object.0;
-        let mut requested = Some(Event::Requested { from, incoming, request });
-        self.driver.feed_all(&mut state, requested.take_if(|_| !self.driver.store.is_asleep(&digest)));
+        let mut requested = Some(Event::Requested {
+            from,
+            incoming,
+            request,
+        });
+        self.driver
+            .feed_all(&mut state, requested.take_if(|_| !self.driver.store.is_asleep(&digest)));
         drop(state);
         self.driver.tasks.spawn(async move {
             if let Some(requested) = requested {
@@ -105,8 +120,12 @@ impl Uploader {
     /// The addresses of recent members go before the frame that names them.
     pub(super) fn answer(&self, state: &DriverState, id: IncomingId, frame: &Frame) {
         let recent = state.scheduler.new_in(frame);
-        if let Some(list) =
-            self.driver.peers.node().filter(|_| !recent.is_empty()).and_then(|node| node.introduction(&recent))
+        if let Some(list) = self
+            .driver
+            .peers
+            .node()
+            .filter(|_| !recent.is_empty())
+            .and_then(|node| node.introduction(&recent))
         {
             state.queue(id, ResponsePart::Record(Record::Introduction(list)));
         }
@@ -123,9 +142,20 @@ impl Uploader {
             PieceLookup::Absent => state.uncached.subscribe(object, piece),
             PieceLookup::Ready => None,
         };
-        inflight.iter().for_each(|subscription| subscription.piece.demand(pin.extent(piece.into())));
+        inflight
+            .iter()
+            .for_each(|subscription| subscription.piece.demand(pin.extent(piece.into())));
         let _hold = Hold::new(pin.blob(), piece.into()..u64::from(piece) + 1);
-        state.queue(id, ResponsePart::Piece { pin, _hold, piece, offset, inflight });
+        state.queue(
+            id,
+            ResponsePart::Piece {
+                pin,
+                _hold,
+                piece,
+                offset,
+                inflight,
+            },
+        );
     }
 
     /// None if the response is cut off.
@@ -144,10 +174,19 @@ impl Uploader {
                 None => return Some(()),
                 Some(ResponsePart::Abort) => return None,
                 Some(ResponsePart::Record(record)) => write(connection, record.encode()).await?,
-                Some(ResponsePart::Piece { pin, _hold, piece, offset, inflight }) => {
+                Some(ResponsePart::Piece {
+                    pin,
+                    _hold,
+                    piece,
+                    offset,
+                    inflight,
+                }) => {
                     self.send_piece(&pin, piece, offset, inflight, connection).await?;
                     // Room for another part means that the connection has taken this piece.
-                    tokio::time::timeout(WRITE_TIMEOUT, connection.reserve()).await.ok()?.ok()?;
+                    tokio::time::timeout(WRITE_TIMEOUT, connection.reserve())
+                        .await
+                        .ok()?
+                        .ok()?;
                     self.driver.feed(Event::Sent { incoming, piece });
                 }
             }
@@ -178,7 +217,10 @@ impl Uploader {
                     let within = at..extent.end.min(at + self.driver.limits.up.part(READ));
                     let bytes = self.driver.store.read(pin, piece.into(), within, true).await;
                     bytes.or_else(|| {
-                        self.driver.feed(Event::Lost { object: Object(digest), piece });
+                        self.driver.feed(Event::Lost {
+                            object: Object(digest),
+                            piece,
+                        });
                         None
                     })?
                 }

@@ -24,7 +24,8 @@ use crate::cache::narrow;
 use crate::cache::pieces::{PieceLookup, PieceSource};
 use crate::cache::store::{Inspector, Pin};
 
-/// A new caller waits this long for the check of a blob that a reader has found wrong. Every client waits longer for headers.
+/// A new caller waits this long for the check of a blob that a reader has found wrong. Every client waits longer for
+/// headers.
 const MAX_WAIT: Duration = Duration::from_secs(3);
 
 /// What a reader checks before it hands bytes on.
@@ -77,7 +78,8 @@ impl Verification {
         }
     }
 
-    /// Passes bytes to the background hash, if there is one. For the last bytes it waits for that hash instead. Cancel-safe.
+    /// Passes bytes to the background hash, if there is one. For the last bytes it waits for that hash instead.
+    /// Cancel-safe.
     pub(super) async fn feed(&mut self, bytes: &Bytes, are_last: bool) {
         let Self::Background(hash) = self else { return };
         // After a cancelled wait, the last bytes may come again in smaller parts.
@@ -89,7 +91,8 @@ impl Verification {
     }
 }
 
-/// A caller that hashes a whole blob. The cache puts its own check off until this is dropped, and then takes the caller's result.
+/// A caller that hashes a whole blob. The cache puts its own check off until this is dropped, and then takes the
+/// caller's result.
 #[derive(Debug)]
 pub(super) struct Hasher {
     driver: Arc<Driver>,
@@ -101,7 +104,11 @@ impl Hasher {
     /// Call it before the first byte is read.
     pub(super) fn new(driver: &Arc<Driver>, pin: &Pin) -> Self {
         pin.hashers.fetch_add(1, Ordering::SeqCst);
-        Self { driver: driver.clone(), pin: pin.clone(), revision: pin.revision() }
+        Self {
+            driver: driver.clone(),
+            pin: pin.clone(),
+            revision: pin.revision(),
+        }
     }
 
     pub(super) fn matched(self) {
@@ -146,23 +153,33 @@ impl Checker {
             let checker = own.clone();
             let digest = pin.digest();
             // It fails only when the runtime shuts down.
-            drop(own.driver.tasks.spawn_blocking(move || checker.drop_unless_proved(&pin, mismatches)).await);
+            drop(
+                own.driver
+                    .tasks
+                    .spawn_blocking(move || checker.drop_unless_proved(&pin, mismatches))
+                    .await,
+            );
             lock(&own.driver.refuting).remove(&digest);
             done.cancel();
         });
     }
 
-    /// Drops a blob of which a reader got wrong bytes, unless the cached copy matches its hash. It blocks while it hashes that copy.
+    /// Drops a blob of which a reader got wrong bytes, unless the cached copy matches its hash. It blocks while it
+    /// hashes that copy.
     fn drop_unless_proved(&self, pin: &Pin, mismatches: u64) {
         let is_gone = || pin.is_empty() && !self.driver.state().uncached.has(Object(pin.digest()));
         let is_dropped = !self.verify_now(pin) || (is_gone() && self.driver.store.fits(pin.size()));
-        // If the blob was dropped while the reader ran, its wrong bytes are gone already, and the cached pieces are their replacements.
+        // If the blob was dropped while the reader ran, its wrong bytes are gone already, and the cached pieces are
+        // their replacements.
         let is_replaced = pin.mismatches.load(Ordering::SeqCst) != mismatches;
         if !is_dropped && !is_replaced && !pin.proved() {
             pin.registry_only.store(true, Ordering::Relaxed);
             let pieces = (0..pin.pieces()).filter_map(narrow).collect();
             self.driver.discard(&mut self.driver.state(), &pin.digest(), &pieces);
-            self.driver.feed(Event::Corrupt { object: Object(pin.digest()), pieces });
+            self.driver.feed(Event::Corrupt {
+                object: Object(pin.digest()),
+                pieces,
+            });
             self.count_mismatch(pin);
         }
     }
@@ -174,7 +191,9 @@ impl Checker {
 
     /// Waits for the end of [`Checker::refute`]: a caller that tries again at once would get the same bytes.
     pub(super) async fn await_refutation(&self, digest: &Digest) {
-        let Some(done) = lock(&self.driver.refuting).get(digest).cloned() else { return };
+        let Some(done) = lock(&self.driver.refuting).get(digest).cloned() else {
+            return;
+        };
         if tokio::time::timeout(MAX_WAIT, done.cancelled()).await.is_err() {
             tracing::debug!(%digest, "reading a blob whose check is still running");
         }
@@ -225,12 +244,18 @@ impl Checker {
                 self.driver.metrics.finished.inc();
             }
             Verdict::Mismatch(sources) => {
-                self.driver.feed(Event::Corrupt { object, pieces: (0..pin.pieces()).filter_map(narrow).collect() });
+                self.driver.feed(Event::Corrupt {
+                    object,
+                    pieces: (0..pin.pieces()).filter_map(narrow).collect(),
+                });
                 self.driver.proofs_changed.notify_waiters();
                 let name = |(source, bytes): &(PieceSource, u64)| match source {
                     PieceSource::Registry => format!("the registry: {bytes}"),
                     PieceSource::Mirror(index) => {
-                        format!("{}: {bytes}", self.driver.upstreams.links().name(Upstream::Mirror(*index), ""))
+                        format!(
+                            "{}: {bytes}",
+                            self.driver.upstreams.links().name(Upstream::Mirror(*index), "")
+                        )
                     }
                     PieceSource::Peer(peer) => format!("peer {peer}: {bytes}"),
                     PieceSource::Earlier => format!("an earlier run: {bytes}"),
@@ -257,7 +282,11 @@ impl Checker {
     /// Checks the pieces of `blobs`, or of all, and compares complete ones with their digests. Blocks.
     pub(crate) fn verify_cache(&self, blobs: Option<HashSet<Digest>>) -> Verified {
         let blobs = blobs.unwrap_or_else(|| {
-            Inspector::of(&self.driver.store).list().into_iter().map(|(digest, ..)| digest).collect()
+            Inspector::of(&self.driver.store)
+                .list()
+                .into_iter()
+                .map(|(digest, ..)| digest)
+                .collect()
         });
         let verify = |digest: &Digest| {
             let mut result = Inspector::of(&self.driver.store).verify(digest)?;
@@ -267,6 +296,10 @@ impl Checker {
             }
             Some((digest.to_string(), result))
         };
-        blobs.iter().take_while(|_| !self.driver.tasks.is_stopping()).filter_map(verify).collect()
+        blobs
+            .iter()
+            .take_while(|_| !self.driver.tasks.is_stopping())
+            .filter_map(verify)
+            .collect()
     }
 }

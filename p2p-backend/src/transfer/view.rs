@@ -25,8 +25,9 @@ fn zone(name: &str) -> Zone {
 /// Logs the peers that are ready in `table` and not in `other`, in one line however many they are.
 fn log_changes(event: &str, table: &Table, other: &Table, me: Peer) {
     let is_ready = |member: &Member| member.standing == Standing::Ready && member.peer() != me;
-    let mut changed =
-        table.iter().filter(|member| is_ready(member) && !find(other, &member.peer()).as_ref().is_some_and(is_ready));
+    let mut changed = table
+        .iter()
+        .filter(|member| is_ready(member) && !find(other, &member.peer()).as_ref().is_some_and(is_ready));
     if let Some(first) = changed.next() {
         tracing::info!(peer = %first.peer(), address = %first.address, others = changed.count(), "{event}");
     }
@@ -46,8 +47,17 @@ pub(super) async fn watch_members(driver: Arc<Driver>, mut table: watch::Receive
         since.retain(|(peer, boot), _| find(&members, peer).is_some_and(|member| member.boot == *boot));
         let member = |member: &Member| {
             let home = member.standing == Standing::Ready;
-            let since = if home { *since.entry((member.peer(), member.boot)).or_insert(now) } else { now };
-            nydus_scheduler::Member { peer: member.peer(), zone: zone(&member.zone), since, home }
+            let since = if home {
+                *since.entry((member.peer(), member.boot)).or_insert(now)
+            } else {
+                now
+            };
+            nydus_scheduler::Member {
+                peer: member.peer(),
+                zone: zone(&member.zone),
+                since,
+                home,
+            }
         };
         view = Arc::new(view.next(members.iter().map(member).collect(), now));
         driver.peers.set_view(view.clone());
@@ -59,7 +69,10 @@ pub(super) async fn watch_members(driver: Arc<Driver>, mut table: watch::Receive
             log_changes("peer left", &before, &members, me);
             before = members.clone();
         }
-        let ready = members.iter().filter(|member| member.standing == Standing::Ready).count();
+        let ready = members
+            .iter()
+            .filter(|member| member.standing == Standing::Ready)
+            .count();
         // An empty member list before discovery starts does not mean that the node is alone.
         if !alone || known {
             driver.feed(Event::View(view.clone()));

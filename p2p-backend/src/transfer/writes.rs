@@ -34,7 +34,13 @@ pub(super) struct Write(watch::Sender<State>);
 
 impl Writes {
     pub(super) fn new() -> Self {
-        Self { state: watch::Sender::new(State { pending: 0, progress: Instant::now() }), served: RwLock::default() }
+        Self {
+            state: watch::Sender::new(State {
+                pending: 0,
+                progress: Instant::now(),
+            }),
+            served: RwLock::default(),
+        }
     }
 
     /// None if the piece must be passed on without being cached.
@@ -67,7 +73,11 @@ impl Writes {
         let mut changes = self.state.subscribe();
         loop {
             let State { pending, progress } = *changes.borrow_and_update();
-            if pending < MAX_PENDING || tokio::time::timeout_at(progress + HUNG, changes.changed()).await.is_err() {
+            if pending < MAX_PENDING
+                || tokio::time::timeout_at(progress + HUNG, changes.changed())
+                    .await
+                    .is_err()
+            {
                 return;
             }
         }
@@ -88,7 +98,12 @@ impl Writes {
 
 impl Drop for Write {
     fn drop(&mut self) {
-        self.0.send_modify(|state| *state = State { pending: state.pending - 1, progress: Instant::now() });
+        self.0.send_modify(|state| {
+            *state = State {
+                pending: state.pending - 1,
+                progress: Instant::now(),
+            }
+        });
     }
 }
 
@@ -100,8 +115,9 @@ mod tests {
     async fn hung_disk_is_waited_for_once_and_bypassed_until_it_writes() {
         let writes = Writes::new();
         tokio::time::sleep(10 * HUNG).await;
-        let mut pending: Vec<Write> =
-            (0..=MAX_PENDING).map(|_| writes.begin().expect("an idle disk does not hang")).collect();
+        let mut pending: Vec<Write> = (0..=MAX_PENDING)
+            .map(|_| writes.begin().expect("an idle disk does not hang"))
+            .collect();
         assert!(!writes.are_behind());
 
         let began = Instant::now();

@@ -65,7 +65,12 @@ pub(super) fn partial(size: u64, left: Range<u64>, body: Payload, call: &Call<'_
     if left.is_empty() {
         let by = call.registry.to_owned();
         let status = StatusCode::RANGE_NOT_SATISFIABLE;
-        return Err(UpstreamError::Refused { by, status, challenges: Vec::new(), body: Bytes::new() });
+        return Err(UpstreamError::Refused {
+            by,
+            status,
+            challenges: Vec::new(),
+            body: Bytes::new(),
+        });
     }
     let mut headers = HeaderMap::new();
     headers.insert(CONTENT_LENGTH, (left.end - left.start).into());
@@ -74,5 +79,12 @@ pub(super) fn partial(size: u64, left: Range<u64>, body: Payload, call: &Call<'_
     }
     let registry = call.registry.to_owned();
     let path = call.path.to_owned();
-    Ok(Answer { status: StatusCode::PARTIAL_CONTENT, headers, via: Upstream::Registry, registry, path, body })
+    Ok(Answer {
+        status: StatusCode::PARTIAL_CONTENT,
+        headers,
+        via: Upstream::Registry,
+        registry,
+        path,
+        body,
+    })
 }

@@ -1,8 +1,9 @@
 //! Knows for which host a caller's token is.
 //!
-//! A token does not say so, and a caller gets new ones from the realm of a challenge that may be days old. So the challenges of only one
-//! host are relayed for each repository. That choice is saved, and lasts until the registry has other hosts. From then on even a sole host
-//! gets no token before it has challenged a caller. Our own clients also say whose challenge they answer, which the proxy checks.
+//! A token does not say so, and a caller gets new ones from the realm of a challenge that may be days old. So the
+//! challenges of only one host are relayed for each repository. That choice is saved, and lasts until the registry has
+//! other hosts. From then on even a sole host gets no token before it has challenged a caller. Our own clients also say
+//! whose challenge they answer, which the proxy checks.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -71,7 +72,8 @@ impl Challengers {
         chosen(&read_lock(&self.registries), call, hosts)
     }
 
-    /// Returns whether the challenge of the host at `index` may be relayed, and chooses that host if none is chosen yet.
+    /// Returns whether the challenge of the host at `index` may be relayed, and chooses that host if none is chosen
+    /// yet.
     pub(super) async fn choose(self: &Arc<Self>, call: &Call<'_>, hosts: &[String], index: usize) -> bool {
         {
             let mut registries = write_lock(&self.registries);
@@ -83,7 +85,10 @@ impl Challengers {
             }
             let choices = registries.entry(call.registry.to_owned()).or_default();
             if choices.hosts != hosts {
-                *choices = Choices { hosts: hosts.to_vec(), repositories: BTreeMap::new() };
+                *choices = Choices {
+                    hosts: hosts.to_vec(),
+                    repositories: BTreeMap::new(),
+                };
             }
             if call.repo == PING && choices.repositories.values().any(|other| *other != index) {
                 return false;
@@ -93,8 +98,9 @@ impl Challengers {
             }
         }
         let own = self.clone();
-        if let Err(error) =
-            tokio::task::spawn_blocking(move || own.save()).await.unwrap_or_else(|join| Err(join.into()))
+        if let Err(error) = tokio::task::spawn_blocking(move || own.save())
+            .await
+            .unwrap_or_else(|join| Err(join.into()))
         {
             tracing::warn!(path = %self.path.display(), %error, "cannot save; callers have to log in anew after a restart");
         }
@@ -137,6 +143,14 @@ fn chosen(registries: &BTreeMap<String, Choices>, call: &Call<'_>, hosts: &[Stri
     }
     let choices = known.filter(|choices| choices.hosts == hosts);
     let saved = choices.and_then(|choices| choices.repositories.get(call.repo).or(choices.repositories.get(PING)));
-    let is_full = || registries.values().map(|choices| choices.repositories.len()).sum::<usize>() >= MAX_REPOSITORIES;
-    saved.copied().or_else(|| (call.repo != PING && is_full()).then_some(last))
+    let is_full = || {
+        registries
+            .values()
+            .map(|choices| choices.repositories.len())
+            .sum::<usize>()
+            >= MAX_REPOSITORIES
+    };
+    saved
+        .copied()
+        .or_else(|| (call.repo != PING && is_full()).then_some(last))
 }

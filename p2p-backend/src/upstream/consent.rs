@@ -1,6 +1,7 @@
 //! Which answers of a registry show that a caller may read a blob or a manifest.
 //!
-//! Only a final answer does. A redirect does not: some registries redirect every request, and others redirect to a login page.
+//! Only a final answer does. A redirect does not: some registries redirect every request, and others redirect to a
+//! login page.
 
 use http::header::{CONTENT_TYPE, RANGE};
 use http::{HeaderMap, StatusCode};
@@ -47,7 +48,10 @@ impl Consent {
             }
             answer => answer?,
         };
-        let malformed = |reason: &str| RegistryError::Form { url: path.to_owned(), reason: reason.into() };
+        let malformed = |reason: &str| RegistryError::Form {
+            url: path.to_owned(),
+            reason: reason.into(),
+        };
         let status = answer.status();
         let headers = answer.headers().clone();
         if let Some(reason) = no_blob(&headers) {
@@ -82,7 +86,9 @@ impl Consent {
         let is_markup = body.peeked().trim_ascii_start().starts_with(b"<");
         match body.peek(MAX_MESSAGE).await? {
             None if !is_markup => Ok(Self { size }),
-            Some(bytes) if is_content(path, bytes) => Ok(Self { size: Some(bytes.len() as u64) }),
+            Some(bytes) if is_content(path, bytes) => Ok(Self {
+                size: Some(bytes.len() as u64),
+            }),
             _ => Err(RegistryError::Form {
                 url: path.to_owned(),
                 reason: "with bytes that do not match the digest: is a login page or proxy in between?".into(),
@@ -110,18 +116,29 @@ fn is_binary(bytes: &[u8]) -> bool {
 
 /// Whether `bytes` have the digest with which `path` ends.
 fn is_content(path: &str, bytes: &[u8]) -> bool {
-    let digest = path.rsplit_once("/sha256:").and_then(|(_, hex)| hex.parse::<Digest>().ok());
+    let digest = path
+        .rsplit_once("/sha256:")
+        .and_then(|(_, hex)| hex.parse::<Digest>().ok());
     digest == Some(Algorithm::Sha256.digest(bytes))
 }
 
 /// Whether the body has a type in which servers write errors. The configuration of an image may have one too.
 pub(super) fn is_message(headers: &HeaderMap) -> bool {
-    headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).is_some_and(is_message_type)
+    headers
+        .get(CONTENT_TYPE)
+        .and_then(|kind| kind.to_str().ok())
+        .is_some_and(is_message_type)
 }
 
 pub(crate) fn is_message_type(kind: &str) -> bool {
     let kind = kind.to_ascii_lowercase();
-    ["text/", "application/json", "application/problem", "application/xml", "application/xhtml"]
-        .iter()
-        .any(|prefix| kind.starts_with(prefix))
+    [
+        "text/",
+        "application/json",
+        "application/problem",
+        "application/xml",
+        "application/xhtml",
+    ]
+    .iter()
+    .any(|prefix| kind.starts_with(prefix))
 }

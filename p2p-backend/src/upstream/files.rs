@@ -10,7 +10,8 @@ use super::source::question::{Outcome, SourceError};
 use super::source::{Resolved, Source, file_name};
 use crate::origin::Credential;
 
-/// The parameters with which S3, Google Cloud Storage, CloudFront, Azure, OSS, OBS and COS sign a URL, and containerd's `ns`.
+/// The parameters with which S3, Google Cloud Storage, CloudFront, Azure, OSS, OBS and COS sign a URL, and containerd's
+/// `ns`.
 const SIGNING: &str = "signature expires awsaccesskeyid googleaccessid key-pair-id policy sig se st sp spr sr sv si skoid sktid skt ske \
     sks skv ossaccesskeyid securitytoken security-token accesskeyid q-sign-algorithm q-ak q-sign-time q-key-time q-header-list \
     q-url-param-list q-signature x-cos-security-token x-obs-date x-obs-security-token x-oss-signature-version x-oss-credential \
@@ -19,7 +20,10 @@ const SIGNING_PREFIXES: [&str; 2] = ["x-amz-", "x-goog-"];
 
 /// Returns the URL of a file as its caller has spelled it. A signature for S3 is over the canonical path.
 pub(crate) fn url(source: &Source, locator: &str, credential: &Credential) -> Url {
-    let spelling = credential.spelling.as_deref().filter(|_| !source.client.signs(credential));
+    let spelling = credential
+        .spelling
+        .as_deref()
+        .filter(|_| !source.client.signs(credential));
     source.url(spelling.unwrap_or(locator), credential.query.as_deref())
 }
 
@@ -32,9 +36,22 @@ pub(crate) async fn describe(
 ) -> Outcome {
     let canonical = async {
         credential.spelling.as_deref().filter(|spelling| *spelling != locator)?;
-        source.copy(&file_name(locator), &Credential { spelling: None, ..credential.clone() }).await
+        source
+            .copy(
+                &file_name(locator),
+                &Credential {
+                    spelling: None,
+                    ..credential.clone()
+                },
+            )
+            .await
     };
-    source.document_or(source.about_file(locator, credential).revalidated(revalidates), canonical).await
+    source
+        .document_or(
+            source.about_file(locator, credential).revalidated(revalidates),
+            canonical,
+        )
+        .await
 }
 
 pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credential) -> Result<Resolved, SourceError> {
@@ -44,10 +61,17 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
         &mut document,
         &format!(
             "{locator}?{}",
-            selectors(credential.query.as_deref().unwrap_or_default(), credential.filter.as_deref())
+            selectors(
+                credential.query.as_deref().unwrap_or_default(),
+                credential.filter.as_deref()
+            )
         ),
     );
-    Ok(Resolved { document, url, permanent: None })
+    Ok(Resolved {
+        document,
+        url,
+        permanent: None,
+    })
 }
 
 /// Returns the parameters of a query that may select the content.

@@ -1,8 +1,8 @@
 //! Reads a registry at the hosts that the node has for it, in their order.
 //!
-//! A caller has one `Authorization`, for the challenge that it got. So a host before the last is asked anonymously, with a token of
-//! the mirror's own if need be. The first host that refuses this is the caller's: its challenge is relayed, and no other host sees
-//! the answer to it ([`Challengers`]).
+//! A caller has one `Authorization`, for the challenge that it got. So a host before the last is asked anonymously,
+//! with a token of the mirror's own if need be. The first host that refuses this is the caller's: its challenge is
+//! relayed, and no other host sees the answer to it ([`Challengers`]).
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -30,7 +30,11 @@ pub(crate) fn is_own_host(url: &Url, listen: SocketAddr) -> bool {
 }
 
 pub(super) fn own_address(listen: SocketAddr) -> String {
-    if listen.ip().is_unspecified() { format!("localhost:{}", listen.port()) } else { listen.to_string() }
+    if listen.ip().is_unspecified() {
+        format!("localhost:{}", listen.port())
+    } else {
+        listen.to_string()
+    }
 }
 
 /// The node's hosts, as this mirror may use them.
@@ -46,10 +50,15 @@ impl Table {
     pub(super) fn of(&self, registry: &str) -> Vec<Host> {
         let mut hosts = self.hosts.of(registry);
         hosts.retain(|host| !host.url().is_some_and(|url| is_own_host(&url, self.listen)));
-        if hosts.is_empty() { vec![self.bare_host(None)] } else { hosts }
+        if hosts.is_empty() {
+            vec![self.bare_host(None)]
+        } else {
+            hosts
+        }
     }
 
-    /// Returns the host for a registry that has this `url` in the mirror's configuration, if it gains containerd's proxy or account.
+    /// Returns the host for a registry that has this `url` in the mirror's configuration, if it gains containerd's
+    /// proxy or account.
     pub(super) fn at(&self, registry: &str, url: &Url) -> Option<Host> {
         let host = self.bare_host(Some(format!("{}/v2", url.origin().ascii_serialization())));
         let is_registry = url.path() == "/" && !host.is_foreign_to(registry);
@@ -58,7 +67,11 @@ impl Table {
     }
 
     fn bare_host(&self, root: Option<String>) -> Host {
-        Host { root, proxy: self.hosts.proxy.clone(), ..Host::default() }
+        Host {
+            root,
+            proxy: self.hosts.proxy.clone(),
+            ..Host::default()
+        }
     }
 
     /// Returns the account in containerd's configuration for a host, if that is lent.
@@ -98,8 +111,13 @@ impl Table {
             let client = Client::for_host(registry, host, options)?;
             let mut link = Link::new(client.host().to_owned(), client, true, has_account);
             link.may_be_mirror = is_foreign;
-            links.push(HostLink { link, host: host.clone(), silent_since: Mutex::default() });
-            // containerd goes no further if this host serves it. Only the mirror may be refused, and its callers then read for themselves.
+            links.push(HostLink {
+                link,
+                host: host.clone(),
+                silent_since: Mutex::default(),
+            });
+            // containerd goes no further if this host serves it. Only the mirror may be refused, and its callers then
+            // read for themselves.
             if host.is_stripped {
                 break;
             }
@@ -128,7 +146,11 @@ impl HostLink {
     }
 
     async fn timed<T>(&self, request: impl Future<Output = Result<T, RegistryError>>) -> Result<T, RegistryError> {
-        let mut wait = Wait { host: self, began: Instant::now(), is_answered: false };
+        let mut wait = Wait {
+            host: self,
+            began: Instant::now(),
+            is_answered: false,
+        };
         let outcome = request.await;
         wait.is_answered = !matches!(outcome, Err(RegistryError::Http(_)));
         outcome
@@ -161,9 +183,14 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
 ) -> Result<T, RegistryError> {
     let (candidates, roots) = candidates(link);
     let chosen = challengers.of(call, &roots);
-    let server = chosen.and_then(|index| candidates.get(index)).map(|host| host.client.host());
+    let server = chosen
+        .and_then(|index| candidates.get(index))
+        .map(|host| host.client.host());
     // Without its token, a caller is challenged anew.
-    let call = &Call { authorization: challengers.authorization(call, server), ..call.clone() };
+    let call = &Call {
+        authorization: challengers.authorization(call, server),
+        ..call.clone()
+    };
     if link.hosts.is_empty() {
         let error = match ask(link, call.clone()).await {
             Ok(answer) => return Ok(answer),
@@ -179,10 +206,16 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
 
     let mut errors = Vec::new();
     for host in hosts {
-        let index = candidates.iter().position(|candidate| std::ptr::eq(*candidate, &raw const host.link));
+        let index = candidates
+            .iter()
+            .position(|candidate| std::ptr::eq(*candidate, &raw const host.link));
         let is_callers = index.is_some_and(|index| index == chosen.unwrap_or(candidates.len() - 1));
         if !is_callers || call.as_mirror {
-            let anonymous = Call { authorization: None, as_mirror: true, ..call.clone() };
+            let anonymous = Call {
+                authorization: None,
+                as_mirror: true,
+                ..call.clone()
+            };
             let error = match host.timed(Box::pin(ask(&host.link, anonymous))).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
@@ -214,7 +247,9 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
         errors.insert(0, error);
     }
     // A denial must not pass for an outage, in which old grants count. Content is missing only if every host says so.
-    let error = errors.into_iter().min_by_key(|error| (!is_denial(error), !error.is_transient()));
+    let error = errors
+        .into_iter()
+        .min_by_key(|error| (!is_denial(error), !error.is_transient()));
     Err(error.unwrap_or_else(|| {
         let why =
             "hosts.toml has no host for this request that the mirror may use; see `capabilities` and mirror.lend_hosts";
@@ -234,8 +269,13 @@ fn candidates(link: &Link) -> (Vec<&Link>, Vec<String>) {
     if link.hosts.is_empty() {
         return (vec![link], vec![own()]);
     }
-    let hosts = link.hosts.iter().filter(|host| host.host.pulls && !host.host.is_ignored_by_cri);
-    hosts.map(|host| (&host.link, host.host.root.clone().unwrap_or_else(own))).unzip()
+    let hosts = link
+        .hosts
+        .iter()
+        .filter(|host| host.host.pulls && !host.host.is_ignored_by_cri);
+    hosts
+        .map(|host| (&host.link, host.host.root.clone().unwrap_or_else(own)))
+        .unzip()
 }
 
 fn is_challenge(error: &RegistryError) -> bool {

@@ -1,4 +1,5 @@
-//! Finds the files of a Hugging Face hub: `REPO/resolve/REVISION/PATH`. Their ETag is the sha256 of an LFS file, and else git's id.
+//! Finds the files of a Hugging Face hub: `REPO/resolve/REVISION/PATH`. Their ETag is the sha256 of an LFS file, and
+//! else git's id.
 
 pub(crate) mod branches;
 pub(crate) mod consent;
@@ -51,12 +52,18 @@ pub(super) struct Memory {
 
 /// Whether an `Authorization` holds a token of huggingface.co, by itself or as a password.
 pub(super) fn is_token(authorization: &HeaderValue) -> bool {
-    let Some((scheme, value)) = authorization.to_str().ok().and_then(|text| text.split_once(' ')) else { return false };
+    let Some((scheme, value)) = authorization.to_str().ok().and_then(|text| text.split_once(' ')) else {
+        return false;
+    };
     let password = || {
         let account = base64::engine::general_purpose::STANDARD.decode(value.trim()).ok()?;
         Some(String::from_utf8(account).ok()?.split_once(':')?.1.to_owned())
     };
-    let secret = if scheme.eq_ignore_ascii_case("basic") { password() } else { Some(value.to_owned()) };
+    let secret = if scheme.eq_ignore_ascii_case("basic") {
+        password()
+    } else {
+        Some(value.to_owned())
+    };
     secret.is_some_and(|secret| secret.trim_start().starts_with("hf_"))
 }
 
@@ -100,15 +107,22 @@ pub(crate) fn permanent(place: Place<'_>, document: &Document) -> Option<String>
 
 pub(crate) fn object_of(etag: &str) -> Option<Object> {
     let hash = hex::decode(etag).ok()?;
-    let sha256 =
-        hash[..].try_into().map(|hash| Object(Digest(hash))).ok().filter(|object| object.check() == Check::Sha256);
+    let sha256 = hash[..]
+        .try_into()
+        .map(|hash| Object(Digest(hash)))
+        .ok()
+        .filter(|object| object.check() == Check::Sha256);
     sha256.or_else(|| hash[..].try_into().map(Object::git).ok())
 }
 
 /// Asks with HEAD: the signature in the redirect of a GET would hold for its range only.
 pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credential) -> Result<Resolved, SourceError> {
-    let Route::File(place) = Route::of(locator) else { return Err(SourceError::Route) };
-    let listed = listed::find(source, place, credential).await.map(|entry| (entry.hash, entry.size));
+    let Route::File(place) = Route::of(locator) else {
+        return Err(SourceError::Route);
+    };
+    let listed = listed::find(source, place, credential)
+        .await
+        .map(|entry| (entry.hash, entry.size));
     let asked = Instant::now();
     let mut commit = None;
     let mut etag = None;
@@ -116,18 +130,29 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
     let mut states_hash = false;
     // The redirect describes the file. The ETag of its target has 64 digits too, but is not the sha256.
     let note = |response: &reqwest::Response| {
-        let text = |name| response.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
+        let text = |name| {
+            response
+                .headers()
+                .get(name)
+                .and_then(|value| value.to_str().ok())
+                .map(str::to_owned)
+        };
         commit = text(COMMIT).or(commit.take());
         // Without a commit it may be the redirect of a renamed repository, which anyone gets.
         let (listed_etag, listed_size) = listed.clone().filter(|_| commit.is_some()).unzip();
         etag = text("x-linked-etag").or(etag.take()).or(listed_etag);
         states_hash |= text("x-linked-etag").is_some();
-        size = text("x-linked-size").and_then(|size| size.parse().ok()).or(size).or(listed_size);
+        size = text("x-linked-size")
+            .and_then(|size| size.parse().ok())
+            .or(size)
+            .or(listed_size);
         // Any other redirect may lead to a refusal or to a login page.
         commit.is_some() && states_hash && size.is_some()
     };
-    let response =
-        source.client.send_until(Outgoing::new(Method::HEAD, source.url(locator, None)), credential, note).await?;
+    let response = source
+        .client
+        .send_until(Outgoing::new(Method::HEAD, source.url(locator, None)), credential, note)
+        .await?;
     let mut document = describe(&response);
     let target = location(&response);
     // A file of a repository may be a web page, but then the hub describes it.
@@ -151,10 +176,23 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
     document.set_header(COMMIT, commit);
     let url = target.unwrap_or_else(|| response.url().clone());
     if document.status().is_success() {
-        let text = |name| response.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
-        let etag = etag.or_else(|| text("x-linked-etag")).or_else(|| text(ETAG.as_str())).unwrap_or_default();
+        let text = |name| {
+            response
+                .headers()
+                .get(name)
+                .and_then(|value| value.to_str().ok())
+                .map(str::to_owned)
+        };
+        let etag = etag
+            .or_else(|| text("x-linked-etag"))
+            .or_else(|| text(ETAG.as_str()))
+            .unwrap_or_default();
         let etag = etag.trim_start_matches("W/").trim_matches('"');
-        let no_hash = || source.client.invalid("states no sha256 or git id for the file; is its `url` that of a hub?");
+        let no_hash = || {
+            source
+                .client
+                .invalid("states no sha256 or git id for the file; is its `url` that of a hub?")
+        };
         document.head.object = Some(object_of(etag).ok_or_else(no_hash)?.0.0);
         document.set_header(ETAG.as_str(), Some(format!("\"{etag}\"")));
         let size = size.or_else(|| text("x-linked-size")?.parse().ok());
@@ -169,5 +207,9 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
         Box::pin(deliveries::note(source, place, object, true)).await;
     }
     learn(source, place, credential, &document, asked).await;
-    Ok(Resolved { permanent: permanent(place, &document).filter(|_| !document.head.is_refusal), document, url })
+    Ok(Resolved {
+        permanent: permanent(place, &document).filter(|_| !document.head.is_refusal),
+        document,
+        url,
+    })
 }

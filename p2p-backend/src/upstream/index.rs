@@ -41,31 +41,47 @@ async fn newest_page(source: &Source, project: &str, credential: &Credential) ->
 }
 
 fn asked(page: &Document) -> u128 {
-    page.header(ASKED).and_then(|time| time.parse().ok()).unwrap_or(u128::from(page.head.fetched) * 1_000_000_000)
+    page.header(ASKED)
+        .and_then(|time| time.parse().ok())
+        .unwrap_or(u128::from(page.head.fetched) * 1_000_000_000)
 }
 
 /// Returns the names and hashes of a page's files. Their links may be signed anew each time.
 fn files_of(page: &Document) -> BTreeSet<(&[u8], &[u8])> {
-    let rows = page.table.split(|byte| *byte == b'\n').map(|line| line.split(|byte| *byte == b'\t'));
+    let rows = page
+        .table
+        .split(|byte| *byte == b'\n')
+        .map(|line| line.split(|byte| *byte == b'\t'));
     rows.filter_map(|mut fields| fields.next().zip(fields.nth(1))).collect()
 }
 
-/// Returns the question about a page, for which a copy does not do if a later one in the other format has replaced or removed a file.
+/// Returns the question about a page, for which a copy does not do if a later one in the other format has replaced or
+/// removed a file.
 pub(crate) async fn about_page(
     source: &Arc<Source>,
     project: &str,
     format: Format,
     credential: &Credential,
 ) -> Question {
-    let other = if format == Format::Json { Format::Html } else { Format::Json };
-    let other = source.stored(&page_name(project, other), credential).await.filter(|other| !other.head.is_refusal);
+    let other = if format == Format::Json {
+        Format::Html
+    } else {
+        Format::Json
+    };
+    let other = source
+        .stored(&page_name(project, other), credential)
+        .await
+        .filter(|other| !other.head.is_refusal);
     let is_current = move |copy: &Document| {
-        other.as_ref().is_none_or(|other| asked(other) <= asked(copy) || files_of(copy).is_subset(&files_of(other)))
+        other
+            .as_ref()
+            .is_none_or(|other| asked(other) <= asked(copy) || files_of(copy).is_subset(&files_of(other)))
     };
     request_page(source, project, format, credential).accepting(is_current)
 }
 
-/// Whether the index lets this node's copy of a page be reused. A client of a private index expects what it has just uploaded.
+/// Whether the index lets this node's copy of a page be reused. A client of a private index expects what it has just
+/// uploaded.
 pub(crate) async fn is_reusable(source: &Source, question: &Question, credential: &Credential) -> bool {
     let max_age = |page: &Document| {
         let mut directives = page.header(CACHE_CONTROL.as_str())?.split(',');
@@ -85,12 +101,18 @@ fn request_page(source: &Arc<Source>, project: &str, format: Format, credential:
     Question::new(page_name(&project, format), credential, move |before| async move {
         let url = own.url(format!("{project}/").trim_start_matches('/'), None);
         let request = Outgoing::new(Method::GET, url).with(ACCEPT, Some(format.accept()));
-        let request = request.with(IF_NONE_MATCH, before.as_ref().and_then(|before| before.header_value(ORIGIN_ETAG)));
+        let request = request.with(
+            IF_NONE_MATCH,
+            before.as_ref().and_then(|before| before.header_value(ORIGIN_ETAG)),
+        );
         let now = UNIX_EPOCH.elapsed().ok().map(|time| time.as_nanos().to_string());
         let received = own.client.receive(request, &theirs).await?;
         let mut document = received.document;
         document.set_header(ASKED, now.clone());
-        let caching = received.headers.get(CACHE_CONTROL).and_then(|value| value.to_str().ok());
+        let caching = received
+            .headers
+            .get(CACHE_CONTROL)
+            .and_then(|value| value.to_str().ok());
         document.set_header(CACHE_CONTROL.as_str(), caching.map(str::to_ascii_lowercase));
         match (document.status(), before) {
             (StatusCode::NOT_MODIFIED, Some(mut before)) => {
@@ -100,17 +122,25 @@ fn request_page(source: &Arc<Source>, project: &str, format: Format, credential:
             (StatusCode::OK, _) => {}
             _ if document.head.is_refusal => return Ok(document),
             (status, _) => {
-                return Err(own.client.invalid(format!("answers a request for a page with {status}")).into());
+                return Err(own
+                    .client
+                    .invalid(format!("answers a request for a page with {status}"))
+                    .into());
             }
         }
         let sent = Format::of(document.header(CONTENT_TYPE.as_str()));
         let body = document.body.clone();
         let rewrite = move || page::rewrite(&body, sent, &received.url, &project);
-        let page = tokio::task::spawn_blocking(rewrite).await.unwrap_or_else(|error| Err(error.to_string()));
+        let page = tokio::task::spawn_blocking(rewrite)
+            .await
+            .unwrap_or_else(|error| Err(error.to_string()));
         let page = page.map_err(|reason| own.client.invalid(reason))?;
         (document.body, document.table) = (page.body.into(), page.table.into());
         document.set_header(ORIGIN_ETAG, document.header(ETAG.as_str()).map(str::to_owned));
-        document.set_header(ETAG.as_str(), Some(format!("\"{}\"", hex::encode(&document.sum()[..16]))));
+        document.set_header(
+            ETAG.as_str(),
+            Some(format!("\"{}\"", hex::encode(&document.sum()[..16]))),
+        );
         Ok(document)
     })
 }
@@ -131,7 +161,8 @@ fn link_in(page: &Document, locator: &str) -> Option<(Url, String)> {
     Some((url, (*row.get(column)?).to_owned()))
 }
 
-/// Returns the document of a file. A copy does only while it agrees with the last page that this node has got for the caller.
+/// Returns the document of a file. A copy does only while it agrees with the last page that this node has got for the
+/// caller.
 pub(crate) async fn describe_file(
     source: &Arc<Source>,
     locator: &str,
@@ -141,7 +172,9 @@ pub(crate) async fn describe_file(
     let question = source.about_file(locator, credential);
     let mut unlisted_since = None;
     for project in projects_of(locator) {
-        let Some(page) = newest_page(source, &project, credential).await else { continue };
+        let Some(page) = newest_page(source, &project, credential).await else {
+            continue;
+        };
         let Some((_, hash)) = link_in(&page, locator) else {
             unlisted_since = unlisted_since.max(Some(page.head.fetched));
             continue;
@@ -151,10 +184,14 @@ pub(crate) async fn describe_file(
         // That concerns a refusal, and a file without a hash.
         let is_older = before.is_some_and(|before| before.head.fetched <= page.head.fetched);
         let agrees = move |copy: &Document| !copy.head.is_immutable || copy.object() == stated;
-        return source.document(question.revalidated(revalidates || is_older).accepting(agrees)).await;
+        return source
+            .document(question.revalidated(revalidates || is_older).accepting(agrees))
+            .await;
     }
     let is_newer = move |copy: &Document| copy.head.is_refusal || Some(copy.head.fetched) > unlisted_since;
-    source.document(question.revalidated(revalidates).accepting(is_newer)).await
+    source
+        .document(question.revalidated(revalidates).accepting(is_newer))
+        .await
 }
 
 /// Returns the address and the hash that a project's page gives for a file, or else the refusal.
@@ -167,8 +204,10 @@ async fn find(
         // The link may be from a newer page, which another node has.
         for revalidates in [false, true] {
             // With a peer's page this node could be made to attest another file.
-            let question =
-                about_page(source, &project, Format::Json, credential).await.revalidated(revalidates).without_peers();
+            let question = about_page(source, &project, Format::Json, credential)
+                .await
+                .revalidated(revalidates)
+                .without_peers();
             let page = source.document(question).await?;
             match link_in(&page, locator) {
                 Some(found) => return Ok(Ok(found)),
@@ -184,7 +223,11 @@ async fn find(
             }
         }
     }
-    let head = Head { status: StatusCode::NOT_FOUND.as_u16(), is_refusal: true, ..Head::default() };
+    let head = Head {
+        status: StatusCode::NOT_FOUND.as_u16(),
+        is_refusal: true,
+        ..Head::default()
+    };
     Ok(Err(Document {
         head,
         body: "nydus-p2p: no page of this package index links to the file\n".into(),
@@ -199,7 +242,13 @@ pub(crate) async fn resolve(
 ) -> Result<Resolved, SourceError> {
     let (url, hash) = match find(source, locator, credential).await? {
         Ok(found) => found,
-        Err(document) => return Ok(Resolved { document, url: source.client.url.clone(), permanent: None }),
+        Err(document) => {
+            return Ok(Resolved {
+                document,
+                url: source.client.url.clone(),
+                permanent: None,
+            });
+        }
     };
     // A listing grants nothing.
     let mut document = source.client.probe(&url, credential).await?;
@@ -207,9 +256,16 @@ pub(crate) async fn resolve(
         // Some servers call a `.tar.gz` an encoded tar; the hash is that of the packed bytes.
         document.set_header(CONTENT_ENCODING.as_str(), None);
     }
-    match hash.parse().ok().map(Object).filter(|object| object.check() == Check::Sha256) {
+    match hash
+        .parse()
+        .ok()
+        .map(Object)
+        .filter(|object| object.check() == Check::Sha256)
+    {
         // The hash is that of the decoded bytes, which the client checks.
-        _ if document.header(CONTENT_ENCODING.as_str()).is_some_and(|encoding| encoding != "identity") => {}
+        _ if document
+            .header(CONTENT_ENCODING.as_str())
+            .is_some_and(|encoding| encoding != "identity") => {}
         Some(Object(digest)) if is_message(source, &url, credential, &document, digest).await? => {}
         Some(Object(digest)) if document.head.size.is_some() => {
             (document.head.object, document.head.is_immutable) = (Some(digest.0), true);
@@ -217,10 +273,15 @@ pub(crate) async fn resolve(
         }
         _ => source.name_by_etag(&mut document, locator),
     }
-    Ok(Resolved { document, url, permanent: None })
+    Ok(Resolved {
+        document,
+        url,
+        permanent: None,
+    })
 }
 
-/// Whether the host has a short text in place of the file, such as a request to log in. That is passed through, and opens nothing.
+/// Whether the host has a short text in place of the file, such as a request to log in. That is passed through, and
+/// opens nothing.
 async fn is_message(
     source: &Source,
     url: &Url,
@@ -232,10 +293,16 @@ async fn is_message(
     if !is_text || document.head.size.is_none_or(|size| size > MAX_MESSAGE as u64) {
         return Ok(false);
     }
-    let response = source.client.send(Outgoing::new(Method::GET, url.clone()), credential).await?;
+    let response = source
+        .client
+        .send(Outgoing::new(Method::GET, url.clone()), credential)
+        .await?;
     successful(describe(&response))?;
     let mut body = source.client.client.http().body(response);
-    let text = body.peek(MAX_MESSAGE).await.map_err(|error| UpstreamError::of(&source.client.label(), error.into()))?;
+    let text = body
+        .peek(MAX_MESSAGE)
+        .await
+        .map_err(|error| UpstreamError::of(&source.client.label(), error.into()))?;
     source.client.received.inc_by(text.map_or(0, |text| text.len() as u64));
     Ok(text.is_none_or(|text| Algorithm::Sha256.digest(text) != sha256))
 }
@@ -244,8 +311,13 @@ async fn is_message(
 pub(crate) fn read_page(bytes: &[u8]) {
     let url = Url::parse("https://index.example/simple/a/").expect("a URL");
     for (format, project) in [(Format::Json, "a"), (Format::Html, "a"), (Format::Html, "")] {
-        let Ok(page) = page::rewrite(bytes, format, &url, project) else { continue };
-        assert!(page.table.lines().all(|line| line.split('\t').count() == 4), "a link has broken the table");
+        let Ok(page) = page::rewrite(bytes, format, &url, project) else {
+            continue;
+        };
+        assert!(
+            page.table.lines().all(|line| line.split('\t').count() == 4),
+            "a link has broken the table"
+        );
         assert!(
             format == Format::Html || page::rewrite(&page.body, format, &url, project).is_ok(),
             "the written page is malformed"

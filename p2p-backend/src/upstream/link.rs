@@ -27,7 +27,10 @@ pub(super) struct Received(pub(super) Counter, pub(super) Option<Counter>);
 
 impl Received {
     pub(super) fn inc_by(&self, bytes: u64) {
-        self.1.iter().chain([&self.0]).for_each(|counter| _ = counter.inc_by(bytes));
+        self.1
+            .iter()
+            .chain([&self.0])
+            .for_each(|counter| _ = counter.inc_by(bytes));
     }
 }
 
@@ -107,7 +110,8 @@ impl Link {
         *lock(&self.last_pause) = Some(Instant::now());
     }
 
-    /// A new connection mends one that is stuck. If that pauses too, the upstream does so by habit, and only waiting helps.
+    /// A new connection mends one that is stuck. If that pauses too, the upstream does so by habit, and only waiting
+    /// helps.
     pub(super) fn allow_for_pauses(&self, body: &mut Body) {
         let last_pause = *lock(&self.last_pause);
         if last_pause.is_some_and(|pause| pause.elapsed() < PAUSE_MEMORY) {
@@ -118,11 +122,16 @@ impl Link {
     /// Describes a failure of the last minute.
     pub(super) fn problem(&self) -> Option<String> {
         let problem = lock(&self.problem).clone();
-        problem.filter(|(at, _)| at.elapsed() < 2 * LOG_INTERVAL).map(|(_, text)| text)
+        problem
+            .filter(|(at, _)| at.elapsed() < 2 * LOG_INTERVAL)
+            .map(|(_, text)| text)
     }
 
     pub(super) fn invalid(&self, reason: &str) -> UpstreamError {
-        UpstreamError::Invalid { by: self.name.clone(), reason: reason.into() }
+        UpstreamError::Invalid {
+            by: self.name.clone(),
+            reason: reason.into(),
+        }
     }
 }
 
@@ -143,8 +152,9 @@ mod tests {
     fn failure_log_is_throttled() {
         let begin = Instant::now();
         let mut last_logged = None;
-        let due: Vec<bool> =
-            [0, 1, 29, 30, 31, 60].map(|s| should_log(&mut last_logged, begin + Duration::from_secs(s))).into();
+        let due: Vec<bool> = [0, 1, 29, 30, 31, 60]
+            .map(|s| should_log(&mut last_logged, begin + Duration::from_secs(s)))
+            .into();
         assert_eq!(due, [true, false, false, true, false, true]);
     }
 }

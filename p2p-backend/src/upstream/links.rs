@@ -62,22 +62,44 @@ impl Links {
     pub(crate) fn new(settings: &Settings, id: String, metrics: &Metrics) -> Result<Self, PrepareError> {
         let times = &settings.timeouts;
         let traffic: [Arc<Traffic>; 2] = Default::default();
-        let limits = |first_byte| Timeouts { connect: times.connect, first_byte, stall: times.stall };
+        let limits = |first_byte| Timeouts {
+            connect: times.connect,
+            first_byte,
+            stall: times.stall,
+        };
         let pools = Pools::default();
         let client = |name: &str, url: &url::Url, options: ClientOptions| {
-            let scheme = if url.scheme() == "https" { Scheme::Https } else { Scheme::Http };
-            let options = ClientOptions { scheme, reach: Reach::NotLinkLocal, pools: pools.clone(), ..options };
+            let scheme = if url.scheme() == "https" {
+                Scheme::Https
+            } else {
+                Scheme::Http
+            };
+            let options = ClientOptions {
+                scheme,
+                reach: Reach::NotLinkLocal,
+                pools: pools.clone(),
+                ..options
+            };
             let client = Client::new(&authority(url), options);
-            client.map_err(|source| PrepareError::Client { of: name.to_owned(), source })
+            client.map_err(|source| PrepareError::Client {
+                of: name.to_owned(),
+                source,
+            })
         };
         let mut mirrors = Vec::new();
         for mirror in &settings.mirrors {
             let name = mirror.url.origin().ascii_serialization();
             let first_byte = times.first_byte_mirror;
             let options = ClientOptions {
-                tls: Tls { skip_verify: mirror.skip_verify, ca_cert_files: mirror.ca_files.clone() },
+                tls: Tls {
+                    skip_verify: mirror.skip_verify,
+                    ca_cert_files: mirror.ca_files.clone(),
+                },
                 // Shorter than the callers' timeout, so that there is time for the registry.
-                timeouts: Timeouts { stall: times.stall.min(first_byte), ..limits(first_byte) },
+                timeouts: Timeouts {
+                    stall: times.stall.min(first_byte),
+                    ..limits(first_byte)
+                },
                 proxy: Proxy::Direct,
                 traffic: traffic[0].clone(),
                 ..ClientOptions::default()
@@ -101,7 +123,10 @@ impl Links {
                 None => Credential::Anonymous,
             };
             let options = ClientOptions {
-                tls: Tls { skip_verify: registry.skip_verify, ca_cert_files: registry.ca_files.clone() },
+                tls: Tls {
+                    skip_verify: registry.skip_verify,
+                    ca_cert_files: registry.ca_files.clone(),
+                },
                 timeouts: limits(times.first_byte_registry),
                 proxy: Proxy::Environment,
                 credential,
@@ -114,11 +139,20 @@ impl Links {
             }
             let Some(url) = &registry.url else { continue };
             let follower = Follower {
-                options: ClientOptions { reach: Reach::NotLinkLocal, pools: pools.clone(), ..options.clone() },
+                options: ClientOptions {
+                    reach: Reach::NotLinkLocal,
+                    pools: pools.clone(),
+                    ..options.clone()
+                },
                 own_url: (!settings.follows_hosts(registry)).then(|| url.clone()),
             };
             followers.insert(name.clone(), follower);
-            let link = Link::new(name.clone(), client(&name, url, options)?.below(url), true, registry.lend.is_some());
+            let link = Link::new(
+                name.clone(),
+                client(&name, url, options)?.below(url),
+                true,
+                registry.lend.is_some(),
+            );
             schemes.insert(name.clone(), if url.scheme() == "https" { "https" } else { "http" });
             let place = url.host_str().map(str::to_owned).zip(url.port_or_known_default());
             places.extend(place.map(|place| (place, name.clone())));
@@ -127,7 +161,10 @@ impl Links {
         for source in &settings.sources {
             let Ok(url) = source.url() else { continue };
             let options = ClientOptions {
-                tls: Tls { skip_verify: source.skip_verify, ca_cert_files: source.ca_files.clone() },
+                tls: Tls {
+                    skip_verify: source.skip_verify,
+                    ca_cert_files: source.ca_files.clone(),
+                },
                 timeouts: limits(times.first_byte_registry.max(FIRST_BYTE)),
                 ..ClientOptions::default()
             };
@@ -161,10 +198,14 @@ impl Links {
         })
     }
 
-    /// Reads registries at these hosts from now on. `lend` is called before a registry is read with an account, a certificate or a header.
-    /// Returns whether a registry has lost those.
+    /// Reads registries at these hosts from now on. `lend` is called before a registry is read with an account, a
+    /// certificate or a header. Returns whether a registry has lost those.
     pub(crate) fn follow(&self, hosts: Hosts, lend: impl Fn(&str)) -> bool {
-        let table = Table { hosts: Arc::new(hosts), listen: self.listen, pools: self.pools.clone() };
+        let table = Table {
+            hosts: Arc::new(hosts),
+            listen: self.listen,
+            pools: self.pools.clone(),
+        };
         let mut followed = BTreeMap::new();
         for (registry, Follower { options, own_url }) in &self.followers {
             let hosts = match own_url {
@@ -192,13 +233,20 @@ impl Links {
             unlisted.follow(table.clone());
         }
         *lock(&self.table) = Some(table);
-        before.iter().any(|(name, link)| link.lends && !self.registry_client(name).is_some_and(|(_, lends)| lends))
+        before
+            .iter()
+            .any(|(name, link)| link.lends && !self.registry_client(name).is_some_and(|(_, lends)| lends))
     }
 
     /// Compares containerd's way to a registry with the mirror's. Without a table they are taken to be the same.
     pub(crate) fn way(&self, registry: &str) -> Way {
-        let Some(table) = lock(&self.table).clone() else { return Way::default() };
-        let own_url = self.followers.get(registry).and_then(|follower| follower.own_url.as_ref());
+        let Some(table) = lock(&self.table).clone() else {
+            return Way::default();
+        };
+        let own_url = self
+            .followers
+            .get(registry)
+            .and_then(|follower| follower.own_url.as_ref());
         let lends = lock(&self.followed).get(registry).is_some_and(|link| link.lends);
         Way::of(&table, registry, own_url, lends)
     }
@@ -253,17 +301,25 @@ impl Links {
     pub(super) fn get(&self, via: Upstream, registry: &str) -> Result<Arc<Link>, UpstreamError> {
         let link = match via {
             Upstream::Mirror(number) => self.mirrors.get(number).cloned(),
-            Upstream::Registry => lock(&self.followed).get(registry).or(self.registries.get(registry)).cloned(),
+            Upstream::Registry => lock(&self.followed)
+                .get(registry)
+                .or(self.registries.get(registry))
+                .cloned(),
         };
         match (link, &self.unlisted) {
             (Some(link), _) => Ok(link),
             (None, Some(unlisted)) if via == Upstream::Registry => unlisted.link(registry),
-            (None, _) => Err(UpstreamError::Invalid { by: registry.to_owned(), reason: "is not configured".into() }),
+            (None, _) => Err(UpstreamError::Invalid {
+                by: registry.to_owned(),
+                reason: "is not configured".into(),
+            }),
         }
     }
 
     /// Returns the client of a configured registry, and whether it has a lent account.
     pub(crate) fn registry_client(&self, name: &str) -> Option<(Client, bool)> {
-        self.get(Upstream::Registry, name).ok().map(|link| (link.client.clone(), link.lends))
+        self.get(Upstream::Registry, name)
+            .ok()
+            .map(|link| (link.client.clone(), link.lends))
     }
 }

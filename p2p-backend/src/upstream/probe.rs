@@ -40,22 +40,41 @@ pub(crate) struct Probe<'u> {
 }
 
 impl Probe<'_> {
-    /// Asks the registry for headers as a caller without an account would: with an anonymous token. A refusal is no error here.
+    /// Asks the registry for headers as a caller without an account would: with an anonymous token. A refusal is no
+    /// error here.
     pub(crate) async fn head_anonymously(self, call: &Call<'_>) -> Anonymous {
-        let Some(link) = &self.upstreams.links.get(Upstream::Registry, call.registry).ok().filter(|link| !link.lends)
+        let Some(link) = &self
+            .upstreams
+            .links
+            .get(Upstream::Registry, call.registry)
+            .ok()
+            .filter(|link| !link.lends)
         else {
             return Anonymous::Refused(Ends::Content);
         };
-        let head = Call { method: Method::HEAD, authorization: None, whole: false, as_mirror: true, ..call.clone() };
+        let head = Call {
+            method: Method::HEAD,
+            authorization: None,
+            whole: false,
+            as_mirror: true,
+            ..call.clone()
+        };
         let answer = async {
             // Only its headers tell what a tag names.
             if !call.path.contains("/sha256:") {
                 let registry = self.upstreams.registry(Upstream::Registry, link);
-                let mut answer = registry.at_hosts(&head, |host, call| async move { host.read(&call).await }).await;
+                let mut answer = registry
+                    .at_hosts(&head, |host, call| async move { host.read(&call).await })
+                    .await;
                 // Only a body tells the registry's 403 from a firewall's.
                 if matches!(&answer, Err(RegistryError::Refused(it)) if it.status == StatusCode::FORBIDDEN) {
-                    let get = Call { method: Method::GET, ..head.clone() };
-                    answer = registry.at_hosts(&get, |host, call| async move { host.read(&call).await }).await;
+                    let get = Call {
+                        method: Method::GET,
+                        ..head.clone()
+                    };
+                    answer = registry
+                        .at_hosts(&get, |host, call| async move { host.read(&call).await })
+                        .await;
                 }
                 let answer = answer?;
                 return Ok(
@@ -63,7 +82,13 @@ impl Probe<'_> {
                 );
             }
             let consent = Box::pin(self.consent(Upstream::Registry, link, &head)).await?;
-            Ok(Some(consent.size.map(|size| (CONTENT_LENGTH, size.into())).into_iter().collect()))
+            Ok(Some(
+                consent
+                    .size
+                    .map(|size| (CONTENT_LENGTH, size.into()))
+                    .into_iter()
+                    .collect(),
+            ))
         };
         Anonymous::of(answer.await, call.path)
     }
@@ -73,10 +98,17 @@ impl Probe<'_> {
         let Ok(link) = &self.upstreams.links.get(Upstream::Registry, call.registry) else {
             return Anonymous::Refused(Ends::Content);
         };
-        let get = Call { method: Method::GET, authorization: None, as_mirror: true, ..call.clone() };
+        let get = Call {
+            method: Method::GET,
+            authorization: None,
+            as_mirror: true,
+            ..call.clone()
+        };
         let answer = async {
             let registry = self.upstreams.registry(Upstream::Registry, link);
-            let answer = registry.at_hosts(&get, |host, call| async move { host.read(&call).await }).await?;
+            let answer = registry
+                .at_hosts(&get, |host, call| async move { host.read(&call).await })
+                .await?;
             let headers = answer.headers().clone();
             let mut body = link.client.http().body(answer);
             Ok((!link.lends && body.peek(manifest.len()).await? == Some(manifest)).then_some(headers))
@@ -97,9 +129,18 @@ impl Probe<'_> {
 
     /// Checks that an upstream has the blob now and accepts the caller. Returns its size, if that is stated.
     pub(crate) async fn confirm(self, call: &Call<'_>) -> Result<Option<u64>, UpstreamError> {
-        let head = Call { method: Method::HEAD, authorizes: true, confirms: true, ..call.clone() };
+        let head = Call {
+            method: Method::HEAD,
+            authorizes: true,
+            confirms: true,
+            ..call.clone()
+        };
         for via in self.upstreams.links.mirrors(false) {
-            match self.upstreams.in_time(via, &head, self.upstreams.send(via, &head)).await {
+            match self
+                .upstreams
+                .in_time(via, &head, self.upstreams.send(via, &head))
+                .await
+            {
                 Ok(answer) if answer.headers.get(CONFIRM).is_some_and(|value| value == "1") => {
                     return Ok(length(&answer.headers));
                 }
@@ -124,19 +165,28 @@ impl Probe<'_> {
     /// Returns the size of content that this node is about to read; none if the answer needs a closer look.
     async fn learn_size(self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Option<u64>, UpstreamError> {
         let registry = self.upstreams.registry(via, link);
-        let head = registry.at_hosts(call, |host, call| async move { self.head(via, host.link, &call).await }).await;
-        let head =
-            head.map_err(|error| self.upstreams.failed(via, link, call.path, UpstreamError::of(&link.name, error)))?;
+        let head = registry
+            .at_hosts(call, |host, call| async move { self.head(via, host.link, &call).await })
+            .await;
+        let head = head.map_err(|error| {
+            self.upstreams
+                .failed(via, link, call.path, UpstreamError::of(&link.name, error))
+        })?;
         let size = head.and_then(|consent| consent.size);
         if size.is_some() {
             return Ok(size);
         }
         let answer = match self.upstreams.send(via, &first_byte(call)).await {
-            Err(UpstreamError::Refused { status: StatusCode::RANGE_NOT_SATISFIABLE, .. }) => return Ok(None),
+            Err(UpstreamError::Refused {
+                status: StatusCode::RANGE_NOT_SATISFIABLE,
+                ..
+            }) => return Ok(None),
             answer => answer?,
         };
         let is_plain = answer.status == StatusCode::PARTIAL_CONTENT && !is_message(&answer.headers);
-        Ok(content_range(&answer.headers).and_then(|(_, total)| total).filter(|_| is_plain))
+        Ok(content_range(&answer.headers)
+            .and_then(|(_, total)| total)
+            .filter(|_| is_plain))
     }
 
     /// Fails unless the upstream consents.
@@ -144,22 +194,32 @@ impl Probe<'_> {
         let link = &*self.upstreams.links.get(via, call.registry)?;
         match Box::pin(self.consent(via, link, call)).await {
             Ok(consent) => Ok(consent.size),
-            Err(error) => Err(self.upstreams.failed(via, link, call.path, UpstreamError::of(&link.name, error))),
+            Err(error) => Err(self
+                .upstreams
+                .failed(via, link, call.path, UpstreamError::of(&link.name, error))),
         }
     }
 
     async fn consent(self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Consent, RegistryError> {
         let registry = self.upstreams.registry(via, link);
-        registry.at_hosts(call, |host, call| async move { self.consent_of_host(via, host.link, &call).await }).await
+        registry
+            .at_hosts(call, |host, call| async move {
+                self.consent_of_host(via, host.link, &call).await
+            })
+            .await
     }
 
-    /// Asks with HEAD, and for the first byte if that is inconclusive. Not through `send`, which would answer from a spool.
+    /// Asks with HEAD, and for the first byte if that is inconclusive. Not through `send`, which would answer from a
+    /// spool.
     async fn consent_of_host(self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Consent, RegistryError> {
         if let Some(consent) = self.head(via, link, call).await? {
             return Ok(consent);
         }
-        Consent::of_first_byte(&link.client, &self.upstreams.registry(via, link).request(&first_byte(call)).await?)
-            .await
+        Consent::of_first_byte(
+            &link.client,
+            &self.upstreams.registry(via, link).request(&first_byte(call)).await?,
+        )
+        .await
     }
 
     /// Sends HEAD without following redirects; none if the answer is inconclusive.
@@ -167,7 +227,11 @@ impl Probe<'_> {
         if call.blob.is_some() && link.redirects.load(Ordering::Relaxed) {
             return Ok(None);
         }
-        let head = Call { method: Method::HEAD, range: None, ..call.clone() };
+        let head = Call {
+            method: Method::HEAD,
+            range: None,
+            ..call.clone()
+        };
         let mut request = self.upstreams.registry(via, link).request(&head).await?;
         request.is_tentative = call.blob.is_some();
         // A caller without a token needs the challenge, and GET would only repeat it.
@@ -197,5 +261,10 @@ impl Probe<'_> {
 }
 
 fn first_byte<'c>(call: &Call<'c>) -> Call<'c> {
-    Call { method: Method::GET, range: Some(0..1), authorizes: true, ..call.clone() }
+    Call {
+        method: Method::GET,
+        range: Some(0..1),
+        authorizes: true,
+        ..call.clone()
+    }
 }

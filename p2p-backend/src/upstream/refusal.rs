@@ -24,9 +24,12 @@ impl Ends {
     /// Reads the answer to a request with the header `authorization`.
     pub(crate) fn of(error: &UpstreamError, authorization: Option<&HeaderValue>) -> Self {
         match error {
-            UpstreamError::Refused { status, challenges, body, .. } => {
-                Self::of_answer(*status, challenges, body, authorization)
-            }
+            UpstreamError::Refused {
+                status,
+                challenges,
+                body,
+                ..
+            } => Self::of_answer(*status, challenges, body, authorization),
             _ => Self::Nothing,
         }
     }
@@ -43,7 +46,9 @@ impl Ends {
     fn of_answer(status: StatusCode, challenges: &[HeaderValue], body: &[u8], sent: Option<&HeaderValue>) -> Self {
         let body = serde_json::from_slice::<serde_json::Value>(body).unwrap_or_default();
         let is_password = sent.is_some_and(|sent| sent.as_bytes().starts_with(b"Basic "));
-        let lacks_scope = challenges.iter().any(|it| it.to_str().is_ok_and(|it| it.contains("insufficient_scope")));
+        let lacks_scope = challenges
+            .iter()
+            .any(|it| it.to_str().is_ok_and(|it| it.contains("insufficient_scope")));
         // The codes are those of the distribution spec.
         let ends = match (status.as_u16(), body["errors"][0]["code"].as_str()) {
             (401, _) if is_password || lacks_scope => Self::Credential,
@@ -61,7 +66,9 @@ impl Ends {
 
     /// Removes those grants. `mark` is that of the caller's credential, if it has sent one with a token.
     pub(crate) fn apply(self, cache: &mut AuthCache, access: &Access, mark: Caller, now: Time) {
-        let mark = mark.filter(|_| access.caller.is_some() && self != Self::Token).map(|mark| access.by(Some(mark)));
+        let mark = mark
+            .filter(|_| access.caller.is_some() && self != Self::Token)
+            .map(|mark| access.by(Some(mark)));
         for access in mark.iter().chain([access]) {
             match self {
                 Self::Nothing => {}
@@ -83,7 +90,12 @@ mod tests {
         let scope = r#"Bearer realm="r",error="insufficient_scope""#;
         // For a token, a password, and neither.
         for (status, challenge, body, expected) in [
-            (401, r#"Bearer realm="r""#, code("UNAUTHORIZED"), [Token, Credential, Token]),
+            (
+                401,
+                r#"Bearer realm="r""#,
+                code("UNAUTHORIZED"),
+                [Token, Credential, Token],
+            ),
             (401, scope, String::new(), [Credential, Credential, Token]),
             (403, "", code("DENIED"), [Credential, Credential, Token]),
             (404, "", code("NAME_UNKNOWN"), [Credential, Credential, Token]),
@@ -100,7 +112,12 @@ mod tests {
             let found = [Some("Bearer t"), Some("Basic cA=="), None].map(|sent| {
                 let sent = sent.map(HeaderValue::from_static);
                 let challenges = [HeaderValue::from_static(challenge)];
-                Ends::of_answer(StatusCode::from_u16(status).unwrap(), &challenges, body.as_bytes(), sent.as_ref())
+                Ends::of_answer(
+                    StatusCode::from_u16(status).unwrap(),
+                    &challenges,
+                    body.as_bytes(),
+                    sent.as_ref(),
+                )
             });
             assert_eq!(found, expected, "{status} {challenge} {body}");
         }

@@ -27,7 +27,9 @@ pub(super) struct Registry<'l> {
 impl Remote for Registry<'_> {
     fn open<'a>(&'a self, call: &'a Call<'a>) -> BoxFuture<'a, Result<reqwest::Response, UpstreamError>> {
         async move {
-            let answer = self.at_hosts(call, |host, call| async move { host.read(&call).await }).await;
+            let answer = self
+                .at_hosts(call, |host, call| async move { host.read(&call).await })
+                .await;
             answer.map_err(|error| UpstreamError::of(&self.link.name, error))
         }
         .boxed()
@@ -48,7 +50,10 @@ impl Registry<'_> {
         if self.via != Upstream::Registry {
             return Box::pin(ask(self, call.clone())).await;
         }
-        hosts::in_order(self.link, self.challengers, call, |link, call| ask(Self { link, ..self }, call)).await
+        hosts::in_order(self.link, self.challengers, call, |link, call| {
+            ask(Self { link, ..self }, call)
+        })
+        .await
     }
 
     /// Asks one host, and returns a successful response.
@@ -100,8 +105,16 @@ impl Registry<'_> {
         };
         if self.via != Upstream::Registry || self.link.may_be_mirror {
             let scheme = self.links.schemes.get(call.registry).copied().unwrap_or("https");
-            let hops: Vec<&str> = call.hops.iter().map(String::as_str).chain([self.links.id.as_str()]).collect();
-            for (name, value) in [(REGISTRY, format!("{scheme}://{}", call.registry)), (HOPS, hops.join(", "))] {
+            let hops: Vec<&str> = call
+                .hops
+                .iter()
+                .map(String::as_str)
+                .chain([self.links.id.as_str()])
+                .collect();
+            for (name, value) in [
+                (REGISTRY, format!("{scheme}://{}", call.registry)),
+                (HOPS, hops.join(", ")),
+            ] {
                 // A host is told the registry as containerd does it.
                 if let Ok(value) = value.parse()
                     && (name == HOPS || !self.link.may_be_mirror)

@@ -1,7 +1,8 @@
 //! One source: a hub, an index or a file server. It finds documents; [`reading`] reads its files.
 //!
-//! A document is a fresh copy, else the source's answer, else during an outage an older copy or a peer's. Each node asks the source itself,
-//! so that no peer chooses what a name means. A private document belongs to one caller on one node.
+//! A document is a fresh copy, else the source's answer, else during an outage an older copy or a peer's. Each node
+//! asks the source itself, so that no peer chooses what a name means. A private document belongs to one caller on one
+//! node.
 
 pub(crate) mod client;
 pub(crate) mod path;
@@ -50,7 +51,8 @@ pub(super) const FRESH: Duration = Duration::from_secs(30);
 const SILENCE: Duration = Duration::from_secs(15);
 /// Requests to such a source that may hang at once, for documents of which there is a copy.
 const MAX_PROBES: usize = 32;
-/// Beyond so many running requests, a new one ends with its last caller. No listener counts the descriptors of callers that have left.
+/// Beyond so many running requests, a new one ends with its last caller. No listener counts the descriptors of callers
+/// that have left.
 const OUTLIVING: Share = Share { one_in: 32, most: 256 };
 
 pub(crate) struct Source {
@@ -105,7 +107,9 @@ pub(crate) struct Resolved {
 
 impl fmt::Debug for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Source").field("name", &self.client.name).finish_non_exhaustive()
+        f.debug_struct("Source")
+            .field("name", &self.client.name)
+            .finish_non_exhaustive()
     }
 }
 
@@ -121,9 +125,15 @@ impl Source {
         links: &Links,
         shared: &Facilities,
     ) -> Result<Arc<Self>, PrepareError> {
-        let link = links.get(Upstream::Registry, &Origin::upstream_of(&entry.name)).expect("every source has a link");
+        let link = links
+            .get(Upstream::Registry, &Origin::upstream_of(&entry.name))
+            .expect("every source has a link");
         shared.metrics.add_source(&entry.name);
-        let received = shared.metrics.fetched.get_or_create(&NameLabel::new(&entry.name)).clone();
+        let received = shared
+            .metrics
+            .fetched
+            .get_or_create(&NameLabel::new(&entry.name))
+            .clone();
         let url = entry.url().expect("it was checked when the configuration was loaded");
         Ok(Arc::new(Self {
             kind: entry.kind,
@@ -147,13 +157,23 @@ impl Source {
         url
     }
 
-    /// Hashes a credential; none if it is anonymous. The lent account is a caller like any other, so nothing that it opens is public.
+    /// Hashes a credential; none if it is anonymous. The lent account is a caller like any other, so nothing that it
+    /// opens is public.
     pub(crate) fn caller(&self, credential: &Credential) -> Caller {
-        let Credential { authorization, query, is_lent, .. } = credential;
+        let Credential {
+            authorization,
+            query,
+            is_lent,
+            ..
+        } = credential;
         let header = authorization.as_ref().map(HeaderValue::as_bytes);
         let query = query.as_deref().map(str::as_bytes);
         // A header has no line break.
-        let parts = [header.unwrap_or_default(), query.unwrap_or_default(), &[u8::from(*is_lent)]];
+        let parts = [
+            header.unwrap_or_default(),
+            query.unwrap_or_default(),
+            &[u8::from(*is_lent)],
+        ];
         (header.is_some() || query.is_some() || *is_lent).then(|| self.shared.keys.caller(&parts.join(&b'\n')))
     }
 
@@ -161,17 +181,24 @@ impl Source {
     pub(crate) fn access(&self, locator: &str, document: &Document) -> Option<Access> {
         // The hash of a package is from the index, and its host may have shown a login page.
         let is_page = self.kind == Kind::PyPi && document.header(CONTENT_TYPE.as_str()).is_some_and(is_page_type);
-        let origin = Origin::Source { name: &self.client.name, locator }.to_string();
+        let origin = Origin::Source {
+            name: &self.client.name,
+            locator,
+        }
+        .to_string();
         let stated = document.object().filter(|_| !is_page)?;
         Some(self.shared.scopes.access(&origin, stated))
     }
 
     /// Names a file that has no hash by its strong ETag, if it has one. `identity` is what selects it at the source.
     pub(crate) fn name_by_etag(&self, document: &mut Document, identity: &str) {
-        let etag = document.header(ETAG.as_str()).filter(|etag| !etag.is_empty() && !etag.starts_with("W/"));
+        let etag = document
+            .header(ETAG.as_str())
+            .filter(|etag| !etag.is_empty() && !etag.starts_with("W/"));
         let describe = |(etag, size)| format!("{}\n{}\n{identity}\n{etag}\n{size}", self.client.name, self.client.url);
-        document.head.object =
-            etag.zip(document.head.size).map(|both| Object::unchecked(describe(both).as_bytes()).0.0);
+        document.head.object = etag
+            .zip(document.head.size)
+            .map(|both| Object::unchecked(describe(both).as_bytes()).0.0);
     }
 
     /// Asks the source about a locator, which may be a peer's.
@@ -194,12 +221,20 @@ impl Source {
         let asked = locator.to_owned();
         let theirs = credential.clone();
         Question::new(file_name(locator), credential, move |_| async move {
-            let Resolved { mut document, url, permanent } = own.resolve(&asked, &theirs).await?;
+            let Resolved {
+                mut document,
+                url,
+                permanent,
+            } = own.resolve(&asked, &theirs).await?;
             document.set_header(LOCATOR, Some(permanent.clone().unwrap_or_else(|| asked.clone())));
             let permanent = permanent.filter(|permanent| *permanent != asked && !document.is_failure());
             let etag = |object: Object| document.header_value(ETAG.as_str()).filter(|_| !object.has_hash());
             let access = own.access(permanent.as_ref().unwrap_or(&asked), &document);
-            let target = access.map(|Access { object, .. }| Target { object, url, etag: etag(object) });
+            let target = access.map(|Access { object, .. }| Target {
+                object,
+                url,
+                etag: etag(object),
+            });
             for locator in permanent.iter().chain([&asked]) {
                 own.targets.set(own.key(&file_name(locator), &theirs), target.clone());
             }
@@ -214,14 +249,21 @@ impl Source {
     pub(crate) fn key(&self, name: &str, credential: &Credential) -> Digest {
         let mut text = format!("{}\n{}\n{name}", self.client.name, self.client.url);
         // A server may tell two spellings apart, as S3 does `+` and `%2B`.
-        let spelling = credential.spelling.as_deref().filter(|it| path::canonical(it).as_deref() != Some(it));
+        let spelling = credential
+            .spelling
+            .as_deref()
+            .filter(|it| path::canonical(it).as_deref() != Some(it));
         text.extend(spelling.into_iter().flat_map(|spelling| ["\n", spelling]));
         Digest(blake3::keyed_hash(&self.caller(credential).unwrap_or_default(), text.as_bytes()).into())
     }
 
     /// How long the source's word about a caller's rights holds.
     fn grant(&self, document: &Document) -> Duration {
-        if document.head.is_public { self.rights.public } else { self.rights.grant }
+        if document.head.is_public {
+            self.rights.public
+        } else {
+            self.rights.grant
+        }
     }
 
     /// Whether that time has not passed.
@@ -230,17 +272,26 @@ impl Source {
     }
 
     pub(crate) fn is_fresh(&self, document: &Document) -> bool {
-        let lasts = if document.head.is_immutable && !document.head.is_refusal { Duration::MAX } else { FRESH };
+        let lasts = if document.head.is_immutable && !document.head.is_refusal {
+            Duration::MAX
+        } else {
+            FRESH
+        };
         self.is_consent(document) && document.age().is_some_and(|age| age < lasts.min(self.grant(document)))
     }
 
-    /// A hub's word about a file outlasts its request only with a commit. An earlier release has also stored other redirects, and login pages.
+    /// A hub's word about a file outlasts its request only with a commit. An earlier release has also stored other
+    /// redirects, and login pages.
     fn is_consent(&self, document: &Document) -> bool {
         self.kind != Kind::HuggingFace || document.head.object.is_none() || document.header(hub::COMMIT).is_some()
     }
 
     pub(super) fn serves_outage(&self, document: &Document) -> bool {
-        let lasts = if document.head.is_public { self.offline } else { self.rights.grant + self.rights.grace };
+        let lasts = if document.head.is_public {
+            self.offline
+        } else {
+            self.rights.grant + self.rights.grace
+        };
         self.is_consent(document) && !document.head.is_refusal && document.age().unwrap_or_default() < lasts
     }
 
@@ -263,13 +314,18 @@ impl Source {
     pub(crate) fn reuse(&self, question: &Question, own: Option<&Document>) -> Option<Document> {
         let own = own.filter(|own| self.is_fresh(own) && question.accepts(own))?;
         let is_lasting = own.head.is_immutable && !own.head.is_refusal;
-        (is_lasting || !question.revalidates).then(|| own.clone()).inspect(|_| self.count("cache"))
+        (is_lasting || !question.revalidates)
+            .then(|| own.clone())
+            .inspect(|_| self.count("cache"))
     }
 
     /// None if the source fails, or takes longer than a caller waits.
     async fn promptly(&self, flight: Flight) -> Option<Document> {
         let outcome = tokio::time::timeout(self.timeouts.headers, flight).await;
-        outcome.inspect_err(|_| *lock(&self.flights.silent_until) = Some(Instant::now() + SILENCE)).ok()?.ok()
+        outcome
+            .inspect_err(|_| *lock(&self.flights.silent_until) = Some(Instant::now() + SILENCE))
+            .ok()?
+            .ok()
     }
 
     /// Like [`Self::document`], with a last resort for an outage.
@@ -289,7 +345,9 @@ impl Source {
         let asks_at_once = !is_silent || lock(&self.flights.by_key).len() < MAX_PROBES;
         let before = own.clone();
         let mut question = Some(question);
-        let flight = question.take_if(|_| asks_at_once).map(|question| self.flight(key, question, before.clone()));
+        let flight = question
+            .take_if(|_| asks_at_once)
+            .map(|question| self.flight(key, question, before.clone()));
         if let Some(flight) = flight.clone().filter(|_| !is_silent)
             && let Some(document) = self.promptly(flight).await
         {
@@ -318,7 +376,13 @@ impl Source {
     /// Returns the copy that serves during an outage, without asking the source.
     pub(crate) async fn copy(self: &Arc<Self>, name: &str, credential: &Credential) -> Option<Document> {
         let key = self.key(name, credential);
-        self.copy_among(key, self.shared.documents.get(key).await, self.caller(credential).is_none(), None).await
+        self.copy_among(
+            key,
+            self.shared.documents.get(key).await,
+            self.caller(credential).is_none(),
+            None,
+        )
+        .await
     }
 
     async fn copy_among(
@@ -337,7 +401,8 @@ impl Source {
         self.serves_outage(&copy).then(|| self.count(from)).map(|()| copy)
     }
 
-    /// Asks the source, or joins the running request. That goes on for a while when its callers leave, so that their next try finds the answer.
+    /// Asks the source, or joins the running request. That goes on for a while when its callers leave, so that their
+    /// next try finds the answer.
     pub(crate) fn flight(self: &Arc<Self>, key: Digest, question: Question, before: Option<Document>) -> Flight {
         let mut flights = lock(&self.flights.by_key);
         if let Some(flight) = flights.get(&key).and_then(WeakShared::upgrade) {
@@ -346,7 +411,9 @@ impl Source {
         flights.retain(|_, flight| flight.upgrade().is_some());
         let asked = question.name.clone();
         let own = self.clone();
-        let Question { name, credential, ask, .. } = question;
+        let Question {
+            name, credential, ask, ..
+        } = question;
         let flight = async move {
             let outcome = match ask(before.clone()).await {
                 Ok(document) if document.is_failure() => Err(SourceError::Answer(document.into())),
@@ -361,7 +428,9 @@ impl Source {
         let flight = flight.boxed().shared();
         flights.extend(flight.downgrade().map(|weak| (key, weak)));
         if flights.len() <= OUTLIVING.count() as usize {
-            self.shared.tasks.spawn(self.clone().outlive_callers(asked, flight.clone()));
+            self.shared
+                .tasks
+                .spawn(self.clone().outlive_callers(asked, flight.clone()));
         }
         flight
     }
@@ -382,7 +451,13 @@ impl Source {
     /// Stores what an answer says about a commit.
     pub(crate) async fn keep_lasting(&self, name: &str, credential: &Credential, mut document: Document) {
         document.head.is_immutable = true;
-        self.keep(self.key(name, credential), credential, document, self.stored(name, credential).await.as_ref()).await;
+        self.keep(
+            self.key(name, credential),
+            credential,
+            document,
+            self.stored(name, credential).await.as_ref(),
+        )
+        .await;
     }
 
     /// Stores the source's answer.
@@ -415,7 +490,14 @@ impl Source {
     }
 
     fn count(&self, from: &'static str) {
-        self.shared.metrics.documents.get_or_create(&DocumentLabels { name: self.client.name.clone(), from }).inc();
+        self.shared
+            .metrics
+            .documents
+            .get_or_create(&DocumentLabels {
+                name: self.client.name.clone(),
+                from,
+            })
+            .inc();
     }
 
     /// Gets a document that no caller waits for.

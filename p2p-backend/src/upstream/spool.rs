@@ -2,7 +2,8 @@
 //!
 //! Some of them do not send a length either. The response is read once, to its end, into an unlinked file, which serves
 //! all ranges for callers that the registry has authorized. The file is closed after an idle period; by then the pieces
-//! are in the cache. It counts against the limits of the cache, where the blob must fit twice; `stream` serves the others.
+//! are in the cache. It counts against the limits of the cache, where the blob must fit twice; `stream` serves the
+//! others.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -74,7 +75,11 @@ struct Flow {
 impl Spools {
     /// Files are made in the store's directory, where a stray one is removed at the next start.
     pub(super) fn new(store: Option<Arc<Store>>) -> Self {
-        Self { store, all: Mutex::default(), next: AtomicU64::new(0) }
+        Self {
+            store,
+            all: Mutex::default(),
+            next: AtomicU64::new(0),
+        }
     }
 
     /// Returns the spool for `name`.
@@ -110,13 +115,14 @@ impl Spools {
     pub(super) fn close_idle(&self, now: bool) {
         let is_idle = |whole: &Arc<Spool>| lock(&whole.used).elapsed() >= IDLE && whole.flow.borrow().end.is_some();
         let is_unused = |whole: &Arc<Spool>| Arc::strong_count(whole) == 1 && whole.file().is_some();
-        let closed: Vec<_> =
-            lock(&self.all).extract_if(|_, whole| is_idle(whole) || (now && is_unused(whole))).collect();
+        let closed: Vec<_> = lock(&self.all)
+            .extract_if(|_, whole| is_idle(whole) || (now && is_unused(whole)))
+            .collect();
         drop(closed);
     }
 
-    /// Creates the spool for a response that states `size`, or joins a running one. Without room it fails with the blob's size, if
-    /// that is `expected` or an earlier spool has found it.
+    /// Creates the spool for a response that states `size`, or joins a running one. Without room it fails with the
+    /// blob's size, if that is `expected` or an earlier spool has found it.
     pub(super) fn begin(
         &self,
         name: &str,
@@ -132,16 +138,24 @@ impl Spools {
                 return Err(size);
             }
         }
-        let file = self.store.as_ref().filter(|store| store.fits(expected.unwrap_or(0).saturating_mul(2)));
+        let file = self
+            .store
+            .as_ref()
+            .filter(|store| store.fits(expected.unwrap_or(0).saturating_mul(2)));
         let file = file.and_then(|store| {
-            self.create(store).inspect_err(|error| tracing::debug!(%error, "could not create a spool file")).ok()
+            self.create(store)
+                .inspect_err(|error| tracing::debug!(%error, "could not create a spool file"))
+                .ok()
         });
         if let Some(size) = expected.filter(|_| file.is_none()) {
             return Err(size);
         }
         let whole = Arc::new(Spool {
             file: Mutex::new(file.map(Arc::new)),
-            flow: watch::Sender::new(Flow { size, ..Flow::default() }),
+            flow: watch::Sender::new(Flow {
+                size,
+                ..Flow::default()
+            }),
             callers: Mutex::default(),
             used: Mutex::new(Instant::now()),
             taken: AtomicBool::new(false),
@@ -153,10 +167,21 @@ impl Spools {
     }
 
     fn create(&self, store: &Arc<Store>) -> io::Result<SpoolFile> {
-        let path = store.dir().join(format!("whole-{}", self.next.fetch_add(1, Ordering::Relaxed)));
-        let file = private::options().read(true).write(true).create(true).truncate(true).open(&path)?;
+        let path = store
+            .dir()
+            .join(format!("whole-{}", self.next.fetch_add(1, Ordering::Relaxed)));
+        let file = private::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(&path)?;
         std::fs::remove_file(&path)?;
-        Ok(SpoolFile { file, store: store.clone(), allocation: store.allocation() })
+        Ok(SpoolFile {
+            file,
+            store: store.clone(),
+            allocation: store.allocation(),
+        })
     }
 }
 
@@ -164,7 +189,11 @@ impl SpoolFile {
     /// Returns whether there was room.
     fn write(&self, bytes: &[u8], at: u64) -> bool {
         let end = at + bytes.len() as u64;
-        let room = self.store.fits(2 * end).then(|| self.store.make_room(bytes.len() as u64)).flatten();
+        let room = self
+            .store
+            .fits(2 * end)
+            .then(|| self.store.make_room(bytes.len() as u64))
+            .flatten();
         let failed = |error: &io::Error| tracing::debug!(%error, "could not write a spool file");
         let is_written = room.is_some() && self.file.write_all_at(bytes, at).inspect_err(failed).is_ok();
         self.allocation.set(end);
@@ -199,7 +228,9 @@ impl Spool {
 
     /// Whether the registry authorized this caller for exactly this path.
     pub(super) fn is_authorized(&self, path: &str, caller: Option<&HeaderValue>) -> bool {
-        lock(&self.callers).iter().any(|(place, known)| place == path && known.as_ref() == caller)
+        lock(&self.callers)
+            .iter()
+            .any(|(place, known)| place == path && known.as_ref() == caller)
     }
 
     /// Returns true only to the first caller, which copies the blob into the cache.
@@ -234,8 +265,10 @@ impl Spool {
         let mut flow = self.flow.subscribe();
         let known = flow.wait_for(|flow| flow.size.is_some() || flow.end.is_some()).await;
         let flow = known.map_err(|_| gone(by))?.clone();
-        flow.size
-            .ok_or_else(|| UpstreamError::Invalid { by: by.to_owned(), reason: flow.end.flatten().unwrap_or_default() })
+        flow.size.ok_or_else(|| UpstreamError::Invalid {
+            by: by.to_owned(),
+            reason: flow.end.flatten().unwrap_or_default(),
+        })
     }
 
     /// Returns the first bytes of `within` that are there, waiting for one at least; none at its end.
@@ -244,21 +277,30 @@ impl Spool {
             return Ok(None);
         }
         let mut flow = self.flow.subscribe();
-        let known = flow.wait_for(|flow| flow.got > within.start || flow.end.is_some()).await;
+        let known = flow
+            .wait_for(|flow| flow.got > within.start || flow.end.is_some())
+            .await;
         let (got, end) = {
             let flow = known.map_err(|_| gone(by))?;
             (flow.got, flow.end.clone())
         };
         if got <= within.start {
             let reason = end.flatten().unwrap_or_else(|| "ended the body early".to_owned());
-            return Err(UpstreamError::Invalid { by: by.to_owned(), reason });
+            return Err(UpstreamError::Invalid {
+                by: by.to_owned(),
+                reason,
+            });
         }
         self.touch();
         let whole = self.clone();
         let length = (got.min(within.end) - within.start).min(PART);
         let reading = tokio::task::spawn_blocking(move || {
             let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
-            whole.file().ok_or(io::ErrorKind::StorageFull)?.file.read_exact_at(&mut bytes, within.start)?;
+            whole
+                .file()
+                .ok_or(io::ErrorKind::StorageFull)?
+                .file
+                .read_exact_at(&mut bytes, within.start)?;
             io::Result::Ok(Bytes::from(bytes))
         });
         match reading.await {
@@ -273,7 +315,10 @@ impl Spool {
 }
 
 fn gone(by: &str) -> UpstreamError {
-    UpstreamError::Invalid { by: by.to_owned(), reason: "this node is shutting down".into() }
+    UpstreamError::Invalid {
+        by: by.to_owned(),
+        reason: "this node is shutting down".into(),
+    }
 }
 
 #[cfg(test)]
@@ -281,7 +326,9 @@ mod tests {
     use super::*;
 
     fn open(dir: &std::path::Path) -> Spools {
-        Spools::new(Some(Store::open(dir, nydus_host::space::Limits::NONE, Arc::default()).unwrap()))
+        Spools::new(Some(
+            Store::open(dir, nydus_host::space::Limits::NONE, Arc::default()).unwrap(),
+        ))
     }
 
     #[tokio::test(start_paused = true)]
@@ -310,7 +357,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let spools = open(dir.path());
         let whole = spools.begin("a", None, None).unwrap().0;
-        assert_eq!(std::fs::read_dir(dir.path().join("blobs")).unwrap().count(), 0, "the file has no name");
+        assert_eq!(
+            std::fs::read_dir(dir.path().join("blobs")).unwrap().count(),
+            0,
+            "the file has no name"
+        );
         assert!(whole.push(&Bytes::from_static(b"hello")));
         assert_eq!(whole.next(1..100, "r").await.unwrap().unwrap(), "ello");
         let reader = whole.clone();
@@ -323,7 +374,10 @@ mod tests {
         assert_eq!(sized.await.unwrap(), 9);
         assert_eq!(whole.next(9..9, "r").await.unwrap(), None);
         assert!(spools.find("a").is_some() && spools.find("b").is_none());
-        assert!(!spools.begin("a", None, None).unwrap().1, "a second answer joins the first");
+        assert!(
+            !spools.begin("a", None, None).unwrap().1,
+            "a second answer joins the first"
+        );
         assert!(whole.take() && !whole.take());
     }
 
@@ -335,7 +389,14 @@ mod tests {
         assert!(whole.push(&Bytes::from_static(b"hello")));
         assert_eq!(whole.size("r").await.unwrap(), 10);
         whole.end(None);
-        assert!(whole.next(5..10, "r").await.unwrap_err().to_string().contains("5 of 10 bytes"));
+        assert!(
+            whole
+                .next(5..10, "r")
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("5 of 10 bytes")
+        );
         assert!(spools.find("a").is_none());
     }
 
@@ -351,6 +412,9 @@ mod tests {
                 && !whole.is_authorized("/a", Some(&other))
                 && !whole.is_authorized("/a", None)
         );
-        assert!(!whole.is_authorized("/b", Some(&one)), "another repository needs its own authorization");
+        assert!(
+            !whole.is_authorized("/b", Some(&one)),
+            "another repository needs its own authorization"
+        );
     }
 }

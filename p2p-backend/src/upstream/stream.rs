@@ -1,7 +1,7 @@
 //! Serves ranges from a registry that ignores `Range` when there is no room for a spool.
 //!
-//! The bytes before a range are discarded. The response then passes to the same caller's next range, so that a reader in order needs
-//! only one. Any other range needs a new response.
+//! The bytes before a range are discarded. The response then passes to the same caller's next range, so that a reader
+//! in order needs only one. Any other range needs a new response.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -74,7 +74,14 @@ impl Tail {
         let left = range.start..range.end.min(self.size);
         self.from = left.end;
         let earlier = std::mem::replace(&mut self.cursor, cursor);
-        Part { size: self.size, left, is_first, earlier, cursor: None, later: Some(later) }
+        Part {
+            size: self.size,
+            left,
+            is_first,
+            earlier,
+            cursor: None,
+            later: Some(later),
+        }
     }
 
     /// Whether the response is being read, or was a moment ago.
@@ -100,7 +107,13 @@ impl Streams {
         (body, size): (Body, u64),
         received: Received,
     ) -> Part {
-        let cursor = ready(Cursor { body, at: 0, buffered: Bytes::new(), received, used: Instant::now() });
+        let cursor = ready(Cursor {
+            body,
+            at: 0,
+            buffered: Bytes::new(),
+            received,
+            used: Instant::now(),
+        });
         let mut tail = Tail { size, from: 0, cursor };
         let part = tail.split(range, true);
         lock(&self.0).insert(key(name, call), tail);
@@ -127,7 +140,11 @@ impl Part {
         }
         let cursor = match &mut self.cursor {
             Some(cursor) => cursor,
-            none => none.insert((&mut self.earlier).await.map_err(|_| "the response for an earlier range broke off")?),
+            none => none.insert(
+                (&mut self.earlier)
+                    .await
+                    .map_err(|_| "the response for an earlier range broke off")?,
+            ),
         };
         loop {
             let skipped = (self.left.start - cursor.at).min(cursor.buffered.len() as u64);
@@ -150,11 +167,16 @@ impl Part {
 
 impl Drop for Part {
     fn drop(&mut self) {
-        if let Some((later, cursor)) =
-            self.later.take().zip(self.cursor.take().or_else(|| self.earlier.try_recv().ok()))
+        if let Some((later, cursor)) = self
+            .later
+            .take()
+            .zip(self.cursor.take().or_else(|| self.earlier.try_recv().ok()))
         {
             // Without a receiver the response ends here.
-            drop(later.send(Cursor { used: Instant::now(), ..cursor }));
+            drop(later.send(Cursor {
+                used: Instant::now(),
+                ..cursor
+            }));
         }
     }
 }

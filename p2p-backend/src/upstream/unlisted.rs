@@ -1,4 +1,5 @@
-//! The registries that only `name = "*"` admits. Callers and peers choose them, so their clients reach only public addresses, and few are kept.
+//! The registries that only `name = "*"` admits. Callers and peers choose them, so their clients reach only public
+//! addresses, and few are kept.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -25,9 +26,21 @@ pub(super) struct Unlisted {
 
 impl Unlisted {
     pub(super) fn new(options: ClientOptions) -> Result<Self, RegistryError> {
-        let options = ClientOptions { pools: Pools::public_only(), ..options };
-        let placeholder = Link::new(String::new(), Client::new("unlisted.invalid", options.clone())?, false, false);
-        Ok(Self { options, links: Mutex::new([Arc::new(placeholder)].into()), table: Mutex::default() })
+        let options = ClientOptions {
+            pools: Pools::public_only(),
+            ..options
+        };
+        let placeholder = Link::new(
+            String::new(),
+            Client::new("unlisted.invalid", options.clone())?,
+            false,
+            false,
+        );
+        Ok(Self {
+            options,
+            links: Mutex::new([Arc::new(placeholder)].into()),
+            table: Mutex::default(),
+        })
     }
 
     pub(super) fn follow(&self, mut table: Table) {
@@ -39,7 +52,12 @@ impl Unlisted {
 
     fn open(&self, name: &str) -> Result<Link, RegistryError> {
         let Some(table) = lock(&self.table).clone() else {
-            return Ok(Link::new(name.to_owned(), Client::new(name, self.options.clone())?, true, false));
+            return Ok(Link::new(
+                name.to_owned(),
+                Client::new(name, self.options.clone())?,
+                true,
+                false,
+            ));
         };
         let mut hosts = table.of(name);
         hosts.iter_mut().for_each(Host::strip);
@@ -48,8 +66,10 @@ impl Unlisted {
 
     pub(super) fn link(&self, name: &str) -> Result<Arc<Link>, UpstreamError> {
         let mut links = lock(&self.links);
-        let known =
-            links.iter().position(|link| link.name == name && link.trusted).and_then(|index| links.remove(index));
+        let known = links
+            .iter()
+            .position(|link| link.name == name && link.trusted)
+            .and_then(|index| links.remove(index));
         let link = match known {
             Some(link) => link,
             None if may_be_public(name) => Arc::new(self.open(name).map_err(|error| UpstreamError::of(name, error))?),
@@ -79,9 +99,20 @@ mod tests {
     #[test]
     fn names_from_peers_are_checked() {
         let unlisted = Unlisted::new(ClientOptions::default()).unwrap();
-        for name in ["", "*", "@hub", "a@r.example", "r.example?x", "r.example:x", "127.0.0.1:5000", &"a.".repeat(200)]
-        {
-            assert!(matches!(unlisted.link(name), Err(UpstreamError::Unlisted { .. })), "{name}");
+        for name in [
+            "",
+            "*",
+            "@hub",
+            "a@r.example",
+            "r.example?x",
+            "r.example:x",
+            "127.0.0.1:5000",
+            &"a.".repeat(200),
+        ] {
+            assert!(
+                matches!(unlisted.link(name), Err(UpstreamError::Unlisted { .. })),
+                "{name}"
+            );
         }
     }
 }

@@ -10,7 +10,8 @@ use super::hosts::{Table, is_own_host};
 /// What the node's table says of containerd and one registry.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Way {
-    /// containerd has a host, a proxy, a client certificate or a header that the mirror lacks, and so may not share its outage.
+    /// containerd has a host, a proxy, a client certificate or a header that the mirror lacks, and so may not share its
+    /// outage.
     pub(crate) differs: bool,
     /// containerd's configuration has an account that the mirror is not given.
     pub(crate) has_unlent_account: bool,
@@ -54,17 +55,25 @@ impl Way {
             differs: !hosts.iter().all(is_equal),
             has_unlent_account: hosts.iter().any(is_unlent),
             comes_back: detour.is_some() && entries.iter().flat_map(Host::url).any(|url| url.path() == OUTAGE_ROUTE),
-            detour: detour
-                .map(|first| Detour { root: root(first, registry), is_foreign: first.is_foreign_to(registry) }),
+            detour: detour.map(|first| Detour {
+                root: root(first, registry),
+                is_foreign: first.is_foreign_to(registry),
+            }),
         }
     }
 }
 
 fn root(host: &Host, registry: &str) -> String {
-    host.root.clone().unwrap_or_else(|| format!("https://{}/v2", host_of(registry)))
+    host.root
+        .clone()
+        .unwrap_or_else(|| format!("https://{}/v2", host_of(registry)))
 }
 
 /// A redirected request keeps the TLS settings and headers of the mirror's entry.
 fn needs_no_settings(host: &Host) -> bool {
-    Host { proxy: Default::default(), ..host.clone() }.is_bare()
+    Host {
+        proxy: Default::default(),
+        ..host.clone()
+    }
+    .is_bare()
 }

@@ -1,6 +1,7 @@
 //! `[[registry]] name = "*"`.
 //!
-//! Each test of a node reruns in a network namespace, where one server has both an address that counts as public and those of loopback.
+//! Each test of a node reruns in a network namespace, where one server has both an address that counts as public and
+//! those of loopback.
 
 use std::sync::Arc;
 
@@ -38,7 +39,11 @@ pub(crate) async fn isolated_at(path: &str) -> Option<Authority> {
 }
 
 fn resolve_to(address: &str) {
-    std::fs::write("/etc/hosts", format!("127.0.0.1 localhost inner.test\n{address} registry.test\n")).unwrap();
+    std::fs::write(
+        "/etc/hosts",
+        format!("127.0.0.1 localhost inner.test\n{address} registry.test\n"),
+    )
+    .unwrap();
 }
 
 fn entry(name: &str, authority: &Authority) -> String {
@@ -51,10 +56,15 @@ fn node(entries: &str, seeds: &[&Node]) -> Node {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_public_addresses_are_reached() {
-    let Some(authority) = isolated("only_public_addresses_are_reached").await else { return };
+    let Some(authority) = isolated("only_public_addresses_are_reached").await else {
+        return;
+    };
     let server = Server::start(|seen| Reply::ranged(seen, &sample(100))).await;
     for port in [443, 444] {
-        authority.wrap_at(&format!("0.0.0.0:{port}"), server.address).await.unwrap();
+        authority
+            .wrap_at(&format!("0.0.0.0:{port}"), server.address)
+            .await
+            .unwrap();
     }
     let node = node(&(entry("*", &authority) + &entry("inner.test:444", &authority)), &[]);
     let get = |registry: &str| node.get(&format!("{}?ns={registry}", blob_path("a", &sample(100))));
@@ -75,15 +85,24 @@ async fn only_public_addresses_are_reached() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn redirects_and_token_services_follow_the_rule() {
-    let Some(authority) = isolated("redirects_and_token_services_follow_the_rule").await else { return };
+    let Some(authority) = isolated("redirects_and_token_services_follow_the_rule").await else {
+        return;
+    };
     let target = Server::start_at("0.0.0.0:80".parse().unwrap(), |seen| match seen.path() {
         "/token" => Reply::new(200).body(r#"{"token": "granted"}"#),
         _ => Reply::ranged(seen, &sample(100)),
     })
     .await;
-    authority.wrap_at("0.0.0.0:444", "127.0.0.1:80".parse().unwrap()).await.unwrap();
-    let places =
-        ["https://inner.test:444", "https://127.0.0.1:444", "http://registry.test", "https://registry.test:444"];
+    authority
+        .wrap_at("0.0.0.0:444", "127.0.0.1:80".parse().unwrap())
+        .await
+        .unwrap();
+    let places = [
+        "https://inner.test:444",
+        "https://127.0.0.1:444",
+        "http://registry.test",
+        "https://registry.test:444",
+    ];
     let registry = Server::start(move |seen| {
         let parts: Vec<_> = seen.path().split('/').collect();
         match (parts[2], places[parts[3].parse::<usize>().unwrap()]) {
@@ -102,7 +121,11 @@ async fn redirects_and_token_services_follow_the_rule() {
             let (status, _) = node.get(&blob_path(&format!("registry.test/{kind}/{index}"), &sample(100)));
             assert_ne!(registry.count(&format!("/{kind}/{index}/")), 0);
             let is_allowed = index == places.len() - 1;
-            assert_eq!((status == 200, target.count(path) > 0), (is_allowed, is_allowed), "{kind} {place}: {status}");
+            assert_eq!(
+                (status == 200, target.count(path) > 0),
+                (is_allowed, is_allowed),
+                "{kind} {place}: {status}"
+            );
         }
     }
 }
@@ -111,8 +134,16 @@ async fn redirects_and_token_services_follow_the_rule() {
 async fn proxy_is_not_asked() {
     let proxy = Server::start(|_| Reply::new(403)).await;
     for (pools, is_asked) in [(Pools::public_only(), false), (Pools::default(), true)] {
-        let options = ClientOptions { pools, proxy: Proxy::Url(proxy.url("")), ..ClientOptions::default() };
-        Client::new("r.invalid", options).unwrap().blob_range("a", &digest(b"x"), 0..1).await.unwrap_err();
+        let options = ClientOptions {
+            pools,
+            proxy: Proxy::Url(proxy.url("")),
+            ..ClientOptions::default()
+        };
+        Client::new("r.invalid", options)
+            .unwrap()
+            .blob_range("a", &digest(b"x"), 0..1)
+            .await
+            .unwrap_err();
         assert_eq!(!proxy.seen().is_empty(), is_asked);
     }
 }
@@ -137,7 +168,9 @@ fn pair(first: &str, second: &str) -> [Node; 2] {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "quiet: bounds egress, which rises if a busy node is taken for a slow one"]
 async fn nodes_share_an_unlisted_registry() {
-    let Some(authority) = isolated("nodes_share_an_unlisted_registry").await else { return };
+    let Some(authority) = isolated("nodes_share_an_unlisted_registry").await else {
+        return;
+    };
     let (registry, content) = large_blob(&authority).await;
     for node in &pair(&entry("*", &authority), &entry("*", &authority)) {
         assert!(node.get(&(blob_path("a", &content) + "?ns=registry.test")).1 == *content);
@@ -147,16 +180,27 @@ async fn nodes_share_an_unlisted_registry() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn home_node_reads_only_what_it_may() {
-    let Some(authority) = isolated("home_node_reads_only_what_it_may").await else { return };
+    let Some(authority) = isolated("home_node_reads_only_what_it_may").await else {
+        return;
+    };
     let (_registry, content) = large_blob(&authority).await;
     let (any, listed) = (entry("*", &authority), entry("inner.test", &authority));
     for (registry, reader, other) in [("registry.test", &*any, ""), ("inner.test", &listed, &any)] {
         let [reader, other] = pair(reader, other);
-        assert!(reader.get(&format!("{}?ns={registry}", blob_path("a", &content))).1 == *content, "{registry}");
+        assert!(
+            reader.get(&format!("{}?ns={registry}", blob_path("a", &content))).1 == *content,
+            "{registry}"
+        );
         // Home nodes follow from the digest, and the registry has this content under any.
         let was_asked = |number: u8| {
             let path = format!("{}?ns={registry}", blob_path("a", &[number]));
-            assert_eq!(ask(&reader.listen, "GET", &path, "Range: bytes=1-20000000\r\n").unwrap().1.len(), 20_000_000);
+            assert_eq!(
+                ask(&reader.listen, "GET", &path, "Range: bytes=1-20000000\r\n")
+                    .unwrap()
+                    .1
+                    .len(),
+                20_000_000
+            );
             other.log().contains("this node keeps that origin in a scope")
         };
         assert!(registry != "inner.test" || (0..32).any(was_asked));

@@ -11,14 +11,20 @@ use nydus_test_support::registry::digest;
 use crate::server::{Framing, Reply, Seen, Server, client, long_timeouts, sample};
 
 fn user() -> Credential {
-    Credential::Basic { user: "me".into(), password: "secret".into() }
+    Credential::Basic {
+        user: "me".into(),
+        password: "secret".into(),
+    }
 }
 
 /// `me:secret`.
 const BASIC: &str = "Basic bWU6c2VjcmV0";
 
 fn with_user() -> ClientOptions {
-    ClientOptions { credential: user(), ..ClientOptions::default() }
+    ClientOptions {
+        credential: user(),
+        ..ClientOptions::default()
+    }
 }
 
 fn token(text: &str) -> Reply {
@@ -70,9 +76,18 @@ async fn supported_challenge_is_found_among_headers() {
 
 #[tokio::test]
 async fn scopes_are_requested_together() {
-    let service = Server::start(|seen| if seen.method == "GET" { token("good") } else { Reply::new(404) }).await;
-    let challenge =
-        format!("Bearer realm=\"{}\",scope=\"repository:a/b:pull repository:base/image:pull\"", service.url("/t"));
+    let service = Server::start(|seen| {
+        if seen.method == "GET" {
+            token("good")
+        } else {
+            Reply::new(404)
+        }
+    })
+    .await;
+    let challenge = format!(
+        "Bearer realm=\"{}\",scope=\"repository:a/b:pull repository:base/image:pull\"",
+        service.url("/t")
+    );
     let registry = Server::start(guarded(challenge, "Bearer good")).await;
     read(&client(&registry.host(), with_user())).await.unwrap();
     let asked = service.seen();
@@ -92,7 +107,11 @@ async fn token_is_reused_despite_bad_lifetime() {
         r#"{"token":"good","expires_in":0,"issued_at":"not a date"}"#,
     ] {
         let service = Server::start(move |_| Reply::new(200).body(answer)).await;
-        let registry = Server::start(guarded(format!("Bearer realm=\"{}\"", service.url("/t")), "Bearer good")).await;
+        let registry = Server::start(guarded(
+            format!("Bearer realm=\"{}\"", service.url("/t")),
+            "Bearer good",
+        ))
+        .await;
         let client = client(&registry.host(), with_user());
         for _ in 0..3 {
             read(&client).await.unwrap();
@@ -107,7 +126,14 @@ async fn wrong_password_is_sent_once() {
     let client = client(&registry.host(), with_user());
     let error = read(&client).await.unwrap_err();
     assert_eq!(error.status().unwrap(), 401);
-    assert_eq!(registry.seen().iter().filter(|seen| !seen.header("authorization").is_empty()).count(), 1);
+    assert_eq!(
+        registry
+            .seen()
+            .iter()
+            .filter(|seen| !seen.header("authorization").is_empty())
+            .count(),
+        1
+    );
     assert!(!error.to_string().contains("secret"));
 }
 
@@ -127,7 +153,10 @@ async fn concurrent_readers_share_one_token_request() {
     let asked = service.seen();
     assert_eq!(asked.len(), 1);
     let form = asked[0].form();
-    assert_eq!((asked[0].method.as_str(), asked[0].header("authorization")), ("POST", BASIC));
+    assert_eq!(
+        (asked[0].method.as_str(), asked[0].header("authorization")),
+        ("POST", BASIC)
+    );
     assert_eq!(asked[0].query()["x"], "1");
     for (key, value) in [
         ("service", "reg istry"),
@@ -144,13 +173,25 @@ async fn concurrent_readers_share_one_token_request() {
 #[tokio::test]
 async fn token_post_falls_back_to_get() {
     let rounds = Arc::new(AtomicUsize::new(0));
-    for refusal in
-        [Reply::new(405), Reply::new(404), Reply::new(200).body("<html>"), Reply::new(500).framing(Framing::Close)]
-    {
-        let service =
-            Server::start(move |seen| if seen.method == "GET" { token("good") } else { refusal.clone() }).await;
-        let registry =
-            Server::start(guarded(format!("Bearer realm=\"{}\",service=s", service.url("/t")), "Bearer good")).await;
+    for refusal in [
+        Reply::new(405),
+        Reply::new(404),
+        Reply::new(200).body("<html>"),
+        Reply::new(500).framing(Framing::Close),
+    ] {
+        let service = Server::start(move |seen| {
+            if seen.method == "GET" {
+                token("good")
+            } else {
+                refusal.clone()
+            }
+        })
+        .await;
+        let registry = Server::start(guarded(
+            format!("Bearer realm=\"{}\",service=s", service.url("/t")),
+            "Bearer good",
+        ))
+        .await;
         let client = client(&registry.host(), with_user());
         read(&client).await.unwrap();
         let got = service.seen().pop().unwrap();
@@ -164,10 +205,26 @@ async fn token_post_falls_back_to_get() {
 
 #[tokio::test]
 async fn anonymous_token_needs_no_user() {
-    let service = Server::start(|seen| if seen.method == "GET" { token("good") } else { Reply::new(400) }).await;
-    let registry = Server::start(guarded(format!("Bearer realm=\"{}\"", service.url("/t")), "Bearer good")).await;
+    let service = Server::start(|seen| {
+        if seen.method == "GET" {
+            token("good")
+        } else {
+            Reply::new(400)
+        }
+    })
+    .await;
+    let registry = Server::start(guarded(
+        format!("Bearer realm=\"{}\"", service.url("/t")),
+        "Bearer good",
+    ))
+    .await;
     read(&registry.client()).await.unwrap();
-    assert!(service.seen().iter().all(|seen| seen.header("authorization").is_empty()));
+    assert!(
+        service
+            .seen()
+            .iter()
+            .all(|seen| seen.header("authorization").is_empty())
+    );
 }
 
 /// The token changes after three reads, and the old one is refused in the given way.
@@ -218,7 +275,11 @@ async fn stale_token_is_replaced_without_any_challenge() {
             return Reply::ranged(seen, &sample(100));
         }
         let refusal = Reply::new(401);
-        if so_far == 0 { refusal.header("WWW-Authenticate", challenge.clone()) } else { refusal }
+        if so_far == 0 {
+            refusal.header("WWW-Authenticate", challenge.clone())
+        } else {
+            refusal
+        }
     })
     .await;
     let client = client(&registry.host(), with_user());
@@ -231,7 +292,11 @@ async fn stale_token_is_replaced_without_any_challenge() {
 #[tokio::test]
 async fn rejected_tokens_stop_after_three_attempts() {
     let service = Server::start(|_| token("bad")).await;
-    let registry = Server::start(guarded(format!("Bearer realm=\"{}\"", service.url("/t")), "Bearer good")).await;
+    let registry = Server::start(guarded(
+        format!("Bearer realm=\"{}\"", service.url("/t")),
+        "Bearer good",
+    ))
+    .await;
     let error = read(&registry.client()).await.unwrap_err();
     assert_eq!(error.status().unwrap(), 401);
     assert_eq!(registry.seen().len(), 3);
@@ -245,7 +310,11 @@ async fn token_failure_is_not_cached() {
         _ => token("good"),
     })
     .await;
-    let registry = Server::start(guarded(format!("Bearer realm=\"{}\"", service.url("/t")), "Bearer good")).await;
+    let registry = Server::start(guarded(
+        format!("Bearer realm=\"{}\"", service.url("/t")),
+        "Bearer good",
+    ))
+    .await;
     let client = registry.client();
     let error = read(&client).await.unwrap_err();
     assert_eq!(error.retry_after().unwrap().as_secs(), 7);
@@ -259,7 +328,11 @@ async fn static_token_is_used_until_rejected() {
     let challenge = format!("Bearer realm=\"{}\"", service.url("/t"));
     let reads = AtomicUsize::new(0);
     let registry = Server::start(move |seen: &Seen| {
-        let wanted = if reads.load(SeqCst) < 2 { "Bearer static" } else { "Bearer fresh" };
+        let wanted = if reads.load(SeqCst) < 2 {
+            "Bearer static"
+        } else {
+            "Bearer fresh"
+        };
         if seen.header("authorization") == wanted {
             reads.fetch_add(1, SeqCst);
             Reply::ranged(seen, &sample(100))
@@ -268,7 +341,10 @@ async fn static_token_is_used_until_rejected() {
         }
     })
     .await;
-    let options = ClientOptions { credential: Credential::Bearer(" static\n".into()), ..ClientOptions::default() };
+    let options = ClientOptions {
+        credential: Credential::Bearer(" static\n".into()),
+        ..ClientOptions::default()
+    };
     let client = client(&registry.host(), options);
     for _ in 0..4 {
         read(&client).await.unwrap();
@@ -279,25 +355,40 @@ async fn static_token_is_used_until_rejected() {
 #[tokio::test]
 async fn tls_credential_never_goes_to_plain_realm() {
     let mirror = Server::start(|_| {
-        Reply::new(401).header("WWW-Authenticate", "Bearer realm=\"http://tokens.example/t\",service=\"s\"")
+        Reply::new(401).header(
+            "WWW-Authenticate",
+            "Bearer realm=\"http://tokens.example/t\",service=\"s\"",
+        )
     })
     .await;
     let origin = Client::new("registry.example", with_user()).unwrap();
-    let options = ClientOptions { scheme: Scheme::Http, timeouts: long_timeouts(), ..ClientOptions::default() };
+    let options = ClientOptions {
+        scheme: Scheme::Http,
+        timeouts: long_timeouts(),
+        ..ClientOptions::default()
+    };
     let through = origin.mirror(&mirror.host(), options).unwrap();
-    let Err(RegistryError::Token { source, .. }) = read(&through).await else { panic!("no token can be had") };
+    let Err(RegistryError::Token { source, .. }) = read(&through).await else {
+        panic!("no token can be had")
+    };
     assert!(matches!(*source, RegistryError::WouldLeak { .. }), "{source}");
 }
 
 #[tokio::test]
 async fn caller_authorization_is_used_alone() {
     let service = Server::start(|_| token("ours")).await;
-    let registry = Server::start(guarded(format!("Bearer realm=\"{}\"", service.url("/t")), "Bearer theirs")).await;
+    let registry = Server::start(guarded(
+        format!("Bearer realm=\"{}\"", service.url("/t")),
+        "Bearer theirs",
+    ))
+    .await;
     let client = client(&registry.host(), with_user());
     let mut request = BlobRequest::range(0..5);
     request.authorization = Some(HeaderValue::from_static("Bearer wrong"));
     let error = client.blob("a/b", &digest(b"x"), &request).await.unwrap_err();
-    let RegistryError::Refused(refusal) = error else { panic!("{error}") };
+    let RegistryError::Refused(refusal) = error else {
+        panic!("{error}")
+    };
     assert_eq!((refusal.status.as_u16(), refusal.challenges.len()), (401, 1));
     request.authorization = Some(HeaderValue::from_static("Bearer theirs"));
     client.blob("a/b", &digest(b"x"), &request).await.unwrap();

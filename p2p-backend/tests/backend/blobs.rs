@@ -27,7 +27,10 @@ async fn all_redirect_kinds_are_followed() {
         .await;
         let client = registry.client();
         for _ in 0..2 {
-            assert_eq!(client.blob_range("r", &name(), 10..30).await.unwrap(), sample(1000).slice(10..30));
+            assert_eq!(
+                client.blob_range("r", &name(), 10..30).await.unwrap(),
+                sample(1000).slice(10..30)
+            );
         }
         // The second read went to the store directly.
         assert_eq!((registry.seen().len(), store.seen().len()), (2, 2), "{status}");
@@ -45,10 +48,24 @@ async fn authorization_stays_within_origin() {
         _ => Reply::new(307).header("Location", "/here"),
     })
     .await;
-    let credential = Credential::Basic { user: "u".into(), password: "p".into() };
-    let client = client(&registry.host(), ClientOptions { credential, ..ClientOptions::default() });
+    let credential = Credential::Basic {
+        user: "u".into(),
+        password: "p".into(),
+    };
+    let client = client(
+        &registry.host(),
+        ClientOptions {
+            credential,
+            ..ClientOptions::default()
+        },
+    );
     client.blob_range("r", &name(), 0..5).await.unwrap();
-    assert!(registry.seen().iter().any(|seen| seen.path() == "/here" && !seen.header("authorization").is_empty()));
+    assert!(
+        registry
+            .seen()
+            .iter()
+            .any(|seen| seen.path() == "/here" && !seen.header("authorization").is_empty())
+    );
     assert!(store.seen().iter().all(|seen| seen.header("authorization").is_empty()));
 }
 
@@ -69,9 +86,17 @@ async fn expired_target_is_dropped() {
             Server::start(move |_| Reply::new(307).header("Location", targets.lock().unwrap().pop().unwrap())).await;
         let client = registry.client();
         for _ in 0..3 {
-            assert_eq!(client.blob_range("r", &name(), 1..9).await.unwrap(), sample(100).slice(1..9), "{status}");
+            assert_eq!(
+                client.blob_range("r", &name(), 1..9).await.unwrap(),
+                sample(100).slice(1..9),
+                "{status}"
+            );
         }
-        assert_eq!((registry.seen().len(), old.seen().len(), new.seen().len()), (2, 2, 2), "{status}");
+        assert_eq!(
+            (registry.seen().len(), old.seen().len(), new.seen().len()),
+            (2, 2, 2),
+            "{status}"
+        );
     }
 }
 
@@ -110,7 +135,10 @@ async fn redirect_target_is_cached_per_caller() {
     request.authorization = Some("Bearer may".parse().unwrap());
     client.blob("r", &name(), &request).await.unwrap();
     request.authorization = Some("Bearer may-not".parse().unwrap());
-    assert_eq!(client.blob("r", &name(), &request).await.unwrap_err().status().unwrap(), 403);
+    assert_eq!(
+        client.blob("r", &name(), &request).await.unwrap_err().status().unwrap(),
+        403
+    );
 }
 
 #[tokio::test]
@@ -134,7 +162,10 @@ async fn config_overrides_redirect_target() {
         blob_redirected_host: Some(store.host()),
         ..ClientOptions::default()
     };
-    client(&registry.host(), options).blob_range("r", &name(), 0..5).await.unwrap();
+    client(&registry.host(), options)
+        .blob_range("r", &name(), 0..5)
+        .await
+        .unwrap();
     assert_eq!(store.seen()[0].target, "/x?y=z");
 }
 
@@ -160,12 +191,18 @@ async fn any_framing_yields_exact_range() {
         all().framing(Framing::Chunked),
         all().framing(Framing::UntilClose),
         // Longer than the range: the excess is not read.
-        partial(sample(100).slice(10..100)).header("X", "y").framing(Framing::Chunked),
+        partial(sample(100).slice(10..100))
+            .header("X", "y")
+            .framing(Framing::Chunked),
         all().framing(Framing::Endless),
     ];
     for reply in good {
         let text = format!("{reply:?}");
-        assert_eq!(read(move |_| reply.clone()).await.unwrap(), sample(100).slice(10..20), "{text}");
+        assert_eq!(
+            read(move |_| reply.clone()).await.unwrap(),
+            sample(100).slice(10..20),
+            "{text}"
+        );
     }
 }
 
@@ -176,31 +213,63 @@ async fn inconsistent_responses_fail() {
         (partial(bytes()).framing(Framing::Cut(3)), "broke"),
         (partial(bytes().slice(..9)).framing(Framing::Chunked), "9 bytes"),
         (partial(bytes().slice(..9)), "contradicts"),
-        (Reply::new(206).header("Content-Range", "bytes 20-29/100").body(bytes()), "bytes 20..30"),
-        (Reply::new(206).header("Content-Range", "bytes 10-14/15").body(bytes().slice(..5)), "5 bytes"),
-        (Reply::new(206).header("Content-Range", "nonsense").body(bytes()), "nonsense"),
+        (
+            Reply::new(206).header("Content-Range", "bytes 20-29/100").body(bytes()),
+            "bytes 20..30",
+        ),
+        (
+            Reply::new(206)
+                .header("Content-Range", "bytes 10-14/15")
+                .body(bytes().slice(..5)),
+            "5 bytes",
+        ),
+        (
+            Reply::new(206).header("Content-Range", "nonsense").body(bytes()),
+            "nonsense",
+        ),
         (Reply::new(200).body(sample(15)), "5 bytes"),
         (Reply::new(200).body(sample(15)).framing(Framing::Chunked), "5 bytes"),
         (partial(bytes()).header("Content-Encoding", "gzip"), "gzip"),
-        (Reply::new(200).header("Content-Type", "text/html").body(sample(100)), "web page"),
+        (
+            Reply::new(200).header("Content-Type", "text/html").body(sample(100)),
+            "web page",
+        ),
         (Reply::new(204), "204"),
         (Reply::new(416), "416"),
-        (Reply::new(503).body(r#"{"errors":[{"code":"UNAVAILABLE","message":"later"}]}"#), "later"),
+        (
+            Reply::new(503).body(r#"{"errors":[{"code":"UNAVAILABLE","message":"later"}]}"#),
+            "later",
+        ),
     ];
     for (reply, part) in bad {
         let text = format!("{reply:?}");
         let error = read(move |_| reply.clone()).await.unwrap_err().to_string();
         assert!(error.contains(part), "{text}: {error}");
     }
-    let stalls = Timeouts { stall: short_timeouts().stall, ..long_timeouts() };
-    for (framing, timeouts, part) in
-        [(Framing::Stall(3), stalls, "nothing for"), (Framing::Never, short_timeouts(), "did not answer")]
-    {
+    let stalls = Timeouts {
+        stall: short_timeouts().stall,
+        ..long_timeouts()
+    };
+    for (framing, timeouts, part) in [
+        (Framing::Stall(3), stalls, "nothing for"),
+        (Framing::Never, short_timeouts(), "did not answer"),
+    ] {
         let reply = partial(bytes()).framing(framing);
         let server = Server::start(move |_| reply.clone()).await;
-        let client =
-            Client::new(&server.host(), ClientOptions { scheme: Scheme::Http, timeouts, ..ClientOptions::default() });
-        let error = client.unwrap().blob_range("r", &digest(b"x"), 10..20).await.unwrap_err().to_string();
+        let client = Client::new(
+            &server.host(),
+            ClientOptions {
+                scheme: Scheme::Http,
+                timeouts,
+                ..ClientOptions::default()
+            },
+        );
+        let error = client
+            .unwrap()
+            .blob_range("r", &digest(b"x"), 10..20)
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(part), "{error}");
     }
 }
@@ -211,7 +280,10 @@ async fn encoding_is_refused_and_signature_hidden() {
     let target = store.url("/x?signature=hidden");
     let registry = Server::start(move |_| Reply::new(307).header("Location", target.clone())).await;
     let error = registry.client().blob_range("r", &name(), 0..5).await.unwrap_err();
-    assert!(!error.to_string().contains("hidden") && !format!("{error:?}").contains("hidden"), "{error:?}");
+    assert!(
+        !error.to_string().contains("hidden") && !format!("{error:?}").contains("hidden"),
+        "{error:?}"
+    );
     assert!(error.to_string().contains(&store.host()), "{error}");
     assert_eq!(store.seen()[0].header("accept-encoding"), "identity");
 }
@@ -222,7 +294,11 @@ async fn dead_idle_connection_is_retried() {
     let registry = Server::start(move |seen| {
         // Every second request finds the connection dead.
         let reply = Reply::ranged(seen, &sample(100));
-        if calls.fetch_add(1, SeqCst) % 2 == 1 { reply.framing(Framing::Close) } else { reply }
+        if calls.fetch_add(1, SeqCst) % 2 == 1 {
+            reply.framing(Framing::Close)
+        } else {
+            reply
+        }
     })
     .await;
     let client = registry.client();
@@ -236,13 +312,20 @@ async fn dead_idle_connection_is_retried() {
 async fn closing_host_is_tried_twice() {
     let registry = Server::start(|_| Reply::new(200).framing(Framing::Close)).await;
     let error = registry.client().blob_range("r", &name(), 0..5).await.unwrap_err();
-    assert!(matches!(error, RegistryError::Http(HttpError::Broken { .. })), "{error}");
+    assert!(
+        matches!(error, RegistryError::Http(HttpError::Broken { .. })),
+        "{error}"
+    );
     assert!((2..=3).contains(&registry.seen().len()), "{}", registry.seen().len());
 }
 
 #[tokio::test]
 async fn existence_and_size_work_without_head() {
-    for refusal in [Reply::new(405), Reply::new(403), Reply::new(200).framing(Framing::UntilClose)] {
+    for refusal in [
+        Reply::new(405),
+        Reply::new(403),
+        Reply::new(200).framing(Framing::UntilClose),
+    ] {
         let head = refusal.clone();
         let registry = Server::start(move |seen: &Seen| match seen.method.as_str() {
             "HEAD" => head.clone(),
@@ -264,7 +347,16 @@ async fn existence_and_size_work_without_head() {
     let error = registry.client().has_blob("r", &name()).await.unwrap_err();
     assert!(error.to_string().contains("web page"), "{error}");
     let registry = Server::start(|_| Reply::new(404)).await;
-    assert_eq!(registry.client().blob_size("r", &name()).await.unwrap_err().status().unwrap(), 404);
+    assert_eq!(
+        registry
+            .client()
+            .blob_size("r", &name())
+            .await
+            .unwrap_err()
+            .status()
+            .unwrap(),
+        404
+    );
     assert_eq!(registry.seen().len(), 2);
     let registry = Server::start(|_| Reply::new(200).header("Content-Length", "77")).await;
     assert_eq!(registry.client().blob_size("r", &name()).await.unwrap(), 77);
@@ -274,22 +366,36 @@ async fn existence_and_size_work_without_head() {
 async fn blob_of_a_cold_proxy_cache_is_not_missing() {
     let size_with = async |framing| {
         let whole = Reply::new(200).body(sample(1234)).framing(framing);
-        let harbor =
-            Server::start(move |seen: &Seen| if seen.method == "HEAD" { Reply::new(404) } else { whole.clone() }).await;
+        let harbor = Server::start(move |seen: &Seen| {
+            if seen.method == "HEAD" {
+                Reply::new(404)
+            } else {
+                whole.clone()
+            }
+        })
+        .await;
         harbor.client().blob_size("r", &name()).await
     };
     assert_eq!(size_with(Framing::Whole).await.unwrap(), 1234);
     let error = size_with(Framing::Chunked).await.unwrap_err();
-    assert!(error.status().is_none() && error.to_string().contains("ignores ranges"), "{error}");
+    assert!(
+        error.status().is_none() && error.to_string().contains("ignores ranges"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn names_cannot_escape_url_path() {
     let registry = Server::start(|_| Reply::new(200)).await;
     let client = registry.client();
-    for (repository, digest) in
-        [("../x", "sha256:a"), ("a//b", "sha256:a"), ("a?b", "sha256:a"), ("a", "x/../y"), ("", "x"), ("a", "%2e")]
-    {
+    for (repository, digest) in [
+        ("../x", "sha256:a"),
+        ("a//b", "sha256:a"),
+        ("a?b", "sha256:a"),
+        ("a", "x/../y"),
+        ("", "x"),
+        ("a", "%2e"),
+    ] {
         let error = client.blob_range(repository, digest, 0..1).await.unwrap_err();
         assert!(matches!(error, RegistryError::Name(_)), "{error}");
     }
@@ -299,9 +405,20 @@ async fn names_cannot_escape_url_path() {
 #[tokio::test]
 async fn whole_blob_streams_with_size() {
     let registry = Server::start(|seen| Reply::ranged(seen, &sample(5000))).await;
-    let stream = registry.client().blob("r", &name(), &BlobRequest::default()).await.unwrap();
-    assert_eq!((stream.total(), stream.len(), stream.ignores_ranges()), (Some(5000), Some(5000), false));
+    let stream = registry
+        .client()
+        .blob("r", &name(), &BlobRequest::default())
+        .await
+        .unwrap();
+    assert_eq!(
+        (stream.total(), stream.len(), stream.ignores_ranges()),
+        (Some(5000), Some(5000), false)
+    );
     assert_eq!(stream.read(5000).await.unwrap(), sample(5000));
-    let stream = registry.client().blob("r", &name(), &BlobRequest::default()).await.unwrap();
+    let stream = registry
+        .client()
+        .blob("r", &name(), &BlobRequest::default())
+        .await
+        .unwrap();
     assert!(stream.read(4999).await.is_err());
 }

@@ -41,17 +41,26 @@ pub(crate) async fn run_in_network(name: &str, hosts: &Path, address: &str) -> O
         let script = format!(
             "ip link set lo up && ip address add {address} dev lo && mount --bind \"$0\" /etc/hosts && exec \"$@\""
         );
-        command.args(["--net", "--mount", "--propagation", "private", "sh", "-c", &script]).arg(hosts);
+        command
+            .args(["--net", "--mount", "--propagation", "private", "sh", "-c", &script])
+            .arg(hosts);
         command
     };
-    inside().arg("true").output().await.ok().filter(|done| done.status.success())?;
+    inside()
+        .arg("true")
+        .output()
+        .await
+        .ok()
+        .filter(|done| done.status.success())?;
     let mut command = inside();
     command.arg(std::env::current_exe().unwrap());
     Some(finish(command, name, &[]).await)
 }
 
 async fn finish(mut command: Command, name: &str, variables: &[(&str, &str)]) -> Output {
-    command.args(["--exact", name, "--nocapture", "--include-ignored"]).env(MARK, "1");
+    command
+        .args(["--exact", name, "--nocapture", "--include-ignored"])
+        .env(MARK, "1");
     for proxy in ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY"] {
         command.env_remove(proxy).env_remove(proxy.to_ascii_lowercase());
     }
@@ -63,8 +72,15 @@ pub(crate) fn succeeded(output: &Output) {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let stdout = text(&output.stdout);
     // A name that matches no test succeeds too.
-    assert!(output.status.success() && stdout.contains("running 1 test"), "{stdout}\n{}", text(&output.stderr));
-    for line in text(&output.stderr).lines().filter(|line| line.starts_with("skipped: ")) {
+    assert!(
+        output.status.success() && stdout.contains("running 1 test"),
+        "{stdout}\n{}",
+        text(&output.stderr)
+    );
+    for line in text(&output.stderr)
+        .lines()
+        .filter(|line| line.starts_with("skipped: "))
+    {
         nydus_test_support::needs::skip_optional(line.split_once(" needs ").map_or(line, |(_, need)| need));
     }
 }

@@ -23,9 +23,15 @@ fn download_stays_on_one_request() {
     let path = format!("/v2/app/blobs/{}?ns={}", digest(&bytes), registry.host);
 
     let whole = mirror.get(&path, &[AGENT, "Range: bytes=0-"]).unwrap();
-    assert_eq!((whole.status, whole.body.len(), whole.headers.get("content-range")), (200, 5000, None));
+    assert_eq!(
+        (whole.status, whole.body.len(), whole.headers.get("content-range")),
+        (200, 5000, None)
+    );
     let rest = mirror.get(&path, &[AGENT, "Range: bytes=1000-"]).unwrap();
-    assert_eq!((rest.status, rest.body.len(), rest.headers.get("content-length")), (206, 4000, None));
+    assert_eq!(
+        (rest.status, rest.body.len(), rest.headers.get("content-length")),
+        (206, 4000, None)
+    );
     assert!(rest.is_complete);
     assert_eq!(mirror.get(&path, &["Range: bytes=0-"]).unwrap().status, 206);
 }
@@ -38,10 +44,20 @@ fn unreachable_registry_costs_one_timeout() {
     let dir = tempfile::tempdir().unwrap();
     let config = Config::any_ports().text(&format!("[[registry]]\nname = \"{host}\""));
     let mirror = start(&dir, &config);
-    let requests = || mirror.metric(r#"nydus_p2p_upstream_requests_total{source="registry"}"#).unwrap();
+    let requests = || {
+        mirror
+            .metric(r#"nydus_p2p_upstream_requests_total{source="registry"}"#)
+            .unwrap()
+    };
     let ask = |path: &str| {
-        let answer = mirror.ask(&mirror.listen, "HEAD", &format!("/v2/app/{path}?ns={host}"), &[AGENT]).unwrap();
-        assert!(answer.headers["location"].contains("i/o timeout"), "{:?}", answer.headers);
+        let answer = mirror
+            .ask(&mirror.listen, "HEAD", &format!("/v2/app/{path}?ns={host}"), &[AGENT])
+            .unwrap();
+        assert!(
+            answer.headers["location"].contains("i/o timeout"),
+            "{:?}",
+            answer.headers
+        );
     };
 
     ask("manifests/latest");
@@ -53,5 +69,10 @@ fn unreachable_registry_costs_one_timeout() {
         ask(&format!("manifests/tag{layer}"));
     }
     assert_eq!(requests(), first);
-    assert_eq!(mirror.metric(r#"nydus_p2p_requests_total{kind="manifest",code="502"}"#).unwrap(), 21);
+    assert_eq!(
+        mirror
+            .metric(r#"nydus_p2p_requests_total{kind="manifest",code="502"}"#)
+            .unwrap(),
+        21
+    );
 }

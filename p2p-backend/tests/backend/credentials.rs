@@ -22,7 +22,10 @@ async fn new_credential_applies_to_all_sources() {
     let route = route(&origin.host(), json!([{"host": mirror.url("")}]), options());
     assert!(read(&route).await.unwrap_err().is_denied());
     route.set_credential(Credential::from_auth("dTpw").unwrap());
-    let served = route.read_from(&blob(), 10..20, Urgency::Demand, Avoid::Nothing).await.unwrap();
+    let served = route
+        .read_from(&blob(), 10..20, Urgency::Demand, Avoid::Nothing)
+        .await
+        .unwrap();
     assert!(served.from_mirror);
 }
 
@@ -40,7 +43,10 @@ fn rotating_password(accepted: &Arc<AtomicUsize>) -> impl Fn(&Seen) -> Reply + S
 }
 
 fn basic(number: usize) -> Credential {
-    Credential::Basic { user: "u".into(), password: number.to_string() }
+    Credential::Basic {
+        user: "u".into(),
+        password: number.to_string(),
+    }
 }
 
 /// Options with a credential source that returns the password `known`, and counts its calls.
@@ -55,15 +61,25 @@ fn renewing(known: &Arc<AtomicUsize>, asked: &Arc<AtomicUsize>) -> RouteOptions 
             Ok(credential)
         }
     });
-    RouteOptions { credential: Some(basic(1)), renewal: Some(source), ..options() }
+    RouteOptions {
+        credential: Some(basic(1)),
+        renewal: Some(source),
+        ..options()
+    }
 }
 
 #[tokio::test]
 async fn refused_credential_is_renewed_within_read() {
     let [accepted, known, asked] = [1, 1, 0].map(|number| Arc::new(AtomicUsize::new(number)));
-    let (origin, mirror) =
-        (Server::start(rotating_password(&accepted)).await, Server::start(rotating_password(&accepted)).await);
-    let route = route(&origin.host(), json!([{"host": mirror.url("")}]), renewing(&known, &asked));
+    let (origin, mirror) = (
+        Server::start(rotating_password(&accepted)).await,
+        Server::start(rotating_password(&accepted)).await,
+    );
+    let route = route(
+        &origin.host(),
+        json!([{"host": mirror.url("")}]),
+        renewing(&known, &asked),
+    );
     assert_eq!(read(&route).await.unwrap(), expected());
     assert_eq!(asked.load(SeqCst), 0, "no lookup while the credential is valid");
     accepted.store(2, SeqCst);
@@ -88,9 +104,16 @@ async fn unchanged_credential_fails_without_busy_loop() {
     }
     let (questions, seconds) = (asked.load(SeqCst), begun.elapsed().as_secs());
     assert!(questions >= 2, "the second twenty did not ask again");
-    assert!(questions as u64 <= 1 + seconds, "{questions} questions in {seconds} s: they are to be a second apart");
+    assert!(
+        questions as u64 <= 1 + seconds,
+        "{questions} questions in {seconds} s: they are to be a second apart"
+    );
     known.store(2, SeqCst);
-    assert_eq!(read(&route).await.unwrap(), expected(), "the refusal was not remembered");
+    assert_eq!(
+        read(&route).await.unwrap(),
+        expected(),
+        "the refusal was not remembered"
+    );
 }
 
 #[tokio::test]
@@ -108,8 +131,17 @@ async fn failing_credential_source_takes_bounded_time() {
                 Err("the snapshotter is not there".to_owned())
             }
         });
-        let options = RouteOptions { credential: Some(basic(1)), renewal: Some(source), ..with_deadline(1500) };
-        assert!(read(&route(&origin.host(), json!([]), options)).await.unwrap_err().is_denied());
+        let options = RouteOptions {
+            credential: Some(basic(1)),
+            renewal: Some(source),
+            ..with_deadline(1500)
+        };
+        assert!(
+            read(&route(&origin.host(), json!([]), options))
+                .await
+                .unwrap_err()
+                .is_denied()
+        );
     }
     assert_eq!(never.load(SeqCst), 2);
 }
@@ -137,7 +169,10 @@ async fn upload_outlives_its_password() {
         let begun = std::time::Instant::now();
         let error = upload.part(1, byte()).await.unwrap_err();
         assert!(upload.renew(&error, begun).await);
-        assert!(!upload.renew(&error, std::time::Instant::now()).await, "the password is the same");
+        assert!(
+            !upload.renew(&error, std::time::Instant::now()).await,
+            "the password is the same"
+        );
         upload.part(1, byte()).await.unwrap();
 
         current.store(3, SeqCst);
@@ -150,11 +185,27 @@ async fn refused_head_keeps_the_token() {
     for (credential, tokens) in [(Credential::Anonymous, 1), (Credential::Bearer("pull-given".into()), 0)] {
         let registry = MockRegistry::with_blob(b"blob");
         registry.imitate(Profile::EcrPublic);
-        let client = client(&registry.host, ClientOptions { credential, ..ClientOptions::default() });
+        let client = client(
+            &registry.host,
+            ClientOptions {
+                credential,
+                ..ClientOptions::default()
+            },
+        );
         assert_eq!(client.blob_size("a", &digest(b"blob")).await.unwrap(), 4);
-        assert_eq!(client.blob_size("a", &registry.put(bytes::Bytes::new())).await.unwrap(), 0);
+        assert_eq!(
+            client.blob_size("a", &registry.put(bytes::Bytes::new())).await.unwrap(),
+            0
+        );
         assert!(!client.has_blob("a", &digest(b"other")).await.unwrap());
-        assert_eq!(registry.requests().iter().filter(|request| request.path() == "/token/").count(), tokens);
+        assert_eq!(
+            registry
+                .requests()
+                .iter()
+                .filter(|request| request.path() == "/token/")
+                .count(),
+            tokens
+        );
     }
 }
 
@@ -172,13 +223,24 @@ async fn missing_blob_costs_one_lookup_and_not_the_credential() {
     options.renewal = options.renewal.map(|source| {
         source.with_candidates(move || {
             lists.fetch_add(1, SeqCst);
-            async { Ok(nydus_registry::route::Candidates { credentials: vec![basic(2)], ..Default::default() }) }
+            async {
+                Ok(nydus_registry::route::Candidates {
+                    credentials: vec![basic(2)],
+                    ..Default::default()
+                })
+            }
         })
     });
     let route = route(&origin.host(), json!([]), options);
     let missing = "0f".repeat(32).parse().unwrap();
     for _ in 0..3 {
-        assert!(route.read(&missing, 0..9, Urgency::Demand).await.unwrap_err().is_missing());
+        assert!(
+            route
+                .read(&missing, 0..9, Urgency::Demand)
+                .await
+                .unwrap_err()
+                .is_missing()
+        );
     }
     assert_eq!(read(&route).await.unwrap(), expected());
     assert_eq!([listed.load(SeqCst), asked.load(SeqCst)], [1, 0]);

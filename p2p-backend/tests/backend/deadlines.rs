@@ -22,7 +22,9 @@ async fn short_outage_is_invisible() {
         let route = route.clone();
         async move { read(&route).await }
     });
-    wait::until_async("a refused connection", async || route.counters().snapshot().errors > 0).await.unwrap();
+    wait::until_async("a refused connection", async || route.counters().snapshot().errors > 0)
+        .await
+        .unwrap();
     let calls = AtomicUsize::new(0);
     let _server = Server::start_at(address, move |seen| match calls.fetch_add(1, SeqCst) {
         0 => Reply::new(503),
@@ -43,7 +45,14 @@ async fn read_ends_at_deadline_and_next_retries() {
             false => good(seen),
         })
         .await;
-        let route = route(&origin.host(), json!([]), RouteOptions { deadline: SHORT_DEADLINE, ..options() });
+        let route = route(
+            &origin.host(),
+            json!([]),
+            RouteOptions {
+                deadline: SHORT_DEADLINE,
+                ..options()
+            },
+        );
         let error = read(&route).await.unwrap_err();
         assert!(matches!(error, SourceError::Deadline { .. }), "{error}");
         let text = error.to_string();
@@ -61,19 +70,38 @@ async fn long_outage_shortens_deadline_until_recovery() {
     // A healthy mirror has nothing to serve either while its registry is down.
     let back = Arc::new(AtomicBool::new(false));
     let behind = Arc::clone(&back);
-    let mirror = Server::start(move |seen| if behind.load(SeqCst) { good(seen) } else { Reply::new(502) }).await;
-    for mirrors in [json!([]), json!([{"host": format!("http://{}", mirror.host()), "failure_limit": 200}])] {
+    let mirror = Server::start(move |seen| {
+        if behind.load(SeqCst) {
+            good(seen)
+        } else {
+            Reply::new(502)
+        }
+    })
+    .await;
+    for mirrors in [
+        json!([]),
+        json!([{"host": format!("http://{}", mirror.host()), "failure_limit": 200}]),
+    ] {
         let address = Server::unused_address();
         let outage = Duration::from_millis(300);
-        let options = RouteOptions { outage, outage_wait: SHORT_DEADLINE, ..options() };
+        let options = RouteOptions {
+            outage,
+            outage_wait: SHORT_DEADLINE,
+            ..options()
+        };
         let route = route(&address.to_string(), mirrors, options);
         for _ in 0..2 {
             assert!(route.read(&blob(), 0..5, Urgency::Prefetch).await.is_err());
         }
         tokio::time::sleep(outage).await;
         let error = read(&route).await.unwrap_err();
-        let SourceError::Deadline { after, .. } = error else { panic!("{error}") };
-        assert!(after < Duration::from_secs(10), "the deadline is 20 s, and it waited {after:?}");
+        let SourceError::Deadline { after, .. } = error else {
+            panic!("{error}")
+        };
+        assert!(
+            after < Duration::from_secs(10),
+            "the deadline is 20 s, and it waited {after:?}"
+        );
         let _server = Server::start_at(address, good).await;
         back.store(true, SeqCst);
         assert_eq!(read(&route).await.unwrap(), expected());
@@ -99,7 +127,10 @@ async fn slow_source_leaves_time_for_next() {
     });
     let origin = Server::start(good).await;
     let route = route(&origin.host(), json!([{"host": host}]), with_deadline(10_000));
-    let served = route.read_from(&blob(), 10..910, Urgency::Demand, Avoid::Nothing).await.unwrap();
+    let served = route
+        .read_from(&blob(), 10..910, Urgency::Demand, Avoid::Nothing)
+        .await
+        .unwrap();
     assert!(!served.from_mirror);
     trickle.abort();
 }
@@ -123,13 +154,31 @@ async fn deadline_holds_with_many_silent_sources() {
     // The registry answers, and its token service does not.
     let challenge = format!("Bearer realm=\"{}\"", silent[5].url("/token"));
     let origin = Server::start(move |_| Reply::new(401).header("WWW-Authenticate", challenge.clone())).await;
-    let mirrors: Vec<Value> = silent[..5].iter().map(|mirror| json!({"host": mirror.url("")})).collect();
+    let mirrors: Vec<Value> = silent[..5]
+        .iter()
+        .map(|mirror| json!({"host": mirror.url("")}))
+        .collect();
     let limit = Duration::from_secs(60);
-    let long = nydus_backend::http::Timeouts { connect: limit, first_byte: limit, stall: limit };
-    let options = RouteOptions { mirror_limits: long, registry_limits: long, ..with_deadline(1500) };
-    let error = read(&route(&origin.host(), Value::Array(mirrors), options)).await.unwrap_err();
-    let SourceError::Deadline { after, .. } = error else { panic!("{error}") };
-    assert!(after < Duration::from_secs(10), "the limits add up to 7 minutes, and it waited {after:?}");
+    let long = nydus_backend::http::Timeouts {
+        connect: limit,
+        first_byte: limit,
+        stall: limit,
+    };
+    let options = RouteOptions {
+        mirror_limits: long,
+        registry_limits: long,
+        ..with_deadline(1500)
+    };
+    let error = read(&route(&origin.host(), Value::Array(mirrors), options))
+        .await
+        .unwrap_err();
+    let SourceError::Deadline { after, .. } = error else {
+        panic!("{error}")
+    };
+    assert!(
+        after < Duration::from_secs(10),
+        "the limits add up to 7 minutes, and it waited {after:?}"
+    );
 }
 
 /// The server that returns 429.
@@ -143,8 +192,9 @@ enum Busy {
 /// Reads through a registry, its token service and its store, of which one is busy once.
 async fn read_past(busy: Busy, retry_after: Option<&str>) -> Result<bytes::Bytes, SourceError> {
     let once = Arc::new(AtomicBool::new(true));
-    let reply =
-        retry_after.into_iter().fold(Reply::new(429), |reply, retry_after| reply.header("Retry-After", retry_after));
+    let reply = retry_after.into_iter().fold(Reply::new(429), |reply, retry_after| {
+        reply.header("Retry-After", retry_after)
+    });
     let at = |place: Busy| {
         let (once, reply) = (Arc::clone(&once), reply.clone());
         move || (busy == place && once.swap(false, SeqCst)).then(|| reply.clone())
@@ -168,14 +218,22 @@ async fn retry_after_is_honoured_within_deadline() {
     let (soon, late) = (date(2), date(3600));
     let mut cases = Vec::new();
     for busy in [Busy::Registry, Busy::TokenService, Busy::Store] {
-        for (retry_after, comes) in [(None, true), (Some("1"), true), (Some(&*soon), true), (Some(&*late), false)] {
+        for (retry_after, comes) in [
+            (None, true),
+            (Some("1"), true),
+            (Some(&*soon), true),
+            (Some(&*late), false),
+        ] {
             cases.push(async move { (busy, retry_after, comes, read_past(busy, retry_after).await) });
         }
     }
     for (busy, retry_after, comes, outcome) in futures::future::join_all(cases).await {
         match outcome {
             Ok(bytes) => assert!(comes && bytes == expected(), "{busy:?} {retry_after:?}"),
-            Err(error) => assert!(!comes && error.to_string().contains("429"), "{busy:?} {retry_after:?}: {error}"),
+            Err(error) => assert!(
+                !comes && error.to_string().contains("429"),
+                "{busy:?} {retry_after:?}: {error}"
+            ),
         }
     }
 }

@@ -28,15 +28,26 @@ async fn has_private_hosts(name: &str) -> bool {
 }
 
 fn name(addresses: &[&str]) {
-    let lines: String = addresses.iter().map(|address| format!("{address} registry.test\n")).collect();
+    let lines: String = addresses
+        .iter()
+        .map(|address| format!("{address} registry.test\n"))
+        .collect();
     std::fs::write("/etc/hosts", format!("127.0.0.1 localhost\n{lines}")).unwrap();
 }
 
 /// A client with long timeouts.
 fn client(port: u16) -> Client {
     let long = Duration::from_secs(600);
-    let timeouts = Timeouts { connect: long, first_byte: long, stall: long };
-    let options = ClientOptions { scheme: Scheme::Http, timeouts, ..ClientOptions::default() };
+    let timeouts = Timeouts {
+        connect: long,
+        first_byte: long,
+        stall: long,
+    };
+    let options = ClientOptions {
+        scheme: Scheme::Http,
+        timeouts,
+        ..ClientOptions::default()
+    };
     Client::new(&format!("registry.test:{port}"), options).unwrap()
 }
 
@@ -50,7 +61,12 @@ async fn good() -> Server {
 
 /// Makes `address` drop connection attempts, as long as the returned full accept queue is held.
 async fn blackhole(address: SocketAddr) -> (TcpListener, Vec<TcpStream>) {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }.unwrap();
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    }
+    .unwrap();
     socket.bind(address).unwrap();
     let listener = socket.listen(1).unwrap();
     let mut queue = Vec::new();
@@ -69,8 +85,16 @@ async fn unresponsive_address_is_skipped() {
     let port = server.address.port();
     let _dead = blackhole(SocketAddr::from(([127, 0, 0, 2], port))).await;
     name(&["127.0.0.2", "127.0.0.1"]);
-    let timeouts = Timeouts { connect: Duration::from_secs(2), first_byte: Duration::from_secs(4), ..long_timeouts() };
-    let options = ClientOptions { scheme: Scheme::Http, timeouts, ..ClientOptions::default() };
+    let timeouts = Timeouts {
+        connect: Duration::from_secs(2),
+        first_byte: Duration::from_secs(4),
+        ..long_timeouts()
+    };
+    let options = ClientOptions {
+        scheme: Scheme::Http,
+        timeouts,
+        ..ClientOptions::default()
+    };
     let client = Client::new(&format!("registry.test:{port}"), options).unwrap();
     assert_eq!(read(&client).await.unwrap(), sample(100).slice(10..20));
 }
@@ -83,7 +107,10 @@ async fn other_family_is_tried_in_parallel() {
     let server = good().await;
     let port = server.address.port();
     name(&["::1", "127.0.0.1"]);
-    if TcpSocket::new_v6().and_then(|socket| socket.bind("[::1]:0".parse().unwrap())).is_err() {
+    if TcpSocket::new_v6()
+        .and_then(|socket| socket.bind("[::1]:0".parse().unwrap()))
+        .is_err()
+    {
         return needs::skip("IPv6");
     }
     let _dead = blackhole(format!("[::1]:{port}").parse().unwrap()).await;
@@ -103,12 +130,17 @@ async fn failed_or_changed_name_is_resolved_again() {
     name(&[]);
     let client = client(port);
     let error = read(&client).await.unwrap_err();
-    assert!(error.is_transient() && error.to_string().contains("registry.test"), "{error}");
+    assert!(
+        error.is_transient() && error.to_string().contains("registry.test"),
+        "{error}"
+    );
     name(&["127.0.0.1"]);
     read(&client).await.unwrap();
     first.stop().await;
-    let _second =
-        Server::start_at(SocketAddr::from(([127, 0, 0, 3], port)), |seen| Reply::ranged(seen, &sample(100))).await;
+    let _second = Server::start_at(SocketAddr::from(([127, 0, 0, 3], port)), |seen| {
+        Reply::ranged(seen, &sample(100))
+    })
+    .await;
     name(&["127.0.0.3"]);
     assert_eq!(read(&client).await.unwrap(), sample(100).slice(10..20));
 }

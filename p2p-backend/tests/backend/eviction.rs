@@ -36,7 +36,11 @@ fn small_caches_fail_no_read() {
         let read = |node: &Node| assert!(node.get(&path) == (200, content.to_vec()), "{trust}");
         std::thread::scope(|scope| nodes.iter().for_each(|node| _ = scope.spawn(move || read(node))));
         nodes.iter().for_each(read);
-        assert!(nodes.iter().all(|node| node.metric("nydus_p2p_swarm_quarantines_total") == 0));
+        assert!(
+            nodes
+                .iter()
+                .all(|node| node.metric("nydus_p2p_swarm_quarantines_total") == 0)
+        );
         assert_eq!(nodes[0].metric("nydus_p2p_disk_usage_bytes"), 0);
         assert!((1..=12 << 20).contains(&nodes[1].metric("nydus_p2p_disk_usage_bytes")));
     }
@@ -53,7 +57,11 @@ fn nodes_without_room_share_pieces_from_memory() {
     read(&nodes[0]);
     read(&nodes[1]);
     assert!(nodes[1].peer_bytes() > 0);
-    assert!(registry.sent() < 2 * content.len(), "the registry sent {} bytes", registry.sent());
+    assert!(
+        registry.sent() < 2 * content.len(),
+        "the registry sent {} bytes",
+        registry.sent()
+    );
     assert!(nodes.iter().all(|node| node.metric("nydus_p2p_disk_usage_bytes") == 0));
     for node in &nodes {
         wait::until("the memory to be freed", || node.metric("nydus_p2p_blobs") == 0).unwrap();
@@ -67,7 +75,12 @@ fn ranked_as_homes(registry: &MockRegistry, content: &[u8]) -> [Node; 2] {
     let members = nodes.each_ref().map(|node| {
         let data_dir = node.dir.path().join("data");
         std::fs::create_dir(&data_dir).unwrap();
-        Member { peer: Identity::take_up(&data_dir).unwrap().peer(), zone: Zone::default(), since: Time(0), home: true }
+        Member {
+            peer: Identity::take_up(&data_dir).unwrap().peer(),
+            zone: Zone::default(),
+            since: Time(0),
+            home: true,
+        }
     });
     let object = Object(Algorithm::Sha256.digest(content));
     let homes = View::new(members.to_vec(), Time(0)).homes_among(&object, 0, |_| true);
@@ -91,7 +104,10 @@ fn small_blob_is_one_file_and_reaches_peers() {
     holder.settle();
     holder.kill(Signal::SIGTERM);
     // Beside it is the cache's id.
-    assert_eq!(std::fs::read_dir(holder.dir.path().join("data/blobs")).unwrap().count(), 2);
+    assert_eq!(
+        std::fs::read_dir(holder.dir.path().join("data/blobs")).unwrap().count(),
+        2
+    );
     // So many newer ones keep it asleep.
     for number in 0..1100 {
         let content = format!("{number}");
@@ -119,8 +135,18 @@ fn descriptors_follow_use_and_recover() {
     limited.args(["--nofile=64:64", env!("CARGO_BIN_EXE_nydus-p2p")]);
     let daemon = Mirror::start(limited, dir.path(), &config(&registry.host)).unwrap();
     let path = blob_path("some/repo", &contents[0]);
-    let open = || std::fs::read_dir(format!("/proc/{}/fd", daemon.pid())).unwrap().flatten().collect::<Vec<_>>();
-    let open_blobs = || open().iter().filter(|fd| fd.path().read_link().is_ok_and(|to| to.starts_with(&blobs))).count();
+    let open = || {
+        std::fs::read_dir(format!("/proc/{}/fd", daemon.pid()))
+            .unwrap()
+            .flatten()
+            .collect::<Vec<_>>()
+    };
+    let open_blobs = || {
+        open()
+            .iter()
+            .filter(|fd| fd.path().read_link().is_ok_and(|to| to.starts_with(&blobs)))
+            .count()
+    };
     // The registry sends the same bytes under every name, so each of these is written and then refuted.
     for content in &contents {
         drop(ask(&daemon.listen, "GET", &blob_path("some/repo", content), ""));

@@ -14,7 +14,10 @@ const FORMING: Duration = Duration::from_secs(3);
 
 fn start_without_seed(registry: &MockRegistry) -> Node {
     let mut node = Node::prepare(&registry.host, 7, &[], "");
-    node.configure("seeds = []", &format!("seeds = [\"127.0.0.1:{}\"]", free_port().unwrap()));
+    node.configure(
+        "seeds = []",
+        &format!("seeds = [\"127.0.0.1:{}\"]", free_port().unwrap()),
+    );
     node
 }
 
@@ -60,7 +63,10 @@ fn lazy_read_and_its_prefetch_pass_a_waiting_pull() {
         assert_eq!(status("GET", "Range: bytes=0-99\r\n"), 206);
         std::thread::sleep(FORMING / 6);
         assert!(!prefetch.is_finished());
-        assert_eq!(status("HEAD", &format!("Range: bytes=2000000-2000099\r\n{AWAITED}: 1\r\n")), 200);
+        assert_eq!(
+            status("HEAD", &format!("Range: bytes=2000000-2000099\r\n{AWAITED}: 1\r\n")),
+            200
+        );
         assert_eq!(prefetch.join().unwrap(), 206);
         assert!(begin.elapsed() < FORMING && !pull.is_finished());
     });

@@ -39,7 +39,11 @@ impl PeerHandler for MaliciousPeer {
     fn requested(&self, _: Peer, request: &[u8]) -> Result<Parts, String> {
         let request = PieceRequest::decode(request).map_err(|error| error.to_string())?;
         let (sender, parts) = mpsc::channel(64);
-        let say = |record: Record| sender.try_send(Ok::<_, BrokenOff>(record.encode())).expect("there is room");
+        let say = |record: Record| {
+            sender
+                .try_send(Ok::<_, BrokenOff>(record.encode()))
+                .expect("there is room")
+        };
         let size = self.size.load(Ordering::SeqCst);
         if size > 0 && request.unauthorized {
             say(Record::Message(Frame::Public { size, lasts: 60 }.encode().into()));
@@ -52,7 +56,11 @@ impl PeerHandler for MaliciousPeer {
             let signed =
                 SignedAttestation::sign(&self.identity, &request.object.0, piece, *blake3::hash(&lie).as_bytes());
             say(Record::Message(Frame::Map(HaveMap::default()).encode().into()));
-            say(Record::Piece { piece, offset: 0, length: u32::try_from(length).unwrap() });
+            say(Record::Piece {
+                piece,
+                offset: 0,
+                length: u32::try_from(length).unwrap(),
+            });
             say(Record::Bytes(lie.into()));
             say(Record::Attestation { piece, signed });
             self.reported.fetch_add(1, Ordering::SeqCst);
@@ -115,12 +123,21 @@ async fn verifying_reader_exposes_false_attestation() {
         if part(at, "") != (true, true) {
             lies += 1;
             // As nydusd does when a chunk does not match its digest.
-            assert_eq!(part(at, "X-Shoal-No-Peer: 1\r\n"), (true, true), "the registry's own bytes at {at}");
+            assert_eq!(
+                part(at, "X-Shoal-No-Peer: 1\r\n"),
+                (true, true),
+                "the registry's own bytes at {at}"
+            );
             // The reader has these bytes before they are hashed.
             node.wait_for_log(&["peer quarantined"]);
         }
     }
-    assert_eq!(lies, 1, "one false attestation suffices; it sent {}", attacker.reported.load(Ordering::SeqCst));
+    assert_eq!(
+        lies,
+        1,
+        "one false attestation suffices; it sent {}",
+        attacker.reported.load(Ordering::SeqCst)
+    );
     let peer = attacker.identity.peer().to_string();
     node.wait_for_log(&["WARN", "peer quarantined", "FalseAttestation", &peer]);
     // The liar gets no more requests, and reads succeed.
@@ -138,7 +155,13 @@ async fn wrong_peer_size_is_detected() {
     node.wait_for_members(1);
     let read = |name: u8, begin: usize| {
         let path = format!("/v2/some/repo/blobs/sha256:{}", hex::encode([name; 32]));
-        ask(&node.listen, "GET", &path, &format!("Range: bytes={begin}-{}\r\n", begin + 99)).unwrap()
+        ask(
+            &node.listen,
+            "GET",
+            &path,
+            &format!("Range: bytes={begin}-{}\r\n", begin + 99),
+        )
+        .unwrap()
     };
     // One anonymous read succeeds, so the registry is not asked about blobs that members declare public.
     assert_eq!(read(0, 0).0, 206);
@@ -162,7 +185,12 @@ async fn wrong_peer_size_is_detected() {
     assert_eq!(registry.take_requests(), []);
     assert_eq!(read(name, 1_000_000).0, 206);
     assert_eq!(read(name, 2_500_000), (206, content[2_500_000..2_500_100].to_vec()));
-    node.wait_for_log(&["WARN", "peer quarantined", "Size", &attacker.identity.peer().to_string()]);
+    node.wait_for_log(&[
+        "WARN",
+        "peer quarantined",
+        "Size",
+        &attacker.identity.peer().to_string(),
+    ]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -182,7 +210,11 @@ async fn proof_mode_serves_no_unproved_bytes() {
     // One group may have two homes while the members' lists are still being compared.
     let sent = registry.sent();
     let group = 4 * PIECE as usize;
-    assert!(sent <= content.len() * 105 / 100 + group, "the registry sent {sent} bytes of {}", content.len());
+    assert!(
+        sent <= content.len() * 105 / 100 + group,
+        "the registry sent {sent} bytes of {}",
+        content.len()
+    );
 
     let content = random_bytes(24_999_999);
     let path = blob_path("some/repo", &content);
@@ -192,7 +224,10 @@ async fn proof_mode_serves_no_unproved_bytes() {
     let (attacker, _member, _dir) = MaliciousPeer::join(&node).await;
     node.wait_for_members(2);
     let (status, part) = ask(&node.listen, "GET", &path, "Range: bytes=3000000-14000000\r\n").unwrap();
-    assert!(status == 206 && part == content[3_000_000..=14_000_000], "a part is read from the registry");
+    assert!(
+        status == 206 && part == content[3_000_000..=14_000_000],
+        "a part is read from the registry"
+    );
     assert_eq!(attacker.reported.load(Ordering::SeqCst), 0);
     let (status, bytes) = node.get(&path);
     assert_eq!(status, 200);
@@ -217,12 +252,18 @@ async fn non_members_are_refused_with_fix_logged() {
         // The port is not reported; it is the process's only other TCP listener.
         let reported = [&node.listen, &node.metrics_listen, &node.swarm]
             .map(|address| address.parse::<SocketAddr>().unwrap().port());
-        ports_of(node.pid()).into_iter().find(|port| !reported.contains(port) && speaks_multistream(*port))
+        ports_of(node.pid())
+            .into_iter()
+            .find(|port| !reported.contains(port) && speaks_multistream(*port))
     };
     let gossip = node.until("the gossip port", find_port).unwrap();
     let mut dialler = libp2p::SwarmBuilder::with_new_identity()
         .with_tokio()
-        .with_tcp(libp2p::tcp::Config::default(), libp2p::noise::Config::new, libp2p::yamux::Config::default)
+        .with_tcp(
+            libp2p::tcp::Config::default(),
+            libp2p::noise::Config::new,
+            libp2p::yamux::Config::default,
+        )
         .unwrap()
         .with_behaviour(|_| libp2p::allow_block_list::Behaviour::<libp2p::allow_block_list::BlockedPeers>::default())
         .unwrap()
@@ -239,7 +280,9 @@ async fn non_members_are_refused_with_fix_logged() {
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), closed).await.expect("a non-member is disconnected");
+        tokio::time::timeout(Duration::from_secs(20), closed)
+            .await
+            .expect("a non-member is disconnected");
         node.log().contains("gossip connection from a non-member")
     };
     wait::until_async("the rejection in the log", is_logged).await.unwrap();
@@ -311,7 +354,11 @@ impl Raw {
         stream.write_all(&message).await?;
         let mut answer = [0; 1 + 4 + 32 + 64];
         stream.read_exact(&mut answer).await?;
-        if answer[0] == 0 { Ok(Self(stream)) } else { Err(std::io::ErrorKind::PermissionDenied.into()) }
+        if answer[0] == 0 {
+            Ok(Self(stream))
+        } else {
+            Err(std::io::ErrorKind::PermissionDenied.into())
+        }
     }
 
     /// Sends `again` repeatedly until the node closes the connection; returns the number of bytes sent.
@@ -332,7 +379,9 @@ impl Raw {
         let both = async {
             tokio::select! { () = saying => {}, () = draining => {} }
         };
-        tokio::time::timeout(Duration::from_secs(30), both).await.expect("the node ends it");
+        tokio::time::timeout(Duration::from_secs(30), both)
+            .await
+            .expect("the node ends it");
         bytes_sent
     }
 }
@@ -355,8 +404,12 @@ async fn greedy_members_are_limited() {
 
     // Endless headers and bodies.
     let raw = Raw::connect(&node.swarm, 7, 1).await.unwrap();
-    let bytes_sent =
-        raw.send_endlessly(b"POST /swarm/1/ask HTTP/1.1\r\n", &[b"X: ", &[b'x'; 1000][..], b"\r\n"].concat()).await;
+    let bytes_sent = raw
+        .send_endlessly(
+            b"POST /swarm/1/ask HTTP/1.1\r\n",
+            &[b"X: ", &[b'x'; 1000][..], b"\r\n"].concat(),
+        )
+        .await;
     assert!(bytes_sent < 16 << 20, "{bytes_sent} bytes of headers were taken");
     let raw = Raw::connect(&node.swarm, 7, 1).await.unwrap();
     let bytes_sent = raw
@@ -374,8 +427,9 @@ async fn greedy_members_are_limited() {
         size: Some(content.len() as u64),
         origin: format!("{}/some/repo", registry.host).into(),
         group: 0,
-        mask: (0..4)
-            .fold(nydus_scheduler::grid::Mask::NONE, |all, piece| all.or(nydus_scheduler::grid::Mask::of(piece))),
+        mask: (0..4).fold(nydus_scheduler::grid::Mask::NONE, |all, piece| {
+            all.or(nydus_scheduler::grid::Mask::of(piece))
+        }),
         offset: 0,
         mode: RequestMode::NoReferral,
         below: u8::MAX,
@@ -389,15 +443,24 @@ async fn greedy_members_are_limited() {
     let held = Mutex::new(Vec::new());
     for _ in 0..40 {
         use tokio::io::AsyncWriteExt as _;
-        let Ok(mut raw) = Raw::connect(&node.swarm, 7, 2).await else { continue };
-        let head = format!("POST /swarm/1/ask HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n", request.len());
+        let Ok(mut raw) = Raw::connect(&node.swarm, 7, 2).await else {
+            continue;
+        };
+        let head = format!(
+            "POST /swarm/1/ask HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n",
+            request.len()
+        );
         let _ = raw.0.write_all(&[head.as_bytes(), &request].concat()).await;
         held.lock().unwrap().push(raw);
     }
     // Another member is served meanwhile.
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let mut other = Raw::connect(&node.swarm, 7, 3).await.unwrap();
-    other.0.write_all(b"POST /swarm/1/members HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n").await.unwrap();
+    other
+        .0
+        .write_all(b"POST /swarm/1/members HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n")
+        .await
+        .unwrap();
     let mut answer = [0; 12];
     other.0.read_exact(&mut answer).await.unwrap();
     assert_eq!(&answer, b"HTTP/1.1 200");

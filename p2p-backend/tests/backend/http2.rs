@@ -21,7 +21,11 @@ use crate::server::{long_timeouts, sample, trusting};
 /// For connections that are meant to stay silent.
 fn limits() -> Timeouts {
     let limit = Duration::from_secs(4);
-    Timeouts { first_byte: limit, stall: limit, ..long_timeouts() }
+    Timeouts {
+        first_byte: limit,
+        stall: limit,
+        ..long_timeouts()
+    }
 }
 
 type Http2 = Connection<TlsStream<TcpStream>, Bytes>;
@@ -67,18 +71,26 @@ impl Server {
                 let fault = faults.get(count.fetch_add(1, SeqCst)).copied().unwrap_or(H2Fault::Good);
                 let acceptor = acceptor.clone();
                 tokio::spawn(async move {
-                    let Ok(stream) = acceptor.accept(stream).await else { return };
+                    let Ok(stream) = acceptor.accept(stream).await else {
+                        return;
+                    };
                     if fault == H2Fault::Dead {
                         let _stream = stream;
                         std::future::pending::<()>().await;
                         return;
                     }
-                    let Ok(connection) = h2::server::handshake(stream).await else { return };
+                    let Ok(connection) = h2::server::handshake(stream).await else {
+                        return;
+                    };
                     talk(connection, fault).await;
                 });
             }
         });
-        Some(Self { host, connections, authority })
+        Some(Self {
+            host,
+            connections,
+            authority,
+        })
     }
 
     fn client(&self) -> Client {
@@ -139,7 +151,11 @@ async fn talk(mut connection: Http2, fault: H2Fault) {
 
 /// Sends at most `most` bytes of the requested range; returns the stream if it is incomplete.
 fn send(request: &Request<RecvStream>, answer: &mut SendResponse<Bytes>, most: usize) -> Option<h2::SendStream<Bytes>> {
-    let range = request.headers()["range"].to_str().unwrap().strip_prefix("bytes=").unwrap();
+    let range = request.headers()["range"]
+        .to_str()
+        .unwrap()
+        .strip_prefix("bytes=")
+        .unwrap();
     let (first, last) = range.split_once('-').unwrap();
     let part = sample(1000).slice(first.parse().unwrap()..last.parse::<usize>().unwrap() + 1);
     let head = Response::builder()
@@ -179,7 +195,9 @@ async fn goaway_causes_no_failure() {
         &[H2Fault::Resets(Reason::REFUSED_STREAM)],
     ] {
         let faults: &'static [H2Fault] = faults;
-        let Some(server) = Server::start(faults).await else { return };
+        let Some(server) = Server::start(faults).await else {
+            return;
+        };
         let client = server.client();
         for _ in 0..4 {
             assert_eq!(read(&client).await.unwrap(), expected(), "{faults:?}");
@@ -190,14 +208,18 @@ async fn goaway_causes_no_failure() {
 
 #[tokio::test]
 async fn reset_before_headers_is_retried() {
-    let Some(server) = Server::start(&[H2Fault::Resets(Reason::INTERNAL_ERROR)]).await else { return };
+    let Some(server) = Server::start(&[H2Fault::Resets(Reason::INTERNAL_ERROR)]).await else {
+        return;
+    };
     assert_eq!(read(&server.client()).await.unwrap(), expected());
     assert_eq!(server.connections(), 2);
 }
 
 #[tokio::test]
 async fn reset_body_is_transient_error() {
-    let Some(server) = Server::start(&[H2Fault::ResetsBodies]).await else { return };
+    let Some(server) = Server::start(&[H2Fault::ResetsBodies]).await else {
+        return;
+    };
     let error = read(&server.client()).await.unwrap_err();
     assert!(error.is_transient() && error.to_string().contains("broke"), "{error}");
 }
@@ -206,11 +228,17 @@ async fn reset_body_is_transient_error() {
 async fn silent_connection_is_retired_after_timeout() {
     for fault in [&[H2Fault::OnlyPings][..], &[H2Fault::StallsBodies], &[H2Fault::Dead]] {
         let fault: &'static [H2Fault] = fault;
-        let Some(server) = Server::start(fault).await else { return };
+        let Some(server) = Server::start(fault).await else {
+            return;
+        };
         let client = server.client_with(limits());
         let error = read(&client).await.unwrap_err();
         assert!(error.is_transient(), "{error}");
-        assert_eq!(read(&client).await.unwrap(), expected(), "{fault:?}: the next reader gets a new connection");
+        assert_eq!(
+            read(&client).await.unwrap(),
+            expected(),
+            "{fault:?}: the next reader gets a new connection"
+        );
         assert_eq!(server.connections(), 2, "{fault:?}");
     }
 }
@@ -218,12 +246,21 @@ async fn silent_connection_is_retired_after_timeout() {
 #[tokio::test]
 #[ignore = "quiet: bounds a time"]
 async fn silent_connection_is_retired_after_cancel() {
-    let Some(server) = Server::start(&[H2Fault::OnlyPings]).await else { return };
+    let Some(server) = Server::start(&[H2Fault::OnlyPings]).await else {
+        return;
+    };
     let client = server.client();
     // The timeout is longer than this reader waits, as may happen under a route's deadline.
-    let long_timeouts = Timeouts { first_byte: Duration::from_secs(60), stall: Duration::from_secs(1), ..limits() };
-    let options =
-        ClientOptions { tls: trusting(&server.authority), timeouts: long_timeouts, ..ClientOptions::default() };
+    let long_timeouts = Timeouts {
+        first_byte: Duration::from_secs(60),
+        stall: Duration::from_secs(1),
+        ..limits()
+    };
+    let options = ClientOptions {
+        tls: trusting(&server.authority),
+        timeouts: long_timeouts,
+        ..ClientOptions::default()
+    };
     let other = Client::new(&server.host, options).unwrap();
     drop(client);
     // The first reader times out; on a busy machine the silence may still be too short when the next one starts.

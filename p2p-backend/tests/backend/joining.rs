@@ -19,7 +19,13 @@ struct Machine {
 impl Machine {
     fn new() -> Option<Self> {
         let mut command = Command::new("unshare");
-        command.args(["--net", "--mount", "sh", "-c", "ip link set lo up && command -v curl && exec cat"]);
+        command.args([
+            "--net",
+            "--mount",
+            "sh",
+            "-c",
+            "ip link set lo up && command -v curl && exec cat",
+        ]);
         let mut holder = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         if BufReader::new(holder.stdout.as_mut().unwrap()).lines().next().is_none() {
             holder.wait().unwrap();
@@ -27,34 +33,54 @@ impl Machine {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
-        Some(Self { dir, holder, mirror: Mirror::default() })
+        Some(Self {
+            dir,
+            holder,
+            mirror: Mirror::default(),
+        })
     }
 
     /// Returns two machines whose `eth0` are a veth pair without addresses.
     fn pair() -> Option<[Self; 2]> {
         let pair = [Self::new()?, Self::new()?];
-        pair[0].sh(&format!("ip link add eth0 type veth peer name eth0 netns {}", pair[1].holder.id()));
+        pair[0].sh(&format!(
+            "ip link add eth0 type veth peer name eth0 netns {}",
+            pair[1].holder.id()
+        ));
         pair.iter().for_each(|machine| drop(machine.sh("ip link set eth0 up")));
         Some(pair)
     }
 
     fn shell(&self, script: &str) -> Command {
         let mut command = Command::new("nsenter");
-        command.args(["--net", "--mount", "--target", &self.holder.id().to_string(), "sh", "-ec"]);
+        command.args([
+            "--net",
+            "--mount",
+            "--target",
+            &self.holder.id().to_string(),
+            "sh",
+            "-ec",
+        ]);
         command.arg(format!("cd {}; {script}", self.dir.path().display()));
         command
     }
 
     fn sh(&self, script: &str) -> String {
         let output = self.shell(script).output().unwrap();
-        assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "{script}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         String::from_utf8(output.stdout).unwrap()
     }
 
     /// Starts nydus-p2p with these seeds and other keys of `[swarm]`.
     fn start(&mut self, seeds: &[&str], keys: &str) {
         let seeds: Vec<String> = seeds.iter().map(ToString::to_string).collect();
-        let config = Config::default_ports().unset("keep_free").set("data_dir", self.dir.path().join("disk/data"));
+        let config = Config::default_ports()
+            .unset("keep_free")
+            .set("data_dir", self.dir.path().join("disk/data"));
         let mut command = self.shell("exec \"$0\" \"$@\"");
         command.arg(env!("CARGO_BIN_EXE_nydus-p2p"));
         self.mirror = Mirror::start(command, self.dir.path(), &config.swarm(7, &seeds, keys)).unwrap();
@@ -74,14 +100,21 @@ impl Machine {
             found.sort_unstable();
             (found == addresses).then_some(())
         };
-        self.mirror.until(&format!("the members {addresses:?}"), are_ready).unwrap();
+        self.mirror
+            .until(&format!("the members {addresses:?}"), are_ready)
+            .unwrap();
     }
 
     /// Waits until `swarm forget` reaches this many nodes.
     fn reaches(&self, nodes: u64) {
-        let request = format!("-X POST --unix-socket disk/data/control.sock x/swarm/forget/sha256:{}", "0".repeat(64));
+        let request = format!(
+            "-X POST --unix-socket disk/data/control.sock x/swarm/forget/sha256:{}",
+            "0".repeat(64)
+        );
         self.mirror
-            .until("the gossip mesh", || self.ask(&request).filter(|to: &Delivery| to.reachable == nodes))
+            .until("the gossip mesh", || {
+                self.ask(&request).filter(|to: &Delivery| to.reachable == nodes)
+            })
             .unwrap();
     }
 }
@@ -98,7 +131,9 @@ const SEED: &str = "10.79.1.1";
 const BOTH: [&str; 2] = ["10.79.1.1", "10.79.1.2"];
 
 fn connect(pair: &[Machine; 2]) {
-    pair.iter().zip(BOTH).for_each(|(machine, ip)| drop(machine.sh(&format!("ip address add {ip}/24 dev eth0"))));
+    pair.iter()
+        .zip(BOTH)
+        .for_each(|(machine, ip)| drop(machine.sh(&format!("ip address add {ip}/24 dev eth0"))));
 }
 
 #[test]
@@ -123,13 +158,16 @@ fn nodes_follow_late_network_and_address_change() {
     connect(&pair);
     pair.iter().for_each(|machine| machine.wait_for_members(&BOTH));
     pair[0].sh("ip address flush dev eth0; ip address add 10.79.1.9/24 dev eth0");
-    pair.iter().for_each(|machine| machine.wait_for_members(&["10.79.1.2", "10.79.1.9"]));
+    pair.iter()
+        .for_each(|machine| machine.wait_for_members(&["10.79.1.2", "10.79.1.9"]));
 }
 
 #[test]
 fn dual_stack_nodes_join_over_either_family() {
-    for (ips, prefix, members) in [(BOTH, "24", BOTH), (["fd00::1", "fd00::2"], "64 nodad", ["[fd00::1]", "[fd00::2]"])]
-    {
+    for (ips, prefix, members) in [
+        (BOTH, "24", BOTH),
+        (["fd00::1", "fd00::2"], "64 nodad", ["[fd00::1]", "[fd00::2]"]),
+    ] {
         let Some(mut pair) = Machine::pair() else { return };
         for (machine, ip) in pair.iter_mut().zip(ips) {
             machine.sh(&format!("ip address add {ip}/{prefix} dev eth0"));

@@ -27,19 +27,31 @@ fn prepare(registry: &str, stall: &str) -> Node {
         "[timeouts]\nstall = '{stall}'\n[[source]]\nname = 'hub'\nkind = 'huggingface'\nurl = 'http://{registry}'"
     );
     let node = Node::prepare(registry, 7, &[], &more);
-    node.edit("data_dir", "pod_listen = '127.0.0.1:0'\nallowed_hosts = ['mirror.lan']\ndata_dir");
+    node.edit(
+        "data_dir",
+        "pod_listen = '127.0.0.1:0'\nallowed_hosts = ['mirror.lan']\ndata_dir",
+    );
     node
 }
 
 fn start(mut node: Node) -> Node {
     let mut limited = Command::new("prlimit");
-    limited.arg(format!("--nofile={DESCRIPTORS}")).arg(program().get_program());
+    limited
+        .arg(format!("--nofile={DESCRIPTORS}"))
+        .arg(program().get_program());
     node.run_as(limited);
     node
 }
 
 fn address(node: &Node, key: &str) -> String {
-    node.log().split_once(&format!(" {key}=\"")).unwrap().1.split_once('"').unwrap().0.to_owned()
+    node.log()
+        .split_once(&format!(" {key}=\""))
+        .unwrap()
+        .1
+        .split_once('"')
+        .unwrap()
+        .0
+        .to_owned()
 }
 
 fn send(from: Ipv4Addr, to: &str, text: &str) -> TcpStream {
@@ -55,7 +67,13 @@ fn send(from: Ipv4Addr, to: &str, text: &str) -> TcpStream {
 fn status(mut stream: &TcpStream) -> u16 {
     let mut line = [0; "HTTP/1.1 200".len()];
     stream.read_exact(&mut line).unwrap();
-    str::from_utf8(&line).unwrap().split_once(' ').unwrap().1.parse().unwrap()
+    str::from_utf8(&line)
+        .unwrap()
+        .split_once(' ')
+        .unwrap()
+        .1
+        .parse()
+        .unwrap()
 }
 
 #[test]
@@ -64,8 +82,15 @@ fn held_connections_starve_no_other_caller() {
     let registry = MockRegistry::with_blob(&content);
     let node = prepare(&registry.host, "600s");
     // The log does not name this port. No other test uses the address, so it stays free.
-    let gossip = TcpListener::bind("127.0.40.12:0").unwrap().local_addr().unwrap().to_string();
-    node.edit("gossip_listen = \"127.0.0.1:0\"", &format!("gossip_listen = '{gossip}'"));
+    let gossip = TcpListener::bind("127.0.40.12:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .to_string();
+    node.edit(
+        "gossip_listen = \"127.0.0.1:0\"",
+        &format!("gossip_listen = '{gossip}'"),
+    );
     let node = start(node);
     let health = address(&node, "health");
     let pods = address(&node, "pod_listen");
@@ -79,16 +104,25 @@ fn held_connections_starve_no_other_caller() {
         ("swarm.gossip_listen", &gossip, ""),
     ] {
         held.extend((0..LISTEN + 10).map(|_| send(GREEDY, address, text)));
-        node.wait_for_log(&["connection limit reached", &format!("listener={key:?}"), &GREEDY.to_string()]);
+        node.wait_for_log(&[
+            "connection limit reached",
+            &format!("listener={key:?}"),
+            &GREEDY.to_string(),
+        ]);
     }
     let descriptors = format!("/proc/{}/fd", node.pid());
-    node.until("free descriptors", || std::fs::read_dir(&descriptors).unwrap().count() < DESCRIPTORS * 2 / 3).unwrap();
+    node.until("free descriptors", || {
+        std::fs::read_dir(&descriptors).unwrap().count() < DESCRIPTORS * 2 / 3
+    })
+    .unwrap();
     assert_eq!(node.get(&blob_path("a", &content)), (200, content.to_vec()));
     assert_eq!(ask(&health, "GET", "/healthy", "").unwrap().0, 200);
     assert_eq!(ask(&node.metrics_listen, "GET", "/metrics", "").unwrap().0, 200);
     assert_eq!(status(&send(MODEST, &pods, "GET / HTTP/1.1\r\n\r\n")), 400);
     let greeting = "\x13/multistream/1.0.0\n";
-    send(MODEST, &gossip, greeting).read_exact(&mut vec![0; greeting.len()]).unwrap();
+    send(MODEST, &gossip, greeting)
+        .read_exact(&mut vec![0; greeting.len()])
+        .unwrap();
     Node::start(&registry.host, 7, &[&node]).wait_for_members(2);
 }
 
@@ -104,7 +138,9 @@ async fn callers_elsewhere_have_slots_of_their_own() {
         };
     }
     let node = start(prepare("registry.invalid", "600s"));
-    let _pods: Vec<_> = (0..LISTEN).map(|_| send(POD.parse().unwrap(), &node.listen, UNFINISHED_BODY)).collect();
+    let _pods: Vec<_> = (0..LISTEN)
+        .map(|_| send(POD.parse().unwrap(), &node.listen, UNFINISHED_BODY))
+        .collect();
     node.wait_for_log(&["connection limit reached", &format!("limit={} ", DESCRIPTORS / 16), POD]);
     let _own: Vec<_> = (1..LISTEN).map(|_| send(NODE, &node.listen, UNFINISHED_BODY)).collect();
     assert_eq!(node.get("/files/none/a").0, 400);
@@ -137,7 +173,10 @@ fn tunnels_count_and_give_way() {
         tunnel.set_nonblocking(true).unwrap();
         tunnel.read_to_end(&mut Vec::new()).is_ok()
     };
-    node.until("a closed tunnel", || held.iter().filter(|tunnel| is_closed(tunnel)).count() == 1).unwrap();
+    node.until("a closed tunnel", || {
+        held.iter().filter(|tunnel| is_closed(tunnel)).count() == 1
+    })
+    .unwrap();
 }
 
 #[test]
@@ -153,9 +192,16 @@ fn rebound_name_is_refused_on_every_listener() {
         let address = address(&node, key);
         for (name, is_refused) in [("page.example", true), ("localhost", false), ("mirror.lan", false)] {
             let host = address.replace("127.0.0.1", name);
-            let caller = send(NODE, &address, &format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"));
+            let caller = send(
+                NODE,
+                &address,
+                &format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"),
+            );
             assert_eq!(status(&caller) == 403, is_refused, "{key} {name}");
-            assert_eq!(std::io::read_to_string(caller).unwrap().contains("`allowed_hosts`"), is_refused);
+            assert_eq!(
+                std::io::read_to_string(caller).unwrap().contains("`allowed_hosts`"),
+                is_refused
+            );
         }
     }
 }
@@ -166,6 +212,11 @@ async fn http2_is_served() {
     let stream = tokio::net::TcpStream::connect(&node.metrics_listen).await.unwrap();
     let (mut client, connection) = h2::client::handshake(stream).await.unwrap();
     tokio::spawn(connection);
-    let request = http::Request::get(format!("http://{}/metrics", node.metrics_listen)).body(()).unwrap();
-    assert_eq!(client.send_request(request, true).unwrap().0.await.unwrap().status(), 200);
+    let request = http::Request::get(format!("http://{}/metrics", node.metrics_listen))
+        .body(())
+        .unwrap();
+    assert_eq!(
+        client.send_request(request, true).unwrap().0.await.unwrap().status(),
+        200
+    );
 }

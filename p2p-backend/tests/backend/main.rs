@@ -1,8 +1,8 @@
 //! Integration tests of the registry client, routes and `nydus-p2p`.
 //!
 //! The client is tested against scripted servers ([`server`]), which can misbehave as no HTTP library would.
-//! Timeouts are short; no test depends on how long something takes, only on its outcome and its number of requests. `nydus-p2p` is tested
-//! as a process, alone ([`program`]) and in clusters ([`swarm`], [`hostile`], [`sources`]).
+//! Timeouts are short; no test depends on how long something takes, only on its outcome and its number of requests.
+//! `nydus-p2p` is tested as a process, alone ([`program`]) and in clusters ([`swarm`], [`hostile`], [`sources`]).
 #![expect(clippy::print_stdout, reason = "a failed test shows the logs of its nodes")]
 
 mod any_registry;

@@ -12,12 +12,17 @@ const MANIFEST: &str = r#"{"schemaVersion":2,"mediaType":"application/vnd.oci.im
 async fn manifest_digest_is_computed_locally() {
     let registry = Server::start(|seen: &Seen| {
         assert!(seen.header("accept").contains("vnd.oci.image.index.v1+json"));
-        Reply::new(200).header("Docker-Content-Digest", digest(b"a lie")).body(MANIFEST)
+        Reply::new(200)
+            .header("Docker-Content-Digest", digest(b"a lie"))
+            .body(MANIFEST)
     })
     .await;
     let manifest = registry.client().manifest("r", "latest").await.unwrap();
     assert_eq!(manifest.digest, digest(MANIFEST.as_bytes()));
-    assert_eq!((manifest.bytes, manifest.media_type.contains("oci")), (Bytes::from(MANIFEST), true));
+    assert_eq!(
+        (manifest.bytes, manifest.media_type.contains("oci")),
+        (Bytes::from(MANIFEST), true)
+    );
     registry.client().manifest("r", &manifest.digest).await.unwrap();
     let error = registry.client().manifest("r", &digest(b"other")).await.unwrap_err();
     assert!(matches!(error, RegistryError::Digest { .. }), "{error}");
@@ -27,7 +32,10 @@ async fn manifest_digest_is_computed_locally() {
 async fn endless_manifest_is_refused() {
     let registry = Server::start(|_| Reply::new(200).body(vec![b' '; 1 << 16]).framing(Framing::Endless)).await;
     let error = registry.client().manifest("r", "latest").await.unwrap_err();
-    assert!(error.to_string().contains(&MAX_MANIFEST.to_string()) && !error.is_transient(), "{error}");
+    assert!(
+        error.to_string().contains(&MAX_MANIFEST.to_string()) && !error.is_transient(),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -49,7 +57,10 @@ async fn manifest_existence_uses_head() {
     })
     .await;
     let client = registry.client();
-    assert_eq!(client.has_manifest("r", "there").await.unwrap(), Some(Some("sha256:x".to_owned())));
+    assert_eq!(
+        client.has_manifest("r", "there").await.unwrap(),
+        Some(Some("sha256:x".to_owned()))
+    );
     assert_eq!(client.has_manifest("r", "silent").await.unwrap(), Some(None));
     assert_eq!(client.has_manifest("r", "absent").await.unwrap(), None);
     assert!(client.has_manifest("r", "denied").await.is_err());
@@ -83,18 +94,41 @@ async fn referrers_use_api_or_tag_and_filter() {
             digest(kind.as_bytes())
         )
     };
-    let index = format!(r#"{{"schemaVersion":2,"manifests":[{},{}]}}"#, entry("application/a"), entry("application/b"));
+    let index = format!(
+        r#"{{"schemaVersion":2,"manifests":[{},{}]}}"#,
+        entry("application/a"),
+        entry("application/b")
+    );
     let subject = digest(b"subject");
     for by_tag in [false, true] {
         let (index, tag) = (index.clone(), subject.replace(':', "-"));
         let registry = Server::start(move |seen: &Seen| {
-            let found = if by_tag { seen.path().ends_with(&tag) } else { seen.path().contains("/referrers/") };
-            if found { Reply::new(200).body(index.clone()) } else { Reply::new(404) }
+            let found = if by_tag {
+                seen.path().ends_with(&tag)
+            } else {
+                seen.path().contains("/referrers/")
+            };
+            if found {
+                Reply::new(200).body(index.clone())
+            } else {
+                Reply::new(404)
+            }
         })
         .await;
         let client = registry.client();
-        assert_eq!(client.referrers("r", &subject, None).await.unwrap().manifests().len(), 2);
-        assert_eq!(client.referrers("r", &subject, Some("application/a")).await.unwrap().manifests().len(), 1);
+        assert_eq!(
+            client.referrers("r", &subject, None).await.unwrap().manifests().len(),
+            2
+        );
+        assert_eq!(
+            client
+                .referrers("r", &subject, Some("application/a"))
+                .await
+                .unwrap()
+                .manifests()
+                .len(),
+            1
+        );
     }
     let paged = Server::start(move |seen: &Seen| {
         let page = Reply::new(200).body(index.clone());
@@ -105,9 +139,26 @@ async fn referrers_use_api_or_tag_and_filter() {
         }
     })
     .await;
-    assert_eq!(paged.client().referrers("r", &subject, None).await.unwrap().manifests().len(), 4);
+    assert_eq!(
+        paged
+            .client()
+            .referrers("r", &subject, None)
+            .await
+            .unwrap()
+            .manifests()
+            .len(),
+        4
+    );
     let registry = Server::start(|_| Reply::new(404)).await;
-    assert!(registry.client().referrers("r", &subject, None).await.unwrap().manifests().is_empty());
+    assert!(
+        registry
+            .client()
+            .referrers("r", &subject, None)
+            .await
+            .unwrap()
+            .manifests()
+            .is_empty()
+    );
     let registry = Server::start(|_| Reply::new(503)).await;
     assert!(registry.client().referrers("r", &subject, None).await.is_err());
 }

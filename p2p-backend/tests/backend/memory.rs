@@ -36,7 +36,9 @@ fn memory_is_released_after_load() {
     let (crowd, _idle): (Vec<_>, Vec<_>) = (0..100).map(|_| (ask("GET"), ask("HEAD"))).unzip();
     let during = kib();
     drop(crowd);
-    let is_back = daemon.until("the release", || kib() < before + during.saturating_sub(before) / 4).is_ok();
+    let is_back = daemon
+        .until("the release", || kib() < before + during.saturating_sub(before) / 4)
+        .is_ok();
     let after = kib();
     assert!(is_back, "{before} KiB before, {during} during and {after} after");
 }
@@ -52,8 +54,15 @@ fn cached_manifests_keep_no_read_buffers() {
     let mut pull = |number: u8| {
         layer[0] = number;
         registry.blob("some/repo", &layer);
-        registry.manifest("some/repo", &number.to_string(), &format!(r#"{{"schemaVersion":2,"number":{number}}}"#));
-        for path in [blob_path("some/repo", &layer), format!("/v2/some/repo/manifests/{number}")] {
+        registry.manifest(
+            "some/repo",
+            &number.to_string(),
+            &format!(r#"{{"schemaVersion":2,"number":{number}}}"#),
+        );
+        for path in [
+            blob_path("some/repo", &layer),
+            format!("/v2/some/repo/manifests/{number}"),
+        ] {
             assert_eq!(daemon.get(&path, &[]).unwrap().status, 200);
         }
     };
@@ -83,6 +92,12 @@ fn threads_end_after_load() {
     });
     let during = threads();
     // The periodic jobs keep a few of them busy.
-    let is_back = daemon.until("the end of the threads", || threads() <= before + 6).is_ok();
-    assert!(is_back, "{before} threads before, {during} during and {} after", threads());
+    let is_back = daemon
+        .until("the end of the threads", || threads() <= before + 6)
+        .is_ok();
+    assert!(
+        is_back,
+        "{before} threads before, {during} during and {} after",
+        threads()
+    );
 }

@@ -39,7 +39,10 @@ impl Node {
         let dir = tempfile::tempdir().unwrap();
         let seeds: Vec<String> = seeds.iter().map(|seed| seed.swarm.clone()).collect();
         let config = config(registry).log_level(LOG_LEVEL).swarm(key, &seeds, keys);
-        Self { mirror: Mirror::prepare(dir.path(), &config).unwrap(), dir }
+        Self {
+            mirror: Mirror::prepare(dir.path(), &config).unwrap(),
+            dir,
+        }
     }
 
     pub(crate) fn run(&mut self) {
@@ -110,7 +113,11 @@ impl Drop for Node {
         if std::thread::panicking()
             && let Ok(metrics) = self.metrics()
         {
-            for sample in metrics.samples().iter().filter(|sample| sample.name.contains("_swarm_")) {
+            for sample in metrics
+                .samples()
+                .iter()
+                .filter(|sample| sample.name.contains("_swarm_"))
+            {
                 println!("{} {:?} {}", sample.name, sample.labels, sample.value);
             }
         }
@@ -134,10 +141,16 @@ pub(crate) fn standalone(dir: &Path, registry: &MockRegistry) -> Mirror {
 /// Sends a request; returns the status and the received body.
 pub(crate) fn ask(address: &str, method: &str, path: &str, headers: &str) -> std::io::Result<(u16, Vec<u8>)> {
     let mut stream = TcpStream::connect(address)?;
-    write!(stream, "{method} {path} HTTP/1.1\r\nHost: x\r\n{headers}Connection: close\r\n\r\n")?;
+    write!(
+        stream,
+        "{method} {path} HTTP/1.1\r\nHost: x\r\n{headers}Connection: close\r\n\r\n"
+    )?;
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer)?;
-    let head = answer.windows(4).position(|window| window == b"\r\n\r\n").ok_or(std::io::ErrorKind::UnexpectedEof)?;
+    let head = answer
+        .windows(4)
+        .position(|window| window == b"\r\n\r\n")
+        .ok_or(std::io::ErrorKind::UnexpectedEof)?;
     let status = std::str::from_utf8(&answer[9..12]).unwrap().parse().unwrap();
     Ok((status, answer.split_off(head + 4)))
 }

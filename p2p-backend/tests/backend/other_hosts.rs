@@ -12,21 +12,32 @@ use crate::server::{Reply, Server, client};
 const OWN_HEADER: &str = "x-api-key";
 
 fn password() -> Credential {
-    Credential::Basic { user: "u".into(), password: "secret".into() }
+    Credential::Basic {
+        user: "u".into(),
+        password: "secret".into(),
+    }
 }
 
 fn user(host: &str, credential: Credential) -> Client {
     let headers = HeaderMap::from_iter([(HeaderName::from_static(OWN_HEADER), HeaderValue::from_static("secret"))]);
-    client(host, ClientOptions { credential, headers, ..ClientOptions::default() })
+    client(
+        host,
+        ClientOptions {
+            credential,
+            headers,
+            ..ClientOptions::default()
+        },
+    )
 }
 
 /// Starts a host that refuses everything, also the token that its own token service gives to anyone.
 async fn stranger() -> Server {
     Server::start(|seen| match seen.path() {
         "/token" => Reply::new(200).body(r#"{"token": "anonymous"}"#),
-        _ => {
-            Reply::new(401).header("WWW-Authenticate", format!("Bearer realm=\"http://{}/token\"", seen.header("host")))
-        }
+        _ => Reply::new(401).header(
+            "WWW-Authenticate",
+            format!("Bearer realm=\"http://{}/token\"", seen.header("host")),
+        ),
     })
     .await
 }
@@ -35,8 +46,14 @@ async fn stranger() -> Server {
 fn assert_got_no_secret(stranger: &Server) {
     assert!(stranger.count("/token") > 0);
     for seen in stranger.seen() {
-        assert!(["", "Bearer anonymous"].contains(&seen.header("authorization")), "{seen:?}");
-        assert!(seen.header(OWN_HEADER).is_empty() && !seen.form().contains_key("password"), "{seen:?}");
+        assert!(
+            ["", "Bearer anonymous"].contains(&seen.header("authorization")),
+            "{seen:?}"
+        );
+        assert!(
+            seen.header(OWN_HEADER).is_empty() && !seen.form().contains_key("password"),
+            "{seen:?}"
+        );
     }
 }
 
@@ -51,7 +68,10 @@ async fn no_step_of_upload_shows_credential_elsewhere() {
         })
         .await;
         let mut upload = user(&registry.host(), credential).start_upload("a").await.unwrap();
-        upload.part(1, futures::stream::iter([std::io::Result::Ok(Bytes::from("x"))])).await.unwrap_err();
+        upload
+            .part(1, futures::stream::iter([std::io::Result::Ok(Bytes::from("x"))]))
+            .await
+            .unwrap_err();
         upload.resume().await.unwrap_err();
         upload.finish(&digest(b""), Bytes::new()).await.unwrap_err();
         upload.cancel().await;
@@ -93,8 +113,16 @@ async fn challenge_of_redirect_target_is_answered_anonymously_and_not_relayed() 
         assert!(stranger.count("/moved") >= before + 3);
     }
     let plain = reqwest::Client::builder().no_proxy().build().unwrap();
-    let answer = plain.get(format!("http://{}/files/s/a", node.listen)).bearer_auth("secret").send().await.unwrap();
-    assert_eq!((answer.status().as_u16(), answer.headers().get("www-authenticate")), (401, None));
+    let answer = plain
+        .get(format!("http://{}/files/s/a", node.listen))
+        .bearer_auth("secret")
+        .send()
+        .await
+        .unwrap();
+    assert_eq!(
+        (answer.status().as_u16(), answer.headers().get("www-authenticate")),
+        (401, None)
+    );
     assert_got_no_secret(&stranger);
 }
 
@@ -118,7 +146,11 @@ async fn redirect_to_login_page_is_no_push() {
     let page = Server::start(|_| Reply::new(200).body("log in")).await;
     let target = page.url("/login");
     let registry = Server::start(move |_| Reply::new(302).header("Location", &target)).await;
-    let error = registry.client().put_manifest("a", "1", "application/json", "{}".into()).await.unwrap_err();
+    let error = registry
+        .client()
+        .put_manifest("a", "1", "application/json", "{}".into())
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("login page"), "{error}");
 }
 
@@ -143,12 +175,21 @@ async fn proxy_passes_only_the_realm_on_the_registrys_host() {
     let proxy = reqwest::Proxy::http(format!("http://{}", node.listen)).unwrap();
     let caller = reqwest::Client::builder().proxy(proxy).build().unwrap();
     let realm = registry.url("/service/token?service=r");
-    for (request, echo) in
-        [(caller.get(&realm).bearer_auth("own"), "Bearer own"), (caller.post(&realm).body("form"), "form")]
-    {
+    for (request, echo) in [
+        (caller.get(&realm).bearer_auth("own"), "Bearer own"),
+        (caller.post(&realm).body("form"), "form"),
+    ] {
         assert_eq!(request.send().await.unwrap().text().await.unwrap(), echo);
     }
-    assert_eq!(caller.get(registry.url("/v2/a/manifests/1")).send().await.unwrap().status(), 401);
+    assert_eq!(
+        caller
+            .get(registry.url("/v2/a/manifests/1"))
+            .send()
+            .await
+            .unwrap()
+            .status(),
+        401
+    );
     for request in [
         caller.get(registry.url("/api/users?service=r")),
         caller.get(registry.url("/service/token/more?service=r")),

@@ -19,7 +19,12 @@ use crate::server::random_bytes;
 
 /// Requests a range; returns the status and the received body.
 fn part(address: &str, path: &str, range: Range<usize>) -> std::io::Result<(u16, Vec<u8>)> {
-    ask(address, "GET", path, &format!("Range: bytes={}-{}\r\n", range.start, range.end - 1))
+    ask(
+        address,
+        "GET",
+        path,
+        &format!("Range: bytes={}-{}\r\n", range.start, range.end - 1),
+    )
 }
 
 fn whole(mirror: &Mirror, path: &str) -> Vec<u8> {
@@ -29,13 +34,21 @@ fn whole(mirror: &Mirror, path: &str) -> Vec<u8> {
 }
 
 fn check(config: &Path, flags: &[&str]) -> Output {
-    program().arg("--config").arg(config).arg("--check-config").args(flags).output().unwrap()
+    program()
+        .arg("--config")
+        .arg(config)
+        .arg("--check-config")
+        .args(flags)
+        .output()
+        .unwrap()
 }
 
 #[test]
 fn invalid_config_error_names_key() {
     let dir = tempfile::tempdir().unwrap();
-    let good = Mirror::prepare(dir.path(), &config("localhost:5000")).unwrap().config_file();
+    let good = Mirror::prepare(dir.path(), &config("localhost:5000"))
+        .unwrap()
+        .config_file();
     assert!(check(&good, &[]).status.success());
     let logged = |output: Output| {
         assert!(!output.status.success());
@@ -45,14 +58,19 @@ fn invalid_config_error_names_key() {
     let bad = dir.path().join("bad.toml");
     std::fs::write(&bad, "quota = \"20GiB\"\n[[mirrors]]\nurl = \"http://x\"\n").unwrap();
     let text = logged(check(&bad, &[]));
-    assert!(text.contains("bad.toml") && text.contains("mirrors") && text.contains("line 2"), "{text}");
+    assert!(
+        text.contains("bad.toml") && text.contains("mirrors") && text.contains("line 2"),
+        "{text}"
+    );
     assert!(logged(check(&dir.path().join("none.toml"), &[])).contains("none.toml"));
 }
 
 #[test]
 fn check_reads_same_files_as_start() {
     let dir = tempfile::tempdir().unwrap();
-    let good = Mirror::prepare(dir.path(), &config("localhost:5000")).unwrap().config_file();
+    let good = Mirror::prepare(dir.path(), &config("localhost:5000"))
+        .unwrap()
+        .config_file();
     let text = std::fs::read_to_string(&good).unwrap();
     let file = |name: &str, body: &str| {
         let path = dir.path().join(name);
@@ -68,12 +86,18 @@ fn check_reads_same_files_as_start() {
         (format!("[swarm]\ncluster_key_file = {short:?}"), &short),
         (format!("{registry}\nca_files = [{missing:?}]"), &missing),
         (format!("{registry}\nca_files = [{page:?}]"), &page),
-        (format!("{registry}\n[registry.lend]\nusername = \"a\"\npassword_file = {missing:?}"), &missing),
+        (
+            format!("{registry}\n[registry.lend]\nusername = \"a\"\npassword_file = {missing:?}"),
+            &missing,
+        ),
     ] {
         std::fs::write(&good, format!("{text}\n{part}\n")).unwrap();
         let checked = check(&good, &[]);
         let logged = String::from_utf8(checked.stderr).unwrap();
-        assert!(!checked.status.success() && logged.contains(named.as_str()), "{part}:\n{logged}");
+        assert!(
+            !checked.status.success() && logged.contains(named.as_str()),
+            "{part}:\n{logged}"
+        );
         assert!(!dir.path().join("data").exists(), "a check writes nothing");
         let started = program().arg("--config").arg(&good).output().unwrap();
         assert!(!started.status.success(), "{part}: the start does not mind");
@@ -100,7 +124,11 @@ fn sigterm_exits_cleanly_and_kill_keeps_pieces() {
 
     let mut daemon = standalone(dir.path(), &registry);
     assert!(whole(&daemon, &path) == *content);
-    assert_eq!(registry.sent(), content.len(), "what was stored before the kill is used");
+    assert_eq!(
+        registry.sent(),
+        content.len(),
+        "what was stored before the kill is used"
+    );
     let code = daemon.end(Signal::SIGTERM).unwrap().code();
     let log = daemon.log();
     assert_eq!(code, Some(0), "{log}");
@@ -113,21 +141,35 @@ fn registry_faults_get_timely_attributed_errors() {
     let registry = MockRegistry::with_blob(&content);
     let mut daemon = standalone(dir.path(), &registry);
     let (path, other) = (blob_path("some/repo", &content), blob_path("other/repo", &content));
-    assert_eq!(part(&daemon.listen, &path, 0..10).unwrap(), (206, content[..10].to_vec()));
+    assert_eq!(
+        part(&daemon.listen, &path, 0..10).unwrap(),
+        (206, content[..10].to_vec())
+    );
 
     for mode in [Mode::Silent, Mode::Down] {
         registry.set(mode.clone());
         let begin = Instant::now();
         let (status, body) = part(&daemon.listen, &other, 0..10).unwrap();
         let (took, body) = (begin.elapsed(), String::from_utf8(body).unwrap());
-        assert!(status == 503 && body.contains(&registry.host), "{mode:?}: {status} {body}");
+        assert!(
+            status == 503 && body.contains(&registry.host),
+            "{mode:?}: {status} {body}"
+        );
         // The registry alone would be waited for longer.
         assert!(took < Duration::from_secs(30), "{mode:?}: headers took {took:?}");
-        assert_eq!(part(&daemon.listen, &path, 0..10).unwrap().1, content[..10], "{mode:?}: what is here is served");
+        assert_eq!(
+            part(&daemon.listen, &path, 0..10).unwrap().1,
+            content[..10],
+            "{mode:?}: what is here is served"
+        );
     }
     registry.set(Mode::CutAfter(300_000));
     let (status, body) = part(&daemon.listen, &path, 8_400_000..8_900_000).unwrap();
-    assert!(status == 206 && content[8_400_000..8_900_000].starts_with(&body), "{status}, {} bytes", body.len());
+    assert!(
+        status == 206 && content[8_400_000..8_900_000].starts_with(&body),
+        "{status}, {} bytes",
+        body.len()
+    );
     registry.set(Mode::Plain);
     assert!(whole(&daemon, &path) == *content, "nothing of it is remembered");
     let name = registry.host.clone();
@@ -169,7 +211,9 @@ fn kills_under_load_keep_data_intact() {
         let mut daemon = standalone(dir.path(), &registry);
         *address.lock().unwrap() = daemon.listen.clone();
         let before = right.load(Ordering::SeqCst);
-        daemon.until("five more reads", || right.load(Ordering::SeqCst) >= before + 5).unwrap();
+        daemon
+            .until("five more reads", || right.load(Ordering::SeqCst) >= before + 5)
+            .unwrap();
         daemon.crash().unwrap();
     }
     stop.store(true, Ordering::SeqCst);
@@ -179,10 +223,18 @@ fn kills_under_load_keep_data_intact() {
     let mut daemon = standalone(dir.path(), &registry);
     assert!(whole(&daemon, &path) == *content);
     // The grants are saved soon; after that the registry is not needed.
-    let written = || dir.path().join("data/rights").metadata().and_then(|file| file.modified()).ok();
+    let written = || {
+        dir.path()
+            .join("data/rights")
+            .metadata()
+            .and_then(|file| file.modified())
+            .ok()
+    };
     let begin = std::time::SystemTime::now();
     part(&daemon.listen, &blob_path("another/repo", &content), 0..1).unwrap();
-    daemon.until("the saved grants", || written().is_some_and(|when| when >= begin)).unwrap();
+    daemon
+        .until("the saved grants", || written().is_some_and(|when| when >= begin))
+        .unwrap();
     daemon.crash().unwrap();
     registry.set(Mode::Down);
     let mut daemon = standalone(dir.path(), &registry);
@@ -202,17 +254,28 @@ async fn readers_bypass_hung_mirror_and_return() {
         "scheme": "http", "host": registry.host, "repo": "some/repo",
         "mirrors": [{"host": format!("http://{}", daemon.listen), "health_check_interval": 1}],
     });
-    let limits = Timeouts { first_byte: Duration::from_millis(700), ..Timeouts::MIRROR };
-    let options = RouteOptions { mirror_limits: limits, ..RouteOptions::default() };
+    let limits = Timeouts {
+        first_byte: Duration::from_millis(700),
+        ..Timeouts::MIRROR
+    };
+    let options = RouteOptions {
+        mirror_limits: limits,
+        ..RouteOptions::default()
+    };
     let route = Route::open(&nydus_backend::Config::from_parts("registry", table).unwrap(), options).unwrap();
     let id = blob_path("", &content).rsplit_once(':').unwrap().1.parse().unwrap();
     let read = async |at: u64| {
-        let served = route.read_from(&id, at..at + 1000, Urgency::Demand, Avoid::Nothing).await.unwrap();
+        let served = route
+            .read_from(&id, at..at + 1000, Urgency::Demand, Avoid::Nothing)
+            .await
+            .unwrap();
         assert_eq!(served.bytes, content[at as usize..at as usize + 1000]);
         served.from_mirror
     };
     let returns_to_mirror = async |at: u64| {
-        wait::until_async("a read from the mirror", async || read(at).await).await.unwrap();
+        wait::until_async("a read from the mirror", async || read(at).await)
+            .await
+            .unwrap();
     };
     returns_to_mirror(0).await;
     let pid = daemon.pid();
@@ -242,11 +305,17 @@ fn data_dir_entries_are_made_private() {
         }
         daemon.crash().unwrap();
         assert_eq!(mode(&data), 0o755, "the directory may be shared");
-        for entry in [data.clone(), data.join("blobs")].iter().flat_map(|dir| dir.read_dir().unwrap()) {
+        for entry in [data.clone(), data.join("blobs")]
+            .iter()
+            .flat_map(|dir| dir.read_dir().unwrap())
+        {
             let path = entry.unwrap().path();
             assert_eq!(mode(&path) & 0o077, 0, "{}", path.display());
             // These were private in every release.
-            if !["rights", "deliveries"].iter().any(|name| path.file_stem().unwrap() == *name) {
+            if !["rights", "deliveries"]
+                .iter()
+                .any(|name| path.file_stem().unwrap() == *name)
+            {
                 open_up(&path);
             }
         }
@@ -259,7 +328,10 @@ fn error_is_one_line_without_secrets() {
     let path = dir.path().join("config.toml");
     let lend = "[[registry]]\nname = \"a.example\"\n[registry.lend]\nusername = \"a\"";
     for (text, cause) in [
-        (format!("{lend}\npassword_file = \"/nonexistent\\nERROR\""), "No such file"),
+        (
+            format!("{lend}\npassword_file = \"/nonexistent\\nERROR\""),
+            "No such file",
+        ),
         (format!("{lend}\npassword_file = \"/dev/zero\""), "not a regular file"),
         (format!("{lend}\npassword = \"hunter2\""), "unknown field `password`"),
         (format!("{lend}\npassword_file = \"hunter2"), "line 5"),
@@ -268,7 +340,11 @@ fn error_is_one_line_without_secrets() {
     ] {
         std::fs::write(&path, text).unwrap();
         let logged = String::from_utf8(check(&path, &[]).stderr).unwrap();
-        assert_eq!((logged.matches(cause).count(), logged.lines().count()), (1, 1), "{logged}");
+        assert_eq!(
+            (logged.matches(cause).count(), logged.lines().count()),
+            (1, 1),
+            "{logged}"
+        );
         assert!(!logged.contains("hunter2"), "{logged}");
     }
 }

@@ -22,7 +22,10 @@ pub(crate) fn options() -> RouteOptions {
 }
 
 pub(crate) fn with_deadline(millis: u64) -> RouteOptions {
-    RouteOptions { deadline: Duration::from_millis(millis), ..options() }
+    RouteOptions {
+        deadline: Duration::from_millis(millis),
+        ..options()
+    }
 }
 
 pub(crate) fn route(origin: &str, mirrors: Value, options: RouteOptions) -> Route {

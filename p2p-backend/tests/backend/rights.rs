@@ -68,13 +68,19 @@ impl Way {
 
     /// Returns whether the caller gets something private.
     fn opens(self, node: &Node, origin: Origin, caller: &str) -> bool {
-        let range = if matches!(self, Self::Range | Self::PackageRange) { "Range: bytes=8-4095\r\n" } else { "" };
+        let range = if matches!(self, Self::Range | Self::PackageRange) {
+            "Range: bytes=8-4095\r\n"
+        } else {
+            ""
+        };
         if self == Self::Tag {
             // A tag that is known is answered from the cache.
             ask(&node.listen, "HEAD", &self.target(origin), caller).unwrap();
         }
-        let request =
-            format!("GET {} HTTP/1.1\r\nHost: x\r\n{caller}{range}Connection: close\r\n\r\n", self.target(origin));
+        let request = format!(
+            "GET {} HTTP/1.1\r\nHost: x\r\n{caller}{range}Connection: close\r\n\r\n",
+            self.target(origin)
+        );
         let answer = exchange(node, &request);
         println!("{self:?} at {origin:?} as {caller:?}: {:?}", answer.lines().next());
         // The image has the sums of the layer's pieces.
@@ -101,7 +107,10 @@ fn node(origins: &Origins, seeds: &[&Node]) -> Node {
 fn pair(origins: &Origins) -> [Node; 2] {
     let nodes = [(4011, 4021), (4021, 4011)].map(|(own, other)| {
         let mut node = node(origins, &[]);
-        node.edit("[swarm]\nlisten = \"127.0.0.1:0\"", &format!("[swarm]\nlisten = \"127.0.0.1:{own}\""));
+        node.edit(
+            "[swarm]\nlisten = \"127.0.0.1:0\"",
+            &format!("[swarm]\nlisten = \"127.0.0.1:{own}\""),
+        );
         node.edit("seeds = []", &format!("seeds = [\"127.0.0.1:{other}\"]"));
         node.run();
         node
@@ -119,8 +128,13 @@ fn restart(node: &mut Node) {
 fn put_profiles(node: &Node) {
     for origin in Origin::ALL.into_iter().filter(|origin| origin.has_content()) {
         let head = format!("PUT {} HTTP/1.1\r\nHost: x\r\n{OWNER}", Way::Profile.target(origin));
-        let answer =
-            exchange(node, &format!("{head}Content-Length: {}\r\nConnection: close\r\n\r\n{MARK}", MARK.len()));
+        let answer = exchange(
+            node,
+            &format!(
+                "{head}Content-Length: {}\r\nConnection: close\r\n\r\n{MARK}",
+                MARK.len()
+            ),
+        );
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     }
 }
@@ -128,13 +142,18 @@ fn put_profiles(node: &Node) {
 fn assert_owner_reads(node: &Node, ways: &[Way], situation: &str) {
     for origin in Origin::ALL.into_iter().filter(|origin| origin.has_content()) {
         for way in ways {
-            assert!(way.opens(node, origin, OWNER), "{situation}: the owner is refused {way:?} at {origin:?}");
+            assert!(
+                way.opens(node, origin, OWNER),
+                "{situation}: the owner is refused {way:?} at {origin:?}"
+            );
         }
     }
 }
 
 fn assert_no_leak(node: &Node, situation: &str) {
-    let askers = Origin::ALL.into_iter().flat_map(|origin| CALLERS.map(|caller| (origin, caller)));
+    let askers = Origin::ALL
+        .into_iter()
+        .flat_map(|origin| CALLERS.map(|caller| (origin, caller)));
     let askers = askers.filter(|(origin, caller)| !(*caller == OWNER && origin.has_content()));
     let cells = askers.flat_map(|(origin, caller)| Way::ALL.map(|way| (origin, caller, way)));
     // Side by side, because a refusal may come only after the retries.
@@ -150,7 +169,9 @@ fn assert_no_leak(node: &Node, situation: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_way_opens_private_bytes() {
-    let Some(authority) = isolated_at("rights::no_way_opens_private_bytes").await else { return };
+    let Some(authority) = isolated_at("rights::no_way_opens_private_bytes").await else {
+        return;
+    };
     let origins = Origins::start(&authority).await;
     let [mut holder, peer] = pair(&origins);
     put_profiles(&holder);
@@ -164,7 +185,11 @@ async fn no_way_opens_private_bytes() {
     assert_owner_reads(&holder, &Way::ALL, "in an outage");
     restart(&mut holder);
     assert_no_leak(&holder, "after a restart in an outage");
-    assert_owner_reads(&holder, &[Way::Blob, Way::Profile, Way::Package, Way::HubFile], "after a restart in an outage");
+    assert_owner_reads(
+        &holder,
+        &[Way::Blob, Way::Profile, Way::Package, Way::HubFile],
+        "after a restart in an outage",
+    );
 
     origins.is_down.store(false, SeqCst);
     assert_no_leak(&holder, "after a restart");
@@ -174,7 +199,9 @@ async fn no_way_opens_private_bytes() {
 /// `SHOAL_SEED` chooses other steps.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_order_of_steps_opens_private_bytes() {
-    let Some(authority) = isolated_at("rights::no_order_of_steps_opens_private_bytes").await else { return };
+    let Some(authority) = isolated_at("rights::no_order_of_steps_opens_private_bytes").await else {
+        return;
+    };
     let seed = std::env::var("SHOAL_SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut random = fastrand::Rng::with_seed(seed);
     let origins = Origins::start(&authority).await;
@@ -192,12 +219,17 @@ async fn no_order_of_steps_opens_private_bytes() {
             _ => {
                 let may_read = caller == OWNER && origin.has_content();
                 let has_read = way.opens(node, origin, caller);
-                assert!(may_read || !has_read, "seed {seed}, step {step}: {caller:?} gets {way:?} at {origin:?}");
+                assert!(
+                    may_read || !has_read,
+                    "seed {seed}, step {step}: {caller:?} gets {way:?} at {origin:?}"
+                );
             }
         }
     }
     origins.is_down.store(false, SeqCst);
-    nodes.iter().for_each(|node| assert_owner_reads(node, &Way::ALL, &format!("seed {seed}, at the end")));
+    nodes
+        .iter()
+        .for_each(|node| assert_owner_reads(node, &Way::ALL, &format!("seed {seed}, at the end")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -223,6 +255,9 @@ async fn crowd_behind_redirects_reads_once() {
             }
         });
         let sent = store.sent();
-        assert!(sent <= content.len() * 105 / 100, "{repository}: the store sent {sent} bytes");
+        assert!(
+            sent <= content.len() * 105 / 100,
+            "{repository}: the store sent {sent} bytes"
+        );
     }
 }

@@ -17,19 +17,34 @@ async fn mirror_is_tried_first_with_headers() {
     let (origin, mirror) = (Server::start(good).await, Server::start(good).await);
     let mirrors = json!([{"host": mirror.url(""), "headers": {"X-Own": "1"}}]);
     let route = route(&origin.host(), mirrors, options());
-    let served = route.read_from(&blob(), 10..20, Urgency::Demand, Avoid::Nothing).await.unwrap();
+    let served = route
+        .read_from(&blob(), 10..20, Urgency::Demand, Avoid::Nothing)
+        .await
+        .unwrap();
     assert_eq!((served.bytes, served.from_mirror), (expected(), true));
     assert_eq!(&*served.source, mirror.url(""));
     route.read(&blob(), 10..20, Urgency::Prefetch).await.unwrap();
     assert!(origin.seen().is_empty());
     let seen = mirror.seen();
     assert_eq!(seen[0].path(), "/v2/a/b/blobs/sha256:b10b");
-    assert_eq!((seen[0].header("x-own"), seen[0].header("x-dragonfly-use-p2p")), ("1", "true"));
+    assert_eq!(
+        (seen[0].header("x-own"), seen[0].header("x-dragonfly-use-p2p")),
+        ("1", "true")
+    );
     assert_eq!(seen[0].header("x-dragonfly-registry"), origin.url(""));
     assert_eq!(seen[0].header("x-shoal-verifies"), "1");
-    assert_eq!((seen[0].header("x-dragonfly-priority"), seen[1].header("x-dragonfly-priority")), ("6", "3"));
+    assert_eq!(
+        (
+            seen[0].header("x-dragonfly-priority"),
+            seen[1].header("x-dragonfly-priority")
+        ),
+        ("6", "3")
+    );
     let counts = route.counters().snapshot();
-    assert_eq!((counts.reads, counts.errors, counts.from_mirrors, counts.from_origin), (2, 0, 20, 0));
+    assert_eq!(
+        (counts.reads, counts.errors, counts.from_mirrors, counts.from_origin),
+        (2, 0, 20, 0)
+    );
 }
 
 #[tokio::test]
@@ -43,8 +58,14 @@ async fn any_mirror_error_falls_through() {
         Reply::new(429).header("Retry-After", "3600"),
         Reply::new(416),
         Reply::new(200).header("Content-Type", "text/html").body("<html>"),
-        Reply::new(206).header("Content-Range", "bytes 10-19/1000").body(expected()).framing(Framing::Cut(3)),
-        Reply::new(206).header("Content-Range", "bytes 10-19/1000").body(expected()).framing(Framing::Stall(3)),
+        Reply::new(206)
+            .header("Content-Range", "bytes 10-19/1000")
+            .body(expected())
+            .framing(Framing::Cut(3)),
+        Reply::new(206)
+            .header("Content-Range", "bytes 10-19/1000")
+            .body(expected())
+            .framing(Framing::Stall(3)),
         Reply::new(200).framing(Framing::Never),
         Reply::new(200).framing(Framing::Close),
     ];
@@ -55,9 +76,15 @@ async fn any_mirror_error_falls_through() {
         let route = route(
             &origin.host(),
             json!([{"host": mirror.url("")}]),
-            RouteOptions { mirror_limits: short_timeouts(), ..options() },
+            RouteOptions {
+                mirror_limits: short_timeouts(),
+                ..options()
+            },
         );
-        let served = route.read_from(&blob(), 10..20, Urgency::Demand, Avoid::Nothing).await.unwrap();
+        let served = route
+            .read_from(&blob(), 10..20, Urgency::Demand, Avoid::Nothing)
+            .await
+            .unwrap();
         assert_eq!((served.bytes, served.from_mirror), (expected(), false), "{text}");
         assert_eq!(origin.count("/blobs/"), 1, "{text}");
     }
@@ -75,13 +102,26 @@ async fn silent_mirror_is_skipped_until_healthy() {
     .await;
     let origin = Server::start(good).await;
     let mirrors = json!([{"host": mirror.url(""), "ping_url": mirror.url("/healthy"), "health_check_interval": 1}]);
-    let route = route(&origin.host(), mirrors, RouteOptions { mirror_limits: short_timeouts(), ..options() });
+    let route = route(
+        &origin.host(),
+        mirrors,
+        RouteOptions {
+            mirror_limits: short_timeouts(),
+            ..options()
+        },
+    );
     for _ in 0..3 {
         assert_eq!(read(&route).await.unwrap(), expected());
     }
     assert_eq!(mirror.count("/blobs/"), 1);
     wedged.store(false, SeqCst);
-    let is_back = async || route.read_from(&blob(), 10..20, Urgency::Demand, Avoid::Nothing).await.unwrap().from_mirror;
+    let is_back = async || {
+        route
+            .read_from(&blob(), 10..20, Urgency::Demand, Avoid::Nothing)
+            .await
+            .unwrap()
+            .from_mirror
+    };
     wait::until_async("a read from the mirror", is_back).await.unwrap();
 }
 
@@ -132,8 +172,13 @@ async fn mirror_is_tried_without_token_during_outage() {
     read(&of("djpw")).await.unwrap();
     let seen = mirror.seen();
     let marks: Vec<&str> = seen.iter().map(|seen| seen.header("x-shoal-caller")).collect();
-    let [first, second, outage, later, other] = marks[..] else { panic!("{seen:?}") };
-    assert!(!first.is_empty() && [second, outage, later] == [first; 3] && ![first, ""].contains(&other), "{marks:?}");
+    let [first, second, outage, later, other] = marks[..] else {
+        panic!("{seen:?}")
+    };
+    assert!(
+        !first.is_empty() && [second, outage, later] == [first; 3] && ![first, ""].contains(&other),
+        "{marks:?}"
+    );
     assert!(seen[2..].iter().all(|seen| seen.header("authorization").is_empty()));
     // After the outage the mirror requires a token again, and gets one, even if the registry is unreachable.
     away.store(false, SeqCst);
@@ -210,10 +255,16 @@ async fn malformed_responses_fail_before_deadline() {
 async fn avoiding_mirrors_reads_registry_and_sends_hints() {
     let (origin, mirror) = (Server::start(good).await, Server::start(good).await);
     let route = route(&origin.host(), json!([{"host": mirror.url("")}]), options());
-    let served = route.read_from(&blob(), 10..20, Urgency::Demand, Avoid::Mirrors).await.unwrap();
+    let served = route
+        .read_from(&blob(), 10..20, Urgency::Demand, Avoid::Mirrors)
+        .await
+        .unwrap();
     assert!(!served.from_mirror);
     origin.stop().await;
-    let served = route.read_from(&blob(), 10..20, Urgency::Demand, Avoid::Mirrors).await.unwrap();
+    let served = route
+        .read_from(&blob(), 10..20, Urgency::Demand, Avoid::Mirrors)
+        .await
+        .unwrap();
     assert!(served.from_mirror);
     assert_eq!(mirror.seen()[0].header("cache-control"), "no-cache");
     assert_eq!(mirror.seen()[0].header("x-shoal-no-peer"), "1");
@@ -237,7 +288,10 @@ async fn prefetch_fails_early_and_respects_busy_mirror() {
 async fn ignored_range_is_reported() {
     let origin = Server::start(|_| Reply::new(200).body(sample(1000))).await;
     let route = route(&origin.host(), json!([]), options());
-    let served = route.read_from(&blob(), 10..20, Urgency::Demand, Avoid::Nothing).await.unwrap();
+    let served = route
+        .read_from(&blob(), 10..20, Urgency::Demand, Avoid::Nothing)
+        .await
+        .unwrap();
     assert_eq!((served.bytes, served.ignores_ranges), (expected(), true));
 }
 
@@ -278,10 +332,22 @@ async fn open_validates_config_without_connecting() {
         (json!({"host": "h"}), "`repo`"),
         (json!({"host": "h/x", "repo": "a"}), "`host`"),
         (json!({"host": "h", "repo": "a", "auth": "*"}), "`auth`"),
-        (json!({"host": "h", "repo": "a", "mirrors": [{"host": "ftp://127.0.0.1:1"}]}), "mirrors[0]"),
-        (json!({"host": "h", "repo": "a", "mirrors": [{"host": "http://m", "headers": {"a b": ""}}]}), "a b"),
-        (json!({"host": "h", "repo": "a", "mirrors": [{"host": "http://m"}], "proxy": {"url": "http://p"}}), "both"),
-        (json!({"host": "h", "repo": "a", "ca_cert_files": ["/nonexistent/ca"]}), "/nonexistent/ca"),
+        (
+            json!({"host": "h", "repo": "a", "mirrors": [{"host": "ftp://127.0.0.1:1"}]}),
+            "mirrors[0]",
+        ),
+        (
+            json!({"host": "h", "repo": "a", "mirrors": [{"host": "http://m", "headers": {"a b": ""}}]}),
+            "a b",
+        ),
+        (
+            json!({"host": "h", "repo": "a", "mirrors": [{"host": "http://m"}], "proxy": {"url": "http://p"}}),
+            "both",
+        ),
+        (
+            json!({"host": "h", "repo": "a", "ca_cert_files": ["/nonexistent/ca"]}),
+            "/nonexistent/ca",
+        ),
     ] {
         let config = Config::from_parts("registry", table).unwrap();
         let error = Route::open(&config, options()).unwrap_err().to_string();
@@ -309,7 +375,10 @@ async fn every_failure_suggests_fix() {
     let challenge = format!("Bearer realm=\"{}\"", service.url("/token"));
     let answers: Vec<(Reply, &str)> = vec![
         (Reply::new(401), "check the credential"),
-        (Reply::new(401).header("WWW-Authenticate", challenge), "check the token service"),
+        (
+            Reply::new(401).header("WWW-Authenticate", challenge),
+            "check the token service",
+        ),
         (Reply::new(403), "check the credential"),
         (Reply::new(404), "check `repo`"),
         (Reply::new(410), "check `repo`"),
@@ -319,11 +388,17 @@ async fn every_failure_suggests_fix() {
         (Reply::new(500), "log of the registry"),
         (page(), "login page"),
         (Reply::new(200).body(sample(15)), "push the image again"),
-        (Reply::new(302).header("Location", "/v2/again"), "is that host a registry"),
+        (
+            Reply::new(302).header("Location", "/v2/again"),
+            "is that host a registry",
+        ),
         (Reply::new(200).framing(Framing::Close), "check the network"),
         (Reply::new(200).framing(Framing::Never), "check its load"),
         (
-            Reply::new(206).header("Content-Range", "bytes 10-19/1000").body(expected()).framing(Framing::Stall(3)),
+            Reply::new(206)
+                .header("Content-Range", "bytes 10-19/1000")
+                .body(expected())
+                .framing(Framing::Stall(3)),
             "its load",
         ),
     ];
@@ -333,9 +408,19 @@ async fn every_failure_suggests_fix() {
     let cases = answers.into_iter().map(async |(reply, advice)| {
         let text = format!("{reply:?}");
         let origin = Server::start(move |_| reply.clone()).await;
-        let registry_limits = if advice.ends_with("its load") { short_timeouts() } else { options.registry_limits };
-        let options = RouteOptions { registry_limits, ..options.clone() };
-        let error = read(&route(&origin.host(), json!([]), options)).await.unwrap_err().to_string();
+        let registry_limits = if advice.ends_with("its load") {
+            short_timeouts()
+        } else {
+            options.registry_limits
+        };
+        let options = RouteOptions {
+            registry_limits,
+            ..options.clone()
+        };
+        let error = read(&route(&origin.host(), json!([]), options))
+            .await
+            .unwrap_err()
+            .to_string();
         for part in [origin.host().as_str(), "repository a/b", "b10b", advice] {
             assert!(error.contains(part), "{text}: `{part}` is not in `{error}`");
         }
@@ -347,7 +432,11 @@ async fn every_failure_suggests_fix() {
 #[tokio::test]
 async fn mirrors_are_tried_in_order() {
     let first = Server::start(|_| Reply::new(500)).await;
-    let (second, third, origin) = (Server::start(good).await, Server::start(good).await, Server::start(good).await);
+    let (second, third, origin) = (
+        Server::start(good).await,
+        Server::start(good).await,
+        Server::start(good).await,
+    );
     let mirrors = json!([{"host": first.url("")}, {"host": second.url("")}, {"host": third.url("")}]);
     let route = route(&origin.host(), mirrors, RouteOptions::default());
     assert_eq!(read(&route).await.unwrap(), expected());
@@ -371,7 +460,10 @@ async fn warm_up_saves_token_and_redirect() {
     route.warm_up(vec![(blob(), 1000)]).await;
     let before = origin.seen().len();
     assert_eq!(read(&route).await.unwrap(), expected());
-    assert_eq!([&origin, &service, &store].map(|server| server.seen().len()), [before, 1, 2]);
+    assert_eq!(
+        [&origin, &service, &store].map(|server| server.seen().len()),
+        [before, 1, 2]
+    );
 }
 
 #[tokio::test]
@@ -407,7 +499,9 @@ async fn capped_ranges_are_continued() {
             .body(sample(90_000).slice(first..=last))
     })
     .await;
-    let read = route(&origin.host(), json!([]), options()).read(&blob(), 5..70_000, Urgency::Demand).await;
+    let read = route(&origin.host(), json!([]), options())
+        .read(&blob(), 5..70_000, Urgency::Demand)
+        .await;
     assert_eq!(read.unwrap(), sample(90_000)[5..70_000]);
 }
 
@@ -415,7 +509,10 @@ async fn capped_ranges_are_continued() {
 async fn host_that_is_always_late_is_waited_for() {
     let origin = Server::start(good).await;
     let scanner = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let limits = RouteOptions { registry_limits: short_timeouts(), ..with_deadline(60_000) };
+    let limits = RouteOptions {
+        registry_limits: short_timeouts(),
+        ..with_deadline(60_000)
+    };
     let route = route(&scanner.local_addr().unwrap().to_string(), json!([]), limits);
     tokio::spawn(async move {
         while let Ok((mut client, _)) = scanner.accept().await {

@@ -14,13 +14,26 @@ fn tcp_changes_no_state() {
     let node = Node::start("registry.invalid", 7, &[]);
     let forget = format!("/swarm/forget/{}", digest(&sample(1)));
     for address in [&node.listen, &node.metrics_listen] {
-        for path in ["/preheat", "/cache/prune", "/cache/pin", "/puts", "/store/blobs", "/", "/status.json", &forget] {
+        for path in [
+            "/preheat",
+            "/cache/prune",
+            "/cache/pin",
+            "/puts",
+            "/store/blobs",
+            "/",
+            "/status.json",
+            &forget,
+        ] {
             for method in ["POST", "PUT", "DELETE"] {
                 let (status, _) = ask(address, method, path, "Content-Length: 0\r\n").unwrap();
                 assert!([404, 405].contains(&status), "{method} {address}{path}: {status}");
             }
         }
-        assert_eq!(ask(address, "GET", "/status", "").unwrap().0, 404, "the status with private names");
+        assert_eq!(
+            ask(address, "GET", "/status", "").unwrap().0,
+            404,
+            "the status with private names"
+        );
     }
     let socket = node.dir.path().join("data/control.sock");
     assert_eq!(socket.metadata().unwrap().permissions().mode() & 0o777, 0o600);
@@ -28,7 +41,12 @@ fn tcp_changes_no_state() {
 
 #[test]
 fn weak_settings_are_logged() {
-    let mut node = Node::prepare("registry.invalid", 7, &[], "[[registry]]\nname = 'lax.invalid'\nskip_verify = true");
+    let mut node = Node::prepare(
+        "registry.invalid",
+        7,
+        &[],
+        "[[registry]]\nname = 'lax.invalid'\nskip_verify = true",
+    );
     let data = node.dir.path().join("data");
     std::fs::create_dir(&data).unwrap();
     std::fs::set_permissions(&data, std::fs::Permissions::from_mode(0o777)).unwrap();
@@ -51,11 +69,25 @@ async fn redirects_never_reach_loopback() {
         };
     }
     let target = Server::start_at("0.0.0.0:81".parse().unwrap(), |seen| Reply::ranged(seen, &sample(100))).await;
-    let places = ["127.0.0.1", "localhost", "0.0.0.0", "[::ffff:127.0.0.1]", "inner.test", OUTSIDE];
+    let places = [
+        "127.0.0.1",
+        "localhost",
+        "0.0.0.0",
+        "[::ffff:127.0.0.1]",
+        "inner.test",
+        OUTSIDE,
+    ];
     let _origin = Server::start_at(format!("{OUTSIDE}:80").parse().unwrap(), move |seen| {
-        let place = places[seen.path().split('/').find_map(|part| part.parse::<usize>().ok()).unwrap()];
+        let place = places[seen
+            .path()
+            .split('/')
+            .find_map(|part| part.parse::<usize>().ok())
+            .unwrap()];
         if let Some(project) = seen.path().strip_prefix("/simple/") {
-            let link = format!("<a href=\"http://{place}:81/{}-1.whl\">1</a>", project.trim_end_matches('/'));
+            let link = format!(
+                "<a href=\"http://{place}:81/{}-1.whl\">1</a>",
+                project.trim_end_matches('/')
+            );
             return Reply::new(200).header("Content-Type", "text/html").body(link);
         }
         Reply::new(307).header("Location", format!("http://{place}:81/blob"))
@@ -79,7 +111,11 @@ async fn redirects_never_reach_loopback() {
             let (status, body) = node.get(&path);
             let said = String::from_utf8_lossy(&body);
             assert!(
-                if *place == OUTSIDE { status == 200 } else { status >= 500 && said.contains("loopback") },
+                if *place == OUTSIDE {
+                    status == 200
+                } else {
+                    status >= 500 && said.contains("loopback")
+                },
                 "{place}: {said}"
             );
         }
@@ -106,10 +142,18 @@ async fn links_never_lead_into_the_mirror() {
         _ => Reply::ranged(seen, &sample(100)),
     })
     .await;
-    let source =
-        |name, kind, path| format!("[[source]]\nname = '{name}'\nkind = '{kind}'\nurl = '{}'\n", origin.url(path));
-    let node =
-        Node::start_with("unused.test", 7, &[], &(source("s", "files", "/") + &source("py", "pypi", "/simple/")));
+    let source = |name, kind, path| {
+        format!(
+            "[[source]]\nname = '{name}'\nkind = '{kind}'\nurl = '{}'\n",
+            origin.url(path)
+        )
+    };
+    let node = Node::start_with(
+        "unused.test",
+        7,
+        &[],
+        &(source("s", "files", "/") + &source("py", "pypi", "/simple/")),
+    );
     listen.set(node.listen.clone()).unwrap();
     assert_eq!(node.get("/files/s/k-1.whl").0, 200);
     assert_eq!(node.get(&first_link(&node, "k")).0, 403);

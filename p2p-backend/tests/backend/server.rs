@@ -80,7 +80,12 @@ pub(crate) struct Reply {
 
 impl Reply {
     pub(crate) fn new(status: u16) -> Self {
-        Self { status, headers: Vec::new(), body: Bytes::new(), framing: Framing::Whole }
+        Self {
+            status,
+            headers: Vec::new(),
+            body: Bytes::new(),
+            framing: Framing::Whole,
+        }
     }
 
     pub(crate) fn header(mut self, name: &str, value: impl Into<String>) -> Self {
@@ -100,7 +105,10 @@ impl Reply {
 
     /// Returns the correct response: the requested range.
     pub(crate) fn ranged(seen: &Seen, all: &Bytes) -> Self {
-        let range = seen.header("range").strip_prefix("bytes=").and_then(|text| text.split_once('-'));
+        let range = seen
+            .header("range")
+            .strip_prefix("bytes=")
+            .and_then(|text| text.split_once('-'));
         let Some((first, last)) = range else {
             return Self::new(200).body(all.clone());
         };
@@ -192,22 +200,41 @@ impl Server {
 /// Timeouts that a busy machine does not reach.
 pub(crate) fn long_timeouts() -> Timeouts {
     let long = Duration::from_secs(60);
-    Timeouts { connect: long, first_byte: long, stall: long }
+    Timeouts {
+        connect: long,
+        first_byte: long,
+        stall: long,
+    }
 }
 
 /// Short timeouts, only for a server that is meant to stay silent.
 pub(crate) fn short_timeouts() -> Timeouts {
     let short = Duration::from_millis(400);
-    Timeouts { first_byte: short, stall: short, ..long_timeouts() }
+    Timeouts {
+        first_byte: short,
+        stall: short,
+        ..long_timeouts()
+    }
 }
 
 pub(crate) fn client(host: &str, options: ClientOptions) -> Client {
-    Client::new(host, ClientOptions { scheme: Scheme::Http, timeouts: long_timeouts(), ..options }).unwrap()
+    Client::new(
+        host,
+        ClientOptions {
+            scheme: Scheme::Http,
+            timeouts: long_timeouts(),
+            ..options
+        },
+    )
+    .unwrap()
 }
 
 /// Returns client settings that trust the CA.
 pub(crate) fn trusting(authority: &Authority) -> Tls {
-    Tls { ca_cert_files: vec![authority.ca()], ..Tls::default() }
+    Tls {
+        ca_cert_files: vec![authority.ca()],
+        ..Tls::default()
+    }
 }
 
 /// Returns bytes without a period.
@@ -219,16 +246,21 @@ pub(crate) fn random_bytes(size: u32) -> Arc<Vec<u8>> {
 
 /// Returns bytes that differ from their neighbours.
 pub(crate) fn sample(length: usize) -> Bytes {
-    (0..length).map(|at| u8::try_from((at * 31 + at / 251) % 256).unwrap()).collect()
+    (0..length)
+        .map(|at| u8::try_from((at * 31 + at / 251) % 256).unwrap())
+        .collect()
 }
 
 async fn serve(mut stream: BufStream<TcpStream>, log: &Mutex<Vec<Seen>>, handler: &Handler) -> std::io::Result<()> {
-    // Parsed as HTTP, the random bytes of a ClientHello sometimes look like an unfinished head, and the client waits for its timeout.
+    // Parsed as HTTP, the random bytes of a ClientHello sometimes look like an unfinished head, and the client waits
+    // for its timeout.
     if stream.fill_buf().await?.first() == Some(&TLS_HANDSHAKE) {
         return send(&mut stream, &Reply::new(400), false).await.map(drop);
     }
     loop {
-        let Some(seen) = receive(&mut stream).await? else { return Ok(()) };
+        let Some(seen) = receive(&mut stream).await? else {
+            return Ok(());
+        };
         log.lock().unwrap().push(seen.clone());
         let reply = handler(&seen);
         let keep = send(&mut stream, &reply, seen.method == "HEAD").await?;
@@ -255,11 +287,15 @@ async fn line(stream: &mut BufStream<TcpStream>) -> std::io::Result<String> {
 async fn receive(stream: &mut BufStream<TcpStream>) -> std::io::Result<Option<Seen>> {
     let first = line(stream).await?;
     let mut words = first.split(' ');
-    let (Some(method), Some(target)) = (words.next(), words.next()) else { return Ok(None) };
+    let (Some(method), Some(target)) = (words.next(), words.next()) else {
+        return Ok(None);
+    };
     let mut headers = HashMap::new();
     loop {
         let text = line(stream).await?;
-        let Some((name, value)) = text.split_once(':') else { break };
+        let Some((name, value)) = text.split_once(':') else {
+            break;
+        };
         headers.insert(name.to_ascii_lowercase(), value.trim().to_owned());
     }
     let mut body = Vec::new();
@@ -277,7 +313,12 @@ async fn receive(stream: &mut BufStream<TcpStream>) -> std::io::Result<Option<Se
         body = vec![0; length.parse().unwrap_or(0)];
         stream.read_exact(&mut body).await?;
     }
-    Ok(Some(Seen { method: method.to_owned(), target: target.to_owned(), headers, body }))
+    Ok(Some(Seen {
+        method: method.to_owned(),
+        target: target.to_owned(),
+        headers,
+        body,
+    }))
 }
 
 /// Returns whether the connection may be used again.
@@ -294,7 +335,10 @@ async fn send(stream: &mut BufStream<TcpStream>, reply: &Reply, head_only: bool)
     match reply.framing {
         Framing::Chunked | Framing::Endless => head += "Transfer-Encoding: chunked\r\n",
         Framing::UntilClose => head += "Connection: close\r\n",
-        _ if reply.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("content-length")) => {}
+        _ if reply
+            .headers
+            .iter()
+            .any(|(name, _)| name.eq_ignore_ascii_case("content-length")) => {}
         _ => head += &format!("Content-Length: {}\r\n", reply.body.len()),
     }
     stream.write_all((head + "\r\n").as_bytes()).await?;

@@ -1,4 +1,5 @@
-//! Models, packages and files through `nydus-p2p` with default settings, from mocks, read by real clients and by raw requests.
+//! Models, packages and files through `nydus-p2p` with default settings, from mocks, read by real clients and by raw
+//! requests.
 
 mod access;
 mod branches;
@@ -44,11 +45,21 @@ struct Origins {
 impl Origins {
     fn start() -> Self {
         let ip = Ipv4Addr::LOCALHOST.into();
-        Self { hub: Hub::start(ip).unwrap(), index: Index::start(ip).unwrap(), files: Files::start(ip).unwrap() }
+        Self {
+            hub: Hub::start(ip).unwrap(),
+            index: Index::start(ip).unwrap(),
+            files: Files::start(ip).unwrap(),
+        }
     }
 
     fn servers(&self) -> [&Server; 5] {
-        [&self.hub.server, &self.hub.cdn, &self.index.server, &self.index.cdn, &self.files.server]
+        [
+            &self.hub.server,
+            &self.hub.cdn,
+            &self.index.server,
+            &self.index.cdn,
+            &self.files.server,
+        ]
     }
 
     fn set(&self, fault: Option<Fault>) {
@@ -71,7 +82,10 @@ impl Origins {
 
     /// Returns the path of a wheel at a mirror, as the source `pypi` links it.
     fn wheel(&self, name: &str) -> String {
-        format!("/pypi/pypi/files/{}/packages/ab/cd/{name}-py3-none-any.whl", self.index.cdn.address)
+        format!(
+            "/pypi/pypi/files/{}/packages/ab/cd/{name}-py3-none-any.whl",
+            self.index.cdn.address
+        )
     }
 }
 
@@ -118,12 +132,18 @@ fn head(node: &Node, path: &str, headers: &[&str]) -> Answer {
 
 #[track_caller]
 fn assert_status(answer: &Answer, statuses: &[u16]) {
-    assert!(statuses.contains(&answer.status), "expected {statuses:?}, got {answer:?}");
+    assert!(
+        statuses.contains(&answer.status),
+        "expected {statuses:?}, got {answer:?}"
+    );
 }
 
 #[track_caller]
 fn assert_whole(answer: &Answer, content: &Content) {
-    assert!(answer.status == 200 && answer.is_complete && answer.body == content.bytes(), "{answer:?}");
+    assert!(
+        answer.status == 200 && answer.is_complete && answer.body == content.bytes(),
+        "{answer:?}"
+    );
 }
 
 fn user() -> User {
@@ -133,14 +153,21 @@ fn user() -> User {
 #[track_caller]
 fn assert_saved(user: &User, path: &str, content: &Content) {
     let bytes = std::fs::read(user.home.path().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"));
-    assert!(bytes == content.bytes(), "{path} has {} bytes, and not the right ones", bytes.len());
+    assert!(
+        bytes == content.bytes(),
+        "{path} has {} bytes, and not the right ones",
+        bytes.len()
+    );
 }
 
 /// Returns the files of a model, whose weights are in LFS.
 fn model(seed: u64, weights: u64) -> Vec<(&'static str, Content)> {
     vec![
         ("model.safetensors", Content::noise(seed, weights)),
-        ("config.json", Content::of(format!(r#"{{"model_type": "bert", "vocab_size": {seed}}}"#))),
+        (
+            "config.json",
+            Content::of(format!(r#"{{"model_type": "bert", "vocab_size": {seed}}}"#)),
+        ),
         ("vocab.txt", Content::of("[PAD]\n[UNK]\n[CLS]\n[SEP]\n[MASK]\nshoal\n")),
         ("notes/a b+ü.txt", Content::noise(seed, 3000)),
         ("notes/empty", Content::of("")),
@@ -163,6 +190,14 @@ fn assert_model(user: &User, files: &[(&str, Content)]) {
 
 /// Installs with `pip` or `uv` into the folder `site`.
 fn install(user: &User, client: &str, index: &str, words: &[&str]) -> anyhow::Result<()> {
-    let program: &[&str] = if client == "uv" { &["current/bin/uv", "pip"] } else { &["current/bin/pip"] };
-    user.run(&[program, &["install", "--target", "site", "--index-url", index], words].concat(), &[]).map(drop)
+    let program: &[&str] = if client == "uv" {
+        &["current/bin/uv", "pip"]
+    } else {
+        &["current/bin/pip"]
+    };
+    user.run(
+        &[program, &["install", "--target", "site", "--index-url", index], words].concat(),
+        &[],
+    )
+    .map(drop)
 }

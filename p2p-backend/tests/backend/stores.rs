@@ -1,4 +1,5 @@
-//! Object stores: the client that writes, and routes that read. Every configuration has a key, so no test reaches the credential chain.
+//! Object stores: the client that writes, and routes that read. Every configuration has a key, so no test reaches the
+//! credential chain.
 
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +20,10 @@ use serde_json::{Value, json};
 const LARGE: u64 = (32 << 20) + 17;
 
 pub(crate) fn with(mut table: Value, changes: Value) -> Value {
-    table.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+    table
+        .as_object_mut()
+        .unwrap()
+        .extend(changes.as_object().unwrap().clone());
     table
 }
 
@@ -43,17 +47,26 @@ pub(crate) async fn put(client: &Client, name: &str, bytes: &[u8]) -> Result<(),
     let (file, stored) = (tempfile::NamedTempFile::new().unwrap(), AtomicU64::new(0));
     std::fs::write(&file, bytes).unwrap();
     let count = |bytes| _ = stored.fetch_add(bytes, Ordering::Relaxed);
-    client.put(name, file.path(), &count).await.map_err(|error| error.to_string())?;
+    client
+        .put(name, file.path(), &count)
+        .await
+        .map_err(|error| error.to_string())?;
     assert_eq!(stored.into_inner(), bytes.len() as u64);
     Ok(())
 }
 
 pub(crate) async fn get(client: &Client, name: &str) -> Vec<u8> {
     let size = client.size(name).await.unwrap().unwrap();
-    client.pieces(name, size).try_collect::<Vec<_>>().await.unwrap().concat()
+    client
+        .pieces(name, size)
+        .try_collect::<Vec<_>>()
+        .await
+        .unwrap()
+        .concat()
 }
 
-/// The mocks are the judges of the client's signatures, and the examples of the providers' manuals are the judges of the mocks.
+/// The mocks are the judges of the client's signatures, and the examples of the providers' manuals are the judges of
+/// the mocks.
 #[test]
 fn mocks_accept_the_published_signatures() {
     let empty = "x-amz-content-sha256: e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
@@ -107,7 +120,10 @@ fn mocks_accept_the_published_signatures() {
     for (method, target, headers, secret) in examples {
         Answer::to(method, &format!("{}{target}", server.url()), headers).unwrap();
         let signature = Signature::of(&server.take_requests()[0]).unwrap();
-        assert!(signature.is_made_with(secret) && !signature.is_made_with("other"), "{signature:?}");
+        assert!(
+            signature.is_made_with(secret) && !signature.is_made_with("other"),
+            "{signature:?}"
+        );
     }
 }
 
@@ -116,7 +132,11 @@ async fn objects_round_trip() {
     let large = Content::noise(1, LARGE).bytes();
     for (kind, region) in [("s3", REGION), ("oss", ""), ("oss", REGION)] {
         let bucket = Bucket::start(kind).unwrap();
-        let key = Key { secret: "s".into(), token: "t/+=".into(), is_expired: false };
+        let key = Key {
+            secret: "s".into(),
+            token: "t/+=".into(),
+            is_expired: false,
+        };
         bucket.state().keys.insert("temporary".into(), key);
         let changes = json!({"region": region, "object_prefix": "a b+ü/", "access_key_id": "temporary",
             "access_key_secret": "s", "session_token": "t/+="});
@@ -124,9 +144,20 @@ async fn objects_round_trip() {
         assert_eq!(client.size("b").await.unwrap(), None);
         for bytes in [&[], &large[..10], &large[..]] {
             put(&client, "b", bytes).await.unwrap();
-            assert!(bucket.get("a b+ü/b").unwrap() == bytes && get(&client, "b").await == bytes, "{kind} {region}");
+            assert!(
+                bucket.get("a b+ü/b").unwrap() == bytes && get(&client, "b").await == bytes,
+                "{kind} {region}"
+            );
         }
-        assert_eq!(bucket.server.take_requests().iter().filter(|it| it.target.contains("partNumber")).count(), 3);
+        assert_eq!(
+            bucket
+                .server
+                .take_requests()
+                .iter()
+                .filter(|it| it.target.contains("partNumber"))
+                .count(),
+            3
+        );
         let route = Route::to(client.backend(), RouteOptions::default()).unwrap();
         assert_eq!((&read(&route).await.unwrap()[..], route.kind()), (&large[2..5], kind));
         assert_eq!(route.size(&blob()).await.unwrap(), LARGE);
@@ -142,8 +173,20 @@ async fn directory_is_a_bucket() {
     put(&client, "b", b"0123456789").await.unwrap();
     assert_eq!(get(&client, "b").await, b"0123456789");
     assert_eq!(std::fs::read_dir(dir.path().join("new")).unwrap().count(), 1);
-    assert!(client.read("b", 8..11).await.unwrap_err().to_string().contains("has 10 bytes"));
-    assert!(put(&client, "../b", b"").await.unwrap_err().contains("not the name of an object"));
+    assert!(
+        client
+            .read("b", 8..11)
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("has 10 bytes")
+    );
+    assert!(
+        put(&client, "../b", b"")
+            .await
+            .unwrap_err()
+            .contains("not the name of an object")
+    );
 }
 
 #[tokio::test]
@@ -163,13 +206,22 @@ async fn upload_is_retried_or_aborted() {
     let client = client("s3", &bucket.config());
     bucket.fail(1, "partNumber=2", 403, "AccessDenied");
     let error = put(&client, "b", &large).await.unwrap_err();
-    assert!(error.contains("cannot write b in bucket blobs") && error.contains("AccessDenied"), "{error}");
+    assert!(
+        error.contains("cannot write b in bucket blobs") && error.contains("AccessDenied"),
+        "{error}"
+    );
     assert!(bucket.state().uploads.is_empty() && bucket.get("b").is_none());
-    for (of, status, code) in [("partNumber=2", 503, "SlowDown"), ("POST /blobs/b?uploadId", 200, "InternalError")] {
+    for (of, status, code) in [
+        ("partNumber=2", 503, "SlowDown"),
+        ("POST /blobs/b?uploadId", 200, "InternalError"),
+    ] {
         bucket.state().objects.clear();
         bucket.fail(1, of, status, code);
         put(&client, "b", &large).await.unwrap();
-        assert!(bucket.get("b").unwrap() == large && bucket.state().failure.as_ref().unwrap().times == 0, "{code}");
+        assert!(
+            bucket.get("b").unwrap() == large && bucket.state().failure.as_ref().unwrap().times == 0,
+            "{code}"
+        );
     }
 }
 
@@ -177,11 +229,19 @@ async fn upload_is_retried_or_aborted() {
 async fn refusals_are_final_and_name_the_fix() {
     let bucket = Bucket::start("s3").unwrap();
     bucket.put("b", "0123456789");
-    let key = Key { secret: "hidden".into(), token: "hidden-token".into(), is_expired: true };
+    let key = Key {
+        secret: "hidden".into(),
+        token: "hidden-token".into(),
+        is_expired: true,
+    };
     bucket.state().keys.insert("old".into(), key);
     let expired = json!({"access_key_id": "old", "access_key_secret": "hidden", "session_token": "hidden-token"});
     for (changes, code, fix) in [
-        (json!({"access_key_secret": "hidden-wrong"}), "SignatureDoesNotMatch", "access_key_id"),
+        (
+            json!({"access_key_secret": "hidden-wrong"}),
+            "SignatureDoesNotMatch",
+            "access_key_id",
+        ),
         (json!({"access_key_id": "other"}), "InvalidAccessKeyId", "access_key_id"),
         (expired, "ExpiredToken", "session_token"),
         (json!({"bucket_name": "other"}), "NoSuchBucket", "bucket"),
@@ -197,9 +257,15 @@ async fn refusals_are_final_and_name_the_fix() {
         let other = client("s3", &table).read("b", 0..1).await.unwrap_err();
         assert_eq!(bucket.server.take_requests().len(), 2, "{code}");
         for text in [format!("{error}"), format!("{other}")] {
-            assert!(text.contains(code) && text.rsplit("; ").next().unwrap().contains(fix), "{text}");
+            assert!(
+                text.contains(code) && text.rsplit("; ").next().unwrap().contains(fix),
+                "{text}"
+            );
         }
-        assert!(!format!("{error} {error:?} {other} {other:?}").contains("hidden"), "{error:?}");
+        assert!(
+            !format!("{error} {error:?} {other} {other:?}").contains("hidden"),
+            "{error:?}"
+        );
     }
 }
 
@@ -216,7 +282,10 @@ async fn reads_outlast_faults_until_the_deadline() {
     assert_eq!(bucket.server.take_requests().len(), 2);
 
     bucket.fail(usize::MAX, "GET", 503, "SlowDown");
-    let options = RouteOptions { deadline: Duration::from_millis(500), ..RouteOptions::default() };
+    let options = RouteOptions {
+        deadline: Duration::from_millis(500),
+        ..RouteOptions::default()
+    };
     let route = Route::to(&Backend::from_parts("s3", bucket.config()).unwrap(), options).unwrap();
     assert!(matches!(read(&route).await, Err(SourceError::Deadline { .. })));
 }
@@ -239,9 +308,17 @@ async fn http_proxy_reads_from_a_url_or_a_socket() {
     });
     for addr in [json!(server.url()), json!(socket)] {
         let route = route("http-proxy", json!({"addr": addr, "path": "/ns/blobs"}));
-        assert_eq!((read(&route).await.unwrap(), route.size(&blob()).await.unwrap()), ("234".into(), 10));
+        assert_eq!(
+            (read(&route).await.unwrap(), route.size(&blob()).await.unwrap()),
+            ("234".into(), 10)
+        );
     }
-    assert!(read(&route("http-proxy", json!({"addr": server.url()}))).await.unwrap_err().is_missing());
+    assert!(
+        read(&route("http-proxy", json!({"addr": server.url()})))
+            .await
+            .unwrap_err()
+            .is_missing()
+    );
 }
 
 #[tokio::test]
@@ -250,9 +327,15 @@ async fn proxy_gets_the_signed_request() {
     let bucket = Bucket::start("oss").unwrap();
     bucket.put("b", "0123456789");
     let proxy = Server::start(Ipv4Addr::LOCALHOST.into(), move |request| {
-        let Some(path) = request.target.strip_prefix("http://blobs.oss.invalid/") else { return Response::new(502) };
+        let Some(path) = request.target.strip_prefix("http://blobs.oss.invalid/") else {
+            return Response::new(502);
+        };
         let headers = ["authorization", "date"].map(|name| format!("{name}: {}", request.header(name)));
-        let answer = Answer::to("GET", &format!("{}/blobs/{path}", bucket.server.url()), &[&headers[0], &headers[1]]);
+        let answer = Answer::to(
+            "GET",
+            &format!("{}/blobs/{path}", bucket.server.url()),
+            &[&headers[0], &headers[1]],
+        );
         Response::file(request, &Content::of(answer.unwrap().body))
     })
     .unwrap();

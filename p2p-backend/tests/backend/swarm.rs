@@ -31,7 +31,11 @@ fn simultaneous_nodes_fetch_blob_once() {
     let path = blob_path("some/repo", &content);
     let registry = MockRegistry::with_blob(&content);
     let first = Node::start(&registry.host, 7, &[]);
-    let nodes = [Node::start(&registry.host, 7, &[&first]), Node::start(&registry.host, 7, &[&first]), first];
+    let nodes = [
+        Node::start(&registry.host, 7, &[&first]),
+        Node::start(&registry.host, 7, &[&first]),
+        first,
+    ];
     for node in &nodes {
         node.wait_for_members(3);
     }
@@ -46,9 +50,16 @@ fn simultaneous_nodes_fetch_blob_once() {
     });
     settle(&nodes);
     let sent = registry.sent();
-    assert!(sent <= content.len() * 105 / 100, "the registry sent {sent} bytes of {}", content.len());
+    assert!(
+        sent <= content.len() * 105 / 100,
+        "the registry sent {sent} bytes of {}",
+        content.len()
+    );
     let from_peers: u64 = nodes.iter().map(Node::peer_bytes).sum();
-    assert!(from_peers as usize >= content.len() * 19 / 10, "{from_peers} bytes came from peers");
+    assert!(
+        from_peers as usize >= content.len() * 19 / 10,
+        "{from_peers} bytes came from peers"
+    );
     // Each node verifies the whole blob, and reports that in its log and its status.
     for node in &nodes {
         assert!(node.log().contains("blob finished"));
@@ -58,7 +69,14 @@ fn simultaneous_nodes_fetch_blob_once() {
         assert_eq!(status.registry_bytes + status.peer_bytes, content.len() as u64);
         let (_, peers) = ask(&node.metrics_listen, "GET", "/swarm/peers", "").unwrap();
         let peers: Vec<Peer> = serde_json::from_slice(&peers).unwrap();
-        assert_eq!(peers.iter().filter(|peer| peer.own).map(|peer| &peer.peer).collect::<Vec<_>>(), [&status.peer]);
+        assert_eq!(
+            peers
+                .iter()
+                .filter(|peer| peer.own)
+                .map(|peer| &peer.peer)
+                .collect::<Vec<_>>(),
+            [&status.peer]
+        );
         let (_, blobs) = ask(&node.metrics_listen, "GET", "/swarm/blobs", "").unwrap();
         let blobs: Vec<Blob> = serde_json::from_slice(&blobs).unwrap();
         assert!(blobs[0].proved && blobs[0].stored_bytes == content.len() as u64);
@@ -70,9 +88,12 @@ fn simultaneous_nodes_fetch_blob_once() {
 fn unranged_blob_leaves_registry_once() {
     let content = random_bytes(60_000_000);
     let path = blob_path("some/repo", &content);
-    for (says_size, private, at_once) in
-        [(true, false, true), (false, false, true), (false, true, true), (false, true, false)]
-    {
+    for (says_size, private, at_once) in [
+        (true, false, true),
+        (false, false, true),
+        (false, true, true),
+        (false, true, false),
+    ] {
         let registry = MockRegistry::with_blob(&content);
         let mode = if says_size { Mode::NoRanges } else { Mode::NoLength };
         // A keeper without a caller leases a private blob to a peer, and reads a second copy if its own caller comes
@@ -84,8 +105,17 @@ fn unranged_blob_leaves_registry_once() {
         }
         let nodes = cluster(&registry, 3);
         let read = |node: &Node| {
-            let (status, bytes) = if private { node.get_as(&path, TOKEN) } else { node.get(&path) };
-            assert_eq!(status, 200, "{}", String::from_utf8_lossy(&bytes[..bytes.len().min(300)]));
+            let (status, bytes) = if private {
+                node.get_as(&path, TOKEN)
+            } else {
+                node.get(&path)
+            };
+            assert_eq!(
+                status,
+                200,
+                "{}",
+                String::from_utf8_lossy(&bytes[..bytes.len().min(300)])
+            );
             assert!(bytes == *content, "{} bytes, and not the right ones", bytes.len());
         };
         std::thread::scope(|scope| {
@@ -96,19 +126,32 @@ fn unranged_blob_leaves_registry_once() {
                 }
             }
             if awaits_callers {
-                let callers =
-                    || registry.stalled().iter().filter(|request| request.header("authorization") == TOKEN).count();
+                let callers = || {
+                    registry
+                        .stalled()
+                        .iter()
+                        .filter(|request| request.header("authorization") == TOKEN)
+                        .count()
+                };
                 wait::until("a request of each node", || callers() >= nodes.len()).unwrap();
                 registry.set(mode);
             }
         });
         // An unauthorized caller gets no cached bytes.
         assert!(!private || nodes.iter().all(|node| node.get(&path).0 == 401));
-        assert_eq!(registry.finished_bodies(), 1, "says a size: {says_size}, private: {private}");
+        assert_eq!(
+            registry.finished_bodies(),
+            1,
+            "says a size: {says_size}, private: {private}"
+        );
         // Responses that were dropped at once have sent some bytes too.
         settle(&nodes);
         let sent = registry.sent();
-        assert!(sent <= content.len() * 3 / 2, "the registry sent {sent} bytes of {}", content.len());
+        assert!(
+            sent <= content.len() * 3 / 2,
+            "the registry sent {sent} bytes of {}",
+            content.len()
+        );
     }
 }
 
@@ -135,9 +178,15 @@ fn killed_node_fails_no_other_read() {
     std::thread::scope(|scope| {
         let path = &path;
         let addresses = nodes.iter().map(|node| node.listen.clone());
-        let mut readers: Vec<_> =
-            addresses.map(|address| scope.spawn(move || ask(&address, "GET", path, ""))).collect();
-        let fetching = || nodes.iter().zip(&before).position(|(node, before)| registry_bytes(node) > *before);
+        let mut readers: Vec<_> = addresses
+            .map(|address| scope.spawn(move || ask(&address, "GET", path, "")))
+            .collect();
+        let fetching = || {
+            nodes
+                .iter()
+                .zip(&before)
+                .position(|(node, before)| registry_bytes(node) > *before)
+        };
         let victim = wait::until("a node that reads the registry", fetching).unwrap();
         nodes[victim].kill(Signal::SIGKILL);
         registry.open_gate();
@@ -150,7 +199,11 @@ fn killed_node_fails_no_other_read() {
         }
     });
     let sent = registry.sent();
-    assert!(sent <= content.len() * 110 / 100, "the registry sent {sent} bytes of {}", content.len());
+    assert!(
+        sent <= content.len() * 110 / 100,
+        "the registry sent {sent} bytes of {}",
+        content.len()
+    );
 }
 
 #[test]
@@ -173,14 +226,19 @@ fn expired_token_ends_the_response() {
             got += length;
             last = Instant::now();
         }
-        assert!(got < content.len() && last.elapsed() < Duration::from_secs(1), "{got} bytes, {:?}", last.elapsed());
+        assert!(
+            got < content.len() && last.elapsed() < Duration::from_secs(1),
+            "{got} bytes, {:?}",
+            last.elapsed()
+        );
     };
     std::thread::scope(|scope| {
         for node in &nodes {
             scope.spawn(|| pull(node));
         }
         for node in &nodes {
-            node.wait_for_metric("nydus_p2p_auth_checks_total{result=\"granted\"}", 1).unwrap();
+            node.wait_for_metric("nydus_p2p_auth_checks_total{result=\"granted\"}", 1)
+                .unwrap();
         }
         wait::until("the first bytes", || registry.sent() > 0).unwrap();
         registry.only(ANY, RENEWED);
@@ -209,13 +267,22 @@ fn caller_token_authorizes_only_its_caller() {
     });
     settle(&nodes);
     let sent = registry.sent();
-    assert!(sent <= content.len() * 105 / 100, "the registry sent {sent} bytes of {}", content.len());
+    assert!(
+        sent <= content.len() * 105 / 100,
+        "the registry sent {sent} bytes of {}",
+        content.len()
+    );
     // The blob is cached now, for authorized callers only.
     for node in &nodes {
         for token in ["", "Bearer wrong"] {
             let (status, body) = node.get_as(&path, token);
             assert_eq!(status, 401);
-            assert!(!content.windows(64).step_by(1 << 20).any(|part| body.windows(64).any(|logged| logged == part)));
+            assert!(
+                !content
+                    .windows(64)
+                    .step_by(1 << 20)
+                    .any(|part| body.windows(64).any(|logged| logged == part))
+            );
         }
         // The same digest in another repository needs its own authorization.
         assert_eq!(node.get_as(&blob_path("own/repo", &content), "Bearer wrong").0, 401);
@@ -260,7 +327,9 @@ fn peer_bytes_wait_for_parallel_authorization() {
         let blobs = reader.dir.path().join("data/blobs");
         let taken =
             std::fs::read(blobs.join(path.rsplit_once(':').unwrap().1).with_extension("data")).unwrap_or_default();
-        let at = (0..content.len()).step_by(4 << 20).find(|at| taken.get(at + 5) != content.get(at + 5))?;
+        let at = (0..content.len())
+            .step_by(4 << 20)
+            .find(|at| taken.get(at + 5) != content.get(at + 5))?;
         Some((nodes, reader, blobs, at))
     };
     // Peer IDs are random, and in one cluster of 1,024 the reader is the home of all ten.
@@ -279,7 +348,11 @@ fn peer_bytes_wait_for_parallel_authorization() {
         let logged = reader.log().len();
         std::thread::scope(|scope| {
             let reading = scope.spawn(|| {
-                let headers = format!("Range: bytes={}-{}\r\nAuthorization: {token}\r\n", at + 100, at + 2_000_000);
+                let headers = format!(
+                    "Range: bytes={}-{}\r\nAuthorization: {token}\r\n",
+                    at + 100,
+                    at + 2_000_000
+                );
                 ask(&reader.listen, "GET", &path, &headers).unwrap()
             });
             let is_held = || reader.log()[logged..].contains("piece held until its caller is authorized");
@@ -307,13 +380,27 @@ fn token_goes_only_to_its_own_registry() {
     let private = MockRegistry::with_blob(&content);
     private.only(ANY, TOKEN);
     let mut node = Node::start(&open.host, 7, &[]);
-    node.configure("[swarm]", &format!("[[registry]]\nname = {0:?}\nurl = \"http://{0}\"\n[swarm]", private.host));
+    node.configure(
+        "[swarm]",
+        &format!(
+            "[[registry]]\nname = {0:?}\nurl = \"http://{0}\"\n[swarm]",
+            private.host
+        ),
+    );
     assert_eq!(ask(&node.listen, "GET", &path, "Range: bytes=0-99\r\n").unwrap().0, 206);
     let headers = format!("X-Dragonfly-Registry: {}\r\nAuthorization: {TOKEN}\r\n", private.host);
     assert!(ask(&node.listen, "GET", &path, &headers).unwrap() == (200, content.to_vec()));
-    assert!(private.take_requests().iter().any(|request| request.header("authorization") == TOKEN));
-    let shown: Vec<_> =
-        open.take_requests().into_iter().filter(|request| !request.header("authorization").is_empty()).collect();
+    assert!(
+        private
+            .take_requests()
+            .iter()
+            .any(|request| request.header("authorization") == TOKEN)
+    );
+    let shown: Vec<_> = open
+        .take_requests()
+        .into_iter()
+        .filter(|request| !request.header("authorization").is_empty())
+        .collect();
     assert_eq!(shown, []);
 }
 
@@ -327,7 +414,9 @@ fn cached_blob_survives_registry_outage() {
     for node in &nodes {
         assert_eq!(ask(&node.listen, "HEAD", &path, "").unwrap().0, 200);
     }
-    let [seed, first, second] = &mut nodes[..] else { panic!("three nodes") };
+    let [seed, first, second] = &mut nodes[..] else {
+        panic!("three nodes")
+    };
     assert!(first.get(&path) == (200, content.to_vec()));
     registry.set(Mode::Down);
     assert!(second.get(&path) == (200, content.to_vec()));
@@ -347,11 +436,16 @@ fn corrupt_peer_reaches_no_reader_and_loses_trust() {
     let path = blob_path("some/repo", &content);
     let registry = MockRegistry::with_blob(&content);
     let nodes = cluster(&registry, 3);
-    let [reader, others @ ..] = &nodes[..] else { panic!("three nodes") };
+    let [reader, others @ ..] = &nodes[..] else {
+        panic!("three nodes")
+    };
     assert!(others[0].get(&path) == (200, content.to_vec()));
     // Corrupts on disk the pieces that these processes have verified once.
     for node in others {
-        let data = node.dir.path().join(format!("data/blobs/{}.data", path.rsplit_once(':').unwrap().1));
+        let data = node
+            .dir
+            .path()
+            .join(format!("data/blobs/{}.data", path.rsplit_once(':').unwrap().1));
         // A node that is home to none of the groups (peer ids are random) does not have the blob.
         if !data.exists() {
             continue;
@@ -370,7 +464,10 @@ fn corrupt_peer_reaches_no_reader_and_loses_trust() {
     let (status, part) = ask(&reader.listen, "GET", &path, headers).unwrap();
     assert!(status == 206 && part == content[3_000_000..=5_000_000]);
     let again = registry.sent() - before;
-    assert!((2_000_000..=4 << 20).contains(&again), "the registry sent {again} bytes again");
+    assert!(
+        (2_000_000..=4 << 20).contains(&again),
+        "the registry sent {again} bytes again"
+    );
     reader.wait_for_log(&["WARN", "peer quarantined", "Bytes"]);
 }
 
@@ -386,12 +483,19 @@ fn misconfigured_nodes_log_fix_and_read_alone() {
     let mut copy = Node::start(&registry.host, 7, &[&first]);
     first.wait_for_members(2);
     copy.kill(Signal::SIGKILL);
-    std::fs::copy(first.dir.path().join("data/identity"), copy.dir.path().join("data/identity")).unwrap();
+    std::fs::copy(
+        first.dir.path().join("data/identity"),
+        copy.dir.path().join("data/identity"),
+    )
+    .unwrap();
     copy.run();
     copy.wait_for_log(&["ERROR", "a data directory was copied", "remove `identity`"]);
     first.wait_for_log(&["ERROR", "a data directory was copied"]);
     let mut hidden = Node::start(&registry.host, 7, &[]);
-    hidden.configure("seeds = []", &format!("seeds = [{:?}]\nadvertise = \"127.0.0.1:1\"", first.swarm));
+    hidden.configure(
+        "seeds = []",
+        &format!("seeds = [{:?}]\nadvertise = \"127.0.0.1:1\"", first.swarm),
+    );
     hidden.wait_for_log(&["ERROR", "a member cannot reach us", "swarm.advertise", "127.0.0.1:1"]);
     for node in [&outsider, &copy, &hidden, &first] {
         assert!(node.get(&path) == (200, content.to_vec()));
@@ -403,7 +507,11 @@ fn misconfigured_nodes_log_fix_and_read_alone() {
 fn forget(node: &Node, path: &str) {
     let digest = path.rsplit_once('/').unwrap().1;
     let mut stream = UnixStream::connect(node.dir.path().join("data/control.sock")).unwrap();
-    write!(stream, "POST /swarm/forget/{digest} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").unwrap();
+    write!(
+        stream,
+        "POST /swarm/forget/{digest} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
+    )
+    .unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
     assert!(answer.starts_with("HTTP/1.1 202"), "{answer}");
@@ -430,7 +538,10 @@ fn forgotten_blob_stays_deleted_everywhere() {
         let names: Vec<String> = files.map(|file| file.file_name().into_string().unwrap()).collect();
         assert!(!names.iter().any(|name| name.contains(&digest[7..])), "{names:?}");
         let (status, logged) = node.get(&path);
-        assert!(status >= 500 && String::from_utf8_lossy(&logged).contains("nydusctl swarm forget"), "{status}");
+        assert!(
+            status >= 500 && String::from_utf8_lossy(&logged).contains("nydusctl swarm forget"),
+            "{status}"
+        );
     }
     nodes[1].kill(Signal::SIGTERM);
     nodes[1].run();
@@ -442,9 +553,11 @@ fn forgotten_blob_stays_deleted_everywhere() {
 fn rate_limits_are_enforced() {
     let content = random_bytes(9_000_000);
     let path = blob_path("some/repo", &content);
-    for (first, second) in
-        [("source_rate = \"4MiB\"", ""), ("upload_rate = \"4MiB\"", ""), ("", "download_rate = \"4MiB\"")]
-    {
+    for (first, second) in [
+        ("source_rate = \"4MiB\"", ""),
+        ("upload_rate = \"4MiB\"", ""),
+        ("", "download_rate = \"4MiB\""),
+    ] {
         let registry = MockRegistry::with_blob(&content);
         let holder = Node::start_with(&registry.host, 7, &[], first);
         holder.wait_for_members(1);
@@ -475,7 +588,12 @@ fn summaries_stay_in_zone_and_forget_crosses() {
     let mut nodes: Vec<Node> = Vec::new();
     for zone in ["east", "west", "east", "west"] {
         let keys = format!("zone = {zone:?}\ngossip_members = 3\nsummary = \"1s\"");
-        nodes.push(Node::start_with(&registry.host, 7, &nodes.first().into_iter().collect::<Vec<_>>(), &keys));
+        nodes.push(Node::start_with(
+            &registry.host,
+            7,
+            &nodes.first().into_iter().collect::<Vec<_>>(),
+            &keys,
+        ));
     }
     nodes.iter().for_each(|node| node.wait_for_members(4));
     for node in &nodes {
@@ -488,7 +606,8 @@ fn summaries_stay_in_zone_and_forget_crosses() {
     let peers: Vec<String> = nodes.iter().map(peer).collect();
     let hears = |node: usize, other: usize| {
         let log = nodes[node].log();
-        log.lines().any(|line| line.contains("summary received") && line.contains(&peers[other]))
+        log.lines()
+            .any(|line| line.contains("summary received") && line.contains(&peers[other]))
     };
     for (one, other) in [(0, 2), (2, 0), (1, 3), (3, 1)] {
         nodes[one].until("a summary", || hears(one, other)).unwrap();

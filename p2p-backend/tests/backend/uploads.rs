@@ -24,7 +24,11 @@ impl Sessions {
         let query = seen.query();
         if seen.method == "HEAD" {
             let wanted = seen.path().rsplit('/').next().unwrap_or("");
-            return if self.done.contains_key(wanted) { Reply::new(200) } else { Reply::new(404) };
+            return if self.done.contains_key(wanted) {
+                Reply::new(200)
+            } else {
+                Reply::new(404)
+            };
         }
         if seen.method == "POST" {
             if let Some(digest) = query.get("mount")
@@ -42,8 +46,10 @@ impl Sessions {
                 None => Reply::new(404),
             };
         }
-        let begin: Option<usize> =
-            seen.header("content-range").split_once('-').and_then(|(begin, _)| begin.parse().ok());
+        let begin: Option<usize> = seen
+            .header("content-range")
+            .split_once('-')
+            .and_then(|(begin, _)| begin.parse().ok());
         let session = query.get("state").and_then(|state| self.open.remove(state));
         if let (Some(begin), Some(bytes)) = (begin, &session)
             && bytes.len() != begin
@@ -75,9 +81,15 @@ impl Sessions {
 }
 
 async fn registry(forget: u32) -> (Server, Arc<Mutex<Sessions>>) {
-    let sessions = Arc::new(Mutex::new(Sessions { forget, ..Sessions::default() }));
+    let sessions = Arc::new(Mutex::new(Sessions {
+        forget,
+        ..Sessions::default()
+    }));
     let inner = Arc::clone(&sessions);
-    (Server::start(move |seen| inner.lock().unwrap().answer(seen)).await, sessions)
+    (
+        Server::start(move |seen| inner.lock().unwrap().answer(seen)).await,
+        sessions,
+    )
 }
 
 #[tokio::test]
@@ -105,7 +117,11 @@ async fn blob_is_patched_where_put_takes_no_body() {
         })
         .await;
         let blob = sample(1000);
-        server.client().push_blob("r", &digest(&blob), blob.clone()).await.unwrap();
+        server
+            .client()
+            .push_blob("r", &digest(&blob), blob.clone())
+            .await
+            .unwrap();
         assert_eq!(sessions.lock().unwrap().done[&digest(&blob)], blob);
     }
 }
@@ -115,8 +131,9 @@ async fn unknown_length_stream_uploads() {
     for length in [None, Some(30_000)] {
         let (server, sessions) = registry(0).await;
         let blob = sample(30_000);
-        let pieces: Vec<Result<Bytes, std::io::Error>> =
-            (0..3).map(|at| Ok(blob.slice(at * 10_000..(at + 1) * 10_000))).collect();
+        let pieces: Vec<Result<Bytes, std::io::Error>> = (0..3)
+            .map(|at| Ok(blob.slice(at * 10_000..(at + 1) * 10_000)))
+            .collect();
         let mut upload = server.client().start_upload("r").await.unwrap();
         upload.stream(length, futures::stream::iter(pieces)).await.unwrap();
         assert_eq!(upload.sent(), 30_000);
@@ -131,9 +148,18 @@ async fn interrupted_upload_resumes() {
     let blob = sample(30_000);
     let mut upload = server.client().start_upload("r").await.unwrap();
     let lost = std::io::Error::other("the link is gone");
-    assert!(upload.stream(Some(30_000), futures::stream::iter([Ok(blob.slice(..9000)), Err(lost)])).await.is_err());
+    assert!(
+        upload
+            .stream(Some(30_000), futures::stream::iter([Ok(blob.slice(..9000)), Err(lost)]))
+            .await
+            .is_err()
+    );
     // Models a registry that keeps the bytes received.
-    sessions.lock().unwrap().open.insert("s 1".into(), blob.slice(..7000).to_vec());
+    sessions
+        .lock()
+        .unwrap()
+        .open
+        .insert("s 1".into(), blob.slice(..7000).to_vec());
     assert_eq!(upload.resume().await.unwrap(), 7000);
     let rest = futures::stream::iter([Ok::<_, std::io::Error>(blob.slice(7000..))]);
     upload.part(23_000, rest).await.unwrap();
@@ -142,24 +168,39 @@ async fn interrupted_upload_resumes() {
     let seen = server.seen();
     let last = seen.iter().rfind(|seen| seen.method == "PATCH").unwrap();
     assert_eq!((last.header("content-range"), last.body.len()), ("7000-29999", 23_000));
-    assert!(!upload.resume().await.unwrap_err().is_transient(), "a session that is closed is gone");
+    assert!(
+        !upload.resume().await.unwrap_err().is_transient(),
+        "a session that is closed is gone"
+    );
 }
 
 #[tokio::test]
 async fn lost_session_restarts() {
     let (server, sessions) = registry(1).await;
     let blob = sample(100);
-    server.client().push_blob("r", &digest(&blob), blob.clone()).await.unwrap();
+    server
+        .client()
+        .push_blob("r", &digest(&blob), blob.clone())
+        .await
+        .unwrap();
     assert_eq!(sessions.lock().unwrap().done[&digest(&blob)], blob);
     let (server, _) = registry(5).await;
-    let error = server.client().push_blob("r", &digest(&blob), blob.clone()).await.unwrap_err();
+    let error = server
+        .client()
+        .push_blob("r", &digest(&blob), blob.clone())
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("BLOB_UPLOAD_UNKNOWN"), "{error}");
 }
 
 #[tokio::test]
 async fn wrong_digest_is_final() {
     let (server, _) = registry(0).await;
-    let error = server.client().push_blob("r", &digest(b"other"), sample(10)).await.unwrap_err();
+    let error = server
+        .client()
+        .push_blob("r", &digest(b"other"), sample(10))
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("DIGEST_INVALID"), "{error}");
     assert_eq!(server.seen().iter().filter(|seen| seen.method == "POST").count(), 1);
 }
@@ -169,7 +210,10 @@ async fn blob_mounts_or_opens_upload() {
     let (server, sessions) = registry(0).await;
     let client = server.client();
     let blob = sample(10);
-    assert!(matches!(client.mount_blob("r", &digest(b"m"), "known").await.unwrap(), Mounted::Done));
+    assert!(matches!(
+        client.mount_blob("r", &digest(b"m"), "known").await.unwrap(),
+        Mounted::Done
+    ));
     let Mounted::Upload(upload) = client.mount_blob("r", &digest(&blob), "unknown").await.unwrap() else {
         panic!("it cannot be mounted")
     };
@@ -180,7 +224,10 @@ async fn blob_mounts_or_opens_upload() {
         false => Reply::new(202).header("Location", "/u?x"),
     })
     .await;
-    assert!(matches!(deaf.client().mount_blob("r", &digest(b"m"), "known").await.unwrap(), Mounted::Upload(_)));
+    assert!(matches!(
+        deaf.client().mount_blob("r", &digest(b"m"), "known").await.unwrap(),
+        Mounted::Upload(_)
+    ));
 }
 
 #[tokio::test]
@@ -188,9 +235,19 @@ async fn manifest_is_put_with_media_type() {
     let server = Server::start(|_| Reply::new(201)).await;
     let body = Bytes::from_static(b"{}");
     let kind = "application/vnd.oci.image.manifest.v1+json";
-    assert_eq!(server.client().put_manifest("r", "v1", kind, body.clone()).await.unwrap(), digest(&body));
+    assert_eq!(
+        server
+            .client()
+            .put_manifest("r", "v1", kind, body.clone())
+            .await
+            .unwrap(),
+        digest(&body)
+    );
     let seen = server.seen().pop().unwrap();
-    assert_eq!((seen.method.as_str(), seen.path(), seen.header("content-type")), ("PUT", "/v2/r/manifests/v1", kind));
+    assert_eq!(
+        (seen.method.as_str(), seen.path(), seen.header("content-type")),
+        ("PUT", "/v2/r/manifests/v1", kind)
+    );
     assert_eq!(seen.body, body);
     let server = Server::start(|_| Reply::new(413).body("too large")).await;
     let error = server.client().put_manifest("r", "v1", kind, body).await.unwrap_err();

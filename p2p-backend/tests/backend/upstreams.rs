@@ -82,5 +82,10 @@ fn registry_that_pauses_in_every_body_is_read_once() {
             scope.spawn(|| assert!(node.get(&blob_path("a", &content)).1 == *content));
         }
     });
-    assert!(registry.sent() <= content.len() / 4 * 5, "{} bytes for {}", registry.sent(), content.len());
+    assert!(
+        registry.sent() <= content.len() / 4 * 5,
+        "{} bytes for {}",
+        registry.sent(),
+        content.len()
+    );
 }

@@ -27,7 +27,12 @@ pub(super) struct FinishedBatch {
 
 impl Batches {
     pub(super) fn new(limit: u32) -> Self {
-        Self { limit: limit as usize, plain: Vec::new(), members: Vec::new(), written: Vec::new() }
+        Self {
+            limit: limit as usize,
+            plain: Vec::new(),
+            members: Vec::new(),
+            written: Vec::new(),
+        }
     }
 
     /// Returns whether `plain` fits in the open batch.
@@ -38,7 +43,10 @@ impl Batches {
     /// Adds a chunk and returns its codec.
     pub(super) fn add(&mut self, index: ChunkIndex, plain: &[u8]) -> Codec {
         // Chunks have 16 MiB at most and a blob fewer than 2^24 of them.
-        let codec = Codec::Batch { batch: self.written.len() as u32, offset: self.plain.len() as u32 };
+        let codec = Codec::Batch {
+            batch: self.written.len() as u32,
+            offset: self.plain.len() as u32,
+        };
         self.plain.extend_from_slice(plain);
         self.members.push(index);
         codec
@@ -60,10 +68,21 @@ impl Batches {
             Some(cipher) => cipher.encrypt(&stored),
             None => stored,
         };
-        let batch = Batch { stored_size: stored.len() as u32, plain_size: plain.len() as u32 };
-        let container = Arc::new(Container::Batch { batch, codec, cipher: cipher.cloned() });
+        let batch = Batch {
+            stored_size: stored.len() as u32,
+            plain_size: plain.len() as u32,
+        };
+        let container = Arc::new(Container::Batch {
+            batch,
+            codec,
+            cipher: cipher.cloned(),
+        });
         self.written.push(Arc::clone(&container));
-        Some(FinishedBatch { members: std::mem::take(&mut self.members), container, stored })
+        Some(FinishedBatch {
+            members: std::mem::take(&mut self.members),
+            container,
+            stored,
+        })
     }
 
     /// Returns the containers of all finished batches.

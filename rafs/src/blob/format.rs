@@ -67,8 +67,8 @@ pub(crate) struct TableHeader {
 
 /// A chunk in a table of version 1.
 ///
-/// Sizes are stored minus one, with their upper 4 bits separate from the lower 20. Offsets are stored unshifted; plain offsets leave room
-/// for that because they are multiples of 4,096.
+/// Sizes are stored minus one, with their upper 4 bits separate from the lower 20. Offsets are stored unshifted; plain
+/// offsets leave room for that because they are multiples of 4,096.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub(crate) struct ChunkInfoV1 {

@@ -1,7 +1,7 @@
 //! The sections of a blob and their trailing tar headers.
 //!
-//! Each section is followed, without padding, by a 512-byte GNU tar header. Tar programs cannot read this, but a builder need not know a
-//! section's size in advance. A reader walks backwards from the end.
+//! Each section is followed, without padding, by a 512-byte GNU tar header. Tar programs cannot read this, but a
+//! builder need not know a section's size in advance. A reader walks backwards from the end.
 
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
@@ -88,9 +88,13 @@ pub fn locate(blob: &mut (impl Read + Seek)) -> Result<Vec<(Section, Range<u64>)
         let mut header = [0; 512];
         blob.seek(SeekFrom::Start(end - HEADER_SIZE))?;
         blob.read_exact(&mut header)?;
-        let Some((name, size)) = parse_header(&header) else { break };
+        let Some((name, size)) = parse_header(&header) else {
+            break;
+        };
         let at = end - HEADER_SIZE;
-        let Some(section) = Section::from_name(&name) else { break };
+        let Some(section) = Section::from_name(&name) else {
+            break;
+        };
         let Some(start) = at.checked_sub(size) else {
             return Err(invalid("tar header", at, format!("section {name} of {size} bytes does not fit")).into());
         };
@@ -116,7 +120,9 @@ pub fn read_toc(blob: &mut (impl Read + Seek)) -> Result<Option<Toc>, SectionErr
 /// Reads the bootstrap inlined in a blob, using the table of contents if there is one, and otherwise its tar header.
 pub fn read_bootstrap(blob: &mut (impl Read + Seek)) -> Result<Vec<u8>, SectionError> {
     if let Some(toc) = read_toc(blob)? {
-        let entry = toc.get(Section::Bootstrap).ok_or(SectionError::Missing(Section::Bootstrap))?;
+        let entry = toc
+            .get(Section::Bootstrap)
+            .ok_or(SectionError::Missing(Section::Bootstrap))?;
         let size = blob.seek(SeekFrom::End(0))?;
         if entry.stored.end > size {
             return Err(invalid("table of contents", entry.stored.start, "the bootstrap does not fit").into());
@@ -132,8 +138,11 @@ pub fn read_bootstrap(blob: &mut (impl Read + Seek)) -> Result<Vec<u8>, SectionE
             )
             .into());
         }
-        let plain = codec::decode(entry.codec, &stored, entry.plain_size as usize)
-            .map_err(|source| SectionError::Decode { section: Section::Bootstrap, source })?;
+        let plain =
+            codec::decode(entry.codec, &stored, entry.plain_size as usize).map_err(|source| SectionError::Decode {
+                section: Section::Bootstrap,
+                source,
+            })?;
         if crate::Algorithm::Sha256.digest(&plain) != entry.digest {
             return Err(SectionError::Mismatch(Section::Bootstrap));
         }
@@ -178,7 +187,11 @@ fn read_range(blob: &mut (impl Read + Seek), range: &Range<u64>) -> io::Result<V
     let len = range.end - range.start;
     let mut bytes = Vec::new();
     blob.by_ref().take(len).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 != len { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(bytes) }
+    if bytes.len() as u64 != len {
+        Err(io::ErrorKind::UnexpectedEof.into())
+    } else {
+        Ok(bytes)
+    }
 }
 
 #[cfg(test)]
@@ -206,7 +219,10 @@ mod tests {
     fn oversized_section_is_rejected() {
         let mut blob = b"short".to_vec();
         blob.extend_from_slice(&tar_header(Section::Bootstrap, 6));
-        assert!(matches!(read_bootstrap(&mut Cursor::new(blob)), Err(SectionError::Format(_))));
+        assert!(matches!(
+            read_bootstrap(&mut Cursor::new(blob)),
+            Err(SectionError::Format(_))
+        ));
     }
 
     #[test]
@@ -219,8 +235,10 @@ mod tests {
         assert!(error.to_string().contains("limit"), "{error}");
 
         let plain = vec![0; 2 << 20];
-        for (codec, stored) in [(Codec::Zstd, zstd::bulk::compress(&plain, 1).expect("encoded")), (Codec::Plain, plain)]
-        {
+        for (codec, stored) in [
+            (Codec::Zstd, zstd::bulk::compress(&plain, 1).expect("encoded")),
+            (Codec::Plain, plain),
+        ] {
             let range = 0..stored.len() as u64;
             let checked = check_bootstrap(&mut Cursor::new(stored), &range, codec, 2 << 20);
             assert!(matches!(checked, Err(SectionError::Format(_))), "{checked:?}");
@@ -230,6 +248,9 @@ mod tests {
     #[test]
     fn blob_without_headers_has_no_sections() {
         assert!(locate(&mut Cursor::new(vec![7; 5000])).expect("readable").is_empty());
-        assert!(matches!(read_bootstrap(&mut Cursor::new(vec![7; 100])), Err(SectionError::Missing(_))));
+        assert!(matches!(
+            read_bootstrap(&mut Cursor::new(vec![7; 100])),
+            Err(SectionError::Missing(_))
+        ));
     }
 }

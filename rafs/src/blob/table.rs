@@ -1,7 +1,7 @@
 //! The chunk table of a blob: the position and codec of each chunk.
 //!
-//! The table is stored in the blob and has no digests, so it is only a hint until a decoded chunk matches its digest in the bootstrap.
-//! [`BlobTable::with_digests`] joins the two.
+//! The table is stored in the blob and has no digests, so it is only a hint until a decoded chunk matches its digest in
+//! the bootstrap. [`BlobTable::with_digests`] joins the two.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -56,7 +56,9 @@ impl BlobTable {
         stored: &[u8],
         mut visit: impl FnMut(Chunk),
     ) -> Result<Vec<Arc<Container>>, FormatError> {
-        let Some(location) = &info.table else { return Ok(Vec::new()) };
+        let Some(location) = &info.table else {
+            return Ok(Vec::new());
+        };
         let (plain, header) = unpack(info, location, stored)?;
         Self::parse(info, View(&header).read("chunk table header", 0)?, &plain, &mut visit)
     }
@@ -91,14 +93,25 @@ impl BlobTable {
                 if stored_size > MAX_CONTEXT || plain_size > MAX_CONTEXT {
                     return Err(invalid("batch", at + 40 * index as u64, "is too large"));
                 }
-                let batch = Batch { stored_size, plain_size };
+                let batch = Batch {
+                    stored_size,
+                    plain_size,
+                };
                 let codec = codec_for(info.compressor, u64::from(stored_size), u64::from(plain_size));
-                self.containers.push(Arc::new(Container::Batch { batch, codec, cipher: info.cipher.clone() }));
+                self.containers.push(Arc::new(Container::Batch {
+                    batch,
+                    codec,
+                    cipher: info.cipher.clone(),
+                }));
             }
         } else if info.has(features::ZRAN) {
             let dictionaries = at.saturating_add(40 * count);
             let mut budget = view.len();
-            for (index, context) in view.array::<ZranContext>("random-access points", at, count)?.iter().enumerate() {
+            for (index, context) in view
+                .array::<ZranContext>("random-access points", at, count)?
+                .iter()
+                .enumerate()
+            {
                 let bad = |why: &str| invalid("random-access point", at + 40 * index as u64, why);
                 let dictionary_size = context.dictionary_size.get();
                 if dictionary_size > MAX_DICTIONARY || context.bits > 7 {
@@ -112,10 +125,13 @@ impl BlobTable {
                     .checked_add(u64::from(context.stored_size.get()))
                     .ok_or_else(|| bad("offset out of range"))?;
                 // Bounds the total size of the dictionaries, since overlapping ones would multiply memory use.
-                budget =
-                    budget.checked_sub(u64::from(dictionary_size)).ok_or_else(|| bad("its dictionary is shared"))?;
+                budget = budget
+                    .checked_sub(u64::from(dictionary_size))
+                    .ok_or_else(|| bad("its dictionary is shared"))?;
                 let dictionary_at = dictionaries.saturating_add(context.dictionary_at.get());
-                let dictionary = view.bytes("dictionary", dictionary_at, u64::from(dictionary_size))?.to_vec();
+                let dictionary = view
+                    .bytes("dictionary", dictionary_at, u64::from(dictionary_size))?
+                    .to_vec();
                 self.containers.push(Arc::new(Container::Point(Point {
                     stored: start..end,
                     plain_at: context.plain_at.get(),
@@ -147,8 +163,10 @@ impl BlobTable {
         for chunk in &mut chunks {
             if let Some(record) = bootstrap.at(chunk.index, chunk.plain.start) {
                 if record.plain != chunk.plain {
-                    let why =
-                        format!("chunk {} ends at {}, not at {}", chunk.index.0, chunk.plain.end, record.plain.end);
+                    let why = format!(
+                        "chunk {} ends at {}, not at {}",
+                        chunk.index.0, chunk.plain.end, record.plain.end
+                    );
                     return Err(invalid("chunk table", 16 * u64::from(chunk.index.0), why));
                 }
                 (chunk.digest, chunk.algorithm) = (record.digest, record.algorithm);
@@ -160,14 +178,18 @@ impl BlobTable {
     /// Writes the chunks of a native blob as a table of version 1, uncompressed.
     pub(crate) fn to_v1(chunks: &[Chunk]) -> Vec<u8> {
         let mut plain = Vec::with_capacity(chunks.len() * size_of::<ChunkInfoV1>());
-        chunks.iter().for_each(|chunk| plain.extend_from_slice(ChunkInfoV1::new(chunk).as_bytes()));
+        chunks
+            .iter()
+            .for_each(|chunk| plain.extend_from_slice(ChunkInfoV1::new(chunk).as_bytes()));
         plain
     }
 
     /// Writes chunks and their batches or points as a table of version 2, uncompressed.
     pub(crate) fn to_v2(chunks: &[Chunk], containers: &[Arc<Container>]) -> EncodedTable {
         let mut plain = Vec::with_capacity(chunks.len() * size_of::<ChunkInfoV2>());
-        chunks.iter().for_each(|chunk| plain.extend_from_slice(ChunkInfoV2::new(chunk).as_bytes()));
+        chunks
+            .iter()
+            .for_each(|chunk| plain.extend_from_slice(ChunkInfoV2::new(chunk).as_bytes()));
         let at = plain.len() as u64;
         let mut dictionaries = Vec::new();
         for container in containers {
@@ -189,7 +211,12 @@ impl BlobTable {
         }
         plain.extend_from_slice(&dictionaries);
         let size = plain.len() as u64 - at;
-        EncodedTable { plain, at, size, count: containers.len() as u32 }
+        EncodedTable {
+            plain,
+            at,
+            size,
+            count: containers.len() as u32,
+        }
     }
 }
 
@@ -228,10 +255,15 @@ fn unpack<'s>(
     let table_size = location.stored.end - location.stored.start;
     let table = view.bytes("chunk table", 0, table_size)?;
     let header = view.bytes("chunk table header", table_size, TABLE_HEADER_SIZE)?;
-    let (table, header) = (decrypt(info.cipher.as_ref(), table)?, decrypt(info.cipher.as_ref(), header)?);
-    View(&header).read::<TableHeader>("chunk table header", 0)?.check(info, location, table_size)?;
-    // Entries differ at least in their offsets, so a valid table does not compress this well. The declared size must not cause a large
-    // allocation.
+    let (table, header) = (
+        decrypt(info.cipher.as_ref(), table)?,
+        decrypt(info.cipher.as_ref(), header)?,
+    );
+    View(&header)
+        .read::<TableHeader>("chunk table header", 0)?
+        .check(info, location, table_size)?;
+    // Entries differ at least in their offsets, so a valid table does not compress this well. The declared size must
+    // not cause a large allocation.
     if location.plain_size > table_size.saturating_mul(1024) {
         return Err(invalid("chunk table", 0, "implausible compression ratio"));
     }
@@ -243,16 +275,22 @@ fn unpack<'s>(
 
 fn decrypt<'a>(cipher: Option<&Cipher>, stored: &'a [u8]) -> Result<Cow<'a, [u8]>, FormatError> {
     Ok(match cipher {
-        Some(cipher) => {
-            Cow::Owned(cipher.decrypt(stored).map_err(|error| invalid("chunk table", 0, error.to_string()))?)
-        }
+        Some(cipher) => Cow::Owned(
+            cipher
+                .decrypt(stored)
+                .map_err(|error| invalid("chunk table", 0, error.to_string()))?,
+        ),
         None => Cow::Borrowed(stored),
     })
 }
 
 /// Equal sizes mean that the data is stored uncompressed.
 fn codec_for(compressor: Compressor, stored_size: u64, plain_size: u64) -> Codec {
-    if stored_size == plain_size { Codec::Plain } else { compressor.codec() }
+    if stored_size == plain_size {
+        Codec::Plain
+    } else {
+        compressor.codec()
+    }
 }
 
 impl TableHeader {
@@ -294,7 +332,11 @@ impl TableHeader {
             && self.at.get() == location.stored.start
             && self.stored_size.get() == at
             && self.plain_size.get() == location.plain_size;
-        if same { Ok(()) } else { bad("it differs from what the bootstrap says") }
+        if same {
+            Ok(())
+        } else {
+            bad("it differs from what the bootstrap says")
+        }
     }
 }
 
@@ -308,7 +350,10 @@ impl ChunkInfoV1 {
         let stored = chunk.stored.end - chunk.stored.start - 1;
         let plain = (plain & 0xf_ffff) << 44 | (plain >> 20 & 0xf) << 8 | chunk.plain.start & PLAIN_OFFSET;
         let stored = (stored & 0xf_ffff) << 44 | (stored >> 20 & 0xf) << 40 | chunk.stored.start & STORED_OFFSET;
-        Self { plain: plain.into(), stored: stored.into() }
+        Self {
+            plain: plain.into(),
+            stored: stored.into(),
+        }
     }
 
     fn chunk(&self, info: &BlobInfo, index: u32) -> Result<Chunk, FormatError> {
@@ -357,7 +402,11 @@ impl ChunkInfoV2 {
         }
         let plain = flags << 56 | (chunk.plain_len() - 1) << 32 | chunk.plain.start >> 12;
         let stored = stored_size << 40 | chunk.stored.start & STORED_OFFSET;
-        Self { plain: plain.into(), stored: stored.into(), data: data.into() }
+        Self {
+            plain: plain.into(),
+            stored: stored.into(),
+            data: data.into(),
+        }
     }
 
     fn chunk(&self, info: &BlobInfo, index: u32, table: &BlobTable) -> Result<Chunk, FormatError> {
@@ -373,8 +422,10 @@ impl ChunkInfoV2 {
         let mut crc32 = None;
         let container;
         let codec = if flags & (V2_ZRAN | V2_BATCH) != 0 {
-            let found =
-                table.containers.get(context as usize).ok_or_else(|| bad("its batch or gzip seek point is missing"))?;
+            let found = table
+                .containers
+                .get(context as usize)
+                .ok_or_else(|| bad("its batch or gzip seek point is missing"))?;
             container = Some(Arc::clone(found));
             match &**found {
                 Container::Point(point) if flags & V2_ZRAN != 0 && inside(point.plain_size) => {
@@ -393,7 +444,11 @@ impl ChunkInfoV2 {
             if flags & V2_CRC32 != 0 {
                 crc32 = Some(data as u32);
             }
-            if flags & V2_COMPRESSED != 0 { info.compressor.codec() } else { Codec::Plain }
+            if flags & V2_COMPRESSED != 0 {
+                info.compressor.codec()
+            } else {
+                Codec::Plain
+            }
         };
         Ok(Chunk {
             index: ChunkIndex(index),
@@ -420,7 +475,11 @@ mod tests {
         let mut info = BlobInfo::new("b".parse().expect("a name"), Compressor::Zstd, Algorithm::Blake3);
         info.features |= bits;
         info.chunk_count = chunk_count;
-        info.table = Some(TableLocation { stored: 0..stored_size, plain_size, compressor: Compressor::Zstd });
+        info.table = Some(TableLocation {
+            stored: 0..stored_size,
+            plain_size,
+            compressor: Compressor::Zstd,
+        });
         info
     }
 

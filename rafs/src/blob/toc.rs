@@ -36,8 +36,14 @@ pub enum Section {
 }
 
 impl Section {
-    pub(super) const ALL: [Self; 6] =
-        [Self::Data, Self::Table, Self::TableHeader, Self::Digests, Self::Bootstrap, Self::Toc];
+    pub(super) const ALL: [Self; 6] = [
+        Self::Data,
+        Self::Table,
+        Self::TableHeader,
+        Self::Digests,
+        Self::Bootstrap,
+        Self::Toc,
+    ];
 
     /// Returns the section's name in tar headers and tables of contents.
     pub fn name(self) -> &'static str {
@@ -84,28 +90,49 @@ impl Toc {
     pub fn parse(bytes: &[u8]) -> Result<Self, FormatError> {
         let view = View(bytes);
         if !view.len().is_multiple_of(128) {
-            return Err(invalid("table of contents", 0, format!("size {} is not a multiple of 128", view.len())));
+            return Err(invalid(
+                "table of contents",
+                0,
+                format!("size {} is not a multiple of 128", view.len()),
+            ));
         }
         let mut entries = Vec::new();
-        for (index, entry) in
-            view.array::<format::TocEntry>("table of contents", 0, view.len() / 128)?.iter().enumerate()
+        for (index, entry) in view
+            .array::<format::TocEntry>("table of contents", 0, view.len() / 128)?
+            .iter()
+            .enumerate()
         {
             let at = 128 * index as u64;
             let len = entry.name.iter().position(|&byte| byte == 0).unwrap_or(16);
-            let Some(section) = std::str::from_utf8(&entry.name[..len]).ok().and_then(Section::from_name) else {
+            let Some(section) = std::str::from_utf8(&entry.name[..len])
+                .ok()
+                .and_then(Section::from_name)
+            else {
                 continue;
             };
             let codec = match entry.flags.get() & 0xf {
                 PLAIN => Codec::Plain,
                 ZSTD => Codec::Zstd,
                 LZ4_BLOCK => Codec::Lz4Block,
-                flags => return Err(invalid("table of contents", at, format!("compression {flags:#x} is unknown"))),
+                flags => {
+                    return Err(invalid(
+                        "table of contents",
+                        at,
+                        format!("compression {flags:#x} is unknown"),
+                    ));
+                }
             };
             let start = entry.stored_at.get();
             let end = start.checked_add(entry.stored_size.get());
             let end = end.ok_or_else(|| invalid("table of contents", at + 56, "section offset out of range"))?;
             let plain_size = entry.plain_size.get();
-            entries.push(TocEntry { section, codec, digest: Digest(entry.digest), stored: start..end, plain_size });
+            entries.push(TocEntry {
+                section,
+                codec,
+                digest: Digest(entry.digest),
+                stored: start..end,
+                plain_size,
+            });
         }
         Ok(Self { entries })
     }

@@ -1,7 +1,8 @@
 //! Writes a blob sequentially, so that the output can be a pipe.
 //!
-//! [`BlobWriter`] appends chunks. [`BlobWriter::seal`] writes the chunk table and provides the blob's entry for the bootstrap.
-//! [`Sealed::finish`] writes that bootstrap if it is inlined, and returns the blob's digest and size. Nothing is read back.
+//! [`BlobWriter`] appends chunks. [`BlobWriter::seal`] writes the chunk table and provides the blob's entry for the
+//! bootstrap. [`Sealed::finish`] writes that bootstrap if it is inlined, and returns the blob's digest and size.
+//! Nothing is read back.
 //!
 //! [`Sealed::reference`] writes only the table and the sections after it, for chunks that are in an existing object.
 
@@ -62,8 +63,16 @@ impl Form {
     }
 
     fn features(self) -> u32 {
-        let headers = if self.tar_headers() { features::HAS_TAR_HEADER } else { 0 };
-        let toc = if self.toc() { features::HAS_TOC | features::INLINED_CHUNK_DIGEST } else { 0 };
+        let headers = if self.tar_headers() {
+            features::HAS_TAR_HEADER
+        } else {
+            0
+        };
+        let toc = if self.toc() {
+            features::HAS_TOC | features::INLINED_CHUNK_DIGEST
+        } else {
+            0
+        };
         let inline = if self.inline() { features::INLINED_FS_META } else { 0 };
         features::CAP_TAR_TOC | headers | toc | inline
     }
@@ -91,7 +100,15 @@ pub struct Options {
 impl Options {
     /// Returns the options of a blob of version 6 that is neither batched nor encrypted.
     pub fn new(form: Form, compressor: Compressor, algorithm: Algorithm) -> Self {
-        Self { version: Version::V6, form, compressor, algorithm, aligned: true, cipher: None, batch_size: None }
+        Self {
+            version: Version::V6,
+            form,
+            compressor,
+            algorithm,
+            aligned: true,
+            cipher: None,
+            batch_size: None,
+        }
     }
 
     fn features(&self) -> u32 {
@@ -146,13 +163,25 @@ impl<W: Write> BlobWriter<W> {
     /// Starts a blob.
     pub fn new(out: W, options: Options) -> Self {
         let batches = options.batch_size.map(Batches::new);
-        let encrypted = options.cipher.clone().map(|cipher| Arc::new(Container::Encrypted(cipher)));
-        Self { out: Hashing::new(out), options, chunks: Vec::new(), plain_size: 0, batches, encrypted, read_ahead: 0 }
+        let encrypted = options
+            .cipher
+            .clone()
+            .map(|cipher| Arc::new(Container::Encrypted(cipher)));
+        Self {
+            out: Hashing::new(out),
+            options,
+            chunks: Vec::new(),
+            plain_size: 0,
+            batches,
+            encrypted,
+            read_ahead: 0,
+        }
     }
 
     /// Writes any open batch, then appends a chunk and returns its index.
     ///
-    /// Rejects a compressed chunk whose stored and plain sizes are equal, because readers detect compression by size alone.
+    /// Rejects a compressed chunk whose stored and plain sizes are equal, because readers detect compression by size
+    /// alone.
     pub fn append(&mut self, chunk: StoredChunk<'_>) -> io::Result<ChunkIndex> {
         let raw = chunk.bytes.len() == chunk.plain_len as usize;
         if raw != (chunk.codec == Codec::Plain) || chunk.plain_len == 0 || chunk.plain_len > 16 << 20 {
@@ -188,7 +217,10 @@ impl<W: Write> BlobWriter<W> {
 
     fn push(&mut self, digest: Digest, crc32: Option<u32>, len: u32, codec: Codec) -> io::Result<ChunkIndex> {
         if self.chunks.len() >= MAX_CHUNKS || self.out.at > MAX_STORED {
-            return Err(io::Error::new(io::ErrorKind::FileTooLarge, "a blob holds 2^24 - 1 chunks and 1 TiB at most"));
+            return Err(io::Error::new(
+                io::ErrorKind::FileTooLarge,
+                "a blob holds 2^24 - 1 chunks and 1 TiB at most",
+            ));
         }
         if self.options.features() & features::CHUNK_INFO_V2 != 0 && len > MAX_CHUNK_V2 {
             return Err(invalid("chunks of batched and encrypted blobs have 8 MiB at most"));
@@ -246,7 +278,14 @@ impl<W: Write> BlobWriter<W> {
         let mut toc = Toc::default();
         let form = self.options.form;
         if self.chunks.is_empty() {
-            return Ok(Sealed { out: self.out, form, info: None, chunks: self.chunks, toc, toc_bytes: None });
+            return Ok(Sealed {
+                out: self.out,
+                form,
+                info: None,
+                chunks: self.chunks,
+                toc,
+                toc_bytes: None,
+            });
         }
         let out = &mut self.out;
         let data = 0..out.at;
@@ -272,7 +311,15 @@ impl<W: Write> BlobWriter<W> {
             ..BlobInfo::new(placeholder(), self.options.compressor, self.options.algorithm)
         };
         if self.options.version == Version::V6 {
-            info.table = Some(write_tables(out, form, &info, &self.chunks, containers, info.compressor, &mut toc)?);
+            info.table = Some(write_tables(
+                out,
+                form,
+                &info,
+                &self.chunks,
+                containers,
+                info.compressor,
+                &mut toc,
+            )?);
         }
         info.stored_size = out.at;
         let mut toc_bytes = None;
@@ -284,7 +331,14 @@ impl<W: Write> BlobWriter<W> {
         if !form.inline() {
             info.id = out.digest().into();
         }
-        Ok(Sealed { out: self.out, form, info: Some(info), chunks: self.chunks, toc, toc_bytes })
+        Ok(Sealed {
+            out: self.out,
+            form,
+            info: Some(info),
+            chunks: self.chunks,
+            toc,
+            toc_bytes,
+        })
     }
 }
 
@@ -315,7 +369,13 @@ mod tests {
                 writer.append_small(digest, None, plain).expect("memory");
                 continue;
             }
-            let chunk = StoredChunk { digest, crc32: None, plain_len: plain.len() as u32, codec, bytes: &bytes };
+            let chunk = StoredChunk {
+                digest,
+                crc32: None,
+                plain_len: plain.len() as u32,
+                codec,
+                bytes: &bytes,
+            };
             writer.append(chunk).expect("memory");
         }
         let sealed = writer.seal().expect("memory");
@@ -327,8 +387,17 @@ mod tests {
     }
 
     fn options() -> impl Strategy<Value = Options> {
-        let form = prop_oneof![Just(Form::Plain), Just(Form::Toc), Just(Form::Inline), Just(Form::InlineToc)];
-        let compressor = prop_oneof![Just(Compressor::None), Just(Compressor::Lz4Block), Just(Compressor::Zstd)];
+        let form = prop_oneof![
+            Just(Form::Plain),
+            Just(Form::Toc),
+            Just(Form::Inline),
+            Just(Form::InlineToc)
+        ];
+        let compressor = prop_oneof![
+            Just(Compressor::None),
+            Just(Compressor::Lz4Block),
+            Just(Compressor::Zstd)
+        ];
         let cipher = prop::option::of((any::<[u8; 32]>(), any::<[u8; 16]>()));
         let batch_size = prop::option::of(prop_oneof![Just(4096), Just(8192)]);
         (form, compressor, cipher, batch_size).prop_map(|(form, compressor, cipher, batch_size)| Options {
@@ -377,8 +446,9 @@ mod tests {
 
     #[test]
     fn streamed_bootstrap_round_trips() {
-        let mut bootstrap: Vec<u8> =
-            (0..MAX_BUFFERED_BOOTSTRAP + 4096).map(|at| (at / 1000 * at % 251) as u8).collect();
+        let mut bootstrap: Vec<u8> = (0..MAX_BUFFERED_BOOTSTRAP + 4096)
+            .map(|at| (at / 1000 * at % 251) as u8)
+            .collect();
         // The reader checks the head, so this is a superblock whose inode table fills the rest.
         let superblock = v5::format::Super {
             magic: v5::format::MAGIC.into(),
@@ -393,7 +463,10 @@ mod tests {
             let options = Options::new(form, Compressor::Zstd, Algorithm::Blake3);
             let (blob, ..) = write(&options, &[vec![7; 5000]], &bootstrap);
             let mut blob = Cursor::new(blob);
-            assert!(section::read_bootstrap(&mut blob).expect("own bootstrap") == bootstrap, "{form:?}");
+            assert!(
+                section::read_bootstrap(&mut blob).expect("own bootstrap") == bootstrap,
+                "{form:?}"
+            );
             let sealed = BlobWriter::new(Vec::new(), options).seal().expect("memory");
             assert!(
                 sealed.finish_from(&bootstrap[1..], bootstrap.len() as u64).is_err(),
@@ -407,21 +480,48 @@ mod tests {
         let plain = vec![0; MAX_CHUNK_V2 as usize + 1];
         let (codec, bytes) = codec::encode(Compressor::Zstd, &plain);
         let digest = Digest([0; 32]);
-        let chunk = StoredChunk { digest, crc32: None, plain_len: plain.len() as u32, codec, bytes: &bytes };
+        let chunk = StoredChunk {
+            digest,
+            crc32: None,
+            plain_len: plain.len() as u32,
+            codec,
+            bytes: &bytes,
+        };
         let plain = Options::new(Form::Plain, Compressor::Zstd, Algorithm::Blake3);
         assert!(BlobWriter::new(Vec::new(), plain.clone()).append(chunk).is_ok());
-        let encrypted = Options { cipher: Some(Cipher { key: [1; 32], iv: [2; 16] }), ..plain.clone() };
-        for options in [encrypted, Options { batch_size: Some(4096), ..plain }] {
+        let encrypted = Options {
+            cipher: Some(Cipher {
+                key: [1; 32],
+                iv: [2; 16],
+            }),
+            ..plain.clone()
+        };
+        for options in [
+            encrypted,
+            Options {
+                batch_size: Some(4096),
+                ..plain
+            },
+        ] {
             assert!(BlobWriter::new(Vec::new(), options).append(chunk).is_err());
         }
     }
 
     #[test]
     fn codec_and_size_mismatch_is_rejected() {
-        let mut writer = BlobWriter::new(Vec::new(), Options::new(Form::Plain, Compressor::Zstd, Algorithm::Blake3));
+        let mut writer = BlobWriter::new(
+            Vec::new(),
+            Options::new(Form::Plain, Compressor::Zstd, Algorithm::Blake3),
+        );
         let digest = Digest([0; 32]);
         for (plain_len, codec) in [(3, Codec::Zstd), (4, Codec::Plain), (0, Codec::Plain)] {
-            let chunk = StoredChunk { digest, crc32: None, plain_len, codec, bytes: b"abc" };
+            let chunk = StoredChunk {
+                digest,
+                crc32: None,
+                plain_len,
+                codec,
+                bytes: b"abc",
+            };
             assert!(writer.append(chunk).is_err());
         }
     }

@@ -11,7 +11,8 @@ pub const MAX_SIZE: u64 = 2 << 30;
 /// The size of the head, which is validated before the rest is read. A multiple of every block size.
 pub const HEAD_SIZE: u64 = 1 << 20;
 
-/// Reads a bootstrap of `size` bytes for [`Bootstrap::open`]. Fails early if its size or first [`HEAD_SIZE`] bytes are invalid.
+/// Reads a bootstrap of `size` bytes for [`Bootstrap::open`]. Fails early if its size or first [`HEAD_SIZE`] bytes are
+/// invalid.
 ///
 /// # Errors
 ///
@@ -26,12 +27,20 @@ pub fn read(input: impl Read, size: u64) -> io::Result<Vec<u8>> {
         bytes.try_reserve_exact((size - HEAD_SIZE) as usize)?;
         input.read_to_end(&mut bytes)?;
     }
-    if bytes.len() as u64 == size { Ok(bytes) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    if bytes.len() as u64 == size {
+        Ok(bytes)
+    } else {
+        Err(io::ErrorKind::UnexpectedEof.into())
+    }
 }
 
 pub(crate) fn check_size(size: u64) -> Result<(), FormatError> {
     if size > MAX_SIZE {
-        return Err(invalid("bootstrap", 0, format!("it has {size} bytes, and the limit is {MAX_SIZE}")));
+        return Err(invalid(
+            "bootstrap",
+            0,
+            format!("it has {size} bytes, and the limit is {MAX_SIZE}"),
+        ));
     }
     Ok(())
 }

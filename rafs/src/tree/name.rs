@@ -58,7 +58,11 @@ impl From<&OsStr> for Name {
 impl From<OsString> for Name {
     fn from(name: OsString) -> Self {
         let bytes = name.into_vec();
-        Self(if bytes.len() > INLINE_LEN { SmallVec::from_vec(bytes) } else { SmallVec::from_slice(&bytes) })
+        Self(if bytes.len() > INLINE_LEN {
+            SmallVec::from_vec(bytes)
+        } else {
+            SmallVec::from_slice(&bytes)
+        })
     }
 }
 

@@ -29,8 +29,8 @@ impl Reading {
         let root = bootstrap.root();
         let mut tree = Tree::new(Stat::default());
         let mut nodes = HashMap::from([(root, Tree::ROOT)]);
-        // In a hostile image, inodes and directories may overlap. In a valid one they do not, so the bootstrap's size bounds what is
-        // copied.
+        // In a hostile image, inodes and directories may overlap. In a valid one they do not, so the bootstrap's size
+        // bounds what is copied.
         let mut budget = Budget(bootstrap.bytes().len() as u64);
         *tree.node_mut(Tree::ROOT) = read_node(bootstrap, root, &mut budget)?;
         let mut directories = vec![(root, Tree::ROOT)];
@@ -44,7 +44,11 @@ impl Reading {
                 budget.spend(ENTRY_WEIGHT)?;
                 let child = match nodes.get(&entry.ino) {
                     Some(&known) if tree.children(known).is_some() => {
-                        return Err(invalid("directory", dir.0, format!("{:?} has a second name", entry.ino)));
+                        return Err(invalid(
+                            "directory",
+                            dir.0,
+                            format!("{:?} has a second name", entry.ino),
+                        ));
                     }
                     Some(&known) => known,
                     None => {
@@ -84,8 +88,16 @@ fn read_node<B: AsRef<[u8]>>(bootstrap: &Bootstrap<B>, ino: Ino, budget: &mut Bu
         Kind::Directory => NodeKind::Directory(Default::default()),
         Kind::Regular => {
             let extents = bootstrap.extents(ino, 0..attr.size)?;
-            let chunks = extents.map(|extent| extent.map(|extent| ChunkRef { blob: extent.blob, chunk: extent.chunk }));
-            NodeKind::Regular { size: attr.size, chunks: chunks.collect::<Result<_, _>>()? }
+            let chunks = extents.map(|extent| {
+                extent.map(|extent| ChunkRef {
+                    blob: extent.blob,
+                    chunk: extent.chunk,
+                })
+            });
+            NodeKind::Regular {
+                size: attr.size,
+                chunks: chunks.collect::<Result<_, _>>()?,
+            }
         }
         Kind::Symlink => NodeKind::Symlink(bootstrap.readlink(ino)?),
         Kind::CharDevice => NodeKind::CharDevice(attr.rdev),
@@ -101,5 +113,10 @@ fn read_node<B: AsRef<[u8]>>(bootstrap: &Bootstrap<B>, ino: Ino, budget: &mut Bu
         mtime_nsec: attr.mtime_nsec,
         hidden_links: 0,
     };
-    Ok(Node { stat, xattrs: bootstrap.xattrs(ino)?.into_iter().collect(), kind, implied: false })
+    Ok(Node {
+        stat,
+        xattrs: bootstrap.xattrs(ino)?.into_iter().collect(),
+        kind,
+        implied: false,
+    })
 }

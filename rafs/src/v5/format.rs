@@ -4,8 +4,8 @@
 //! | superblock | inode table | prefetch table | blob table | extended blob table | inodes |
 //! ```
 //!
-//! An inode is followed by its name, link target, extended attributes and chunks, each padded to 8 bytes. The inode table holds the offset
-//! of each inode, in units of 8 bytes.
+//! An inode is followed by its name, link target, extended attributes and chunks, each padded to 8 bytes. The inode
+//! table holds the offset of each inode, in units of 8 bytes.
 
 use zerocopy::little_endian::{I64, U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};

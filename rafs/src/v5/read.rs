@@ -1,7 +1,7 @@
 //! Reads v5 bootstraps.
 //!
-//! Each name has its own inode, identified by index. Hard links share an inode number, the index of the first of them. [`Ino`] is that
-//! number, so callers see one inode.
+//! Each name has its own inode, identified by index. Hard links share an inode number, the index of the first of them.
+//! [`Ino`] is that number, so callers see one inode.
 
 use std::ffi::{OsStr, OsString};
 use std::ops::Range;
@@ -40,7 +40,10 @@ impl Layout {
             return bad(0, "not RAFS v5".into());
         }
         if superblock.version.get() != VERSION {
-            return Err(FormatError::Unsupported(format!("RAFS version {:#x}", superblock.version)));
+            return Err(FormatError::Unsupported(format!(
+                "RAFS version {:#x}",
+                superblock.version
+            )));
         }
         let chunk_size = superblock.chunk_size.get();
         if !chunk_size.is_power_of_two() || !(4096..=MAX_CHUNK_SIZE).contains(&chunk_size) {
@@ -50,11 +53,17 @@ impl Layout {
             flags: Flags(superblock.flags.get()).check_v5(16)?,
             chunk_size,
             inode_count: superblock.inode_count.get(),
-            inode_table: (superblock.inode_table_at.get(), u64::from(superblock.inode_table_len.get())),
+            inode_table: (
+                superblock.inode_table_at.get(),
+                u64::from(superblock.inode_table_len.get()),
+            ),
             prefetch: (superblock.prefetch_at.get(), u64::from(superblock.prefetch_len.get())),
         };
         if layout.inode_count > layout.inode_table.1 {
-            return bad(24, format!("{} inodes in a table of {}", layout.inode_count, layout.inode_table.1));
+            return bad(
+                24,
+                format!("{} inodes in a table of {}", layout.inode_count, layout.inode_table.1),
+            );
         }
         bytes.array::<U32>("inode table", layout.inode_table.0, layout.inode_table.1)?;
         bytes.array::<U32>("prefetch table", layout.prefetch.0, layout.prefetch.1)?;
@@ -77,9 +86,15 @@ fn read_blobs(bytes: View<'_>, superblock: &Super, flags: Flags) -> Result<Vec<B
     while rest.len() > 8 {
         let (words, names) = rest.split_at(8);
         let len = names.iter().position(|&byte| byte == 0).unwrap_or(names.len());
-        let name = std::str::from_utf8(&names[..len]).ok().and_then(|name| name.parse().ok());
+        let name = std::str::from_utf8(&names[..len])
+            .ok()
+            .and_then(|name| name.parse().ok());
         let Some(id) = name else {
-            return Err(invalid("blob table", at, format!("blob {} has an invalid ID", blobs.len())));
+            return Err(invalid(
+                "blob table",
+                at,
+                format!("blob {} has an invalid ID", blobs.len()),
+            ));
         };
         let mut info = BlobInfo::new(id, flags.compressor(), flags.algorithm());
         info.prefetch_size = u32::from_le_bytes([words[4], words[5], words[6], words[7]]);
@@ -93,7 +108,11 @@ fn read_blobs(bytes: View<'_>, superblock: &Super, flags: Flags) -> Result<Vec<B
             None => info.features = features::V5_WITHOUT_EXTENDED_TABLE,
         }
         if info.stored_size > 1 << 40 || info.plain_size > 1 << 44 || info.chunk_count > 1 << 24 {
-            return Err(invalid("extended blob table", superblock.extended_at.get(), "the blob is too large"));
+            return Err(invalid(
+                "extended blob table",
+                superblock.extended_at.get(),
+                "the blob is too large",
+            ));
         }
         if blobs.len() >= usize::from(u16::MAX) {
             return Err(invalid("blob table", at, "it has too many blobs"));
@@ -144,7 +163,9 @@ impl<'a> Image<'a> {
         cursor += (name.len() as u64).next_multiple_of(ALIGNMENT);
         let mut symlink = &[][..];
         if kind == Kind::Symlink {
-            symlink = self.bytes.bytes("symbolic link", cursor, u64::from(inode.symlink_size.get()))?;
+            symlink = self
+                .bytes
+                .bytes("symbolic link", cursor, u64::from(inode.symlink_size.get()))?;
             cursor += (symlink.len() as u64).next_multiple_of(ALIGNMENT);
         }
         let mut xattrs = cursor..cursor;
@@ -154,11 +175,21 @@ impl<'a> Image<'a> {
             xattrs = cursor + 8..cursor + 8 + size;
             cursor = xattrs.end.next_multiple_of(ALIGNMENT);
         }
-        Ok(InodeView { at, inode, kind, name, symlink, xattrs, chunks_at: cursor })
+        Ok(InodeView {
+            at,
+            inode,
+            kind,
+            name,
+            symlink,
+            xattrs,
+            chunks_at: cursor,
+        })
     }
 
     pub(crate) fn attr(self, ino: Ino) -> Result<Attr, FormatError> {
-        let InodeView { inode, kind, symlink, .. } = self.inode(ino.0)?;
+        let InodeView {
+            inode, kind, symlink, ..
+        } = self.inode(ino.0)?;
         let ids = self.layout.flags.has(Flags::EXPLICIT_IDS);
         let device = matches!(kind, Kind::CharDevice | Kind::BlockDevice);
         Ok(Attr {
@@ -169,7 +200,11 @@ impl<'a> Image<'a> {
             uid: ids.then_some(inode.uid.get()),
             gid: ids.then_some(inode.gid.get()),
             rdev: if device { inode.rdev.get() } else { 0 },
-            size: if kind == Kind::Symlink { symlink.len() as u64 } else { inode.size.get() },
+            size: if kind == Kind::Symlink {
+                symlink.len() as u64
+            } else {
+                inode.size.get()
+            },
             mtime: inode.mtime.get(),
             mtime_nsec: inode.mtime_nsec.get(),
         })
@@ -179,14 +214,26 @@ impl<'a> Image<'a> {
     fn directory(self, ino: Ino) -> Result<(Ino, Range<u64>), FormatError> {
         let found = self.inode(ino.0)?;
         if found.kind != Kind::Directory {
-            return Err(invalid("inode", found.at, format!("expected a directory, found {:?}", found.kind)));
+            return Err(invalid(
+                "inode",
+                found.at,
+                format!("expected a directory, found {:?}", found.kind),
+            ));
         }
         let first = u64::from(found.inode.child_index.get());
         let count = u64::from(found.inode.child_count.get());
         if count > 0 && (first == 0 || first + count - 1 > self.layout.inode_table.1) {
-            return Err(invalid("inode", found.at + 92, format!("children {first} to {} are missing", first + count)));
+            return Err(invalid(
+                "inode",
+                found.at + 92,
+                format!("children {first} to {} are missing", first + count),
+            ));
         }
-        let parent = if ino == Layout::ROOT { ino } else { Ino(found.inode.parent.get()) };
+        let parent = if ino == Layout::ROOT {
+            ino
+        } else {
+            Ino(found.inode.parent.get())
+        };
         Ok((parent, first..first + count))
     }
 
@@ -202,7 +249,11 @@ impl<'a> Image<'a> {
         {
             return Err(invalid("inode", found.at, "invalid name"));
         }
-        Ok(Entry { ino: Ino(found.inode.ino.get()), kind: found.kind, name: OsStr::from_bytes(name) })
+        Ok(Entry {
+            ino: Ino(found.inode.ino.get()),
+            kind: found.kind,
+            name: OsStr::from_bytes(name),
+        })
     }
 
     pub(crate) fn lookup(self, dir: Ino, name: &OsStr) -> Result<Option<Ino>, FormatError> {
@@ -230,8 +281,16 @@ impl<'a> Image<'a> {
         from: u64,
     ) -> Result<impl Iterator<Item = Result<Entry<'a>, FormatError>>, FormatError> {
         let (parent, children) = self.directory(dir)?;
-        let dot = |ino, name| Ok(Entry { ino, kind: Kind::Directory, name: OsStr::new(name) });
-        let dots = [dot(dir, "."), dot(parent, "..")].into_iter().skip(from.min(2) as usize);
+        let dot = |ino, name| {
+            Ok(Entry {
+                ino,
+                kind: Kind::Directory,
+                name: OsStr::new(name),
+            })
+        };
+        let dots = [dot(dir, "."), dot(parent, "..")]
+            .into_iter()
+            .skip(from.min(2) as usize);
         let first = children.start.saturating_add(from.saturating_sub(2)).min(children.end);
         Ok(dots.chain((first..children.end).map(move |index| self.child(index))))
     }
@@ -239,7 +298,11 @@ impl<'a> Image<'a> {
     pub(crate) fn readlink(self, ino: Ino) -> Result<OsString, FormatError> {
         let found = self.inode(ino.0)?;
         if found.kind != Kind::Symlink {
-            return Err(invalid("inode", found.at, format!("expected a symbolic link, found {:?}", found.kind)));
+            return Err(invalid(
+                "inode",
+                found.at,
+                format!("expected a symbolic link, found {:?}", found.kind),
+            ));
         }
         Ok(OsString::from_vec(found.symlink.to_vec()))
     }
@@ -250,9 +313,16 @@ impl<'a> Image<'a> {
         while at < end {
             let size = u64::from(self.bytes.read::<U32>("extended attribute", at)?.get());
             let pair = self.bytes.bytes("extended attribute", at + 4, size)?;
-            let split = pair.iter().position(|&byte| byte == 0).filter(|&split| split > 0 && at + 4 + size <= end);
+            let split = pair
+                .iter()
+                .position(|&byte| byte == 0)
+                .filter(|&split| split > 0 && at + 4 + size <= end);
             let Some(split) = split else {
-                return Err(invalid("extended attribute", at, "it has no name, or exceeds the inode's attribute area"));
+                return Err(invalid(
+                    "extended attribute",
+                    at,
+                    "it has no name, or exceeds the inode's attribute area",
+                ));
             };
             pairs.push((OsString::from_vec(pair[..split].to_vec()), pair[split + 1..].to_vec()));
             at += 4 + size;
@@ -260,10 +330,15 @@ impl<'a> Image<'a> {
         Ok(pairs)
     }
 
-    /// Returns the size of an inode and its trailing data, minus what its directory entry is charged. This bounds the cost of copying it.
+    /// Returns the size of an inode and its trailing data, minus what its directory entry is charged. This bounds the
+    /// cost of copying it.
     pub(crate) fn weight(self, ino: Ino) -> Result<u64, FormatError> {
         let found = self.inode(ino.0)?;
-        let chunks = if found.kind == Kind::Regular { u64::from(found.inode.child_count.get()) } else { 0 };
+        let chunks = if found.kind == Kind::Regular {
+            u64::from(found.inode.child_count.get())
+        } else {
+            0
+        };
         Ok(found.chunks_at - found.at + 80 * chunks - ENTRY_WEIGHT)
     }
 
@@ -299,9 +374,15 @@ impl<'a> Image<'a> {
             let record = &records[position as usize];
             let chunk_at = position * chunk_size;
             let wanted = chunk_size.min(size - chunk_at);
-            let blob = u16::try_from(record.blob_index.get()).ok().filter(|&blob| usize::from(blob) < blobs.len());
+            let blob = u16::try_from(record.blob_index.get())
+                .ok()
+                .filter(|&blob| usize::from(blob) < blobs.len());
             let Some(blob) = blob else {
-                return Err(invalid("chunk record", at, format!("there is no blob {}", record.blob_index)));
+                return Err(invalid(
+                    "chunk record",
+                    at,
+                    format!("there is no blob {}", record.blob_index),
+                ));
             };
             let plain_at = record.plain_offset.get();
             if record.file_offset.get() != chunk_at
@@ -312,7 +393,12 @@ impl<'a> Image<'a> {
             }
             let file = start.max(chunk_at)..end.min(chunk_at + chunk_size);
             let plain = plain_at + (file.start - chunk_at)..plain_at + (file.end - chunk_at);
-            Ok(Extent { blob, chunk: ChunkIndex(record.index.get()), file, plain })
+            Ok(Extent {
+                blob,
+                chunk: ChunkIndex(record.index.get()),
+                file,
+                plain,
+            })
         }))
     }
 
@@ -327,7 +413,9 @@ impl<'a> Image<'a> {
         let mut budget = self.bytes.len();
         for index in 1..=self.layout.inode_table.1 {
             // The table may end with an empty slot of padding.
-            let slot = self.bytes.read::<U32>("inode table", self.layout.inode_table.0 + 4 * (index - 1))?;
+            let slot = self
+                .bytes
+                .read::<U32>("inode table", self.layout.inode_table.0 + 4 * (index - 1))?;
             if slot.get() == 0 {
                 continue;
             }
@@ -339,8 +427,10 @@ impl<'a> Image<'a> {
             budget = budget
                 .checked_sub(80 * records.len() as u64)
                 .ok_or_else(|| invalid("inode table", self.layout.inode_table.0, "inodes share their chunks"))?;
-            for (position, record) in
-                records.iter().enumerate().filter(|(_, record)| record.blob_index.get() == u32::from(blob))
+            for (position, record) in records
+                .iter()
+                .enumerate()
+                .filter(|(_, record)| record.blob_index.get() == u32::from(blob))
             {
                 visit(record.chunk(info, found.chunks_at + 80 * position as u64)?);
             }
@@ -349,7 +439,13 @@ impl<'a> Image<'a> {
     }
 
     pub(crate) fn prefetch(self) -> Result<Vec<Ino>, FormatError> {
-        let inos: &[U32] = self.bytes.array("prefetch table", self.layout.prefetch.0, self.layout.prefetch.1)?;
-        Ok(inos.iter().map(|ino| Ino(u64::from(ino.get()))).take_while(|ino| ino.0 != 0).collect())
+        let inos: &[U32] = self
+            .bytes
+            .array("prefetch table", self.layout.prefetch.0, self.layout.prefetch.1)?;
+        Ok(inos
+            .iter()
+            .map(|ino| Ino(u64::from(ino.get())))
+            .take_while(|ino| ino.0 != 0)
+            .collect())
     }
 }

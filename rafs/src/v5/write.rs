@@ -1,8 +1,8 @@
 //! Writes v5 bootstraps, byte for byte as upstream does.
 //!
-//! Each name has its own inode. Hard links share an inode number, the index of the first of them. Indexes and offsets follow different
-//! traversals: a directory's children have consecutive indexes, but on disk an inode is followed by its whole subtree. So the writer
-//! assigns indexes, then offsets, and then writes.
+//! Each name has its own inode. Hard links share an inode number, the index of the first of them. Indexes and offsets
+//! follow different traversals: a directory's children have consecutive indexes, but on disk an inode is followed by
+//! its whole subtree. So the writer assigns indexes, then offsets, and then writes.
 
 use std::ffi::OsStr;
 use std::io::{Read, Seek, Write};
@@ -33,7 +33,14 @@ pub(crate) fn write<F: Read + Write + Seek>(
 ) -> Result<u64, WriteError> {
     check_blobs(blobs, options)?;
     let numbers = Numbers::assign(tree)?;
-    let mut writer = Writer { tree, options, chunks, numbers: &numbers, digests: Vec::new(), out };
+    let mut writer = Writer {
+        tree,
+        options,
+        chunks,
+        numbers: &numbers,
+        digests: Vec::new(),
+        out,
+    };
     writer.digests = writer.digests()?;
     let count = numbers.entries.len() as u64;
     let prefetch = options.prefetch.len() as u64;
@@ -47,10 +54,17 @@ pub(crate) fn write<F: Read + Write + Seek>(
 
     let (offsets, end) = writer.offsets(inodes_at)?;
     writer.out.extend_to(end);
-    let has_xattrs = numbers.entries.iter().any(|entry| !tree.node(entry.node).xattrs.is_empty());
+    let has_xattrs = numbers
+        .entries
+        .iter()
+        .any(|entry| !tree.node(entry.node).xattrs.is_empty());
     let mut flags = Flags::of(options.compressor, options.algorithm).0;
     flags |= if options.explicit_ids { Flags::EXPLICIT_IDS } else { 0 };
-    flags |= if has_xattrs || options.claim_xattrs { Flags::HAS_XATTR } else { 0 };
+    flags |= if has_xattrs || options.claim_xattrs {
+        Flags::HAS_XATTR
+    } else {
+        0
+    };
     let superblock = Super {
         magic: MAGIC.into(),
         version: VERSION.into(),
@@ -73,7 +87,12 @@ pub(crate) fn write<F: Read + Write + Seek>(
         writer.put(extended_at + 64 * index as u64, ExtendedBlob::new(blob).as_bytes())?;
     }
     for (index, &id) in options.prefetch.iter().enumerate() {
-        let number = numbers.number.get(id.0).copied().filter(|&number| number != 0).ok_or(WriteError::Prefetch(id))?;
+        let number = numbers
+            .number
+            .get(id.0)
+            .copied()
+            .filter(|&number| number != 0)
+            .ok_or(WriteError::Prefetch(id))?;
         writer.put(prefetch_at + 4 * index as u64, &number.to_le_bytes())?;
     }
     for (position, &at) in offsets.iter().enumerate() {
@@ -158,9 +177,18 @@ struct Numbers<'a> {
 
 impl<'a> Numbers<'a> {
     fn assign(tree: &'a Tree) -> Result<Self, WriteError> {
-        let root = Entry { node: Tree::ROOT, name: OsStr::new("/"), parent: 0, first_child: 0 };
-        let mut numbers =
-            Self { entries: vec![root], number: vec![0; tree.len()], links: vec![0; tree.len()], inodes: 1 };
+        let root = Entry {
+            node: Tree::ROOT,
+            name: OsStr::new("/"),
+            parent: 0,
+            first_child: 0,
+        };
+        let mut numbers = Self {
+            entries: vec![root],
+            number: vec![0; tree.len()],
+            links: vec![0; tree.len()],
+            inodes: 1,
+        };
         (numbers.number[Tree::ROOT.0], numbers.links[Tree::ROOT.0]) = (1, 1);
         let mut directories = vec![0usize];
         while let Some(position) = directories.pop() {
@@ -184,7 +212,12 @@ impl<'a> Numbers<'a> {
                 if is_directory {
                     directories.push(numbers.entries.len());
                 }
-                numbers.entries.push(Entry { node, name, parent, first_child: 0 });
+                numbers.entries.push(Entry {
+                    node,
+                    name,
+                    parent,
+                    first_child: 0,
+                });
             }
             directories[first_below..].reverse();
         }
@@ -256,7 +289,11 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             }
         }
         // Upstream's readers use 32-bit offsets.
-        if at > u64::from(u32::MAX) { Err(WriteError::TooMany("inodes")) } else { Ok((offsets, at)) }
+        if at > u64::from(u32::MAX) {
+            Err(WriteError::TooMany("inodes"))
+        } else {
+            Ok((offsets, at))
+        }
     }
 
     fn inode(&mut self, position: usize, at: u64) -> Result<(), WriteError> {
@@ -268,7 +305,10 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         let (mut size, mut children, mut target, mut rdev) = (0, 0, &[][..], 0);
         match &node.kind {
             NodeKind::Directory(names) => {
-                let directories = names.values().filter(|child| self.tree.children(**child).is_some()).count();
+                let directories = names
+                    .values()
+                    .filter(|child| self.tree.children(**child).is_some())
+                    .count();
                 links = 2 + directories as u32;
                 let bytes: u64 = names.keys().map(|name| name.len() as u64 + ENTRY_SIZE).sum();
                 size = bytes.next_multiple_of(4096).max(4096);
@@ -291,7 +331,9 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             projid: 0.into(),
             mode: (node.kind.kind().mode() | u32::from(node.stat.permissions & 0o7777)).into(),
             size: size.into(),
-            blocks: (size + (xattrs.len() as u64).next_multiple_of(ALIGNMENT)).div_ceil(512).into(),
+            blocks: (size + (xattrs.len() as u64).next_multiple_of(ALIGNMENT))
+                .div_ceil(512)
+                .into(),
             flags: flags.into(),
             nlink: links.into(),
             child_index: entry.first_child.into(),
@@ -318,7 +360,10 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         if let NodeKind::Regular { size, chunks } = &node.kind {
             let chunk_size = u64::from(self.options.chunk_size);
             if size.div_ceil(chunk_size) != chunks.len() as u64 {
-                return Err(WriteError::Chunks { size: *size, chunks: chunks.len() });
+                return Err(WriteError::Chunks {
+                    size: *size,
+                    chunks: chunks.len(),
+                });
             }
             for (number, &chunk) in chunks.iter().enumerate() {
                 let file_offset = number as u64 * chunk_size;

@@ -177,8 +177,8 @@ on_disk!(
 on_disk!(
     /// An entry of a regular file's chunk list.
     ///
-    /// The kernel reads the second pair of bytes as the device, masked by the number of devices, which hides the high bits of the chunk
-    /// index.
+    /// The kernel reads the second pair of bytes as the device, masked by the number of devices, which hides the high
+    /// bits of the chunk index.
     ChunkEntry { index_low: U16, device: u8, index_high: u8, block: U32 }
 );
 

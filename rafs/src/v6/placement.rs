@@ -1,8 +1,8 @@
 //! Assigns the position of every inode, by upstream's rules.
 //!
-//! Inodes occupy consecutive 32-byte slots. A directory or symbolic link stores its last partial block inline after its inode, if both fit
-//! in one block. The unused rest of a block goes to a free list for later inodes. These rules determine every nid and thus the bootstrap's
-//! digest, so they must match upstream exactly.
+//! Inodes occupy consecutive 32-byte slots. A directory or symbolic link stores its last partial block inline after its
+//! inode, if both fit in one block. The unused rest of a block goes to a free list for later inodes. These rules
+//! determine every nid and thus the bootstrap's digest, so they must match upstream exactly.
 
 use std::collections::VecDeque;
 use std::ffi::OsStr;
@@ -74,14 +74,20 @@ impl Placements {
     /// Places a directory, then its other entries, then its subdirectories.
     pub(crate) fn assign(tree: &Tree, block: u64, chunk_size: u32) -> Result<Self, WriteError> {
         let mut allocator = Allocator::new(block);
-        let mut placements =
-            Self { by_node: vec![None; tree.len()], visited: Vec::new(), links: vec![0; tree.len()], end: 0 };
+        let mut placements = Self {
+            by_node: vec![None; tree.len()],
+            visited: Vec::new(),
+            links: vec![0; tree.len()],
+            end: 0,
+        };
         let mut directories = vec![(Tree::ROOT, Tree::ROOT, 1)];
         let mut counter = 1;
         placements.visited.push(Tree::ROOT);
         placements.links[Tree::ROOT.0] = 1;
         while let Some((id, parent, number)) = directories.pop() {
-            let Some(children) = tree.children(id) else { return Err(WriteError::Root) };
+            let Some(children) = tree.children(id) else {
+                return Err(WriteError::Root);
+            };
             if placements.by_node[id.0].is_some() {
                 return Err(WriteError::DirectoryTwice(id));
             }
@@ -161,7 +167,11 @@ struct Allocator {
 impl Allocator {
     fn new(block: u64) -> Self {
         // The root takes nid 128: nid 0 would be hidden by readdir.
-        Self { block, at: PAGE, free: vec![VecDeque::new(); (block / SLOT) as usize] }
+        Self {
+            block,
+            at: PAGE,
+            free: vec![VecDeque::new(); (block / SLOT) as usize],
+        }
     }
 
     /// Puts the rest of the block that contains `at` on the free list.
@@ -237,7 +247,10 @@ pub(super) fn inode_size(node: &Node) -> Result<u64, WriteError> {
     if let NodeKind::Symlink(target) = &node.kind {
         check_target(target)?;
     }
-    Ok(64 + 4 * xattr_count(node)?.checked_sub(1).map_or(0, |words| u64::from(words) + 3))
+    Ok(64
+        + 4 * xattr_count(node)?
+            .checked_sub(1)
+            .map_or(0, |words| u64::from(words) + 3))
 }
 
 /// Returns the inode field that encodes the size of the extended attributes.

@@ -1,7 +1,7 @@
 //! Reads v6 bootstraps.
 //!
-//! [`Layout`] holds the superblocks, validated once. [`Image`] follows offsets in the bytes and checks each on use. Opening copies and
-//! indexes nothing, so an open image allocates only its blob list.
+//! [`Layout`] holds the superblocks, validated once. [`Image`] follows offsets in the bytes and checks each on use.
+//! Opening copies and indexes nothing, so an open image allocates only its blob list.
 
 mod directory;
 mod layout;
@@ -56,17 +56,31 @@ impl<'a> Image<'a> {
             let start = u64::from(slot.mapped_block.get()) << bits;
             if start < end {
                 let at = DEVICES_AT + 128 * index as u64 + 68;
-                return Err(invalid("device slot", at, format!("byte {start} overlaps the preceding structure")));
+                return Err(invalid(
+                    "device slot",
+                    at,
+                    format!("byte {start} overlaps the preceding structure"),
+                ));
             }
             end = start + (blob.plain_size >> bits << bits);
             ranges.push(start..end);
         }
-        Ok(Device { block: self.layout.block(), blobs: ranges })
+        Ok(Device {
+            block: self.layout.block(),
+            blobs: ranges,
+        })
     }
 
     fn inode(self, ino: Ino) -> Result<Inode, FormatError> {
-        let at = ino.0.checked_mul(SLOT).and_then(|offset| offset.checked_add(self.layout.meta));
-        let at = at.ok_or(FormatError::Truncated { what: "inode", at: u64::MAX, len: self.bytes.len() })?;
+        let at = ino
+            .0
+            .checked_mul(SLOT)
+            .and_then(|offset| offset.checked_add(self.layout.meta));
+        let at = at.ok_or(FormatError::Truncated {
+            what: "inode",
+            at: u64::MAX,
+            len: self.bytes.len(),
+        })?;
         let format = self.bytes.read::<zerocopy::little_endian::U16>("inode", at)?.get();
         if format >> 4 != 0 {
             return Err(invalid("inode", at, format!("format {format:#x} is unknown")));
@@ -118,9 +132,20 @@ impl<'a> Image<'a> {
             return Err(invalid("inode", at + 40, format!("{} nanoseconds", attr.mtime_nsec)));
         }
         let start = at + len;
-        let area = if xattr_count == 0 { 0 } else { 12 + 4 * (u64::from(xattr_count) - 1) };
+        let area = if xattr_count == 0 {
+            0
+        } else {
+            12 + 4 * (u64::from(xattr_count) - 1)
+        };
         self.bytes.bytes("extended attributes", start, area)?;
-        Ok(Inode { at, xattrs: start..start + area, layout: format >> 1, kind: attr.kind, union, attr })
+        Ok(Inode {
+            at,
+            xattrs: start..start + area,
+            layout: format >> 1,
+            kind: attr.kind,
+            union,
+            attr,
+        })
     }
 
     pub(crate) fn attr(self, ino: Ino) -> Result<Attr, FormatError> {
@@ -143,10 +168,18 @@ impl<'a> Image<'a> {
     /// Checks the type and layout of an inode, and that its size fits the bootstrap, before its blocks are counted.
     fn check_flat(self, inode: &Inode, kind: Kind) -> Result<(), FormatError> {
         if inode.kind != kind {
-            return Err(invalid("inode", inode.at, format!("found {:?}, expected {kind:?}", inode.kind)));
+            return Err(invalid(
+                "inode",
+                inode.at,
+                format!("found {:?}, expected {kind:?}", inode.kind),
+            ));
         }
         if inode.layout != FLAT_PLAIN && inode.layout != FLAT_INLINE {
-            return Err(invalid("inode", inode.at, format!("data layout {} of a {kind:?}", inode.layout)));
+            return Err(invalid(
+                "inode",
+                inode.at,
+                format!("data layout {} of a {kind:?}", inode.layout),
+            ));
         }
         if inode.attr.size > self.bytes.len() {
             return Err(FormatError::Truncated {
@@ -176,7 +209,10 @@ impl<'a> Image<'a> {
         let inode = self.inode(ino)?;
         self.check_flat(&inode, Kind::Symlink)?;
         if inode.attr.size > MAX_SYMLINK {
-            let why = format!("a target of {} bytes, at most {MAX_SYMLINK} are possible", inode.attr.size);
+            let why = format!(
+                "a target of {} bytes, at most {MAX_SYMLINK} are possible",
+                inode.attr.size
+            );
             return Err(invalid("symbolic link", inode.at, why));
         }
         let mut target = Vec::with_capacity(inode.attr.size as usize);
@@ -194,7 +230,9 @@ impl<'a> Image<'a> {
         }
         let header: &XattrHeader = self.bytes.read("extended attributes", inode.xattrs.start)?;
         if header.shared_count != 0 {
-            return Err(FormatError::Unsupported("an image with shared extended attributes".into()));
+            return Err(FormatError::Unsupported(
+                "an image with shared extended attributes".into(),
+            ));
         }
         let mut at = inode.xattrs.start + size_of::<XattrHeader>() as u64;
         while at < inode.xattrs.end {
@@ -202,10 +240,18 @@ impl<'a> Image<'a> {
             let (name_len, value_len) = (u64::from(entry.name_len), u64::from(entry.value_len.get()));
             let end = at + 4 + name_len + value_len;
             if end > inode.xattrs.end {
-                return Err(invalid("extended attribute", at, "reaches beyond its inode's attributes"));
+                return Err(invalid(
+                    "extended attribute",
+                    at,
+                    "reaches beyond its inode's attributes",
+                ));
             }
             let Some((_, prefix)) = XATTR_PREFIXES.iter().find(|(code, _)| *code == entry.prefix) else {
-                return Err(invalid("extended attribute", at, format!("prefix {} is unknown", entry.prefix)));
+                return Err(invalid(
+                    "extended attribute",
+                    at,
+                    format!("prefix {} is unknown", entry.prefix),
+                ));
             };
             let mut name = prefix.to_vec();
             name.extend_from_slice(self.bytes.bytes("extended attribute", at + 4, name_len)?);
@@ -222,8 +268,11 @@ impl<'a> Image<'a> {
     /// Returns the size of an inode's attributes and chunk list, which bounds the cost of copying it.
     pub(crate) fn weight(self, ino: Ino) -> Result<u64, FormatError> {
         let inode = self.inode(ino)?;
-        let chunks =
-            if inode.kind == Kind::Regular { inode.attr.size.div_ceil(u64::from(self.layout.chunk_size)) } else { 0 };
+        let chunks = if inode.kind == Kind::Regular {
+            inode.attr.size.div_ceil(u64::from(self.layout.chunk_size))
+        } else {
+            0
+        };
         Ok((inode.xattrs.end - inode.xattrs.start).saturating_add(chunks.saturating_mul(8)))
     }
 
@@ -239,7 +288,10 @@ impl<'a> Image<'a> {
         }
         let (size, chunk_size) = (inode.attr.size, u64::from(self.layout.chunk_size));
         if inode.layout != CHUNK_BASED && size > 0 {
-            return Err(FormatError::Unsupported(format!("a regular file with data layout {}", inode.layout)));
+            return Err(FormatError::Unsupported(format!(
+                "a regular file with data layout {}",
+                inode.layout
+            )));
         }
         let list_at = inode.xattrs.end.next_multiple_of(8);
         let list: &[ChunkEntry] = self.bytes.array("chunk list", list_at, size.div_ceil(chunk_size))?;
@@ -251,7 +303,11 @@ impl<'a> Image<'a> {
         Ok((first..last).map(move |position| {
             // `last` is at most the length of the list, which fits into memory.
             let entry = &list[position as usize];
-            let Some(blob) = entry.device.checked_sub(1).filter(|&blob| usize::from(blob) < blobs.len()) else {
+            let Some(blob) = entry
+                .device
+                .checked_sub(1)
+                .filter(|&blob| usize::from(blob) < blobs.len())
+            else {
                 let why = format!("device {} of {}", entry.device, blobs.len());
                 return Err(invalid("chunk list", list_at + 8 * position, why));
             };
@@ -275,7 +331,9 @@ impl<'a> Image<'a> {
         visit: &mut dyn FnMut(Chunk),
     ) -> Result<(), FormatError> {
         let range = self.layout.chunk_table.clone();
-        let records: &[ChunkRecord] = self.bytes.array("chunk table", range.start, (range.end - range.start) / 80)?;
+        let records: &[ChunkRecord] = self
+            .bytes
+            .array("chunk table", range.start, (range.end - range.start) / 80)?;
         for (position, record) in records.iter().enumerate() {
             if record.blob_index.get() == u32::from(blob) {
                 visit(record.chunk(info, range.start + 80 * position as u64)?);
@@ -287,7 +345,12 @@ impl<'a> Image<'a> {
     pub(crate) fn prefetch(self) -> Result<Vec<Ino>, FormatError> {
         let range = self.layout.prefetch.clone();
         let nids: &[zerocopy::little_endian::U32] =
-            self.bytes.array("prefetch table", range.start, (range.end - range.start) / 4)?;
-        Ok(nids.iter().map(|nid| Ino(u64::from(nid.get()))).take_while(|ino| ino.0 != 0).collect())
+            self.bytes
+                .array("prefetch table", range.start, (range.end - range.start) / 4)?;
+        Ok(nids
+            .iter()
+            .map(|nid| Ino(u64::from(nid.get())))
+            .take_while(|ino| ino.0 != 0)
+            .collect())
     }
 }

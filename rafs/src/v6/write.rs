@@ -36,11 +36,17 @@ pub(crate) fn write<F: Read + Write + Seek>(
     out: WriteCache<F>,
 ) -> Result<u64, WriteError> {
     if blobs.len() > MAX_BLOBS {
-        return Err(WriteError::TooMany("blobs for RAFS v6, which holds 254: use fewer layers, or v5"));
+        return Err(WriteError::TooMany(
+            "blobs for RAFS v6, which holds 254: use fewer layers, or v5",
+        ));
     }
     let bits = if options.tarfs { TARFS_BITS } else { PAGE_BITS };
     let placements = Placements::assign(tree, 1 << bits, options.chunk_size)?;
-    let layout = Layout::new(blobs.len(), if blobs.is_empty() { 0 } else { options.prefetch.len() }, placements.end);
+    let layout = Layout::new(
+        blobs.len(),
+        if blobs.is_empty() { 0 } else { options.prefetch.len() },
+        placements.end,
+    );
     let mut writer = Writer {
         tree,
         options,
@@ -78,9 +84,18 @@ impl Layout {
     fn new(blobs: usize, prefetch: usize, inodes_end: u64) -> Self {
         let blob_table = (DEVICES_AT + 128 * blobs as u64).next_multiple_of(PAGE);
         let tables_end = blob_table + 256 * blobs as u64;
-        let meta = if blobs == 0 { 0 } else { (tables_end + 4 * prefetch as u64).next_multiple_of(PAGE) };
+        let meta = if blobs == 0 {
+            0
+        } else {
+            (tables_end + 4 * prefetch as u64).next_multiple_of(PAGE)
+        };
         let prefetch = if prefetch == 0 { 0 } else { tables_end };
-        Self { blob_table, prefetch, meta, chunk_table: (meta + inodes_end).next_multiple_of(PAGE) }
+        Self {
+            blob_table,
+            prefetch,
+            meta,
+            chunk_table: (meta + inodes_end).next_multiple_of(PAGE),
+        }
     }
 }
 
@@ -107,7 +122,10 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         let (node, placement) = (self.tree.node(id), self.placement(id));
         let links = match &node.kind {
             NodeKind::Directory(children) => {
-                2 + children.values().filter(|child| self.tree.children(**child).is_some()).count() as u32
+                2 + children
+                    .values()
+                    .filter(|child| self.tree.children(**child).is_some())
+                    .count() as u32
             }
             _ => self.placements.links[id.0].saturating_add(node.stat.hidden_links),
         };
@@ -156,7 +174,11 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
 
     /// Writes the data of a directory or symbolic link.
     fn flat(&mut self, node: &Node, placement: &Placement, data: &[u8]) -> Result<(), WriteError> {
-        let tail = if placement.layout == FLAT_INLINE { data.len() % (1 << self.bits) } else { 0 };
+        let tail = if placement.layout == FLAT_INLINE {
+            data.len() % (1 << self.bits)
+        } else {
+            0
+        };
         let (blocks, tail) = data.split_at(data.len() - tail);
         if !blocks.is_empty() {
             self.put(self.layout.meta + placement.blocks_at(), blocks)?;
@@ -212,7 +234,10 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
     ) -> Result<u32, WriteError> {
         let chunk_size = u64::from(self.options.chunk_size);
         if size.div_ceil(chunk_size) != list.len() as u64 {
-            return Err(WriteError::Chunks { size, chunks: list.len() });
+            return Err(WriteError::Chunks {
+                size,
+                chunks: list.len(),
+            });
         }
         let mut bytes = Vec::with_capacity(8 * list.len());
         let mut contiguous = true;
@@ -220,7 +245,9 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         for chunk_ref in list {
             let chunk = self.chunks.get(*chunk_ref)?;
             let at = chunk.plain.start;
-            let block = u32::try_from(at >> self.bits).ok().filter(|_| at % (1 << self.bits) == 0);
+            let block = u32::try_from(at >> self.bits)
+                .ok()
+                .filter(|_| at % (1 << self.bits) == 0);
             let block = block.ok_or(WriteError::Address(*chunk_ref))?;
             contiguous &= expected.is_none_or(|expected| expected == (chunk_ref.blob, at));
             expected = Some((chunk_ref.blob, at + chunk_size));
@@ -235,17 +262,27 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         let at = (placement.at() + inode_size(node)?).next_multiple_of(8);
         self.put(self.layout.meta + at, &bytes)?;
         // A single extent lets the kernel read a contiguous file with large requests.
-        let extent = if contiguous && size > chunk_size { size.checked_next_power_of_two() } else { None };
-        let extent = extent.filter(|extent| extent.trailing_zeros() < 31 + u32::from(self.bits)).unwrap_or(chunk_size);
+        let extent = if contiguous && size > chunk_size {
+            size.checked_next_power_of_two()
+        } else {
+            None
+        };
+        let extent = extent
+            .filter(|extent| extent.trailing_zeros() < 31 + u32::from(self.bits))
+            .unwrap_or(chunk_size);
         Ok(CHUNK_INDEXES | (extent.trailing_zeros() - u32::from(self.bits)))
     }
 
     /// Returns all chunk references in traversal order, each with its index in its file.
     fn chunk_uses(&self) -> Result<Vec<(ChunkRef, u32)>, WriteError> {
-        let lists = self.placements.visited.iter().map(|&id| match &self.tree.node(id).kind {
-            NodeKind::Regular { chunks, .. } => &chunks[..],
-            _ => &[],
-        });
+        let lists = self
+            .placements
+            .visited
+            .iter()
+            .map(|&id| match &self.tree.node(id).kind {
+                NodeKind::Regular { chunks, .. } => &chunks[..],
+                _ => &[],
+            });
         let mut chunk_uses = Vec::with_capacity(lists.clone().map(<[ChunkRef]>::len).sum());
         for list in lists {
             u32::try_from(list.len()).map_err(|_| WriteError::TooMany("chunks of a file"))?;
@@ -260,11 +297,17 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         let digest = |(chunk_ref, _): (ChunkRef, u32)| self.chunks.get(chunk_ref).ok().and_then(|chunk| chunk.digest);
         let key = |number: u32| {
             let (chunk_ref, position) = chunk_uses[number as usize];
-            (digest((chunk_ref, position)).map_or([0; 32], |digest| digest.0), chunk_ref.blob, number)
+            (
+                digest((chunk_ref, position)).map_or([0; 32], |digest| digest.0),
+                chunk_ref.blob,
+                number,
+            )
         };
         // Sorts by digest prefix, which almost always decides. Full keys would take four times the memory.
         let digest_prefix = |digest: Option<Digest>| {
-            digest.and_then(|digest| digest.0.first_chunk().copied()).map_or(0, u64::from_be_bytes)
+            digest
+                .and_then(|digest| digest.0.first_chunk().copied())
+                .map_or(0, u64::from_be_bytes)
         };
         let count = u32::try_from(chunk_uses.len()).map_err(|_| WriteError::TooMany("chunks"))?;
         let mut order: Vec<(u64, u32)> = (0..count)
@@ -273,7 +316,10 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             .collect();
         order.sort_unstable_by(|one, other| one.0.cmp(&other.0).then_with(|| key(one.1).cmp(&key(other.1))));
         let mut at = self.layout.chunk_table;
-        let mut chunk_uses = order.into_iter().map(|(_, number)| chunk_uses[number as usize]).peekable();
+        let mut chunk_uses = order
+            .into_iter()
+            .map(|(_, number)| chunk_uses[number as usize])
+            .peekable();
         while let Some((chunk_ref, position)) = chunk_uses.next() {
             let chunk = self.chunks.get(chunk_ref)?;
             if let Some(&(next, _)) = chunk_uses.peek()
@@ -283,7 +329,10 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
                 continue;
             }
             let file_offset = u64::from(position) * u64::from(self.options.chunk_size);
-            self.put(at, ChunkRecord::new(chunk, u32::from(chunk_ref.blob), file_offset).as_bytes())?;
+            self.put(
+                at,
+                ChunkRecord::new(chunk, u32::from(chunk_ref.blob), file_offset).as_bytes(),
+            )?;
             at += RECORD_SIZE;
         }
         self.record_bytes = at - self.layout.chunk_table;
@@ -304,8 +353,12 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             let blocks = blob.plain_size >> self.bits;
             mapped = (start + blocks) << self.bits;
             let block = |count: u64| u32::try_from(count).map_err(|_| WriteError::TooMany("blocks"));
-            let slot =
-                DeviceSlot { id, blocks: block(blocks)?.into(), mapped_block: block(start)?.into(), reserved: [0; 56] };
+            let slot = DeviceSlot {
+                id,
+                blocks: block(blocks)?.into(),
+                mapped_block: block(start)?.into(),
+                reserved: [0; 56],
+            };
             self.put(DEVICES_AT + 128 * index as u64, slot.as_bytes())?;
             let entry = BlobEntry::new(blob, id, index as u32, self.options.chunk_size);
             self.put(self.layout.blob_table + 256 * index as u64, entry.as_bytes())?;
@@ -316,7 +369,13 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
     fn prefetch_table(&mut self) -> Result<(), WriteError> {
         if self.layout.prefetch != 0 {
             for (index, &id) in self.options.prefetch.iter().enumerate() {
-                let placement = self.placements.by_node.get(id.0).copied().flatten().ok_or(WriteError::Prefetch(id))?;
+                let placement = self
+                    .placements
+                    .by_node
+                    .get(id.0)
+                    .copied()
+                    .flatten()
+                    .ok_or(WriteError::Prefetch(id))?;
                 let nid = u32::try_from(placement.nid()).map_err(|_| WriteError::TooMany("inodes"))?;
                 self.put(self.layout.prefetch + 4 * index as u64, &nid.to_le_bytes())?;
             }
@@ -330,9 +389,19 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         let encrypted = blobs.iter().any(|blob| blob.cipher.is_some());
         set(self.options.explicit_ids, Flags::EXPLICIT_IDS);
         set(self.has_xattrs, Flags::HAS_XATTR);
-        set(blobs.iter().all(|blob| blob.has(features::INLINED_CHUNK_DIGEST)), Flags::INLINED_CHUNK_DIGEST);
+        set(
+            blobs.iter().all(|blob| blob.has(features::INLINED_CHUNK_DIGEST)),
+            Flags::INLINED_CHUNK_DIGEST,
+        );
         set(self.options.tarfs, Flags::TARFS);
-        set(true, if encrypted { Flags::ENCRYPTION_AES_XTS } else { Flags::ENCRYPTION_NONE });
+        set(
+            true,
+            if encrypted {
+                Flags::ENCRYPTION_AES_XTS
+            } else {
+                Flags::ENCRYPTION_NONE
+            },
+        );
         let blocks: u64 = blobs.iter().map(|blob| blob.plain_size >> self.bits).sum();
         let erofs = ErofsSuper {
             magic: MAGIC.into(),
@@ -356,7 +425,11 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             reserved: [0; 38],
         };
         self.put(SUPER_AT, erofs.as_bytes())?;
-        let prefetch = if self.layout.prefetch == 0 { 0 } else { 4 * self.options.prefetch.len() as u32 };
+        let prefetch = if self.layout.prefetch == 0 {
+            0
+        } else {
+            4 * self.options.prefetch.len() as u32
+        };
         let rafs = RafsSuper {
             flags: flags.into(),
             blob_table_at: self.layout.blob_table.into(),
@@ -379,10 +452,21 @@ fn xattr_area(node: &Node) -> Result<Vec<u8>, WriteError> {
     if node.xattrs.is_empty() {
         return Ok(area);
     }
-    area.extend_from_slice(XattrHeader { reserved: 0.into(), shared_count: 0, reserved2: [0; 7] }.as_bytes());
+    area.extend_from_slice(
+        XattrHeader {
+            reserved: 0.into(),
+            shared_count: 0,
+            reserved2: [0; 7],
+        }
+        .as_bytes(),
+    );
     for (name, value) in &node.xattrs {
         let (prefix, suffix) = xattr_name(name, value)?;
-        let entry = XattrEntry { name_len: suffix.len() as u8, prefix, value_len: (value.len() as u16).into() };
+        let entry = XattrEntry {
+            name_len: suffix.len() as u8,
+            prefix,
+            value_len: (value.len() as u16).into(),
+        };
         area.extend_from_slice(entry.as_bytes());
         area.extend_from_slice(suffix);
         area.extend_from_slice(value);
@@ -407,9 +491,12 @@ fn kind_code(kind: Kind) -> u8 {
 impl BlobEntry {
     fn new(blob: &BlobInfo, id: [u8; 64], index: u32, chunk_size: u32) -> Self {
         let (at, stored_size, plain_size, compressor) = match &blob.table {
-            Some(table) => {
-                (table.stored.start, table.stored.end - table.stored.start, table.plain_size, table.compressor)
-            }
+            Some(table) => (
+                table.stored.start,
+                table.stored.end - table.stored.start,
+                table.plain_size,
+                table.compressor,
+            ),
             // Upstream's values for a blob without a table.
             None => (0, 0, 0, Compressor::Lz4Block),
         };

@@ -159,7 +159,10 @@ impl<'a> Chunks<'a> {
     }
 
     pub(crate) fn get(&self, wanted: ChunkRef) -> Result<&'a Chunk, WriteError> {
-        let chunks = self.0.get(usize::from(wanted.blob)).ok_or(WriteError::UnknownChunk(wanted))?;
+        let chunks = self
+            .0
+            .get(usize::from(wanted.blob))
+            .ok_or(WriteError::UnknownChunk(wanted))?;
         chunks.get(wanted.chunk).ok_or(WriteError::UnknownChunk(wanted))
     }
 }
@@ -188,11 +191,19 @@ impl<'a> ByIndex<'a> {
 pub(crate) fn check_name(name: &OsStr) -> Result<(), WriteError> {
     let bytes = name.as_bytes();
     let fits = !bytes.is_empty() && bytes.len() <= 255 && !bytes.contains(&b'/') && !bytes.contains(&0);
-    if fits && bytes != b"." && bytes != b".." { Ok(()) } else { Err(WriteError::Name(name.to_owned())) }
+    if fits && bytes != b"." && bytes != b".." {
+        Ok(())
+    } else {
+        Err(WriteError::Name(name.to_owned()))
+    }
 }
 
 pub(crate) fn check_target(target: &OsStr) -> Result<(), WriteError> {
-    if (1..=4096).contains(&target.len()) { Ok(()) } else { Err(WriteError::Symlink(target.len())) }
+    if (1..=4096).contains(&target.len()) {
+        Ok(())
+    } else {
+        Err(WriteError::Symlink(target.len()))
+    }
 }
 
 /// The xattr name prefixes and their codes in version 6. The first match is used.
@@ -206,7 +217,9 @@ pub(crate) const XATTR_PREFIXES: [(u8, &[u8]); 5] = [
 
 /// Splits an xattr name into prefix code and suffix. Rejects what the kernel would.
 pub(crate) fn xattr_name<'n>(name: &'n OsStr, value: &[u8]) -> Result<(u8, &'n [u8]), WriteError> {
-    let found = XATTR_PREFIXES.iter().find_map(|(code, prefix)| Some((*code, name.as_bytes().strip_prefix(*prefix)?)));
+    let found = XATTR_PREFIXES
+        .iter()
+        .find_map(|(code, prefix)| Some((*code, name.as_bytes().strip_prefix(*prefix)?)));
     found
         .filter(|(_, suffix)| suffix.len() <= 255 && name.len() <= 255 && value.len() <= usize::from(u16::MAX))
         .ok_or_else(|| WriteError::Xattr(name.to_owned()))

@@ -42,6 +42,8 @@ impl Fixtures {
             .0
             .iter()
             .filter(|(path, bytes)| path.starts_with(&prefix) && path.contains("/blobs/") && !bytes.is_empty());
-        of_variant.map(|(path, bytes)| (path.rsplit('/').next().expect("a name"), &bytes[..])).collect()
+        of_variant
+            .map(|(path, bytes)| (path.rsplit('/').next().expect("a name"), &bytes[..]))
+            .collect()
     }
 }

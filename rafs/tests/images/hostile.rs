@@ -9,7 +9,9 @@ use crate::trees::{options, to_bytes, trees, versions};
 
 /// Calls every accessor, and returns whether the whole tree is readable.
 fn exercise(bytes: &[u8]) -> bool {
-    let Ok(bootstrap) = Bootstrap::open(bytes) else { return false };
+    let Ok(bootstrap) = Bootstrap::open(bytes) else {
+        return false;
+    };
     for blob in 0..=bootstrap.blobs().len() {
         let _ = bootstrap.chunks(blob as u16);
     }
@@ -132,9 +134,19 @@ fn directory_cycle_is_rejected() {
     let mut bytes = to_bytes(&tree, &options());
     assert!(exercise(&bytes));
     let bootstrap = Bootstrap::open(&bytes[..]).expect("own bytes");
-    let nid = bootstrap.lookup(bootstrap.root(), "below".as_ref()).expect("own bytes").expect("it is there").0;
-    let named = bytes.windows(8).rposition(|window| window == nid.to_le_bytes()).expect("its own dot");
-    let named = bytes[..named].windows(8).position(|window| window == nid.to_le_bytes()).unwrap_or(named);
+    let nid = bootstrap
+        .lookup(bootstrap.root(), "below".as_ref())
+        .expect("own bytes")
+        .expect("it is there")
+        .0;
+    let named = bytes
+        .windows(8)
+        .rposition(|window| window == nid.to_le_bytes())
+        .expect("its own dot");
+    let named = bytes[..named]
+        .windows(8)
+        .position(|window| window == nid.to_le_bytes())
+        .unwrap_or(named);
     bytes[named..named + 8].copy_from_slice(&128u64.to_le_bytes());
     assert!(!exercise(&bytes), "the root was found below itself");
 }

@@ -38,7 +38,10 @@ fn write_image(dir: &Path, bytes: &[u8]) -> (PathBuf, Vec<PathBuf>) {
     let mut devices = Vec::new();
     for (index, info) in blobs().0.iter().enumerate() {
         let path = dir.join(format!("blob{index}"));
-        File::create(&path).expect("a blob").set_len(info.plain_size).expect("its size");
+        File::create(&path)
+            .expect("a blob")
+            .set_len(info.plain_size)
+            .expect("its size");
         devices.push(path);
     }
     (image, devices)
@@ -54,7 +57,8 @@ fn sample() -> Vec<Tree> {
                 let node = tree.node_mut(nydus_rafs::NodeId(index));
                 node.stat.mtime = node.stat.mtime.rem_euclid(1 << 33);
                 (node.stat.uid, node.stat.gid) = (node.stat.uid >> 1, node.stat.gid >> 1);
-                node.xattrs.retain(|name, _| !name.to_string_lossy().starts_with("system."));
+                node.xattrs
+                    .retain(|name, _| !name.to_string_lossy().starts_with("system."));
                 node.xattrs.retain(|_, value| value.len() < 3900);
             }
             tree
@@ -93,7 +97,11 @@ fn kernel_mount_matches_tree() {
         // Another test's mount namespace may still hold the last mount, and mount(8) reuses a file's loop device.
         let image = scratch.0.join(format!("disk{index}"));
         fs::write(&image, disk(&bytes)).expect("the image");
-        let mount = Command::new("mount").args(["-t", "erofs", "-o", "ro,loop"]).arg(&image).arg(&at).output();
+        let mount = Command::new("mount")
+            .args(["-t", "erofs", "-o", "ro,loop"])
+            .arg(&image)
+            .arg(&at)
+            .output();
         let mount = mount.expect("mount(8)");
         assert!(mount.status.success(), "{}", String::from_utf8_lossy(&mount.stderr));
         let seen = std::panic::catch_unwind(|| {
@@ -169,7 +177,10 @@ fn list_mount(base: &Path, path: PathBuf, seen: &mut BTreeMap<PathBuf, (Stat, Mo
     };
     let kind = meta.file_type();
     // The device number as the image keeps it: 12 bits of major, 20 of minor.
-    let (major, minor) = ((meta.rdev() >> 8 & 0xfff) as u32, (meta.rdev() & 0xff | meta.rdev() >> 12 & 0xfff00) as u32);
+    let (major, minor) = (
+        (meta.rdev() >> 8 & 0xfff) as u32,
+        (meta.rdev() & 0xff | meta.rdev() >> 12 & 0xfff00) as u32,
+    );
     let number = minor & 0xff | major << 8 | (minor & 0xfff00) << 12;
     let kind = if kind.is_dir() {
         for entry in fs::read_dir(&full).expect("entries") {
@@ -177,7 +188,9 @@ fn list_mount(base: &Path, path: PathBuf, seen: &mut BTreeMap<PathBuf, (Stat, Mo
         }
         Mounted::Directory
     } else if kind.is_symlink() {
-        Mounted::Other(NodeKind::Symlink(fs::read_link(&full).expect("a target").into_os_string()))
+        Mounted::Other(NodeKind::Symlink(
+            fs::read_link(&full).expect("a target").into_os_string(),
+        ))
     } else if kind.is_fifo() {
         Mounted::Other(NodeKind::Fifo)
     } else if kind.is_socket() {
@@ -196,18 +209,32 @@ fn list_mount(base: &Path, path: PathBuf, seen: &mut BTreeMap<PathBuf, (Stat, Mo
 #[test]
 fn hard_linked_special_files_share_inode() {
     let mut tree = Tree::new(Stat::default());
-    for (name, kind) in
-        [("s", NodeKind::Symlink("t".into())), ("d", NodeKind::CharDevice(0x103)), ("f", NodeKind::Fifo)]
-    {
-        let id = tree.add(Node { stat: Stat::default(), xattrs: Default::default(), kind, implied: false });
-        let NodeKind::Directory(children) = &mut tree.node_mut(Tree::ROOT).kind else { panic!("a directory") };
+    for (name, kind) in [
+        ("s", NodeKind::Symlink("t".into())),
+        ("d", NodeKind::CharDevice(0x103)),
+        ("f", NodeKind::Fifo),
+    ] {
+        let id = tree.add(Node {
+            stat: Stat::default(),
+            xattrs: Default::default(),
+            kind,
+            implied: false,
+        });
+        let NodeKind::Directory(children) = &mut tree.node_mut(Tree::ROOT).kind else {
+            panic!("a directory")
+        };
         children.insert(name.into(), id);
         children.insert(format!("{name}2").into(), id);
     }
     let bytes = to_bytes(&tree, &options());
     let bootstrap = Bootstrap::open(&bytes[..]).expect("own bytes");
     for name in ["s", "d", "f"] {
-        let find = |name: &str| bootstrap.lookup(bootstrap.root(), name.as_ref()).expect("own bytes").expect("a name");
+        let find = |name: &str| {
+            bootstrap
+                .lookup(bootstrap.root(), name.as_ref())
+                .expect("own bytes")
+                .expect("a name")
+        };
         assert_eq!(find(name), find(&format!("{name}2")));
         assert_eq!(bootstrap.attr(find(name)).expect("own bytes").nlink, 2);
     }

@@ -31,11 +31,19 @@ impl<'a> Reader<'a> {
             let table = BlobTable::read(info, stored).expect("a valid table");
             let file = BlobTable::to_file(info, stored).expect("a valid table");
             assert_eq!(BlobTable::of_file(info, &file).expect("its own file"), table);
-            assert!(BlobTable::of_file(info, &file[..file.len() - 1]).is_err(), "a file that was cut");
+            assert!(
+                BlobTable::of_file(info, &file[..file.len() - 1]).is_err(),
+                "a file that was cut"
+            );
             table.with_digests(&referenced).expect("the bootstrap's chunks")
         };
         let tables = (0..bootstrap.blobs().len()).map(table).collect();
-        let mut reader = Self { bootstrap, blobs, tables, found: BTreeMap::new() };
+        let mut reader = Self {
+            bootstrap,
+            blobs,
+            tables,
+            found: BTreeMap::new(),
+        };
         reader.node(bootstrap.root(), Vec::new());
         reader
     }
@@ -61,8 +69,9 @@ impl<'a> Reader<'a> {
         line.insert("nlink".into(), attr.nlink.into());
         let xattrs = self.bootstrap.xattrs(ino).expect("attributes");
         if !xattrs.is_empty() {
-            let pairs =
-                xattrs.into_iter().map(|(name, value)| (name.into_string().expect("text"), hex::encode(value).into()));
+            let pairs = xattrs
+                .into_iter()
+                .map(|(name, value)| (name.into_string().expect("text"), hex::encode(value).into()));
             line.insert("xattrs".into(), Value::Object(pairs.collect()));
         }
         match attr.kind {
@@ -86,10 +95,18 @@ impl<'a> Reader<'a> {
     }
 
     fn children(&mut self, dir: Ino, path: &[u8]) {
-        let entries: Vec<_> =
-            self.bootstrap.entries(dir, 0).expect("entries").map(|entry| entry.expect("entry")).collect();
+        let entries: Vec<_> = self
+            .bootstrap
+            .entries(dir, 0)
+            .expect("entries")
+            .map(|entry| entry.expect("entry"))
+            .collect();
         let dots = |name: &std::ffi::OsStr| self.bootstrap.version() == 5 && (name == "." || name == "..");
-        let names: Vec<_> = entries.iter().map(|entry| entry.name).filter(|name| !dots(name)).collect();
+        let names: Vec<_> = entries
+            .iter()
+            .map(|entry| entry.name)
+            .filter(|name| !dots(name))
+            .collect();
         assert!(names.is_sorted_by(|a, b| a < b), "names are sorted");
         for (index, entry) in entries.iter().enumerate() {
             assert_eq!(self.bootstrap.lookup(dir, entry.name).expect("lookup"), Some(entry.ino));
@@ -115,8 +132,17 @@ impl<'a> Reader<'a> {
                 self.node(entry.ino, child);
             }
         }
-        assert_eq!(self.bootstrap.entries(dir, entries.len() as u64).expect("entries").count(), 0);
-        assert_eq!(self.bootstrap.lookup(dir, "no such name".as_ref()).expect("lookup"), None);
+        assert_eq!(
+            self.bootstrap
+                .entries(dir, entries.len() as u64)
+                .expect("entries")
+                .count(),
+            0
+        );
+        assert_eq!(
+            self.bootstrap.lookup(dir, "no such name".as_ref()).expect("lookup"),
+            None
+        );
     }
 
     fn content(&self, ino: Ino, size: u64) -> Digest {
@@ -125,7 +151,9 @@ impl<'a> Reader<'a> {
             let extent = extent.expect("extent");
             let info = &self.bootstrap.blobs()[usize::from(extent.blob)];
             let chunks = self.tables[usize::from(extent.blob)].covering(extent.plain.clone());
-            let [chunk] = chunks else { panic!("{extent:?} is covered by {chunks:?}") };
+            let [chunk] = chunks else {
+                panic!("{extent:?} is covered by {chunks:?}")
+            };
             assert_eq!(chunk.index, extent.chunk);
             let stored = &self.blobs[info.id.as_str()][chunk.stored.start as usize..chunk.stored.end as usize];
             // Raw tars have no digests; all others must match theirs.
@@ -171,10 +199,17 @@ fn compare(fixtures: &Fixtures, variant: &str, bootstrap: &str, manifest: &str) 
     let expected: BTreeMap<Vec<u8>, Map<String, Value>> = lines
         .map(|line| {
             let line: Map<String, Value> = serde_json::from_str(line).expect("JSON");
-            (hex::decode(line["path_hex"].as_str().expect("text")).expect("hex"), line)
+            (
+                hex::decode(line["path_hex"].as_str().expect("text")).expect("hex"),
+                line,
+            )
         })
         .collect();
-    assert_eq!(found.keys().collect::<BTreeSet<_>>(), expected.keys().collect(), "{variant}: paths");
+    assert_eq!(
+        found.keys().collect::<BTreeSet<_>>(),
+        expected.keys().collect(),
+        "{variant}: paths"
+    );
     assert!(opened.inode_count() <= expected.len() as u64);
     for (path, expected) in &expected {
         let (found, text) = (&found[path], expected["path"].as_str().expect("text"));

@@ -79,12 +79,27 @@ proptest! {
 fn chunk_records_keep_digest_and_crc() {
     let (infos, tables) = blobs();
     let mut tree = Tree::new(Default::default());
-    let chunks: Vec<_> =
-        tables[1].all().iter().map(|chunk| nydus_rafs::tree::ChunkRef { blob: 1, chunk: chunk.index }).collect();
-    let kind = NodeKind::Regular { size: 4096 * chunks.len() as u64, chunks: chunks.into() };
-    let file =
-        tree.add(nydus_rafs::Node { stat: Default::default(), xattrs: Default::default(), kind, implied: false });
-    let NodeKind::Directory(children) = &mut tree.node_mut(Tree::ROOT).kind else { panic!("the root is a directory") };
+    let chunks: Vec<_> = tables[1]
+        .all()
+        .iter()
+        .map(|chunk| nydus_rafs::tree::ChunkRef {
+            blob: 1,
+            chunk: chunk.index,
+        })
+        .collect();
+    let kind = NodeKind::Regular {
+        size: 4096 * chunks.len() as u64,
+        chunks: chunks.into(),
+    };
+    let file = tree.add(nydus_rafs::Node {
+        stat: Default::default(),
+        xattrs: Default::default(),
+        kind,
+        implied: false,
+    });
+    let NodeKind::Directory(children) = &mut tree.node_mut(Tree::ROOT).kind else {
+        panic!("the root is a directory")
+    };
     children.insert("file".into(), file);
     let bytes = write(&tree, &infos, &tables, &options()).expect("a valid tree");
     let bootstrap = Bootstrap::open(bytes).expect("own bytes");
@@ -96,11 +111,18 @@ fn chunk_records_keep_digest_and_crc() {
 #[test]
 fn old_image_defaults_to_blake3() {
     let tree = Tree::new(Default::default());
-    let options = Options { version: Version::V5, compressor: Compressor::None, ..options() };
+    let options = Options {
+        version: Version::V5,
+        compressor: Compressor::None,
+        ..options()
+    };
     let mut bytes = write::<nydus_rafs::ChunkTable>(&tree, &[], &[], &options).expect("a valid tree");
     bytes[16] &= !0xc;
     let bootstrap = Bootstrap::open(&bytes[..]).expect("an old image");
-    assert_eq!((bootstrap.flags().algorithm(), bootstrap.flags().compressor()), (Algorithm::Blake3, Compressor::None));
+    assert_eq!(
+        (bootstrap.flags().algorithm(), bootstrap.flags().compressor()),
+        (Algorithm::Blake3, Compressor::None)
+    );
     bytes[17] |= 0x80;
     assert!(Bootstrap::open(&bytes[..]).is_err(), "an unknown flag");
 }
@@ -108,14 +130,26 @@ fn old_image_defaults_to_blake3() {
 #[test]
 fn unrepresentable_trees_are_rejected() {
     let (infos, tables) = blobs();
-    let node = |kind| nydus_rafs::Node { stat: Default::default(), xattrs: Default::default(), kind, implied: false };
-    let chunk = |blob, chunk| nydus_rafs::tree::ChunkRef { blob, chunk: nydus_rafs::ChunkIndex(chunk) };
+    let node = |kind| nydus_rafs::Node {
+        stat: Default::default(),
+        xattrs: Default::default(),
+        kind,
+        implied: false,
+    };
+    let chunk = |blob, chunk| nydus_rafs::tree::ChunkRef {
+        blob,
+        chunk: nydus_rafs::ChunkIndex(chunk),
+    };
     let with = |name: &str, node| {
         let mut tree = Tree::new(Default::default());
         let id = tree.add(node);
-        let NodeKind::Directory(children) = &mut tree.node_mut(Tree::ROOT).kind else { panic!("a directory") };
+        let NodeKind::Directory(children) = &mut tree.node_mut(Tree::ROOT).kind else {
+            panic!("a directory")
+        };
         children.insert(name.into(), id);
-        write(&tree, &infos, &tables, &options()).map(|_| ()).map_err(|error| error.to_string())
+        write(&tree, &infos, &tables, &options())
+            .map(|_| ())
+            .map_err(|error| error.to_string())
     };
     let bad = [
         with("..", node(NodeKind::Fifo)),
@@ -123,11 +157,41 @@ fn unrepresentable_trees_are_rejected() {
         with(&"n".repeat(256), node(NodeKind::Fifo)),
         with("link", node(NodeKind::Symlink("".into()))),
         with("link", node(NodeKind::Symlink("t".repeat(4097).into()))),
-        with("file", node(NodeKind::Regular { size: 1, chunks: nydus_rafs::tree::ChunkList::new() })),
-        with("file", node(NodeKind::Regular { size: 1, chunks: [chunk(2, 0)].into() })),
-        with("file", node(NodeKind::Regular { size: 1, chunks: [chunk(0, 77)].into() })),
-        with("x", nydus_rafs::Node { xattrs: [("btrfs.a".into(), vec![])].into(), ..node(NodeKind::Fifo) }),
-        with("x", nydus_rafs::Node { xattrs: [("user.a".into(), vec![0; 65536])].into(), ..node(NodeKind::Fifo) }),
+        with(
+            "file",
+            node(NodeKind::Regular {
+                size: 1,
+                chunks: nydus_rafs::tree::ChunkList::new(),
+            }),
+        ),
+        with(
+            "file",
+            node(NodeKind::Regular {
+                size: 1,
+                chunks: [chunk(2, 0)].into(),
+            }),
+        ),
+        with(
+            "file",
+            node(NodeKind::Regular {
+                size: 1,
+                chunks: [chunk(0, 77)].into(),
+            }),
+        ),
+        with(
+            "x",
+            nydus_rafs::Node {
+                xattrs: [("btrfs.a".into(), vec![])].into(),
+                ..node(NodeKind::Fifo)
+            },
+        ),
+        with(
+            "x",
+            nydus_rafs::Node {
+                xattrs: [("user.a".into(), vec![0; 65536])].into(),
+                ..node(NodeKind::Fifo)
+            },
+        ),
     ];
     assert!(bad.iter().all(Result::is_err), "{bad:?}");
     assert_eq!(with("fine", node(NodeKind::Fifo)), Ok(()));

@@ -47,13 +47,21 @@ pub(crate) fn blobs() -> (Vec<BlobInfo>, Vec<ChunkTable>) {
         tables.push(ChunkTable::new(chunks.collect()));
         let id = nydus_rafs::BlobId::from(Algorithm::Sha256.digest(&[blob]));
         let info = BlobInfo::new(id, Compressor::Zstd, Algorithm::Blake3);
-        infos.push(BlobInfo { plain_size: u64::from(CHUNKS) * CHUNK, stored_size: 2000, chunk_count: CHUNKS, ..info });
+        infos.push(BlobInfo {
+            plain_size: u64::from(CHUNKS) * CHUNK,
+            stored_size: 2000,
+            chunk_count: CHUNKS,
+            ..info
+        });
     }
     (infos, tables)
 }
 
 pub(crate) fn options() -> Options {
-    Options { chunk_size: CHUNK as u32, ..Options::default() }
+    Options {
+        chunk_size: CHUNK as u32,
+        ..Options::default()
+    }
 }
 
 pub(crate) fn versions() -> impl Strategy<Value = Options> {
@@ -84,15 +92,33 @@ fn names() -> impl Strategy<Value = Vec<u8>> {
         1 => prop::collection::vec(byte, 200..=255),
     ];
     name.prop_map(|mut name| {
-        name.iter_mut().filter(|byte| matches!(byte, b'/' | 0)).for_each(|byte| *byte = b'x');
-        if name == b"." || name == b".." { b"dots".to_vec() } else { name }
+        name.iter_mut()
+            .filter(|byte| matches!(byte, b'/' | 0))
+            .for_each(|byte| *byte = b'x');
+        if name == b"." || name == b".." {
+            b"dots".to_vec()
+        } else {
+            name
+        }
     })
 }
 
 fn stats() -> impl Strategy<Value = Stat> {
-    (0u16..0o10000, any::<u32>(), any::<u32>(), any::<i64>(), 0u32..1_000_000_000).prop_map(
-        |(permissions, uid, gid, mtime, mtime_nsec)| Stat { permissions, uid, gid, mtime, mtime_nsec, hidden_links: 0 },
+    (
+        0u16..0o10000,
+        any::<u32>(),
+        any::<u32>(),
+        any::<i64>(),
+        0u32..1_000_000_000,
     )
+        .prop_map(|(permissions, uid, gid, mtime, mtime_nsec)| Stat {
+            permissions,
+            uid,
+            gid,
+            mtime,
+            mtime_nsec,
+            hidden_links: 0,
+        })
 }
 
 fn xattrs() -> impl Strategy<Value = BTreeMap<OsString, Vec<u8>>> {
@@ -165,7 +191,12 @@ pub(crate) fn trees() -> impl Strategy<Value = Tree> {
         let mut others = Vec::new();
         for (parent, name, shape, stat, xattrs) in steps {
             let dir = *parent.get(&directories);
-            let node = |kind| Node { stat: stat.clone(), xattrs: xattrs.clone().into(), kind, implied: false };
+            let node = |kind| Node {
+                stat: stat.clone(),
+                xattrs: xattrs.clone().into(),
+                kind,
+                implied: false,
+            };
             let taken = tree
                 .children(dir)
                 .is_some_and(|children| children.contains_key(OsString::from_vec(name.clone()).as_os_str()));
@@ -181,8 +212,10 @@ pub(crate) fn trees() -> impl Strategy<Value = Tree> {
                 Shape::LargeDir(count) => {
                     let large_dir = tree.add(node(NodeKind::Directory(BTreeMap::new())));
                     for index in 0..count {
-                        let file =
-                            tree.add(node(NodeKind::Regular { size: 0, chunks: nydus_rafs::tree::ChunkList::new() }));
+                        let file = tree.add(node(NodeKind::Regular {
+                            size: 0,
+                            chunks: nydus_rafs::tree::ChunkList::new(),
+                        }));
                         link(
                             &mut tree,
                             large_dir,
@@ -196,7 +229,11 @@ pub(crate) fn trees() -> impl Strategy<Value = Tree> {
                     let is_directory = matches!(kind, NodeKind::Directory(_));
                     let id = tree.add(node(kind));
                     link(&mut tree, dir, name, id);
-                    if is_directory { directories.push(id) } else { others.push(id) }
+                    if is_directory {
+                        directories.push(id)
+                    } else {
+                        others.push(id)
+                    }
                 }
             }
         }
@@ -218,8 +255,15 @@ pub(crate) fn listing(tree: &Tree) -> BTreeMap<PathBuf, PathInfo> {
     ) {
         let node = tree.node(id);
         let alias = first.entry(id).or_insert_with(|| path.clone()).clone();
-        let kind = if tree.children(id).is_some() { None } else { Some(node.kind.clone()) };
-        all.insert(path.clone(), (node.stat.clone(), node.xattrs.clone().into(), kind, alias));
+        let kind = if tree.children(id).is_some() {
+            None
+        } else {
+            Some(node.kind.clone())
+        };
+        all.insert(
+            path.clone(),
+            (node.stat.clone(), node.xattrs.clone().into(), kind, alias),
+        );
         for (name, &child) in tree.children(id).into_iter().flatten() {
             walk(tree, child, path.join(name), first, all);
         }

@@ -8,7 +8,11 @@ use crate::fixtures::fixtures;
 
 /// Sorts the extended attributes of every inode, which upstream writes in random hash map order.
 fn sort_xattrs(bootstrap: &mut [u8]) {
-    if bootstrap.starts_with(b"SFAR") { sort_xattrs_v5(bootstrap) } else { sort_xattrs_v6(bootstrap) }
+    if bootstrap.starts_with(b"SFAR") {
+        sort_xattrs_v5(bootstrap)
+    } else {
+        sort_xattrs_v6(bootstrap)
+    }
 }
 
 fn sort_xattrs_v5(bootstrap: &mut [u8]) {
@@ -52,9 +56,20 @@ fn sort_xattrs_v6(bootstrap: &mut [u8]) {
                 rest = later;
             }
             let key = |entry: &Vec<u8>| {
-                let prefix =
-                    ["", "user.", "system.posix_acl_access", "system.posix_acl_default", "trusted.", "", "security."];
-                [prefix[usize::from(entry[1])].as_bytes(), &entry[4..4 + usize::from(entry[0])]].concat()
+                let prefix = [
+                    "",
+                    "user.",
+                    "system.posix_acl_access",
+                    "system.posix_acl_default",
+                    "trusted.",
+                    "",
+                    "security.",
+                ];
+                [
+                    prefix[usize::from(entry[1])].as_bytes(),
+                    &entry[4..4 + usize::from(entry[0])],
+                ]
+                .concat()
             };
             entries.sort_by_key(key);
             area.copy_from_slice(&entries.concat());
@@ -67,8 +82,9 @@ fn rewrite(path: &str) {
     sort_xattrs(&mut expected);
     let bootstrap = Bootstrap::open(&expected[..]).expect("a valid bootstrap");
     let reading = Reading::of(&bootstrap).expect("a tree");
-    let chunks: Vec<ChunkTable> =
-        (0..bootstrap.blobs().len()).map(|blob| bootstrap.chunks(blob as u16).expect("chunks")).collect();
+    let chunks: Vec<ChunkTable> = (0..bootstrap.blobs().len())
+        .map(|blob| bootstrap.chunks(blob as u16).expect("chunks"))
+        .collect();
     let flags = bootstrap.flags();
     let options = Options {
         version: Version::from_number(bootstrap.version()).expect("5 or 6"),
@@ -78,7 +94,12 @@ fn rewrite(path: &str) {
         explicit_ids: flags.has(Flags::EXPLICIT_IDS),
         claim_xattrs: flags.has(Flags::HAS_XATTR),
         tarfs: flags.has(Flags::TARFS),
-        prefetch: bootstrap.prefetch().expect("nids").iter().map(|ino| reading.nodes[ino]).collect(),
+        prefetch: bootstrap
+            .prefetch()
+            .expect("nids")
+            .iter()
+            .map(|ino| reading.nodes[ino])
+            .collect(),
     };
     let written = write(&reading.tree, bootstrap.blobs(), &chunks, &options).expect("a tree that was written before");
     assert_eq!(written.len(), expected.len(), "{path}");

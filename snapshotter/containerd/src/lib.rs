@@ -1,4 +1,5 @@
-//! The client of containerd's API and of CRI. Each program chooses its time limit, and words its errors for its own users.
+//! The client of containerd's API and of CRI. Each program chooses its time limit, and words its errors for its own
+//! users.
 #![forbid(unsafe_code)]
 
 pub mod messages;
@@ -36,7 +37,11 @@ impl Connection {
         let socket = socket.to_owned();
         let connector = tower::service_fn(move |_: Uri| tokio::net::UnixStream::connect(socket.clone()));
         let channel = Endpoint::from_static("http://containerd").connect_with_connector_lazy(connector);
-        Self { channel, timeout, lease: None }
+        Self {
+            channel,
+            timeout,
+            lease: None,
+        }
     }
 
     /// Returns the response. If that is a stream, its messages are merged, which joins their lists.
@@ -49,16 +54,22 @@ impl Connection {
         let mut parts = self.collect::<A>(path, namespace, request).await?.into_iter();
         let mut whole = parts.next().unwrap_or_default();
         for part in parts {
-            whole.merge(&*part.encode_to_vec()).map_err(|error| Status::internal(error.to_string()))?;
+            whole
+                .merge(&*part.encode_to_vec())
+                .map_err(|error| Status::internal(error.to_string()))?;
         }
         Ok(whole)
     }
 
     /// Returns a blob of the content store: at most `limit` bytes, or all for 0.
     pub async fn read(&self, namespace: &str, digest: &str, limit: i64) -> Result<Vec<u8>, Status> {
-        let request = messages::ReadBlob { digest: digest.to_owned(), size: limit };
-        let parts: Vec<messages::Data> =
-            self.collect(&service("content.v1.Content/Read"), Some(namespace), request).await?;
+        let request = messages::ReadBlob {
+            digest: digest.to_owned(),
+            size: limit,
+        };
+        let parts: Vec<messages::Data> = self
+            .collect(&service("content.v1.Content/Read"), Some(namespace), request)
+            .await?;
         Ok(Vec::from_iter(parts.into_iter().map(|part| part.data)).concat())
     }
 
@@ -100,12 +111,22 @@ impl Connection {
         let mut request = tonic::Request::new(requests);
         for (key, value) in [("containerd-namespace", namespace), ("containerd-lease", self.lease)] {
             let Some(value) = value else { continue };
-            let value = value.parse().map_err(|_| Status::internal(format!("invalid {key} {value:?}")))?;
+            let value = value
+                .parse()
+                .map_err(|_| Status::internal(format!("invalid {key} {value:?}")))?;
             request.metadata_mut().insert(key, value);
         }
-        let path = path.parse().map_err(|_| Status::internal(format!("invalid method {path:?}")))?;
+        let path = path
+            .parse()
+            .map_err(|_| Status::internal(format!("invalid method {path:?}")))?;
         let mut client = tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE);
-        client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(client.streaming(request, path, ProstCodec::default()).await?.into_inner())
+        client
+            .ready()
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(client
+            .streaming(request, path, ProstCodec::default())
+            .await?
+            .into_inner())
     }
 }

@@ -1,4 +1,5 @@
-//! The messages name only the fields that are used, with the numbers of the published API, which are the same from 1.6 to 2.x.
+//! The messages name only the fields that are used, with the numbers of the published API, which are the same from 1.6
+//! to 2.x.
 //!
 //! Messages with the same encoding share a type: a response with one item decodes as a list.
 #![expect(missing_docs, reason = "containerd's API documents them")]

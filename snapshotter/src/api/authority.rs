@@ -1,8 +1,8 @@
 //! Accepts gRPC clients that send an invalid `:authority`.
 //!
-//! gRPC's C core, which C++ and Python programs use, sends the path of a Unix socket with `%2F` for each slash. The HTTP library below
-//! tonic resets such a call as malformed. The server ignores the authority, so its percent signs are replaced by dots on input. All lengths
-//! and other bytes are unchanged.
+//! gRPC's C core, which C++ and Python programs use, sends the path of a Unix socket with `%2F` for each slash. The
+//! HTTP library below tonic resets such a call as malformed. The server ignores the authority, so its percent signs are
+//! replaced by dots on input. All lengths and other bytes are unchanged.
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _};
@@ -41,7 +41,11 @@ pub struct Connection {
 impl Connection {
     /// Wraps an accepted connection.
     pub fn new(inner: UnixStream) -> Self {
-        Self { inner, frames: FrameParser::default(), output: VecDeque::new() }
+        Self {
+            inner,
+            frames: FrameParser::default(),
+            output: VecDeque::new(),
+        }
     }
 }
 
@@ -96,7 +100,10 @@ struct FrameParser {
 
 impl Default for FrameParser {
     fn default() -> Self {
-        Self { passthrough: PREFACE_LEN, buffered: Vec::new() }
+        Self {
+            passthrough: PREFACE_LEN,
+            buffered: Vec::new(),
+        }
     }
 }
 
@@ -124,7 +131,9 @@ impl FrameParser {
 
     /// Requires a complete frame header.
     fn payload(&self) -> usize {
-        self.buffered[..3].iter().fold(0, |length, &byte| length << 8 | usize::from(byte))
+        self.buffered[..3]
+            .iter()
+            .fold(0, |length, &byte| length << 8 | usize::from(byte))
     }
 
     /// Returns how many bytes must be buffered before they can be forwarded.
@@ -132,7 +141,11 @@ impl FrameParser {
         // A longer frame ends the connection anyway.
         let headers =
             self.buffered.len() >= FRAME_HEADER_LEN && self.buffered[3] == HEADERS && self.payload() <= MAX_FRAME_SIZE;
-        if headers { FRAME_HEADER_LEN + self.payload() } else { FRAME_HEADER_LEN }
+        if headers {
+            FRAME_HEADER_LEN + self.payload()
+        } else {
+            FRAME_HEADER_LEN
+        }
     }
 }
 
@@ -178,18 +191,27 @@ impl Header {
         };
         let (index, at) = integer(block, at, prefix)?;
         if prefix == 7 || prefix == 5 {
-            return Some(Self { authority: None, end: at });
+            return Some(Self {
+                authority: None,
+                end: at,
+            });
         }
         let (named, at) = match index {
             0 => {
                 let name = StringLiteral::find(block, at)?;
-                (!name.huffman && block[name.range.clone()] == *b":authority", name.range.end)
+                (
+                    !name.huffman && block[name.range.clone()] == *b":authority",
+                    name.range.end,
+                )
             }
             index => (index == AUTHORITY_INDEX, at),
         };
         let value = StringLiteral::find(block, at)?;
         let end = value.range.end;
-        Some(Self { authority: (named && !value.huffman).then_some(value.range), end })
+        Some(Self {
+            authority: (named && !value.huffman).then_some(value.range),
+            end,
+        })
     }
 }
 
@@ -204,7 +226,10 @@ impl StringLiteral {
         let huffman = block.get(at)? & 0x80 != 0;
         let (length, start) = integer(block, at, 7)?;
         let end = start.checked_add(length).filter(|&end| end <= block.len())?;
-        Some(Self { huffman, range: start..end })
+        Some(Self {
+            huffman,
+            range: start..end,
+        })
     }
 }
 
@@ -253,8 +278,8 @@ mod tests {
         [&[b'%'; PREFACE_LEN], frames].concat()
     }
 
-    /// A header block: a literal `:path`, `:authority` with its name encoded as `start`, an indexed `:method POST`, and a header with a
-    /// percent sign.
+    /// A header block: a literal `:path`, `:authority` with its name encoded as `start`, an indexed `:method POST`, and
+    /// a header with a percent sign.
     fn block(start: &[u8], authority: &[u8]) -> Vec<u8> {
         [
             &b"\x40\x05:path\x02/%"[..],
@@ -272,8 +297,10 @@ mod tests {
             for (flags, before) in [(4, &b""[..]), (4 | PADDED, b"\x00"), (4 | PRIORITY, b"%%%%\x10")] {
                 let sent = [before, &block(start, b"run%2Fs.sock")].concat();
                 let got = [before, &block(start, b"run.2Fs.sock")].concat();
-                let (sent, got) =
-                    (with_preface(&frame(HEADERS, flags, &sent)), with_preface(&frame(HEADERS, flags, &got)));
+                let (sent, got) = (
+                    with_preface(&frame(HEADERS, flags, &sent)),
+                    with_preface(&frame(HEADERS, flags, &got)),
+                );
                 assert_eq!(sanitize([sent]), got, "{start:?} with flags {flags}");
             }
         }

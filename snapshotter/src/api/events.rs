@@ -1,6 +1,7 @@
 //! Creates Warning Events when reads of an image fail: on the Node, and on each of its pods that has the image.
 //!
-//! nydusd does not know which container has read. But all containers of an image share its cache, so the others would fail alike.
+//! nydusd does not know which container has read. But all containers of an image share its cache, so the others would
+//! fail alike.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -42,7 +43,11 @@ struct Outbox {
 
 impl Outbox {
     fn add(&mut self, pod: Option<Pod>, failed: &FailedReads, message: String) {
-        let topic = Topic { pod, image: failed.image.clone(), cause: failed.cause.clone() };
+        let topic = Topic {
+            pod,
+            image: failed.image.clone(),
+            cause: failed.cause.clone(),
+        };
         self.events.entry(topic).or_insert((Instant::now(), Some(message)));
     }
 
@@ -74,7 +79,11 @@ pub(crate) async fn report(daemons: Daemons, meta: Arc<Meta>, kubeconfig: PathBu
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let before = std::mem::take(&mut reported);
-        for failed in failed_reads(&daemons).await.into_iter().filter(|failed| failed.age < RECENT_FAILURE) {
+        for failed in failed_reads(&daemons)
+            .await
+            .into_iter()
+            .filter(|failed| failed.age < RECENT_FAILURE)
+        {
             let state = (failed.image.clone(), failed.cause.clone(), failed.count);
             // A pod that has come since the last failure is not concerned.
             if !before.contains(&state)
@@ -90,11 +99,20 @@ pub(crate) async fn report(daemons: Daemons, meta: Arc<Meta>, kubeconfig: PathBu
 }
 
 async fn add_events(outbox: &mut Outbox, failed: &FailedReads, daemons: &Daemons, meta: &Arc<Meta>) -> Result<()> {
-    let FailedReads { image, snapshots, cause, count, error, .. } = failed;
+    let FailedReads {
+        image,
+        snapshots,
+        cause,
+        count,
+        error,
+        ..
+    } = failed;
     let whole = format!("Containers of {image} got I/O errors ({cause}, {count} so far): {error}");
     outbox.add(None, failed, whole.clone());
 
-    let Some(containerd) = daemons.repositories().client().await else { return Ok(()) };
+    let Some(containerd) = daemons.repositories().client().await else {
+        return Ok(());
+    };
     let ids = snapshots.clone();
     let (keys, is_shared) = blocking::on(meta, move |meta| {
         let mut is_shared = false;
@@ -106,7 +124,10 @@ async fn add_events(outbox: &mut Outbox, failed: &FailedReads, daemons: &Daemons
     .await?;
     // The name and the error may be those of another tenant's repository.
     let message = if is_shared {
-        format!("Containers on this pod's image layers got I/O errors ({cause}): {}", explain(cause))
+        format!(
+            "Containers on this pod's image layers got I/O errors ({cause}): {}",
+            explain(cause)
+        )
     } else {
         whole
     };
@@ -128,10 +149,13 @@ fn explain(cause: &str) -> &'static str {
     }
 }
 
-/// Returns the container of a snapshot of CRI. An image volume's key ends in `SANDBOX/IMAGE`, and belongs to that sandbox.
+/// Returns the container of a snapshot of CRI. An image volume's key ends in `SANDBOX/IMAGE`, and belongs to that
+/// sandbox.
 fn container_of(key: &str) -> Option<&str> {
     let is_id = |part: &&str| part.len() == 64 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
-    key.split('/').find(is_id).filter(|_| namespace_of(key) == Some(CRI_NAMESPACE))
+    key.split('/')
+        .find(is_id)
+        .filter(|_| namespace_of(key) == Some(CRI_NAMESPACE))
 }
 
 #[cfg(test)]
@@ -142,7 +166,10 @@ mod tests {
     fn volume_belongs_to_its_sandbox() {
         let [id, image] = ["a", "b"].map(|digit| digit.repeat(64));
         assert_eq!(container_of(&format!("k8s.io/7/{id}")), Some(&*id));
-        assert_eq!(container_of(&format!("k8s.io/7//run/containerd/cri/image-volumes/{id}/{image}")), Some(&*id));
+        assert_eq!(
+            container_of(&format!("k8s.io/7//run/containerd/cri/image-volumes/{id}/{image}")),
+            Some(&*id)
+        );
         assert_eq!(container_of(&format!("default/7/{id}")), None);
     }
 }

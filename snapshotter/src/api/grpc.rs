@@ -1,9 +1,9 @@
 //! containerd's snapshots service, which translates between the wire types and [`Snapshots`].
 //!
-//! Each call runs as a separate task, so a client that disconnects does not interrupt it. Disk operations have no timeout, because an early
-//! error makes containerd abort a pull or a garbage collection. Only the wait for nydusd is limited
-//! ([`Daemons::serve`](crate::daemons::Daemons::serve)). A snapshot is not created once its caller has disconnected, so that a retry finds
-//! its key free.
+//! Each call runs as a separate task, so a client that disconnects does not interrupt it. Disk operations have no
+//! timeout, because an early error makes containerd abort a pull or a garbage collection. Only the wait for nydusd is
+//! limited ([`Daemons::serve`](crate::daemons::Daemons::serve)). A snapshot is not created once its caller has
+//! disconnected, so that a retry finds its key free.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -82,7 +82,12 @@ impl Service {
         // Dropped when the caller disconnects.
         let _waiting = gone.clone().drop_guard();
         let call = async move { snapshots.create(kind, key, parent, labels, gone).await };
-        Ok(self.run(span, Some(Operation::Prepare), call).await?.into_iter().map(to_wire).collect())
+        Ok(self
+            .run(span, Some(Operation::Prepare), call)
+            .await?
+            .into_iter()
+            .map(to_wire)
+            .collect())
     }
 }
 
@@ -95,7 +100,9 @@ impl ctd::Snapshotter for Service {
         let snapshots = self.snapshots.clone();
         let owned_key = key.clone();
         let span = tracing::debug_span!("stat", key);
-        let record = self.run(span, None, async move { snapshots.stat(owned_key).await }).await?;
+        let record = self
+            .run(span, None, async move { snapshots.stat(owned_key).await })
+            .await?;
         Ok(info(key, record))
     }
 
@@ -104,7 +111,11 @@ impl ctd::Snapshotter for Service {
         let name = requested.name.clone();
         let span = tracing::debug_span!("update", name);
         let labels = requested.labels.into_iter().collect();
-        let call = async move { snapshots.update(requested.name, labels, fields.unwrap_or_default()).await };
+        let call = async move {
+            snapshots
+                .update(requested.name, labels, fields.unwrap_or_default())
+                .await
+        };
         Ok(info(name, self.run(span, None, call).await?))
     }
 
@@ -113,13 +124,22 @@ impl ctd::Snapshotter for Service {
         let span = tracing::debug_span!("usage", key);
         let usage = self.run(span, None, async move { snapshots.usage(key).await }).await?;
         let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-        Ok(ctd::Usage { inodes: number(usage.inodes), size: number(usage.size) })
+        Ok(ctd::Usage {
+            inodes: number(usage.inodes),
+            size: number(usage.size),
+        })
     }
 
     async fn mounts(&self, key: String) -> Result<Vec<WireMount>> {
         let snapshots = self.snapshots.clone();
         let span = tracing::info_span!("mounts", key);
-        let mounts = self.run(span, Some(Operation::Mounts), async move { snapshots.mounts(key).await }).await?;
+        let mounts = self
+            .run(
+                span,
+                Some(Operation::Mounts),
+                async move { snapshots.mounts(key).await },
+            )
+            .await?;
         Ok(mounts.into_iter().map(to_wire).collect())
     }
 
@@ -135,26 +155,37 @@ impl ctd::Snapshotter for Service {
         let snapshots = self.snapshots.clone();
         let span = tracing::info_span!("commit", name, key);
         let labels = labels.into_iter().collect();
-        self.run(span, None, async move { snapshots.commit(name, key, labels).await }).await
+        self.run(span, None, async move { snapshots.commit(name, key, labels).await })
+            .await
     }
 
     async fn remove(&self, key: String) -> Result<()> {
         let snapshots = self.snapshots.clone();
         let span = tracing::info_span!("remove", key);
-        self.run(span, Some(Operation::Remove), async move { snapshots.remove(key).await }).await
+        self.run(
+            span,
+            Some(Operation::Remove),
+            async move { snapshots.remove(key).await },
+        )
+        .await
     }
 
     async fn clear(&self) -> Result<()> {
         let snapshots = self.snapshots.clone();
         let span = tracing::info_span!("cleanup");
-        self.run(span, Some(Operation::Cleanup), async move { snapshots.cleanup().await }).await
+        self.run(span, Some(Operation::Cleanup), async move { snapshots.cleanup().await })
+            .await
     }
 
     async fn list(&self, _snapshotter: String, filters: Vec<String>) -> Result<Self::InfoStream> {
         let snapshots = self.snapshots.clone();
         let span = tracing::debug_span!("list", ?filters);
-        let found = self.run(span, None, async move { snapshots.list(filters).await }).await?;
-        Ok(Box::pin(futures::stream::iter(found.into_iter().map(|(name, record)| Ok(info(name, record))))))
+        let found = self
+            .run(span, None, async move { snapshots.list(filters).await })
+            .await?;
+        Ok(Box::pin(futures::stream::iter(
+            found.into_iter().map(|(name, record)| Ok(info(name, record))),
+        )))
     }
 }
 
@@ -188,5 +219,10 @@ fn info(name: String, record: Record) -> ctd::Info {
 }
 
 fn to_wire(mount: Mount) -> WireMount {
-    WireMount { r#type: mount.kind.to_owned(), source: mount.source, target: String::new(), options: mount.options }
+    WireMount {
+        r#type: mount.kind.to_owned(),
+        source: mount.source,
+        target: String::new(),
+        options: mount.options,
+    }
 }

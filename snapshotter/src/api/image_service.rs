@@ -1,7 +1,8 @@
-//! Proxies the CRI image service to containerd, to capture kubelet's pull secrets and to correct the sizes of lazy images.
+//! Proxies the CRI image service to containerd, to capture kubelet's pull secrets and to correct the sizes of lazy
+//! images.
 //!
-//! kubelet (`--image-service-endpoint`) and crictl connect to the snapshotter's socket. Requests are forwarded byte for byte. The messages
-//! declare only the fields that are used, with the numbers of the published CRI.
+//! kubelet (`--image-service-endpoint`) and crictl connect to the snapshotter's socket. Requests are forwarded byte for
+//! byte. The messages declare only the fields that are used, with the numbers of the published CRI.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -101,16 +102,27 @@ impl<const ALPHA: bool> ImageService<ALPHA> {
     pub fn new(socket: PathBuf, keychain: Keychain) -> Self {
         let connector = tower::service_fn(move |_: Uri| tokio::net::UnixStream::connect(socket.clone()));
         let containerd = Endpoint::from_static("http://containerd").connect_with_connector_lazy(connector);
-        Self { containerd, keychain, sizes: None, snapshots: None }
+        Self {
+            containerd,
+            keychain,
+            sizes: None,
+            snapshots: None,
+        }
     }
 
     /// Ends a pull only when `snapshots` has filled its placeholders, and downloaded what nydusd could not read later.
     pub(crate) fn with_downloads(self, snapshots: &Snapshots) -> Self {
-        Self { snapshots: Some(snapshots.clone()), ..self }
+        Self {
+            snapshots: Some(snapshots.clone()),
+            ..self
+        }
     }
 
     pub(crate) fn with_sizes(self, sizes: &Arc<ImageSizes>) -> Self {
-        Self { sizes: Some(sizes.clone()), ..self }
+        Self {
+            sizes: Some(sizes.clone()),
+            ..self
+        }
     }
 }
 
@@ -124,7 +136,12 @@ impl<const ALPHA: bool> Service<Request<Body>> for ImageService<ALPHA> {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let Self { containerd, keychain, sizes, snapshots } = self.clone();
+        let Self {
+            containerd,
+            keychain,
+            sizes,
+            snapshots,
+        } = self.clone();
         let call = async move {
             let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
             let response = forward(containerd, &keychain, snapshots, request).await?;
@@ -165,15 +182,22 @@ fn absent_image() -> Response<BoxBody> {
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
     let mut response = Response::new(body_of(vec![0; PREFIX], trailers));
-    response.headers_mut().insert("content-type", HeaderValue::from_static("application/grpc"));
+    response
+        .headers_mut()
+        .insert("content-type", HeaderValue::from_static("application/grpc"));
     response
 }
 
 fn body_of(bytes: Vec<u8>, trailers: HeaderMap) -> BoxBody {
     let (mut sender, body) = Body::channel();
     tokio::spawn(async move {
-        if let Err(error) =
-            async { sender.send_data(bytes.into()).await.and(sender.send_trailers(trailers).await) }.await
+        if let Err(error) = async {
+            sender
+                .send_data(bytes.into())
+                .await
+                .and(sender.send_trailers(trailers).await)
+        }
+        .await
         {
             tracing::debug!(%error, "the caller of the image service is gone");
         }
@@ -192,19 +216,41 @@ async fn forward(
     while let Some(chunk) = body.data().await {
         bytes.extend_from_slice(&chunk.map_err(|error| Status::new(Code::Cancelled, error.to_string()))?);
         if bytes.len() > MAX_REQUEST {
-            return Err(Status::new(Code::ResourceExhausted, format!("request exceeds {MAX_REQUEST} bytes")));
+            return Err(Status::new(
+                Code::ResourceExhausted,
+                format!("request exceeds {MAX_REQUEST} bytes"),
+            ));
         }
     }
-    let pulled = if parts.uri.path().ends_with("/PullImage") { pull_request(&bytes) } else { None };
-    let inspected = if parts.uri.path().ends_with("/ImageStatus") { inspected_image(&bytes) } else { None };
-    let call = Call { channel, parts, message: bytes };
+    let pulled = if parts.uri.path().ends_with("/PullImage") {
+        pull_request(&bytes)
+    } else {
+        None
+    };
+    let inspected = if parts.uri.path().ends_with("/ImageStatus") {
+        inspected_image(&bytes)
+    } else {
+        None
+    };
+    let call = Call {
+        channel,
+        parts,
+        message: bytes,
+    };
     if let Some((image, secret, namespace)) = pulled {
         let offer = keychain.offer(&namespace, &image, secret.unwrap_or(PullSecret::ANONYMOUS));
         return pull(snapshots.as_ref(), &image, offer, &call).await;
     }
     let response = call.send().await?;
     match snapshots.zip(inspected) {
-        Some((snapshots, image)) if snapshots.downloads().unfinished().is_marked(&image).await.map_err(failure)? => {
+        Some((snapshots, image))
+            if snapshots
+                .downloads()
+                .unfinished()
+                .is_marked(&image)
+                .await
+                .map_err(failure)? =>
+        {
             Ok(absent_image())
         }
         _ => Ok(response),
@@ -250,7 +296,10 @@ async fn pull(
     }
     snapshots.placeholders().fill_pulled(image).await.map_err(failure)?;
     if is_at_risk {
-        downloads.download_unless_renewable(image, began).await.map_err(failure)?;
+        downloads
+            .download_unless_renewable(image, began)
+            .await
+            .map_err(failure)?;
     }
     downloads.unfinished().unmark(image).await.map_err(failure)?;
     Ok(response)
@@ -280,9 +329,14 @@ impl Call {
         let failed = |error: tonic::transport::Error| {
             let cause = std::error::Error::source(&error).map_or_else(String::new, |cause| format!(": {cause}"));
             let key = "remote.auth.image_service_address";
-            Status::new(Code::Unavailable, format!("containerd's image service ({key}) is unreachable: {error}{cause}"))
+            Status::new(
+                Code::Unavailable,
+                format!("containerd's image service ({key}) is unreachable: {error}{cause}"),
+            )
         };
-        futures::future::poll_fn(|context| channel.poll_ready(context)).await.map_err(failed)?;
+        futures::future::poll_fn(|context| channel.poll_ready(context))
+            .await
+            .map_err(failed)?;
         Ok(channel.call(request).await.map_err(failed)?.map(boxed))
     }
 }
@@ -292,7 +346,9 @@ fn boxed(body: Body) -> BoxBody {
 }
 
 fn decode<M: Message + Default>(frame: &[u8]) -> Option<M> {
-    let Some(([0, ..], message)) = frame.split_at_checked(PREFIX) else { return None };
+    let Some(([0, ..], message)) = frame.split_at_checked(PREFIX) else {
+        return None;
+    };
     M::decode(message).ok()
 }
 
@@ -302,7 +358,11 @@ fn inspected_image(frame: &[u8]) -> Option<Reference> {
 
 /// Returns the image and the credential of a pull, and the namespace of its pod.
 fn pull_request(frame: &[u8]) -> Option<(Reference, Option<PullSecret>, String)> {
-    let PullImage { image, auth, sandbox_config } = decode(frame)?;
+    let PullImage {
+        image,
+        auth,
+        sandbox_config,
+    } = decode(frame)?;
     let reference = image?.image.parse().ok()?;
     let secret = auth.and_then(secret);
     if secret.is_some() {
@@ -314,17 +374,26 @@ fn pull_request(frame: &[u8]) -> Option<(Reference, Option<PullSecret>, String)>
 
 fn secret(auth: Auth) -> Option<PullSecret> {
     if !auth.username.is_empty() {
-        return Some(PullSecret { user: auth.username, secret: auth.password });
+        return Some(PullSecret {
+            user: auth.username,
+            secret: auth.password,
+        });
     }
     if !auth.auth.is_empty() {
         let text = String::from_utf8(STANDARD.decode(auth.auth.trim()).ok()?).ok()?;
         let (user, password) = text.split_once(':')?;
-        return Some(PullSecret { user: user.to_owned(), secret: password.trim_end_matches('\0').to_owned() });
+        return Some(PullSecret {
+            user: user.to_owned(),
+            secret: password.trim_end_matches('\0').to_owned(),
+        });
     }
     if !auth.identity_token.is_empty() {
         tracing::warn!("kubelet pulls with an identity token, which nydusd cannot use");
     }
-    (!auth.registry_token.is_empty()).then_some(PullSecret { user: String::new(), secret: auth.registry_token })
+    (!auth.registry_token.is_empty()).then_some(PullSecret {
+        user: String::new(),
+        secret: auth.registry_token,
+    })
 }
 
 #[cfg(test)]
@@ -332,8 +401,15 @@ mod tests {
     use super::*;
 
     fn found(auth: Auth) -> Option<PullSecret> {
-        let image = ImageSpec { image: "r.example/a:1".to_owned() };
-        let message = PullImage { image: Some(image), auth: Some(auth), sandbox_config: None }.encode_to_vec();
+        let image = ImageSpec {
+            image: "r.example/a:1".to_owned(),
+        };
+        let message = PullImage {
+            image: Some(image),
+            auth: Some(auth),
+            sandbox_config: None,
+        }
+        .encode_to_vec();
         let mut frame = vec![0];
         frame.extend(u32::try_from(message.len()).expect("short").to_be_bytes());
         frame.extend(message);
@@ -342,14 +418,47 @@ mod tests {
 
     #[test]
     fn pull_secret_forms_are_captured() {
-        let kept = |user: &str, secret: &str| Some(PullSecret { user: user.to_owned(), secret: secret.to_owned() });
+        let kept = |user: &str, secret: &str| {
+            Some(PullSecret {
+                user: user.to_owned(),
+                secret: secret.to_owned(),
+            })
+        };
         let text = str::to_owned;
-        let named = Auth { username: text("u"), password: text("p:q"), ..Auth::default() };
+        let named = Auth {
+            username: text("u"),
+            password: text("p:q"),
+            ..Auth::default()
+        };
         assert_eq!(found(named), kept("u", "p:q"));
-        assert_eq!(found(Auth { auth: text("dTpwOnE="), ..Auth::default() }), kept("u", "p:q"));
-        assert_eq!(found(Auth { registry_token: text("t"), ..Auth::default() }), kept("", "t"));
-        assert_eq!(found(Auth { identity_token: text("t"), ..Auth::default() }), None);
-        assert_eq!(found(Auth { auth: text("*"), ..Auth::default() }), None);
+        assert_eq!(
+            found(Auth {
+                auth: text("dTpwOnE="),
+                ..Auth::default()
+            }),
+            kept("u", "p:q")
+        );
+        assert_eq!(
+            found(Auth {
+                registry_token: text("t"),
+                ..Auth::default()
+            }),
+            kept("", "t")
+        );
+        assert_eq!(
+            found(Auth {
+                identity_token: text("t"),
+                ..Auth::default()
+            }),
+            None
+        );
+        assert_eq!(
+            found(Auth {
+                auth: text("*"),
+                ..Auth::default()
+            }),
+            None
+        );
         assert_eq!(found(Auth::default()), None);
     }
 

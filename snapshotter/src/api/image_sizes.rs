@@ -1,7 +1,8 @@
 //! The size of lazy images for kubelet.
 //!
-//! containerd reports the sizes in the manifest. kubelet's image collection would credit an unread image with all of that, free nothing and
-//! stop. A lazy image's size here is that of its snapshots and its cached chunks; what several share is divided among them.
+//! containerd reports the sizes in the manifest. kubelet's image collection would credit an unread image with all of
+//! that, free nothing and stop. A lazy image's size here is that of its snapshots and its cached chunks; what several
+//! share is divided among them.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -44,7 +45,11 @@ pub(crate) struct ImageSizes {
 
 impl ImageSizes {
     pub(crate) fn new(sources: Sources, snapshots: Snapshots) -> Self {
-        Self { sources, snapshots, last: Mutex::default() }
+        Self {
+            sources,
+            snapshots,
+            last: Mutex::default(),
+        }
     }
 
     pub(super) fn last(&self) -> Arc<Table> {
@@ -69,7 +74,10 @@ impl ImageSizes {
         let parts = blocking::spawn(move || parts(&sources, layers)).await;
         let (images, mut sizes) = parts.map_err(|error| SnapshotError::Task(error.to_string()))??;
         let mut users: HashMap<&Part, u64> = HashMap::new();
-        images.values().flatten().for_each(|part| *users.entry(part).or_default() += 1);
+        images
+            .values()
+            .flatten()
+            .for_each(|part| *users.entry(part).or_default() += 1);
         for &part in users.keys() {
             if let Part::Snapshot(key) = part {
                 // It may have been removed meanwhile.
@@ -97,7 +105,9 @@ type Parts = (HashMap<String, BTreeSet<Part>>, HashMap<Part, u64>);
 /// Returns the parts of each image, given its chain IDs, and the sizes of the blobs. Blocks.
 fn parts(sources: &Sources, layers: HashMap<String, BTreeSet<String>>) -> Result<Parts, SnapshotError> {
     let (records, mut by_chain) = (sources.meta.list()?, HashMap::<_, Vec<_>>::new());
-    records.iter().for_each(|(key, record)| by_chain.entry(chain_id(key, record)).or_default().push((key, record)));
+    records
+        .iter()
+        .for_each(|(key, record)| by_chain.entry(chain_id(key, record)).or_default().push((key, record)));
     let (mut images, mut sizes) = Parts::default();
     'images: for (id, chains) in layers {
         let (mut parts, mut blobs) = (BTreeSet::new(), Vec::new());
@@ -106,7 +116,10 @@ fn parts(sources: &Sources, layers: HashMap<String, BTreeSet<String>>) -> Result
                 (Some(blob), _) => {
                     blobs.push(blob);
                     parts.insert(Part::Downloaded(record.id));
-                    sizes.insert(Part::Downloaded(record.id), downloaded_usage(&sources.layout, record)?.size);
+                    sizes.insert(
+                        Part::Downloaded(record.id),
+                        downloaded_usage(&sources.layout, record)?.size,
+                    );
                 }
                 // It was loaded from an archive, so containerd has all that the manifest lists.
                 (None, Some(instance)) if instance.image.is_none() => continue 'images,
@@ -117,7 +130,9 @@ fn parts(sources: &Sources, layers: HashMap<String, BTreeSet<String>>) -> Result
             }
         }
         for blob in blobs {
-            sizes.entry(Part::Blob(blob.clone())).or_insert_with(|| sources.cache.usage(&blob).size);
+            sizes
+                .entry(Part::Blob(blob.clone()))
+                .or_insert_with(|| sources.cache.usage(&blob).size);
             parts.insert(Part::Blob(blob));
         }
         images.insert(id, parts);
@@ -125,11 +140,14 @@ fn parts(sources: &Sources, layers: HashMap<String, BTreeSet<String>>) -> Result
     Ok((images, sizes))
 }
 
-/// Replaces the sizes in the gRPC messages of a response, and keeps all other fields. `None` if it is compressed or malformed.
+/// Replaces the sizes in the gRPC messages of a response, and keeps all other fields. `None` if it is compressed or
+/// malformed.
 pub(super) fn correct(mut frames: &[u8], sizes: &Table) -> Option<Vec<u8>> {
     let mut corrected = Vec::new();
     while !frames.is_empty() {
-        let ([0, length @ ..], rest) = frames.split_first_chunk::<5>()? else { return None };
+        let ([0, length @ ..], rest) = frames.split_first_chunk::<5>()? else {
+            return None;
+        };
         let (mut fields, rest) = rest.split_at_checked(usize::try_from(u32::from_be_bytes(*length)).ok()?)?;
         let mut message = Vec::new();
         while !fields.is_empty() {
@@ -180,8 +198,15 @@ mod tests {
     #[test]
     fn only_sizes_of_lazy_images_change() {
         let list = |lazy| {
-            let images = [("lazy", lazy), ("plain", 900)].map(|(id, size)| Whole { id: id.into(), size, pinned: true });
-            List { images: images.into(), future: "kept".into() }
+            let images = [("lazy", lazy), ("plain", 900)].map(|(id, size)| Whole {
+                id: id.into(),
+                size,
+                pinned: true,
+            });
+            List {
+                images: images.into(),
+                future: "kept".into(),
+            }
         };
         let message = list(900).encode_to_vec();
         let frame = [&[0][..], &u32::try_from(message.len()).unwrap().to_be_bytes(), &message].concat();

@@ -43,7 +43,9 @@ pub(super) fn list(sources: &Sources, mut names: HashMap<u64, BTreeSet<Name>>) -
     // Each eStargz layer has a bootstrap, but only the topmost is the image of a name.
     let (mut covered, all_names) = (BTreeSet::new(), names.clone());
     for record in records.values() {
-        let Some(below) = records.get(&record.parent) else { continue };
+        let Some(below) = records.get(&record.parent) else {
+            continue;
+        };
         covered.insert(below.id);
         if let Some((below, above)) = names.get_mut(&below.id).zip(all_names.get(&record.id)) {
             below.retain(|name| !above.contains(name));
@@ -59,15 +61,27 @@ pub(super) fn list(sources: &Sources, mut names: HashMap<u64, BTreeSet<Name>>) -
         if covered.contains(&id) && known.is_empty() && instance.is_none() {
             continue;
         }
-        let (mut names, mut digests) =
-            (BTreeSet::new(), BTreeSet::from_iter(labels.get(labels::MANIFEST_DIGEST).cloned()));
+        let (mut names, mut digests) = (
+            BTreeSet::new(),
+            BTreeSet::from_iter(labels.get(labels::MANIFEST_DIGEST).cloned()),
+        );
         for Name { name, digest } in known {
             digests.insert(digest);
             // CRI also names each image by the digest of its configuration.
-            if name.starts_with("sha256:") { &mut digests } else { &mut names }.insert(name);
+            if name.starts_with("sha256:") {
+                &mut digests
+            } else {
+                &mut names
+            }
+            .insert(name);
         }
         if names.is_empty() {
-            names.extend([labels::IMAGE_REF, labels::STARGZ_REF].iter().find_map(|key| labels.get(*key)).cloned());
+            names.extend(
+                [labels::IMAGE_REF, labels::STARGZ_REF]
+                    .iter()
+                    .find_map(|key| labels.get(*key))
+                    .cloned(),
+            );
         }
         let blobs = match instance {
             Some(instance) => instance.blobs,
@@ -76,10 +90,26 @@ pub(super) fn list(sources: &Sources, mut names: HashMap<u64, BTreeSet<Name>>) -
         };
         let mut blobs = BTreeSet::from_iter(blobs.unwrap_or_default());
         if labels::content(&labels) == Content::Bootstrap {
-            blobs.extend(labels.get(labels::LAYER_DIGEST).and_then(|id| id.strip_prefix("sha256:")).map(str::to_owned));
+            blobs.extend(
+                labels
+                    .get(labels::LAYER_DIGEST)
+                    .and_then(|id| id.strip_prefix("sha256:"))
+                    .map(str::to_owned),
+            );
         }
-        images.push(Image { id, names, digests, blobs, containers });
+        images.push(Image {
+            id,
+            names,
+            digests,
+            blobs,
+            containers,
+        });
     }
     let (root, cache) = (layout.root().to_owned(), sources.cache.directory().to_owned());
-    Ok(Inventory { root, cache, limits: sources.daemons.caches().limits(), images })
+    Ok(Inventory {
+        root,
+        cache,
+        limits: sources.daemons.caches().limits(),
+        images,
+    })
 }

@@ -62,17 +62,27 @@ impl Default for Metrics {
     fn default() -> Self {
         let durations: Family<_, _> = Family::new_with_constructor(|| Histogram::new(BOUNDS));
         // Every series exists from the first scrape on.
-        for operation in [Operation::Prepare, Operation::Mounts, Operation::Remove, Operation::Cleanup] {
+        for operation in [
+            Operation::Prepare,
+            Operation::Mounts,
+            Operation::Remove,
+            Operation::Cleanup,
+        ] {
             drop(durations.get_or_create(&operation.label()));
         }
-        Self { started: Instant::now(), durations: AssertUnwindSafe(durations) }
+        Self {
+            started: Instant::now(),
+            durations: AssertUnwindSafe(durations),
+        }
     }
 }
 
 impl Metrics {
     /// Records the duration of an operation.
     pub fn took(&self, operation: Operation, duration: Duration) {
-        self.durations.get_or_create(&operation.label()).observe(duration.as_secs_f64() * 1_000.0);
+        self.durations
+            .get_or_create(&operation.label())
+            .observe(duration.as_secs_f64() * 1_000.0);
     }
 
     /// Returns all metrics as OpenMetrics text.
@@ -92,14 +102,26 @@ impl Metrics {
     ) -> String {
         let mut registry = Registry::default();
         let help = "Duration of snapshot operations, in milliseconds";
-        registry.register("snapshotter_snapshot_operation_elapsed_milliseconds", help, self.durations.clone());
+        registry.register(
+            "snapshotter_snapshot_operation_elapsed_milliseconds",
+            help,
+            self.durations.clone(),
+        );
         let running = daemons.iter().filter(|daemon| daemon.pid.is_some()).count();
         let images: usize = daemons.iter().map(|daemon| daemon.images.len()).sum();
         for (name, help, value) in [
             ("nydusd_counts", "Running nydusd processes", running as u64),
             ("nydusd_images", "Mounted images", images as u64),
-            ("snapshotter_cache_usage_kilobytes", "Disk usage of the chunk cache", cache.total() / 1024),
-            ("snapshotter_memory_usage_kilobytes", "Resident memory", process.memory_kb),
+            (
+                "snapshotter_cache_usage_kilobytes",
+                "Disk usage of the chunk cache",
+                cache.total() / 1024,
+            ),
+            (
+                "snapshotter_memory_usage_kilobytes",
+                "Resident memory",
+                process.memory_kb,
+            ),
             ("snapshotter_thread_counts", "Threads", process.threads),
             ("snapshotter_fd_counts", "Open descriptors", process.descriptors),
         ] {
@@ -109,14 +131,24 @@ impl Metrics {
         registry.register("snapshotter_run_time_seconds", "Time since the start", uptime);
         // The encoder appends `_total` to the names of counters.
         let (deleted, failed) = cache.counts();
-        registry.register("snapshotter_cache_blobs_deleted", "Cache files deleted", ConstCounter::new(deleted));
+        registry.register(
+            "snapshotter_cache_blobs_deleted",
+            "Cache files deleted",
+            ConstCounter::new(deleted),
+        );
         let help = "Cache files that could not be deleted";
-        registry.register("snapshotter_cache_blob_deletion_errors", help, ConstCounter::new(failed));
+        registry.register(
+            "snapshotter_cache_blob_deletion_errors",
+            help,
+            ConstCounter::new(failed),
+        );
         let memory = Family::<_, Gauge>::default();
         for daemon in daemons {
             let Some(pid) = daemon.pid else { continue };
             let resident = Usage::of(&pid.to_string()).memory_kb.cast_signed();
-            memory.get_or_create(&[("daemon_id", daemon.name.clone())]).set(resident);
+            memory
+                .get_or_create(&[("daemon_id", daemon.name.clone())])
+                .set(resident);
         }
         registry.register("nydusd_rss_kilobytes", "Resident memory of each nydusd", memory);
         register_cache(&mut registry, counters);
@@ -126,21 +158,44 @@ impl Metrics {
         let blocked = Family::<_, Gauge>::default();
         for (image, state) in complete {
             let labels = [("image", label(image))];
-            gauges.get_or_create(&labels).set((*state == Completeness::Complete).into());
-            blocked.get_or_create(&labels).set((*state == Completeness::Blocked).into());
+            gauges
+                .get_or_create(&labels)
+                .set((*state == Completeness::Complete).into());
+            blocked
+                .get_or_create(&labels)
+                .set((*state == Completeness::Blocked).into());
         }
-        registry.register("nydusd_image_cannot_complete", "1 if the completion of an image in use has failed", blocked);
-        registry.register("nydusd_image_complete", "1 if the node's cache has all of a mounted image", gauges);
+        registry.register(
+            "nydusd_image_cannot_complete",
+            "1 if the completion of an image in use has failed",
+            blocked,
+        );
+        registry.register(
+            "nydusd_image_complete",
+            "1 if the node's cache has all of a mounted image",
+            gauges,
+        );
         let failed = Family::<_, Counter>::default();
-        for FailedReads { image, cause, count, .. } in failures {
-            failed.get_or_create(&[("image", label(image)), ("cause", label(cause))]).inc_by(*count);
+        for FailedReads {
+            image, cause, count, ..
+        } in failures
+        {
+            failed
+                .get_or_create(&[("image", label(image)), ("cause", label(cause))])
+                .inc_by(*count);
         }
-        registry.register("nydusd_failed_reads", "Reads that gave a container an I/O error", failed);
+        registry.register(
+            "nydusd_failed_reads",
+            "Reads that gave a container an I/O error",
+            failed,
+        );
 
         let mut text = String::new();
         encode(&mut text, &registry).expect("writing to a string cannot fail");
         // The encoder writes `le="5.0"`, which Prometheus 2 stores as a different series than `le="5"`.
-        BOUNDS.iter().fold(text, |text, bound| text.replace(&format!("le=\"{bound}.0\""), &format!("le=\"{bound}\"")))
+        BOUNDS.iter().fold(text, |text, bound| {
+            text.replace(&format!("le=\"{bound}.0\""), &format!("le=\"{bound}\""))
+        })
     }
 }
 
@@ -148,16 +203,32 @@ fn register_cache(registry: &mut Registry, reports: &[(String, FullCacheReport)]
     let mut register = |name: &str, help: &str, value: fn(&DirectoryReport) -> u64| {
         let family = Family::<_, Counter>::default();
         for (daemon, report) in reports {
-            family.get_or_create(&[("daemon_id", daemon.clone())]).inc_by(report.directories.iter().map(value).sum());
+            family
+                .get_or_create(&[("daemon_id", daemon.clone())])
+                .inc_by(report.directories.iter().map(value).sum());
         }
         registry.register(name, help, family);
     };
-    register("nydusd_cache_evicted_bytes", "Disk space freed by eviction and pruning", |dir| dir.evicted_bytes);
-    register("nydusd_cache_refetched_bytes", "Data fetched again after its eviction", |dir| dir.refetched_bytes);
-    register("nydusd_cache_uncached_bytes", "Data fetched but not cached, for lack of room", |dir| dir.uncached_bytes);
+    register(
+        "nydusd_cache_evicted_bytes",
+        "Disk space freed by eviction and pruning",
+        |dir| dir.evicted_bytes,
+    );
+    register(
+        "nydusd_cache_refetched_bytes",
+        "Data fetched again after its eviction",
+        |dir| dir.refetched_bytes,
+    );
+    register(
+        "nydusd_cache_uncached_bytes",
+        "Data fetched but not cached, for lack of room",
+        |dir| dir.uncached_bytes,
+    );
     let reused = Family::<_, Counter>::default();
     for (daemon, report) in reports {
-        reused.get_or_create(&[("daemon_id", daemon.clone())]).inc_by(report.reused_bytes);
+        reused
+            .get_or_create(&[("daemon_id", daemon.clone())])
+            .inc_by(report.reused_bytes);
     }
     registry.register(
         "nydusd_cache_reused_bytes",
@@ -166,7 +237,11 @@ fn register_cache(registry: &mut Registry, reports: &[(String, FullCacheReport)]
     );
     let directories = reports.iter().flat_map(|(_, report)| &report.directories);
     if let Some(quota) = directories.filter_map(|directory| directory.limits.quota).min() {
-        registry.register("nydusd_cache_quota_bytes", "Quota of the node's chunk cache", ConstGauge::new(quota));
+        registry.register(
+            "nydusd_cache_quota_bytes",
+            "Quota of the node's chunk cache",
+            ConstGauge::new(quota),
+        );
     }
 }
 
@@ -190,7 +265,11 @@ impl Usage {
             rest.split_ascii_whitespace().next()?.parse().ok()
         };
         let descriptors = std::fs::read_dir(format!("/proc/{process}/fd")).map_or(0, |entries| entries.count() as u64);
-        Self { memory_kb: field("VmRSS:").unwrap_or(0), threads: field("Threads:").unwrap_or(0), descriptors }
+        Self {
+            memory_kb: field("VmRSS:").unwrap_or(0),
+            threads: field("Threads:").unwrap_or(0),
+            descriptors,
+        }
     }
 }
 
@@ -204,7 +283,13 @@ mod tests {
         metrics.took(Operation::Mounts, Duration::from_millis(7));
         metrics.took(Operation::Mounts, Duration::from_secs(60));
         let (pid, path) = (Some(std::process::id().cast_signed()), std::path::PathBuf::new());
-        let daemon = Report { name: "shared".into(), pid, socket: path.clone(), mountpoint: path, images: vec![1, 2] };
+        let daemon = Report {
+            name: "shared".into(),
+            pid,
+            socket: path.clone(),
+            mountpoint: path,
+            images: vec![1, 2],
+        };
         let text = metrics.text(&[daemon], &Cache::new("/nonexistent".into(), true), Usage::of("self"));
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             let (name, value) = line.rsplit_once(' ').expect("two words");
@@ -223,10 +308,17 @@ mod tests {
         }
         let bucket = |le: &str| {
             let name = format!("_bucket{{le=\"{le}\",snapshot_operation=\"MOUNTS\"}} ");
-            text.lines().find_map(|line| line.split_once(&name).map(|(_, value)| value.to_owned())).expect("there")
+            text.lines()
+                .find_map(|line| line.split_once(&name).map(|(_, value)| value.to_owned()))
+                .expect("there")
         };
         assert_eq!(
-            (bucket("5").as_str(), bucket("10").as_str(), bucket("20000").as_str(), bucket("+Inf").as_str()),
+            (
+                bucket("5").as_str(),
+                bucket("10").as_str(),
+                bucket("20000").as_str(),
+                bucket("+Inf").as_str()
+            ),
             ("0", "1", "1", "2")
         );
     }

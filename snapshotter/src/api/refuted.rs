@@ -1,4 +1,5 @@
-//! Names the containers of an image that the mirror has made from a peer's false checksums. The mirror knows no containers.
+//! Names the containers of an image that the mirror has made from a peer's false checksums. The mirror knows no
+//! containers.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
@@ -25,9 +26,16 @@ pub(crate) async fn watch(sources: Sources, events: Option<(PathBuf, String)>) {
         tokio::time::sleep(POLL_INTERVAL).await;
         let found = check(&sources, &mut mirrors).await;
         let found = found.inspect_err(|error| {
-            tracing::debug!(error = text::report(&**error), "could not ask the mirror about its images");
+            tracing::debug!(
+                error = text::report(&**error),
+                "could not ask the mirror about its images"
+            );
         });
-        for (image, containers) in found.unwrap_or_default().into_iter().filter(|both| told.insert(both.clone())) {
+        for (image, containers) in found
+            .unwrap_or_default()
+            .into_iter()
+            .filter(|both| told.insert(both.clone()))
+        {
             tracing::error!(
                 image,
                 ?containers,
@@ -50,13 +58,23 @@ pub(crate) async fn watch(sources: Sources, events: Option<(PathBuf, String)>) {
 async fn check(sources: &Sources, mirrors: &mut HashMap<String, Client>) -> anyhow::Result<Vec<(String, Vec<String>)>> {
     let meta = sources.meta.clone();
     let instances = blocking::spawn(move || meta.instances()).await??;
-    let names = instances.iter().filter_map(|instance| instance.image.as_ref()?.parse::<Reference>().ok());
-    let is_local = |host: &str| ["127.0.0.1:", "localhost:", "[::1]:"].iter().any(|local| host.starts_with(local));
+    let names = instances
+        .iter()
+        .filter_map(|instance| instance.image.as_ref()?.parse::<Reference>().ok());
+    let is_local = |host: &str| {
+        ["127.0.0.1:", "localhost:", "[::1]:"]
+            .iter()
+            .any(|local| host.starts_with(local))
+    };
     let is_made = |name: &Reference| {
         is_local(name.host()) && ["hf/", "model/"].iter().any(|kind| name.repository().starts_with(kind))
     };
     let mut layers = BTreeSet::new();
-    for host in names.filter(is_made).map(|name| name.host().to_owned()).collect::<BTreeSet<_>>() {
+    for host in names
+        .filter(is_made)
+        .map(|name| name.host().to_owned())
+        .collect::<BTreeSet<_>>()
+    {
         if !mirrors.contains_key(&host) {
             let options = ClientOptions {
                 scheme: Scheme::Http,
@@ -68,7 +86,12 @@ async fn check(sources: &Sources, mirrors: &mut HashMap<String, Client>) -> anyh
         }
         let client = &mirrors[&host];
         let response = client
-            .call(&Call::new(axum::http::Method::GET, client.url("v2/_refuted").await?, "", Access::Pull))
+            .call(&Call::new(
+                axum::http::Method::GET,
+                client.url("v2/_refuted").await?,
+                "",
+                Access::Pull,
+            ))
             .await?;
         if response.status().is_success() {
             layers.extend(serde_json::from_slice::<Vec<String>>(
@@ -82,5 +105,7 @@ async fn check(sources: &Sources, mirrors: &mut HashMap<String, Client>) -> anyh
     let (names, sources) = (sources.daemons.repositories().names().await, sources.clone());
     let images = blocking::spawn(move || images::list(&sources, names)).await??.images;
     let refuted = images.into_iter().filter(|image| !image.blobs.is_disjoint(&layers));
-    Ok(refuted.map(|image| (image.names.first().cloned().unwrap_or_default(), image.containers)).collect())
+    Ok(refuted
+        .map(|image| (image.names.first().cloned().unwrap_or_default(), image.containers))
+        .collect())
 }

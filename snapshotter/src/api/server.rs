@@ -44,10 +44,17 @@ pub struct SocketOwner {
 
 /// Listens on `path`. Creates its directory and replaces a stale socket.
 pub async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindError> {
-    let failed = |source| BindError::Io { path: path.to_path_buf(), source };
+    let failed = |source| BindError::Io {
+        path: path.to_path_buf(),
+        source,
+    };
     if let Some(directory) = path.parent() {
         // Searchable for the `uid` and `gid` of the socket, and writable only by the owner regardless of the umask.
-        fs::DirBuilder::new().recursive(true).mode(0o755).create(directory).map_err(failed)?;
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o755)
+            .create(directory)
+            .map_err(failed)?;
     }
     let started = Instant::now();
     loop {
@@ -66,7 +73,9 @@ pub async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindE
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let listener = nydus_host::private::listen(path).and_then(UnixListener::from_std).map_err(failed)?;
+    let listener = nydus_host::private::listen(path)
+        .and_then(UnixListener::from_std)
+        .map_err(failed)?;
     // A client can have directories mounted as root, so only the owner may connect, regardless of the umask.
     fs::set_permissions(path, fs::Permissions::from_mode(0o700)).map_err(failed)?;
     if owner != SocketOwner::default() {
@@ -90,7 +99,11 @@ pub fn activated_listener(
     let mut others = Vec::new();
     for socket in sockets {
         let at = path_of(&socket)?.unwrap_or_default();
-        if at == path || at.canonicalize().is_ok_and(|at| path.canonicalize().is_ok_and(|path| path == at)) {
+        if at == path
+            || at
+                .canonicalize()
+                .is_ok_and(|at| path.canonicalize().is_ok_and(|path| path == at))
+        {
             socket.set_nonblocking(true)?;
             return UnixListener::from_std(socket).map(Some);
         }
@@ -115,9 +128,21 @@ pub(crate) async fn serve_metrics(listener: TcpListener, address: String, router
     /// Longer than Prometheus waits for a scrape.
     const SILENCE: Duration = Duration::from_secs(60);
     let name = address.rsplit_once(':').map(|(name, _)| name.to_owned());
-    let hosts = AllowedHosts { key: KEY, names: name.into_iter().collect() };
-    let server = HttpServer { key: KEY, local: Share::MONITORING, remote: Share::MONITORING, silence: SILENCE, hosts };
-    if let Err(error) = server.serve(listener, |stream| stream, router, CancellationToken::new()).await {
+    let hosts = AllowedHosts {
+        key: KEY,
+        names: name.into_iter().collect(),
+    };
+    let server = HttpServer {
+        key: KEY,
+        local: Share::MONITORING,
+        remote: Share::MONITORING,
+        silence: SILENCE,
+        hosts,
+    };
+    if let Err(error) = server
+        .serve(listener, |stream| stream, router, CancellationToken::new())
+        .await
+    {
         tracing::error!(%error, "the listener of {KEY} failed; restart the snapshotter");
     }
 }
@@ -127,8 +152,12 @@ pub(crate) async fn serve_metrics(listener: TcpListener, address: String, router
 /// # Errors
 /// If the address is invalid or unavailable.
 pub async fn bind_tcp(address: &str) -> io::Result<TcpListener> {
-    let Some(port) = address.strip_prefix(':') else { return TcpListener::bind(address).await };
-    let port: u16 = port.parse().map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "invalid port number"))?;
+    let Some(port) = address.strip_prefix(':') else {
+        return TcpListener::bind(address).await;
+    };
+    let port: u16 = port
+        .parse()
+        .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "invalid port number"))?;
     // An IPv6 socket usually accepts IPv4 too. Without IPv6, fall back to IPv4.
     match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
@@ -148,7 +177,11 @@ mod tests {
 
         let listener = bind_tcp("127.0.0.1:0").await.expect("bound");
         let address = listener.local_addr().expect("it listens");
-        tokio::spawn(serve_metrics(listener, "node.lan:0".into(), axum::Router::new().fallback(async || "numbers")));
+        tokio::spawn(serve_metrics(
+            listener,
+            "node.lan:0".into(),
+            axum::Router::new().fallback(async || "numbers"),
+        ));
         for (name, expected) in [("node.lan", "numbers"), ("page.example", "`metrics.address`")] {
             let mut caller = tokio::net::TcpStream::connect(address).await.expect("reached");
             let request = format!("GET / HTTP/1.0\r\nHost: {name}:{}\r\n\r\n", address.port());
@@ -163,7 +196,9 @@ mod tests {
     async fn bare_port_binds_all_addresses() {
         let listener = bind_tcp(":0").await.expect("bound");
         let port = listener.local_addr().expect("it listens").port();
-        tokio::net::TcpStream::connect(("127.0.0.1", port)).await.expect("reached by IPv4");
+        tokio::net::TcpStream::connect(("127.0.0.1", port))
+            .await
+            .expect("reached by IPv4");
         bind_tcp(&format!(":{port}")).await.expect_err("it is taken");
         bind_tcp(":http").await.expect_err("no number");
         bind_tcp("127.0.0.1:0").await.expect("bound");
@@ -188,11 +223,17 @@ mod tests {
         drop(bind(&path, SocketOwner::default()).await.expect("bound"));
         assert!(path.exists(), "a dropped listener leaves its file");
         let live = bind(&path, SocketOwner::default()).await.expect("bound again");
-        assert!(matches!(bind(&path, SocketOwner::default()).await, Err(BindError::Taken(_))));
+        assert!(matches!(
+            bind(&path, SocketOwner::default()).await,
+            Err(BindError::Taken(_))
+        ));
         drop(live);
         let file = dir.path().join("file");
         fs::write(&file, "precious").expect("written");
-        assert!(matches!(bind(&file, SocketOwner::default()).await, Err(BindError::NotASocket(_))));
+        assert!(matches!(
+            bind(&file, SocketOwner::default()).await,
+            Err(BindError::NotASocket(_))
+        ));
         assert_eq!(fs::read_to_string(&file).expect("still there"), "precious");
     }
 }

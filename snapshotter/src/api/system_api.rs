@@ -1,4 +1,5 @@
-//! The HTTP endpoints: metrics over TCP, the system API over a Unix socket, and the backends of images for nydusd over a root-only socket.
+//! The HTTP endpoints: metrics over TCP, the system API over a Unix socket, and the backends of images for nydusd over
+//! a root-only socket.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -40,10 +41,13 @@ pub struct Sources {
 
 /// Serves `GET /v1/metrics`.
 pub fn metrics(sources: Sources) -> Router {
-    Router::new().route("/v1/metrics", get(show_metrics)).with_state(sources)
+    Router::new()
+        .route("/v1/metrics", get(show_metrics))
+        .with_state(sources)
 }
 
-/// Serves `GET /api/v1/daemons`, `PUT /api/v1/daemons/upgrade`, `GET /api/v1/images` and the metrics. The rest of upstream's API returns 501.
+/// Serves `GET /api/v1/daemons`, `PUT /api/v1/daemons/upgrade`, `GET /api/v1/images` and the metrics. The rest of
+/// upstream's API returns 501.
 pub fn system(sources: Sources) -> Router {
     Router::new()
         .route("/api/v1/daemons", get(show_daemons))
@@ -54,8 +58,8 @@ pub fn system(sources: Sources) -> Router {
         .with_state(sources)
 }
 
-/// Serves `GET /api/v1/daemons/ID/backend` and the routes below it. The responses contain credentials, so this must not use the system
-/// API's socket, which other users may own.
+/// Serves `GET /api/v1/daemons/ID/backend` and the routes below it. The responses contain credentials, so this must not
+/// use the system API's socket, which other users may own.
 pub fn private(daemons: Daemons) -> Router {
     Router::new()
         .route("/api/v1/daemons/{id}/backend", get(show_backend))
@@ -65,13 +69,17 @@ pub fn private(daemons: Daemons) -> Router {
         .with_state(daemons)
 }
 
-/// Serves the routes of [`private`], the jobs, the daemons and the images: `nydusctl` and `doctor` need them also where the system API is disabled.
+/// Serves the routes of [`private`], the jobs, the daemons and the images: `nydusctl` and `doctor` need them also where
+/// the system API is disabled.
 pub(crate) fn own(sources: Sources) -> Router {
     let private = private(sources.daemons.clone());
     Router::new()
         .route("/api/v1/daemons", get(show_daemons))
         .route("/api/v1/images", get(show_images))
-        .route(nydus_control::jobs::ROUTE, get(async || axum::Json(jobs::JOBS.report())))
+        .route(
+            nydus_control::jobs::ROUTE,
+            get(async || axum::Json(jobs::JOBS.report())),
+        )
         .with_state(sources)
         .merge(private)
 }
@@ -119,7 +127,12 @@ async fn show_credential(
     Path(id): Path<String>,
     Query(query): Query<CredentialQuery>,
 ) -> Response {
-    image_response(daemons.credentials().credential(id, query.mountpoint, query.repository, query.refused).await)
+    image_response(
+        daemons
+            .credentials()
+            .credential(id, query.mountpoint, query.repository, query.refused)
+            .await,
+    )
 }
 
 #[derive(Deserialize)]
@@ -133,7 +146,12 @@ async fn show_candidates(
     Path(id): Path<String>,
     Query(query): Query<CandidatesQuery>,
 ) -> Response {
-    image_response(daemons.credentials().candidates_at(id, query.mountpoint, query.repository).await)
+    image_response(
+        daemons
+            .credentials()
+            .candidates_at(id, query.mountpoint, query.repository)
+            .await,
+    )
 }
 
 fn image_response(result: Result<Option<Value>, SnapshotError>) -> Response {
@@ -168,13 +186,19 @@ async fn upgrade(State(sources): State<Sources>, body: Bytes) -> Response {
 }
 
 async fn show_metrics(State(sources): State<Sources>) -> Response {
-    let (counters, failures) =
-        tokio::join!(cache::all_counters(sources.daemons.report()), failures::failed_reads(&sources.daemons));
+    let (counters, failures) = tokio::join!(
+        cache::all_counters(sources.daemons.report()),
+        failures::failed_reads(&sources.daemons)
+    );
     let text = blocking::spawn(move || {
-        let complete = sources.daemons.caches().completeness(&counters).unwrap_or_else(|error| {
-            tracing::warn!(error = error.full_text(), "cannot name the complete images");
-            Default::default()
-        });
+        let complete = sources
+            .daemons
+            .caches()
+            .completeness(&counters)
+            .unwrap_or_else(|error| {
+                tracing::warn!(error = error.full_text(), "cannot name the complete images");
+                Default::default()
+            });
         sources.metrics.text_with(
             &sources.daemons.report(),
             &counters,
@@ -205,7 +229,12 @@ fn daemons(sources: &Sources) -> Value {
             .images
             .iter()
             .map(|image| {
-                let reference = sources.meta.instance(*image).ok().flatten().and_then(|instance| instance.image);
+                let reference = sources
+                    .meta
+                    .instance(*image)
+                    .ok()
+                    .flatten()
+                    .and_then(|instance| instance.image);
                 let about = json!({
                     "snapshot_id": image.to_string(),
                     "snapshot_dir": sources.layout.snapshot(*image),
@@ -237,7 +266,10 @@ fn unknown_route(uri: &Uri) -> Response {
     if known {
         return error_response(StatusCode::NOT_IMPLEMENTED, "this call is not supported yet");
     }
-    error_response(StatusCode::NOT_FOUND, "unknown route; GET /api/v1/daemons lists the daemons")
+    error_response(
+        StatusCode::NOT_FOUND,
+        "unknown route; GET /api/v1/daemons lists the daemons",
+    )
 }
 
 fn error_response(status: StatusCode, message: &str) -> Response {

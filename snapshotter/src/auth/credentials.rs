@@ -1,8 +1,8 @@
 //! Resolves the credential for a registry.
 //!
-//! The sources, in order, are the labels of the pull, kubelet's pull secrets ([`super::keychain`]) and Docker's configuration. Without a
-//! match, access is anonymous. If the registry rejects a credential, nydusd requests one that was not rejected yet, so a mount need not
-//! wait for a slow credential helper.
+//! The sources, in order, are the labels of the pull, kubelet's pull secrets ([`super::keychain`]) and Docker's
+//! configuration. Without a match, access is anonymous. If the registry rejects a credential, nydusd requests one that
+//! was not rejected yet, so a mount need not wait for a slow credential helper.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -48,7 +48,10 @@ impl From<&PullSecret> for ResolvedCredential {
         if user.is_empty() {
             Self::Token(secret.clone())
         } else {
-            Self::Basic { user: user.clone(), password: secret.clone() }
+            Self::Basic {
+                user: user.clone(),
+                password: secret.clone(),
+            }
         }
     }
 }
@@ -57,14 +60,19 @@ impl From<ResolvedCredential> for PullSecret {
     fn from(credential: ResolvedCredential) -> Self {
         match credential {
             ResolvedCredential::Basic { user, password } => Self { user, secret: password },
-            ResolvedCredential::Token(secret) => Self { user: String::new(), secret },
+            ResolvedCredential::Token(secret) => Self {
+                user: String::new(),
+                secret,
+            },
         }
     }
 }
 
 /// Resolves the credential for a mount. A slow helper is waited for only after a rejection ([`super::search`]).
 pub(crate) fn find_for_mount(from_labels: Option<&PullSecret>, registry: &str) -> Option<ResolvedCredential> {
-    from_labels.map(ResolvedCredential::from).or_else(|| lookup_with_timeout(registry, LOOKUP_TIMEOUT, from_docker))
+    from_labels
+        .map(ResolvedCredential::from)
+        .or_else(|| lookup_with_timeout(registry, LOOKUP_TIMEOUT, from_docker))
 }
 
 /// Runs a lookup for `registry` with a timeout. Returns `None` at once while an earlier lookup is overdue.
@@ -108,12 +116,17 @@ pub(super) fn lookup_with_timeout(
     })
 }
 
-/// Returns the first credential that is not in `refused`: from `pulls` in order, then from Docker's current configuration.
+/// Returns the first credential that is not in `refused`: from `pulls` in order, then from Docker's current
+/// configuration.
 ///
 /// May block on a credential helper.
 pub fn find_other(pulls: &[PullSecret], registry: &str, refused: &[ResolvedCredential]) -> Option<ResolvedCredential> {
     let fresh = |found: &ResolvedCredential| !refused.contains(found);
-    pulls.iter().map(ResolvedCredential::from).find(fresh).or_else(|| from_docker(registry).filter(fresh))
+    pulls
+        .iter()
+        .map(ResolvedCredential::from)
+        .find(fresh)
+        .or_else(|| from_docker(registry).filter(fresh))
 }
 
 fn from_docker(registry: &str) -> Option<ResolvedCredential> {
@@ -125,13 +138,23 @@ pub(super) fn ask_docker(registry: &str) -> Answer {
         Ok(credential) => Answer::issued(Vec::from_iter(resolve(credential))),
         Err(error) => {
             tracing::warn!(registry, %error, "cannot read credentials from Docker's configuration");
-            Answer { found: Vec::new(), outlook: Outlook::Failing }
+            Answer {
+                found: Vec::new(),
+                outlook: Outlook::Failing,
+            }
         }
     };
     let path = std::env::var_os("PATH");
     let is_installed = |program: &String| find_program(program.as_ref(), None, path.as_deref()).is_some();
     let has_helper = docker_config::helpers::programs(registry).iter().any(is_installed);
-    if has_helper { answer } else { Answer { outlook: Outlook::Settled, ..answer } }
+    if has_helper {
+        answer
+    } else {
+        Answer {
+            outlook: Outlook::Settled,
+            ..answer
+        }
+    }
 }
 
 fn resolve(credential: Credential) -> Option<ResolvedCredential> {
@@ -139,7 +162,10 @@ fn resolve(credential: Credential) -> Option<ResolvedCredential> {
         Credential::Basic { user, password } => Some(ResolvedCredential::Basic { user, password }),
         Credential::Bearer(token) => Some(ResolvedCredential::Token(token)),
         // nydusd exchanges it for access tokens.
-        Credential::Identity(token) => Some(ResolvedCredential::Basic { user: IDENTITY.to_owned(), password: token }),
+        Credential::Identity(token) => Some(ResolvedCredential::Basic {
+            user: IDENTITY.to_owned(),
+            password: token,
+        }),
         Credential::Anonymous => None,
     }
 }
@@ -149,15 +175,27 @@ mod tests {
     use super::*;
 
     fn named(secret: &str) -> PullSecret {
-        PullSecret { user: "me".into(), secret: secret.into() }
+        PullSecret {
+            user: "me".into(),
+            secret: secret.into(),
+        }
     }
 
     #[test]
     fn labels_give_password_or_token() {
-        let expected = ResolvedCredential::Basic { user: "me".into(), password: "s".into() };
+        let expected = ResolvedCredential::Basic {
+            user: "me".into(),
+            password: "s".into(),
+        };
         assert_eq!(find_for_mount(Some(&named("s")), "r.example"), Some(expected));
-        let token = PullSecret { user: String::new(), secret: "t".into() };
-        assert_eq!(find_for_mount(Some(&token), "r.example"), Some(ResolvedCredential::Token("t".into())));
+        let token = PullSecret {
+            user: String::new(),
+            secret: "t".into(),
+        };
+        assert_eq!(
+            find_for_mount(Some(&token), "r.example"),
+            Some(ResolvedCredential::Token("t".into()))
+        );
     }
 
     #[test]
@@ -170,8 +208,15 @@ mod tests {
         let quick: fn(&str) -> Option<ResolvedCredential> = |_| Some(ResolvedCredential::Token("t".into()));
         let forever = Duration::from_secs(600);
         let hanging = lock(&RELEASE);
-        assert_eq!(lookup_with_timeout("hangs.example", Duration::from_millis(10), hangs), None);
-        assert_eq!(lookup_with_timeout("hangs.example", forever, hangs), None, "the next one does not wait at all");
+        assert_eq!(
+            lookup_with_timeout("hangs.example", Duration::from_millis(10), hangs),
+            None
+        );
+        assert_eq!(
+            lookup_with_timeout("hangs.example", forever, hangs),
+            None,
+            "the next one does not wait at all"
+        );
         assert_eq!(lookup_with_timeout("other.example", forever, quick), quick(""));
         drop(hanging);
         // After the helper has exited, lookups run again.
@@ -184,7 +229,10 @@ mod tests {
         let pulls = [named("new"), named("old")];
         let [new, old] = [ResolvedCredential::from(&pulls[0]), ResolvedCredential::from(&pulls[1])];
         assert_eq!(find_other(&pulls, "r.invalid", &[]), Some(new.clone()));
-        assert_eq!(find_other(&pulls, "r.invalid", std::slice::from_ref(&new)), Some(old.clone()));
+        assert_eq!(
+            find_other(&pulls, "r.invalid", std::slice::from_ref(&new)),
+            Some(old.clone())
+        );
         assert_eq!(find_other(&pulls, "r.invalid", &[new, old]), None);
     }
 }

@@ -1,12 +1,13 @@
 //! kubelet's pull secrets.
 //!
-//! kubelet sends them only to the image service, whose proxy offers them here ([`crate::api::image_service`]). A secret is stored only
-//! when its pull has succeeded, and then beside those of other pulls, so that no tenant takes another's away. They are kept in memory.
-//! After a restart a mounted image uses the credential in its configuration file and, if that is rejected, those recorded with its
-//! repositories (`repositories.rs`).
+//! kubelet sends them only to the image service, whose proxy offers them here ([`crate::api::image_service`]). A secret
+//! is stored only when its pull has succeeded, and then beside those of other pulls, so that no tenant takes another's
+//! away. They are kept in memory. After a restart a mounted image uses the credential in its configuration file and, if
+//! that is rejected, those recorded with its repositories (`repositories.rs`).
 //!
-//! A running pull's secret is used only once the registry has *accepted* it, which shows when containerd begins to unpack the image.
-//! But containerd does not say for which pull it unpacks. So a pull that meets one with another secret has its own checked first.
+//! A running pull's secret is used only once the registry has *accepted* it, which shows when containerd begins to
+//! unpack the image. But containerd does not say for which pull it unpacks. So a pull that meets one with another
+//! secret has its own checked first.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
@@ -55,7 +56,9 @@ impl Pulled {
 
     fn accepted(&self, image: &Reference) -> Option<PullSecret> {
         // Only the oldest can have been accepted without a check.
-        self.pulls_of(image).rfind(|pull| pull.is_accepted()).map(|pull| pull.secret.clone())
+        self.pulls_of(image)
+            .rfind(|pull| pull.is_accepted())
+            .map(|pull| pull.secret.clone())
     }
 }
 
@@ -102,7 +105,8 @@ impl Offer {
         self.pull.accept();
     }
 
-    /// Stores the secret, because its pull has succeeded. Returns whether that has changed the latest secret of its repository.
+    /// Stores the secret, because its pull has succeeded. Returns whether that has changed the latest secret of its
+    /// repository.
     pub(crate) fn confirm(&self) -> bool {
         let Pull { image, secret, .. } = &*self.pull;
         let is_new = self.keychain.stored(image).first() != Some(secret);
@@ -113,22 +117,28 @@ impl Offer {
 
 impl Drop for Offer {
     fn drop(&mut self) {
-        lock(&self.keychain.pulled).offered.retain(|pull| !Arc::ptr_eq(pull, &self.pull));
+        lock(&self.keychain.pulled)
+            .offered
+            .retain(|pull| !Arc::ptr_eq(pull, &self.pull));
     }
 }
 
 impl Keychain {
     /// Creates an empty keychain with these credential providers.
     pub fn with_providers(providers: Option<Providers>) -> Self {
-        Self { providers: providers.map(Arc::new), ..Self::default() }
+        Self {
+            providers: providers.map(Arc::new),
+            ..Self::default()
+        }
     }
 
     pub(crate) fn secrets(&self) -> &Arc<Secrets> {
         &self.secrets
     }
 
-    /// Returns the secrets to try after a rejection: the Secrets that replace a `rejected` one, that of the last pull, the latest that
-    /// kubelet has shown the registry for the same users, those of earlier `pulls` and of running ones, and the other Secrets.
+    /// Returns the secrets to try after a rejection: the Secrets that replace a `rejected` one, that of the last pull,
+    /// the latest that kubelet has shown the registry for the same users, those of earlier `pulls` and of running ones,
+    /// and the other Secrets.
     pub(crate) fn candidates(
         &self,
         image: &Reference,
@@ -141,9 +151,18 @@ impl Keychain {
         let (last, earlier) = own.split_at(own.len().min(1));
         let rotated = own.iter().filter_map(|old| pulled.by_user.get(&user_key(image, old)?));
         let accepted = pulled.offered.iter().filter(|pull| pull.is_accepted());
-        let running = accepted.filter(|pull| name_of(&pull.image) == name_of(image)).map(|pull| &pull.secret);
-        let mut all =
-            distinct(successors.iter().chain(last).chain(rotated).chain(earlier).chain(running).chain(&others));
+        let running = accepted
+            .filter(|pull| name_of(&pull.image) == name_of(image))
+            .map(|pull| &pull.secret);
+        let mut all = distinct(
+            successors
+                .iter()
+                .chain(last)
+                .chain(rotated)
+                .chain(earlier)
+                .chain(running)
+                .chain(&others),
+        );
         // Reading anonymously helps only where another tenant's secret has come into the way.
         if own.iter().all(|secret| *secret == PullSecret::ANONYMOUS) {
             all.retain(|secret| *secret != PullSecret::ANONYMOUS);
@@ -151,7 +170,8 @@ impl Keychain {
         all
     }
 
-    /// Asks the providers and Docker's configuration anew, and returns the first credential that is not `rejected`. Blocks.
+    /// Asks the providers and Docker's configuration anew, and returns the first credential that is not `rejected`.
+    /// Blocks.
     pub(super) fn fresh(
         &self,
         image: &Reference,
@@ -175,27 +195,40 @@ impl Keychain {
                 let key = format!("{name} {index} {}", provider.name);
                 let providers = providers.clone();
                 let name = name.clone();
-                lookups.push(Lookup { key, run: Arc::new(move || providers.renew(&provider, &name)) });
+                lookups.push(Lookup {
+                    key,
+                    run: Arc::new(move || providers.renew(&provider, &name)),
+                });
             }
         }
-        lookups.push(Lookup { key: registry.clone(), run: Arc::new(move || ask_docker(&registry)) });
+        lookups.push(Lookup {
+            key: registry.clone(),
+            run: Arc::new(move || ask_docker(&registry)),
+        });
         lookups
     }
 
     /// Blocks.
     pub(crate) fn unrenewable(&self) -> Unrenewable {
-        self.providers.as_deref().map(Providers::unrenewable).unwrap_or_default()
+        self.providers
+            .as_deref()
+            .map(Providers::unrenewable)
+            .unwrap_or_default()
     }
 
     /// Returns the credential providers' result for an image. Blocks while they run.
     pub fn provided(&self, image: &Reference) -> Option<ResolvedCredential> {
-        self.providers.as_ref()?.find(&format!("{}/{}", image.registry(), image.repository()))
+        self.providers
+            .as_ref()?
+            .find(&format!("{}/{}", image.registry(), image.repository()))
     }
 
     /// Like [`Self::provided`], but waits only as long as a mount may.
     pub(crate) fn provided_for_mount(&self, image: &Reference) -> Option<ResolvedCredential> {
         let (keychain, owned) = (self.clone(), image.clone());
-        lookup_with_timeout(image.registry(), LOOKUP_TIMEOUT, move |_: &str| keychain.provided(&owned))
+        lookup_with_timeout(image.registry(), LOOKUP_TIMEOUT, move |_: &str| {
+            keychain.provided(&owned)
+        })
     }
 
     /// Stores a secret as the latest of its repository.
@@ -213,18 +246,28 @@ impl Keychain {
 
     /// Announces a pull of `image`, with a secret that the registry has not accepted yet.
     pub(crate) fn offer(&self, namespace: &str, image: &Reference, secret: PullSecret) -> Offer {
-        let pull = Arc::new(Pull { image: image.clone(), secret, is_accepted: false.into() });
+        let pull = Arc::new(Pull {
+            image: image.clone(),
+            secret,
+            is_accepted: false.into(),
+        });
         lock(&self.pulled).offered.push(pull.clone());
-        Offer { keychain: self.clone(), pull, namespace: namespace.to_owned() }
+        Offer {
+            keychain: self.clone(),
+            pull,
+            namespace: namespace.to_owned(),
+        }
     }
 
     /// Returns the latest stored secret for the repository of `image`.
     pub fn find(&self, image: &Reference) -> Option<PullSecret> {
-        self.stored(image).into_iter().find(|secret| *secret != PullSecret::ANONYMOUS)
+        self.stored(image)
+            .into_iter()
+            .find(|secret| *secret != PullSecret::ANONYMOUS)
     }
 
-    /// Notes that containerd unpacks a layer for CRI: of `image`, or of any image if it names none. Unless a later pull has passed its
-    /// check, the oldest one has got that far.
+    /// Notes that containerd unpacks a layer for CRI: of `image`, or of any image if it names none. Unless a later pull
+    /// has passed its check, the oldest one has got that far.
     pub(crate) fn note_unpacking(&self, image: Option<&Reference>) {
         let pulled = lock(&self.pulled);
         for pull in &pulled.offered {
@@ -238,23 +281,34 @@ impl Keychain {
     /// Returns the accepted secret of a running pull of `image`, or else the latest stored one.
     pub(crate) fn find_for_pull(&self, image: &Reference) -> Option<PullSecret> {
         let accepted = lock(&self.pulled).accepted(image);
-        accepted.filter(|secret| *secret != PullSecret::ANONYMOUS).or_else(|| self.find(image))
+        accepted
+            .filter(|secret| *secret != PullSecret::ANONYMOUS)
+            .or_else(|| self.find(image))
     }
 
     /// Whether kubelet has sent a secret for `image`, which may yet be refused.
     pub(crate) fn has_secret(&self, image: &Reference) -> bool {
-        let is_offered = lock(&self.pulled).pulls_of(image).any(|pull| pull.secret != PullSecret::ANONYMOUS);
+        let is_offered = lock(&self.pulled)
+            .pulls_of(image)
+            .any(|pull| pull.secret != PullSecret::ANONYMOUS);
         is_offered || self.find(image).is_some()
     }
 
-    /// Returns the stored secrets for the repository of `image`, the latest first. One may be [`PullSecret::ANONYMOUS`].
+    /// Returns the stored secrets for the repository of `image`, the latest first. One may be
+    /// [`PullSecret::ANONYMOUS`].
     pub(crate) fn stored(&self, image: &Reference) -> Vec<PullSecret> {
         let pulled = lock(&self.pulled);
-        pulled.stored.get(&name_of(image)).into_iter().flatten().map(|(_, secret)| secret.clone()).collect()
+        pulled
+            .stored
+            .get(&name_of(image))
+            .into_iter()
+            .flatten()
+            .map(|(_, secret)| secret.clone())
+            .collect()
     }
 
-    /// Returns the secrets to record for the repository of `image`, whose record has `recorded`. Those may be from before a restart,
-    /// so the stored ones never displace them all.
+    /// Returns the secrets to record for the repository of `image`, whose record has `recorded`. Those may be from
+    /// before a restart, so the stored ones never displace them all.
     pub(crate) fn merged_with(&self, image: &Reference, recorded: Vec<PullSecret>) -> Vec<PullSecret> {
         let stored = self.stored(image).into_iter().map(|secret| ("stored", secret));
         let all = stored.chain(recorded.into_iter().map(|secret| ("recorded", secret)));
@@ -262,9 +316,9 @@ impl Keychain {
     }
 }
 
-/// Returns which of a repository's secrets to keep, given their owners and the latest first. The latest of each owner and user come first,
-/// then their predecessors, and so on. One tenant's short-lived passwords therefore displace no other's only one, also where all share a
-/// user name, as at cloud registries.
+/// Returns which of a repository's secrets to keep, given their owners and the latest first. The latest of each owner
+/// and user come first, then their predecessors, and so on. One tenant's short-lived passwords therefore displace no
+/// other's only one, also where all share a user name, as at cloud registries.
 fn retained<Owner: Clone + Eq + Hash>(mut secrets: Vec<(Owner, PullSecret)>) -> Vec<(Owner, PullSecret)> {
     let mut seen = HashSet::new();
     secrets.retain(|(_, secret)| seen.insert((secret.user.clone(), secret.secret.clone())));
@@ -281,7 +335,10 @@ fn retained<Owner: Clone + Eq + Hash>(mut secrets: Vec<(Owner, PullSecret)>) -> 
 
 fn distinct<'s>(secrets: impl Iterator<Item = &'s PullSecret>) -> Vec<PullSecret> {
     let mut seen = HashSet::new();
-    secrets.filter(|secret| seen.insert((&secret.user, &secret.secret))).cloned().collect()
+    secrets
+        .filter(|secret| seen.insert((&secret.user, &secret.secret)))
+        .cloned()
+        .collect()
 }
 
 /// A token has no user.
@@ -296,11 +353,17 @@ mod tests {
     #[test]
     fn repository_keeps_latest_secret() {
         let reference = |text: &str| text.parse::<Reference>().expect("a reference");
-        let secret = |text: &str| PullSecret { user: "u".into(), secret: text.into() };
+        let secret = |text: &str| PullSecret {
+            user: "u".into(),
+            secret: text.into(),
+        };
         let keychain = Keychain::default();
         keychain.keep(&reference("nginx"), secret("one"));
         keychain.keep(&reference("docker.io/library/nginx:1.2"), secret("two"));
-        assert_eq!(keychain.find(&reference("docker.io/library/nginx:latest")), Some(secret("two")));
+        assert_eq!(
+            keychain.find(&reference("docker.io/library/nginx:latest")),
+            Some(secret("two"))
+        );
         assert_eq!(keychain.find(&reference("r.example/library/nginx")), None);
         assert!(!format!("{keychain:?}").contains("two"));
     }
@@ -308,11 +371,17 @@ mod tests {
     #[test]
     fn offered_secret_serves_only_its_pull_until_it_is_confirmed() {
         let [one, two] = ["r.example/a:1", "r.example/a:2"].map(|name| name.parse::<Reference>().expect("a reference"));
-        let [valid, wrong] = ["valid", "wrong"].map(|text| PullSecret { user: "u".into(), secret: text.into() });
+        let [valid, wrong] = ["valid", "wrong"].map(|text| PullSecret {
+            user: "u".into(),
+            secret: text.into(),
+        });
         let keychain = Keychain::default();
         assert!(keychain.offer("", &one, valid.clone()).confirm());
         let offer = keychain.offer("", &two, wrong.clone());
-        assert_eq!([keychain.find_for_pull(&one), keychain.find(&two)], [Some(valid.clone()), Some(valid.clone())]);
+        assert_eq!(
+            [keychain.find_for_pull(&one), keychain.find(&two)],
+            [Some(valid.clone()), Some(valid.clone())]
+        );
         keychain.note_unpacking(Some(&two));
         assert_eq!(keychain.find_for_pull(&two), Some(wrong));
         drop(offer);
@@ -322,7 +391,10 @@ mod tests {
     #[test]
     fn wrong_secret_serves_nobody_in_either_order() {
         let image = "r.example/a:1".parse().expect("a reference");
-        let secret = |text: &str| PullSecret { user: "u".into(), secret: text.into() };
+        let secret = |text: &str| PullSecret {
+            user: "u".into(),
+            secret: text.into(),
+        };
         for order in [["wrong", "right"], ["right", "wrong"]] {
             let keychain = Keychain::default();
             let first = keychain.offer("", &image, secret(order[0]));
@@ -343,7 +415,10 @@ mod tests {
     #[test]
     fn many_passwords_of_one_tenant_displace_no_other() {
         let image = "r.example/a".parse().expect("a reference");
-        let secret = |user: &str, number: usize| PullSecret { user: user.into(), secret: number.to_string() };
+        let secret = |user: &str, number: usize| PullSecret {
+            user: user.into(),
+            secret: number.to_string(),
+        };
         let keychain = Keychain::default();
         keychain.keep_for("ann", &image, secret("AWS", 0));
         keychain.keep_for("bob", &image, secret("robot", 0));
@@ -353,21 +428,40 @@ mod tests {
             recorded = keychain.merged_with(&image, recorded);
         }
         let stored = keychain.stored(&image);
-        assert_eq!(stored[..4], [secret("AWS", 100), secret("robot", 0), secret("AWS", 0), secret("AWS", 99)]);
+        assert_eq!(
+            stored[..4],
+            [
+                secret("AWS", 100),
+                secret("robot", 0),
+                secret("AWS", 0),
+                secret("AWS", 99)
+            ]
+        );
         assert_eq!([stored.len(), recorded.len()], [MAX_SECRETS; 2]);
-        assert!(stored[..3].iter().chain([&secret("AWS", 1000)]).all(|secret| recorded.contains(secret)));
+        assert!(
+            stored[..3]
+                .iter()
+                .chain([&secret("AWS", 1000)])
+                .all(|secret| recorded.contains(secret))
+        );
     }
 
     #[test]
     fn new_password_serves_other_images_of_its_user() {
         let reference = |text: &str| text.parse::<Reference>().expect("a reference");
-        let secret = |user: &str, text: &str| PullSecret { user: user.into(), secret: text.into() };
+        let secret = |user: &str, text: &str| PullSecret {
+            user: user.into(),
+            secret: text.into(),
+        };
         let keychain = Keychain::default();
         keychain.keep(&reference("r.example/a"), secret("ann", "old"));
         keychain.keep(&reference("r.example/b"), secret("ann", "new"));
         keychain.keep(&reference("r.example/c"), secret("bob", "his"));
         keychain.keep(&reference("q.example/a"), secret("ann", "elsewhere"));
         let found = keychain.candidates(&reference("r.example/a"), vec![secret("eve", "older")], &[]);
-        assert_eq!(found, [secret("ann", "old"), secret("ann", "new"), secret("eve", "older")]);
+        assert_eq!(
+            found,
+            [secret("ann", "old"), secret("ann", "new"), secret("eve", "older")]
+        );
     }
 }

@@ -35,7 +35,11 @@ where
                 tokio::spawn(async move {
                     if let Err(error) = answering.await {
                         let error = text::report(&*error);
-                        tracing::warn!(image = question.image, error, "cannot give the mirror a provider's credential");
+                        tracing::warn!(
+                            image = question.image,
+                            error,
+                            "cannot give the mirror a provider's credential"
+                        );
                     }
                     drop(permit);
                 });
@@ -51,7 +55,9 @@ where
 }
 
 async fn next_question(mirror: &Client) -> Result<Option<Question>> {
-    Ok(serde_json::from_slice(&mirror.call(Method::POST, "/providers/question", Bytes::new()).await?.1)?)
+    Ok(serde_json::from_slice(
+        &mirror.call(Method::POST, "/providers/question", Bytes::new()).await?.1,
+    )?)
 }
 
 /// The mirror gets an answer also if `issuing` fails, so that its caller does not wait.
@@ -66,6 +72,12 @@ async fn answer(
         Some(ResolvedCredential::Token(token)) => Some(format!("Bearer {token}")),
         None => None,
     };
-    mirror.call(Method::POST, "/providers/answer", serde_json::to_vec(&Answer { id, authorization })?.into()).await?;
+    mirror
+        .call(
+            Method::POST,
+            "/providers/answer",
+            serde_json::to_vec(&Answer { id, authorization })?.into(),
+        )
+        .await?;
     issued.map(drop)
 }

@@ -43,7 +43,11 @@ pub(super) struct Answer {
 impl Answer {
     /// The answer of a program that has succeeded.
     pub(super) fn issued(found: Vec<ResolvedCredential>) -> Self {
-        let outlook = if found.is_empty() { Outlook::Settled } else { Outlook::Lagging };
+        let outlook = if found.is_empty() {
+            Outlook::Settled
+        } else {
+            Outlook::Lagging
+        };
         Self { found, outlook }
     }
 }
@@ -57,7 +61,11 @@ pub(super) struct Lookups {
 #[derive(Debug)]
 enum Run {
     Running,
-    Ended { began: Instant, ended: Instant, answer: Answer },
+    Ended {
+        began: Instant,
+        ended: Instant,
+        answer: Answer,
+    },
 }
 
 /// Whether a lookup that began before the question runs again.
@@ -134,7 +142,14 @@ impl Lookups {
             let _job = job;
             let began = Instant::now();
             let answer = run();
-            lock(&own.runs).insert(key, Run::Ended { began, ended: Instant::now(), answer });
+            lock(&own.runs).insert(
+                key,
+                Run::Ended {
+                    began,
+                    ended: Instant::now(),
+                    answer,
+                },
+            );
             own.ended.notify_all();
         });
     }
@@ -157,17 +172,29 @@ mod tests {
             Answer::issued(vec![token("late")])
         };
         let both = [
-            Lookup { key: "hangs".into(), run: Arc::new(hangs) },
-            Lookup { key: "quick".into(), run: Arc::new(move || Answer::issued(vec![token("quick")])) },
+            Lookup {
+                key: "hangs".into(),
+                run: Arc::new(hangs),
+            },
+            Lookup {
+                key: "quick".into(),
+                run: Arc::new(move || Answer::issued(vec![token("quick")])),
+            },
         ];
         let lookups = Arc::new(Lookups::default());
         let forever = Duration::from_secs(600);
         let hanging = lock(&RELEASE);
         assert_eq!(lookups.first(&both, &[], forever), Ok(token("quick")));
-        assert_eq!(lookups.first(&both, &[token("quick")], Duration::from_millis(20)), Err(Outlook::Failing));
+        assert_eq!(
+            lookups.first(&both, &[token("quick")], Duration::from_millis(20)),
+            Err(Outlook::Failing)
+        );
         assert!(RUNS.load(Ordering::Relaxed) <= 1);
         drop(hanging);
         assert_eq!(lookups.first(&both, &[token("quick")], forever), Ok(token("late")));
-        assert_eq!(lookups.first(&both, &[token("quick"), token("late")], forever), Err(Outlook::Lagging));
+        assert_eq!(
+            lookups.first(&both, &[token("quick"), token("late")], forever),
+            Err(Outlook::Lagging)
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! Runs kubelet's credential providers, the plugins that fetch registry credentials from a cloud.
 //!
-//! Like kubelet, the snapshotter runs the providers whose `matchImages` match an image. It needs them when kubelet does not pull: after a
-//! reboot, or when a password has expired. A response is cached for the duration that it specifies.
+//! Like kubelet, the snapshotter runs the providers whose `matchImages` match an image. It needs them when kubelet does
+//! not pull: after a reboot, or when a password has expired. A response is cached for the duration that it specifies.
 //!
 //! The configuration is read for each lookup, because a cloud's agent may write it after the snapshotter has started.
 
@@ -78,7 +78,8 @@ struct CacheEntry {
     expires: Instant,
 }
 
-/// The images whose provider takes a pod's service account token. Only kubelet may request one, so their passwords cannot be renewed.
+/// The images whose provider takes a pod's service account token. Only kubelet may request one, so their passwords
+/// cannot be renewed.
 #[derive(Debug, Default)]
 pub(crate) struct Unrenewable {
     patterns: Vec<String>,
@@ -140,52 +141,78 @@ impl Providers {
     /// Describes each provider, or says why it cannot run.
     pub fn check(&self) -> Vec<Result<String, ProvidersError>> {
         let Configuration { providers, problems } = Configuration::read(&self.config);
-        let describe = |Provider { name, token_attributes, .. }| {
+        let describe = |Provider {
+                            name, token_attributes, ..
+                        }| {
             let path = self.programs.join(&name);
             match path.metadata() {
                 Err(source) => Err(ProvidersError::Read { path, source }),
-                Ok(file) if !file.is_file() || file.permissions().mode() & 0o111 == 0 => {
-                    Err(ProvidersError::Odd { path, why: "it is not executable".to_owned() })
-                }
-                Ok(_) if token_attributes.is_some() => {
-                    Ok(format!("{name} (takes a service account's token, so its images may be downloaded whole)"))
-                }
+                Ok(file) if !file.is_file() || file.permissions().mode() & 0o111 == 0 => Err(ProvidersError::Odd {
+                    path,
+                    why: "it is not executable".to_owned(),
+                }),
+                Ok(_) if token_attributes.is_some() => Ok(format!(
+                    "{name} (takes a service account's token, so its images may be downloaded whole)"
+                )),
                 Ok(_) => Ok(name),
             }
         };
-        providers.into_iter().map(describe).chain(problems.into_iter().map(Err)).collect()
+        providers
+            .into_iter()
+            .map(describe)
+            .chain(problems.into_iter().map(Err))
+            .collect()
     }
 
     /// Returns the credential for an image, `host/repository` with an optional suffix. Blocks while providers run.
     pub fn find(&self, image: &str) -> Option<ResolvedCredential> {
         let accounts = |provider: Provider| {
-            self.cached(&provider, image).or_else(|| self.ask(&provider, image)).unwrap_or_default()
+            self.cached(&provider, image)
+                .or_else(|| self.ask(&provider, image))
+                .unwrap_or_default()
         };
-        credentials(self.matching(image).into_iter().flat_map(accounts), image).into_iter().next()
+        credentials(self.matching(image).into_iter().flat_map(accounts), image)
+            .into_iter()
+            .next()
     }
 
     /// Like [`Self::find`], but runs the providers even if their responses are cached.
     #[doc(hidden)]
     pub fn issue(&self, image: &str) -> Option<ResolvedCredential> {
-        self.matching(image).iter().find_map(|provider| self.renew(provider, image).found.into_iter().next())
+        self.matching(image)
+            .iter()
+            .find_map(|provider| self.renew(provider, image).found.into_iter().next())
     }
 
     /// Blocks.
     pub(super) fn unrenewable(&self) -> Unrenewable {
         let mut providers = Configuration::read(&self.config).providers;
         providers.retain(|provider| provider.token_attributes.is_some());
-        Unrenewable { patterns: providers.into_iter().flat_map(|provider| provider.match_images).collect() }
+        Unrenewable {
+            patterns: providers
+                .into_iter()
+                .flat_map(|provider| provider.match_images)
+                .collect(),
+        }
     }
 
     /// Returns the providers of an image.
     pub(super) fn matching(&self, image: &str) -> Vec<Provider> {
-        let Configuration { mut providers, problems } = Configuration::read(&self.config);
+        let Configuration {
+            mut providers,
+            problems,
+        } = Configuration::read(&self.config);
         let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
         let logged = std::mem::replace(&mut *lock(&self.logged_problems), problems.clone());
         for why in problems.iter().filter(|why| !logged.contains(why)) {
             tracing::warn!(why, "skipping a kubelet credential provider");
         }
-        providers.retain(|provider| provider.match_images.iter().any(|pattern| matches_image(pattern, image)));
+        providers.retain(|provider| {
+            provider
+                .match_images
+                .iter()
+                .any(|pattern| matches_image(pattern, image))
+        });
         providers
     }
 
@@ -195,7 +222,10 @@ impl Providers {
             Some(accounts) => Answer::issued(credentials(accounts, image)),
             None => {
                 let cached = self.cached(provider, image).unwrap_or_default();
-                Answer { found: credentials(cached, image), outlook: Outlook::Failing }
+                Answer {
+                    found: credentials(cached, image),
+                    outlook: Outlook::Failing,
+                }
             }
         }
     }
@@ -204,7 +234,10 @@ impl Providers {
         let mut cache = lock(&self.cache);
         cache.retain(|_, cache| Instant::now() < cache.expires);
         let entry = |key: &str| cache.get(&(provider.name.clone(), key.to_owned()));
-        [image, registry_of(image), ""].into_iter().find_map(entry).map(|entry| entry.accounts.clone())
+        [image, registry_of(image), ""]
+            .into_iter()
+            .find_map(entry)
+            .map(|entry| entry.accounts.clone())
     }
 
     /// Runs a provider, and caches its response. A failure is logged.
@@ -212,7 +245,12 @@ impl Providers {
         let response = match run(provider, &self.programs.join(&provider.name), &self.environment, image) {
             Ok(response) => response,
             Err(why) => {
-                tracing::warn!(provider = provider.name, image, why, "kubelet credential provider failed");
+                tracing::warn!(
+                    provider = provider.name,
+                    image,
+                    why,
+                    "kubelet credential provider failed"
+                );
                 return None;
             }
         };
@@ -220,7 +258,11 @@ impl Providers {
         let ttl = response.cache_duration.and_then(|text| {
             parse_duration("cacheDuration", &text)
                 .inspect_err(|why| {
-                    tracing::warn!(provider = provider.name, why, "using the provider's defaultCacheDuration");
+                    tracing::warn!(
+                        provider = provider.name,
+                        why,
+                        "using the provider's defaultCacheDuration"
+                    );
                 })
                 .ok()
         });
@@ -237,7 +279,10 @@ impl Providers {
             && !ttl.is_zero()
             && let Some(expires) = Instant::now().checked_add(ttl)
         {
-            let cache = CacheEntry { accounts: accounts.clone(), expires };
+            let cache = CacheEntry {
+                accounts: accounts.clone(),
+                expires,
+            };
             lock(&self.cache).insert((provider.name.clone(), key.to_owned()), cache);
         }
         Some(accounts)
@@ -250,8 +295,11 @@ fn registry_of(image: &str) -> &str {
 
 /// Returns the accounts that match an image, in the order in which kubelet tries them.
 fn credentials(accounts: impl IntoIterator<Item = (String, AuthConfig)>, image: &str) -> Vec<ResolvedCredential> {
-    let mut accounts =
-        Vec::from_iter(accounts.into_iter().map(|(server, account)| (secrets::pattern(&server), account)));
+    let mut accounts = Vec::from_iter(
+        accounts
+            .into_iter()
+            .map(|(server, account)| (secrets::pattern(&server), account)),
+    );
     accounts.retain(|(pattern, _)| matches_image(pattern, image));
     // In reverse order, a longer and more specific pattern comes first.
     accounts.sort_by(|one, other| other.0.cmp(&one.0));
@@ -275,29 +323,36 @@ fn run(
     command.args(provider.args.iter().flatten());
     command.envs(environment.of_kubelet());
     command.envs(
-        provider.env.iter().flatten().map(|Variable { name, value }| (name, value.as_deref().unwrap_or_default())),
+        provider
+            .env
+            .iter()
+            .flatten()
+            .map(|Variable { name, value }| (name, value.as_deref().unwrap_or_default())),
     );
     let request =
         serde_json::json!({ "apiVersion": provider.api_version, "kind": "CredentialProviderRequest", "image": image });
     let output = input::run(&mut command, request.to_string().as_bytes(), RUN_TIMEOUT);
     let output = output.map_err(|error| format!("{}: {error}", program.display()))?;
     if !output.status.success() {
-        let hint = provider
-            .token_attributes
-            .map_or("", |_| "; it gets no service account's token, so let the node's own identity read the image");
+        let hint = provider.token_attributes.map_or(
+            "",
+            |_| "; it gets no service account's token, so let the node's own identity read the image",
+        );
         let complaint = String::from_utf8_lossy(&output.stderr[output.stderr.len().saturating_sub(MAX_COMPLAINT)..]);
         return Err(format!("it exited with {}: {}{hint}", output.status, complaint.trim()));
     }
     text::from_json(&output.stdout).map_err(|error| format!("invalid response: {error}"))
 }
 
-/// Whether a pattern matches an image: `*` matches within one label of the host, the port must be equal, and the path is a prefix.
+/// Whether a pattern matches an image: `*` matches within one label of the host, the port must be equal, and the path
+/// is a prefix.
 pub(crate) fn matches_image(pattern: &str, image: &str) -> bool {
     let split = |text: &str| -> (String, Option<String>, String) {
         let text = text.split_once("://").map_or(text, |(_, rest)| rest);
         let (authority, path) = text.split_once('/').unwrap_or((text, ""));
-        let (host, port) =
-            authority.split_once(':').map_or((authority, None), |(host, port)| (host, Some(port.to_owned())));
+        let (host, port) = authority
+            .split_once(':')
+            .map_or((authority, None), |(host, port)| (host, Some(port.to_owned())));
         (host.to_ascii_lowercase(), port, path.to_owned())
     };
     let ((host, port, path), (wanted, at, repository)) = (split(pattern), split(image));
@@ -309,16 +364,22 @@ pub(crate) fn matches_image(pattern: &str, image: &str) -> bool {
 }
 
 fn glob(pattern: &str, word: &str) -> bool {
-    let Some((before, after)) = pattern.split_once('*') else { return pattern == word };
-    let Some(rest) = word.strip_prefix(before) else { return false };
-    (0..=rest.len()).filter(|at| rest.is_char_boundary(*at)).any(|at| glob(after, &rest[at..]))
+    let Some((before, after)) = pattern.split_once('*') else {
+        return pattern == word;
+    };
+    let Some(rest) = word.strip_prefix(before) else {
+        return false;
+    };
+    (0..=rest.len())
+        .filter(|at| rest.is_char_boundary(*at))
+        .any(|at| glob(after, &rest[at..]))
 }
 
 /// Parses the value of `key`, a duration in Go's format.
 fn parse_duration(key: &str, text: &str) -> Result<Duration, String> {
     let is_number = |character: char| character.is_ascii_digit() || character == '.';
-    // humantime rejects some of Go's fractions: `.5s`, `1.s`, and inexact ones such as `0.001h`. So it parses the units, and
-    // each number scales its unit.
+    // humantime rejects some of Go's fractions: `.5s`, `1.s`, and inexact ones such as `0.001h`. So it parses the
+    // units, and each number scales its unit.
     let sum = || {
         let mut rest = text.trim().trim_start_matches('+');
         let mut seconds = None;
@@ -344,7 +405,11 @@ mod tests {
     #[test]
     fn patterns_match_like_kubelet() {
         for (pattern, image, covers) in [
-            ("*.dkr.ecr.*.amazonaws.com", "1234.dkr.ecr.eu-west-1.amazonaws.com/app:1", true),
+            (
+                "*.dkr.ecr.*.amazonaws.com",
+                "1234.dkr.ecr.eu-west-1.amazonaws.com/app:1",
+                true,
+            ),
             ("*.dkr.ecr.*.amazonaws.com", "1234.dkr.ecr.amazonaws.com/app:1", false),
             ("gcr.io", "gcr.io/project/app", true),
             ("*.gcr.io", "gcr.io/project/app", false),
@@ -360,16 +425,33 @@ mod tests {
     #[test]
     fn failure_has_the_end_of_standard_error() {
         let args = ["-c", "seq 9999 >&2; echo throttled >&2; exit 1"].map(String::from);
-        let provider = Provider { args: Some(args.into()), ..Provider::default() };
-        let why = run(&provider, Path::new("/bin/sh"), &Environment::default(), "app").err().expect("it fails");
+        let provider = Provider {
+            args: Some(args.into()),
+            ..Provider::default()
+        };
+        let why = run(&provider, Path::new("/bin/sh"), &Environment::default(), "app")
+            .err()
+            .expect("it fails");
         assert!(why.ends_with("throttled") && why.len() < 2 * MAX_COMPLAINT, "{why}");
     }
 
     #[test]
     fn go_durations_parse() {
-        let whole =
-            [("12h", 43_200_000), ("1h", 3_600_000), ("1h30m", 5_400_000), ("500ms", 500), (" 0s ", 0), ("0", 0)];
-        let fractions = [("1.5h", 5_400_000), ("1.5s", 1500), (".5s", 500), ("1.s", 1000), ("0.001h", 3600)];
+        let whole = [
+            ("12h", 43_200_000),
+            ("1h", 3_600_000),
+            ("1h30m", 5_400_000),
+            ("500ms", 500),
+            (" 0s ", 0),
+            ("0", 0),
+        ];
+        let fractions = [
+            ("1.5h", 5_400_000),
+            ("1.5s", 1500),
+            (".5s", 500),
+            ("1.s", 1000),
+            ("0.001h", 3600),
+        ];
         for (text, millis) in whole.into_iter().chain(fractions) {
             assert_eq!(parse_duration("key", text), Ok(Duration::from_millis(millis)), "{text}");
         }
@@ -400,21 +482,37 @@ mod tests {
                 "tokenAttributes": {"requireServiceAccount": false},
             })
         };
-        let bad = [provider("sh", "v9"), provider("no-such-provider", "v1"), provider("false", "v1")];
+        let bad = [
+            provider("sh", "v9"),
+            provider("no-such-provider", "v1"),
+            provider("false", "v1"),
+        ];
         std::fs::create_dir_all(config.join("nested.yaml")).expect("made");
         for (name, content) in [
             ("1.yaml", "[".to_owned()),
             (
                 "2.json",
-                format!("{{\n\t\"providers\": [{}, {}, {}, {}]}}", bad[0], bad[1], bad[2], provider("sh", "v1beta1")),
+                format!(
+                    "{{\n\t\"providers\": [{}, {}, {}, {}]}}",
+                    bad[0],
+                    bad[1],
+                    bad[2],
+                    provider("sh", "v1beta1")
+                ),
             ),
-            ("3.yml", format!("---\nproviders:\n- {}\n---\n", provider("sh", "v1alpha1"))),
+            (
+                "3.yml",
+                format!("---\nproviders:\n- {}\n---\n", provider("sh", "v1alpha1")),
+            ),
             ("4.yaml.orig", "[".to_owned()),
         ] {
             std::fs::write(config.join(name), content).expect("written");
         }
         for version in ["v1beta1", "v1alpha1"] {
-            let wanted = ResolvedCredential::Basic { user: version.into(), password: String::new() };
+            let wanted = ResolvedCredential::Basic {
+                user: version.into(),
+                password: String::new(),
+            };
             assert_eq!(providers.find(&format!("docker.io/{version}")), Some(wanted));
         }
         assert_eq!(providers.check().iter().filter(|provider| provider.is_err()).count(), 3);
@@ -434,7 +532,10 @@ mod tests {
         std::fs::write(&program, script).expect("written");
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).expect("made executable");
         let providers = Providers::load(&file, dir.path()).expect("good");
-        let wanted = Some(ResolvedCredential::Basic { user: "get-me".into(), password: "p".into() });
+        let wanted = Some(ResolvedCredential::Basic {
+            user: "get-me".into(),
+            password: "p".into(),
+        });
         assert_eq!(providers.find("r.cloud.example/app"), wanted);
         assert_eq!(providers.find("r.cloud.example/other"), wanted);
         assert_eq!(providers.find("else.example/app"), None);
@@ -454,7 +555,10 @@ mod tests {
         ] {
             std::fs::write(&file, text.replace(from, to)).expect("written");
             let error = Providers::load(&file, dir.path()).expect_err("it is wrong").to_string();
-            assert!(error.contains(named) && error.contains("config.yaml") && !error.contains("hunter2"), "{error}");
+            assert!(
+                error.contains(named) && error.contains("config.yaml") && !error.contains("hunter2"),
+                "{error}"
+            );
         }
     }
 }

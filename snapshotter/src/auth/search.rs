@@ -1,7 +1,8 @@
 //! Chooses the credential to try after a rejection.
 //!
-//! A *fresh* one, from a provider or Docker's configuration, comes before the *stored* ones of pulls and Secrets, of which any number may have
-//! expired. But a provider may issue ever new passwords for an account without access, so the two kinds take turns while rejections go on.
+//! A *fresh* one, from a provider or Docker's configuration, comes before the *stored* ones of pulls and Secrets, of
+//! which any number may have expired. But a provider may issue ever new passwords for an account without access, so the
+//! two kinds take turns while rejections go on.
 //!
 //! If neither kind has one, a helper or provider that fails or lags is asked again for a while ([`Backoff`]).
 
@@ -22,7 +23,8 @@ const AT_ONCE: Duration = Duration::from_secs(5);
 const MAX_REJECTED: usize = 256;
 /// Fresh credentials that may be rejected at once before a search ends. Stored ones do not count, because they run out.
 const MAX_FUTILE: u32 = 10;
-/// How long a program may repeat a rejected credential. It is short, because a helper may only store a password that was revoked.
+/// How long a program may repeat a rejected credential. It is short, because a helper may only store a password that
+/// was revoked.
 const LAG: Duration = Duration::from_secs(10);
 /// After a search has given up, the next ones do not wait, until rejections have paused for this long.
 const GIVEN_UP: Duration = Duration::from_secs(30);
@@ -47,8 +49,8 @@ pub(crate) struct Search {
 }
 
 impl Search {
-    /// Returns the successor of a `rejected` credential, which is `None` for an anonymous reader. If there is none, the search starts over, because a registry may accept one again.
-    /// Blocks while helpers and providers run.
+    /// Returns the successor of a `rejected` credential, which is `None` for an anonymous reader. If there is none, the
+    /// search starts over, because a registry may accept one again. Blocks while helpers and providers run.
     pub(crate) fn next(
         &mut self,
         keychain: &Keychain,
@@ -58,10 +60,14 @@ impl Search {
     ) -> Option<ResolvedCredential> {
         self.patience = Duration::ZERO;
         let rejected = rejected.or_else(|| Some(ResolvedCredential::from(&PullSecret::ANONYMOUS)));
-        self.rejected.extend(rejected.filter(|rejected| !self.rejected.contains(rejected)));
+        self.rejected
+            .extend(rejected.filter(|rejected| !self.rejected.contains(rejected)));
         self.rejected.drain(..self.rejected.len().saturating_sub(MAX_REJECTED));
         let candidates = keychain.candidates(image, pulls, &self.rejected);
-        let stored = candidates.iter().map(ResolvedCredential::from).find(|found| !self.rejected.contains(found));
+        let stored = candidates
+            .iter()
+            .map(ResolvedCredential::from)
+            .find(|found| !self.rejected.contains(found));
         let chosen = self.chose_fresh.take();
         let fresh_has_failed = chosen.is_some_and(|chosen| chosen.elapsed() < AT_ONCE);
         if chosen.is_some() {
@@ -79,7 +85,10 @@ impl Search {
         };
         let fresh = keychain.fresh(image, &self.rejected, timeout);
         self.chose_fresh = fresh.is_ok().then(Instant::now);
-        fresh.or_else(|outlook| stored.ok_or(outlook)).inspect_err(|outlook| self.give_up(*outlook)).ok()
+        fresh
+            .or_else(|outlook| stored.ok_or(outlook))
+            .inspect_err(|outlook| self.give_up(*outlook))
+            .ok()
     }
 
     fn give_up(&mut self, outlook: Outlook) {
@@ -87,7 +96,11 @@ impl Search {
         self.futile = 0;
         let earlier = self.gave_up.replace((Instant::now(), outlook));
         let has_just_given_up = earlier.is_some_and(|(when, _)| when.elapsed() < GIVEN_UP);
-        self.patience = if has_just_given_up { Duration::ZERO } else { patience(outlook) };
+        self.patience = if has_just_given_up {
+            Duration::ZERO
+        } else {
+            patience(outlook)
+        };
     }
 
     /// Returns what to log after [`Self::next`] has found nothing.
@@ -112,8 +125,8 @@ fn patience(outlook: Outlook) -> Duration {
     }
 }
 
-/// Returns the fresh credentials and the latest stored ones, for a reader whose own may or may not have expired, and the [`patience`]
-/// if none works. Blocks for `timeout` at most.
+/// Returns the fresh credentials and the latest stored ones, for a reader whose own may or may not have expired, and
+/// the [`patience`] if none works. Blocks for `timeout` at most.
 pub(crate) fn latest(
     keychain: &Keychain,
     image: &Reference,
@@ -123,7 +136,11 @@ pub(crate) fn latest(
     let (mut all, outlook) = keychain.all_fresh(image, timeout);
     let limit = all.len() + LATEST_STORED;
     let suspects = Vec::from_iter(pulls.iter().map(ResolvedCredential::from));
-    for stored in keychain.candidates(image, pulls, &suspects).iter().map(ResolvedCredential::from) {
+    for stored in keychain
+        .candidates(image, pulls, &suspects)
+        .iter()
+        .map(ResolvedCredential::from)
+    {
         if all.len() < limit && !all.contains(&stored) {
             all.push(stored);
         }
@@ -141,7 +158,11 @@ pub(crate) struct Backoff {
 
 impl Backoff {
     pub(crate) fn new() -> Self {
-        Self { began: Instant::now(), pause: MIN_PAUSE, patience: Duration::ZERO }
+        Self {
+            began: Instant::now(),
+            pause: MIN_PAUSE,
+            patience: Duration::ZERO,
+        }
     }
 
     /// Returns whether to repeat the step that `search` has just taken, after a pause if so.
@@ -173,7 +194,10 @@ mod tests {
         let providers = crate::auth::providers::Providers::new(config.path(), "/bin".as_ref());
         let keychain = Keychain::with_providers(Some(providers));
         let image = "r.invalid/app".parse().expect("a reference");
-        let pulls = Vec::from_iter((0..15).map(|number| PullSecret { user: "u".into(), secret: number.to_string() }));
+        let pulls = Vec::from_iter((0..15).map(|number| PullSecret {
+            user: "u".into(),
+            secret: number.to_string(),
+        }));
         let mut search = Search::default();
         let mut tried = Vec::new();
         while let Some(next) = search.next(&keychain, &image, pulls.clone(), tried.last().cloned()) {
@@ -185,7 +209,11 @@ mod tests {
 
     #[tokio::test]
     async fn only_programs_are_waited_for_and_only_once() {
-        for (outlook, is_program) in [(Outlook::Settled, false), (Outlook::Lagging, true), (Outlook::Failing, true)] {
+        for (outlook, is_program) in [
+            (Outlook::Settled, false),
+            (Outlook::Lagging, true),
+            (Outlook::Failing, true),
+        ] {
             let mut search = Search::default();
             search.give_up(outlook);
             assert_eq!(Backoff::new().repeats(&search).await, is_program);

@@ -59,12 +59,16 @@ impl Secrets {
         lock(&self.0)
     }
 
-    /// Returns the accounts for `image` in two lists: the likely successors of the `rejected` credentials, and the others. Each wrong one
-    /// costs a read a second, so those of the same Secret come first, then those of the same user, then the most specific.
+    /// Returns the accounts for `image` in two lists: the likely successors of the `rejected` credentials, and the
+    /// others. Each wrong one costs a read a second, so those of the same Secret come first, then those of the same
+    /// user, then the most specific.
     pub(crate) fn find(&self, image: &Reference, rejected: &[ResolvedCredential]) -> [Vec<PullSecret>; 2] {
         let (name, all, mut found) = (name_of(image), self.lock(), Vec::new());
-        let has_user =
-            |name: &str| rejected.iter().any(|it| matches!(it, ResolvedCredential::Basic { user, .. } if user == name));
+        let has_user = |name: &str| {
+            rejected
+                .iter()
+                .any(|it| matches!(it, ResolvedCredential::Basic { user, .. } if user == name))
+        };
         for (key, Accounts { current, former }) in all.iter() {
             let replaces = former.iter().any(|account| rejected.contains(&account.into()));
             for (pattern, account) in current.iter().filter(|(pattern, _)| matches_image(pattern, &name)) {
@@ -92,7 +96,9 @@ impl Secrets {
         let mut all = self.lock();
         let known = all.entry(key.clone()).or_default();
         let old = std::mem::replace(&mut known.current, current);
-        let replaced = old.into_values().filter(|old| !known.current.values().any(|new| new == old));
+        let replaced = old
+            .into_values()
+            .filter(|old| !known.current.values().any(|new| new == old));
         known.former.splice(0..0, replaced);
         known.former.truncate(MAX_FORMER);
         key
@@ -124,7 +130,10 @@ impl Secrets {
 
     /// Lists the Secrets unless there is a `version`, and applies changes until the server ends the watch.
     async fn follow(&self, kubeconfig: &Path, kind: &'static str, version: &mut Option<String>) -> anyhow::Result<()> {
-        let (api, selector) = (Api::<Secret>::all(kubernetes::client(kubeconfig).await?), format!("type={kind}"));
+        let (api, selector) = (
+            Api::<Secret>::all(kubernetes::client(kubeconfig).await?),
+            format!("type={kind}"),
+        );
         let from = match version.take() {
             Some(version) => version,
             None => self.list(&api, kind, &selector).await?,
@@ -167,7 +176,11 @@ impl Secrets {
 }
 
 fn key(kind: &'static str, secret: &Secret) -> Key {
-    (kind, secret.metadata.namespace.clone().unwrap_or_default(), secret.metadata.name.clone().unwrap_or_default())
+    (
+        kind,
+        secret.metadata.namespace.clone().unwrap_or_default(),
+        secret.metadata.name.clone().unwrap_or_default(),
+    )
 }
 
 fn accounts(secret: &Secret) -> Option<BTreeMap<String, PullSecret>> {
@@ -177,13 +190,24 @@ fn accounts(secret: &Secret) -> Option<BTreeMap<String, PullSecret>> {
         None => text::from_json(&data.get(".dockercfg")?.0).ok()?,
     };
     // As in kubelet, `auth` overrides the other two.
-    let account =
-        |entry: Entry| match entry.auth.filter(|auth| !auth.is_empty()).map(|auth| Credential::from_auth(&auth)) {
-            Some(Ok(Credential::Basic { user, password })) => Some(PullSecret { user, secret: password }),
-            Some(_) => None,
-            None => Some(PullSecret { user: entry.username.filter(|user| !user.is_empty())?, secret: entry.password? }),
-        };
-    Some(entries.into_iter().filter_map(|(server, entry)| Some((pattern(&server), account(entry)?))).collect())
+    let account = |entry: Entry| match entry
+        .auth
+        .filter(|auth| !auth.is_empty())
+        .map(|auth| Credential::from_auth(&auth))
+    {
+        Some(Ok(Credential::Basic { user, password })) => Some(PullSecret { user, secret: password }),
+        Some(_) => None,
+        None => Some(PullSecret {
+            user: entry.username.filter(|user| !user.is_empty())?,
+            secret: entry.password?,
+        }),
+    };
+    Some(
+        entries
+            .into_iter()
+            .filter_map(|(server, entry)| Some((pattern(&server), account(entry)?)))
+            .collect(),
+    )
 }
 
 /// Turns a server of a Docker configuration into a pattern for image names.
@@ -191,7 +215,11 @@ pub(crate) fn pattern(server: &str) -> String {
     let server = server.split_once("://").map_or(server, |(_, rest)| rest);
     let (host, path) = server.split_once('/').unwrap_or((server, ""));
     let host = host.to_ascii_lowercase();
-    let host = if ["index.docker.io", "registry-1.docker.io"].contains(&host.as_str()) { "docker.io" } else { &host };
+    let host = if ["index.docker.io", "registry-1.docker.io"].contains(&host.as_str()) {
+        "docker.io"
+    } else {
+        &host
+    };
     let mut path = path.split('/').filter(|part| !part.is_empty()).peekable();
     path.next_if(|version| ["v1", "v2"].contains(version));
     [host].into_iter().chain(path).collect::<Vec<_>>().join("/")
@@ -212,11 +240,18 @@ mod tests {
     }
 
     fn login(secrets: &Secrets, name: &str, server: &str, user: &str, password: &str) {
-        put(secrets, name, ".dockerconfigjson", &json!({"auths": {server: {"username": user, "password": password}}}));
+        put(
+            secrets,
+            name,
+            ".dockerconfigjson",
+            &json!({"auths": {server: {"username": user, "password": password}}}),
+        );
     }
 
     fn passwords(secrets: &Secrets, image: &str, rejected: &[ResolvedCredential]) -> [Vec<String>; 2] {
-        secrets.find(&image.parse().unwrap(), rejected).map(|list| list.into_iter().map(|it| it.secret).collect())
+        secrets
+            .find(&image.parse().unwrap(), rejected)
+            .map(|list| list.into_iter().map(|it| it.secret).collect())
     }
 
     #[test]
@@ -235,7 +270,10 @@ mod tests {
         assert_eq!(others("nginx"), ["hub"]);
         assert_eq!(others("r.example:5000/team/app:1"), ["team"]);
         assert_eq!(others("r.example/team/app"), ["old"]);
-        assert_eq!([others("r.example:5000/other"), others("r.example.org/a")].concat(), [""; 0]);
+        assert_eq!(
+            [others("r.example:5000/other"), others("r.example.org/a")].concat(),
+            [""; 0]
+        );
     }
 
     #[test]
@@ -245,7 +283,13 @@ mod tests {
         login(&secrets, "b", "r.example/app", "robot-1", "stale");
         login(&secrets, "c", "r.example/app", "else", "other");
         login(&secrets, "a", "r.example", "robot-2", "two");
-        let rejected = ResolvedCredential::Basic { user: "robot-1".into(), password: "one".into() };
-        assert_eq!(passwords(&secrets, "r.example/app", &[rejected]), [vec!["two", "stale"], vec!["other"]]);
+        let rejected = ResolvedCredential::Basic {
+            user: "robot-1".into(),
+            password: "one".into(),
+        };
+        assert_eq!(
+            passwords(&secrets, "r.example/app", &[rejected]),
+            [vec!["two", "stale"], vec!["other"]]
+        );
     }
 }

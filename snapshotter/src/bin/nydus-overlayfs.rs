@@ -1,7 +1,7 @@
 //! `nydus-overlayfs`: a mount helper that removes the options of VM runtimes from an overlay mount.
 //!
-//! For mounts of type `fuse.nydus-overlayfs`, `mount.fuse` runs `nydus-overlayfs overlay TARGET -o OPTIONS`. The kernel accepts one page of
-//! options, so a long list of lower directories is made relative to their common parent.
+//! For mounts of type `fuse.nydus-overlayfs`, `mount.fuse` runs `nydus-overlayfs overlay TARGET -o OPTIONS`. The kernel
+//! accepts one page of options, so a long list of lower directories is made relative to their common parent.
 #![forbid(unsafe_code)]
 
 use std::ffi::OsString;
@@ -29,15 +29,25 @@ fn main() -> ExitCode {
 }
 
 fn run(args: impl Iterator<Item = OsString>) -> Result<()> {
-    let Request { source, target, options } = Request::parse(args)?;
+    let Request {
+        source,
+        target,
+        options,
+    } = Request::parse(args)?;
     let target = std::path::absolute(&target).with_context(|| format!("finding {}", target.display()))?;
     let Options { flags, data, directory } = Options::parse(&options)?;
     if let Some(directory) = &directory {
         std::env::set_current_dir(directory)
             .with_context(|| format!("changing to directory {}", directory.display()))?;
     }
-    mount(Some(source.as_str()), &target, Some("overlay"), flags, Some(data.as_str()))
-        .with_context(|| format!("mounting an overlay on {} with {data}", target.display()))
+    mount(
+        Some(source.as_str()),
+        &target,
+        Some("overlay"),
+        flags,
+        Some(data.as_str()),
+    )
+    .with_context(|| format!("mounting an overlay on {} with {data}", target.display()))
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -71,7 +81,11 @@ impl Request {
         if options.is_empty() {
             bail!("an overlay needs -o lowerdir=...; {usage}");
         }
-        Ok(Self { source, target: target.into(), options: options.join(",") })
+        Ok(Self {
+            source,
+            target: target.into(),
+            options: options.join(","),
+        })
     }
 }
 
@@ -103,7 +117,11 @@ impl Options {
         }
         let joined = data.join(",");
         if joined.len() < PAGE_SIZE {
-            return Ok(Self { flags, data: joined, directory: None });
+            return Ok(Self {
+                flags,
+                data: joined,
+                directory: None,
+            });
         }
         let (data, directory) = relative(data);
         if data.len() >= PAGE_SIZE {
@@ -151,22 +169,31 @@ fn relative(data: Vec<String>) -> (String, Option<PathBuf>) {
         .flat_map(|list| list.split(':'))
         .map(Path::new)
         .collect();
-    let shared = lowers.iter().skip(1).fold(lowers.first().and_then(|first| first.parent()), |shared, path| {
-        shared.and_then(|shared| shared.ancestors().find(|ancestor| path.starts_with(ancestor)))
-    });
-    let Some(shared) = shared.filter(|shared| shared.is_absolute() && *shared != Path::new("/")).map(Path::to_path_buf)
+    let shared = lowers
+        .iter()
+        .skip(1)
+        .fold(lowers.first().and_then(|first| first.parent()), |shared, path| {
+            shared.and_then(|shared| shared.ancestors().find(|ancestor| path.starts_with(ancestor)))
+        });
+    let Some(shared) = shared
+        .filter(|shared| shared.is_absolute() && *shared != Path::new("/"))
+        .map(Path::to_path_buf)
     else {
         return (data.join(","), None);
     };
     let shorten = |path: &str| {
-        let rest =
-            Path::new(path).strip_prefix(&shared).map_or(path.to_owned(), |rest| rest.to_string_lossy().into_owned());
+        let rest = Path::new(path)
+            .strip_prefix(&shared)
+            .map_or(path.to_owned(), |rest| rest.to_string_lossy().into_owned());
         if rest.is_empty() { ".".to_owned() } else { rest }
     };
     let options: Vec<String> = data
         .iter()
         .map(|option| match option.strip_prefix("lowerdir=") {
-            Some(list) => format!("lowerdir={}", list.split(':').map(shorten).collect::<Vec<_>>().join(":")),
+            Some(list) => format!(
+                "lowerdir={}",
+                list.split(':').map(shorten).collect::<Vec<_>>().join(":")
+            ),
             None => option.clone(),
         })
         .collect();
@@ -184,11 +211,19 @@ mod tests {
     #[test]
     fn helper_arguments_parse() {
         let got = request(&["overlay", "/t", "-n", "-o", "ro,lowerdir=/a", "-o", "x=y"]).expect("valid");
-        let expected = Request { source: "overlay".into(), target: "/t".into(), options: "ro,lowerdir=/a,x=y".into() };
+        let expected = Request {
+            source: "overlay".into(),
+            target: "/t".into(),
+            options: "ro,lowerdir=/a,x=y".into(),
+        };
         assert_eq!(got, expected);
-        for bad in
-            [&["overlay"][..], &["overlay", "/t"], &["overlay", "/t", "-o"], &["a", "b", "c", "-o", "x"], &["-z"]]
-        {
+        for bad in [
+            &["overlay"][..],
+            &["overlay", "/t"],
+            &["overlay", "/t", "-o"],
+            &["a", "b", "c", "-o", "x"],
+            &["-z"],
+        ] {
             request(bad).expect_err("incomplete");
         }
     }
@@ -207,12 +242,20 @@ mod tests {
 
     #[test]
     fn long_lowerdir_becomes_relative() {
-        let lowers: Vec<String> =
-            (0..100).map(|layer| format!("/var/lib/somewhere/far/away/indeed/snapshots/{layer}/fs")).collect();
-        let text = format!("upperdir=/u,lowerdir={}:/var/lib/somewhere/far/away/indeed/mnt/7", lowers.join(":"));
+        let lowers: Vec<String> = (0..100)
+            .map(|layer| format!("/var/lib/somewhere/far/away/indeed/snapshots/{layer}/fs"))
+            .collect();
+        let text = format!(
+            "upperdir=/u,lowerdir={}:/var/lib/somewhere/far/away/indeed/mnt/7",
+            lowers.join(":")
+        );
         let options = Options::parse(&text).expect("fits when shortened");
         assert_eq!(options.directory, Some("/var/lib/somewhere/far/away/indeed".into()));
-        assert!(options.data.starts_with("upperdir=/u,lowerdir=snapshots/0/fs:snapshots/1/fs:"));
+        assert!(
+            options
+                .data
+                .starts_with("upperdir=/u,lowerdir=snapshots/0/fs:snapshots/1/fs:")
+        );
         assert!(options.data.ends_with(":mnt/7"));
         let apart = format!("lowerdir={}:/elsewhere", lowers.join(":"));
         Options::parse(&apart).expect_err("a truncated list would be mounted with layers missing");

@@ -47,7 +47,11 @@ const KEYS: &[(&str, Type, Support)] = &[
     ("system.address", Text, Supported),
     ("system.uid", Int, Supported),
     ("system.gid", Int, Supported),
-    ("system.debug.daemon_cpu_profile_duration_secs", Int, Ignored(UNSUPPORTED)),
+    (
+        "system.debug.daemon_cpu_profile_duration_secs",
+        Int,
+        Ignored(UNSUPPORTED),
+    ),
     ("system.debug.pprof_address", Text, Ignored(UNSUPPORTED)),
     ("daemon.nydusd_config", Text, Supported),
     ("daemon.nydusd_path", Text, Supported),
@@ -76,8 +80,16 @@ const KEYS: &[(&str, Type, Support)] = &[
     ("log.log_rotation_local_time", Bool, Ignored(ROTATION)),
     ("log.log_rotation_compress", Bool, Ignored(ROTATION)),
     ("metrics.address", Text, Supported),
-    ("metrics.hung_io_interval", Text, Ignored("metrics are collected at each scrape")),
-    ("metrics.collect_interval", Text, Ignored("metrics are collected at each scrape")),
+    (
+        "metrics.hung_io_interval",
+        Text,
+        Ignored("metrics are collected at each scrape"),
+    ),
+    (
+        "metrics.collect_interval",
+        Text,
+        Ignored("metrics are collected at each scrape"),
+    ),
     ("remote.convert_vpc_registry", Bool, Ignored("upstream ignores it too")),
     ("remote.skip_ssl_verify", Bool, Supported),
     ("remote.mirrors_config.dir", Text, Supported),
@@ -88,10 +100,18 @@ const KEYS: &[(&str, Type, Support)] = &[
     ("remote.auth.enable_kubelet_credential_providers", Bool, Supported),
     ("remote.auth.credential_provider_config", Text, Supported),
     ("remote.auth.credential_provider_bin_dir", Text, Supported),
-    ("remote.auth.credential_renewal_interval", Text, Ignored("credentials are renewed when a registry rejects them")),
+    (
+        "remote.auth.credential_renewal_interval",
+        Text,
+        Ignored("credentials are renewed when a registry rejects them"),
+    ),
     ("snapshot.enable_nydus_overlayfs", Bool, Supported),
     ("snapshot.nydus_overlayfs_path", Text, Supported),
-    ("snapshot.enable_kata_volume", Bool, Rejected("Kata volumes are not supported: set it to false")),
+    (
+        "snapshot.enable_kata_volume",
+        Bool,
+        Rejected("Kata volumes are not supported: set it to false"),
+    ),
     ("snapshot.sync_remove", Bool, Supported),
     ("snapshot.enable_overlayfs_volatile", Bool, Supported),
     ("cache_manager.disable", Bool, Ignored("upstream ignores it too")),
@@ -99,7 +119,11 @@ const KEYS: &[(&str, Type, Support)] = &[
     ("cache_manager.cache_dir", Text, Supported),
     ("image.index_keys", Texts, Supported),
     ("image.public_key_file", Text, Ignored(UNSUPPORTED)),
-    ("image.validate_signature", Bool, Rejected("signatures of bootstraps are not checked yet: set it to false")),
+    (
+        "image.validate_signature",
+        Bool,
+        Rejected("signatures of bootstraps are not checked yet: set it to false"),
+    ),
     ("experimental.enable_stargz", Bool, Supported),
     ("experimental.enable_referrer_detect", Bool, Supported),
     ("experimental.enable_index_detect", Bool, Supported),
@@ -109,7 +133,11 @@ const KEYS: &[(&str, Type, Support)] = &[
         Bool,
         Ignored("nydusd always requests a new credential when the one in its root-only file is rejected"),
     ),
-    ("experimental.tarfs.enable_tarfs", Bool, Rejected("tarfs is not supported yet: set it to false")),
+    (
+        "experimental.tarfs.enable_tarfs",
+        Bool,
+        Rejected("tarfs is not supported yet: set it to false"),
+    ),
     ("experimental.tarfs.mount_tarfs_on_host", Bool, Ignored(UNSUPPORTED)),
     ("experimental.tarfs.tarfs_hint", Bool, Ignored(UNSUPPORTED)),
     ("experimental.tarfs.max_concurrent_proc", Int, Ignored(UNSUPPORTED)),
@@ -148,7 +176,8 @@ impl Keys {
 
     fn value(&self, path: &str) -> Option<&Value> {
         debug_assert!(
-            KEYS.iter().any(|(known, _, support)| *known == path && *support == Supported),
+            KEYS.iter()
+                .any(|(known, _, support)| *known == path && *support == Supported),
             "{path} is not listed as supported"
         );
         let mut keys = path.split('.');
@@ -162,22 +191,39 @@ impl Keys {
 
 fn walk(prefix: &str, table: &Table, warnings: &mut Vec<String>) -> Result<(), ConfigError> {
     for (key, value) in table {
-        let path = if prefix.is_empty() { key.clone() } else { format!("{prefix}.{key}") };
+        let path = if prefix.is_empty() {
+            key.clone()
+        } else {
+            format!("{prefix}.{key}")
+        };
         if let Some((_, wanted, support)) = KEYS.iter().find(|(known, ..)| *known == path) {
             if !has_type(*wanted, value) {
-                return Err(ConfigError::Type { key: path, wanted: wanted.name(), got: value.type_str() });
+                return Err(ConfigError::Type {
+                    key: path,
+                    wanted: wanted.name(),
+                    got: value.type_str(),
+                });
             }
             match support {
                 Ignored(why) if is_set(value) => warnings.push(format!("key {path} is ignored: {why}")),
                 Rejected(why) if is_set(value) => {
-                    return Err(ConfigError::Value { key: path, why: (*why).to_owned() });
+                    return Err(ConfigError::Value {
+                        key: path,
+                        why: (*why).to_owned(),
+                    });
                 }
                 _ => {}
             }
         } else if KEYS.iter().any(|(known, ..)| known.starts_with(&format!("{path}."))) {
             match value {
                 Value::Table(inner) => walk(&path, inner, warnings)?,
-                _ => return Err(ConfigError::Type { key: path, wanted: "a table", got: value.type_str() }),
+                _ => {
+                    return Err(ConfigError::Type {
+                        key: path,
+                        wanted: "a table",
+                        got: value.type_str(),
+                    });
+                }
             }
         } else {
             warnings.push(format!("key {path} is unknown and ignored: is it misspelt?"));
@@ -247,7 +293,10 @@ mod tests {
         for (key, wanted, _) in KEYS {
             for value in values.iter().filter(|value| !has_type(*wanted, value)) {
                 let error = Keys::check(file(key, value.clone())).expect_err(key).to_string();
-                assert!(error.contains(key) && error.contains(wanted.name()), "{key} = {value}: {error}");
+                assert!(
+                    error.contains(key) && error.contains(wanted.name()),
+                    "{key} = {value}: {error}"
+                );
             }
         }
     }
@@ -255,8 +304,12 @@ mod tests {
     #[test]
     fn table_rejects_scalar_value() {
         for (key, ..) in KEYS {
-            let Some((table, _)) = key.rsplit_once('.') else { continue };
-            let error = Keys::check(file(table, Value::Integer(1))).expect_err(table).to_string();
+            let Some((table, _)) = key.rsplit_once('.') else {
+                continue;
+            };
+            let error = Keys::check(file(table, Value::Integer(1)))
+                .expect_err(table)
+                .to_string();
             assert!(error.contains(table) && error.contains("a table"), "{table}: {error}");
         }
     }

@@ -21,7 +21,11 @@ fn defaults_match_upstream() {
 #[test]
 fn flags_override_file_and_defaults() {
     let file = "root = \"/file\"\naddress = \"/file.sock\"\ndaemon_mode = \"dedicated\"\n[log]\nlevel = \"debug\"";
-    let cli = Cli { root: Some("/flag".into()), log_level: Some("warn".into()), ..Cli::default() };
+    let cli = Cli {
+        root: Some("/flag".into()),
+        log_level: Some("warn".into()),
+        ..Cli::default()
+    };
     let (config, _) = resolved(file, &cli).expect("valid");
     assert_eq!(config.root, Path::new("/flag"));
     assert_eq!(config.address, Path::new("/file.sock"));
@@ -33,9 +37,18 @@ fn flags_override_file_and_defaults() {
 fn unknown_and_ignored_keys_warn() {
     let file = "rot = \"/x\"\n[daemon]\nnydus_path = \"x\"\nfailover_policy = \"resend\"\n[remote]\nconvert_vpc_registry = true\n[new]\nx = 1";
     let (_, warnings) = resolved(file, &Cli::default()).expect("valid");
-    for name in ["rot", "daemon.nydus_path", "daemon.failover_policy", "remote.convert_vpc_registry", "new"] {
+    for name in [
+        "rot",
+        "daemon.nydus_path",
+        "daemon.failover_policy",
+        "remote.convert_vpc_registry",
+        "new",
+    ] {
         assert_eq!(
-            warnings.iter().filter(|warning| warning.contains(&format!("key {name} "))).count(),
+            warnings
+                .iter()
+                .filter(|warning| warning.contains(&format!("key {name} ")))
+                .count(),
             1,
             "{name}: {warnings:?}"
         );
@@ -65,16 +78,27 @@ fn invalid_value_error_names_key() {
         ("[daemon]\nthreads_number = 5000", "daemon.threads_number"),
         ("[daemon]\nrecover_policy = \"pray\"", "daemon.recover_policy"),
         ("[snapshot]\nenable_kata_volume = true", "snapshot.enable_kata_volume"),
-        ("[snapshot]\nenable_nydus_overlayfs = true\nnydus_overlayfs_path = \"/a b\"", "snapshot.nydus_overlayfs_path"),
+        (
+            "[snapshot]\nenable_nydus_overlayfs = true\nnydus_overlayfs_path = \"/a b\"",
+            "snapshot.nydus_overlayfs_path",
+        ),
         ("[image]\nvalidate_signature = true", "image.validate_signature"),
-        ("[experimental.tarfs]\nenable_tarfs = true", "experimental.tarfs.enable_tarfs"),
+        (
+            "[experimental.tarfs]\nenable_tarfs = true",
+            "experimental.tarfs.enable_tarfs",
+        ),
     ];
     for (file, key) in table {
         let error = resolved(file, &Cli::default()).expect_err(file).to_string();
         assert!(error.contains(key), "{file}: {error}");
     }
     let long = format!("root = \"/{}\"", "x".repeat(91));
-    assert!(resolved(&long, &Cli::default()).expect_err("too long").to_string().contains("root"));
+    assert!(
+        resolved(&long, &Cli::default())
+            .expect_err("too long")
+            .to_string()
+            .contains("root")
+    );
 }
 
 #[test]
@@ -100,10 +124,16 @@ fn file_requires_version_1() {
         ("version = ", false),
     ] {
         fs::write(&path, text).expect("written");
-        let cli = Cli { config: Some(path.clone()), ..Cli::default() };
+        let cli = Cli {
+            config: Some(path.clone()),
+            ..Cli::default()
+        };
         assert_eq!(Config::load(&cli).is_ok(), fine, "{text:?}");
     }
-    let cli = Cli { config: Some(dir.path().join("missing")), ..Cli::default() };
+    let cli = Cli {
+        config: Some(dir.path().join("missing")),
+        ..Cli::default()
+    };
     assert!(Config::load(&cli).expect_err("missing").to_string().contains("missing"));
 }
 
@@ -128,5 +158,8 @@ fn program_search_prefers_own_directory() {
     fs::set_permissions(&not_a_program, fs::Permissions::from_mode(0o755)).expect("set");
     assert_eq!(found(Some(&own)), Some(not_a_program.clone()));
     assert_eq!(find_program(&not_a_program, None, None), Some(not_a_program));
-    assert_eq!(find_program(&dir.path().join("none"), Some(&own), Some(OsStr::new(""))), None);
+    assert_eq!(
+        find_program(&dir.path().join("none"), Some(&own), Some(OsStr::new(""))),
+        None
+    );
 }

@@ -40,11 +40,22 @@ fn candidates(table: &str, inodes: &HashSet<String>) -> Vec<PathBuf> {
     });
     let paths: Vec<&str> = listeners.collect();
     // By default the socket for shims is named like the gRPC socket plus this suffix.
-    if let Some(path) = paths.iter().find(|path| paths.contains(&format!("{path}.ttrpc").as_str())) {
+    if let Some(path) = paths
+        .iter()
+        .find(|path| paths.contains(&format!("{path}.ttrpc").as_str()))
+    {
         return vec![path.into()];
     }
-    let is_other = |path: &&str| [".ttrpc", "/debug.sock", "/nri.sock"].iter().any(|ending| path.ends_with(ending));
-    paths.into_iter().filter(|path| !is_other(path)).map(PathBuf::from).collect()
+    let is_other = |path: &&str| {
+        [".ttrpc", "/debug.sock", "/nri.sock"]
+            .iter()
+            .any(|ending| path.ends_with(ending))
+    };
+    paths
+        .into_iter()
+        .filter(|path| !is_other(path))
+        .map(PathBuf::from)
+        .collect()
 }
 
 #[cfg(test)]

@@ -62,7 +62,10 @@ pub struct BootstrapFile {
 /// A committed snapshot is immutable, so the file can be incomplete only after a power cut.
 pub fn find(upper: &Path) -> Result<BootstrapFile, BootstrapError> {
     let path = locate(upper)?;
-    Ok(BootstrapFile { blobs: blobs(&path)?, path })
+    Ok(BootstrapFile {
+        blobs: blobs(&path)?,
+        path,
+    })
 }
 
 fn locate(upper: &Path) -> Result<PathBuf, BootstrapError> {
@@ -73,20 +76,33 @@ fn locate(upper: &Path) -> Result<PathBuf, BootstrapError> {
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => continue,
             Err(source) => return Err(BootstrapError::Io { path, source }),
         };
-        let top = upper.canonicalize().map_err(|source| BootstrapError::Io { path: upper.to_owned(), source })?;
+        let top = upper.canonicalize().map_err(|source| BootstrapError::Io {
+            path: upper.to_owned(),
+            source,
+        })?;
         // The layer is untrusted, and its symlinks are followed as root on the host.
         if !resolved.starts_with(top) {
-            return Err(BootstrapError::Incomplete { path, why: "it is a link that leaves its layer" });
+            return Err(BootstrapError::Incomplete {
+                path,
+                why: "it is a link that leaves its layer",
+            });
         }
         return Ok(path);
     }
-    Err(BootstrapError::Missing { in_dir: upper.to_path_buf() })
+    Err(BootstrapError::Missing {
+        in_dir: upper.to_path_buf(),
+    })
 }
 
 /// Whether an unpacked layer has a file that begins as a bootstrap, at one of the paths of a bootstrap.
 pub(crate) fn is_present(upper: &Path) -> Result<bool, BootstrapError> {
     // Each layer is asked at every start, and almost none has such a path.
-    if PATHS.iter().all(|path| upper.join(path).symlink_metadata().is_err_and(|error| is_the_layers_fault(&error))) {
+    if PATHS.iter().all(|path| {
+        upper
+            .join(path)
+            .symlink_metadata()
+            .is_err_and(|error| is_the_layers_fault(&error))
+    }) {
         return Ok(false);
     }
     match find(upper) {
@@ -101,7 +117,9 @@ pub(crate) fn is_present(upper: &Path) -> Result<bool, BootstrapError> {
 /// Whether an error says what a layer holds, and not that the node has failed.
 fn is_the_layers_fault(error: &io::Error) -> bool {
     use nix::libc::{ELOOP, ENAMETOOLONG, ENODEV, ENOENT, ENOTDIR, ENXIO};
-    error.raw_os_error().is_none_or(|code| [ENOENT, ENOTDIR, ELOOP, ENAMETOOLONG, ENXIO, ENODEV].contains(&code))
+    error
+        .raw_os_error()
+        .is_none_or(|code| [ENOENT, ENOTDIR, ELOOP, ENAMETOOLONG, ENXIO, ENODEV].contains(&code))
 }
 
 /// Whether the root of an unpacked layer has entries that a bootstrap layer does not have.
@@ -136,10 +154,16 @@ impl Outline {
         let layers = Vec::from_iter(bootstrap.blobs().iter().map(|blob| blob.table_object().to_string()));
         for blob in 0..u16::try_from(layers.len())? {
             if has_digests(&bootstrap, blob)? {
-                return Ok(Self { layers, is_unverified: false });
+                return Ok(Self {
+                    layers,
+                    is_unverified: false,
+                });
             }
         }
-        Ok(Self { is_unverified: !layers.is_empty(), layers })
+        Ok(Self {
+            is_unverified: !layers.is_empty(),
+            layers,
+        })
     }
 }
 
@@ -173,16 +197,24 @@ fn has_digests(bootstrap: &Bootstrap<Vec<u8>>, blob: u16) -> Result<bool, Format
 
 /// Checks file type, size and magic number, and reads only as much as the blob table needs.
 fn blobs(path: &Path) -> Result<Option<Vec<String>>, BootstrapError> {
-    let failed = |source| BootstrapError::Io { path: path.to_owned(), source };
+    let failed = |source| BootstrapError::Io {
+        path: path.to_owned(),
+        source,
+    };
     let (file, size) = input::open(path).map_err(failed)?;
     let (mut file, mut bytes) = (file.take(size), Vec::new());
     file.by_ref().take(HEAD_SIZE).read_to_end(&mut bytes).map_err(failed)?;
-    check_header(&bytes, size).map_err(|why| BootstrapError::Incomplete { path: path.to_owned(), why })?;
+    check_header(&bytes, size).map_err(|why| BootstrapError::Incomplete {
+        path: path.to_owned(),
+        why,
+    })?;
     let list =
         |bytes: &[u8]| Bootstrap::open(bytes).map(|boot| boot.blobs().iter().map(|blob| blob.id.to_string()).collect());
     let mut blobs = list(&bytes);
     if matches!(blobs, Err(FormatError::Truncated { .. })) {
-        bytes.try_reserve_exact(file.limit() as usize).map_err(|error| failed(error.into()))?;
+        bytes
+            .try_reserve_exact(file.limit() as usize)
+            .map_err(|error| failed(error.into()))?;
         file.read_to_end(&mut bytes).map_err(failed)?;
         blobs = list(&bytes);
     }
@@ -231,7 +263,10 @@ mod tests {
         assert_eq!(find(dir.path()).expect("found").path, dir.path().join("image.boot"));
         fs::create_dir(dir.path().join("image")).expect("made");
         fs::write(dir.path().join("image/image.boot"), v6(8192)).expect("written");
-        assert_eq!(find(dir.path()).expect("found").path, dir.path().join("image/image.boot"));
+        assert_eq!(
+            find(dir.path()).expect("found").path,
+            dir.path().join("image/image.boot")
+        );
     }
 
     #[test]
@@ -239,7 +274,10 @@ mod tests {
         let error_for = |make: &dyn Fn(&Path) -> io::Result<()>| {
             let dir = tempfile::tempdir().expect("a directory");
             make(&dir.path().join("image.boot")).expect("made");
-            find(dir.path()).err().map(|error| error.to_string()).unwrap_or_default()
+            find(dir.path())
+                .err()
+                .map(|error| error.to_string())
+                .unwrap_or_default()
         };
         let sparse = |head: &[u8], size| {
             error_for(&|path| {

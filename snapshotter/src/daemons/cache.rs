@@ -1,6 +1,8 @@
-//! Tells each nydusd the limits of its cache, when each image completes, and how many containers each image has: it evicts images without any first.
+//! Tells each nydusd the limits of its cache, when each image completes, and how many containers each image has: it
+//! evicts images without any first.
 //!
-//! One task for each daemon sends what differs from the database, so reports arrive in order and no call waits for them.
+//! One task for each daemon sends what differs from the database, so reports arrive in order and no call waits for
+//! them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -86,22 +88,28 @@ impl CacheReports {
         self.limits
     }
 
-    /// Returns after how many seconds of use an image is fetched whole. Follows the current template, which a mounted image may not have.
-    /// Blocks.
+    /// Returns after how many seconds of use an image is fetched whole. Follows the current template, which a mounted
+    /// image may not have. Blocks.
     pub(crate) fn complete_after(&self, image: u64) -> Result<Option<u32>, SnapshotError> {
         let wishes = self.meta.sharers(image)?.complete_after;
         if wishes.is_empty() {
-            let labelled = self.meta.by_id(image)?.and_then(|record| labels::complete_after(&record.labels)?.ok());
+            let labelled = self
+                .meta
+                .by_id(image)?
+                .and_then(|record| labels::complete_after(&record.labels)?.ok());
             return Ok(labelled.unwrap_or(self.complete_after));
         }
         let time = |wish: &Option<String>| {
-            wish.as_deref().and_then(|text| labels::parse_complete_after(text).ok()).unwrap_or(self.complete_after)
+            wish.as_deref()
+                .and_then(|text| labels::parse_complete_after(text).ok())
+                .unwrap_or(self.complete_after)
         };
         // The earliest counts, so that no image keeps another lazy, or its layer indexes unchecked.
         Ok(wishes.iter().filter_map(time).min())
     }
 
-    /// Returns whether each image of `reports` is complete, by name. Two snapshots have one name after a tag has moved. Blocks.
+    /// Returns whether each image of `reports` is complete, by name. Two snapshots have one name after a tag has moved.
+    /// Blocks.
     pub(crate) fn completeness(
         &self,
         reports: &[(String, FullCacheReport)],
@@ -109,7 +117,9 @@ impl CacheReports {
         let mut all = BTreeMap::new();
         for (daemon, report) in reports {
             for (mountpoint, is_complete) in report.directories.iter().flat_map(|directory| &directory.complete) {
-                let Some((instance, _)) = image_at(&self.meta, daemon, mountpoint)? else { continue };
+                let Some((instance, _)) = image_at(&self.meta, daemon, mountpoint)? else {
+                    continue;
+                };
                 let own = match is_complete {
                     true => Completeness::Complete,
                     false if report.cannot_complete.contains_key(mountpoint) => Completeness::Blocked,
@@ -173,8 +183,10 @@ impl CacheReports {
             reported.containers.retain(|image, _| mounted.contains_key(image));
             !std::mem::replace(&mut reported.limits, true)
         };
-        let changed: Vec<_> =
-            changed.into_iter().map(|(image, (count, after))| (daemon.path_of(image), count, after)).collect();
+        let changed: Vec<_> = changed
+            .into_iter()
+            .map(|(image, (count, after))| (daemon.path_of(image), count, after))
+            .collect();
         for request in requests(limits.then(|| self.limits), &changed) {
             match daemon.client().change_cache(&request).await {
                 // Upstream's nydusd and earlier releases do not evict.
@@ -188,11 +200,14 @@ impl CacheReports {
 
 /// Returns the cache counters of the daemons that respond, by name.
 pub(crate) async fn all_counters(daemons: Vec<Report>) -> Vec<(String, FullCacheReport)> {
-    let calls = daemons.into_iter().filter(|daemon| daemon.pid.is_some()).map(|daemon| async move {
-        let report = counters(&Client::new(daemon.socket).with_timeout(SCRAPE_TIMEOUT)).await;
-        let report = report.inspect_err(|error| tracing::debug!(daemon = daemon.name, %error, "no cache metrics"));
-        Some((daemon.name, report.ok()?))
-    });
+    let calls = daemons
+        .into_iter()
+        .filter(|daemon| daemon.pid.is_some())
+        .map(|daemon| async move {
+            let report = counters(&Client::new(daemon.socket).with_timeout(SCRAPE_TIMEOUT)).await;
+            let report = report.inspect_err(|error| tracing::debug!(daemon = daemon.name, %error, "no cache metrics"));
+            Some((daemon.name, report.ok()?))
+        });
     futures::future::join_all(calls).await.into_iter().flatten().collect()
 }
 
@@ -200,7 +215,11 @@ pub(crate) async fn all_counters(daemons: Vec<Report>) -> Vec<(String, FullCache
 async fn counters(client: &Client) -> Result<FullCacheReport, ClientError> {
     let (method, path) = (Method::GET, "/api/v1/cache?contents=false");
     let report = client.raw(method.clone(), path, Bytes::new()).await?;
-    serde_json::from_value(report).map_err(|source| ClientError::Answer { method, path: path.to_owned(), source })
+    serde_json::from_value(report).map_err(|source| ClientError::Answer {
+        method,
+        path: path.to_owned(),
+        source,
+    })
 }
 
 /// The limits come last, so that a lower quota evicts by the current numbers.
@@ -210,7 +229,12 @@ fn requests(limits: Option<Limits>, images: &[(String, u32, Option<u32>)]) -> Ve
         containers: part.iter().map(|(path, count, _)| (path.clone(), *count)).collect(),
         complete_after: part.iter().map(|(path, _, after)| (path.clone(), *after)).collect(),
     });
-    parts.chain(limits.map(|limits| CacheChange { limits: Some(limits), ..CacheChange::default() })).collect()
+    parts
+        .chain(limits.map(|limits| CacheChange {
+            limits: Some(limits),
+            ..CacheChange::default()
+        }))
+        .collect()
 }
 
 #[cfg(test)]
@@ -219,10 +243,14 @@ mod tests {
 
     #[test]
     fn many_images_fit_the_body_limit() {
-        let containers: Vec<_> =
-            (0..5000).map(|number| (format!("/{}", u64::MAX - number), u32::MAX, Some(u32::MAX))).collect();
+        let containers: Vec<_> = (0..5000)
+            .map(|number| (format!("/{}", u64::MAX - number), u32::MAX, Some(u32::MAX)))
+            .collect();
         let all = requests(Some(Limits::default()), &containers);
-        assert!(all.iter().all(|request| serde_json::to_vec(request).expect("JSON").len() <= 51_200));
+        assert!(
+            all.iter()
+                .all(|request| serde_json::to_vec(request).expect("JSON").len() <= 51_200)
+        );
         assert_eq!(all.iter().map(|request| request.containers.len()).sum::<usize>(), 5000);
         assert_eq!(all.last().and_then(|request| request.limits), Some(Limits::default()));
         assert_eq!(requests(None, &[]), []);

@@ -1,8 +1,8 @@
 //! Chooses the credentials with which nydusd reads an image.
 //!
-//! nydusd asks for a renewal only after a rejection, so the credential in the image's configuration file is the rejected one. Its
-//! replacement ([`Search`]) is returned, and written to the file for a restarted nydusd. The credentials for the image's other
-//! repositories are in no file.
+//! nydusd asks for a renewal only after a rejection, so the credential in the image's configuration file is the
+//! rejected one. Its replacement ([`Search`]) is returned, and written to the file for a restarted nydusd. The
+//! credentials for the image's other repositories are in no file.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -62,7 +62,14 @@ struct Choice {
 
 impl Credentials {
     pub(super) fn new(layout: Layout, meta: Arc<Meta>, keychain: Keychain, locations: Arc<Locations>) -> Self {
-        Self { layout, meta, keychain, locations, rejected: Mutex::default(), tried: Mutex::default() }
+        Self {
+            layout,
+            meta,
+            keychain,
+            locations,
+            rejected: Mutex::default(),
+            tried: Mutex::default(),
+        }
     }
 
     /// Forgets what was tried for an image.
@@ -71,8 +78,8 @@ impl Credentials {
         lock(&self.tried).retain(|(of, _), _| *of != image);
     }
 
-    /// Returns the backend section of the image that the daemon `name` has at `mountpoint`, with a credential that was not rejected if
-    /// there is one; `None` if there is no such image.
+    /// Returns the backend section of the image that the daemon `name` has at `mountpoint`, with a credential that was
+    /// not rejected if there is one; `None` if there is no such image.
     pub(super) async fn renew(self: &Arc<Self>, name: String, mountpoint: String) -> Result<Option<Value>> {
         let mut backoff = Backoff::new();
         let renewal = loop {
@@ -82,7 +89,8 @@ impl Credentials {
                 renewal => break renewal,
             }
         };
-        // Not reached if nydusd has stopped waiting. Its next request would otherwise reject a credential that it has never had.
+        // Not reached if nydusd has stopped waiting. Its next request would otherwise reject a credential that it has
+        // never had.
         blocking::on(self, move |this| this.backend(&name, &mountpoint, renewal)).await
     }
 
@@ -93,20 +101,37 @@ impl Credentials {
 
     /// Changes nothing. Returns `None` unless the image is read from a registry.
     fn find_renewal(&self, name: &str, mountpoint: &str) -> Result<Option<Renewal>> {
-        let Some((instance, _)) = image_at(&self.meta, name, mountpoint)? else { return Ok(None) };
+        let Some((instance, _)) = image_at(&self.meta, name, mountpoint)? else {
+            return Ok(None);
+        };
         let template = self.mounted_template(name, instance.id)?;
-        let image = instance.image.filter(|_| template.backend_type() == Some(BackendKind::Registry));
-        let Some(reference) = image.and_then(|image| image.parse::<Reference>().ok()) else { return Ok(None) };
+        let image = instance
+            .image
+            .filter(|_| template.backend_type() == Some(BackendKind::Registry));
+        let Some(reference) = image.and_then(|image| image.parse::<Reference>().ok()) else {
+            return Ok(None);
+        };
         let mut search = lock(&self.rejected).get(&instance.id).cloned().unwrap_or_default();
         let pulls = self.pulls_of(&reference)?;
         let found = search.next(&self.keychain, &reference, pulls, template::credential(&template));
-        Ok(Some(Renewal { reference, search, found }))
+        Ok(Some(Renewal {
+            reference,
+            search,
+            found,
+        }))
     }
 
     fn backend(&self, name: &str, mountpoint: &str, renewal: Option<Renewal>) -> Result<Option<Value>> {
-        let Some((Instance { id: image, .. }, _)) = image_at(&self.meta, name, mountpoint)? else { return Ok(None) };
+        let Some((Instance { id: image, .. }, _)) = image_at(&self.meta, name, mountpoint)? else {
+            return Ok(None);
+        };
         let mut template = self.mounted_template(name, image)?;
-        if let Some(Renewal { reference, search, found }) = renewal {
+        if let Some(Renewal {
+            reference,
+            search,
+            found,
+        }) = renewal
+        {
             match found {
                 Some(found) => {
                     template::set_credential(&mut template, &found);
@@ -121,12 +146,16 @@ impl Credentials {
             lock(&self.rejected).insert(image, search);
         }
         // nydusd asks only for pull credentials, so the key of a store is not handed out.
-        let table = template.backend_table().filter(|_| !template.has_store()).cloned().unwrap_or_else(|| json!({}));
+        let table = template
+            .backend_table()
+            .filter(|_| !template.has_store())
+            .cloned()
+            .unwrap_or_else(|| json!({}));
         Ok(Some(json!({ "type": template.backend_kind(), "config": table })))
     }
 
-    /// Returns the backend section of one of the other repositories of an image with its first credential, or with the next if the last was `refused`;
-    /// `None` if the image has no such repository.
+    /// Returns the backend section of one of the other repositories of an image with its first credential, or with the
+    /// next if the last was `refused`; `None` if the image has no such repository.
     pub(crate) async fn credential(
         self: &Arc<Self>,
         name: String,
@@ -135,20 +164,27 @@ impl Credentials {
         refused: bool,
     ) -> Result<Option<Value>> {
         let lookup = move |this: &Self| {
-            let Some((_, record)) = image_at(&this.meta, &name, &mountpoint)? else { return Ok(None) };
+            let Some((_, record)) = image_at(&this.meta, &name, &mountpoint)? else {
+                return Ok(None);
+            };
             let remote = this.locations.remote(&record, &repository)?;
-            remote.map(|remote| this.choose_credential(record.id, remote, refused)).transpose()
+            remote
+                .map(|remote| this.choose_credential(record.id, remote, refused))
+                .transpose()
         };
         let mut backoff = Backoff::new();
         loop {
-            let Some(choice) = blocking::on(self, lookup.clone()).await? else { return Ok(None) };
+            let Some(choice) = blocking::on(self, lookup.clone()).await? else {
+                return Ok(None);
+            };
             if !choice.has_failed || !backoff.repeats(&choice.search).await {
                 return blocking::on(self, |this| Ok(Some(this.hand_out(choice)))).await;
             }
         }
     }
 
-    /// Returns backend sections with the credentials to try on a missing blob, for one of those repositories or else the mounted one.
+    /// Returns backend sections with the credentials to try on a missing blob, for one of those repositories or else
+    /// the mounted one.
     pub(crate) async fn candidates_at(
         self: &Arc<Self>,
         name: String,
@@ -156,12 +192,19 @@ impl Credentials {
         repository: Option<String>,
     ) -> Result<Option<Value>> {
         let lookup = move |this: &Self| {
-            let Some((instance, record)) = image_at(&this.meta, &name, &mountpoint)? else { return Ok(None) };
+            let Some((instance, record)) = image_at(&this.meta, &name, &mountpoint)? else {
+                return Ok(None);
+            };
             let remote = match repository {
                 Some(repository) => this.locations.remote(&record, &repository)?,
-                None => instance.image.and_then(|image| image.parse().ok()).map(RemoteSource::of),
+                None => instance
+                    .image
+                    .and_then(|image| image.parse().ok())
+                    .map(RemoteSource::of),
             };
-            remote.map(|remote| this.candidates(remote, search::HEAD_START)).transpose()
+            remote
+                .map(|remote| this.candidates(remote, search::HEAD_START))
+                .transpose()
         };
         blocking::on(self, lookup).await
     }
@@ -201,17 +244,34 @@ impl Credentials {
             .or(pulls.iter().find(|pull| **pull != PullSecret::ANONYMOUS).cloned())
             .filter(|_| !refused);
         pulls.extend(template::credential(&template).map(PullSecret::from));
-        let found =
-            pulled.as_ref().map(Into::into).or_else(|| search.next(keychain, &reference, pulls, current.clone()));
+        let found = pulled
+            .as_ref()
+            .map(Into::into)
+            .or_else(|| search.next(keychain, &reference, pulls, current.clone()));
         if !refused && found.is_none() {
             // Nothing was waited for, so the first rejection still may be.
             search = Search::default();
         }
-        Ok(Choice { image, reference, search, has_failed: refused && found.is_none(), current: found.or(current) })
+        Ok(Choice {
+            image,
+            reference,
+            search,
+            has_failed: refused && found.is_none(),
+            current: found.or(current),
+        })
     }
 
     /// Records a choice, and returns its backend section.
-    fn hand_out(&self, Choice { image, reference, search, current, has_failed }: Choice) -> Value {
+    fn hand_out(
+        &self,
+        Choice {
+            image,
+            reference,
+            search,
+            current,
+            has_failed,
+        }: Choice,
+    ) -> Value {
         let key = (image, name_of(&reference));
         if has_failed {
             tracing::warn!(image, repository = key.1, "{}", search.failure());
@@ -230,11 +290,23 @@ impl Credentials {
         let name = name_of(reference);
         for (_, record) in self.meta.list()? {
             if labels::content(&record.labels).is_image() {
-                let recorded = self.meta.repositories(record.id)?.into_iter().filter(|recorded| recorded.name == name);
-                pulls.extend(recorded.flat_map(Repository::into_secrets).map(|secret| (record.created, secret)));
+                let recorded = self
+                    .meta
+                    .repositories(record.id)?
+                    .into_iter()
+                    .filter(|recorded| recorded.name == name);
+                pulls.extend(
+                    recorded
+                        .flat_map(Repository::into_secrets)
+                        .map(|secret| (record.created, secret)),
+                );
             }
-            let Ok(layer) = labels::parse(&record.labels) else { continue };
-            let (Some(image), Some(secret)) = (layer.image, layer.secret) else { continue };
+            let Ok(layer) = labels::parse(&record.labels) else {
+                continue;
+            };
+            let (Some(image), Some(secret)) = (layer.image, layer.secret) else {
+                continue;
+            };
             if image.parse().is_ok_and(|other| name_of(&other) == name) {
                 pulls.push((record.created, secret));
             }

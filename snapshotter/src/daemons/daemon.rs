@@ -1,9 +1,11 @@
 //! One nydusd: its start, its stop, its failover and its upgrade.
 //!
-//! The holder of a dead nydusd starts a successor by itself ([`nydusd::failover`]): the mount stays, and reads wait. So the holder is
-//! queried before a dead daemon is restarted. A mount without a server is never accessed, because the access would block.
+//! The holder of a dead nydusd starts a successor by itself ([`nydusd::failover`]): the mount stays, and reads wait. So
+//! the holder is queried before a dead daemon is restarted. A mount without a server is never accessed, because the
+//! access would block.
 //!
-//! For an upgrade, the holder starts the new program and hands over to it, or rolls back if it fails to serve. No program file is changed.
+//! For an upgrade, the holder starts the new program and hands over to it, or rolls back if it fails to serve. No
+//! program file is changed.
 
 use std::collections::HashMap;
 use std::io::Read as _;
@@ -117,7 +119,11 @@ impl Daemon {
 
     /// Returns an image's mountpoint in nydusd's API.
     pub(super) fn path_of(&self, image: u64) -> String {
-        if self.serves == Scope::All { format!("/{image}") } else { "/".to_owned() }
+        if self.serves == Scope::All {
+            format!("/{image}")
+        } else {
+            "/".to_owned()
+        }
     }
 
     pub(super) fn client(&self) -> Client {
@@ -144,7 +150,8 @@ impl Daemon {
         self.unreported.send_replace(());
     }
 
-    /// Starts a process in place of one that is gone, and removes its stale mount and socket. The caller holds `op_lock`.
+    /// Starts a process in place of one that is gone, and removes its stale mount and socket. The caller holds
+    /// `op_lock`.
     pub(super) async fn spawn(&self, program: &Path, layout: &Layout, settings: &Settings) -> Result<(), ServeError> {
         {
             let mut state = self.lock();
@@ -166,8 +173,8 @@ impl Daemon {
             launch.image(&found.path, &layout.image_config(&self.name, image));
         }
         let command = launch.command();
-        // At shutdown systemd spares processes whose name starts with `@`. nydusd exits once the containers that read through it have
-        // exited and its mount is gone.
+        // At shutdown systemd spares processes whose name starts with `@`. nydusd exits once the containers that read
+        // through it have exited and its mount is gone.
         let mut name = std::ffi::OsString::from("@");
         name.push(program);
         command.arg0(name);
@@ -190,13 +197,21 @@ impl Daemon {
             log_rotation: settings.log_rotation,
             start_timeout: START_TIMEOUT,
         };
-        let failed = |why: String| ServeError::Start { program: program.to_owned(), why };
-        let mut child = launch.detached(&service, self.stop_holder()).await.map_err(|error| match error {
-            launch::Error::Log { path, error } => ServeError::io("opening", &path)(error),
-            other => failed(other.to_string()),
-        })?;
-        let pid =
-            child.id().and_then(|pid| i32::try_from(pid).ok()).ok_or_else(|| failed("it exited immediately".into()))?;
+        let failed = |why: String| ServeError::Start {
+            program: program.to_owned(),
+            why,
+        };
+        let mut child = launch
+            .detached(&service, self.stop_holder())
+            .await
+            .map_err(|error| match error {
+                launch::Error::Log { path, error } => ServeError::io("opening", &path)(error),
+                other => failed(other.to_string()),
+            })?;
+        let pid = child
+            .id()
+            .and_then(|pid| i32::try_from(pid).ok())
+            .ok_or_else(|| failed("it exited immediately".into()))?;
         self.lock().process = Process::find(pid);
         tracing::info!(daemon = self.name, pid, "nydusd started");
         // Reaps the child, which would otherwise stay a zombie.
@@ -217,7 +232,9 @@ impl Daemon {
         if let Some(process) = process.filter(Process::alive) {
             // With a holder, SIGTERM only pauses the service if a container is left.
             self.query_holder(HolderClient::close).await;
-            let error = kill(Pid::from_raw(process.pid()), Signal::SIGTERM).err().map(tracing::field::display);
+            let error = kill(Pid::from_raw(process.pid()), Signal::SIGTERM)
+                .err()
+                .map(tracing::field::display);
             tracing::info!(daemon = self.name, pid = process.pid(), error, "stopping nydusd");
             let started = tokio::time::Instant::now();
             while process.alive() && started.elapsed() < STOP_TIMEOUT {
@@ -226,7 +243,11 @@ impl Daemon {
             if process.alive() {
                 self.stop_holder().await;
                 let killed = kill(Pid::from_raw(process.pid()), Signal::SIGKILL);
-                tracing::warn!(daemon = self.name, ?killed, "nydusd did not stop in time and was killed");
+                tracing::warn!(
+                    daemon = self.name,
+                    ?killed,
+                    "nydusd did not stop in time and was killed"
+                );
             }
         }
         // A daemon that has just died may have a successor.
@@ -236,7 +257,8 @@ impl Daemon {
         }
     }
 
-    /// Removes the mount and socket of a dead daemon without a successor. Files that containers have open return errors from then on.
+    /// Removes the mount and socket of a dead daemon without a successor. Files that containers have open return errors
+    /// from then on.
     fn clear(&self) -> Result<(), ServeError> {
         // Mounts may be stacked after an interrupted start.
         while is_mounted(&self.mountpoint).map_err(ServeError::io("reading the mounts for", &self.mountpoint))? {
@@ -312,21 +334,34 @@ impl Daemon {
             }
             if status.is_some() && process.is_none() {
                 unresponsive_since = None;
-            } else if unresponsive_since.get_or_insert_with(tokio::time::Instant::now).elapsed() > UNRESPONSIVE {
+            } else if unresponsive_since
+                .get_or_insert_with(tokio::time::Instant::now)
+                .elapsed()
+                > UNRESPONSIVE
+            {
                 return false;
             }
             tokio::time::sleep(HOLDER_POLL).await;
         }
     }
 
-    /// Forgets and returns the images that a successor does not serve. The next container on one of them retries the mount.
+    /// Forgets and returns the images that a successor does not serve. The next container on one of them retries the
+    /// mount.
     fn forget_lost(&self, info: &DaemonInfo) -> Vec<u64> {
-        let is_served =
-            |image| info.backend_collection.as_ref().is_none_or(|mounts| mounts.contains_key(&self.path_of(image)));
-        self.lock().mounted.extract_if(|image, _| !is_served(*image)).map(|(image, _)| image).collect()
+        let is_served = |image| {
+            info.backend_collection
+                .as_ref()
+                .is_none_or(|mounts| mounts.contains_key(&self.path_of(image)))
+        };
+        self.lock()
+            .mounted
+            .extract_if(|image, _| !is_served(*image))
+            .map(|(image, _)| image)
+            .collect()
     }
 
-    /// Calls a daemon, and retries if it dies during the call. A retry is safe: nydusd reports an operation that is already done.
+    /// Calls a daemon, and retries if it dies during the call. A retry is safe: nydusd reports an operation that is
+    /// already done.
     pub(super) async fn call<F: Future<Output = Result<(), ClientError>>>(
         &self,
         call: impl Fn(Client) -> F,
@@ -350,32 +385,51 @@ impl Daemon {
         }
         let (holder, program) = (HolderClient::of(&self.socket), program.to_path_buf());
         let replaced = blocking::spawn(move || holder.upgrade(&program)).await;
-        replaced.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-        if self.adopt_successor().await { Ok(()) } else { Err("nydusd exited after the upgrade".to_owned()) }
+        replaced
+            .map_err(|error| error.to_string())?
+            .map_err(|error| error.to_string())?;
+        if self.adopt_successor().await {
+            Ok(())
+        } else {
+            Err("nydusd exited after the upgrade".to_owned())
+        }
     }
 
     /// Whether the daemon runs a different file than `program`. A wrapper script is compared by version only.
     pub(super) async fn is_another_build(&self, program: &Path) -> bool {
-        let (Some(pid), program) = (self.server().await, program.to_owned()) else { return true };
+        let (Some(pid), program) = (self.server().await, program.to_owned()) else {
+            return true;
+        };
         let compared = blocking::spawn(move || {
             let mut magic = [0; 2];
             fs::File::open(&program)?.read_exact(&mut magic)?;
             Ok(magic != *b"#!" && !failover::runs(pid, &program)?)
         });
-        compared.await.map_err(io::Error::other).flatten().unwrap_or_else(|error| {
-            tracing::warn!(daemon = self.name, %error, "cannot compare the running nydusd with the installed one");
-            false
-        })
+        compared
+            .await
+            .map_err(io::Error::other)
+            .flatten()
+            .unwrap_or_else(|error| {
+                tracing::warn!(daemon = self.name, %error, "cannot compare the running nydusd with the installed one");
+                false
+            })
     }
 
     /// Stops a daemon's holder and kills its nydusd, so that no successor takes over.
     async fn stop_holder(&self) {
         let started = tokio::time::Instant::now();
         while started.elapsed() < HOLDER_STOP_TIMEOUT {
-            let Some(status) = self.query_holder(HolderClient::close).await else { return };
+            let Some(status) = self.query_holder(HolderClient::close).await else {
+                return;
+            };
             if let Some(process) = status.pid.and_then(Process::find) {
                 let killed = kill(Pid::from_raw(process.pid()), Signal::SIGKILL);
-                tracing::debug!(daemon = self.name, pid = process.pid(), ?killed, "killing unused nydusd");
+                tracing::debug!(
+                    daemon = self.name,
+                    pid = process.pid(),
+                    ?killed,
+                    "killing unused nydusd"
+                );
             }
             tokio::time::sleep(HOLDER_POLL).await;
         }
@@ -406,8 +460,14 @@ impl Daemon {
 pub(super) fn image_at(meta: &Meta, name: &str, mountpoint: &str) -> Result<Option<(Instance, Record)>, SnapshotError> {
     // A dedicated daemon mounts its image at its root.
     let number = mountpoint.trim_matches('/');
-    let number = if number.is_empty() { name.strip_prefix("image-").unwrap_or_default() } else { number };
-    let Ok(image) = number.parse::<u64>() else { return Ok(None) };
+    let number = if number.is_empty() {
+        name.strip_prefix("image-").unwrap_or_default()
+    } else {
+        number
+    };
+    let Ok(image) = number.parse::<u64>() else {
+        return Ok(None);
+    };
     let instance = meta.instance(image)?.filter(|instance| instance.daemon == name);
     Ok(instance.zip(meta.by_id(image)?))
 }

@@ -1,4 +1,5 @@
-//! Finds the layers that can replace the blobs of an eStargz or skipped layer: those that other images name for the same diff IDs.
+//! Finds the layers that can replace the blobs of an eStargz or skipped layer: those that other images name for the
+//! same diff IDs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,7 +45,16 @@ pub(super) fn of(meta: &Meta, layout: &Layout, record: &Record) -> Result<Equiva
         let layers = skipped_layers(layout, snapshot.id)?;
         is_converted = layers.len() == top + 1 && layers[top].claim.is_none();
         let repositories = meta.repositories(snapshot.id)?;
-        for (position, SkippedLayer { digest, size, chunks, claim }) in (0..=top).zip(layers) {
+        for (
+            position,
+            SkippedLayer {
+                digest,
+                size,
+                chunks,
+                claim,
+            },
+        ) in (0..=top).zip(layers)
+        {
             // A copy of the image in another repository may lack what is attached to it.
             for copy in repositories.iter().filter(|_| chunks.is_some() || claim.is_none()) {
                 listed.insert(LayerBlob {
@@ -56,10 +66,20 @@ pub(super) fn of(meta: &Meta, layout: &Layout, record: &Record) -> Result<Equiva
             }
             // The signature ties the chunks to this layer, so the image may read it in the content store.
             if chunks.is_some() {
-                listed.insert(LayerBlob { position, digest: digest.clone(), size, repository: None });
+                listed.insert(LayerBlob {
+                    position,
+                    digest: digest.clone(),
+                    size,
+                    repository: None,
+                });
             }
             digests[position].extend(chunks);
-            listed.insert(LayerBlob { position, digest, size, repository: Some(name_of(&image)) });
+            listed.insert(LayerBlob {
+                position,
+                digest,
+                size,
+                repository: Some(name_of(&image)),
+            });
         }
     }
     listed.retain(|blob| blob.position < digests.len());
@@ -67,13 +87,26 @@ pub(super) fn of(meta: &Meta, layout: &Layout, record: &Record) -> Result<Equiva
         digests[blob.position].insert(blob.digest.clone());
     }
     // An attached Nydus image does not say from which layer each of its blobs was made.
-    let converted = meta.instance(record.id)?.filter(|_| is_converted).and_then(|instance| instance.blobs);
+    let converted = meta
+        .instance(record.id)?
+        .filter(|_| is_converted)
+        .and_then(|instance| instance.blobs);
     let mut found = Equivalents::new();
-    for LayerBlob { position, digest, size, repository } in listed {
+    for LayerBlob {
+        position,
+        digest,
+        size,
+        repository,
+    } in listed
+    {
         let others = digests[position].iter().chain(converted.iter().flatten());
         let replaces = Vec::from_iter(others.filter(|other| **other != digest).cloned());
         if !replaces.is_empty() {
-            found.entry(repository).or_default().push(Equivalent { blob: digest, size, replaces });
+            found.entry(repository).or_default().push(Equivalent {
+                blob: digest,
+                size,
+                replaces,
+            });
         }
     }
     Ok(found)

@@ -93,8 +93,16 @@ impl ErofsMounts {
             Err(error) => Err(error),
         };
         let lower = lower.map_err(|error| self.log_refusal(image, error.to_string())).ok();
-        Ok(lower
-            .map(|(owner, directory)| (owner, Lower { directory, xino: !self.has_small_inode_numbers, empty: None })))
+        Ok(lower.map(|(owner, directory)| {
+            (
+                owner,
+                Lower {
+                    directory,
+                    xino: !self.has_small_inode_numbers,
+                    empty: None,
+                },
+            )
+        }))
     }
 
     /// Asks nydusd, which knows whether the files are still good. An existing mount needs no answer.
@@ -109,10 +117,17 @@ impl ErofsMounts {
         if !was_mounted {
             daemons.serve(record).await?;
         }
-        let Some(daemon) = daemons.inner.daemon_of(image).filter(|daemon| daemon.serving(image).is_some()) else {
+        let Some(daemon) = daemons
+            .inner
+            .daemon_of(image)
+            .filter(|daemon| daemon.serving(image).is_some())
+        else {
             return Ok(was_mounted);
         };
-        let request = ErofsRequest { mountpoint: daemon.path_of(image), target: target.to_owned() };
+        let request = ErofsRequest {
+            mountpoint: daemon.path_of(image),
+            target: target.to_owned(),
+        };
         let reason = match daemon.client().with_timeout(TIMEOUT).mount_erofs(&request).await {
             Ok(ErofsState::Mounted) => return Ok(true),
             Ok(ErofsState::Incomplete | ErofsState::Verifying) => return Ok(false),
@@ -136,11 +151,17 @@ impl ErofsMounts {
     /// Returns the root's owner and the directory for a container. Blocks.
     fn mapped(&self, image: u64, plain: PathBuf, map: Option<&IdMap>) -> io::Result<(Owner, PathBuf)> {
         let root = fs::metadata(&plain)?;
-        let Some(map) = map else { return Ok(((root.uid(), root.gid()), plain)) };
-        let (owners, directory) = self.view(image, map).ok_or_else(|| io::Error::other("too many ID ranges"))?;
+        let Some(map) = map else {
+            return Ok(((root.uid(), root.gid()), plain));
+        };
+        let (owners, directory) = self
+            .view(image, map)
+            .ok_or_else(|| io::Error::other("too many ID ranges"))?;
         // nydusd mounts anew after it has replaced a cache file.
         if !self.reserve(&directory)? || fs::metadata(&directory)?.dev() != root.dev() {
-            owners.mount(&plain, &directory).map_err(|error| io::Error::other(format!("cannot map IDs: {error}")))?;
+            owners
+                .mount(&plain, &directory)
+                .map_err(|error| io::Error::other(format!("cannot map IDs: {error}")))?;
         }
         Ok(((root.uid(), root.gid()), directory))
     }
@@ -156,7 +177,11 @@ impl ErofsMounts {
         if !self.is_enabled && !self.layout.erofs().exists() {
             return;
         }
-        while closing.run_until_cancelled(tokio::time::sleep(SWEEP_INTERVAL)).await.is_some() {
+        while closing
+            .run_until_cancelled(tokio::time::sleep(SWEEP_INTERVAL))
+            .await
+            .is_some()
+        {
             jobs::JOBS.track(self.sweep()).await;
         }
     }
@@ -173,12 +198,20 @@ impl ErofsMounts {
         let mut directories = HashSet::new();
         for key in self.meta.containers(&[image])?.concat() {
             // It may just have been removed.
-            let Some(record) = self.meta.stat(&key).ok().filter(|it| self.layout.erofs_mark(it.id).exists()) else {
+            let Some(record) = self
+                .meta
+                .stat(&key)
+                .ok()
+                .filter(|it| self.layout.erofs_mark(it.id).exists())
+            else {
                 continue;
             };
             let map = labels::parse(&record.labels).ok().and_then(|layer| layer.id_map);
             directories.insert(self.layout.erofs().join(image.to_string()));
-            directories.extend(map.and_then(|map| self.view(image, &map)).map(|(_, directory)| directory));
+            directories.extend(
+                map.and_then(|map| self.view(image, &map))
+                    .map(|(_, directory)| directory),
+            );
         }
         Ok(self.meta.by_id(image)?.map(|_| directories))
     }
@@ -189,13 +222,18 @@ impl ErofsMounts {
         in_use: impl Fn(u64) -> Result<Option<HashSet<PathBuf>>, SnapshotError>,
     ) -> Result<(), SnapshotError> {
         // The directory exists only where the key was ever set.
-        let Ok(entries) = fs::read_dir(self.layout.erofs()) else { return Ok(()) };
-        // A superseded mount holds deleted files, and can only go with the one above it. The next container gets a new one.
+        let Ok(entries) = fs::read_dir(self.layout.erofs()) else {
+            return Ok(());
+        };
+        // A superseded mount holds deleted files, and can only go with the one above it. The next container gets a new
+        // one.
         let stacked = stacked().map_err(SnapshotError::io("listing the mounts in", &self.layout.erofs()))?;
         let mut images = HashMap::new();
         for entry in entries.flatten() {
             let (name, directory) = (entry.file_name(), entry.path());
-            let Some(image) = name.to_str().and_then(|name| name.split('~').next()?.parse().ok()) else { continue };
+            let Some(image) = name.to_str().and_then(|name| name.split('~').next()?.parse().ok()) else {
+                continue;
+            };
             if let std::collections::hash_map::Entry::Vacant(unknown) = images.entry(image) {
                 unknown.insert(in_use(image)?);
             }
@@ -230,6 +268,8 @@ fn unmount_all(directory: &Path) -> io::Result<()> {
 fn stacked() -> io::Result<HashSet<PathBuf>> {
     let table = mounts::list()?;
     let mut lowest = HashMap::new();
-    let covering = table.iter().filter(|mount| **lowest.entry(&mount.path).or_insert(&mount.device) != mount.device);
+    let covering = table
+        .iter()
+        .filter(|mount| **lowest.entry(&mount.path).or_insert(&mount.device) != mount.device);
     Ok(covering.map(|mount| mount.path.clone()).collect())
 }

@@ -38,9 +38,13 @@ pub(crate) async fn keep_reporting(daemons: Daemons, data_dir: PathBuf) {
     let mirror = nydus_control::client::Client::mirror(&data_dir).with_timeout(TIMEOUT);
     loop {
         tokio::time::sleep(REPORT_INTERVAL).await;
-        let recent = failed_reads(&daemons).await.into_iter().filter(|failed| failed.age < RECENT_FAILURE);
-        let recent: Vec<_> =
-            recent.map(|FailedReads { image, cause, age, .. }| UnreadableImage { image, cause, age }).collect();
+        let recent = failed_reads(&daemons)
+            .await
+            .into_iter()
+            .filter(|failed| failed.age < RECENT_FAILURE);
+        let recent: Vec<_> = recent
+            .map(|FailedReads { image, cause, age, .. }| UnreadableImage { image, cause, age })
+            .collect();
         if recent.is_empty() {
             continue;
         }
@@ -54,30 +58,60 @@ pub(crate) async fn keep_reporting(daemons: Daemons, data_dir: PathBuf) {
 
 /// Omits daemons that do not respond, or are of an earlier release.
 pub(crate) async fn failed_reads(daemons: &Daemons) -> Vec<FailedReads> {
-    let calls = daemons.report().into_iter().filter(|daemon| daemon.pid.is_some()).map(|daemon| async move {
-        let failures = Client::new(daemon.socket).with_timeout(TIMEOUT).failures().await;
-        let failures =
-            failures.inspect_err(|error| tracing::debug!(daemon = daemon.name, %error, "no failure metrics"));
-        failures.unwrap_or_default().into_iter().map(move |failure| (daemon.name.clone(), failure))
-    });
+    let calls = daemons
+        .report()
+        .into_iter()
+        .filter(|daemon| daemon.pid.is_some())
+        .map(|daemon| async move {
+            let failures = Client::new(daemon.socket).with_timeout(TIMEOUT).failures().await;
+            let failures =
+                failures.inspect_err(|error| tracing::debug!(daemon = daemon.name, %error, "no failure metrics"));
+            failures
+                .unwrap_or_default()
+                .into_iter()
+                .map(move |failure| (daemon.name.clone(), failure))
+        });
     let failures: Vec<_> = futures::future::join_all(calls).await.into_iter().flatten().collect();
     if failures.is_empty() {
         return Vec::new();
     }
-    blocking::on(&daemons.inner.meta, |meta| by_image(meta, failures)).await.unwrap_or_else(|error| {
-        tracing::warn!(error = error.full_text(), "cannot name the images whose reads have failed");
-        Vec::new()
-    })
+    blocking::on(&daemons.inner.meta, |meta| by_image(meta, failures))
+        .await
+        .unwrap_or_else(|error| {
+            tracing::warn!(
+                error = error.full_text(),
+                "cannot name the images whose reads have failed"
+            );
+            Vec::new()
+        })
 }
 
 /// Two snapshots have one name after a tag has moved.
 fn by_image(meta: &Meta, failures: Vec<(String, Failure)>) -> Result<Vec<FailedReads>, SnapshotError> {
     let mut all = BTreeMap::new();
-    for (daemon, Failure { mountpoint, cause, count, error, age }) in failures {
-        let Some((instance, _)) = image_at(meta, &daemon, &mountpoint)? else { continue };
+    for (
+        daemon,
+        Failure {
+            mountpoint,
+            cause,
+            count,
+            error,
+            age,
+        },
+    ) in failures
+    {
+        let Some((instance, _)) = image_at(meta, &daemon, &mountpoint)? else {
+            continue;
+        };
         let image = instance.image.unwrap_or_else(|| format!("snapshot {}", instance.id));
-        let new =
-            FailedReads { image: image.clone(), snapshots: Vec::new(), cause: cause.clone(), count: 0, error, age };
+        let new = FailedReads {
+            image: image.clone(),
+            snapshots: Vec::new(),
+            cause: cause.clone(),
+            count: 0,
+            error,
+            age,
+        };
         let known = all.entry((image, cause)).or_insert(new);
         known.snapshots.push(instance.id);
         known.count += count;

@@ -22,8 +22,8 @@ pub(super) fn lacks_reference(template: &Template, labels: &Labels) -> bool {
         && labels::parse(labels).is_ok_and(|layer| layer.image.is_none())
 }
 
-/// Returns the template and labels with which such an image is mounted: from containerd's content store if that has all its
-/// `blobs`, else from the first repository that it was pulled from.
+/// Returns the template and labels with which such an image is mounted: from containerd's content store if that has all
+/// its `blobs`, else from the first repository that it was pulled from.
 pub(super) fn resolve_source(
     template: Template,
     meta: &Meta,
@@ -37,7 +37,11 @@ pub(super) fn resolve_source(
     {
         return Ok((template::with_local_backend(&template, local.table)?, Labels::new()));
     }
-    let repository = meta.repositories(image)?.into_iter().next().ok_or(ConfigureError::NoReference)?;
+    let repository = meta
+        .repositories(image)?
+        .into_iter()
+        .next()
+        .ok_or(ConfigureError::NoReference)?;
     Ok((template, repository.into_labels()))
 }
 
@@ -50,7 +54,9 @@ pub(super) fn prefer_downloaded(
     blobs: &[String],
 ) -> Result<Template, ServeError> {
     let has_all = |local: &LocalBlobs| blobs.iter().all(|blob| local.blobs.contains(blob));
-    let Some(local) = LocalBlobs::downloaded(meta, layout, image)?.filter(has_all) else { return Ok(template) };
+    let Some(local) = LocalBlobs::downloaded(meta, layout, image)?.filter(has_all) else {
+        return Ok(template);
+    };
     // Chunk tables may be blobs of their own. The mount reports a damaged bootstrap.
     let has_tables = |outline: bootstrap::Outline| outline.layers.iter().all(|table| local.blobs.contains(table));
     if !bootstrap::Outline::read(&layout.upper(image.id)).is_ok_and(has_tables) {
@@ -61,8 +67,12 @@ pub(super) fn prefer_downloaded(
 
 /// Whether containerd's content store has one of an image's `blobs`, or its snapshot has kept one from there.
 pub(super) fn is_any_stored(meta: &Meta, layout: &Layout, image: u64, blobs: &[String]) -> Result<bool> {
-    let Some(store) = meta.containerd()?.and_then(|location| location.blobs) else { return Ok(false) };
-    Ok([store, layout.blobs(image)].iter().any(|directory| blobs.iter().any(|blob| directory.join(blob).is_file())))
+    let Some(store) = meta.containerd()?.and_then(|location| location.blobs) else {
+        return Ok(false);
+    };
+    Ok([store, layout.blobs(image)]
+        .iter()
+        .any(|directory| blobs.iter().any(|blob| directory.join(blob).is_file())))
 }
 
 /// The blobs of an image that are on this node.
@@ -75,24 +85,35 @@ pub(super) struct LocalBlobs {
 impl LocalBlobs {
     /// Finds the blobs that were downloaded into the layers of an image.
     pub(super) fn downloaded(meta: &Meta, layout: &Layout, image: &Record) -> Result<Option<Self>> {
-        let layers = meta.ancestors(&image.parent)?.into_iter().map(|(layer, _)| layer.id).chain([image.id]);
+        let layers = meta
+            .ancestors(&image.parent)?
+            .into_iter()
+            .map(|(layer, _)| layer.id)
+            .chain([image.id]);
         let mut directories = Vec::new();
         let mut blobs = Vec::new();
         for directory in layers.map(|layer| layout.downloads(layer)).filter(|path| path.is_dir()) {
             let entries = fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
             let entries = entries.map_err(SnapshotError::io("listing", &directory))?;
-            blobs.extend(entries.iter().map(|entry| entry.file_name().to_string_lossy().into_owned()));
+            blobs.extend(
+                entries
+                    .iter()
+                    .map(|entry| entry.file_name().to_string_lossy().into_owned()),
+            );
             directories.push(directory.to_string_lossy().into_owned());
         }
-        Ok(directories
-            .split_first()
-            .map(|(first, others)| Self { table: json!({"dir": first, "alt_dirs": others}), blobs }))
+        Ok(directories.split_first().map(|(first, others)| Self {
+            table: json!({"dir": first, "alt_dirs": others}),
+            blobs,
+        }))
     }
 
-    /// Finds `blobs` in containerd's content store, if its location is known, and hard-links them into the image's snapshot: containerd
-    /// deletes them with the image's name, even under a running container.
+    /// Finds `blobs` in containerd's content store, if its location is known, and hard-links them into the image's
+    /// snapshot: containerd deletes them with the image's name, even under a running container.
     pub(super) fn link(meta: &Meta, layout: &Layout, image: u64, blobs: &[String]) -> Result<Option<Self>> {
-        let Some(store) = meta.containerd()?.and_then(|location| location.blobs) else { return Ok(None) };
+        let Some(store) = meta.containerd()?.and_then(|location| location.blobs) else {
+            return Ok(None);
+        };
         let links = layout.blobs(image);
         let mut found = Vec::new();
         for blob in blobs {
@@ -117,5 +138,11 @@ impl LocalBlobs {
 }
 
 fn unless_exists(made: io::Result<()>) -> io::Result<()> {
-    made.or_else(|error| if error.kind() == io::ErrorKind::AlreadyExists { Ok(()) } else { Err(error) })
+    made.or_else(|error| {
+        if error.kind() == io::ErrorKind::AlreadyExists {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    })
 }

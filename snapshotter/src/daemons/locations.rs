@@ -1,10 +1,10 @@
-//! The locations of an image besides the repository in its labels: the other repositories that it was pulled from, and containerd's content
-//! store. If the template names an object store, that repository is one of them.
+//! The locations of an image besides the repository in its labels: the other repositories that it was pulled from, and
+//! containerd's content store. If the template names an object store, that repository is one of them.
 //!
-//! nydusd requests them when a read fails or stalls, and before the first read if the content store has one of the blobs.
-//! They are in no configuration file, so a running container also gains locations that
-//! appear later. Each repository gets the backend section that it would have as the primary source. Its credential is requested separately,
-//! and only if the repository is used.
+//! nydusd requests them when a read fails or stalls, and before the first read if the content store has one of the
+//! blobs. They are in no configuration file, so a running container also gains locations that appear later. Each
+//! repository gets the backend section that it would have as the primary source. Its credential is requested
+//! separately, and only if the repository is used.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -50,7 +50,11 @@ pub(super) struct RemoteSource {
 
 impl RemoteSource {
     pub(super) fn of(reference: Reference) -> Self {
-        Self { reference, secret: None, blobs: None }
+        Self {
+            reference,
+            secret: None,
+            blobs: None,
+        }
     }
 }
 
@@ -62,7 +66,14 @@ impl Locations {
         meta: Arc<Meta>,
         repositories: Arc<Repositories>,
     ) -> Self {
-        Self { layout, template, skip_verify, meta, repositories, outlines: Mutex::default() }
+        Self {
+            layout,
+            template,
+            skip_verify,
+            meta,
+            repositories,
+            outlines: Mutex::default(),
+        }
     }
 
     /// Returns the outline of the bootstrap in a snapshot. Blocks.
@@ -85,7 +96,8 @@ impl Locations {
         lock(&self.outlines).remove(&image);
     }
 
-    /// Returns the other sources of the image that the daemon `name` has at `mountpoint`; `None` if there is no such image.
+    /// Returns the other sources of the image that the daemon `name` has at `mountpoint`; `None` if there is no such
+    /// image.
     pub(crate) async fn alternatives_at(self: &Arc<Self>, name: String, mountpoint: String) -> Result<Option<Value>> {
         let found = blocking::on(self, move |this| image_at(&this.meta, &name, &mountpoint)).await?;
         let Some((_, record)) = found else { return Ok(None) };
@@ -107,12 +119,15 @@ impl Locations {
                 sections.push(json!({"type": "localfs", "config": table, "blobs": blobs, "equivalents": layers}));
             }
             sections.extend(this.local_section(&record, equivalents.remove(&None).unwrap_or_default())?);
-            let mounted = this
-                .meta
-                .instance(record.id)?
-                .map_or_else(|| labels::reference(&record.labels), |instance| instance.image?.parse().ok());
+            let mounted = this.meta.instance(record.id)?.map_or_else(
+                || labels::reference(&record.labels),
+                |instance| instance.image?.parse().ok(),
+            );
             let mounted = mounted.as_ref().map(name_of).filter(|_| !this.template.has_store());
-            for RemoteSource { reference, mut blobs, .. } in this.trusted_remotes(&record)? {
+            for RemoteSource {
+                reference, mut blobs, ..
+            } in this.trusted_remotes(&record)?
+            {
                 let repository = Some(name_of(&reference));
                 let equivalents = equivalents.remove(&repository).unwrap_or_default();
                 if repository == mounted {
@@ -138,18 +153,28 @@ impl Locations {
         .await
     }
 
-    /// Returns the section of containerd's content store, if that has blobs of the image, or some of these `equivalents`.
+    /// Returns the section of containerd's content store, if that has blobs of the image, or some of these
+    /// `equivalents`.
     fn local_section(&self, record: &Record, mut equivalents: Vec<Equivalent>) -> Result<Option<Value>> {
-        let mut blobs = self.meta.instance(record.id)?.and_then(|instance| instance.blobs).unwrap_or_default();
+        let mut blobs = self
+            .meta
+            .instance(record.id)?
+            .and_then(|instance| instance.blobs)
+            .unwrap_or_default();
         if labels::content(&record.labels) == Content::Bootstrap {
             // Chunk tables may be blobs of their own.
             let outline = self.outline(record.id);
-            let tables = outline.layers.iter().filter(|table| !outline.is_unverified && !blobs.contains(table));
+            let tables = outline
+                .layers
+                .iter()
+                .filter(|table| !outline.is_unverified && !blobs.contains(table));
             blobs.extend(Vec::from_iter(tables.cloned()));
         }
         let wanted = Vec::from_iter(blobs.iter().chain(equivalents.iter().map(|layer| &layer.blob)).cloned());
         let local = LocalBlobs::link(&self.meta, &self.layout, record.id, &wanted)?;
-        let Some(local) = local.filter(|local| !local.blobs.is_empty()) else { return Ok(None) };
+        let Some(local) = local.filter(|local| !local.blobs.is_empty()) else {
+            return Ok(None);
+        };
         blobs.retain(|blob| local.blobs.contains(blob));
         equivalents.retain(|layer| local.blobs.contains(&layer.blob));
         // The store has the blobs of all repositories, so a pulled image needs more than a blob's ID.
@@ -157,20 +182,28 @@ impl Locations {
             blobs = bootstrap::with_chunk_digests(&self.layout.upper(record.id), blobs)
                 .map_err(|error| SnapshotError::Image(format!("{error:#}")))?;
         }
-        Ok(Some(json!({"type": "localfs", "config": local.table, "blobs": blobs, "equivalents": equivalents})))
+        Ok(Some(
+            json!({"type": "localfs", "config": local.table, "blobs": blobs, "equivalents": equivalents}),
+        ))
     }
 
     pub(super) fn remote(&self, record: &Record, repository: &str) -> Result<Option<RemoteSource>> {
-        Ok(self.remotes(record)?.into_iter().find(|remote| name_of(&remote.reference) == repository))
+        Ok(self
+            .remotes(record)?
+            .into_iter()
+            .find(|remote| name_of(&remote.reference) == repository))
     }
 
-    /// As [`Self::remotes`]. Data that nothing verifies comes only from the registry of the first pull, because any other can hold a
-    /// copy of the manifest and send other bytes.
+    /// As [`Self::remotes`]. Data that nothing verifies comes only from the registry of the first pull, because any
+    /// other can hold a copy of the manifest and send other bytes.
     fn trusted_remotes(&self, record: &Record) -> Result<Vec<RemoteSource>> {
         let mut remotes = self.remotes(record)?;
         let first = self.meta.first_repository(record)?;
-        let is_trusted =
-            |remote: &RemoteSource| first.as_ref().is_some_and(|first| first.registry() == remote.reference.registry());
+        let is_trusted = |remote: &RemoteSource| {
+            first
+                .as_ref()
+                .is_some_and(|first| first.registry() == remote.reference.registry())
+        };
         if !remotes.iter().all(is_trusted) && self.outline(record.id).is_unverified {
             remotes.retain(is_trusted);
         }
@@ -195,7 +228,10 @@ impl Locations {
             for Repository { name, secret, .. } in repositories {
                 if let Some(known) = remotes.iter_mut().find(|known| name_of(&known.reference) == name) {
                     known.secret = known.secret.take().or(secret);
-                    known.blobs.iter_mut().for_each(|known| known.extend(blobs.iter().flatten().cloned()));
+                    known
+                        .blobs
+                        .iter_mut()
+                        .for_each(|known| known.extend(blobs.iter().flatten().cloned()));
                 } else {
                     let invalid = |error| SnapshotError::Image(format!("invalid recorded repository: {error}"));
                     remotes.push(RemoteSource {

@@ -21,7 +21,8 @@ pub(crate) struct Lower {
     pub(crate) directory: PathBuf,
     /// Whether its inode numbers are small enough for `xino=on`.
     pub(crate) xino: bool,
-    /// Stacked above local layers, so that copied-up files keep their inode numbers ([`nydusd::fuse::identity::EMPTY_DIRECTORY`]).
+    /// Stacked above local layers, so that copied-up files keep their inode numbers
+    /// ([`nydusd::fuse::identity::EMPTY_DIRECTORY`]).
     pub(crate) empty: Option<PathBuf>,
 }
 
@@ -53,7 +54,11 @@ impl Lowers<'_> {
         let layout = self.layout;
         let inspect = async |directory: PathBuf| {
             let root = stat(directory.clone()).await.map_err(|error| error.status(image))?;
-            Ok::<_, SnapshotError>(Lower { directory, xino: fits_xino(root.ino()), empty: None })
+            Ok::<_, SnapshotError>(Lower {
+                directory,
+                xino: fits_xino(root.ino()),
+                empty: None,
+            })
         };
         if let Some(map) = map {
             self.show(image, map).await?;
@@ -63,11 +68,18 @@ impl Lowers<'_> {
         if plain.xino || self.mode == Mode::Dedicated || self.has_small_inode_numbers {
             return Ok(plain);
         }
-        // An earlier release mounted the image, and running containers rely on its inode numbers. An identity mapping exposes it again with
-        // new ones.
+        // An earlier release mounted the image, and running containers rely on its inode numbers. An identity mapping
+        // exposes it again with new ones.
         let all = format!("0:0:{}", u32::MAX);
-        let unchanged = IdMap { users: all.clone(), groups: all, root_user: 0, root_group: 0 };
-        let Some(directory) = layout.mapped(image, &unchanged) else { return Ok(plain) };
+        let unchanged = IdMap {
+            users: all.clone(),
+            groups: all,
+            root_user: 0,
+            root_group: 0,
+        };
+        let Some(directory) = layout.mapped(image, &unchanged) else {
+            return Ok(plain);
+        };
         match inspect(directory).await {
             Ok(renumbered) if renumbered.xino => return Ok(renumbered),
             Ok(_) => tracing::debug!(image, "nydusd is outdated; the container runs without xino"),
@@ -86,7 +98,9 @@ impl Lowers<'_> {
             )));
         }
         let Some(place) = self.layout.mapped(image, map) else {
-            return Err(SnapshotError::Unimplemented(format!("the user namespace has too many ID ranges: {other}")));
+            return Err(SnapshotError::Unimplemented(format!(
+                "the user namespace has too many ID ranges: {other}"
+            )));
         };
         root_owner(place).await.map(drop).map_err(|error| match error {
             ServeError::Dead { path, why } => SnapshotError::Unavailable(format!(
@@ -108,7 +122,10 @@ pub(super) async fn root_owner(path: PathBuf) -> Result<Owner, ServeError> {
 async fn stat(path: PathBuf) -> Result<std::fs::Metadata, ServeError> {
     let owned = path.clone();
     let task = blocking::spawn(move || std::fs::metadata(&owned));
-    let dead = |why: String| ServeError::Dead { path: path.clone(), why };
+    let dead = |why: String| ServeError::Dead {
+        path: path.clone(),
+        why,
+    };
     match tokio::time::timeout(STAT_TIMEOUT, task).await {
         Ok(Ok(Ok(found))) => Ok(found),
         Ok(Ok(Err(error))) => Err(dead(error.to_string())),

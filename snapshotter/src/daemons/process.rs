@@ -1,7 +1,7 @@
 //! Identifies a process by its ID and start time.
 //!
-//! Process IDs are reused. With the start time, an adopted daemon, which is not a child of the snapshotter, is never confused with another
-//! process.
+//! Process IDs are reused. With the start time, an adopted daemon, which is not a child of the snapshotter, is never
+//! confused with another process.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -48,7 +48,9 @@ pub(super) fn serves(socket: &Path) -> bool {
     };
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     // A zombie has no command line.
-    processes.map(|process| process.path().join("cmdline")).any(|line| fs::read(line).is_ok_and(|line| is_match(&line)))
+    processes
+        .map(|process| process.path().join("cmdline"))
+        .any(|line| fs::read(line).is_ok_and(|line| is_match(&line)))
 }
 
 fn has_exited(state: char) -> bool {
@@ -71,7 +73,10 @@ mod tests {
 
     #[test]
     fn zombie_is_not_alive() {
-        let mut child = std::process::Command::new("sleep").arg("60").spawn().expect("sleep is on every machine");
+        let mut child = std::process::Command::new("sleep")
+            .arg("60")
+            .spawn()
+            .expect("sleep is on every machine");
         let pid = i32::try_from(child.id()).expect("process numbers are small");
         let process = Process::find(pid).expect("just started");
         assert!(process.alive());
@@ -86,6 +91,12 @@ mod tests {
     fn reused_pid_is_different_process() {
         let me = Process::find(i32::try_from(std::process::id()).expect("small")).expect("this process runs");
         assert!(me.alive());
-        assert!(!Process { started: me.started + 1, ..me }.alive());
+        assert!(
+            !Process {
+                started: me.started + 1,
+                ..me
+            }
+            .alive()
+        );
     }
 }

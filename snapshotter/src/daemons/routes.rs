@@ -1,4 +1,5 @@
-//! The routes for the snapshotter's own reads. They have the settings, credentials and sources that nydusd has for the same image.
+//! The routes for the snapshotter's own reads. They have the settings, credentials and sources that nydusd has for the
+//! same image.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -91,12 +92,18 @@ impl Routes {
 
     /// Whether `blob` may be out of reach once the password of the pull with these labels has ended.
     pub(crate) async fn loses_access(self: &Arc<Self>, labels: &Labels, blob: &str) -> bool {
-        let Some(image) = labels::reference(labels).filter(|_| self.reads_registries()) else { return false };
+        let Some(image) = labels::reference(labels).filter(|_| self.reads_registries()) else {
+            return false;
+        };
         if self.settings.keychain.find_for_pull(&image).is_none() {
             return false;
         }
         !self.is_renewable(image, blob).await.unwrap_or_else(|error| {
-            tracing::warn!(blob, error = format!("{error:#}"), "cannot test whether a password can be renewed");
+            tracing::warn!(
+                blob,
+                error = format!("{error:#}"),
+                "cannot test whether a password can be renewed"
+            );
             false
         })
     }
@@ -106,14 +113,25 @@ impl Routes {
         let mut template = self.locations.template_for(&image);
         let ask = move |routes: &Self| {
             let keychain = &routes.settings.keychain;
-            Ok(keychain.unrenewable().contains(&image).then(|| keychain.provided_for_mount(&image)))
+            Ok(keychain
+                .unrenewable()
+                .contains(&image)
+                .then(|| keychain.provided_for_mount(&image)))
         };
-        let Some(provided) = blocking::on(self, ask).await? else { return Ok(true) };
+        let Some(provided) = blocking::on(self, ask).await? else {
+            return Ok(true);
+        };
         let Some(credential) = provided else { return Ok(false) };
         template::set_credential(&mut template, &credential);
-        let options = RouteOptions { deadline: IDENTITY_TIMEOUT, ..RouteOptions::default() };
+        let options = RouteOptions {
+            deadline: IDENTITY_TIMEOUT,
+            ..RouteOptions::default()
+        };
         let route = Route::to(&template.resolve_any()?.config.backend, options)?;
-        Ok(matches!(route.probe(&blob.parse()?, &|| ()).await, Readability::Readable))
+        Ok(matches!(
+            route.probe(&blob.parse()?, &|| ()).await,
+            Readability::Readable
+        ))
     }
 
     /// Opens the route to all sources of a snapshot.
@@ -132,10 +150,26 @@ impl Routes {
         snapshot: Option<&Record>,
         options: RouteOptions,
     ) -> Result<Route> {
-        let instance = snapshot.map(|record| self.meta.instance(record.id)).transpose()?.flatten();
+        let instance = snapshot
+            .map(|record| self.meta.instance(record.id))
+            .transpose()?
+            .flatten();
         let earlier = instance.map(|instance| self.layout.image_config(&instance.daemon, instance.id));
-        let Settings { work_dir, skip_verify, keychain, .. } = &self.settings;
-        let filled = template::fill(template, 0, labels, work_dir, *skip_verify, keychain, earlier.as_deref())?;
+        let Settings {
+            work_dir,
+            skip_verify,
+            keychain,
+            ..
+        } = &self.settings;
+        let filled = template::fill(
+            template,
+            0,
+            labels,
+            work_dir,
+            *skip_verify,
+            keychain,
+            earlier.as_deref(),
+        )?;
         let filled = Template::parse(&filled.text)?;
         let reference = labels::reference(labels);
         let own = move |_: &Self| Ok(RemoteSource::of(reference.clone().context("its labels name no image")?));
@@ -146,20 +180,32 @@ impl Routes {
                 let routes = self.clone();
                 let record = record.clone();
                 async move {
-                    let list =
-                        routes.locations.alternatives(record.clone()).await.map_err(|error| error.full_text())?;
+                    let list = routes
+                        .locations
+                        .alternatives(record.clone())
+                        .await
+                        .map_err(|error| error.full_text())?;
                     backend_source::alternatives(list.into(), |name| {
                         routes.clone().credentials_of(record.clone(), name)
                     })
                 }
             });
         }
-        Ok(Route::to(&filled.resolve_any()?.config.backend, RouteOptions { renewal: Some(renewal), ..options })?)
+        Ok(Route::to(
+            &filled.resolve_any()?.config.backend,
+            RouteOptions {
+                renewal: Some(renewal),
+                ..options
+            },
+        )?)
     }
 
     fn credentials_of(self: Arc<Self>, record: Record, repository: String) -> CredentialSource {
         self.credential_source(None, move |routes| {
-            routes.locations.remote(&record, &repository)?.context("the image was removed")
+            routes
+                .locations
+                .remote(&record, &repository)?
+                .context("the image was removed")
         })
     }
 
@@ -175,7 +221,10 @@ impl Routes {
             move || -> Result<Candidates> {
                 let list = routes.credentials.candidates(find(&routes)?, CANDIDATES_TIMEOUT)?;
                 let found = backend_source::candidates(&list).map_err(anyhow::Error::msg)?;
-                Ok(Candidates { patience: Duration::ZERO, ..found })
+                Ok(Candidates {
+                    patience: Duration::ZERO,
+                    ..found
+                })
             }
         };
         let reader = Reader::new(self);
@@ -196,7 +245,10 @@ impl Routes {
 }
 
 async fn look_up<T: Send + 'static>(lookup: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T, String> {
-    blocking::spawn(lookup).await.map_err(|error| error.to_string())?.map_err(|error| format!("{error:#}"))
+    blocking::spawn(lookup)
+        .await
+        .map_err(|error| error.to_string())?
+        .map_err(|error| format!("{error:#}"))
 }
 
 /// Tries credentials apart from nydusd and other routes, under a number that no image has.
@@ -209,7 +261,11 @@ struct Reader {
 impl Reader {
     fn new(routes: Arc<Routes>) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(u64::MAX);
-        Self { routes, number: NEXT.fetch_sub(1, Ordering::Relaxed), has_asked: false.into() }
+        Self {
+            routes,
+            number: NEXT.fetch_sub(1, Ordering::Relaxed),
+            has_asked: false.into(),
+        }
     }
 
     fn next_section(&self, remote: RemoteSource) -> Result<Value> {

@@ -1,6 +1,7 @@
 //! Builds nydusd's configuration for one image from the operator's template.
 //!
-//! Only the fields that depend on the image, such as registry and repository, are filled in. All others reach nydusd unchanged.
+//! Only the fields that depend on the image, such as registry and repository, are filled in. All others reach nydusd
+//! unchanged.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -66,8 +67,8 @@ pub struct ImageConfig {
 
 /// Fills in `template` for the bootstrap snapshot `image`.
 ///
-/// If the pull has no credential, that of `earlier`, the file of a previous mount, is used: kubelet does not pull again after a reboot, and
-/// the mount need not wait for a credential helper.
+/// If the pull has no credential, that of `earlier`, the file of a previous mount, is used: kubelet does not pull again
+/// after a reboot, and the mount need not wait for a credential helper.
 ///
 /// # Errors
 /// If the image's registry is unknown, or the result is invalid.
@@ -89,26 +90,42 @@ pub fn fill(
         None => {}
         Some(Ok(seconds)) => template.set_complete_after(seconds),
         Some(Err(value)) => {
-            tracing::warn!(image, label = labels::COMPLETE_AFTER, value, "label ignored: give seconds, or `never`");
+            tracing::warn!(
+                image,
+                label = labels::COMPLETE_AFTER,
+                value,
+                "label ignored: give seconds, or `never`"
+            );
         }
     }
     if template.backend_type() == Some(BackendKind::Registry) {
         let text = layer.image.clone().ok_or(ConfigureError::NoReference)?;
-        let bad = |why: String| ConfigureError::BadReference { text: text.clone(), why };
+        let bad = |why: String| ConfigureError::BadReference {
+            text: text.clone(),
+            why,
+        };
         let reference: Reference = text.parse().map_err(|error| bad(format!("{error}")))?;
         let foreign = set_repository(&mut template, &reference, skip_verify);
         let earlier = earlier.and_then(|path| Template::load(path).ok());
         // An image that was mounted before does not belong to the pull that is running.
-        let pulled = if earlier.is_some() { keychain.find(&reference) } else { keychain.find_for_pull(&reference) };
+        let pulled = if earlier.is_some() {
+            keychain.find(&reference)
+        } else {
+            keychain.find_for_pull(&reference)
+        };
         let secret = layer.secret.clone().or(pulled);
         let earlier = earlier.filter(|before| foreign.as_ref() != Some(&credential_fields(before)));
         authenticate(&mut template, secret.as_ref(), &reference, keychain, earlier.as_ref());
     }
     template.resolve_any()?.config.ready_to_mount()?;
-    Ok(ImageConfig { text: template.to_json(), image: layer.image })
+    Ok(ImageConfig {
+        text: template.to_json(),
+        image: layer.image,
+    })
 }
 
-/// Points the backend section at the repository of `image`. Removes and returns the template's credential if it is for another registry.
+/// Points the backend section at the repository of `image`. Removes and returns the template's credential if it is for
+/// another registry.
 pub(crate) fn set_repository(
     template: &mut Template,
     image: &Reference,
@@ -124,7 +141,10 @@ pub(crate) fn set_repository(
     if skip_verify {
         template.set_backend("skip_verify", true);
     }
-    let scheme = template.backend("scheme").and_then(|scheme| scheme.as_str()).filter(|scheme| !scheme.is_empty());
+    let scheme = template
+        .backend("scheme")
+        .and_then(|scheme| scheme.as_str())
+        .filter(|scheme| !scheme.is_empty());
     let registry = format!("{}://{host}", scheme.unwrap_or("https"));
     template.set_mirror_header(MIRROR_HEADER, &registry, false);
     foreign
@@ -186,13 +206,24 @@ fn authenticate(
 const CREDENTIAL_KEYS: [&str; 2] = ["auth", "registry_token"];
 
 fn credential_fields(template: &Template) -> [Option<String>; 2] {
-    let text = |key| template.backend(key)?.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
+    let text = |key| {
+        template
+            .backend(key)?
+            .as_str()
+            .filter(|text| !text.is_empty())
+            .map(str::to_owned)
+    };
     CREDENTIAL_KEYS.map(text)
 }
 
-/// Removes and returns the template's credential if the template names another registry than `host`, which must not receive it.
+/// Removes and returns the template's credential if the template names another registry than `host`, which must not
+/// receive it.
 fn take_foreign_credential(template: &mut Template, host: &str) -> Option<[Option<String>; 2]> {
-    let own = template.backend("host")?.as_str().filter(|host| !host.is_empty()).map(host_of)?;
+    let own = template
+        .backend("host")?
+        .as_str()
+        .filter(|host| !host.is_empty())
+        .map(host_of)?;
     let foreign = credential_fields(template);
     if own == host_of(host) || foreign == [None, None] {
         return None;
@@ -201,9 +232,13 @@ fn take_foreign_credential(template: &mut Template, host: &str) -> Option<[Optio
     Some(foreign)
 }
 
-/// Whether the template has a credential but no `host`. It is then sent to the registry of every image that has no other.
+/// Whether the template has a credential but no `host`. It is then sent to the registry of every image that has no
+/// other.
 pub fn has_unscoped_credential(template: &Template) -> bool {
-    let named = template.backend("host").and_then(|host| host.as_str()).is_some_and(|host| !host.is_empty());
+    let named = template
+        .backend("host")
+        .and_then(|host| host.as_str())
+        .is_some_and(|host| !host.is_empty());
     !named && credential_fields(template) != [None, None]
 }
 
@@ -232,7 +267,10 @@ pub fn credential(template: &Template) -> Option<ResolvedCredential> {
 
 /// Writes a configuration file that only its owner can read.
 pub fn write(path: &Path, text: &str) -> Result<(), ConfigureError> {
-    layout::replace_file(path, text).map_err(|source| ConfigureError::Io { path: path.to_path_buf(), source })
+    layout::replace_file(path, text).map_err(|source| ConfigureError::Io {
+        path: path.to_path_buf(),
+        source,
+    })
 }
 
 #[cfg(test)]
@@ -254,8 +292,16 @@ mod tests {
 
     fn filled(template: &str, labels: &Labels, earlier: Option<&Path>) -> Value {
         let template = Template::parse(template).expect("a template");
-        let filled =
-            fill(template, 7, labels, Path::new("/cache"), false, &Keychain::default(), earlier).expect("filled");
+        let filled = fill(
+            template,
+            7,
+            labels,
+            Path::new("/cache"),
+            false,
+            &Keychain::default(),
+            earlier,
+        )
+        .expect("filled");
         serde_json::from_str(&filled.text).expect("JSON")
     }
 
@@ -289,7 +335,11 @@ mod tests {
             assert_eq!(template.resolve().expect("valid").ignored, [""; 0]);
             for template in [with_local_backend(&template, local.clone()).expect("valid"), template] {
                 let config = filled(&template.to_json(), &labels("reg.example/a:1", None), None).to_string();
-                assert_eq!(Template::parse(&config).expect("valid").extensions().cache_limits, limits, "{config}");
+                assert_eq!(
+                    Template::parse(&config).expect("valid").extensions().cache_limits,
+                    limits,
+                    "{config}"
+                );
             }
         }
     }
@@ -299,19 +349,39 @@ mod tests {
         let http = GUIDE.replace(r#""scheme":"https""#, r#""scheme":"http""#);
         let config = filled(&http, &labels("docker.io/library/busybox:1", Some(("", "token"))), None);
         let backend = &config["device"]["backend"]["config"];
-        assert_eq!((&backend["host"], &backend["repo"]), (&json!("index.docker.io"), &json!("library/busybox")));
-        assert_eq!(backend["mirrors"][0]["headers"]["X-Dragonfly-Registry"], "http://index.docker.io");
-        assert_eq!((backend.get("auth"), &backend["registry_token"]), (None, &json!("token")));
+        assert_eq!(
+            (&backend["host"], &backend["repo"]),
+            (&json!("index.docker.io"), &json!("library/busybox"))
+        );
+        assert_eq!(
+            backend["mirrors"][0]["headers"]["X-Dragonfly-Registry"],
+            "http://index.docker.io"
+        );
+        assert_eq!(
+            (backend.get("auth"), &backend["registry_token"]),
+            (None, &json!("token"))
+        );
     }
 
     #[test]
     fn registry_backend_requires_reference() {
         let template = Template::parse(GUIDE).expect("a template");
-        let error = fill(template, 7, &Labels::new(), Path::new("/cache"), false, &Keychain::default(), None)
-            .expect_err("no registry is known");
+        let error = fill(
+            template,
+            7,
+            &Labels::new(),
+            Path::new("/cache"),
+            false,
+            &Keychain::default(),
+            None,
+        )
+        .expect_err("no registry is known");
         assert!(error.to_string().contains("shoal-node install"), "{error}");
         let local = r#"{"device":{"backend":{"type":"localfs","config":{"dir":"/blobs"}},"cache":{"type":"blobcache","config":{}}},"mode":"direct"}"#;
-        assert_eq!(filled(local, &Labels::new(), None)["device"]["backend"]["config"], json!({"dir": "/blobs"}));
+        assert_eq!(
+            filled(local, &Labels::new(), None)["device"]["backend"]["config"],
+            json!({"dir": "/blobs"})
+        );
     }
 
     #[test]
@@ -326,7 +396,11 @@ mod tests {
         let (own, all) = (with(r#""host":"h.invalid","auth":"dTpw""#), with(r#""auth":"dTpw""#));
         assert_eq!(auth(&own, "h.invalid/a:1"), Some(json!("dTpw")));
         assert_eq!(auth(&own, "other.invalid/a:1"), None);
-        assert_eq!(auth(&all, "other.invalid/a:1"), Some(json!("dTpw")), "it is the fallback for all registries");
+        assert_eq!(
+            auth(&all, "other.invalid/a:1"),
+            Some(json!("dTpw")),
+            "it is the fallback for all registries"
+        );
         assert!(has_unscoped_credential(&Template::parse(&all).expect("a template")));
         assert!(!has_unscoped_credential(&Template::parse(&own).expect("a template")));
         // An earlier release stored it for every image.
@@ -340,7 +414,16 @@ mod tests {
         let path = dir.path().join("deep/config.json");
         let template = Template::parse(GUIDE).expect("a template");
         let pulled = labels("nowhere.invalid/a:1", Some(("me", "pw")));
-        let first = fill(template, 7, &pulled, Path::new("/cache"), false, &Keychain::default(), None).expect("filled");
+        let first = fill(
+            template,
+            7,
+            &pulled,
+            Path::new("/cache"),
+            false,
+            &Keychain::default(),
+            None,
+        )
+        .expect("filled");
         write(&path, &first.text).expect("written");
         assert_eq!(path.metadata().expect("there").permissions().mode() & 0o7777, 0o600);
         let again = filled(GUIDE, &labels("nowhere.invalid/a:1", None), Some(&path));

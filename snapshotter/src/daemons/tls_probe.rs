@@ -1,8 +1,8 @@
 //! Detects registries without TLS before a container reads from them.
 //!
-//! With an HTTPS template, reads from such a registry fail, and the user sees only an I/O error. So each registry is probed once,
-//! anonymously, at the first pull, and the container is refused with the reason. A mirror may reach the registry by plain HTTP, so
-//! the container is refused only if every mirror of the template rejects that registry.
+//! With an HTTPS template, reads from such a registry fail, and the user sees only an I/O error. So each registry is
+//! probed once, anonymously, at the first pull, and the container is refused with the reason. A mirror may reach the
+//! registry by plain HTTP, so the container is refused only if every mirror of the template rejects that registry.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -41,24 +41,42 @@ pub struct TlsProbe {
 
 impl fmt::Debug for TlsProbe {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TlsProbe").field("enabled", &self.enabled).finish_non_exhaustive()
+        f.debug_struct("TlsProbe")
+            .field("enabled", &self.enabled)
+            .finish_non_exhaustive()
     }
 }
 
 impl TlsProbe {
     /// Creates a probe for the registries that `template` reaches.
     pub fn new(template: &Template, skip_verify: bool) -> Self {
-        let text = |key: &str| template.backend(key).and_then(|value| value.as_str()).unwrap_or_default();
+        let text = |key: &str| {
+            template
+                .backend(key)
+                .and_then(|value| value.as_str())
+                .unwrap_or_default()
+        };
         let skip_verify = skip_verify || template.backend("skip_verify").is_some_and(|value| *value == true);
         // nydusd reports an invalid list at the mount.
-        let mirrors =
-            template.backend("mirrors").and_then(|list| serde_json::from_value(list.clone()).ok()).unwrap_or_default();
-        let proxy = template.backend("proxy").and_then(|proxy| proxy.get("url")?.as_str()).unwrap_or_default();
+        let mirrors = template
+            .backend("mirrors")
+            .and_then(|list| serde_json::from_value(list.clone()).ok())
+            .unwrap_or_default();
+        let proxy = template
+            .backend("proxy")
+            .and_then(|proxy| proxy.get("url")?.as_str())
+            .unwrap_or_default();
         let enabled = template.backend_type() == Some(BackendKind::Registry)
             && text("scheme") != "http"
             && !skip_verify
             && proxy.is_empty();
-        Self { enabled, mirrors, results: Mutex::default(), pools: Pools::default(), timeout: PROBE_TIMEOUT }
+        Self {
+            enabled,
+            mirrors,
+            results: Mutex::default(),
+            pools: Pools::default(),
+            timeout: PROBE_TIMEOUT,
+        }
     }
 
     /// Starts to probe the registry of an image, and returns its host and the pending result.
@@ -80,7 +98,9 @@ impl TlsProbe {
 
     /// Returns the reason if the image with these labels is unreadable for lack of TLS.
     pub async fn refuses(&self, labels: &Labels) -> Option<String> {
-        let image = labels.get(labels::IMAGE_REF).or_else(|| labels.get(labels::STARGZ_REF))?;
+        let image = labels
+            .get(labels::IMAGE_REF)
+            .or_else(|| labels.get(labels::STARGZ_REF))?;
         let (host, result) = self.ask(image)?;
         if !tokio::time::timeout(self.timeout, result).await.unwrap_or(false) {
             return None;
@@ -114,10 +134,18 @@ async fn is_unreadable(host: String, mirrors: Vec<Mirror>, pools: Pools) -> bool
 /// Whether the mirror responds that it does not serve this registry.
 async fn rejects(mut mirror: Mirror, registry: &str, pools: Pools) -> anyhow::Result<bool> {
     let url = mirror.url().map_err(anyhow::Error::msg)?;
-    mirror.headers.retain(|name, _| !name.eq_ignore_ascii_case(MIRROR_HEADER));
-    mirror.headers.insert(MIRROR_HEADER.to_owned(), format!("https://{registry}"));
+    mirror
+        .headers
+        .retain(|name, _| !name.eq_ignore_ascii_case(MIRROR_HEADER));
+    mirror
+        .headers
+        .insert(MIRROR_HEADER.to_owned(), format!("https://{registry}"));
     let options = ClientOptions {
-        scheme: if url.scheme() == "https" { Scheme::Https } else { Scheme::Http },
+        scheme: if url.scheme() == "https" {
+            Scheme::Https
+        } else {
+            Scheme::Http
+        },
         headers: headers(&mirror.headers).map_err(|name| anyhow::anyhow!("invalid header {name}"))?,
         timeouts: Timeouts::MIRROR,
         pools,
@@ -137,7 +165,10 @@ async fn is_plain(host: String, pools: Pools) -> bool {
     let options = ClientOptions {
         scheme: Scheme::Auto,
         // The probe sends no secret, so any certificate will do.
-        tls: Tls { skip_verify: true, ..Tls::default() },
+        tls: Tls {
+            skip_verify: true,
+            ..Tls::default()
+        },
         timeouts: Timeouts::MIRROR,
         pools,
         ..ClientOptions::default()
@@ -165,7 +196,11 @@ mod tests {
     #[test]
     fn probe_only_applies_to_direct_tls() {
         assert!(probe_for("{}").enabled && probe_for(r#"{"scheme":"https","mirrors":[]}"#).enabled);
-        for config in [r#"{"scheme":"http"}"#, r#"{"skip_verify":true}"#, r#"{"proxy":{"url":"http://p:1"}}"#] {
+        for config in [
+            r#"{"scheme":"http"}"#,
+            r#"{"skip_verify":true}"#,
+            r#"{"proxy":{"url":"http://p:1"}}"#,
+        ] {
             assert!(!probe_for(config).enabled, "{config}");
         }
     }
@@ -189,8 +224,10 @@ mod tests {
         ] {
             let shipped = include_str!("../../../config/nydusd-config.json");
             let template = Template::parse(&shipped.replace("127.0.0.1:4001", &serve(status, body).await));
-            let probe =
-                TlsProbe { timeout: Duration::from_secs(60), ..TlsProbe::new(&template.expect("valid"), false) };
+            let probe = TlsProbe {
+                timeout: Duration::from_secs(60),
+                ..TlsProbe::new(&template.expect("valid"), false)
+            };
             assert_eq!(probe.refuses(&labels).await.is_some(), refused, "{status} {body}");
         }
     }
@@ -206,7 +243,11 @@ mod tests {
                 let (mut stream, _) = listener.accept().await.expect("a caller");
                 let mut head = [0; 1024];
                 let read = stream.read(&mut head).await.expect("a request");
-                assert!(!String::from_utf8_lossy(&head[..read]).to_ascii_lowercase().contains("authorization"));
+                assert!(
+                    !String::from_utf8_lossy(&head[..read])
+                        .to_ascii_lowercase()
+                        .contains("authorization")
+                );
                 stream
                     .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n")
                     .await
@@ -215,7 +256,10 @@ mod tests {
             }
         });
         let labels: Labels = [(labels::IMAGE_REF.to_owned(), format!("{host}/a/b:1"))].into();
-        let registries = TlsProbe { timeout: Duration::from_secs(60), ..probe_for("{}") };
+        let registries = TlsProbe {
+            timeout: Duration::from_secs(60),
+            ..probe_for("{}")
+        };
         for _ in 0..2 {
             let reason = registries.refuses(&labels).await.expect("refused");
             assert!(reason.contains(&host) && reason.contains("scheme"), "{reason}");

@@ -18,14 +18,25 @@ pub(super) struct Version {
 
 impl Version {
     pub(super) fn of(info: &BuildInfo) -> Self {
-        Self { release: info.package_ver.clone(), commit: info.git_commit.clone(), built: info.build_time.clone() }
+        Self {
+            release: info.package_ver.clone(),
+            commit: info.git_commit.clone(),
+            built: info.build_time.clone(),
+        }
     }
 
     /// Parses the output of `nydusd --version`.
     fn parse(text: &str) -> Option<Self> {
-        let field =
-            |name: &str| text.lines().find_map(|line| line.split_once(name)).map(|(_, value)| value.trim().to_owned());
-        Some(Self { release: field("Version:")?, commit: field("Git Commit:")?, built: field("Build Time:")? })
+        let field = |name: &str| {
+            text.lines()
+                .find_map(|line| line.split_once(name))
+                .map(|(_, value)| value.trim().to_owned())
+        };
+        Some(Self {
+            release: field("Version:")?,
+            commit: field("Git Commit:")?,
+            built: field("Build Time:")?,
+        })
     }
 }
 
@@ -42,8 +53,13 @@ pub(super) async fn version(program: &Path) -> Result<Version, String> {
     let output = output.unwrap_or_else(|error| Err(error.into()));
     let output = output.map_err(|error| format!("{}: {error}", program.display()))?;
     let text = String::from_utf8_lossy(&output.stdout);
-    Version::parse(&text)
-        .ok_or_else(|| format!("unexpected output of {} --version: {:?}", program.display(), text.trim()))
+    Version::parse(&text).ok_or_else(|| {
+        format!(
+            "unexpected output of {} --version: {:?}",
+            program.display(),
+            text.trim()
+        )
+    })
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! What the snapshotter follows in containerd's configuration. Its API does not show that from 2.0 on, so its program prints it.
+//! What the snapshotter follows in containerd's configuration. Its API does not show that from 2.0 on, so its program
+//! prints it.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -94,7 +95,10 @@ impl Cri {
         let dump: toml::Table = text::from_toml(source)?;
         let uses_transfer = super::local_pull_causes(source.parse::<toml_edit::DocumentMut>()?.as_item()).is_empty();
         let plugin = |name: &str| dump.get("plugins")?.get(name);
-        let section = SECTIONS.into_iter().find_map(|name| plugin(name)?.get("registry")).cloned();
+        let section = SECTIONS
+            .into_iter()
+            .find_map(|name| plugin(name)?.get("registry"))
+            .cloned();
         let found: Self = section.map(Value::try_into).transpose()?.unwrap_or_default();
         let transfer_path = plugin(TRANSFER).and_then(|transfer| transfer.get("config_path")?.as_str());
         Ok(Self {
@@ -109,8 +113,13 @@ impl Cri {
     /// Adds the proxy variables of containerd's process, if that runs. Blocks.
     pub fn with_proxy_of(self, pid: Option<i32>) -> Result<Self> {
         let environ = pid.map(|pid| fs::read(format!("/proc/{pid}/environ"))).transpose();
-        let environ = environ.context("reading containerd's proxy variables")?.unwrap_or_default();
-        Ok(Self { proxy: ProxyVariables::of_environ(&environ), ..self })
+        let environ = environ
+            .context("reading containerd's proxy variables")?
+            .unwrap_or_default();
+        Ok(Self {
+            proxy: ProxyVariables::of_environ(&environ),
+            ..self
+        })
     }
 
     /// Returns a runtime handler that has a snapshotter of its own. On such a node only Nydus images are lazy.
@@ -124,16 +133,28 @@ impl Cri {
         let program = process.join("exe");
         let directory = process.join("cwd");
         let arguments = fs::read_to_string(process.join("cmdline")).context("reading its command line")?;
-        let config = directory.join(config_file(&arguments, &program.read_link().context("finding its program")?));
+        let config = directory.join(config_file(
+            &arguments,
+            &program.read_link().context("finding its program")?,
+        ));
         // The socket may be open to other users, whose programs must not run with our rights.
         let is_ours = |user: u32| user == 0 || user == nix::unistd::geteuid().as_raw();
         ensure!(is_ours(real_user(&process)?), "process {pid} is another user's");
 
         let mut command = Command::new(program);
         // k3s is one program that acts by the name under which it is called.
-        command.arg0("containerd").current_dir(directory).arg("--config").arg(&config).args(["config", "dump"]);
+        command
+            .arg0("containerd")
+            .current_dir(directory)
+            .arg("--config")
+            .arg(&config)
+            .args(["config", "dump"]);
         let output = input::run(&mut command, &[], DUMP_TIMEOUT).context("running `containerd config dump`")?;
-        ensure!(output.status.success(), "`containerd config dump` fails for {}", config.display());
+        ensure!(
+            output.status.success(),
+            "`containerd config dump` fails for {}",
+            config.display()
+        );
         Self::of_dump(&String::from_utf8_lossy(&output.stdout))?.with_proxy_of(Some(pid))
     }
 }
@@ -141,16 +162,22 @@ impl Cri {
 /// Not the owner of its folder in `/proc`, which any process can make root.
 fn real_user(process: &Path) -> Result<u32> {
     let status = fs::read_to_string(process.join("status"))?;
-    let user = status.lines().find_map(|line| line.strip_prefix("Uid:")?.split_whitespace().next()?.parse().ok());
+    let user = status
+        .lines()
+        .find_map(|line| line.strip_prefix("Uid:")?.split_whitespace().next()?.parse().ok());
     user.context("its user is unknown")
 }
 
 pub(super) fn config_file(arguments: &str, program: &Path) -> PathBuf {
-    let mut words = arguments.split('\0').flat_map(|word| word.splitn(if word.starts_with('-') { 2 } else { 1 }, '='));
+    let mut words = arguments
+        .split('\0')
+        .flat_map(|word| word.splitn(if word.starts_with('-') { 2 } else { 1 }, '='));
     if words.any(|word| matches!(word, "-c" | "--c" | "-config" | "--config"))
         && let Some(path) = words.next()
     {
         return path.into();
     }
-    crate::processes::rancher_config(program).filter(|_| program.ends_with("k3s")).unwrap_or(CONFIG.into())
+    crate::processes::rancher_config(program)
+        .filter(|_| program.ends_with("k3s"))
+        .unwrap_or(CONFIG.into())
 }

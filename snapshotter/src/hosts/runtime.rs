@@ -15,9 +15,11 @@ const OLD: &str = "io.containerd.grpc.v1.cri";
 #[serde(default)]
 pub(crate) struct Runtime {
     pub(crate) overlayfs: Overlayfs,
-    /// A runtime handler with a snapshotter of its own. containerd unpacks images for it from the content store, and fetches nothing.
+    /// A runtime handler with a snapshotter of its own. containerd unpacks images for it from the content store, and
+    /// fetches nothing.
     pub(crate) foreign_handler: Option<String>,
-    /// Whether CRI maps the IDs of an image's `VOLUME` into the pod's user namespace, as it does from containerd 2.0 on.
+    /// Whether CRI maps the IDs of an image's `VOLUME` into the pod's user namespace, as it does from containerd 2.0
+    /// on.
     pub(crate) maps_volumes: bool,
 }
 
@@ -33,8 +35,14 @@ pub(crate) struct Overlayfs {
 impl Runtime {
     pub(super) fn of_dump(dump: &Table) -> Result<Self> {
         let overlayfs = plugin(dump, OVERLAYFS).cloned().map(Value::try_into).transpose();
-        let overlayfs = overlayfs.context("reading the settings of overlayfs")?.unwrap_or_default();
-        Ok(Self { overlayfs, foreign_handler: foreign_handler(dump), maps_volumes: plugin(dump, RUNTIME).is_some() })
+        let overlayfs = overlayfs
+            .context("reading the settings of overlayfs")?
+            .unwrap_or_default();
+        Ok(Self {
+            overlayfs,
+            foreign_handler: foreign_handler(dump),
+            maps_volumes: plugin(dump, RUNTIME).is_some(),
+        })
     }
 }
 
@@ -47,7 +55,9 @@ fn foreign_handler(dump: &Table) -> Option<String> {
     // With a built-in snapshotter as the default, only the pulls that ask for lazy loading come here.
     dump.get("proxy_plugins")?.get(default)?;
     let mut handlers = section.get("runtimes")?.as_table()?.iter();
-    handlers.find(|(_, handler)| snapshotter(handler).is_some_and(|own| own != default)).map(|(name, _)| name.clone())
+    handlers
+        .find(|(_, handler)| snapshotter(handler).is_some_and(|own| own != default))
+        .map(|(name, _)| name.clone())
 }
 
 fn plugin<'d>(dump: &'d Table, name: &str) -> Option<&'d Value> {

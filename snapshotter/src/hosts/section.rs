@@ -29,17 +29,24 @@ pub(super) fn parse(content: &str, folder: &Path) -> Result<Vec<Section>> {
     if let Some(hosts) = get(top, "host") {
         for (address, table) in hosts.as_table_like().context("`host` must be a table")?.iter() {
             let context = || format!("host {:?}", text::without_userinfo(address));
-            let table = table.as_table_like().context("it must be a table").with_context(context)?;
+            let table = table
+                .as_table_like()
+                .context("it must be a table")
+                .with_context(context)?;
             sections.push(section(address, table, folder).with_context(context)?);
         }
     }
-    let server = get(top, "server").map_or(Some(""), Item::as_str).context("`server` must be a string")?;
+    let server = get(top, "server")
+        .map_or(Some(""), Item::as_str)
+        .context("`server` must be a string")?;
     sections.push(section(server, top, folder)?);
     Ok(sections)
 }
 
 pub(super) fn has_host_table(content: &str) -> bool {
-    content.parse::<DocumentMut>().is_ok_and(|file| file.contains_key("host"))
+    content
+        .parse::<DocumentMut>()
+        .is_ok_and(|file| file.contains_key("host"))
 }
 
 fn section(address: &str, table: &dyn TableLike, folder: &Path) -> Result<Section> {
@@ -47,7 +54,11 @@ fn section(address: &str, table: &dyn TableLike, folder: &Path) -> Result<Sectio
         |key| get(table, key).map(|item| item.as_bool().with_context(|| format!("`{key}` must be true or false")));
     let skip_verify = flag("skip_verify").transpose()?;
     let files = files(table, folder)?;
-    let mut host = Host { skip_verify: skip_verify == Some(true), headers: headers(table)?, ..Host::default() };
+    let mut host = Host {
+        skip_verify: skip_verify == Some(true),
+        headers: headers(table)?,
+        ..Host::default()
+    };
     host.rewrites = get(table, "rewrite").is_some();
     if address.is_empty() {
         return Ok(Section { host, files });
@@ -58,13 +69,20 @@ fn section(address: &str, table: &dyn TableLike, folder: &Path) -> Result<Sectio
         root += "/v2";
     }
     let has_tls_settings = skip_verify.is_some() || !files.is_empty();
-    let has_port_80 = address.split('/').nth(2).is_some_and(|authority| authority.ends_with(":80"));
+    let has_port_80 = address
+        .split('/')
+        .nth(2)
+        .is_some_and(|authority| authority.ends_with(":80"));
     host.has_either_scheme = root.starts_with("http:") && has_tls_settings && !has_port_80;
     host.root = Some(root);
 
     let capabilities = strings(get(table, "capabilities")).context("`capabilities` must be a list of strings")?;
     if !capabilities.is_empty() {
-        let has = |wanted| capabilities.iter().any(|capability| capability.eq_ignore_ascii_case(wanted));
+        let has = |wanted| {
+            capabilities
+                .iter()
+                .any(|capability| capability.eq_ignore_ascii_case(wanted))
+        };
         host.pulls = has("pull");
         host.resolves = has("pull") && has("resolve");
     }
@@ -77,16 +95,35 @@ fn section(address: &str, table: &dyn TableLike, folder: &Path) -> Result<Sectio
 
 /// Returns scheme, host, port and path of an address, without a slash at the end.
 pub(super) fn root(address: &str) -> Result<String> {
-    let url = if address.contains("://") { Url::parse(address) } else { Url::parse(&format!("https://{address}")) };
-    let url = url.ok().filter(|url| matches!(url.scheme(), "http" | "https")).context("its address is no HTTP URL")?;
-    let path: String = url.path().split('/').filter(|part| !part.is_empty()).flat_map(|part| ["/", part]).collect();
+    let url = if address.contains("://") {
+        Url::parse(address)
+    } else {
+        Url::parse(&format!("https://{address}"))
+    };
+    let url = url
+        .ok()
+        .filter(|url| matches!(url.scheme(), "http" | "https"))
+        .context("its address is no HTTP URL")?;
+    let path: String = url
+        .path()
+        .split('/')
+        .filter(|part| !part.is_empty())
+        .flat_map(|part| ["/", part])
+        .collect();
     Ok(format!("{}://{}{path}", url.scheme(), authority(&url)))
 }
 
 fn files(table: &dyn TableLike, folder: &Path) -> Result<Vec<CertificateFile>> {
     let authorities = strings(get(table, "ca")).context("`ca` must be a path or a list of paths")?;
-    let mut files: Vec<_> = authorities.into_iter().map(|path| CertificateFile::Authority(folder.join(path))).collect();
-    for client in get(table, "client").and_then(Item::as_value).map(list).unwrap_or_default() {
+    let mut files: Vec<_> = authorities
+        .into_iter()
+        .map(|path| CertificateFile::Authority(folder.join(path)))
+        .collect();
+    for client in get(table, "client")
+        .and_then(Item::as_value)
+        .map(list)
+        .unwrap_or_default()
+    {
         let paths: Vec<_> = list(client).into_iter().map(Value::as_str).collect();
         let pair = match paths[..] {
             [Some(both)] | [Some(both), Some("")] => [both, both],
@@ -99,12 +136,18 @@ fn files(table: &dyn TableLike, folder: &Path) -> Result<Vec<CertificateFile>> {
 }
 
 fn headers(table: &dyn TableLike) -> Result<Vec<(String, String)>> {
-    let Some(table) = get(table, "header") else { return Ok(Vec::new()) };
+    let Some(table) = get(table, "header") else {
+        return Ok(Vec::new());
+    };
     let mut headers = Vec::new();
     for (name, item) in table.as_table_like().context("`header` must be a table")?.iter() {
         let values = strings(Some(item)).with_context(|| format!("the header {name:?} must be a string or a list"))?;
         if !IGNORED_HEADERS.contains(&&*name.to_ascii_lowercase()) {
-            headers.extend(values.into_iter().map(|value| (name.to_owned(), value.trim().to_owned())));
+            headers.extend(
+                values
+                    .into_iter()
+                    .map(|value| (name.to_owned(), value.trim().to_owned())),
+            );
         }
     }
     Ok(headers)
@@ -112,7 +155,10 @@ fn headers(table: &dyn TableLike) -> Result<Vec<(String, String)>> {
 
 /// containerd ignores the case of a key.
 fn get<'t>(table: &'t dyn TableLike, key: &str) -> Option<&'t Item> {
-    table.iter().find(|(name, _)| name.eq_ignore_ascii_case(key)).map(|(_, item)| item)
+    table
+        .iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case(key))
+        .map(|(_, item)| item)
 }
 
 fn list(value: &Value) -> Vec<&Value> {
@@ -121,5 +167,7 @@ fn list(value: &Value) -> Vec<&Value> {
 
 /// Returns none for another type.
 fn strings(item: Option<&Item>) -> Option<Vec<&str>> {
-    item.map_or(Some(Vec::new()), |item| list(item.as_value()?).into_iter().map(Value::as_str).collect())
+    item.map_or(Some(Vec::new()), |item| {
+        list(item.as_value()?).into_iter().map(Value::as_str).collect()
+    })
 }

@@ -1,6 +1,7 @@
 //! Reads the directories of `hosts.toml` files, and CRI's older settings, into one table.
 //!
-//! For a registry containerd reads one folder: in each directory in turn it looks for `HOST_PORT_`, `HOST:PORT` and `_default`.
+//! For a registry containerd reads one folder: in each directory in turn it looks for `HOST_PORT_`, `HOST:PORT` and
+//! `_default`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -44,11 +45,21 @@ pub struct Survey {
 impl Survey {
     /// `first` are directories that come before containerd's, separated by colons. Blocks.
     pub fn take(first: &str, cri: &Cri, earlier: &Hosts) -> Self {
-        let mut survey = Self { earlier: earlier.clone(), ..Self::default() };
+        let mut survey = Self {
+            earlier: earlier.clone(),
+            ..Self::default()
+        };
         survey.read_directories(first, |_| Obeyed::Yes);
-        let front = Hosts { registries: std::mem::take(&mut survey.hosts.registries), ..Hosts::default() };
+        let front = Hosts {
+            registries: std::mem::take(&mut survey.hosts.registries),
+            ..Hosts::default()
+        };
         survey.read_directories(&cri.config_path, |is_hostless| {
-            if cri.ignores_files || (cri.is_old && is_hostless) { Obeyed::No } else { Obeyed::Yes }
+            if cri.ignores_files || (cri.is_old && is_hostless) {
+                Obeyed::No
+            } else {
+                Obeyed::Yes
+            }
         });
         survey.read_older_settings(cri);
         // Newer releases read these by default.
@@ -57,8 +68,10 @@ impl Survey {
         survey.read_directories(&cri.transfer_path, |_| others);
         survey.read_directories(USUAL_DIRECTORIES, |_| others);
         survey.put_in_front(&front);
-        let accounts =
-            cri.configs.iter().filter_map(|(host, config)| Some((host.to_ascii_lowercase(), config.auth.encoded()?)));
+        let accounts = cri
+            .configs
+            .iter()
+            .filter_map(|(host, config)| Some((host.to_ascii_lowercase(), config.auth.encoded()?)));
         survey.hosts.accounts = accounts.collect();
         survey.hosts.proxy.clone_from(&cri.proxy);
         survey
@@ -66,7 +79,13 @@ impl Survey {
 
     /// Stands for a survey of an earlier process.
     pub(super) fn saved(hosts: Hosts) -> Self {
-        Self { hosts: Hosts { problems: Vec::new(), ..hosts }, ..Self::default() }
+        Self {
+            hosts: Hosts {
+                problems: Vec::new(),
+                ..hosts
+            },
+            ..Self::default()
+        }
     }
 
     /// Whether a file or folder has changed since. Blocks.
@@ -83,12 +102,19 @@ impl Survey {
     fn put_in_front(&mut self, front: &Hosts) {
         let mut joined = BTreeMap::new();
         for name in front.registries.keys().chain(self.hosts.registries.keys()) {
-            let Some(mut hosts) = front.entry(name).cloned() else { continue };
+            let Some(mut hosts) = front.entry(name).cloned() else {
+                continue;
+            };
             if let Some(behind) = self.hosts.entry(name)
-                && hosts.pop_if(|last| last.is_bare() && !last.is_foreign_to(name)).is_some()
+                && hosts
+                    .pop_if(|last| last.is_bare() && !last.is_foreign_to(name))
+                    .is_some()
             {
-                let is_new =
-                    |host: &&Host| hosts.iter().all(|known| known.root != host.root || known.headers != host.headers);
+                let is_new = |host: &&Host| {
+                    hosts
+                        .iter()
+                        .all(|known| known.root != host.root || known.headers != host.headers)
+                };
                 hosts.extend(Vec::from_iter(behind.iter().filter(is_new).cloned()));
             }
             joined.insert(name.clone(), hosts);
@@ -103,7 +129,9 @@ impl Survey {
                 return;
             }
             self.watch(directory);
-            let listed = directory.read_dir().and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+            let listed = directory
+                .read_dir()
+                .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
             let folders: BTreeSet<PathBuf> = self.unless_absent(directory, listed);
             // Backwards, `_` comes before `:`.
             for folder in folders.iter().rev() {
@@ -140,7 +168,13 @@ impl Survey {
             // A typing error ends new pulls, and must not end the containers that run.
             hosts = self.earlier.registries.get(name).cloned().unwrap_or_default();
             let is_used = |name: &String| hosts.iter().any(|host| host.certificates.authorities.contains(name));
-            self.hosts.bundles.extend(self.earlier.bundles.clone().into_iter().filter(|(name, _)| is_used(name)));
+            self.hosts.bundles.extend(
+                self.earlier
+                    .bundles
+                    .clone()
+                    .into_iter()
+                    .filter(|(name, _)| is_used(name)),
+            );
             vec![Section::default()]
         });
         // containerd 1.x takes a file without hosts for none, and so reads the certificates beside it.
@@ -163,23 +197,36 @@ impl Survey {
         if self.hosts.registries.contains_key(DEFAULT) {
             return;
         }
-        let with_tls = cri.configs.iter().filter(|(_, config)| config.tls.is_some()).map(|(name, _)| name);
+        let with_tls = cri
+            .configs
+            .iter()
+            .filter(|(_, config)| config.tls.is_some())
+            .map(|(name, _)| name);
         for name in cri.mirrors.keys().chain(with_tls) {
             let mut hosts = Vec::new();
-            for address in cri.mirrors.get(name).or(cri.mirrors.get("*")).iter().flat_map(|mirrors| &mirrors.endpoint) {
+            for address in cri
+                .mirrors
+                .get(name)
+                .or(cri.mirrors.get("*"))
+                .iter()
+                .flat_map(|mirrors| &mirrors.endpoint)
+            {
                 match endpoint(address) {
                     Ok(host) => hosts.push(host),
                     Err(error) => {
-                        self.hosts
-                            .problems
-                            .push(format!("an endpoint of registry.mirrors.{name:?} is passed over: {error}"));
+                        self.hosts.problems.push(format!(
+                            "an endpoint of registry.mirrors.{name:?} is passed over: {error}"
+                        ));
                     }
                 }
             }
             if hosts.iter().all(|host| host.is_foreign_to(name)) {
                 hosts.push(Host::default());
             }
-            let hosts = hosts.into_iter().map(|host| self.load(with_older_tls(host, name, cri))).collect();
+            let hosts = hosts
+                .into_iter()
+                .map(|host| self.load(with_older_tls(host, name, cri)))
+                .collect();
             let name = if name == "*" { DEFAULT } else { name };
             self.hosts.registries.entry(name.to_ascii_lowercase()).or_insert(hosts);
         }
@@ -202,7 +249,9 @@ impl Survey {
             HeaderName::try_from(&*name).is_err() || HeaderValue::try_from(&*value).is_err()
         };
         for (name, _) in host.headers.extract_if(.., is_invalid) {
-            self.hosts.problems.push(format!("the header {name:?} of a hosts.toml cannot be sent; correct it"));
+            self.hosts.problems.push(format!(
+                "the header {name:?} of a hosts.toml cannot be sent; correct it"
+            ));
         }
         host
     }
@@ -214,7 +263,9 @@ impl Survey {
         }
         let mut found = Certificates::default();
         found.add(&CertificateFile::Authority(path.to_owned()))?;
-        let name = Algorithm::Blake3.digest(found.authorities.concat().as_bytes()).to_string();
+        let name = Algorithm::Blake3
+            .digest(found.authorities.concat().as_bytes())
+            .to_string();
         self.hosts.bundles.insert(name.clone(), found.authorities);
         self.bundles.insert(path.to_owned(), name.clone());
         Ok(name)
@@ -223,9 +274,10 @@ impl Survey {
     fn unless_absent<T: Default>(&mut self, path: &Path, read: io::Result<T>) -> T {
         read.unwrap_or_else(|error| {
             if error.kind() != ErrorKind::NotFound {
-                self.hosts
-                    .problems
-                    .push(format!("cannot read {}, so lazy reads do not follow it: {error}", path.display()));
+                self.hosts.problems.push(format!(
+                    "cannot read {}, so lazy reads do not follow it: {error}",
+                    path.display()
+                ));
             }
             T::default()
         })
@@ -252,7 +304,13 @@ fn with_older_tls(host: Host, registry: &str, cri: &Cri) -> Section {
         CertificateFile::Client([tls.cert_file.into(), tls.key_file.into()]),
     ];
     files.retain(|file| !file.paths()[0].as_os_str().is_empty());
-    Section { host: Host { skip_verify: tls.insecure_skip_verify, ..host }, files }
+    Section {
+        host: Host {
+            skip_verify: tls.insecure_skip_verify,
+            ..host
+        },
+        files,
+    }
 }
 
 /// Returns the name of a folder, with a port after a colon.
@@ -263,5 +321,7 @@ pub fn registry_of(folder: &Path) -> String {
 }
 
 fn stamp(path: &Path) -> Stamp {
-    path.metadata().ok().map(|found| (found.ino(), found.len(), found.ctime(), found.ctime_nsec()))
+    path.metadata()
+        .ok()
+        .map(|found| (found.ino(), found.len(), found.ctime(), found.ctime_nsec()))
 }

@@ -43,7 +43,9 @@ pub async fn serve(data_dir: PathBuf, view: impl Fn() -> View) {
 }
 
 async fn next_question(mirror: &Client) -> Result<Option<(u64, Question)>> {
-    Ok(serde_json::from_slice(&mirror.call(Method::POST, "/witness/question", Bytes::new()).await?.1)?)
+    Ok(serde_json::from_slice(
+        &mirror.call(Method::POST, "/witness/question", Bytes::new()).await?.1,
+    )?)
 }
 
 async fn answer(mirror: Client, id: u64, question: Question, view: View) {
@@ -60,7 +62,14 @@ async fn answer(mirror: Client, id: u64, question: Question, view: View) {
 
 /// Whether containerd has pulled the tag since, past the mirror. An old digest would then replace a newer one.
 async fn has_newer_digest(containerd: &Containerd, question: &Question) -> bool {
-    let Question { registry, repository, tag, digest, recorded, .. } = question;
+    let Question {
+        registry,
+        repository,
+        tag,
+        digest,
+        recorded,
+        ..
+    } = question;
     let name = format!("{registry}/{repository}:{tag}");
     let is_newer = |image: &Image| {
         image.name == name && image.target.digest != *digest && image.target.updated() > Some(*recorded)
@@ -87,7 +96,9 @@ async fn is_reached(question: &Question, table: &Hosts) -> bool {
 /// Sends no credential: a challenge is answer enough.
 async fn head(question: &Question, host: &Host) -> Result<StatusCode, RegistryError> {
     let client = registry::Client::for_host(&question.registry, host, ClientOptions::default())?;
-    let url = client.url(&format!("{}/manifests/{}", question.repository, question.tag)).await?;
+    let url = client
+        .url(&format!("{}/manifests/{}", question.repository, question.tag))
+        .await?;
     let mut call = Call::new(Method::HEAD, url, &question.repository, Access::Pull);
     call.who = AuthIdentity::Caller(None);
     Ok(client.call(&call).await?.status())

@@ -1,7 +1,7 @@
 //! The database file, which is reopened after an I/O error.
 //!
-//! After an I/O error redb rejects all operations until the file is reopened. A disk that was briefly full must not require a restart, so
-//! the next call reopens it. Committed transactions survive, and unfinished ones are lost.
+//! After an I/O error redb rejects all operations until the file is reopened. A disk that was briefly full must not
+//! require a restart, so the next call reopens it. Committed transactions survive, and unfinished ones are lost.
 
 use std::path::{Path, PathBuf};
 use std::sync::RwLock;
@@ -28,7 +28,10 @@ pub(super) struct Database {
 
 impl Database {
     pub(super) fn open(path: &Path) -> Result<Self> {
-        Ok(Self { path: path.to_path_buf(), open: RwLock::new(Some(open(path)?)) })
+        Ok(Self {
+            path: path.to_path_buf(),
+            open: RwLock::new(Some(open(path)?)),
+        })
     }
 
     /// Runs `work` in a read transaction.
@@ -36,11 +39,15 @@ impl Database {
         self.with(|db, _| work(&db.begin_read()?))
     }
 
-    /// Runs `work` in a write transaction, and commits durably if it succeeds. Fails if the space for removals cannot be reserved.
+    /// Runs `work` in a write transaction, and commits durably if it succeeds. Fails if the space for removals cannot
+    /// be reserved.
     pub(super) fn write<T>(&self, work: impl FnOnce(&WriteTransaction) -> Result<T>) -> Result<T> {
         self.with(|db, storage| {
             let txn = db.begin_write()?;
-            storage.flush().and_then(|()| storage.reserve()).map_err(|error| self.failed(error))?;
+            storage
+                .flush()
+                .and_then(|()| storage.reserve())
+                .map_err(|error| self.failed(error))?;
             // Dropping the transaction rolls it back.
             let result = work(&txn)?;
             txn.commit()?;
@@ -49,7 +56,8 @@ impl Database {
         })
     }
 
-    /// Like [`Self::write`], but succeeds on a full disk, if need be before the commit is durable. `work` must not add more than it removes.
+    /// Like [`Self::write`], but succeeds on a full disk, if need be before the commit is durable. `work` must not add
+    /// more than it removes.
     pub(super) fn write_reserved<T>(&self, work: impl FnOnce(&WriteTransaction) -> Result<T>) -> Result<T> {
         self.with(|db, storage| {
             let txn = db.begin_write()?;
@@ -105,7 +113,12 @@ fn open(path: &Path) -> Result<(redb::Database, Storage)> {
     // The labels in it contain pull secrets.
     private::tighten(path);
     loop {
-        let file = private::options().read(true).write(true).create(true).truncate(false).open(path);
+        let file = private::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(path);
         let storage = Storage::new(file.map_err(SnapshotError::io("opening", path))?)?;
         match redb::Builder::new().create_with_backend(storage.clone()) {
             Ok(db) => return Ok((db, storage)),

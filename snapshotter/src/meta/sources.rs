@@ -1,5 +1,5 @@
-//! Stores the image sources learned from containerd, which forgets a name that is removed or moved to another image, and may be down when a
-//! read needs it.
+//! Stores the image sources learned from containerd, which forgets a name that is removed or moved to another image,
+//! and may be down when a read needs it.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -33,7 +33,11 @@ impl Repository {
     /// `secrets` begin with the latest.
     pub(crate) fn new(name: String, mut secrets: Vec<PullSecret>) -> Self {
         let latest = secrets.iter().position(|secret| *secret != PullSecret::ANONYMOUS);
-        Self { name, secret: latest.map(|at| secrets.remove(at)), earlier: secrets }
+        Self {
+            name,
+            secret: latest.map(|at| secrets.remove(at)),
+            earlier: secrets,
+        }
     }
 
     pub(crate) fn into_secrets(self) -> Vec<PullSecret> {
@@ -44,7 +48,10 @@ impl Repository {
     pub(crate) fn into_labels(self) -> Labels {
         let mut labels = Labels::from([(labels::IMAGE_REF.to_owned(), self.name)]);
         if let Some(PullSecret { user, secret }) = self.secret {
-            labels.extend([(labels::PULL_USER.to_owned(), user), (labels::PULL_SECRET.to_owned(), secret)]);
+            labels.extend([
+                (labels::PULL_USER.to_owned(), user),
+                (labels::PULL_SECRET.to_owned(), secret),
+            ]);
         }
         labels
     }
@@ -57,7 +64,10 @@ mod secret {
     use crate::labels::PullSecret;
 
     pub(super) fn serialize<S: Serializer>(secret: &Option<PullSecret>, to: S) -> Result<S::Ok, S::Error> {
-        secret.as_ref().map(|PullSecret { user, secret }| (user, secret)).serialize(to)
+        secret
+            .as_ref()
+            .map(|PullSecret { user, secret }| (user, secret))
+            .serialize(to)
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<PullSecret>, D::Error> {
@@ -77,7 +87,10 @@ mod secrets {
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<PullSecret>, D::Error> {
         let pairs = Vec::<(String, String)>::deserialize(from)?;
-        Ok(pairs.into_iter().map(|(user, secret)| PullSecret { user, secret }).collect())
+        Ok(pairs
+            .into_iter()
+            .map(|(user, secret)| PullSecret { user, secret })
+            .collect())
     }
 }
 
@@ -114,7 +127,10 @@ impl Meta {
     /// Returns the repository that an image is mounted from; none for one that was only loaded.
     pub(crate) fn first_repository(&self, record: &Record) -> Result<Option<Reference>> {
         match labels::reference(&record.labels) {
-            None => Ok(self.repositories(record.id)?.first().and_then(|first| first.name.parse().ok())),
+            None => Ok(self
+                .repositories(record.id)?
+                .first()
+                .and_then(|first| first.name.parse().ok())),
             labelled => Ok(labelled),
         }
     }
@@ -166,13 +182,16 @@ impl Meta {
     pub(crate) fn containerd(&self) -> Result<Option<Location>> {
         self.db.read(|txn| {
             let found = txn.open_table(CONTAINERD)?.get(LOCATION)?;
-            found.map(|value| decode("containerd's location", value.value())).transpose()
+            found
+                .map(|value| decode("containerd's location", value.value()))
+                .transpose()
         })
     }
 
     pub(crate) fn set_containerd(&self, location: &Location) -> Result<()> {
         self.write(|txn| {
-            txn.open_table(CONTAINERD)?.insert(LOCATION, encode("containerd's location", location)?.as_slice())?;
+            txn.open_table(CONTAINERD)?
+                .insert(LOCATION, encode("containerd's location", location)?.as_slice())?;
             Ok(())
         })
     }
@@ -184,7 +203,10 @@ pub(super) fn open(txn: &WriteTransaction) -> Result<()> {
     let names = txn.open_table(NAMES)?;
     for table in [REPOSITORIES, SHARERS] {
         let mut table = txn.open_table(table)?;
-        let ids = table.iter()?.map(|row| Ok(row?.0.value())).collect::<Result<Vec<u64>>>()?;
+        let ids = table
+            .iter()?
+            .map(|row| Ok(row?.0.value()))
+            .collect::<Result<Vec<u64>>>()?;
         for id in ids {
             if names.get(id)?.is_none() {
                 table.remove(id)?;

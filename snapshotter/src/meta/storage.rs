@@ -1,11 +1,13 @@
 //! The database's file, which accepts removals on a full disk.
 //!
-//! redb copies pages on write, so even a removal needs free pages, and it doubles the file when it has none. The file therefore has blocks
-//! for twice its length, the second half beyond its end. It never shrinks: truncation would give them up, and another program that is
-//! filling the disk would take them. redb accepts a file that is longer than it expects, as after a crash before a truncation.
+//! redb copies pages on write, so even a removal needs free pages, and it doubles the file when it has none. The file
+//! therefore has blocks for twice its length, the second half beyond its end. It never shrinks: truncation would give
+//! them up, and another program that is filling the disk would take them. redb accepts a file that is longer than it
+//! expects, as after a crash before a truncation.
 //!
-//! That reserve does not help on a copy-on-write file system, or if the disk was full before it could be made. Then operations wait in
-//! memory, and reach the file later in their order, syncs included. At any moment the file is as a crash could have left it.
+//! That reserve does not help on a copy-on-write file system, or if the disk was full before it could be made. Then
+//! operations wait in memory, and reach the file later in their order, syncs included. At any moment the file is as a
+//! crash could have left it.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -54,7 +56,11 @@ enum Operation {
 impl Storage {
     pub(super) fn new(file: File) -> Result<Self, DatabaseError> {
         let locks = Arc::new(FileBackend::new(file.try_clone()?)?);
-        Ok(Self { file: Arc::new(file), locks, state: Arc::default() })
+        Ok(Self {
+            file: Arc::new(file),
+            locks,
+            state: Arc::default(),
+        })
     }
 
     /// Allocates the blocks that the file lacks for its content and its next growth.
@@ -129,7 +135,11 @@ impl StorageBackend for Storage {
         let (before, real) = (self.len()?, self.file.metadata()?.len());
         self.submit(Operation::Extend(len))?;
         // redb expects zeros in a new part.
-        let stale = if self.lock().backlog.is_empty() { len.min(real) } else { len };
+        let stale = if self.lock().backlog.is_empty() {
+            len.min(real)
+        } else {
+            len
+        };
         if before < stale {
             self.submit(Operation::Write(before, vec![0; (stale - before) as usize]))?;
         }
@@ -147,7 +157,9 @@ impl StorageBackend for Storage {
         self.file.read_exact_at(present, offset)?;
         beyond.fill(0);
         for operation in &state.backlog {
-            let Operation::Write(at, data) = operation else { continue };
+            let Operation::Write(at, data) = operation else {
+                continue;
+            };
             let (from, to) = (offset.max(*at), end.min(at + data.len() as u64));
             if from < to {
                 let part = |start: u64| (from - start) as usize..(to - start) as usize;
@@ -202,7 +214,11 @@ mod tests {
     fn waiting_writes_are_read_and_flushed() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let storage = Storage::new(file.reopen().expect("opened")).expect("a backend");
-        storage.set_len(4).and_then(|()| storage.write(0, b"abcd")).and_then(|()| storage.set_len(2)).expect("written");
+        storage
+            .set_len(4)
+            .and_then(|()| storage.write(0, b"abcd"))
+            .and_then(|()| storage.set_len(2))
+            .expect("written");
         // As after a write that found the disk full.
         storage.lock().backlog.push_back(Operation::Write(1, b"B".into()));
         storage

@@ -14,11 +14,28 @@ fn open() -> (tempfile::TempDir, Meta) {
 /// An operation on the database. Names come from a small set, so that they collide.
 #[derive(Debug, Clone)]
 enum Call {
-    Create { key: u8, parent: Option<u8>, view: bool, fails: bool },
-    Commit { name: u8, key: u8 },
-    Remove { key: u8 },
-    Update { key: u8, value: u8 },
-    Supply { target: u8, leftover: u8, parent: Option<u8> },
+    Create {
+        key: u8,
+        parent: Option<u8>,
+        view: bool,
+        fails: bool,
+    },
+    Commit {
+        name: u8,
+        key: u8,
+    },
+    Remove {
+        key: u8,
+    },
+    Update {
+        key: u8,
+        value: u8,
+    },
+    Supply {
+        target: u8,
+        leftover: u8,
+        parent: Option<u8>,
+    },
     Reopen,
 }
 
@@ -61,7 +78,8 @@ impl Model {
         if fails {
             return Err(Code::Unavailable);
         }
-        self.rows.insert(key.to_owned(), (kind, parent.to_owned(), Labels::new()));
+        self.rows
+            .insert(key.to_owned(), (kind, parent.to_owned(), Labels::new()));
         Ok(())
     }
 
@@ -106,8 +124,13 @@ impl Model {
         self.rows = without;
         if !self.rows.values().any(fits) {
             let free = !self.rows.contains_key(target);
-            let name = if free { target.to_owned() } else { format!("{target} on {parent}") };
-            self.rows.insert(name, (Kind::Committed, parent.to_owned(), labels.clone()));
+            let name = if free {
+                target.to_owned()
+            } else {
+                format!("{target} on {parent}")
+            };
+            self.rows
+                .insert(name, (Kind::Committed, parent.to_owned(), labels.clone()));
         }
         Ok(())
     }
@@ -159,7 +182,8 @@ proptest! {
                     (got, expected)
                 }
                 Call::Supply { target, leftover, parent } => {
-                    // Targets have separate names: the database fails if both candidate names are taken, and the model would not.
+                    // Targets have separate names: the database fails if both candidate names are taken, and the model
+                    // would not.
                     let (target, leftover) = (format!("t{target}"), name(leftover));
                     let parent = parent.map(name).filter(|parent| *parent != leftover).unwrap_or_default();
                     let got = outcome(meta.supply(&target, &leftover, &parent, &labelled(&target), |_| Ok(())));
@@ -192,17 +216,24 @@ proptest! {
 #[test]
 fn failed_create_leaves_no_record() {
     let (_dir, meta) = open();
-    let failed = meta.create("k", "", Kind::Active, &Labels::new(), |_| Err(SnapshotError::Unavailable("no".into())));
+    let failed = meta.create("k", "", Kind::Active, &Labels::new(), |_| {
+        Err(SnapshotError::Unavailable("no".into()))
+    });
     assert!(matches!(failed, Err(SnapshotError::Unavailable(_))));
     assert!(matches!(meta.stat("k"), Err(SnapshotError::NotFound(_))));
-    let made = meta.create("k", "", Kind::Active, &Labels::new(), |_| Ok(())).expect("created");
+    let made = meta
+        .create("k", "", Kind::Active, &Labels::new(), |_| Ok(()))
+        .expect("created");
     assert_eq!(made.id, 1, "the number was not used up");
 }
 
 #[test]
 fn update_time_always_increases() {
     let (_dir, meta) = open();
-    let mut last = meta.create("k", "", Kind::Active, &Labels::new(), |_| Ok(())).expect("created").updated;
+    let mut last = meta
+        .create("k", "", Kind::Active, &Labels::new(), |_| Ok(()))
+        .expect("created")
+        .updated;
     for _ in 0..20 {
         let updated = meta.update("k", &Labels::new(), &[]).expect("updated").updated;
         assert!(updated > last);
@@ -213,7 +244,9 @@ fn update_time_always_increases() {
 #[test]
 fn instance_needs_snapshot_and_leaves_garbage() {
     let (_dir, meta) = open();
-    let record = meta.create("k", "", Kind::Active, &Labels::new(), |_| Ok(())).expect("created");
+    let record = meta
+        .create("k", "", Kind::Active, &Labels::new(), |_| Ok(()))
+        .expect("created");
     let mut instance = Instance {
         id: record.id,
         daemon: "shared".into(),
@@ -250,9 +283,14 @@ fn update_cannot_change_stargz_label() {
     let (_dir, meta) = open();
     let marked: Labels = [(labels::STARGZ_LAYER.to_owned(), "true".to_owned())].into();
     meta.supply("sha256:a", "k", "", &marked, |_| Ok(())).expect("supplied");
-    meta.create("b", "", Kind::Active, &Labels::new(), |_| Ok(())).expect("created");
+    meta.create("b", "", Kind::Active, &Labels::new(), |_| Ok(()))
+        .expect("created");
     let content = |key| labels::content(&meta.stat(key).expect("there").labels);
-    for fields in [vec![], vec!["labels".to_owned()], vec![format!("labels.{}", labels::STARGZ_LAYER)]] {
+    for fields in [
+        vec![],
+        vec!["labels".to_owned()],
+        vec![format!("labels.{}", labels::STARGZ_LAYER)],
+    ] {
         meta.update("sha256:a", &Labels::new(), &fields).expect("updated");
         meta.update("b", &marked, &fields).expect("updated");
         assert_eq!(

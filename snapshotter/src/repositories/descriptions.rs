@@ -96,21 +96,46 @@ pub(crate) async fn read(containerd: &Containerd, namespace: &str, digest: &str)
     for _ in 0..MAX_DOCUMENTS {
         let Some(digest) = waiting.pop_front() else { break };
         // The manifests of other platforms are usually absent.
-        let Some(bytes) = containerd.document(namespace, &digest, MAX_MANIFEST).await? else { continue };
-        let Some(Manifest { manifests, config, layers }) = parse(&digest, &bytes) else {
+        let Some(bytes) = containerd.document(namespace, &digest, MAX_MANIFEST).await? else {
+            continue;
+        };
+        let Some(Manifest {
+            manifests,
+            config,
+            layers,
+        }) = parse(&digest, &bytes)
+        else {
             is_unreadable = true;
             continue;
         };
-        waiting.extend(manifests.into_iter().map(|child| child.digest).filter(|digest| !digest.is_empty()));
-        let Some(config) = config.filter(|config| !config.digest.is_empty()) else { continue };
-        let Some(bytes) = containerd.document(namespace, &config.digest, MAX_CONFIGURATION).await? else { continue };
-        let mut diff_ids = parse::<Configuration>(&config.digest, &bytes).unwrap_or_default().rootfs.diff_ids;
+        waiting.extend(
+            manifests
+                .into_iter()
+                .map(|child| child.digest)
+                .filter(|digest| !digest.is_empty()),
+        );
+        let Some(config) = config.filter(|config| !config.digest.is_empty()) else {
+            continue;
+        };
+        let Some(bytes) = containerd
+            .document(namespace, &config.digest, MAX_CONFIGURATION)
+            .await?
+        else {
+            continue;
+        };
+        let mut diff_ids = parse::<Configuration>(&config.digest, &bytes)
+            .unwrap_or_default()
+            .rootfs
+            .diff_ids;
         let is_image = IMAGE_CONFIGS.contains(&config.media_type.as_str());
         let room = MAX_LAYERS - found.len();
         is_unreadable |= is_image && (diff_ids.len() != layers.len() || layers.len() > room);
         let Labelled { config } = parse(&config.digest, &bytes).unwrap_or_default();
         let shortened = |text: &str| Arc::from(format!("{text:.MAX_LABEL$}"));
-        let label = config.and_then(|config| config.labels?.complete_after).as_deref().map(shortened);
+        let label = config
+            .and_then(|config| config.labels?.complete_after)
+            .as_deref()
+            .map(shortened);
         diff_ids.truncate(room);
         let chain_ids = chain(diff_ids.clone());
         let mut parent = None;
@@ -137,7 +162,10 @@ pub(crate) async fn read(containerd: &Containerd, namespace: &str, digest: &str)
             });
         }
     }
-    Ok(Described { layers: found.into(), is_unreadable: is_unreadable || !waiting.is_empty() })
+    Ok(Described {
+        layers: found.into(),
+        is_unreadable: is_unreadable || !waiting.is_empty(),
+    })
 }
 
 fn parse<T: DeserializeOwned>(digest: &str, bytes: &[u8]) -> Option<T> {

@@ -85,7 +85,11 @@ impl Repositories {
         let (namespace, digest) = image.target.content();
         let labels = async { Ok::<_, ScanError>(self.containerd().await?.labels(namespace, digest).await?) };
         let labels = labels.await.map_err(|error| {
-            SnapshotError::Unavailable(format!("cannot ask containerd about {}: {}", image.name, full_text(&error)))
+            SnapshotError::Unavailable(format!(
+                "cannot ask containerd about {}: {}",
+                image.name,
+                full_text(&error)
+            ))
         })?;
         Ok(super::was_pulled(&name_of(reference), reference, &labels))
     }
@@ -94,7 +98,13 @@ impl Repositories {
     fn spawn_listing(self: &Arc<Self>, since: Instant) -> JoinHandle<Listed> {
         let this = self.clone();
         jobs::spawn(async move {
-            match this.list(since).await.inspect_err(|error| this.warn_once(error)).as_deref().map_err(Arc::as_ref) {
+            match this
+                .list(since)
+                .await
+                .inspect_err(|error| this.warn_once(error))
+                .as_deref()
+                .map_err(Arc::as_ref)
+            {
                 Ok(listing) => Ok(listing.images.clone()),
                 Err(ScanError::NoSocket | ScanError::Process(_) | ScanError::Connect { .. }) => Err(Unlisted::Absent),
                 Err(ScanError::Call(_) | ScanError::Records(_)) => Err(Unlisted::Failing),
@@ -109,7 +119,11 @@ impl Repositories {
             return outcome.clone();
         }
         let began = Instant::now();
-        let outcome = self.describe(&mut lister.described).await.map(Arc::new).map_err(Arc::new);
+        let outcome = self
+            .describe(&mut lister.described)
+            .await
+            .map(Arc::new)
+            .map_err(Arc::new);
         if outcome.is_err() {
             *lock(&self.connection) = None;
         }
@@ -123,10 +137,16 @@ impl Repositories {
         let records = containerd.images().await?;
         self.listings.progress.send_replace(());
         let is_id = |image: &Image| image.name.starts_with("sha256:");
-        let named: HashSet<_> =
-            records.iter().filter(|image| !is_id(image)).map(|image| image.target.content()).collect();
-        let listed =
-            Vec::from_iter(records.iter().filter(|image| !is_id(image) || !named.contains(&image.target.content())));
+        let named: HashSet<_> = records
+            .iter()
+            .filter(|image| !is_id(image))
+            .map(|image| image.target.content())
+            .collect();
+        let listed = Vec::from_iter(
+            records
+                .iter()
+                .filter(|image| !is_id(image) || !named.contains(&image.target.content())),
+        );
         let current: HashSet<&Target> = listed.iter().map(|image| &image.target).collect();
         described.retain(|target, _| current.contains(target));
         let mut images = Vec::new();
@@ -139,9 +159,17 @@ impl Repositories {
                 self.listings.progress.send_replace(());
             }
             let Described { layers, is_unreadable } = found;
-            images.push(ScannedImage { name: name.clone(), target: target.clone(), layers, is_unreadable });
+            images.push(ScannedImage {
+                name: name.clone(),
+                target: target.clone(),
+                layers,
+                is_unreadable,
+            });
         }
-        Ok(Listing { records, images: images.into() })
+        Ok(Listing {
+            records,
+            images: images.into(),
+        })
     }
 }
 
@@ -169,7 +197,10 @@ mod tests {
                 tokio::time::sleep(STALL_TIMEOUT / 2).await;
                 repositories.listings.progress.send_replace(());
             }
-            let listing = Listing { records: Vec::new(), images: Arc::default() };
+            let listing = Listing {
+                records: Vec::new(),
+                images: Arc::default(),
+            };
             lister.last = Some((Instant::now(), Ok(Arc::new(listing))));
             drop(lister);
         };

@@ -1,8 +1,8 @@
 //! Finds the manifests that have a layer, and the repositories from which containerd has pulled them.
 //!
-//! If a client sets no labels, containerd passes a layer's annotations in their place. An image could so name a private repository, and
-//! read it with the node's credential. So a label counts only if containerd's content store confirms it. Both ways of pulling note the
-//! repository on the manifest before they unpack a layer.
+//! If a client sets no labels, containerd passes a layer's annotations in their place. An image could so name a private
+//! repository, and read it with the node's credential. So a label counts only if containerd's content store confirms
+//! it. Both ways of pulling note the repository on the manifest before they unpack a layer.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -28,12 +28,20 @@ pub(crate) struct Origin {
 impl Origin {
     /// Returns its repository and digest.
     pub(crate) fn identity(&self) -> (Option<String>, Option<String>) {
-        (self.image.as_ref().map(name_of), self.layers.first().map(|layer| layer.manifest.clone()))
+        (
+            self.image.as_ref().map(name_of),
+            self.layers.first().map(|layer| layer.manifest.clone()),
+        )
     }
 
     /// Names it in a message.
     pub(crate) fn name(&self) -> String {
-        let loaded = || format!("the loaded manifest {}", self.layers.first().map_or("", |layer| &layer.manifest));
+        let loaded = || {
+            format!(
+                "the loaded manifest {}",
+                self.layers.first().map_or("", |layer| &layer.manifest)
+            )
+        };
         self.image.as_ref().map_or_else(loaded, ToString::to_string)
     }
 
@@ -43,15 +51,21 @@ impl Origin {
 
     /// Whether a pull of this manifest would give the layer `chain_id` these labels.
     pub(crate) fn confirms(&self, chain_id: &str, labels: &Labels) -> bool {
-        let Some(layer) = self.position(chain_id).map(|position| &self.layers[position]) else { return false };
+        let Some(layer) = self.position(chain_id).map(|position| &self.layers[position]) else {
+            return false;
+        };
         self.image == labels::reference(labels)
-            && labels.get(labels::MANIFEST_DIGEST).is_none_or(|manifest| *manifest == layer.manifest)
+            && labels
+                .get(labels::MANIFEST_DIGEST)
+                .is_none_or(|manifest| *manifest == layer.manifest)
             && labels::indexed_blob(labels).is_none_or(|blob| Some(blob) == layer.blob)
     }
 
     /// Whether the layer `chain_id` is announced as Nydus data, and yet is an ordinary tar that no bootstrap hides.
     pub(crate) fn is_false_data(&self, chain_id: &str) -> bool {
-        let Some(layers) = self.position(chain_id).map(|position| &self.layers[position..]) else { return false };
+        let Some(layers) = self.position(chain_id).map(|position| &self.layers[position..]) else {
+            return false;
+        };
         let above = layers.iter().find(|layer| layer.content != Content::Data);
         let is_hidden = above.is_some_and(|layer| layer.content == Content::Bootstrap);
         layers[0].content == Content::Data && !layers[0].is_nydus_blob && !is_hidden
@@ -60,8 +74,17 @@ impl Origin {
     /// Returns the labels that say where one of its layers comes from.
     pub(crate) fn labels_of(&self, layer: &Description) -> Labels {
         let mut labels = Labels::from([(labels::MANIFEST_DIGEST.to_owned(), layer.manifest.clone())]);
-        labels.extend(self.image.as_ref().map(|image| (labels::IMAGE_REF.to_owned(), image.to_string())));
-        labels.extend(layer.blob.as_ref().map(|blob| (labels::LAYER_DIGEST.to_owned(), format!("sha256:{blob}"))));
+        labels.extend(
+            self.image
+                .as_ref()
+                .map(|image| (labels::IMAGE_REF.to_owned(), image.to_string())),
+        );
+        labels.extend(
+            layer
+                .blob
+                .as_ref()
+                .map(|blob| (labels::LAYER_DIGEST.to_owned(), format!("sha256:{blob}"))),
+        );
         labels
     }
 }
@@ -73,15 +96,28 @@ pub(crate) async fn of_labels(
     chain_id: &str,
     labels: &Labels,
 ) -> Result<Option<Origin>, Status> {
-    let Some(image) = labels::reference(labels) else { return Ok(None) };
+    let Some(image) = labels::reference(labels) else {
+        return Ok(None);
+    };
     let manifests = match labels.get(labels::MANIFEST_DIGEST) {
         Some(digest) => vec![(digest.clone(), containerd.labels(namespace, digest).await?)],
         // Clients that know only the stargz snapshotter name no manifest.
-        None => containerd.manifests(namespace).await?.into_iter().map(|blob| (blob.digest, blob.labels)).collect(),
+        None => containerd
+            .manifests(namespace)
+            .await?
+            .into_iter()
+            .map(|blob| (blob.digest, blob.labels))
+            .collect(),
     };
-    for (digest, _) in manifests.iter().filter(|(_, noted)| was_pulled(&name_of(&image), &image, noted)) {
+    for (digest, _) in manifests
+        .iter()
+        .filter(|(_, noted)| was_pulled(&name_of(&image), &image, noted))
+    {
         let layers = descriptions::read(containerd, namespace, digest).await?.layers;
-        let origin = Origin { image: Some(image.clone()), layers };
+        let origin = Origin {
+            image: Some(image.clone()),
+            layers,
+        };
         if origin.confirms(chain_id, labels) {
             return Ok(Some(origin));
         }
@@ -99,11 +135,16 @@ pub(crate) async fn of_image(
 ) -> Result<Vec<Origin>, Status> {
     let noted = containerd.labels(namespace, digest).await?;
     let image = name.parse().ok().filter(|image| was_pulled(name, image, &noted));
-    Ok(by_manifest(layers).map(|layers| Origin { image: image.clone(), layers: layers.into() }).collect())
+    Ok(by_manifest(layers)
+        .map(|layers| Origin {
+            image: image.clone(),
+            layers: layers.into(),
+        })
+        .collect())
 }
 
-/// Returns all manifests of a namespace that have the layer `chain_id`: those of `images`, and those that have no record yet.
-/// The names that are being `pulled` tell where these come from.
+/// Returns all manifests of a namespace that have the layer `chain_id`: those of `images`, and those that have no
+/// record yet. The names that are being `pulled` tell where these come from.
 pub(crate) async fn of_layer(
     containerd: &Containerd,
     namespace: &str,
@@ -113,7 +154,10 @@ pub(crate) async fn of_layer(
 ) -> Result<Vec<Origin>, Status> {
     let mut found = Vec::new();
     let mut listed = HashSet::new();
-    for ScannedImage { name, target, layers, .. } in images.iter().filter(|image| image.target.namespace == namespace) {
+    for ScannedImage {
+        name, target, layers, ..
+    } in images.iter().filter(|image| image.target.namespace == namespace)
+    {
         listed.extend(layers.iter().map(|layer| layer.manifest.clone()));
         if layers.iter().any(|layer| layer.chain_id == chain_id) {
             found.extend(of_image(containerd, namespace, name, &target.digest, layers).await?);
@@ -121,14 +165,23 @@ pub(crate) async fn of_layer(
     }
     for manifest in containerd.manifests(namespace).await? {
         if !listed.contains(&manifest.digest) {
-            let layers = descriptions::read(containerd, namespace, &manifest.digest).await?.layers;
+            let layers = descriptions::read(containerd, namespace, &manifest.digest)
+                .await?
+                .layers;
             let mut names = Vec::from_iter(
-                pulled.iter().filter(|image| was_pulled(&name_of(image), image, &manifest.labels)).cloned().map(Some),
+                pulled
+                    .iter()
+                    .filter(|image| was_pulled(&name_of(image), image, &manifest.labels))
+                    .cloned()
+                    .map(Some),
             );
             if names.is_empty() {
                 names.push(first_repository(&manifest.labels));
             }
-            found.extend(names.into_iter().map(|image| Origin { image, layers: layers.clone() }));
+            found.extend(names.into_iter().map(|image| Origin {
+                image,
+                layers: layers.clone(),
+            }));
         }
     }
     found.retain(|origin| origin.position(chain_id).is_some());
@@ -141,6 +194,8 @@ pub(crate) async fn of_layer(
 /// Returns a repository that the labels of some content name. They lack the registry's port, so it may be out of reach.
 fn first_repository(labels: &HashMap<String, String>) -> Option<Reference> {
     labels.iter().find_map(|(key, repositories)| {
-        format!("{}/{}", key.strip_prefix(PULLED_FROM)?, repositories.split(',').next()?).parse().ok()
+        format!("{}/{}", key.strip_prefix(PULLED_FROM)?, repositories.split(',').next()?)
+            .parse()
+            .ok()
     })
 }

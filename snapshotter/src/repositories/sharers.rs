@@ -52,17 +52,26 @@ impl Repositories {
                 continue;
             }
             let labels = containerd.labels(&image.target.namespace, &image.target.digest).await?;
-            let is_pulled = image.name.parse().is_ok_and(|reference| was_pulled(&image.name, &reference, &labels));
+            let is_pulled = image
+                .name
+                .parse()
+                .is_ok_and(|reference| was_pulled(&image.name, &reference, &labels));
             // A pulled manifest may name any blob, so it gives no access to the content store.
             let is_loaded = !labels.keys().any(|key| key.starts_with(PULLED_FROM));
             for (id, shared) in unrecorded.into_iter().filter(|_| is_pulled || is_loaded) {
-                found.entry(id).or_default().blobs.extend(blobs(shared, repository.as_ref().filter(|_| is_pulled)));
+                found
+                    .entry(id)
+                    .or_default()
+                    .blobs
+                    .extend(blobs(shared, repository.as_ref().filter(|_| is_pulled)));
             }
         }
 
         let mut changed = Vec::new();
         for snapshot in snapshots {
-            let Some(mut now) = found.remove(&snapshot.id) else { continue };
+            let Some(mut now) = found.remove(&snapshot.id) else {
+                continue;
+            };
             let before = &snapshot.sharers;
             // Containers outlive the records of their images.
             now.blobs.extend(before.blobs.iter().cloned());
@@ -88,7 +97,12 @@ fn warn_of_invalid_label(image: &ScannedImage, layer: &Description) {
 
 fn blobs(layers: &[Description], repository: Option<&String>) -> BTreeSet<LayerBlob> {
     let blob = |(position, layer): (usize, &Description)| {
-        Some(LayerBlob { position, digest: layer.blob.clone()?, size: layer.size?, repository: repository.cloned() })
+        Some(LayerBlob {
+            position,
+            digest: layer.blob.clone()?,
+            size: layer.size?,
+            repository: repository.cloned(),
+        })
     };
     layers.iter().enumerate().filter_map(blob).collect()
 }

@@ -1,8 +1,9 @@
-//! Keeps new containers off a lazy layer whose files its chain ID does not prove, until they are checked or no image disputes them.
+//! Keeps new containers off a lazy layer whose files its chain ID does not prove, until they are checked or no image
+//! disputes them.
 //!
-//! Most layers need none of this: containerd has verified unpacked layers and bootstraps, a bootstrap has the digests of its chunks, and a
-//! layer index has computed its diff ID. The start of such an image asks containerd nothing. For the others, this module gathers the facts
-//! for [`decision`]:
+//! Most layers need none of this: containerd has verified unpacked layers and bootstraps, a bootstrap has the digests
+//! of its chunks, and a layer index has computed its diff ID. The start of such an image asks containerd nothing. For
+//! the others, this module gathers the facts for [`decision`]:
 //!
 //! | layer | rests on | if that is in doubt |
 //! | --- | --- | --- |
@@ -11,8 +12,9 @@
 //! | skipped with signed indexes | the keys that have signed them | the same |
 //! | a bootstrap without chunk digests | the registry of the first pull | its tars are unpacked |
 //!
-//! containerd does not say which image a container is of. So a layer is judged by all images of the container's namespace that have it.
-//! Images of other snapshotters count too: containerd may put them on the snapshot before it labels them.
+//! containerd does not say which image a container is of. So a layer is judged by all images of the container's
+//! namespace that have it. Images of other snapshotters count too: containerd may put them on the snapshot before it
+//! labels them.
 
 mod advice;
 mod decision;
@@ -73,14 +75,21 @@ struct Parties<'i> {
 }
 
 impl Admission {
-    /// Fails unless a new container or view in `namespace` may stand on these layers. Returns whether they have changed for that.
+    /// Fails unless a new container or view in `namespace` may stand on these layers. Returns whether they have changed
+    /// for that.
     pub(super) async fn admit(self: &Arc<Self>, namespace: Option<&str>, lineage: &Lineage) -> Result<bool> {
         let owned = lineage.clone();
-        let (unconfirmed, layers) =
-            blocking::on(self, move |this| Ok((this.unconfirmed(&owned)?, this.unproved(&owned)?))).await?;
+        let (unconfirmed, layers) = blocking::on(self, move |this| {
+            Ok((this.unconfirmed(&owned)?, this.unproved(&owned)?))
+        })
+        .await?;
         let needs_images =
             !unconfirmed.is_empty() || layers.iter().any(|layer| layer.claim.basis() != Basis::RemovedKey);
-        let images = if needs_images { self.daemons.repositories().current_images().await } else { Ok(Arc::default()) };
+        let images = if needs_images {
+            self.daemons.repositories().current_images().await
+        } else {
+            Ok(Arc::default())
+        };
         if let Ok(images) = &images {
             for link in unconfirmed {
                 self.confirm_repository(link, images).await?;
@@ -88,9 +97,14 @@ impl Admission {
         }
         let mut outcome = Ok(false);
         for layer in layers {
-            let parties = self.parties(&layer, images.as_deref().unwrap_or_default(), namespace).await?;
+            let parties = self
+                .parties(&layer, images.as_deref().unwrap_or_default(), namespace)
+                .await?;
             let testimony = parties.testimony(&images, namespace);
-            let verdict = match (decide(layer.claim.basis(), layer.verdict.as_ref(), testimony), &layer.verdict) {
+            let verdict = match (
+                decide(layer.claim.basis(), layer.verdict.as_ref(), testimony),
+                &layer.verdict,
+            ) {
                 (Decision::Admit, _) => continue,
                 (Decision::Check, _) => self.check(&layer, &parties, testimony).await?,
                 (Decision::Refuse, Some(verdict)) => verdict.clone(),
@@ -131,7 +145,9 @@ impl Admission {
             } else if link.content() == Content::Bootstrap {
                 let outline = self.daemons.locations().outline(record.id);
                 let are_layers = || outline.layers.iter().all(|blob| lineage::has_layer(below, blob));
-                outline.is_unverified.then(|| Claim::RawTars { are_layers: are_layers() })
+                outline.is_unverified.then(|| Claim::RawTars {
+                    are_layers: are_layers(),
+                })
             } else if !labels::is_skipped(&record.labels) {
                 Some(Claim::Estargz)
             } else if let Some(detected) = plain::detected(&self.layout, record)? {
@@ -171,7 +187,11 @@ impl Admission {
                 }
                 (Claim::RawTars { .. } | Claim::SignedByRemoved(_), _) => true,
             };
-            let side = if agrees { &mut parties.agreeing } else { &mut parties.differing };
+            let side = if agrees {
+                &mut parties.agreeing
+            } else {
+                &mut parties.differing
+            };
             side.insert(name(image));
         }
         Ok(parties)
@@ -188,7 +208,9 @@ impl Admission {
 
     /// Whether `image` would get the unverified data of the bootstrap `id` from a registry other than its own.
     async fn is_of_other_registry(self: &Arc<Self>, image: &ScannedImage, first: &Reference, id: u64) -> Result<bool> {
-        let Ok(reference) = image.name.parse::<Reference>() else { return Ok(false) };
+        let Ok(reference) = image.name.parse::<Reference>() else {
+            return Ok(false);
+        };
         // CRI also names each image by its ID, which would parse as a repository of Docker Hub.
         if image.name.starts_with("sha256:") || reference.registry() == first.registry() {
             return Ok(false);
@@ -197,10 +219,19 @@ impl Admission {
         if repositories.was_pulled(image, &reference).await? {
             return Ok(true);
         }
-        // Any other name is only a tag of the first image, or that of an archive, which brings its data into the content store.
-        let Some(store) = repositories.blob_directory().await? else { return Ok(true) };
+        // Any other name is only a tag of the first image, or that of an archive, which brings its data into the
+        // content store.
+        let Some(store) = repositories.blob_directory().await? else {
+            return Ok(true);
+        };
         let is_stored = move |this: &Self| {
-            Ok(this.daemons.locations().outline(id).layers.iter().any(|blob| store.join(blob).exists()))
+            Ok(this
+                .daemons
+                .locations()
+                .outline(id)
+                .layers
+                .iter()
+                .any(|blob| store.join(blob).exists()))
         };
         blocking::on(self, is_stored).await
     }
@@ -212,10 +243,16 @@ impl Admission {
                 if self.plain.is_signed_again(record).await {
                     return Ok(Verdict::Matches);
                 }
-                format!("the key {} has signed it, and is no longer in image.index_keys", keys.join(", "))
+                format!(
+                    "the key {} has signed it, and is no longer in image.index_keys",
+                    keys.join(", ")
+                )
             }
             (_, Testimony::Contradicted) => {
-                format!("it is described otherwise by {}", list(&parties.differing).unwrap_or_default())
+                format!(
+                    "it is described otherwise by {}",
+                    list(&parties.differing).unwrap_or_default()
+                )
             }
             (_, Testimony::Unreadable) => "the documents of an image in the namespace cannot be read".to_owned(),
             (_, Testimony::Failing | Testimony::Absent) => "containerd does not list its images".to_owned(),
@@ -234,34 +271,53 @@ impl Admission {
 
     async fn unpack(self: &Arc<Self>, namespace: Option<&str>, layer: Unproved) -> Result<()> {
         let image = pulled_for(&layer.link.record);
-        tracing::info!(image, "an image without chunk digests is used from two registries, so its tars are unpacked");
+        tracing::info!(
+            image,
+            "an image without chunk digests is used from two registries, so its tars are unpacked"
+        );
         if let Some(top) = &layer.parent {
             self.placeholders.fill_raw_tars(namespace, top).await?;
         }
-        blocking::on(self, move |this| lineage::replace_bootstrap(&this.layout, layer.link.record.id)).await
+        blocking::on(self, move |this| {
+            lineage::replace_bootstrap(&this.layout, layer.link.record.id)
+        })
+        .await
     }
 
-    /// Returns the lazy layers whose labels name a repository that containerd has not confirmed. An earlier release has pulled them, or
-    /// containerd was not found then. Blocks.
+    /// Returns the lazy layers whose labels name a repository that containerd has not confirmed. An earlier release has
+    /// pulled them, or containerd was not found then. Blocks.
     fn unconfirmed(&self, lineage: &Lineage) -> Result<Vec<Link>> {
         let mut found = Vec::new();
         for (_, link) in lazy_layers(lineage).filter(|(_, link)| !pulls::is_confirmed(&self.layout, link.record.id)) {
-            let Some(own) = labels::reference(&link.record.labels).as_ref().map(name_of) else { continue };
-            if !self.meta.repositories(link.record.id)?.iter().any(|recorded| recorded.name == own) {
+            let Some(own) = labels::reference(&link.record.labels).as_ref().map(name_of) else {
+                continue;
+            };
+            if !self
+                .meta
+                .repositories(link.record.id)?
+                .iter()
+                .any(|recorded| recorded.name == own)
+            {
                 found.push(link.clone());
             }
         }
         Ok(found)
     }
 
-    /// Fails if an annotation may have chosen the repository of such a layer, and none of its images was pulled from there.
+    /// Fails if an annotation may have chosen the repository of such a layer, and none of its images was pulled from
+    /// there.
     async fn confirm_repository(self: &Arc<Self>, link: Link, images: &[ScannedImage]) -> Result<()> {
-        let Some(labelled) = labels::reference(&link.record.labels) else { return Ok(()) };
+        let Some(labelled) = labels::reference(&link.record.labels) else {
+            return Ok(());
+        };
         let own = name_of(&labelled);
         let id = link.record.id;
-        // The last release has marked each bootstrap until it was confirmed. For older ones, the confirming image may be gone.
-        let is_marked =
-            blocking::on(self, move |this| Ok(this.layout.snapshot(id).join("unconfirmed").exists())).await?;
+        // The last release has marked each bootstrap until it was confirmed. For older ones, the confirming image may
+        // be gone.
+        let is_marked = blocking::on(self, move |this| {
+            Ok(this.layout.snapshot(id).join("unconfirmed").exists())
+        })
+        .await?;
         let holders = holders(images, &link.chain_id);
         let mut is_suspect = false;
         for (image, layer) in &holders {
@@ -273,8 +329,10 @@ impl Admission {
             is_suspect |= is_marked || layer.named_repository.as_ref() == Some(&own);
         }
         if is_suspect {
-            let parties =
-                Parties { agreeing: holders.iter().map(|(image, _)| name(image)).collect(), ..Parties::default() };
+            let parties = Parties {
+                agreeing: holders.iter().map(|(image, _)| name(image)).collect(),
+                ..Parties::default()
+            };
             let fault = format!("names {own} as its repository, and was not pulled from there:");
             return Err(SnapshotError::Image(refusal(&link, &parties, &fault)));
         }
@@ -287,14 +345,16 @@ impl Claim {
         match self {
             Self::Estargz | Self::Detected(_) => Basis::Image,
             Self::SignedByRemoved(_) => Basis::RemovedKey,
-            Self::RawTars { are_layers } => Basis::Registry { has_layers: *are_layers },
+            Self::RawTars { are_layers } => Basis::Registry {
+                has_layers: *are_layers,
+            },
         }
     }
 }
 
 impl Unproved {
-    /// Whether a pull of `other` would have built the same bootstrap. Annotations may have set the snapshot's labels, but it was built
-    /// from those.
+    /// Whether a pull of `other` would have built the same bootstrap. Annotations may have set the snapshot's labels,
+    /// but it was built from those.
     fn is_same_estargz(&self, other: &Description) -> bool {
         let own = &self.link.record.labels;
         other.content == Content::Files
@@ -333,10 +393,14 @@ fn is_in(namespace: Option<&str>, (of_image, _): (&str, &str)) -> bool {
     namespace.is_none_or(|namespace| namespace == of_image)
 }
 
-/// Returns the lazy layers that a container reads, with their places: the nearest image, and below an eStargz layer those from which its
-/// bootstrap was built.
+/// Returns the lazy layers that a container reads, with their places: the nearest image, and below an eStargz layer
+/// those from which its bootstrap was built.
 fn lazy_layers(lineage: &Lineage) -> impl Iterator<Item = (usize, &Link)> {
-    let lazy = lineage.0.iter().enumerate().skip_while(|(_, link)| !link.content().is_image());
+    let lazy = lineage
+        .0
+        .iter()
+        .enumerate()
+        .skip_while(|(_, link)| !link.content().is_image());
     let mut has_ended = false;
     lazy.take_while(move |(_, link)| {
         let is_estargz = link.content() == Content::Indexed && !labels::is_skipped(&link.record.labels);
@@ -347,7 +411,11 @@ fn lazy_layers(lineage: &Lineage) -> impl Iterator<Item = (usize, &Link)> {
 fn refusal(link: &Link, parties: &Parties<'_>, fault: &str) -> String {
     // containerd's records come first, because an annotation can put any name into the label.
     let owner = list(&parties.agreeing).unwrap_or_else(|| pulled_for(&link.record));
-    format!("the layer {} of {owner} {fault} {}", link.chain_id, removal(&[&parties.agreeing, &parties.differing]))
+    format!(
+        "the layer {} of {owner} {fault} {}",
+        link.chain_id,
+        removal(&[&parties.agreeing, &parties.differing])
+    )
 }
 
 /// Returns the refusal for a skipped base layer whose bootstrap could not be made.
@@ -357,7 +425,11 @@ pub(super) async fn unreadable_base(
     error: anyhow::Error,
 ) -> SnapshotError {
     let images = repositories.current_images().await.unwrap_or_default();
-    let holders = record.labels.get(labels::TARGET).map(|chain_id| holders(&images, chain_id)).unwrap_or_default();
+    let holders = record
+        .labels
+        .get(labels::TARGET)
+        .map(|chain_id| holders(&images, chain_id))
+        .unwrap_or_default();
     SnapshotError::Unavailable(format!(
         "cannot get the files of a base layer that was skipped for {} ({}): {TRY_AGAIN} {}",
         pulled_for(record),

@@ -1,4 +1,5 @@
-//! Puts the skipped layers of CRI's images into containerd's content store, once a runtime handler has a snapshotter of its own.
+//! Puts the skipped layers of CRI's images into containerd's content store, once a runtime handler has a snapshotter of
+//! its own.
 //!
 //! No pull would bring them, because containerd fetches no layer whose snapshot exists.
 
@@ -34,7 +35,8 @@ pub(crate) struct Backfill {
 }
 
 impl Backfill {
-    /// Runs until the snapshotter stops. `changes` has containerd after each of its starts, and each change of its images.
+    /// Runs until the snapshotter stops. `changes` has containerd after each of its starts, and each change of its
+    /// images.
     pub(crate) async fn run(self, mut changes: watch::Receiver<Option<Containerd>>) {
         let mut delay = RETRY_DELAYS.0;
         loop {
@@ -69,12 +71,17 @@ impl Backfill {
         if records.is_empty() {
             return Ok(());
         }
-        let skipped: HashMap<_, _> = records.iter().map(|(key, record)| (chain_id(key, record), record)).collect();
+        let skipped: HashMap<_, _> = records
+            .iter()
+            .map(|(key, record)| (chain_id(key, record), record))
+            .collect();
         let mut outcome = Ok(());
         let images = self.daemons.repositories().require_images().await?;
         for image in images.iter().filter(|image| image.target.namespace == CRI_NAMESPACE) {
             for layer in image.layers.iter() {
-                let Some(record) = skipped.get(&*layer.chain_id) else { continue };
+                let Some(record) = skipped.get(&*layer.chain_id) else {
+                    continue;
+                };
                 let filled = self.backfill_layer(containerd, image, layer, record).await;
                 outcome = outcome.and(filled.with_context(|| image.name.clone()));
             }
@@ -99,12 +106,22 @@ impl Backfill {
             daemons.routes().route(record, RouteOptions::default()).await?
         } else {
             // An image's ID in CRI would parse as a repository of Docker Hub.
-            ensure!(!image.name.starts_with("sha256:"), "it has no name that says where its layers are");
+            ensure!(
+                !image.name.starts_with("sha256:"),
+                "it has no name that says where its layers are"
+            );
             let labels = Labels::from([(labels::IMAGE_REF.to_owned(), image.name.clone())]);
-            daemons.routes().route_for_pull(&labels, RouteOptions::default()).await?
+            daemons
+                .routes()
+                .route_for_pull(&labels, RouteOptions::default())
+                .await?
         };
         store_layer(containerd, CRI_NAMESPACE, &self.layout, &route, blob).await?;
-        tracing::info!(image = image.name, layer = blob, "a skipped layer was fetched for a runtime handler");
+        tracing::info!(
+            image = image.name,
+            layer = blob,
+            "a skipped layer was fetched for a runtime handler"
+        );
         Ok(())
     }
 }
@@ -116,7 +133,11 @@ pub(super) async fn is_missed(containerd: &Containerd, namespace: &str, manifest
         return Ok(false);
     }
     // With `discard_unpacked_layers` no label of the manifest holds the layer, so containerd would delete it again.
-    Ok(containerd.labels(namespace, manifest).await?.values().any(|held| *held == digest))
+    Ok(containerd
+        .labels(namespace, manifest)
+        .await?
+        .values()
+        .any(|held| *held == digest))
 }
 
 /// Downloads a layer into the content store.
@@ -131,5 +152,7 @@ pub(super) async fn store_layer(
     let path = scratch.path().join(blob);
     fetch(route, &blob.parse()?, &path).await?;
     let file = tokio::fs::File::open(&path).await?;
-    Ok(containerd.write_blob(namespace, &format!("sha256:{blob}"), file).await?)
+    Ok(containerd
+        .write_blob(namespace, &format!("sha256:{blob}"), file)
+        .await?)
 }

@@ -1,7 +1,8 @@
 //! Downloads the lazy layers below an ordinary image, which must not depend on its registry.
 //!
-//! containerd reuses those layers without a call, so the work starts from its image records. The layers go into the content store, for
-//! exports. The blobs that nydusd reads go into the snapshots, where no limit of the cache applies. Where both are the same, they share a file.
+//! containerd reuses those layers without a call, so the work starts from its image records. The layers go into the
+//! content store, for exports. The blobs that nydusd reads go into the snapshots, where no limit of the cache applies.
+//! Where both are the same, they share a file.
 
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
@@ -38,7 +39,8 @@ pub(crate) struct Bases {
     plain: Arc<PlainImages>,
     downloads: Arc<Downloads>,
     unpacked: Notify,
-    /// By registry and lowest chain ID, so that images download their common layers once, and a slow registry holds up no other.
+    /// By registry and lowest chain ID, so that images download their common layers once, and a slow registry holds up
+    /// no other.
     turns: Turns<(String, String)>,
 }
 
@@ -66,7 +68,15 @@ impl Bases {
         plain: Arc<PlainImages>,
         downloads: Arc<Downloads>,
     ) -> Self {
-        Self { layout, meta, daemons, plain, downloads, unpacked: Notify::new(), turns: Turns::default() }
+        Self {
+            layout,
+            meta,
+            daemons,
+            plain,
+            downloads,
+            unpacked: Notify::new(),
+            turns: Turns::default(),
+        }
     }
 
     /// Looks at the images again, because some clients unpack an image after they have recorded it.
@@ -83,7 +93,10 @@ impl Bases {
             if let Some(containerd) = containerd
                 && let Err(error) = self.start_new(&containerd, &mut started).await
             {
-                tracing::warn!(error = error.full_text(), "cannot look for ordinary images on lazy layers");
+                tracing::warn!(
+                    error = error.full_text(),
+                    "cannot look for ordinary images on lazy layers"
+                );
             }
             let change = async {
                 tokio::select! {
@@ -103,7 +116,10 @@ impl Bases {
     ) -> Result<(), SnapshotError> {
         // A skipped layer has its chain ID as its name.
         let skipped = blocking::on(&self.meta, |meta| meta.starting_with("sha256:")).await?;
-        if !skipped.iter().any(|(_, record)| labels::content(&record.labels) == Content::Indexed) {
+        if !skipped
+            .iter()
+            .any(|(_, record)| labels::content(&record.labels) == Content::Indexed)
+        {
             return Ok(());
         }
         let images = self.daemons.repositories().require_images().await?;
@@ -133,10 +149,15 @@ impl Bases {
 
     /// Does nothing for an image that was removed, has never had a registry, or is meant to be lazy.
     async fn fetch(&self, containerd: &Containerd, base: &Base, is_first_try: bool) -> Result<()> {
-        let _turn = self.turns.take((base.image.registry().to_owned(), base.layers[0].chain_id.clone())).await;
+        let _turn = self
+            .turns
+            .take((base.image.registry().to_owned(), base.layers[0].chain_id.clone()))
+            .await;
         let repositories = self.daemons.repositories();
         let images = repositories.require_images().await?;
-        let Some(image) = images.iter().find(|image| image.target == base.target) else { return Ok(()) };
+        let Some(image) = images.iter().find(|image| image.target == base.target) else {
+            return Ok(());
+        };
         if !repositories.was_pulled(image, &base.image).await? {
             return Ok(());
         }
@@ -177,9 +198,17 @@ impl Bases {
         let (layer, top) = base.top();
         let id = top.id;
         let recorded = blocking::on(&self.meta, move |meta| meta.repositories(id)).await?;
-        let own = recorded.into_iter().find(|repository| repository.name == name_of(&base.image));
+        let own = recorded
+            .into_iter()
+            .find(|repository| repository.name == name_of(&base.image));
         let mut labels = own.map(Repository::into_labels).unwrap_or_default();
-        labels.extend(Origin { image: Some(base.image.clone()), layers: Arc::default() }.labels_of(layer));
+        labels.extend(
+            Origin {
+                image: Some(base.image.clone()),
+                layers: Arc::default(),
+            }
+            .labels_of(layer),
+        );
         labels.insert(labels::TARGET.to_owned(), layer.chain_id.clone());
         Ok(labels)
     }
@@ -190,8 +219,13 @@ impl Bases {
         for (layer, record) in base.layers.iter().zip(&base.records) {
             let Some(blob) = &layer.blob else { continue };
             if is_missed(containerd, namespace, &layer.manifest, blob).await? {
-                // An image that names another blob for the layer must not get it with the credential of the snapshot's image.
-                let route = if labels::indexed_blob(&record.labels) == layer.blob { shared } else { own };
+                // An image that names another blob for the layer must not get it with the credential of the snapshot's
+                // image.
+                let route = if labels::indexed_blob(&record.labels) == layer.blob {
+                    shared
+                } else {
+                    own
+                };
                 store_layer(containerd, namespace, &self.layout, route, blob).await?;
             }
         }
@@ -205,7 +239,10 @@ impl Bases {
         let store = self.daemons.repositories().blob_directory().await?;
         let mut stored = Vec::new();
         for blob in &layers {
-            if containerd.has_blob(&base.target.namespace, &format!("sha256:{blob}")).await? {
+            if containerd
+                .has_blob(&base.target.namespace, &format!("sha256:{blob}"))
+                .await?
+            {
                 stored.extend(store.as_ref().map(|store| store.join(blob)));
             }
         }
@@ -230,7 +267,9 @@ impl Bases {
         let layout = self.layout.clone();
         let record = top.clone();
         Ok(labels::is_skipped(&top.labels)
-            && blocking::spawn(move || plain::detected(&layout, &record)).await??.is_some())
+            && blocking::spawn(move || plain::detected(&layout, &record))
+                .await??
+                .is_some())
     }
 }
 
@@ -248,7 +287,12 @@ fn find(meta: &Meta, images: &[ScannedImage]) -> Result<Vec<Base>, SnapshotError
     let mut bases = Vec::new();
     for image in images {
         for layers in by_manifest(&image.layers) {
-            for key in layers.last().and_then(|top| keys.get(&*top.chain_id)).into_iter().flatten() {
+            for key in layers
+                .last()
+                .and_then(|top| keys.get(&*top.chain_id))
+                .into_iter()
+                .flatten()
+            {
                 match meta.ancestors(key) {
                     Ok(chain) => bases.extend(base_of(
                         image,
@@ -265,9 +309,12 @@ fn find(meta: &Meta, images: &[ScannedImage]) -> Result<Vec<Base>, SnapshotError
     Ok(bases)
 }
 
-/// Returns the base of a manifest with these layers and snapshots, unless the manifest itself has made it lazy, or would have as eStargz.
+/// Returns the base of a manifest with these layers and snapshots, unless the manifest itself has made it lazy, or
+/// would have as eStargz.
 fn base_of(image: &ScannedImage, layers: &[Description], mut records: Vec<Record>) -> Option<Base> {
-    let position = records.iter().rposition(|record| labels::content(&record.labels).is_image())?;
+    let position = records
+        .iter()
+        .rposition(|record| labels::content(&record.labels).is_image())?;
     let top = &records[position].labels;
     if records.len() != layers.len() || labels::content(top) != Content::Indexed {
         return None;
@@ -279,5 +326,10 @@ fn base_of(image: &ScannedImage, layers: &[Description], mut records: Vec<Record
         return None;
     }
     records.truncate(layers.len());
-    Some(Base { image: image.name.parse().ok()?, target: image.target.clone(), layers: layers.to_vec(), records })
+    Some(Base {
+        image: image.name.parse().ok()?,
+        target: image.target.clone(),
+        layers: layers.to_vec(),
+        records,
+    })
 }

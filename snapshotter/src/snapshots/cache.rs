@@ -1,8 +1,8 @@
 //! Deletes unused blobs from nydusd's cache.
 //!
-//! A blob is in use while a mounted image or a recorded data layer refers to it. In a directory below the root, all other blobs are deleted.
-//! A directory elsewhere may be shared with other programs, so there only blobs that this snapshotter once used are deleted. File names
-//! and locks are left to [`nydusd::cache`].
+//! A blob is in use while a mounted image or a recorded data layer refers to it. In a directory below the root, all
+//! other blobs are deleted. A directory elsewhere may be shared with other programs, so there only blobs that this
+//! snapshotter once used are deleted. File names and locks are left to [`nydusd::cache`].
 
 use std::collections::{HashMap, HashSet};
 use std::io::ErrorKind;
@@ -56,7 +56,15 @@ impl Cache {
     /// Manages `directory`, which is `exclusive` if no other program writes to it.
     pub fn new(directory: PathBuf, exclusive: bool) -> Self {
         let (deleted, failed, open, retries, listing) = Default::default();
-        Self { directory, exclusive, deleted, failed, open, retries, listing }
+        Self {
+            directory,
+            exclusive,
+            deleted,
+            failed,
+            open,
+            retries,
+            listing,
+        }
     }
 
     pub(crate) fn directory(&self) -> &Path {
@@ -65,7 +73,10 @@ impl Cache {
 
     /// Returns the numbers of deleted files and of failed deletions since the start.
     pub fn counts(&self) -> (u64, u64) {
-        (self.deleted.load(Ordering::Relaxed), self.failed.load(Ordering::Relaxed))
+        (
+            self.deleted.load(Ordering::Relaxed),
+            self.failed.load(Ordering::Relaxed),
+        )
     }
 
     /// Returns the disk usage of one blob's files.
@@ -74,13 +85,30 @@ impl Cache {
         let modified = self.directory.metadata().and_then(|found| found.modified()).ok();
         listing.take_if(|listing| listing.modified != modified || listing.taken.elapsed() > LISTING_LIFETIME);
         let listing = listing.get_or_insert_with(|| {
-            let files = self.blobs().into_iter().map(|files| (files.blob, files.files)).collect();
-            Listing { taken: Instant::now(), modified, files }
+            let files = self
+                .blobs()
+                .into_iter()
+                .map(|files| (files.blob, files.files))
+                .collect();
+            Listing {
+                taken: Instant::now(),
+                modified,
+                files,
+            }
         });
         let mut usage = Usage::default();
         // A file may have been deleted since it was listed.
-        for found in listing.files.get(blob).into_iter().flatten().filter_map(|path| path.symlink_metadata().ok()) {
-            usage += Usage { size: found.blocks() * 512, inodes: 1 };
+        for found in listing
+            .files
+            .get(blob)
+            .into_iter()
+            .flatten()
+            .filter_map(|path| path.symlink_metadata().ok())
+        {
+            usage += Usage {
+                size: found.blocks() * 512,
+                inodes: 1,
+            };
         }
         usage
     }
@@ -98,7 +126,8 @@ impl Cache {
         self.try_reclaim(meta).map(drop)
     }
 
-    /// Like [`Self::reclaim`], and retries open blobs: after an unmount, nydusd first ends its fetches and syncs the files.
+    /// Like [`Self::reclaim`], and retries open blobs: after an unmount, nydusd first ends its fetches and syncs the
+    /// files.
     pub(super) async fn reclaim_and_retry(self: &Arc<Self>, meta: &Arc<Meta>) -> Result<(), SnapshotError> {
         // Retries must not keep the database open.
         let (cache, meta) = (self.clone(), Arc::downgrade(meta));
@@ -107,7 +136,9 @@ impl Cache {
             let task = blocking::spawn(move || meta.map_or(Ok(None), |meta| cache.try_reclaim(&meta)));
             async { task.await.map_err(|error| SnapshotError::Task(error.to_string()))? }
         };
-        let Some(open_since) = attempt().await? else { return Ok(()) };
+        let Some(open_since) = attempt().await? else {
+            return Ok(());
+        };
         let retries = jobs::spawn(async move {
             for retry in 0..RECLAIM_RETRIES {
                 tokio::time::sleep(Duration::from_millis(10 << retry)).await;
@@ -122,7 +153,10 @@ impl Cache {
         });
         let earlier = lock(&self.retries).replace(retries.abort_handle());
         earlier.iter().for_each(AbortHandle::abort);
-        if tokio::time::timeout_at((open_since + RECLAIM_TIMEOUT).into(), retries).await.is_err() {
+        if tokio::time::timeout_at((open_since + RECLAIM_TIMEOUT).into(), retries)
+            .await
+            .is_err()
+        {
             tracing::debug!("unused blobs are still open; deleting them in the background");
         }
         Ok(())
@@ -132,8 +166,8 @@ impl Cache {
     fn try_reclaim(&self, meta: &Meta) -> Result<Option<Instant>, SnapshotError> {
         let mut open = lock(&self.open);
         let earlier = std::mem::take(&mut *open);
-        // Under the database lock, an image that is about to be mounted has either recorded its blobs, or opens their files only after the
-        // deletion.
+        // Under the database lock, an image that is about to be mounted has either recorded its blobs, or opens their
+        // files only after the deletion.
         meta.frozen(|frozen| {
             let Some(in_use) = in_use(frozen) else {
                 tracing::warn!("cache cleanup skipped: cannot list the blobs of a mounted image");
@@ -165,7 +199,12 @@ impl Cache {
                 }
                 remaining.insert(files.blob);
             }
-            frozen.garbage.iter().filter(|blob| !remaining.contains(*blob)).cloned().collect()
+            frozen
+                .garbage
+                .iter()
+                .filter(|blob| !remaining.contains(*blob))
+                .cloned()
+                .collect()
         })?;
         Ok(open.values().max().copied())
     }
@@ -183,8 +222,11 @@ impl Cache {
 
 /// Returns the IDs of the blobs in use; `None` if those of an image are unknown.
 fn in_use(frozen: &Frozen) -> Option<HashSet<String>> {
-    let mut in_use: HashSet<String> =
-        frozen.records.iter().filter_map(|record| labels::data_blob(&record.labels)).collect();
+    let mut in_use: HashSet<String> = frozen
+        .records
+        .iter()
+        .filter_map(|record| labels::data_blob(&record.labels))
+        .collect();
     for instance in &frozen.instances {
         in_use.extend(instance.blobs.clone()?);
     }
@@ -232,8 +274,11 @@ mod tests {
         let meta = Meta::open(&root.path().join("m.redb")).expect("opened");
         let dir = root.path().join("cache");
         fs::create_dir(&dir).expect("made");
-        meta.supply("sha256:a", "k", "", &data('a'), |_| Ok(())).expect("supplied");
-        let boot = meta.create("b", "", Kind::Active, &Labels::new(), |_| Ok(())).expect("created");
+        meta.supply("sha256:a", "k", "", &data('a'), |_| Ok(()))
+            .expect("supplied");
+        let boot = meta
+            .create("b", "", Kind::Active, &Labels::new(), |_| Ok(()))
+            .expect("created");
         let instance = Instance {
             id: boot.id,
             daemon: "shared".into(),
@@ -249,7 +294,14 @@ mod tests {
             format!("{}x", id('c')),
         ];
         touch(&dir, &kept);
-        touch(&dir, &[format!("{}.blob.data", id('c')), format!("{}.blob.data.chunk_map", id('c')), id('d')]);
+        touch(
+            &dir,
+            &[
+                format!("{}.blob.data", id('c')),
+                format!("{}.blob.data.chunk_map", id('c')),
+                id('d'),
+            ],
+        );
 
         let foreign = Cache::new(dir.clone(), false);
         foreign.reclaim(&meta).expect("reclaimed");
@@ -269,15 +321,22 @@ mod tests {
         let meta = Meta::open(&root.path().join("m.redb")).expect("opened");
         let dir = root.path().join("cache");
         fs::create_dir(&dir).expect("made");
-        touch(&dir, &[format!("{}.blob.data", id('a')), format!("{}.blob.data", id('b'))]);
-        meta.supply("sha256:a", "k", "", &data('a'), |_| Ok(())).expect("supplied");
+        touch(
+            &dir,
+            &[format!("{}.blob.data", id('a')), format!("{}.blob.data", id('b'))],
+        );
+        meta.supply("sha256:a", "k", "", &data('a'), |_| Ok(()))
+            .expect("supplied");
         let cache = Cache::new(dir.clone(), false);
         assert_eq!(cache.usage(&id('a')).inodes, 1);
         meta.remove("sha256:a").expect("removed");
         let lock = fs::File::open(dir.join(format!("{}.blob.data", id('a')))).expect("opened");
         lock.lock().expect("locked");
         let [first, again] = [(); 2].map(|()| cache.try_reclaim(&meta).expect("tried"));
-        assert!(first.is_some() && first == again, "an open blob delays only the first cleanup");
+        assert!(
+            first.is_some() && first == again,
+            "an open blob delays only the first cleanup"
+        );
         lock.unlock().expect("unlocked");
         assert_eq!(cache.try_reclaim(&meta).expect("reclaimed"), None);
         assert_eq!(names(&dir), [format!("{}.blob.data", id('b'))]);
@@ -293,11 +352,15 @@ mod tests {
         let stop_clock = |listing: &mut Listing| listing.taken += Duration::from_secs(3600);
         lock(&cache.listing).iter_mut().for_each(stop_clock);
 
-        let (directory, modified) =
-            (fs::File::open(dir.path()).expect("opened"), dir.path().metadata().expect("there"));
+        let (directory, modified) = (
+            fs::File::open(dir.path()).expect("opened"),
+            dir.path().metadata().expect("there"),
+        );
         fs::write(dir.path().join(a), vec![1; 100_000]).expect("written");
         touch(dir.path(), &[b]);
-        directory.set_modified(modified.modified().expect("a time")).expect("set");
+        directory
+            .set_modified(modified.modified().expect("a time"))
+            .expect("set");
         assert!(cache.usage(&id('a')).size > small.size, "sizes are current");
         assert_eq!(cache.usage(&id('b')).inodes, 0, "it was listed again");
         directory.set_modified(SystemTime::UNIX_EPOCH).expect("set");
@@ -309,10 +372,20 @@ mod tests {
         let root = tempfile::tempdir().expect("a directory");
         let meta = Meta::open(&root.path().join("m.redb")).expect("opened");
         touch(root.path(), &[id('c')]);
-        let boot = meta.create("b", "", Kind::Active, &Labels::new(), |_| Ok(())).expect("created");
-        let instance = Instance { id: boot.id, daemon: "shared".into(), image: None, blobs: None, stage: Stage::Live };
+        let boot = meta
+            .create("b", "", Kind::Active, &Labels::new(), |_| Ok(()))
+            .expect("created");
+        let instance = Instance {
+            id: boot.id,
+            daemon: "shared".into(),
+            image: None,
+            blobs: None,
+            stage: Stage::Live,
+        };
         meta.set_instance(&instance).expect("recorded");
-        Cache::new(root.path().to_path_buf(), true).reclaim(&meta).expect("reclaimed");
+        Cache::new(root.path().to_path_buf(), true)
+            .reclaim(&meta)
+            .expect("reclaimed");
         assert!(root.path().join(id('c')).exists());
     }
 }

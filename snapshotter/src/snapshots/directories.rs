@@ -40,8 +40,8 @@ impl Directories {
         if writable {
             let work = self.layout.work(id);
             make_directory(&work, 0o711)?;
-            // Overlayfs creates this directory itself. If the disk is full it mounts read-only instead, and the container fails with a
-            // misleading error.
+            // Overlayfs creates this directory itself. If the disk is full it mounts read-only instead, and the
+            // container fails with a misleading error.
             let own = work.join("work");
             fs::create_dir(&own).map_err(SnapshotError::io("creating", &own))?;
             fs::remove_dir(&own).map_err(SnapshotError::io("removing", &own))?;
@@ -53,7 +53,8 @@ impl Directories {
         Ok(())
     }
 
-    /// Recreates the directories of a snapshot if only its record reached the disk. The container's writes were lost with them.
+    /// Recreates the directories of a snapshot if only its record reached the disk. The container's writes were lost
+    /// with them.
     pub(super) fn restore_directories(
         &self,
         record: &Record,
@@ -65,8 +66,15 @@ impl Directories {
         if self.layout.upper(record.id).is_dir() && (!writable || self.layout.work(record.id).is_dir()) {
             return Ok(());
         }
-        tracing::warn!(id = record.id, "snapshot directories missing, possibly after a power cut; recreating them");
-        self.make_directories(record.id, writable, self.root_owner(layer.id_map.as_ref(), chain, served)?)
+        tracing::warn!(
+            id = record.id,
+            "snapshot directories missing, possibly after a power cut; recreating them"
+        );
+        self.make_directories(
+            record.id,
+            writable,
+            self.root_owner(layer.id_map.as_ref(), chain, served)?,
+        )
     }
 
     /// Records whether a snapshot is on EROFS.
@@ -79,8 +87,8 @@ impl Directories {
         }
     }
 
-    /// Returns the owner for a snapshot's root. The mount's root is the upper directory, so, as in containerd, it inherits the owner of the
-    /// topmost local layer, or else of the image.
+    /// Returns the owner for a snapshot's root. The mount's root is the upper directory, so, as in containerd, it
+    /// inherits the owner of the topmost local layer, or else of the image.
     pub(super) fn root_owner(
         &self,
         map: Option<&IdMap>,
@@ -90,7 +98,9 @@ impl Directories {
         if let Some(map) = map {
             return Ok(Some((map.root_user, map.root_group)));
         }
-        let Some(below) = chain.local.first().map(|id| self.layout.upper(*id)) else { return Ok(served) };
+        let Some(below) = chain.local.first().map(|id| self.layout.upper(*id)) else {
+            return Ok(served);
+        };
         match fs::metadata(&below) {
             Ok(found) => Ok(Some((found.uid(), found.gid()))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Err(SnapshotError::Image(format!(
@@ -103,7 +113,9 @@ impl Directories {
 
     /// Mounts the layers below a snapshot with the ID mapping of its user namespace, if it has one.
     pub(super) fn mount_idmapped(&self, id: u64, layer: &Layer, chain: &Chain) -> Result<()> {
-        let (Some(map), Some(first)) = (&layer.id_map, chain.local.first()) else { return Ok(()) };
+        let (Some(map), Some(first)) = (&layer.id_map, chain.local.first()) else {
+            return Ok(());
+        };
         let path = self.layout.ids_of(id);
         let owners = Owners::parse(&map.users, &map.groups).expect("it was read from these labels");
         let map_ids = |source: &Path, target: &Path| {
@@ -124,7 +136,9 @@ impl Directories {
         }
         // An adopted layer is a link to a directory of overlayfs, which needs a mount of its own.
         for layer in &chain.local {
-            let Ok(adopted) = fs::read_link(self.layout.upper_for(id, *layer)) else { continue };
+            let Ok(adopted) = fs::read_link(self.layout.upper_for(id, *layer)) else {
+                continue;
+            };
             // Otherwise that mount would propagate to `snapshots/`, where a removal would delete overlayfs's files.
             mount(None::<&str>, &path, None::<&str>, MsFlags::MS_PRIVATE, None::<&str>)
                 .map_err(|error| SnapshotError::io("isolating", &path)(error.into()))?;
@@ -139,11 +153,16 @@ impl Directories {
 
     pub(super) fn unmount_idmapped_or_warn(&self, id: u64) {
         if let Err(error) = self.unmount_idmapped(id) {
-            tracing::warn!(id, error = error.full_text(), "cannot unmount the layers of a removed snapshot");
+            tracing::warn!(
+                id,
+                error = error.full_text(),
+                "cannot unmount the layers of a removed snapshot"
+            );
         }
     }
 
-    /// Renames a snapshot's directory for removal, so that a partly removed one is never used. Returns the path to delete.
+    /// Renames a snapshot's directory for removal, so that a partly removed one is never used. Returns the path to
+    /// delete.
     fn move_to_trash(&self, id: u64) -> Result<PathBuf> {
         let top = self.layout.snapshot(id);
         let trash = self.layout.snapshots().join(format!("rm-{id}"));
@@ -164,7 +183,11 @@ impl Directories {
 
     pub(super) fn move_to_trash_or_warn(&self, id: u64) {
         if let Err(error) = self.move_to_trash(id) {
-            tracing::warn!(id, error = error.full_text(), "cannot delete the files of a removed snapshot");
+            tracing::warn!(
+                id,
+                error = error.full_text(),
+                "cannot delete the files of a removed snapshot"
+            );
         }
     }
 
@@ -174,7 +197,11 @@ impl Directories {
 
     pub(super) fn discard_or_warn(&self, id: u64) {
         if let Err(error) = self.discard(id) {
-            tracing::warn!(id, error = error.full_text(), "cannot delete the files of a removed snapshot");
+            tracing::warn!(
+                id,
+                error = error.full_text(),
+                "cannot delete the files of a removed snapshot"
+            );
         }
     }
 
@@ -220,12 +247,16 @@ pub(super) fn unmount_orphans(ids: &Path, records: &[Record]) {
         if id.is_some_and(|id| records.iter().all(|record| record.id != id))
             && let Err(error) = unmount(&entry.path())
         {
-            tracing::warn!(error = error.full_text(), "cannot unmount the layers of a removed snapshot");
+            tracing::warn!(
+                error = error.full_text(),
+                "cannot unmount the layers of a removed snapshot"
+            );
         }
     }
 }
 
-/// Renames the directories without a record, so that they cannot collide with a new snapshot. Returns the paths to delete.
+/// Renames the directories without a record, so that they cannot collide with a new snapshot. Returns the paths to
+/// delete.
 fn orphans(snapshots: &Path, records: &[Record]) -> io::Result<Vec<PathBuf>> {
     let known: HashSet<u64> = records.iter().map(|record| record.id).collect();
     let mut found = Vec::new();

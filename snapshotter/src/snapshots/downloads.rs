@@ -1,7 +1,7 @@
 //! Downloads the lazy data of an image if the password of its pull cannot be renewed.
 //!
-//! The image service does so between containerd's answer and its own: containerd reuses snapshots without a call, and an open Prepare
-//! would hold up other starts. Each blob is kept in the snapshot of its layer, where nothing evicts it.
+//! The image service does so between containerd's answer and its own: containerd reuses snapshots without a call, and
+//! an open Prepare would hold up other starts. Each blob is kept in the snapshot of its layer, where nothing evicts it.
 
 mod unfinished;
 
@@ -62,7 +62,14 @@ pub(crate) struct Downloads {
 impl Downloads {
     pub(super) fn new(layout: Layout, meta: Arc<Meta>, daemons: Daemons, plain: Option<Arc<PlainImages>>) -> Self {
         let unfinished = Arc::new(Unfinished::new(layout.clone(), meta.clone(), daemons.clone()));
-        Self { layout, meta, daemons, plain, unfinished, turns: Turns::default() }
+        Self {
+            layout,
+            meta,
+            daemons,
+            plain,
+            unfinished,
+            turns: Turns::default(),
+        }
     }
 
     pub(crate) fn unfinished(&self) -> &Arc<Unfinished> {
@@ -79,7 +86,8 @@ impl Downloads {
         Ok(is_at_risk)
     }
 
-    /// Makes all data of an image that containerd has pulled local, unless nydusd can read it later. Stops when it is dropped.
+    /// Makes all data of an image that containerd has pulled local, unless nydusd can read it later. Stops when it is
+    /// dropped.
     pub(crate) async fn download_unless_renewable(
         self: &Arc<Self>,
         image: &Reference,
@@ -97,8 +105,15 @@ impl Downloads {
         let images = self.daemons.repositories().require_images().await?;
         let is_pulled =
             |other: &&ScannedImage| cri_name(other).is_some_and(|name| record_name(&name) == record_name(image));
-        let layers = images.iter().find(is_pulled).context("containerd does not list it")?.layers.clone();
-        let Some(sample) = layers.iter().find_map(|layer| layer.blob.clone()) else { return Ok(()) };
+        let layers = images
+            .iter()
+            .find(is_pulled)
+            .context("containerd does not list it")?
+            .layers
+            .clone();
+        let Some(sample) = layers.iter().find_map(|layer| layer.blob.clone()) else {
+            return Ok(());
+        };
         let tops = blocking::on(self, move |this| this.lazy_tops(&layers)).await?;
         let labels = Labels::from([(labels::IMAGE_REF.to_owned(), image.to_string())]);
         if !tops.is_empty() && self.daemons.routes().loses_access(&labels, &sample).await {
@@ -115,14 +130,19 @@ impl Downloads {
     }
 
     async fn download_tops(self: &Arc<Self>, labels: &Labels, tops: &[Record]) -> anyhow::Result<()> {
-        let route = self.daemons.routes().route_for_pull(labels, RouteOptions::default()).await?;
+        let route = self
+            .daemons
+            .routes()
+            .route_for_pull(labels, RouteOptions::default())
+            .await?;
         for top in tops {
             self.download_top(&route, top, &[]).await?;
         }
         Ok(())
     }
 
-    /// Keeps all that nydusd reads for the bootstrap in `top`. The `stored` files, which are named by their digests, need no download.
+    /// Keeps all that nydusd reads for the bootstrap in `top`. The `stored` files, which are named by their digests,
+    /// need no download.
     pub(super) async fn download_top(
         self: &Arc<Self>,
         route: &Route,
@@ -149,7 +169,10 @@ impl Downloads {
         let record = top.clone();
         let needed = blocking::on(self, move |this| this.with_owners(&record, blobs)).await?;
         let download = |needed| self.download_blob(route, top, needed, stored);
-        futures::stream::iter(needed).map(Ok).try_for_each_concurrent(CONCURRENT_BLOBS, download).await
+        futures::stream::iter(needed)
+            .map(Ok)
+            .try_for_each_concurrent(CONCURRENT_BLOBS, download)
+            .await
     }
 
     async fn download_blob(
@@ -163,14 +186,19 @@ impl Downloads {
         let directory = self.layout.downloads(snapshot);
         let kept = directory.join(&blob);
         let _turn = self.turns.take(kept.clone()).await;
-        if tokio::fs::try_exists(&kept).await.map_err(SnapshotError::io("inspecting", &kept))? {
+        if tokio::fs::try_exists(&kept)
+            .await
+            .map_err(SnapshotError::io("inspecting", &kept))?
+        {
             return Ok(());
         }
         let scratch = TempBootstrap::new(&self.layout.index())?;
         let path = scratch.path().join(&blob);
         let is_indexed = labels::content(&top.labels) == Content::Indexed;
         let obtained = match stored.iter().find(|file| file.ends_with(&blob)) {
-            Some(file) => link_or_copy(file, &path).await.with_context(|| format!("copying {}", file.display())),
+            Some(file) => link_or_copy(file, &path)
+                .await
+                .with_context(|| format!("copying {}", file.display())),
             None => fetch(route, &id, &path).await,
         };
         match obtained {
@@ -187,7 +215,9 @@ impl Downloads {
             fs::rename(path, directory.join(blob))?;
             File::open(&directory)?.sync_all()
         };
-        Ok(blocking::spawn(keep).await?.map_err(SnapshotError::io("creating", &kept))?)
+        Ok(blocking::spawn(keep)
+            .await?
+            .map_err(SnapshotError::io("creating", &kept))?)
     }
 
     /// Returns the snapshots whose bootstraps are mounted for an image with these layers. Blocks.
@@ -205,7 +235,9 @@ impl Downloads {
 
     /// Returns all that nydusd reads for the bootstrap in `top`. Blocks.
     fn needed_blobs(&self, top: &Record) -> anyhow::Result<Vec<String>> {
-        let listed = bootstrap::find(&self.layout.upper(top.id))?.blobs.context("its bootstrap is invalid")?;
+        let listed = bootstrap::find(&self.layout.upper(top.id))?
+            .blobs
+            .context("its bootstrap is invalid")?;
         let mut blobs = BTreeSet::from_iter(listed);
         let is_converted = labels::content(&top.labels) == Content::Bootstrap
             || (labels::is_skipped(&top.labels) && plain::detected(&self.layout, top)?.is_some());
@@ -220,22 +252,42 @@ impl Downloads {
     fn with_owners(&self, top: &Record, blobs: Vec<String>) -> Result<Vec<Needed>> {
         let mut owners = HashMap::new();
         for (_, layer) in self.meta.ancestors(&top.parent)? {
-            let original = layer.labels.get(ORIGINAL_LAYER).and_then(|digest| labels::hex_of(digest));
-            owners.extend(labels::data_blob(&layer.labels).into_iter().chain(original).map(|blob| (blob, layer.id)));
+            let original = layer
+                .labels
+                .get(ORIGINAL_LAYER)
+                .and_then(|digest| labels::hex_of(digest));
+            owners.extend(
+                labels::data_blob(&layer.labels)
+                    .into_iter()
+                    .chain(original)
+                    .map(|blob| (blob, layer.id)),
+            );
         }
-        Ok(blobs.into_iter().map(|blob| Needed { snapshot: *owners.get(&blob).unwrap_or(&top.id), blob }).collect())
+        Ok(blobs
+            .into_iter()
+            .map(|blob| Needed {
+                snapshot: *owners.get(&blob).unwrap_or(&top.id),
+                blob,
+            })
+            .collect())
     }
 }
 
 async fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
-    let Err(error) = tokio::fs::hard_link(from, to).await else { return Ok(()) };
+    let Err(error) = tokio::fs::hard_link(from, to).await else {
+        return Ok(());
+    };
     tracing::debug!(%error, "cannot link a blob of containerd's content store; copying it");
     tokio::fs::copy(from, to).await?;
     tokio::fs::File::open(to).await?.sync_all().await
 }
 
 fn cri_name(image: &ScannedImage) -> Option<Reference> {
-    image.name.parse().ok().filter(|_| image.target.namespace == CRI_NAMESPACE)
+    image
+        .name
+        .parse()
+        .ok()
+        .filter(|_| image.target.namespace == CRI_NAMESPACE)
 }
 
 /// Returns what the downloaded blobs of a snapshot take. Blocks.

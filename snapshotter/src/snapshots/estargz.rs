@@ -1,12 +1,13 @@
 //! Indexes eStargz layers for lazy loading.
 //!
-//! An eStargz layer ends in a table of contents (TOC). When containerd prepares the layer, footer and TOC are read with two or three
-//! requests, through the backend that nydusd will use. `nydus-image` then builds a bootstrap from the TOC and the bootstrap of the layers
-//! below. It runs as a separate process, because the TOC is untrusted and the resources that it takes end with the process. Each bootstrap
-//! describes the image up to its layer, so nydusd needs only the topmost.
+//! An eStargz layer ends in a table of contents (TOC). When containerd prepares the layer, footer and TOC are read with
+//! two or three requests, through the backend that nydusd will use. `nydus-image` then builds a bootstrap from the TOC
+//! and the bootstrap of the layers below. It runs as a separate process, because the TOC is untrusted and the resources
+//! that it takes end with the process. Each bootstrap describes the image up to its layer, so nydusd needs only the
+//! topmost.
 //!
-//! A TOC must match the digest in the layer's manifest annotation, and has the digests of all chunks. A layer that cannot be indexed is
-//! unpacked as usual, with one log line for the reason.
+//! A TOC must match the digest in the layer's manifest annotation, and has the digests of all chunks. A layer that
+//! cannot be indexed is unpacked as usual, with one log line for the reason.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -93,8 +94,10 @@ impl TempBootstrap {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let name = format!("{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let directory = scratch.join(name);
-        nydus_host::private::create_dir(&directory)
-            .map_err(|source| IndexError::Io { path: directory.clone(), source })?;
+        nydus_host::private::create_dir(&directory).map_err(|source| IndexError::Io {
+            path: directory.clone(),
+            source,
+        })?;
         Ok(Self { directory })
     }
 
@@ -138,27 +141,65 @@ impl Indexer {
             let (json, data_size) = self.fetch(table, labels).await?;
             let temp = TempBootstrap::new(&self.scratch)?;
             let toc = temp.directory.join(estargz::TOC_NAME);
-            tokio::fs::write(&toc, json).await.map_err(|source| IndexError::Io { path: toc.clone(), source })?;
+            tokio::fs::write(&toc, json).await.map_err(|source| IndexError::Io {
+                path: toc.clone(),
+                source,
+            })?;
             let mut command = tokio::process::Command::new(builder);
-            command.args(["create", "--log-level", "warn", "--type", "estargztoc-ref", "--blob-id", &table.layer]);
-            command.arg("--blob-data-size").arg(format!("{data_size:x}")).arg("--bootstrap").arg(temp.bootstrap());
+            command.args([
+                "create",
+                "--log-level",
+                "warn",
+                "--type",
+                "estargztoc-ref",
+                "--blob-id",
+                &table.layer,
+            ]);
+            command
+                .arg("--blob-data-size")
+                .arg(format!("{data_size:x}"))
+                .arg("--bootstrap")
+                .arg(temp.bootstrap());
             command.arg("-D").arg(&temp.directory);
             if let Some(below) = below {
                 command.arg("--parent-bootstrap").arg(below);
             }
-            command.arg(&toc).stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true);
-            let output = command.output().await.map_err(|source| IndexError::Io { path: builder.clone(), source })?;
-            if output.status.success() { Ok(temp) } else { Err(IndexError::Builder(error_summary(&output.stderr))) }
+            command
+                .arg(&toc)
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .kill_on_drop(true);
+            let output = command.output().await.map_err(|source| IndexError::Io {
+                path: builder.clone(),
+                source,
+            })?;
+            if output.status.success() {
+                Ok(temp)
+            } else {
+                Err(IndexError::Builder(error_summary(&output.stderr)))
+            }
         };
-        tokio::time::timeout(INDEX_TIMEOUT, work).await.unwrap_or(Err(IndexError::Late))
+        tokio::time::timeout(INDEX_TIMEOUT, work)
+            .await
+            .unwrap_or(Err(IndexError::Late))
     }
 
     /// Returns the TOC and the offset at which the layer's data ends.
     async fn fetch(&self, table: &Toc, labels: &Labels) -> Result<(Vec<u8>, u64), IndexError> {
-        let filled =
-            template::fill(self.template.clone(), 0, labels, &self.work_dir, self.skip_verify, &self.keychain, None)?;
+        let filled = template::fill(
+            self.template.clone(),
+            0,
+            labels,
+            &self.work_dir,
+            self.skip_verify,
+            &self.keychain,
+            None,
+        )?;
         let config = nydusd::config::parse_any(&filled.text)?.config;
-        let options = RouteOptions { deadline: READ_TIMEOUT, ..RouteOptions::default() };
+        let options = RouteOptions {
+            deadline: READ_TIMEOUT,
+            ..RouteOptions::default()
+        };
         let route = Route::to(&config.backend, options)?;
         let blob = table.layer.parse().expect("64 hexadecimal digits name a blob");
         let size = route.size(&blob).await?;
@@ -182,5 +223,9 @@ pub(super) fn error_summary(stderr: &[u8]) -> String {
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let from = lines.iter().position(|line| line.starts_with("Error:")).unwrap_or(0);
     let line = lines[from..].join(" ");
-    if line.is_empty() { "nydus-image failed without output".to_owned() } else { line.chars().take(500).collect() }
+    if line.is_empty() {
+        "nydus-image failed without output".to_owned()
+    } else {
+        line.chars().take(500).collect()
+    }
 }

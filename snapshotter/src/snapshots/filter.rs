@@ -1,8 +1,8 @@
 //! containerd's filter syntax, as used by List.
 //!
-//! All conditions of a filter such as `kind==active,labels."a/b"==c` must hold. Several filters are alternatives, and none matches
-//! everything. A condition is a field alone (present), or `==` or `!=` with a value, bare or quoted as in Go. Pulls depend on this:
-//! containerd finds a layer by such a filter after Prepare returned `AlreadyExists`.
+//! All conditions of a filter such as `kind==active,labels."a/b"==c` must hold. Several filters are alternatives, and
+//! none matches everything. A condition is a field alone (present), or `==` or `!=` with a value, bare or quoted as in
+//! Go. Pulls depend on this: containerd finds a layer by such a filter after Prepare returned `AlreadyExists`.
 
 use crate::labels::Labels;
 
@@ -52,7 +52,10 @@ impl Filters {
     pub fn parse<S: AsRef<str>>(filters: &[S]) -> Result<Self, FilterError> {
         let read = |filter: &S| {
             let filter = filter.as_ref();
-            Parser { rest: filter }.filter().map_err(|why| FilterError { filter: filter.to_owned(), why })
+            Parser { rest: filter }.filter().map_err(|why| FilterError {
+                filter: filter.to_owned(),
+                why,
+            })
         };
         Ok(Self(filters.iter().map(read).collect::<Result<_, _>>()?))
     }
@@ -123,7 +126,9 @@ impl Parser<'_> {
     }
 
     fn take(&mut self, token: &str) -> bool {
-        let Some(rest) = self.rest.strip_prefix(token) else { return false };
+        let Some(rest) = self.rest.strip_prefix(token) else {
+            return false;
+        };
         self.rest = rest;
         true
     }
@@ -132,8 +137,10 @@ impl Parser<'_> {
         if self.rest.starts_with(['"', '`']) {
             return self.quoted();
         }
-        let end =
-            self.rest.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == '-')).unwrap_or(self.rest.len());
+        let end = self
+            .rest
+            .find(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == '-'))
+            .unwrap_or(self.rest.len());
         if end == 0 {
             return Err("a field's name is missing");
         }
@@ -146,7 +153,10 @@ impl Parser<'_> {
         if self.rest.starts_with(['"', '`']) {
             return self.quoted();
         }
-        let end = self.rest.find(|c: char| c == ',' || c.is_whitespace()).unwrap_or(self.rest.len());
+        let end = self
+            .rest
+            .find(|c: char| c == ',' || c.is_whitespace())
+            .unwrap_or(self.rest.len());
         if end == 0 {
             return Err("a value is missing");
         }
@@ -205,10 +215,19 @@ mod tests {
     use super::*;
 
     fn matched(filters: &[&str]) -> Result<bool, FilterError> {
-        let labels: Labels = [("containerd.io/snapshot.ref", "sha256:ab"), ("odd\"key", "x y"), ("a.b", "dotted")]
-            .map(|(key, value)| (key.to_owned(), value.to_owned()))
-            .into();
-        let subject = Subject { kind: "committed", name: "k8s/1/sha256:ab", parent: "", labels: &labels };
+        let labels: Labels = [
+            ("containerd.io/snapshot.ref", "sha256:ab"),
+            ("odd\"key", "x y"),
+            ("a.b", "dotted"),
+        ]
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .into();
+        let subject = Subject {
+            kind: "committed",
+            name: "k8s/1/sha256:ab",
+            parent: "",
+            labels: &labels,
+        };
         Ok(Filters::parse(filters)?.admit(subject))
     }
 
@@ -217,7 +236,10 @@ mod tests {
         let filter = r#"labels."containerd.io/snapshot.ref"==sha256:ab,parent=="""#;
         assert_eq!(matched(&[filter]), Ok(true));
         assert_eq!(matched(&[&filter.replace("sha256:ab", "sha256:ac")]), Ok(false));
-        assert_eq!(matched(&[&filter.replace(r#"parent=="""#, r#"parent=="x""#)]), Ok(false));
+        assert_eq!(
+            matched(&[&filter.replace(r#"parent=="""#, r#"parent=="x""#)]),
+            Ok(false)
+        );
     }
 
     #[test]
@@ -247,9 +269,17 @@ mod tests {
 
     #[test]
     fn malformed_filter_is_rejected() {
-        for filter in
-            ["==x", "kind==", "kind==a b", r#"name=="x"#, r#"name=="\q""#, "name~=x", "kind=active", ",", "kind==a,"]
-        {
+        for filter in [
+            "==x",
+            "kind==",
+            "kind==a b",
+            r#"name=="x"#,
+            r#"name=="\q""#,
+            "name~=x",
+            "kind=active",
+            ",",
+            "kind==a,",
+        ] {
             matched(&[filter]).expect_err(filter);
         }
     }

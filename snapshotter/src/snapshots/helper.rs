@@ -1,7 +1,7 @@
 //! Mounts through `nydus-overlayfs` (`enable_nydus_overlayfs`).
 //!
-//! containerd hands a mount of the type `fuse.PROGRAM` to `mount.fuse`, which runs the program. That drops `extraoption`, which describes
-//! the image to a runtime that mounts it in a virtual machine, and mounts the overlay.
+//! containerd hands a mount of the type `fuse.PROGRAM` to `mount.fuse`, which runs the program. That drops
+//! `extraoption`, which describes the image to a runtime that mounts it in a virtual machine, and mounts the overlay.
 
 use std::io::Read as _;
 
@@ -33,8 +33,13 @@ pub(super) fn through_helper(
     let instance = meta.instance(image)?.ok_or_else(unmounted)?;
     let config = Template::load(&layout.image_config(&instance.daemon, image)).and_then(|it| it.resolve_any());
     // Without secrets: containerd shows the options of a mount in its API and in its errors.
-    let config = config.map_err(|error| failed(ConfigureError::from(error).into()))?.config.echo();
-    let source = bootstrap::find(&layout.upper(image)).map_err(|error| failed(error.into()))?.path;
+    let config = config
+        .map_err(|error| failed(ConfigureError::from(error).into()))?
+        .config
+        .echo();
+    let source = bootstrap::find(&layout.upper(image))
+        .map_err(|error| failed(error.into()))?
+        .path;
     let mut magic = [0; 4];
     let read = input::open(&source).and_then(|(mut file, _)| file.read_exact(&mut magic));
     read.map_err(SnapshotError::io("reading", &source))?;
@@ -45,6 +50,8 @@ pub(super) fn through_helper(
         "fs_version": if magic == bootstrap::V5_MAGIC { "v5" } else { "v6" },
     });
     mount.kind = kind;
-    mount.options.push(format!("extraoption={}", STANDARD.encode(description.to_string())));
+    mount
+        .options
+        .push(format!("extraoption={}", STANDARD.encode(description.to_string())));
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Refuses a Nydus image that a client unpacks without the annotations of its layers, as `ctr images import` of containerd
-//! 1.6 does. containerd would fail next, with "no processor for media-type", which names no fix.
+//! Refuses a Nydus image that a client unpacks without the annotations of its layers, as `ctr images import` of
+//! containerd 1.6 does. containerd would fail next, with "no processor for media-type", which names no fix.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -15,10 +15,16 @@ use crate::status::SnapshotError;
 /// Checks a snapshot that has neither a parent nor the labels of a layer.
 pub(super) async fn refuse_bare_blob(repositories: &Arc<Repositories>, key: &str) -> Result<()> {
     let Some(layer) = extracted(key) else { return Ok(()) };
-    let Some(store) = repositories.blob_directory().await? else { return Ok(()) };
+    let Some(store) = repositories.blob_directory().await? else {
+        return Ok(());
+    };
     // The lowest layer's chain ID is the digest of its tar, so the store has it only if it is uncompressed.
     let path = store.join(layer.to_string());
-    let is_blob = move || section::locate(&mut File::open(path).ok()?).ok().filter(|found| !found.is_empty());
+    let is_blob = move || {
+        section::locate(&mut File::open(path).ok()?)
+            .ok()
+            .filter(|found| !found.is_empty())
+    };
     if blocking::on(repositories, move |_| Ok(is_blob())).await?.is_none() {
         return Ok(());
     }

@@ -1,7 +1,7 @@
 //! The layers below a snapshot, and what each of them is.
 //!
-//! containerd reuses a snapshot for every image with its chain ID, and no diff ID covers annotations. So the files of an unpacked layer
-//! decide whether it is a bootstrap. containerd has verified those.
+//! containerd reuses a snapshot for every image with its chain ID, and no diff ID covers annotations. So the files of
+//! an unpacked layer decide whether it is a bootstrap. containerd has verified those.
 
 use std::path::{Path, PathBuf};
 
@@ -41,7 +41,11 @@ impl Lineage {
         let mut key = parent.to_owned();
         for (_, record) in meta.ancestors(parent)? {
             let key = std::mem::replace(&mut key, record.parent.clone());
-            links.push(Link { chain_id: chain_id(&key, &record).to_owned(), key, record });
+            links.push(Link {
+                chain_id: chain_id(&key, &record).to_owned(),
+                key,
+                record,
+            });
         }
         let mut at = 0;
         while let Some((link, below)) = links[at..].split_first_mut() {
@@ -77,7 +81,13 @@ impl Lineage {
     }
 
     pub(super) fn ancestors(&self) -> Vec<Ancestor> {
-        self.0.iter().map(|link| Ancestor { id: link.record.id, content: link.content() }).collect()
+        self.0
+            .iter()
+            .map(|link| Ancestor {
+                id: link.record.id,
+                content: link.content(),
+            })
+            .collect()
     }
 
     pub(super) fn records(&self) -> Vec<Record> {
@@ -85,14 +95,18 @@ impl Lineage {
     }
 }
 
-/// Returns what the unpacked layer in `upper` is. A layer with further files is a bootstrap only if it names one of the layers `below` as
-/// its blob, because an ordinary image may ship a bootstrap among its files. Blocks.
+/// Returns what the unpacked layer in `upper` is. A layer with further files is a bootstrap only if it names one of the
+/// layers `below` as its blob, because an ordinary image may ship a bootstrap among its files. Blocks.
 pub(super) fn content_of(upper: &Path, below: &[Link]) -> Result<Content> {
     if !bootstrap::is_present(upper).map_err(|error| SnapshotError::Image(error.to_string()))? {
         return Ok(Content::Files);
     }
     let is_alone = !bootstrap::has_other_files(upper).map_err(SnapshotError::io("listing", upper))?;
-    Ok(if is_alone || names_any_layer(upper, below) { Content::Bootstrap } else { Content::Files })
+    Ok(if is_alone || names_any_layer(upper, below) {
+        Content::Bootstrap
+    } else {
+        Content::Files
+    })
 }
 
 /// Returns the true kind of a layer that an earlier release has labelled by false annotations.
@@ -113,7 +127,11 @@ fn corrected(layout: &Layout, link: &Link, below: &[Link]) -> Result<Option<Cont
         }
         Content::Data | Content::Indexed => false,
     };
-    Ok(is_false.then_some(if link.content() == Content::Files { Content::Bootstrap } else { Content::Files }))
+    Ok(is_false.then_some(if link.content() == Content::Files {
+        Content::Bootstrap
+    } else {
+        Content::Files
+    }))
 }
 
 /// Tells the layer of an image from a snapshot that a client has named, and labelled, as it likes.
@@ -123,15 +141,20 @@ pub(super) fn is_chain_id(name: &str) -> bool {
 
 fn names_any_layer(upper: &Path, below: &[Link]) -> bool {
     let log = |error: &anyhow::Error| tracing::debug!(error = format!("{error:#}"), "a file is no valid bootstrap");
-    Outline::read(upper).inspect_err(log).is_ok_and(|outline| outline.layers.iter().any(|blob| has_layer(below, blob)))
+    Outline::read(upper)
+        .inspect_err(log)
+        .is_ok_and(|outline| outline.layers.iter().any(|blob| has_layer(below, blob)))
 }
 
-/// Whether `blob` is one of these layers, which begin with the topmost. A data layer is not compressed as a whole, so its digest is its
-/// diff ID.
+/// Whether `blob` is one of these layers, which begin with the topmost. A data layer is not compressed as a whole, so
+/// its digest is its diff ID.
 pub(super) fn has_layer(layers: &[Link], blob: &str) -> bool {
     (0..layers.len()).rev().any(|at| {
-        let ids =
-            layers.get(at + 1).map(|parent| parent.chain_id.clone()).into_iter().chain([format!("sha256:{blob}")]);
+        let ids = layers
+            .get(at + 1)
+            .map(|parent| parent.chain_id.clone())
+            .into_iter()
+            .chain([format!("sha256:{blob}")]);
         chain(ids.collect()).last() == Some(&layers[at].chain_id)
     })
 }
@@ -165,13 +188,19 @@ mod tests {
             meta.commit(name, "key", labels).expect("committed").id
         };
         commit("n/1/sha256:base", "", &Labels::new());
-        let id =
-            commit("n/2/sha256:top", parent, &label.iter().map(|key| ((*key).to_owned(), "true".to_owned())).collect());
+        let id = commit(
+            "n/2/sha256:top",
+            parent,
+            &label.iter().map(|key| ((*key).to_owned(), "true".to_owned())).collect(),
+        );
         for (name, bytes) in files {
             fs::write(layout.upper(id).join(name), bytes).expect("written");
         }
         let content = Lineage::read(&meta, &layout, "n/2/sha256:top").expect("read").0[0].content();
-        assert_eq!(labels::content(&meta.stat("n/2/sha256:top").expect("there").labels), content);
+        assert_eq!(
+            labels::content(&meta.stat("n/2/sha256:top").expect("there").labels),
+            content
+        );
         content
     }
 
@@ -181,11 +210,35 @@ mod tests {
         let other = ("data", &b"text"[..]);
         let announced = Some(labels::NYDUS_BOOTSTRAP);
         for (name, label, files, parent, expected) in [
-            ("ordinary layer announced as a bootstrap", announced, &[other][..], "", Content::Files),
-            ("the same with a bootstrap among its files", announced, &[boot, other], "", Content::Files),
+            (
+                "ordinary layer announced as a bootstrap",
+                announced,
+                &[other][..],
+                "",
+                Content::Files,
+            ),
+            (
+                "the same with a bootstrap among its files",
+                announced,
+                &[boot, other],
+                "",
+                Content::Files,
+            ),
             ("bootstrap after a power cut", announced, &[], "", Content::Bootstrap),
-            ("bootstrap without its annotation", None, &[boot], "", Content::Bootstrap),
-            ("ordinary image that ships a bootstrap", None, &[boot], "n/1/sha256:base", Content::Files),
+            (
+                "bootstrap without its annotation",
+                None,
+                &[boot],
+                "",
+                Content::Bootstrap,
+            ),
+            (
+                "ordinary image that ships a bootstrap",
+                None,
+                &[boot],
+                "n/1/sha256:base",
+                Content::Files,
+            ),
         ] {
             assert_eq!(taken_for(label, files, parent), expected, "{name}");
         }

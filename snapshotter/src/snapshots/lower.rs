@@ -1,7 +1,7 @@
 //! What lies below a container: its image on FUSE or EROFS.
 //!
-//! overlayfs records a file handle of the origin with each copy-up. FUSE rejects those of EROFS, but EROFS would take those of FUSE for its
-//! own. So a container that has been on FUSE stays there.
+//! overlayfs records a file handle of the origin with each copy-up. FUSE rejects those of EROFS, but EROFS would take
+//! those of FUSE for its own. So a container that has been on FUSE stays there.
 
 use std::sync::Arc;
 
@@ -38,10 +38,17 @@ impl LazyImages {
         purpose: Use<'_>,
     ) -> Result<(Owner, Lower)> {
         let daemons = &self.daemons;
-        let record = ancestors.iter().find(|record| record.id == image).expect("the image is one of the ancestors");
+        let record = ancestors
+            .iter()
+            .find(|record| record.id == image)
+            .expect("the image is one of the ancestors");
         let mut may_use_erofs = purpose != Use::Again { was_on_erofs: false };
         if let Some(plain) = self.plain.as_ref().filter(|_| labels::is_skipped(&record.labels)) {
-            let new = if let Use::New(labels) = purpose { Some(labels) } else { None };
+            let new = if let Use::New(labels) = purpose {
+                Some(labels)
+            } else {
+                None
+            };
             // The kernel parses no metadata that rests on another node's word.
             may_use_erofs &= plain.is_proved(record, new.is_some()).await?;
             if let Err(error) = plain.complete(record, new).await {

@@ -1,9 +1,10 @@
 //! Computes the mounts that containerd receives for a snapshot, without I/O.
 //!
-//! Plain images get the same mounts as from containerd's overlayfs snapshotter. Lazy images get the same overlay with the RAFS mount as the
-//! lowest directory. `index=off` allows an overlay to be mounted again after its RAFS was remounted. With `xino=on`, files have the same
-//! device as their directories and keep their inode numbers. For a user namespace the lower directories are already ID-mapped
-//! ([`Layout::upper_for`], [`Layout::mapped`]), so any containerd can mount them.
+//! Plain images get the same mounts as from containerd's overlayfs snapshotter. Lazy images get the same overlay with
+//! the RAFS mount as the lowest directory. `index=off` allows an overlay to be mounted again after its RAFS was
+//! remounted. With `xino=on`, files have the same device as their directories and keep their inode numbers. For a user
+//! namespace the lower directories are already ID-mapped ([`Layout::upper_for`], [`Layout::mapped`]), so any containerd
+//! can mount them.
 
 use std::path::Path;
 
@@ -68,7 +69,12 @@ pub(crate) fn on(
         None => layout.upper(id),
     };
     let active = subject.kind == Kind::Active;
-    let mut lowers = Vec::from_iter(image.and_then(|image| image.empty.as_deref()).filter(|_| active).map(text));
+    let mut lowers = Vec::from_iter(
+        image
+            .and_then(|image| image.empty.as_deref())
+            .filter(|_| active)
+            .map(text),
+    );
     lowers.extend(local.iter().map(|id| text(&upper(*id))));
     lowers.extend(image.map(|image| text(&image.directory)));
 
@@ -96,26 +102,42 @@ pub(crate) fn on(
         options.push(format!("upperdir={}", text(&layout.upper(subject.id))));
     }
     options.push(format!("lowerdir={}", lowers.join(":")));
-    vec![Mount { kind: "overlay", source: "overlay".to_owned(), options }]
+    vec![Mount {
+        kind: "overlay",
+        source: "overlay".to_owned(),
+        options,
+    }]
 }
 
 /// Returns the mounts of `subject` on `chain`, whose image is taken to be on FUSE.
 pub(crate) fn of(subject: Subject<'_>, chain: &Chain, layout: &Layout, overlay: Overlay) -> Vec<Mount> {
-    let rafs = |id| subject.id_map.and_then(|map| layout.mapped(id, map)).unwrap_or_else(|| layout.rafs(id));
-    let image = chain.image.map(|id| Lower { directory: rafs(id), xino: true, empty: None });
+    let rafs = |id| {
+        subject
+            .id_map
+            .and_then(|map| layout.mapped(id, map))
+            .unwrap_or_else(|| layout.rafs(id))
+    };
+    let image = chain.image.map(|id| Lower {
+        directory: rafs(id),
+        xino: true,
+        empty: None,
+    });
     on(subject, &chain.local, image.as_ref(), layout, overlay)
 }
 
 /// Adds overlayfs's `mount_options` to the overlays, in place of the snapshotter's own values for the same options.
 pub(super) fn add_options(mounts: &mut [Mount], mut configured: Vec<String>, is_lazy: bool) {
-    /// These rest on the file handles and inode numbers of the lower directory, which change when a lazy image is mounted again.
+    /// These rest on the file handles and inode numbers of the lower directory, which change when a lazy image is
+    /// mounted again.
     const ONLY_UNPACKED: [&str; 3] = ["index", "nfs_export", "xino"];
     fn name(option: &str) -> &str {
         option.split_once('=').map_or(option, |(name, _)| name)
     }
     configured.retain(|option| !is_lazy || !ONLY_UNPACKED.contains(&name(option)));
     for mount in mounts.iter_mut().filter(|mount| mount.kind == "overlay") {
-        mount.options.retain(|own| configured.iter().all(|option| name(option) != name(own)));
+        mount
+            .options
+            .retain(|own| configured.iter().all(|option| name(option) != name(own)));
         mount.options.extend_from_slice(&configured);
     }
 }
@@ -123,7 +145,11 @@ pub(super) fn add_options(mounts: &mut [Mount], mut configured: Vec<String>, is_
 fn bind(source: String, writable: bool, mut options: Vec<String>) -> Mount {
     options.push(if writable { "rw" } else { "ro" }.to_owned());
     options.push("rbind".to_owned());
-    Mount { kind: "bind", source, options }
+    Mount {
+        kind: "bind",
+        source,
+        options,
+    }
 }
 
 fn text(path: &Path) -> String {
@@ -135,14 +161,30 @@ fn text(path: &Path) -> String {
 mod tests {
     use super::*;
 
-    const KERNEL: Overlay = Overlay { index_off: true, userxattr: false };
+    const KERNEL: Overlay = Overlay {
+        index_off: true,
+        userxattr: false,
+    };
 
     fn mounts(id: u64, kind: Kind, local: &[u64], image: Option<u64>) -> String {
-        let chain = Chain { local: local.to_vec(), image };
-        let subject = Subject { id, kind, volatile: false, id_map: None };
+        let chain = Chain {
+            local: local.to_vec(),
+            image,
+        };
+        let subject = Subject {
+            id,
+            kind,
+            volatile: false,
+            id_map: None,
+        };
         let mounts = of(subject, &chain, &Layout::new("/r"), KERNEL);
         assert_eq!(mounts.len(), 1);
-        format!("{} {} {}", mounts[0].kind, mounts[0].source, mounts[0].options.join(","))
+        format!(
+            "{} {} {}",
+            mounts[0].kind,
+            mounts[0].source,
+            mounts[0].options.join(",")
+        )
     }
 
     #[test]
@@ -200,27 +242,70 @@ mod tests {
         let root = format!("/{}", "r".repeat(69));
         let local: Vec<u64> = (1_000_000_000..).take(127).collect();
         for image in [None, Some(u64::from(u32::MAX))] {
-            let subject = Subject { id: 2_000_000_000, kind: Kind::Active, volatile: true, id_map: None };
-            let mounts = of(subject, &Chain { local: local.clone(), image }, &Layout::new(&root), KERNEL);
+            let subject = Subject {
+                id: 2_000_000_000,
+                kind: Kind::Active,
+                volatile: true,
+                id_map: None,
+            };
+            let mounts = of(
+                subject,
+                &Chain {
+                    local: local.clone(),
+                    image,
+                },
+                &Layout::new(&root),
+                KERNEL,
+            );
             let text = mounts[0].options.join(",");
             assert!(text.len() > 4096, "it is too long as it is");
             let (before, lowers) = text.split_once("lowerdir=").expect("it has lower directories");
             let named: usize = lowers.split(':').map(|lower| lower.len() - root.len()).sum();
-            assert!(before.len() + "lowerdir=".len() + named < 4096 - 512, "{}", before.len() + named);
+            assert!(
+                before.len() + "lowerdir=".len() + named < 4096 - 512,
+                "{}",
+                before.len() + named
+            );
         }
     }
 
     #[test]
     fn options_apply_only_to_overlays() {
         let layout = Layout::new("/r");
-        let subject = Subject { id: 2, kind: Kind::Active, volatile: true, id_map: None };
-        let overlay = Overlay { index_off: false, userxattr: true };
-        let on_parent = of(subject, &Chain { local: vec![1], image: None }, &layout, overlay);
+        let subject = Subject {
+            id: 2,
+            kind: Kind::Active,
+            volatile: true,
+            id_map: None,
+        };
+        let overlay = Overlay {
+            index_off: false,
+            userxattr: true,
+        };
+        let on_parent = of(
+            subject,
+            &Chain {
+                local: vec![1],
+                image: None,
+            },
+            &layout,
+            overlay,
+        );
         assert_eq!(on_parent[0].options[..2], ["userxattr", "volatile"]);
         let alone = of(subject, &Chain::default(), &layout, overlay);
         assert_eq!(alone[0].options, ["rw", "rbind"]);
-        let looked_at =
-            of(Subject { kind: Kind::View, ..subject }, &Chain { local: vec![1, 3], image: None }, &layout, overlay);
+        let looked_at = of(
+            Subject {
+                kind: Kind::View,
+                ..subject
+            },
+            &Chain {
+                local: vec![1, 3],
+                image: None,
+            },
+            &layout,
+            overlay,
+        );
         assert_eq!(looked_at[0].options[..1], ["userxattr"]);
         assert!(!looked_at[0].options.contains(&"volatile".to_owned()));
     }
@@ -229,11 +314,25 @@ mod tests {
     fn configured_options_win_unless_lazy_image_needs_its_own() {
         let words = |text: &str| Vec::from_iter(text.split(',').map(str::to_owned));
         for (kind, own, is_lazy, expected) in [
-            ("overlay", "index=off,volatile", false, "nosuid,volatile,index=on,nfs_export=on"),
-            ("overlay", "index=off,xino=on", true, "index=off,xino=on,nosuid,volatile"),
+            (
+                "overlay",
+                "index=off,volatile",
+                false,
+                "nosuid,volatile,index=on,nfs_export=on",
+            ),
+            (
+                "overlay",
+                "index=off,xino=on",
+                true,
+                "index=off,xino=on,nosuid,volatile",
+            ),
             ("bind", "rw,rbind", false, "rw,rbind"),
         ] {
-            let mut mounts = [Mount { kind, source: String::new(), options: words(own) }];
+            let mut mounts = [Mount {
+                kind,
+                source: String::new(),
+                options: words(own),
+            }];
             add_options(&mut mounts, words("nosuid,volatile,index=on,nfs_export=on"), is_lazy);
             assert_eq!(mounts[0].options, words(expected));
         }
@@ -241,17 +340,48 @@ mod tests {
 
     #[test]
     fn user_namespace_uses_mapped_directories() {
-        let map = IdMap { users: "0:5:9".into(), groups: "0:6:9".into(), root_user: 5, root_group: 6 };
-        let subject = Subject { id: 2, kind: Kind::Active, volatile: false, id_map: Some(&map) };
+        let map = IdMap {
+            users: "0:5:9".into(),
+            groups: "0:6:9".into(),
+            root_user: 5,
+            root_group: 6,
+        };
+        let subject = Subject {
+            id: 2,
+            kind: Kind::Active,
+            volatile: false,
+            id_map: Some(&map),
+        };
         let lower = |subject, local: &[u64], image| {
-            let chain = Chain { local: local.to_vec(), image };
-            of(subject, &chain, &Layout::new("/r"), Overlay::default())[0].options.last().cloned().expect("options")
+            let chain = Chain {
+                local: local.to_vec(),
+                image,
+            };
+            of(subject, &chain, &Layout::new("/r"), Overlay::default())[0]
+                .options
+                .last()
+                .cloned()
+                .expect("options")
         };
         assert_eq!(lower(subject, &[1], None), "lowerdir=/r/ids/2/1/fs");
         assert_eq!(lower(subject, &[], Some(4)), "lowerdir=/r/mnt/.userns/4~0-5-9~0-6-9");
-        assert_eq!(lower(subject, &[6], Some(4)), "lowerdir=/r/ids/2/6/fs:/r/mnt/.userns/4~0-5-9~0-6-9");
-        let view = Subject { kind: Kind::View, ..subject };
-        let got = of(view, &Chain { local: vec![1], image: None }, &Layout::new("/r"), Overlay::default());
+        assert_eq!(
+            lower(subject, &[6], Some(4)),
+            "lowerdir=/r/ids/2/6/fs:/r/mnt/.userns/4~0-5-9~0-6-9"
+        );
+        let view = Subject {
+            kind: Kind::View,
+            ..subject
+        };
+        let got = of(
+            view,
+            &Chain {
+                local: vec![1],
+                image: None,
+            },
+            &Layout::new("/r"),
+            Overlay::default(),
+        );
         assert_eq!(
             (got[0].source.as_str(), &got[0].options[..]),
             ("/r/ids/2/1/fs", &["ro".to_owned(), "rbind".to_owned()][..])

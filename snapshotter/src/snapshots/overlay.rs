@@ -24,8 +24,8 @@ fn in_user_namespace() -> bool {
 
 /// Removes the marker that makes overlayfs reject directories once mounted `volatile`, unless they are mounted.
 ///
-/// The marker warns that data may be missing after a crash, which a container that chose `volatile` accepted. With the marker its snapshot
-/// could never be mounted again, even without `volatile`.
+/// The marker warns that data may be missing after a crash, which a container that chose `volatile` accepted. With the
+/// marker its snapshot could never be mounted again, even without `volatile`.
 pub fn forget_volatile(upper: &Path, work: &Path) -> io::Result<()> {
     let mark = work.join("work/incompat/volatile");
     if !mark.exists() || is_upper_of_a_mount(upper)? {
@@ -35,5 +35,7 @@ pub fn forget_volatile(upper: &Path, work: &Path) -> io::Result<()> {
 }
 
 fn is_upper_of_a_mount(upper: &Path) -> io::Result<bool> {
-    Ok(nydus_host::mounts::list()?.iter().any(|mount| mount.upper().as_deref() == Some(upper)))
+    Ok(nydus_host::mounts::list()?
+        .iter()
+        .any(|mount| mount.upper().as_deref() == Some(upper)))
 }

@@ -1,7 +1,8 @@
 //! Gets the files of skipped data layers before anything ordinary rests on them.
 //!
-//! An annotation is enough to have a layer skipped as Nydus data, and containerd then reuses the empty snapshot for every image with its
-//! chain ID. So that snapshot is only a placeholder. Below a bootstrap it is never read. Whatever else needs it has it filled first:
+//! An annotation is enough to have a layer skipped as Nydus data, and containerd then reuses the empty snapshot for
+//! every image with its chain ID. So that snapshot is only a placeholder. Below a bootstrap it is never read. Whatever
+//! else needs it has it filled first:
 //!
 //! | need | first source of the layer |
 //! | --- | --- |
@@ -45,7 +46,8 @@ use filler::{Filler, Source};
 
 /// How long a Prepare waits. kubelet gives up after two minutes, and would not show the reason.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// The same if the image service will wait instead. An open Prepare holds up containerd's garbage collection, and behind that all starts.
+/// The same if the image service will wait instead. An open Prepare holds up containerd's garbage collection, and
+/// behind that all starts.
 const BRIEF_PATIENCE: Duration = Duration::from_secs(2);
 /// The failed sources that a message names.
 const MAX_NAMED: usize = 3;
@@ -84,7 +86,8 @@ pub(crate) struct AwaitedPull {
 }
 
 impl AwaitedPull {
-    /// Waits for the fill that has made containerd's pull fail, if there is one. Returns whether the pull is to be repeated.
+    /// Waits for the fill that has made containerd's pull fail, if there is one. Returns whether the pull is to be
+    /// repeated.
     pub(crate) async fn wait_for_fill(&mut self) -> Result<bool> {
         let fill = lock(&self.handover).clone();
         let Some(fill) = fill.filter(|fill| !self.awaited.as_ref().is_some_and(|awaited| awaited.ptr_eq(fill))) else {
@@ -99,7 +102,12 @@ impl Placeholders {
     pub(super) fn new(directories: Directories, images: LazyImages) -> Self {
         let meta = directories.meta.clone();
         let daemons = images.daemons.clone();
-        Self { meta, daemons, filler: Arc::new(Filler::new(directories, images)), pulls: Mutex::default() }
+        Self {
+            meta,
+            daemons,
+            filler: Arc::new(Filler::new(directories, images)),
+            pulls: Mutex::default(),
+        }
     }
 
     /// Ends the downloads for a placeholder that was removed.
@@ -107,7 +115,8 @@ impl Placeholders {
         self.filler.changes.send_replace(());
     }
 
-    /// Fills the visible placeholders of `parent`, for a new snapshot with these labels. `pull` is its manifest, if that is known.
+    /// Fills the visible placeholders of `parent`, for a new snapshot with these labels. `pull` is its manifest, if
+    /// that is known.
     pub(super) async fn fill_for(
         self: &Arc<Self>,
         namespace: Option<&str>,
@@ -118,9 +127,16 @@ impl Placeholders {
         let (containerd, namespace) = self.containerd(namespace, parent).await?;
         let image = pull.as_ref().and_then(|origin| origin.image.as_ref());
         let handover = image.and_then(|image| lock(&self.pulls).get(&record_name(image))?.upgrade());
-        let need = Need { containerd, namespace, top: parent.clone(), reads_data: false };
+        let need = Need {
+            containerd,
+            namespace,
+            top: parent.clone(),
+            reads_data: false,
+        };
         let fill = self.start(need, pull.map(|origin| (origin, labels.clone())));
-        let Some(handover) = handover else { return wait(parent, fill, PATIENCE).await };
+        let Some(handover) = handover else {
+            return wait(parent, fill, PATIENCE).await;
+        };
         let outcome = wait(parent, fill.clone(), BRIEF_PATIENCE).await;
         if matches!(outcome, Err(SnapshotError::Unavailable(_))) {
             *lock(&handover) = Some(fill);
@@ -131,18 +147,32 @@ impl Placeholders {
     /// Fills the layers of an image of raw tars. `top` is the layer below its bootstrap.
     pub(super) async fn fill_raw_tars(self: &Arc<Self>, namespace: Option<&str>, top: &Link) -> Result<()> {
         let (containerd, namespace) = self.containerd(namespace, top).await?;
-        let need = Need { containerd, namespace, top: top.clone(), reads_data: true };
+        let need = Need {
+            containerd,
+            namespace,
+            top: top.clone(),
+            reads_data: true,
+        };
         wait(top, self.start(need, None), PATIENCE).await
     }
 
     async fn containerd(&self, namespace: Option<&str>, top: &Link) -> Result<(Containerd, String)> {
-        let found = self.daemons.repositories().client().await.zip(namespace.map(str::to_owned));
+        let found = self
+            .daemons
+            .repositories()
+            .client()
+            .await
+            .zip(namespace.map(str::to_owned));
         found.ok_or_else(|| {
-            SnapshotError::Image(failure(top, "only containerd can unpack it, so check containerd.address"))
+            SnapshotError::Image(failure(
+                top,
+                "only containerd can unpack it, so check containerd.address",
+            ))
         })
     }
 
-    /// Starts to fill from the `first` manifest, with the labels of its pull. If that fails, another image may have the layer.
+    /// Starts to fill from the `first` manifest, with the labels of its pull. If that fails, another image may have the
+    /// layer.
     fn start(self: &Arc<Self>, need: Need, first: Option<(Origin, Labels)>) -> Fill {
         let this = self.clone();
         let task = jobs::spawn(async move {
@@ -155,7 +185,11 @@ impl Placeholders {
             match this.all_origins(&need, own).await {
                 Ok(origins) => {
                     let is_new = |origin: &Origin| Some(origin.identity()) != tried;
-                    let others = origins.into_iter().filter(is_new).map(|origin| (origin, Labels::new())).collect();
+                    let others = origins
+                        .into_iter()
+                        .filter(is_new)
+                        .map(|origin| (origin, Labels::new()))
+                        .collect();
                     let race = this.race(&need, others, &mut failures);
                     // A pull whose own source has failed must not wait for another tenant's slow one without end.
                     let has_served = match tried {
@@ -168,33 +202,63 @@ impl Placeholders {
                 }
                 Err(error) => failures.push(("other images".to_owned(), error.full_text())),
             }
-            let reasons =
-                Vec::from_iter(failures.iter().take(MAX_NAMED).map(|(name, why)| format!("from {name}: {why}")));
-            let reasons =
-                if reasons.is_empty() { "no image of the namespace has it".to_owned() } else { reasons.join("; ") };
+            let reasons = Vec::from_iter(
+                failures
+                    .iter()
+                    .take(MAX_NAMED)
+                    .map(|(name, why)| format!("from {name}: {why}")),
+            );
+            let reasons = if reasons.is_empty() {
+                "no image of the namespace has it".to_owned()
+            } else {
+                reasons.join("; ")
+            };
             Err(failure(&need.top, &format!("{reasons}; {ADVICE}")))
         });
-        task.map(|ended| ended.unwrap_or_else(|error| Err(error.to_string()))).boxed().shared()
+        task.map(|ended| ended.unwrap_or_else(|error| Err(error.to_string())))
+            .boxed()
+            .shared()
     }
 
     /// `own` is the image of the pull that has the need.
     async fn all_origins(&self, need: &Need, own: Option<Reference>) -> Result<Vec<Origin>> {
-        let Need { containerd, namespace, top, .. } = need;
+        let Need {
+            containerd,
+            namespace,
+            top,
+            ..
+        } = need;
         let mut pulled = Vec::from_iter(own);
         let is_running = |(_, handover): &(&String, &Weak<Handover>)| handover.strong_count() > 0;
-        pulled.extend(lock(&self.pulls).iter().filter(is_running).filter_map(|(name, _)| name.parse().ok()));
+        pulled.extend(
+            lock(&self.pulls)
+                .iter()
+                .filter(is_running)
+                .filter_map(|(name, _)| name.parse().ok()),
+        );
         let images = self.daemons.repositories().require_images().await?;
-        origins::of_layer(containerd, namespace, &top.chain_id, &images, &pulled).await.map_err(unanswered)
+        origins::of_layer(containerd, namespace, &top.chain_id, &images, &pulled)
+            .await
+            .map_err(unanswered)
     }
 
-    /// Tries manifests side by side, and returns whether one has served. Adds the names of the others to `failures`, with the reasons.
+    /// Tries manifests side by side, and returns whether one has served. Adds the names of the others to `failures`,
+    /// with the reasons.
     async fn race(&self, need: &Need, manifests: Vec<(Origin, Labels)>, failures: &mut Vec<(String, String)>) -> bool {
         let spawn = |(origin, pull): (Origin, Labels)| {
             let name = origin.name();
-            let source =
-                Source { containerd: need.containerd.clone(), namespace: need.namespace.clone(), origin, pull };
+            let source = Source {
+                containerd: need.containerd.clone(),
+                namespace: need.namespace.clone(),
+                origin,
+                pull,
+            };
             let task = jobs::spawn(self.filler.clone().fill(need.top.key.clone(), source, need.reads_data));
-            task.map(move |ended| ended.unwrap_or_else(|error| Err(error.into())).map_err(|error| (name, error)))
+            task.map(move |ended| {
+                ended
+                    .unwrap_or_else(|error| Err(error.into()))
+                    .map_err(|error| (name, error))
+            })
         };
         let mut tasks: FuturesUnordered<_> = manifests.into_iter().map(spawn).collect();
         while let Some(outcome) = tasks.next().await {
@@ -208,19 +272,27 @@ impl Placeholders {
     pub(crate) fn await_pull(&self, image: &Reference) -> AwaitedPull {
         let mut pulls = lock(&self.pulls);
         pulls.retain(|_, handover| handover.strong_count() > 0);
-        let handover = pulls.get(&record_name(image)).and_then(Weak::upgrade).unwrap_or_default();
+        let handover = pulls
+            .get(&record_name(image))
+            .and_then(Weak::upgrade)
+            .unwrap_or_default();
         pulls.insert(record_name(image), Arc::downgrade(&handover));
         // A fill that has ended before this pull says nothing about it.
         let awaited = lock(&handover).clone().filter(|fill| fill.peek().is_some());
         AwaitedPull { handover, awaited }
     }
 
-    /// Fills the placeholders of an image that kubelet has just pulled. containerd makes no call if the image adds no layer.
+    /// Fills the placeholders of an image that kubelet has just pulled. containerd makes no call if the image adds no
+    /// layer.
     pub(crate) async fn fill_pulled(self: &Arc<Self>, image: &Reference) -> Result<()> {
-        let Some(containerd) = self.daemons.repositories().client().await else { return Ok(()) };
+        let Some(containerd) = self.daemons.repositories().client().await else {
+            return Ok(());
+        };
         let name = record_name(image);
         let read = async {
-            let Some(digest) = containerd.target(CRI_NAMESPACE, &name).await? else { return Ok(Vec::new()) };
+            let Some(digest) = containerd.target(CRI_NAMESPACE, &name).await? else {
+                return Ok(Vec::new());
+            };
             let layers = descriptions::read(&containerd, CRI_NAMESPACE, &digest).await?.layers;
             origins::of_image(&containerd, CRI_NAMESPACE, &name, &digest, &layers).await
         };
@@ -241,62 +313,86 @@ impl Placeholders {
         origins: Vec<Origin>,
     ) -> Result<()> {
         for origin in origins {
-            let Some(top) = origin.layers.last().map(|layer| layer.chain_id.clone()) else { continue };
+            let Some(top) = origin.layers.last().map(|layer| layer.chain_id.clone()) else {
+                continue;
+            };
             // A skipped layer has its chain ID as its name, with a suffix if that was taken.
             let prefix = top.clone();
             for (key, record) in blocking::on(&self.meta, move |meta| meta.starting_with(&prefix)).await? {
                 if labels::content(&record.labels) == Content::Data && chain_id(&key, &record) == top {
-                    let top = Link { key, chain_id: top.clone(), record };
+                    let top = Link {
+                        key,
+                        chain_id: top.clone(),
+                        record,
+                    };
                     let need = Need {
                         containerd: containerd.clone(),
                         namespace: namespace.to_owned(),
                         top,
                         reads_data: false,
                     };
-                    self.start(need, Some((origin.clone(), Labels::new()))).await.map_err(SnapshotError::Image)?;
+                    self.start(need, Some((origin.clone(), Labels::new())))
+                        .await
+                        .map_err(SnapshotError::Image)?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Fills the images of all other clients as soon as containerd records them, while their registries are still in reach. Each is tried
-    /// once; after a failure, its next container tries again. Runs until the snapshotter stops.
+    /// Fills the images of all other clients as soon as containerd records them, while their registries are still in
+    /// reach. Each is tried once; after a failure, its next container tries again. Runs until the snapshotter stops.
     pub(crate) async fn keep_filling(self: Arc<Self>) {
         let mut changes = self.daemons.repositories().changes();
         let mut tried = HashSet::new();
         while jobs::idle(changes.changed()).await.is_ok() {
-            let Some(containerd) = changes.borrow_and_update().clone() else { continue };
+            let Some(containerd) = changes.borrow_and_update().clone() else {
+                continue;
+            };
             if let Err(error) = self.fill_new_images(&containerd, &mut tried).await {
-                tracing::warn!(error = error.full_text(), "cannot look for images that end in a skipped data layer");
+                tracing::warn!(
+                    error = error.full_text(),
+                    "cannot look for images that end in a skipped data layer"
+                );
             }
         }
     }
 
     async fn fill_new_images(self: &Arc<Self>, containerd: &Containerd, tried: &mut HashSet<Target>) -> Result<()> {
         let skipped = blocking::on(&self.meta, |meta| meta.starting_with("sha256:")).await?;
-        let placeholders = skipped.iter().filter(|(_, record)| labels::content(&record.labels) == Content::Data);
+        let placeholders = skipped
+            .iter()
+            .filter(|(_, record)| labels::content(&record.labels) == Content::Data);
         let placeholders: HashSet<&str> = placeholders.map(|(key, record)| chain_id(key, record)).collect();
         if placeholders.is_empty() {
             return Ok(());
         }
         let ends_in_one = |image: &&ScannedImage| {
-            by_manifest(&image.layers).filter_map(<[_]>::last).any(|top| placeholders.contains(&*top.chain_id))
+            by_manifest(&image.layers)
+                .filter_map(<[_]>::last)
+                .any(|top| placeholders.contains(&*top.chain_id))
         };
         let images = self.daemons.repositories().require_images().await?;
         let earlier = std::mem::take(tried);
-        for ScannedImage { name, target, layers, .. } in images.iter().filter(ends_in_one) {
+        for ScannedImage {
+            name, target, layers, ..
+        } in images.iter().filter(ends_in_one)
+        {
             if !tried.insert(target.clone()) || earlier.contains(target) {
                 continue;
             }
             let namespace = target.namespace.clone();
-            let origins =
-                origins::of_image(containerd, &namespace, name, &target.digest, layers).await.map_err(unanswered)?;
+            let origins = origins::of_image(containerd, &namespace, name, &target.digest, layers)
+                .await
+                .map_err(unanswered)?;
             let this = self.clone();
             let containerd = containerd.clone();
             jobs::spawn(async move {
                 if let Err(error) = this.fill_image(&containerd, &namespace, origins).await {
-                    tracing::warn!(error = error.full_text(), "an image is incomplete; its next container tries again");
+                    tracing::warn!(
+                        error = error.full_text(),
+                        "an image is incomplete; its next container tries again"
+                    );
                 }
             });
         }
@@ -307,12 +403,18 @@ impl Placeholders {
 async fn wait(top: &Link, fill: Fill, patience: Duration) -> Result<()> {
     match tokio::time::timeout(patience, fill).await {
         Ok(outcome) => outcome.map_err(SnapshotError::Image),
-        Err(_) => Err(SnapshotError::Unavailable(failure(top, "it is still being fetched, so try again"))),
+        Err(_) => Err(SnapshotError::Unavailable(failure(
+            top,
+            "it is still being fetched, so try again",
+        ))),
     }
 }
 
 fn failure(top: &Link, why: &str) -> String {
-    format!("the layer {} or one below it was skipped as Nydus data, and its files are missing: {why}", top.chain_id)
+    format!(
+        "the layer {} or one below it was skipped as Nydus data, and its files are missing: {why}",
+        top.chain_id
+    )
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "it is passed to map_err")]

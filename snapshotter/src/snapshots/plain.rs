@@ -1,7 +1,8 @@
 //! Skips the layers of plain images, and serves their files lazily.
 //!
-//! containerd prepares one layer after the other, and fetches all above the first that is not skipped. A skipped layer cannot be unpacked
-//! later. So everything is decided, fetched and merged at the first Prepare of a pull, and whatever fails there is unpacked as usual.
+//! containerd prepares one layer after the other, and fetches all above the first that is not skipped. A skipped layer
+//! cannot be unpacked later. So everything is decided, fetched and merged at the first Prepare of a pull, and whatever
+//! fails there is unpacked as usual.
 //!
 //! | file | job |
 //! | --- | --- |
@@ -109,7 +110,8 @@ struct Pull {
     unsaved: Option<NotLazy>,
 }
 
-/// The digest of the manifest, and the image's name: what was found beside it in one repository says nothing about another.
+/// The digest of the manifest, and the image's name: what was found beside it in one repository says nothing about
+/// another.
 type PullKey = (String, String);
 type SharedPull = Arc<tokio::sync::Mutex<Pull>>;
 
@@ -156,8 +158,8 @@ impl PlainImages {
         own
     }
 
-    /// Returns the files and the position of the layer with these labels, if it is to be skipped. `parent` is the layer below.
-    /// A `veto` does not end a pull that is staged already.
+    /// Returns the files and the position of the layer with these labels, if it is to be skipped. `parent` is the layer
+    /// below. A `veto` does not end a pull that is staged already.
     pub(super) async fn stage(
         &self,
         labels: &Labels,
@@ -184,8 +186,11 @@ impl PlainImages {
             Err(reason) => reason,
         };
         let is_on_lazy = parent.is_some_and(|parent| labels::content(&parent.labels) != Content::Files);
-        let what =
-            if is_on_lazy { "the upper layers of an image are unpacked" } else { "a plain image is not read lazily" };
+        let what = if is_on_lazy {
+            "the upper layers of an image are unpacked"
+        } else {
+            "a plain image is not read lazily"
+        };
         if matches!(reason, NotLazy::Failed(_) | NotLazy::BadSignature(_)) {
             tracing::warn!(%image, reason = reason.to_string(), "{what}");
         } else {
@@ -205,7 +210,9 @@ impl PlainImages {
     ) -> Result<(Arc<Staged>, usize), NotLazy> {
         if self.options == Options::default() {
             // An eStargz layer needs none of the options.
-            return Err(veto.filter(|_| labels::toc_digest(labels).is_some()).unwrap_or(NotLazy::Off));
+            return Err(veto
+                .filter(|_| labels::toc_digest(labels).is_some())
+                .unwrap_or(NotLazy::Off));
         }
         if let Some(reason) = veto.filter(|_| pull.staged.is_none()) {
             return Err(reason);
@@ -224,7 +231,9 @@ impl PlainImages {
         let Some(key) = pull_key(&record.labels) else { return };
         let pull = lock(&self.pulls).get(&key).map(|(_, pull)| pull.clone());
         // A commit must not wait for another pull of the image.
-        let Some(reason) = pull.and_then(|pull| pull.try_lock().ok()?.unsaved.take()) else { return };
+        let Some(reason) = pull.and_then(|pull| pull.try_lock().ok()?.unsaved.take()) else {
+            return;
+        };
         let layout = self.layout.clone();
         let id = record.id;
         if let Err(error) = blocking(move || reason.save(&layout, id, &key.0)).await {
@@ -237,7 +246,8 @@ impl PlainImages {
         signers::removed(&self.layout, id, &self.options.index_keys)
     }
 
-    /// Whether the node's keys have signed the indexes of such a layer too, as after the change of a key. It rests on those from then on.
+    /// Whether the node's keys have signed the indexes of such a layer too, as after the change of a key. It rests on
+    /// those from then on.
     pub(super) async fn is_signed_again(&self, record: &Record) -> bool {
         let renew = async {
             let route = self.daemons.routes().route(record, within(READ_TIMEOUT)).await?;
@@ -254,7 +264,8 @@ impl PlainImages {
         Box::pin(renew).await.inspect_err(log).is_ok()
     }
 
-    /// Fails unless the image with these labels would be lazy on a node without its `base`, which was skipped for another image.
+    /// Fails unless the image with these labels would be lazy on a node without its `base`, which was skipped for
+    /// another image.
     pub(super) async fn check_lazy_alone(
         &self,
         labels: &Labels,
@@ -266,7 +277,11 @@ impl PlainImages {
             let base = base.clone();
             let layers = blocking(move || stack::layers_of(&layout, &base)).await?;
             // The indexes of other nodes serve every image that has their layers.
-            if layers.iter().flat_map(|layer| &layer.claim).any(|claim| claim.signer.is_some()) {
+            if layers
+                .iter()
+                .flat_map(|layer| &layer.claim)
+                .any(|claim| claim.signer.is_some())
+            {
                 return Ok(());
             }
         }
@@ -285,8 +300,10 @@ impl PlainImages {
 
     async fn pulled(&self, labels: &Labels) -> Result<Pulled> {
         let store = self.daemons.repositories().blob_directory().await?;
-        let (store, labels) =
-            (store.ok_or_else(|| anyhow!("containerd's content store is not known"))?, labels.clone());
+        let (store, labels) = (
+            store.ok_or_else(|| anyhow!("containerd's content store is not known"))?,
+            labels.clone(),
+        );
         blocking(move || Pulled::read(&store, &labels)).await
     }
 
@@ -300,11 +317,17 @@ impl PlainImages {
         if pulled.is_shoal {
             return Err(NotLazy::OwnImage);
         }
-        if lock(&self.unreachable).get(image.registry()).is_some_and(|(_, times)| *times > 1) {
+        if lock(&self.unreachable)
+            .get(image.registry())
+            .is_some_and(|(_, times)| *times > 1)
+        {
             return Err(NotLazy::Unreachable);
         }
         let daemons = self.daemons.clone();
-        if blocking(move || Ok(daemons.routes().unrenewable())).await?.contains(image) {
+        if blocking(move || Ok(daemons.routes().unrenewable()))
+            .await?
+            .contains(image)
+        {
             return Err(NotLazy::Unrenewable);
         }
         let began = Instant::now();
@@ -337,7 +360,9 @@ impl PlainImages {
     }
 
     fn forget_old(&self) {
-        let ended: Vec<_> = lock(&self.pulls).extract_if(|_, (called, _)| called.elapsed() >= ABANDONED).collect();
+        let ended: Vec<_> = lock(&self.pulls)
+            .extract_if(|_, (called, _)| called.elapsed() >= ABANDONED)
+            .collect();
         drop(ended);
         lock(&self.unreachable).retain(|_, (since, _)| since.elapsed() < UNREACHABLE);
     }
@@ -349,23 +374,36 @@ impl PlainImages {
 }
 
 fn within(deadline: Duration) -> RouteOptions {
-    RouteOptions { deadline, prefetch_deadline: deadline, ..RouteOptions::default() }
+    RouteOptions {
+        deadline,
+        prefetch_deadline: deadline,
+        ..RouteOptions::default()
+    }
 }
 
 fn pull_key(labels: &Labels) -> Option<PullKey> {
-    Some((labels.get(labels::MANIFEST_DIGEST)?.clone(), labels::reference(labels)?.to_string()))
+    Some((
+        labels.get(labels::MANIFEST_DIGEST)?.clone(),
+        labels::reference(labels)?.to_string(),
+    ))
 }
 
-/// Fails unless nydusd will be able to read all `blobs`, and in ranges: containerd's credentials and CAs do not reach it.
+/// Fails unless nydusd will be able to read all `blobs`, and in ranges: containerd's credentials and CAs do not reach
+/// it.
 async fn check_readable(route: &Route, blobs: Vec<String>) -> Result<()> {
     let blobs: Vec<BlobId> = blobs.iter().map(|blob| blob.parse()).collect::<Result<_, _>>()?;
     let Some(first) = blobs.first() else { return Ok(()) };
-    // In an outage the mirror answers for blobs that no node may have. A download then fails at the pull, and not in the container.
+    // In an outage the mirror answers for blobs that no node may have. A download then fails at the pull, and not in
+    // the container.
     let sizes = try_join_all(Vec::from_iter(blobs.iter().map(|blob| route.size(blob))));
     let (sizes, ()) = tokio::try_join!(sizes, route.confirm(first))?;
     // Only a read follows the redirect to the registry's storage.
-    let Some((_, smallest)) = sizes.into_iter().zip(&blobs).filter(|(size, _)| *size > 2).min() else { return Ok(()) };
-    let served = route.read_from(smallest, 1..2, nydus_registry::Urgency::Demand, Default::default()).await?;
+    let Some((_, smallest)) = sizes.into_iter().zip(&blobs).filter(|(size, _)| *size > 2).min() else {
+        return Ok(());
+    };
+    let served = route
+        .read_from(smallest, 1..2, nydus_registry::Urgency::Demand, Default::default())
+        .await?;
     anyhow::ensure!(!served.ignores_ranges, "its registry ignores ranges");
     Ok(())
 }

@@ -32,10 +32,14 @@ impl std::fmt::Debug for Pulls {
 
 impl Pulls {
     pub(super) fn new(repositories: Arc<Repositories>) -> Self {
-        Self { repositories, recent: Mutex::default() }
+        Self {
+            repositories,
+            recent: Mutex::default(),
+        }
     }
 
-    /// Returns the manifest of the pull that prepares the layer `chain_id` as `key`, and removes the labels that it belies.
+    /// Returns the manifest of the pull that prepares the layer `chain_id` as `key`, and removes the labels that it
+    /// belies.
     pub(super) async fn confirm(&self, key: &str, chain_id: &str, labels: &mut Labels) -> Option<Origin> {
         let origin = self.origin(key, chain_id, labels).await?;
         // Its placeholder would have to be filled in the same pull.
@@ -45,8 +49,8 @@ impl Pulls {
         Some(origin)
     }
 
-    /// Removes the labels of a repository that containerd does not confirm. They stay if another program is the caller, or containerd is
-    /// not found.
+    /// Removes the labels of a repository that containerd does not confirm. They stay if another program is the caller,
+    /// or containerd is not found.
     async fn origin(&self, key: &str, chain_id: &str, labels: &mut Labels) -> Option<Origin> {
         let image = labels::image(labels)?.clone();
         let namespace = namespace_of(key)?;
@@ -71,7 +75,8 @@ impl Pulls {
     }
 }
 
-/// Notes that the repository in a snapshot's labels is confirmed. After a power cut that may have to be done again. Blocks.
+/// Notes that the repository in a snapshot's labels is confirmed. After a power cut that may have to be done again.
+/// Blocks.
 pub(super) fn mark_confirmed(layout: &Layout, id: u64) -> Result<()> {
     let mark = confirmed_mark(layout, id);
     private::write(&mark, "").map_err(SnapshotError::io("creating", &mark))

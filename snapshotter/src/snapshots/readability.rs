@@ -1,7 +1,7 @@
 //! Fails the pull of a Nydus image that nydusd could not read.
 //!
-//! Each blob is probed from the Prepare of its layer on. The commit of the bootstrap waits a little until one blob is found, and
-//! takes the results that are there.
+//! Each blob is probed from the Prepare of its layer on. The commit of the bootstrap waits a little until one blob is
+//! found, and takes the results that are there.
 
 mod history;
 
@@ -38,8 +38,8 @@ pub(super) const ORIGINAL_LAYER: &str = "containerd.io/snapshot/nydus-ref";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long after its start a probe is waited for, unless a host has failed. A dead route shows that sooner.
 const BRIEF_WAIT: Duration = Duration::from_secs(2);
-/// For a repository that has been read, that wait is so many times what the pull has taken since: containerd has needed one request,
-/// and a probe also needs a connection, a challenge and a token.
+/// For a repository that has been read, that wait is so many times what the pull has taken since: containerd has needed
+/// one request, and a probe also needs a connection, a challenge and a token.
 const PULL_FACTOR: u32 = 4;
 /// And at least this, because containerd may have had the bootstrap.
 const MIN_WAIT: Duration = Duration::from_millis(500);
@@ -106,7 +106,8 @@ impl Findings {
         self.has_readable || self.has_ended
     }
 
-    /// Returns the failures that refuse the pull. In an outage, peers may have all that the containers read and yet not every blob.
+    /// Returns the failures that refuse the pull. In an outage, peers may have all that the containers read and yet not
+    /// every blob.
     fn refusals(&self, is_overdue: bool) -> Vec<Unreadable> {
         let have_all_failed =
             self.failures.len() == self.remote || (is_overdue && !self.has_readable && !self.has_unknown);
@@ -120,7 +121,9 @@ impl Findings {
 
 impl Probe {
     fn add(&self, layer: &Labels) {
-        let blob = layer.get(ORIGINAL_LAYER).map_or_else(|| labels::data_blob(layer), |digest| labels::hex_of(digest));
+        let blob = layer
+            .get(ORIGINAL_LAYER)
+            .map_or_else(|| labels::data_blob(layer), |digest| labels::hex_of(digest));
         self.findings.send_modify(|findings| {
             // The task has logged why it has ended.
             findings.remote += usize::from(blob.is_some_and(|blob| self.queue.unbounded_send(blob).is_ok()));
@@ -137,7 +140,11 @@ impl Probe {
     /// Goes on after its pull has passed, so that the next one waits if the repository can no longer be read.
     async fn note_late_refusal(self, history: Arc<Mutex<History>>) {
         let mut findings = self.findings.subscribe();
-        if findings.wait_for(Findings::is_settled).await.is_ok_and(|findings| !findings.refusals(false).is_empty()) {
+        if findings
+            .wait_for(Findings::is_settled)
+            .await
+            .is_ok_and(|findings| !findings.refusals(false).is_empty())
+        {
             lock(&history).note(&self.image, false);
             tracing::warn!(image = %self.image, "nydusd cannot read an image that was just pulled: remove it and pull it again");
         }
@@ -150,9 +157,13 @@ impl Probe {
             Wait::BrieflyAtCommit => (self.began.elapsed() * PULL_FACTOR).clamp(MIN_WAIT, BRIEF_WAIT),
             Wait::AtCommit | Wait::AtPrepare => BRIEF_WAIT,
         };
-        let is_in_time = timeout_at((self.began + brief).into(), findings.wait_for(is_news)).await.is_ok();
+        let is_in_time = timeout_at((self.began + brief).into(), findings.wait_for(is_news))
+            .await
+            .is_ok();
         if !is_in_time
-            || timeout_at((self.began + limit).into(), findings.wait_for(Findings::is_settled)).await.is_err()
+            || timeout_at((self.began + limit).into(), findings.wait_for(Findings::is_settled))
+                .await
+                .is_err()
         {
             tracing::debug!(image = %self.image, "a pull goes on before its probe has ended");
         }
@@ -162,7 +173,16 @@ impl Probe {
 impl Probes {
     pub(super) fn new(layout: Layout, meta: Arc<Meta>, cache: Arc<Cache>, routes: Arc<Routes>) -> Self {
         let (growing, running, history, pools) = Default::default();
-        Self { layout, meta, cache, routes, growing, running, history, pools }
+        Self {
+            layout,
+            meta,
+            cache,
+            routes,
+            growing,
+            running,
+            history,
+            pools,
+        }
     }
 
     pub(super) fn keep(&self, key: &str, probe: Probe) {
@@ -180,7 +200,11 @@ impl Probes {
             probe.settle(COMMIT_WAIT).await;
         }
         let findings = probe.findings.borrow();
-        let limit = if probe.wait == Wait::AtCommit { COMMIT_WAIT } else { PROBE_TIMEOUT };
+        let limit = if probe.wait == Wait::AtCommit {
+            COMMIT_WAIT
+        } else {
+            PROBE_TIMEOUT
+        };
         let refusals = findings.refusals(probe.began.elapsed() >= limit);
         if !refusals.is_empty() || (probe.wait != Wait::BrieflyAtCommit && findings.remote > 0) {
             lock(&self.history).note(&probe.image, findings.has_readable && refusals.is_empty());
@@ -200,7 +224,9 @@ impl Probes {
         let own_key = key(labels)?;
         let mut growing = lock(&self.growing);
         growing.retain(|_, (extended, _)| extended.elapsed() < ABANDONED);
-        let earlier = ancestors.first().and_then(|parent| growing.remove(&key(&parent.labels)?));
+        let earlier = ancestors
+            .first()
+            .and_then(|parent| growing.remove(&key(&parent.labels)?));
         let probe = earlier.map_or_else(|| self.start_probe(image, labels, ancestors), |(_, probe)| probe);
         if content == Content::Bootstrap {
             probe.queue.close_channel();
@@ -232,7 +258,14 @@ impl Probes {
             ended.send_modify(|findings| findings.has_ended = true);
         });
         let wait = lock(&self.history).wait_for(&image);
-        let probe = Probe { image, began: Instant::now(), wait, findings, queue, _task: AbortOnDropHandle::new(task) };
+        let probe = Probe {
+            image,
+            began: Instant::now(),
+            wait,
+            findings,
+            queue,
+            _task: AbortOnDropHandle::new(task),
+        };
         ancestors.iter().for_each(|layer| probe.add(&layer.labels));
         probe
     }
@@ -243,20 +276,34 @@ impl Probes {
         blobs: mpsc::UnboundedReceiver<String>,
         findings: watch::Sender<Findings>,
     ) -> anyhow::Result<()> {
-        let options = RouteOptions { deadline: PROBE_TIMEOUT, pools: self.pools.clone(), ..RouteOptions::default() };
+        let options = RouteOptions {
+            deadline: PROBE_TIMEOUT,
+            pools: self.pools.clone(),
+            ..RouteOptions::default()
+        };
         let route = OnceCell::new();
         let probe = |digest: String| async {
             let blob: BlobId = digest.parse()?;
-            if blocking::on(&self, move |this| this.remote_blobs([digest].into())).await?.is_empty() {
+            if blocking::on(&self, move |this| this.remote_blobs([digest].into()))
+                .await?
+                .is_empty()
+            {
                 findings.send_modify(|findings| findings.remote -= 1);
                 return Ok(());
             }
-            let route = route.get_or_try_init(|| self.routes.route_for_pull(&labels, options.clone())).await?;
-            let found = route.probe(&blob, &|| findings.send_modify(|findings| findings.is_suspect = true)).await;
+            let route = route
+                .get_or_try_init(|| self.routes.route_for_pull(&labels, options.clone()))
+                .await?;
+            let found = route
+                .probe(&blob, &|| findings.send_modify(|findings| findings.is_suspect = true))
+                .await;
             findings.send_modify(|findings| findings.add(blob, found));
             Ok(())
         };
-        blobs.map(Ok).try_for_each_concurrent(CONCURRENT, |digest| jobs::JOBS.track(probe(digest))).await
+        blobs
+            .map(Ok)
+            .try_for_each_concurrent(CONCURRENT, |digest| jobs::JOBS.track(probe(digest)))
+            .await
     }
 
     /// Returns those of `blobs` that neither nydusd's cache nor containerd's content store has. Blocks.
@@ -274,10 +321,14 @@ impl Probes {
         }
         let record = self.meta.stat(key)?;
         // A layer whose files are all hidden is never read. The mount reports a damaged bootstrap.
-        let used = bootstrap::find(&self.layout.upper(record.id)).ok().and_then(|found| found.blobs);
+        let used = bootstrap::find(&self.layout.upper(record.id))
+            .ok()
+            .and_then(|found| found.blobs);
         let needed = self.remote_blobs(used.into_iter().flatten().collect())?;
         let refusal = refusals.iter().find(|refusal| needed.contains(refusal.blob.as_str()));
-        let Some(Unreadable { error, login_at, .. }) = refusal else { return Ok(()) };
+        let Some(Unreadable { error, login_at, .. }) = refusal else {
+            return Ok(());
+        };
         let fix = match login_at {
             Some(host) => &format!(
                 "; it redirects to {host}, where no pull secret follows: name the image by that host, or run `docker login {host}` as root"

@@ -74,7 +74,10 @@ impl Skipper {
                     return None;
                 }
                 if self.daemons.routes().loses_access(labels, &table.layer).await {
-                    tracing::info!(layer = table.layer, "an eStargz layer is unpacked: its password cannot be renewed");
+                    tracing::info!(
+                        layer = table.layer,
+                        "an eStargz layer is unpacked: its password cannot be renewed"
+                    );
                     return None;
                 }
                 match indexer.index(&table, labels, below).await {
@@ -91,7 +94,11 @@ impl Skipper {
                 }
             }
             Skip::Plain { target } => {
-                let (staged, position) = self.plain.as_ref()?.stage(labels, parent, self.veto(labels).await).await?;
+                let (staged, position) = self
+                    .plain
+                    .as_ref()?
+                    .stage(labels, parent, self.veto(labels).await)
+                    .await?;
                 Some((target, Skipped::Plain(staged, position)))
             }
         }
@@ -116,11 +123,15 @@ impl Skipper {
         let name = target.clone();
         let supplied = blocking::on(self, move |this| {
             let mut made = None;
-            let leftover = this
-                .meta
-                .supply(&name, &key, &parent, &labels, |id| this.place(*made.insert(id), &skipped, is_confirmed))?;
+            let leftover = this.meta.supply(&name, &key, &parent, &labels, |id| {
+                this.place(*made.insert(id), &skipped, is_confirmed)
+            })?;
             leftover.into_iter().for_each(|id| this.directories.discard_or_warn(id));
-            Ok(made.filter(|_| is_top).map(|id| this.meta.by_id(id)).transpose()?.flatten())
+            Ok(made
+                .filter(|_| is_top)
+                .map(|id| this.meta.by_id(id))
+                .transpose()?
+                .flatten())
         });
         match supplied.await {
             Ok(top) => top.iter().for_each(|record| self.daemons.mount_ahead(record)),
@@ -142,9 +153,9 @@ impl Skipper {
                 make_directory(path.parent().expect("it is below the snapshot"), 0o755)?;
                 temp.put(&path).map_err(SnapshotError::io("placing", &path))
             }
-            Skipped::Plain(staged, position) => {
-                staged.link(*position, &self.layout, id).map_err(SnapshotError::io("filling", self.layout.snapshot(id)))
-            }
+            Skipped::Plain(staged, position) => staged
+                .link(*position, &self.layout, id)
+                .map_err(SnapshotError::io("filling", self.layout.snapshot(id))),
         }
     }
 }

@@ -43,16 +43,32 @@ async fn copy(route: &Route, blob: &BlobId, size: u64, avoid: Avoid, path: &Path
         {
             streamed += bytes.len() as u64;
             hasher.update(&bytes);
-            file.write_all(&bytes).await.map_err(SnapshotError::io("writing", path))?;
+            file.write_all(&bytes)
+                .await
+                .map_err(SnapshotError::io("writing", path))?;
         }
     }
-    let read = |start: u64| route.read_from(blob, start..size.min(start.saturating_add(READ)), Urgency::Demand, avoid);
-    let mut parts = futures::stream::iter((streamed..size).step_by(READ as usize)).map(read).buffered(CONCURRENT_READS);
+    let read = |start: u64| {
+        route.read_from(
+            blob,
+            start..size.min(start.saturating_add(READ)),
+            Urgency::Demand,
+            avoid,
+        )
+    };
+    let mut parts = futures::stream::iter((streamed..size).step_by(READ as usize))
+        .map(read)
+        .buffered(CONCURRENT_READS);
     while let Some(part) = parts.try_next().await? {
         hasher.update(&part.bytes);
-        file.write_all(&part.bytes).await.map_err(SnapshotError::io("writing", path))?;
+        file.write_all(&part.bytes)
+            .await
+            .map_err(SnapshotError::io("writing", path))?;
     }
     file.flush().await.map_err(SnapshotError::io("writing", path))?;
-    file.get_ref().sync_all().await.map_err(SnapshotError::io("writing", path))?;
+    file.get_ref()
+        .sync_all()
+        .await
+        .map_err(SnapshotError::io("writing", path))?;
     Ok(Some(hasher.finish()) == blob.digest())
 }

@@ -20,7 +20,12 @@ async fn expect(client: &Client, limits: Limits, containers: u32) {
         let report = client.cache().await;
         let directory = report.as_ref().ok().and_then(|report| report.directories.first());
         let is_expected = directory.is_some_and(|directory| {
-            directory.limits == limits && directory.images.values().map(|image| image.containers).eq([Some(containers)])
+            directory.limits == limits
+                && directory
+                    .images
+                    .values()
+                    .map(|image| image.containers)
+                    .eq([Some(containers)])
         });
         anyhow::ensure!(is_expected, "{report:?}");
         Ok(())
@@ -32,7 +37,10 @@ async fn expect(client: &Client, limits: Limits, containers: u32) {
 pub(crate) async fn metrics(system: &std::path::Path) -> Metrics {
     let mut stream = tokio::net::UnixStream::connect(system).await.expect("connected");
     let mut text = String::new();
-    stream.write_all(b"GET /v1/metrics HTTP/1.0\r\n\r\n").await.expect("sent");
+    stream
+        .write_all(b"GET /v1/metrics HTTP/1.0\r\n\r\n")
+        .await
+        .expect("sent");
     stream.read_to_string(&mut text).await.expect("read");
     let (_, body) = text.split_once("\r\n\r\n").expect("a head");
     Metrics::parse(body).expect("metrics")
@@ -41,7 +49,9 @@ pub(crate) async fn metrics(system: &std::path::Path) -> Metrics {
 #[tokio::test]
 async fn daemon_learns_containers_and_limits() {
     for (mode, daemon, mountpoint) in [("shared", "shared", "/3"), ("dedicated", "image-3", "/")] {
-        let Some((mut fixture, golden)) = ready(&["--daemon-mode", mode]).await else { return };
+        let Some((mut fixture, golden)) = ready(&["--daemon-mode", mode]).await else {
+            return;
+        };
         let client = Client::new(fixture.root().join(format!("socket/{daemon}/api.sock")));
         let image = pull(&mut fixture, &golden, "one").await;
         if mode == "shared" {
@@ -72,10 +82,19 @@ async fn daemon_learns_containers_and_limits() {
         signal(running[0], Signal::SIGCONT);
         expect(&client, Limits::NONE, 1).await;
 
-        let quota = Limits { quota: Some(1 << 30), ..Limits::NONE };
+        let quota = Limits {
+            quota: Some(1 << 30),
+            ..Limits::NONE
+        };
         for (keys, limits) in [(r#""keep_free":"0%","quota":"1GiB""#, quota), ("", Limits::default())] {
             fixture.kill();
-            client.change_cache(&CacheChange { limits: None, ..wrong.clone() }).await.expect("changed");
+            client
+                .change_cache(&CacheChange {
+                    limits: None,
+                    ..wrong.clone()
+                })
+                .await
+                .expect("changed");
             let template = golden.template().replace(r#""keep_free":"0%""#, keys);
             fs::write(fixture.dir.path().join("template.json"), template).expect("written");
             fixture.start().await;
@@ -89,7 +108,9 @@ async fn daemon_learns_containers_and_limits() {
 async fn metrics_show_evictions_and_quota() {
     let Some(nydusd) = fixture::nydusd() else { return };
     let golden = Golden::unpack();
-    let template = golden.template().replace(r#""keep_free""#, r#""quota":"1GiB","keep_free""#);
+    let template = golden
+        .template()
+        .replace(r#""keep_free""#, r#""quota":"1GiB","keep_free""#);
     let mut fixture = Fixture::unstarted(&nydusd, &template, &[]);
     let system = fixture.dir.path().join("system.sock");
     fixture.configure(&format!("[system]\nenable = true\naddress = {system:?}"));
@@ -104,16 +125,34 @@ async fn metrics_show_evictions_and_quota() {
     assert_eq!(complete().await, Some(0.0));
 
     let metrics = metrics(&system).await;
-    assert_eq!(metrics.get(r#"nydusd_cache_evicted_bytes_total{daemon_id="shared"}"#), Some(evicted as f64));
-    assert!(metrics.get(r#"nydusd_cache_refetched_bytes_total{daemon_id="shared"}"#).is_some(), "{metrics:?}");
-    assert_eq!(metrics.get(r#"nydusd_cache_uncached_bytes_total{daemon_id="shared"}"#), Some(0.0));
+    assert_eq!(
+        metrics.get(r#"nydusd_cache_evicted_bytes_total{daemon_id="shared"}"#),
+        Some(evicted as f64)
+    );
+    assert!(
+        metrics
+            .get(r#"nydusd_cache_refetched_bytes_total{daemon_id="shared"}"#)
+            .is_some(),
+        "{metrics:?}"
+    );
+    assert_eq!(
+        metrics.get(r#"nydusd_cache_uncached_bytes_total{daemon_id="shared"}"#),
+        Some(0.0)
+    );
     assert_eq!(metrics.count("nydusd_cache_quota_bytes"), 1 << 30);
-    assert!(metrics.samples().iter().any(|it| it.name == "nydusd_image_complete" && it.labels.contains_key("image")));
+    assert!(
+        metrics
+            .samples()
+            .iter()
+            .any(|it| it.name == "nydusd_image_complete" && it.labels.contains_key("image"))
+    );
 }
 
 #[tokio::test]
 async fn removed_image_is_not_a_crash() {
-    let Some((mut fixture, golden)) = ready(&["--daemon-mode", "dedicated"]).await else { return };
+    let Some((mut fixture, golden)) = ready(&["--daemon-mode", "dedicated"]).await else {
+        return;
+    };
     let image = pull(&mut fixture, &golden, "one").await;
     fixture.prepare("c", &image, none()).await.expect("prepared");
     fixture.remove("c").await.expect("removed");

@@ -36,7 +36,11 @@ async fn layers_stack_and_writes_stay_private() {
         layer(&mut fixture, name, parent).await;
     }
     let mounts = fixture.prepare("container", "three", none()).await.expect("prepared");
-    assert_eq!(fixture.mounts("container").await.expect("mounts"), mounts, "Mounts repeats Prepare");
+    assert_eq!(
+        fixture.mounts("container").await.expect("mounts"),
+        mounts,
+        "Mounts repeats Prepare"
+    );
     let at = mounted(&mounts);
     for name in ["one", "two", "three"] {
         assert_eq!(fs::read_to_string(at.path().join(name)).expect("read"), name);
@@ -74,19 +78,34 @@ async fn invalid_calls_return_expected_codes() {
     fixture.prepare("active", "base", none()).await.expect("prepared");
     fixture.view("view", "base").await.expect("viewed");
 
-    assert_eq!(code(fixture.prepare("active", "base", none()).await), Code::AlreadyExists);
+    assert_eq!(
+        code(fixture.prepare("active", "base", none()).await),
+        Code::AlreadyExists
+    );
     assert_eq!(code(fixture.prepare("base", "", none()).await), Code::AlreadyExists);
     assert_eq!(code(fixture.view("active", "base").await), Code::AlreadyExists);
     assert_eq!(code(fixture.prepare("x", "missing", none()).await), Code::NotFound);
     assert_eq!(code(fixture.view("x", "missing").await), Code::NotFound);
-    assert_eq!(code(fixture.prepare("x", "active", none()).await), Code::InvalidArgument);
+    assert_eq!(
+        code(fixture.prepare("x", "active", none()).await),
+        Code::InvalidArgument
+    );
     assert_eq!(code(fixture.view("x", "view").await), Code::InvalidArgument);
     assert_eq!(code(fixture.mounts("missing").await), Code::NotFound);
     assert_eq!(code(fixture.mounts("base").await), Code::FailedPrecondition);
-    assert_eq!(code(fixture.commit("base", "active", none()).await), Code::AlreadyExists);
+    assert_eq!(
+        code(fixture.commit("base", "active", none()).await),
+        Code::AlreadyExists
+    );
     assert_eq!(code(fixture.commit("new", "missing", none()).await), Code::NotFound);
-    assert_eq!(code(fixture.commit("new", "view", none()).await), Code::FailedPrecondition);
-    assert_eq!(code(fixture.commit("new", "base", none()).await), Code::FailedPrecondition);
+    assert_eq!(
+        code(fixture.commit("new", "view", none()).await),
+        Code::FailedPrecondition
+    );
+    assert_eq!(
+        code(fixture.commit("new", "base", none()).await),
+        Code::FailedPrecondition
+    );
     assert_eq!(code(fixture.stat("missing").await), Code::NotFound);
     assert_eq!(code(fixture.usage("missing").await), Code::NotFound);
     assert_eq!(code(fixture.remove("missing").await), Code::NotFound);
@@ -109,17 +128,27 @@ async fn stat_returns_all_fields() {
     let before = SystemTime::now();
     fixture.prepare("k", "", labels(&[("a", "1")])).await.expect("prepared");
     let active = fixture.stat("k").await.expect("known");
-    assert_eq!((active.name.as_str(), active.parent.as_str(), active.kind()), ("k", "", Kind::Active));
+    assert_eq!(
+        (active.name.as_str(), active.parent.as_str(), active.kind()),
+        ("k", "", Kind::Active)
+    );
     assert_eq!(active.labels, labels(&[("a", "1")]));
     assert_eq!(active.created_at, active.updated_at);
     let created = SystemTime::try_from(active.created_at.expect("set")).expect("after 1970");
     assert!(created >= before && created <= SystemTime::now());
 
-    fixture.commit("n", "k", labels(&[("b", "2")])).await.expect("committed");
+    fixture
+        .commit("n", "k", labels(&[("b", "2")]))
+        .await
+        .expect("committed");
     assert_eq!(code(fixture.stat("k").await), Code::NotFound);
     let committed = fixture.stat("n").await.expect("known");
     assert_eq!(committed.kind(), Kind::Committed);
-    assert_eq!(committed.labels, labels(&[("b", "2")]), "labels are replaced, not merged");
+    assert_eq!(
+        committed.labels,
+        labels(&[("b", "2")]),
+        "labels are replaced, not merged"
+    );
 
     fixture.view("v", "n").await.expect("viewed");
     let view = fixture.stat("v").await.expect("known");
@@ -129,30 +158,53 @@ async fn stat_returns_all_fields() {
 #[tokio::test]
 async fn update_honors_field_mask() {
     let mut fixture = Fixture::plain().await;
-    fixture.prepare("k", "", labels(&[("a", "1"), ("b", "2")])).await.expect("prepared");
+    fixture
+        .prepare("k", "", labels(&[("a", "1"), ("b", "2")]))
+        .await
+        .expect("prepared");
     let first = fixture.stat("k").await.expect("known");
     let with = |pairs: &[(&str, &str)]| {
         let mut info = first.clone();
         info.labels = labels(pairs);
         info
     };
-    let one = fixture.update(with(&[("a", "9"), ("c", "3")]), &["labels.a"]).await.expect("updated");
+    let one = fixture
+        .update(with(&[("a", "9"), ("c", "3")]), &["labels.a"])
+        .await
+        .expect("updated");
     assert_eq!(one.labels, labels(&[("a", "9"), ("b", "2")]));
     assert_eq!(one.created_at, first.created_at);
-    let (old, new) = (first.updated_at.clone().expect("set"), one.updated_at.clone().expect("set"));
-    assert!((new.seconds, new.nanos) > (old.seconds, old.nanos), "the time of a change moves");
+    let (old, new) = (
+        first.updated_at.clone().expect("set"),
+        one.updated_at.clone().expect("set"),
+    );
+    assert!(
+        (new.seconds, new.nanos) > (old.seconds, old.nanos),
+        "the time of a change moves"
+    );
     let gone = fixture.update(with(&[]), &["labels.a"]).await.expect("updated");
     assert_eq!(gone.labels, labels(&[("b", "2")]), "an absent value removes a label");
     let whole = fixture.update(with(&[("x", "1")]), &["labels"]).await.expect("updated");
     assert_eq!(whole.labels, labels(&[("x", "1")]));
     let all = fixture.update(with(&[("y", "1")]), &[]).await.expect("updated");
     assert_eq!(all.labels, labels(&[("y", "1")]));
-    let dotted =
-        fixture.update(with(&[("containerd.io/snapshot/x.y", "1")]), &["labels.containerd.io/snapshot/x.y"]).await;
-    assert_eq!(dotted.expect("updated").labels, labels(&[("y", "1"), ("containerd.io/snapshot/x.y", "1")]));
+    let dotted = fixture
+        .update(
+            with(&[("containerd.io/snapshot/x.y", "1")]),
+            &["labels.containerd.io/snapshot/x.y"],
+        )
+        .await;
+    assert_eq!(
+        dotted.expect("updated").labels,
+        labels(&[("y", "1"), ("containerd.io/snapshot/x.y", "1")])
+    );
     assert_eq!(fixture.stat("k").await.expect("known").labels.len(), 2);
     for field in ["parent", "kind", "name", "created_at"] {
-        assert_eq!(code(fixture.update(with(&[]), &[field]).await), Code::InvalidArgument, "{field}");
+        assert_eq!(
+            code(fixture.update(with(&[]), &[field]).await),
+            Code::InvalidArgument,
+            "{field}"
+        );
     }
     let mut missing = first.clone();
     missing.name = "missing".into();
@@ -163,10 +215,16 @@ async fn update_honors_field_mask() {
 async fn list_spans_several_messages() {
     let mut fixture = Fixture::plain().await;
     for number in 0..130 {
-        fixture.prepare(&format!("k{number}"), "", labels(&[("n", &number.to_string())])).await.expect("prepared");
+        fixture
+            .prepare(&format!("k{number}"), "", labels(&[("n", &number.to_string())]))
+            .await
+            .expect("prepared");
     }
     assert_eq!(fixture.list(&[]).await.expect("listed").len(), 130);
-    assert_eq!(fixture.list(&["labels.n==7", "name==k9"]).await.expect("listed").len(), 2);
+    assert_eq!(
+        fixture.list(&["labels.n==7", "name==k9"]).await.expect("listed").len(),
+        2
+    );
     assert_eq!(fixture.list(&["kind==committed"]).await.expect("listed").len(), 0);
 }
 
@@ -203,14 +261,23 @@ async fn snapshot_root_inherits_owner() {
 #[tokio::test]
 async fn data_layer_skips_download() {
     let mut fixture = Fixture::plain().await;
-    let layer_labels =
-        |target: &str| labels(&[(TARGET, target), (DATA, "true"), ("containerd.io/snapshot/cri.image-ref", "r/i:1")]);
+    let layer_labels = |target: &str| {
+        labels(&[
+            (TARGET, target),
+            (DATA, "true"),
+            ("containerd.io/snapshot/cri.image-ref", "r/i:1"),
+        ])
+    };
     // Two namespaces pull the same image: the second finds the layers of the first.
     for namespace in ["one", "two"] {
         let mut parent = String::new();
         for target in ["sha256:a", "sha256:b"] {
             assert_eq!(
-                code(fixture.prepare(&format!("{namespace}/extract-{target}"), &parent, layer_labels(target)).await),
+                code(
+                    fixture
+                        .prepare(&format!("{namespace}/extract-{target}"), &parent, layer_labels(target))
+                        .await
+                ),
                 Code::AlreadyExists
             );
             // containerd's next call, with its exact filter.
@@ -218,14 +285,22 @@ async fn data_layer_skips_download() {
             let found = fixture.list(&[&filter]).await.expect("listed");
             assert_eq!(found.len(), 1, "{found:?}");
             assert_eq!(
-                (found[0].kind(), found[0].labels[TARGET].as_str(), found[0].parent.as_str()),
+                (
+                    found[0].kind(),
+                    found[0].labels[TARGET].as_str(),
+                    found[0].parent.as_str()
+                ),
                 (Kind::Committed, target, parent.as_str())
             );
             parent = found[0].name.clone();
             assert_eq!(fixture.stat(&parent).await.expect("known").name, parent);
         }
     }
-    assert_eq!(fixture.list(&[]).await.expect("listed").len(), 2, "no extract record is left behind");
+    assert_eq!(
+        fixture.list(&[]).await.expect("listed").len(),
+        2,
+        "no extract record is left behind"
+    );
     assert_eq!(fixture.directories().len(), 2);
     assert_eq!(code(fixture.view("v", "sha256:b").await), Code::Unknown);
     fixture.remove("sha256:b").await.expect("removed");
@@ -238,9 +313,15 @@ async fn data_layer_survives_name_collision() {
     fixture.prepare("k", "", none()).await.expect("prepared");
     fixture.commit("below", "k", none()).await.expect("committed");
     let layer_labels = || labels(&[(TARGET, "sha256:a"), (DATA, "true")]);
-    assert_eq!(code(fixture.prepare("one", "", layer_labels()).await), Code::AlreadyExists);
+    assert_eq!(
+        code(fixture.prepare("one", "", layer_labels()).await),
+        Code::AlreadyExists
+    );
     for key in ["two", "three"] {
-        assert_eq!(code(fixture.prepare(key, "below", layer_labels()).await), Code::AlreadyExists);
+        assert_eq!(
+            code(fixture.prepare(key, "below", layer_labels()).await),
+            Code::AlreadyExists
+        );
     }
     let filter = format!(r#"labels."{TARGET}"==sha256:a,parent=="below""#);
     assert_eq!(fixture.list(&[&filter]).await.expect("listed").len(), 1);
@@ -251,10 +332,20 @@ async fn skipped_download_removes_leftover_record() {
     let mut fixture = Fixture::plain().await;
     fixture.prepare("extract", "", none()).await.expect("prepared");
     assert_eq!(
-        code(fixture.prepare("extract", "", labels(&[(TARGET, "sha256:a"), (DATA, "true")])).await),
+        code(
+            fixture
+                .prepare("extract", "", labels(&[(TARGET, "sha256:a"), (DATA, "true")]))
+                .await
+        ),
         Code::AlreadyExists
     );
-    let names: Vec<String> = fixture.list(&[]).await.expect("listed").into_iter().map(|info| info.name).collect();
+    let names: Vec<String> = fixture
+        .list(&[])
+        .await
+        .expect("listed")
+        .into_iter()
+        .map(|info| info.name)
+        .collect();
     assert_eq!(names, ["sha256:a"]);
     assert_eq!(fixture.directories().len(), 1);
 }
@@ -274,7 +365,9 @@ async fn snapshots_survive_kill() {
     fixture.start().await;
     // Requests are served during the cleanup.
     assert_eq!(fixture.mounts("c").await.expect("mounts"), mounts);
-    wait::until_async("the cleanup", async || fixture.directories() == ["1", "2"]).await.expect("in time");
+    wait::until_async("the cleanup", async || fixture.directories() == ["1", "2"])
+        .await
+        .expect("in time");
     fixture.prepare("d", "n", none()).await.expect("prepared");
     assert_eq!(fixture.directories(), ["1", "2", "3"]);
     // A failed call leaves the same kind of directory.
@@ -342,13 +435,23 @@ async fn random_kills_keep_state_consistent() {
                     return;
                 }
                 let name = format!("{key}-done");
-                let commit =
-                    CommitSnapshotRequest { snapshotter: snapshotter(), name: name.clone(), key, labels: none() };
+                let commit = CommitSnapshotRequest {
+                    snapshotter: snapshotter(),
+                    name: name.clone(),
+                    key,
+                    labels: none(),
+                };
                 if client.commit(commit).await.is_err() {
                     return;
                 }
                 if number % 2 == 0
-                    && client.remove(RemoveSnapshotRequest { snapshotter: snapshotter(), key: name }).await.is_err()
+                    && client
+                        .remove(RemoveSnapshotRequest {
+                            snapshotter: snapshotter(),
+                            key: name,
+                        })
+                        .await
+                        .is_err()
                 {
                     return;
                 }
@@ -361,11 +464,18 @@ async fn random_kills_keep_state_consistent() {
         fixture.start().await;
         fixture.cleanup().await.expect("cleaned up");
         let listed = fixture.list(&[]).await.expect("listed");
-        assert_eq!(fixture.directories().len(), listed.len(), "one directory for each record");
+        assert_eq!(
+            fixture.directories().len(),
+            listed.len(),
+            "one directory for each record"
+        );
         for info in listed.iter().filter(|info| info.kind() == Kind::Active) {
             let mounts = fixture.mounts(&info.name).await.expect("mounts");
-            let upper =
-                mounts[0].options.iter().find_map(|option| option.strip_prefix("upperdir=")).expect("an overlay");
+            let upper = mounts[0]
+                .options
+                .iter()
+                .find_map(|option| option.strip_prefix("upperdir="))
+                .expect("an overlay");
             assert!(Path::new(upper).is_dir());
         }
     }
@@ -392,9 +502,14 @@ async fn user_namespace_maps_plain_image() {
         fixture.commit(name, &key, none()).await.expect("committed");
     }
     // The lower layer becomes an adopted one.
-    let (layer, adopted) = (fixture.root().join("snapshots/1/fs"), fixture.dir.path().join("overlayfs/fs"));
+    let (layer, adopted) = (
+        fixture.root().join("snapshots/1/fs"),
+        fixture.dir.path().join("overlayfs/fs"),
+    );
     fs::create_dir(adopted.parent().expect("a parent")).expect("made");
-    fs::rename(&layer, &adopted).and_then(|()| std::os::unix::fs::symlink(&adopted, &layer)).expect("linked");
+    fs::rename(&layer, &adopted)
+        .and_then(|()| std::os::unix::fs::symlink(&adopted, &layer))
+        .expect("linked");
     let map = labels(&[
         ("containerd.io/snapshot/uidmapping", "0:100000:1000"),
         ("containerd.io/snapshot/gidmapping", "0:200000:1000,1000:5:1"),
@@ -405,7 +520,10 @@ async fn user_namespace_maps_plain_image() {
     let check = |mounts: &[Mount]| {
         let at = mounted(mounts);
         let owners = ["", "one", "two"].map(|name| at.path().join(name).metadata().expect("there"));
-        assert_eq!(owners.map(|of| (of.uid(), of.gid())), [(100_000, 200_000), (100_007, 5), (100_007, 5)]);
+        assert_eq!(
+            owners.map(|of| (of.uid(), of.gid())),
+            [(100_000, 200_000), (100_007, 5), (100_007, 5)]
+        );
         fs::write(at.path().join("one"), "changed").expect("written");
         assert_eq!(at.path().join("one").metadata().expect("there").uid(), 100_007);
     };
@@ -427,7 +545,11 @@ async fn user_namespace_maps_plain_image() {
         assert_eq!(shown(), left);
     }
     let layer = mounted(&fixture.view("v", "two").await.expect("viewed"));
-    assert_eq!(fs::read_to_string(layer.path().join("one")).expect("read"), "one", "the image is as it was");
+    assert_eq!(
+        fs::read_to_string(layer.path().join("one")).expect("read"),
+        "one",
+        "the image is as it was"
+    );
     drop(layer);
     for key in ["v", "two", "one"] {
         fixture.remove(key).await.expect("removed");

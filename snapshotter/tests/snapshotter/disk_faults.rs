@@ -1,4 +1,5 @@
-//! Disk faults below the root: acknowledged calls stay durable, errors name their cause, and service resumes when the disk recovers.
+//! Disk faults below the root: acknowledged calls stay durable, errors name their cause, and service resumes when the
+//! disk recovers.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,7 +21,11 @@ async fn fixture_on_disk() -> Option<(Fixture, Disk)> {
     if !needs::met(&[Need::Root, Need::Program("mkfs.ext4")]) {
         return None;
     }
-    let mut fixture = Fixture::unstarted(Path::new("/bin/true"), &localfs_template(Path::new("/nonexistent")), &[]);
+    let mut fixture = Fixture::unstarted(
+        Path::new("/bin/true"),
+        &localfs_template(Path::new("/nonexistent")),
+        &[],
+    );
     let disk = Disk::mount(&fixture.root(), 16).expect("mounted");
     fixture.start().await;
     Some((fixture, disk))
@@ -39,7 +44,11 @@ async fn check(fixture: &mut Fixture, acked: &BTreeSet<String>) {
     let listed = fixture.list(&[]).await.expect("listed");
     let names: BTreeSet<String> = listed.iter().map(|info| info.name.clone()).collect();
     let missing: Vec<_> = acked.difference(&names).collect();
-    assert!(missing.is_empty(), "{missing:?} were acknowledged and are missing:\n{}", fixture.log());
+    assert!(
+        missing.is_empty(),
+        "{missing:?} were acknowledged and are missing:\n{}",
+        fixture.log()
+    );
     for info in listed {
         let key = format!("look-{}", info.name);
         if info.kind() == Kind::Committed {
@@ -59,12 +68,17 @@ async fn check(fixture: &mut Fixture, acked: &BTreeSet<String>) {
 fn assert_names_cause(status: &Status, reason: &str) {
     let text = status.message();
     assert!(text.contains(reason), "{status:?}");
-    assert!(text.contains("metadata.redb") || text.contains("/snapshots"), "what failed is not named: {status:?}");
+    assert!(
+        text.contains("metadata.redb") || text.contains("/snapshots"),
+        "what failed is not named: {status:?}"
+    );
 }
 
 #[tokio::test]
 async fn full_disk_recovers_without_restart() {
-    let Some((mut fixture, _disk)) = fixture_on_disk().await else { return };
+    let Some((mut fixture, _disk)) = fixture_on_disk().await else {
+        return;
+    };
     let mut acked = BTreeSet::new();
     layer(&mut fixture, "before").await.expect("there is room");
     acked.insert("before".to_owned());
@@ -93,7 +107,9 @@ async fn full_disk_recovers_without_restart() {
 
 #[tokio::test]
 async fn read_only_disk_is_reported_and_recovers() {
-    let Some((mut fixture, mut disk)) = fixture_on_disk().await else { return };
+    let Some((mut fixture, mut disk)) = fixture_on_disk().await else {
+        return;
+    };
     let mut acked = BTreeSet::new();
     for number in 0..5 {
         layer(&mut fixture, &format!("layer-{number}")).await.expect("made");
@@ -128,7 +144,11 @@ impl FaultInjection {
             "-o",
             "/dev/null",
         ]);
-        let child = strace.stdin(Stdio::null()).stderr(Stdio::null()).spawn().expect("strace starts");
+        let child = strace
+            .stdin(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .expect("strace starts");
         // strace attaches to one thread after another.
         let untraced = |task: fs::DirEntry| {
             fs::read_to_string(task.path().join("status")).is_ok_and(|text| text.contains("TracerPid:\t0"))
@@ -141,7 +161,10 @@ impl FaultInjection {
 
 impl Drop for FaultInjection {
     fn drop(&mut self) {
-        crate::fixture::signal(i32::try_from(self.0.id()).expect("small"), nix::sys::signal::Signal::SIGINT);
+        crate::fixture::signal(
+            i32::try_from(self.0.id()).expect("small"),
+            nix::sys::signal::Signal::SIGINT,
+        );
         let _ = self.0.wait();
     }
 }
@@ -156,13 +179,20 @@ async fn slow_disk_delays_commit_not_remove() {
     fixture.prepare("slow", "", labels(&[])).await.expect("prepared");
     {
         let _slow = FaultInjection::attach(fixture.pid(), "fdatasync,fsync", "delay_enter=6000000:when=1");
-        fixture.commit("late", "slow", labels(&[])).await.expect("it takes as long as the disk");
+        fixture
+            .commit("late", "slow", labels(&[]))
+            .await
+            .expect("it takes as long as the disk");
     }
     {
         let _slow = FaultInjection::attach(fixture.pid(), "unlinkat", "delay_enter=20000000");
         fixture.remove("old").await.expect("removed");
         fixture.prepare("new", "", labels(&[])).await.expect("prepared");
-        assert!(fixture.directories().iter().any(|name| name.starts_with("rm-")), "{:?}", fixture.directories());
+        assert!(
+            fixture.directories().iter().any(|name| name.starts_with("rm-")),
+            "{:?}",
+            fixture.directories()
+        );
     }
     fixture.cleanup().await.expect("cleaned up");
     assert_eq!(fixture.directories().len(), 2, "its space is free");
@@ -176,10 +206,14 @@ async fn io_errors_keep_acked_snapshots() {
     let mut fixture = Fixture::plain().await;
     let mut acked = BTreeSet::new();
     // For each kind of call that the database makes, first some fail and then all.
-    for (round, (calls, when)) in
-        [("fdatasync,fsync", "2+2"), ("fdatasync,fsync", "1+"), ("pwrite64", "3+3"), ("pwrite64", "1+")]
-            .into_iter()
-            .enumerate()
+    for (round, (calls, when)) in [
+        ("fdatasync,fsync", "2+2"),
+        ("fdatasync,fsync", "1+"),
+        ("pwrite64", "3+3"),
+        ("pwrite64", "1+"),
+    ]
+    .into_iter()
+    .enumerate()
     {
         let mut failed = 0;
         {
@@ -202,7 +236,9 @@ async fn io_errors_keep_acked_snapshots() {
         }
         assert!(failed > 0, "no {calls} failed");
         let name = format!("{round}-after");
-        layer(&mut fixture, &name).await.expect("the disk has recovered, without a restart");
+        layer(&mut fixture, &name)
+            .await
+            .expect("the disk has recovered, without a restart");
         acked.insert(name);
         check(&mut fixture, &acked).await;
         assert!(!fixture.log().contains("panicked"), "{}", fixture.log());
@@ -214,7 +250,9 @@ async fn io_errors_keep_acked_snapshots() {
 
 #[tokio::test]
 async fn power_cut_keeps_acked_snapshots() {
-    let Some((mut fixture, mut disk)) = fixture_on_disk().await else { return };
+    let Some((mut fixture, mut disk)) = fixture_on_disk().await else {
+        return;
+    };
     let mut acked = BTreeSet::new();
     for round in 0..4 {
         for number in 0..3 + round {
@@ -222,7 +260,10 @@ async fn power_cut_keeps_acked_snapshots() {
             layer(&mut fixture, &name).await.expect("made");
             acked.insert(name);
         }
-        fixture.prepare(&format!("{round}-active"), "", labels(&[])).await.expect("prepared");
+        fixture
+            .prepare(&format!("{round}-active"), "", labels(&[]))
+            .await
+            .expect("prepared");
         acked.insert(format!("{round}-active"));
         disk.cut_power().expect("injected");
         layer(&mut fixture, "lost").await.expect_err("there is no disk");
@@ -246,7 +287,11 @@ async fn clock_jump_changes_only_timestamps() {
     if !needs::met(&[Need::Root]) {
         return;
     }
-    let mut fixture = Fixture::unstarted(Path::new("/bin/true"), &localfs_template(Path::new("/nonexistent")), &[]);
+    let mut fixture = Fixture::unstarted(
+        Path::new("/bin/true"),
+        &localfs_template(Path::new("/nonexistent")),
+        &[],
+    );
     let clock = fixture.dir.path().join("clock");
     fs::write(&clock, "+0").expect("written");
     fixture.environment = [
@@ -274,7 +319,10 @@ async fn clock_jump_changes_only_timestamps() {
         check(&mut fixture, &acked).await;
     }
     let now = std::time::UNIX_EPOCH.elapsed().expect("after 1970").as_secs();
-    assert!(u64::try_from(latest_created).expect("positive") > now + 80_000, "the clock of the program did not jump");
+    assert!(
+        u64::try_from(latest_created).expect("positive") > now + 80_000,
+        "the clock of the program did not jump"
+    );
 }
 
 #[tokio::test]
@@ -282,7 +330,11 @@ async fn sync_remove_waits_for_deletion() {
     if !needs::met(&[Need::Root, Need::Program("strace")]) {
         return;
     }
-    let mut fixture = Fixture::unstarted(Path::new("/bin/true"), &localfs_template(Path::new("/nonexistent")), &[]);
+    let mut fixture = Fixture::unstarted(
+        Path::new("/bin/true"),
+        &localfs_template(Path::new("/nonexistent")),
+        &[],
+    );
     fixture.configure("[snapshot]\nsync_remove = true");
     fixture.start().await;
     layer(&mut fixture, "old").await.expect("made");

@@ -16,14 +16,18 @@ use super::golden::{Golden, pull, ready};
 
 /// Waits for a nydusd process that is not in `old`.
 async fn wait_for_new_nydusd(fixture: &Fixture, old: &[i32]) {
-    wait::until_async("a new nydusd", async || fixture.nydusds().iter().any(|pid| !old.contains(pid)))
-        .await
-        .expect("in time");
+    wait::until_async("a new nydusd", async || {
+        fixture.nydusds().iter().any(|pid| !old.contains(pid))
+    })
+    .await
+    .expect("in time");
 }
 
 #[tokio::test]
 async fn container_survives_kills() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let image = pull(&mut fixture, &golden, "one").await;
     let container = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
     for (nydusd, snapshotter) in [(true, false), (true, true), (false, true), (true, true)] {
@@ -44,25 +48,39 @@ async fn container_survives_kills() {
         golden.compare(mounted(&fixture.mounts("c").await.expect("mounts")).path());
     }
     let log = fixture.log();
-    assert!(!log.contains("must be restarted") && !log.contains("detaching stale mount"), "{log}");
+    assert!(
+        !log.contains("must be restarted") && !log.contains("detaching stale mount"),
+        "{log}"
+    );
     assert_eq!(fixture.nydusds().len(), 1);
 }
 
 #[tokio::test]
 async fn live_successor_survives_holder_death() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let image = pull(&mut fixture, &golden, "one").await;
     let container = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
     let (old, snapshotter) = (fixture.nydusds(), fixture.pid());
     signal(snapshotter, Signal::SIGSTOP);
     signal(old[0], Signal::SIGKILL);
     let holder = HolderClient::of(&fixture.root().join("socket/shared/api.sock"));
-    let has_successor = || holder.status().is_ok_and(|status| status.serving && status.pid != Some(old[0]));
-    wait::until_async("a successor", async || has_successor()).await.expect("in time");
+    let has_successor = || {
+        holder
+            .status()
+            .is_ok_and(|status| status.serving && status.pid != Some(old[0]))
+    };
+    wait::until_async("a successor", async || has_successor())
+        .await
+        .expect("in time");
     // The snapshotter resumes before the new nydusd can start another holder.
     let new = fixture.nydusds();
     signal(new[0], Signal::SIGSTOP);
-    fixture.holders().into_iter().for_each(|holder| signal(holder, Signal::SIGKILL));
+    fixture
+        .holders()
+        .into_iter()
+        .for_each(|holder| signal(holder, Signal::SIGKILL));
     signal(snapshotter, Signal::SIGCONT);
     let resume = async {
         // Time is the subject: nydusd is silent for longer than the supervisor's interval.
@@ -77,7 +95,9 @@ async fn live_successor_survives_holder_death() {
 
 #[tokio::test]
 async fn death_during_adoption_fails_over() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let image = pull(&mut fixture, &golden, "one").await;
     let container = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
     let old = fixture.nydusds();
@@ -86,12 +106,17 @@ async fn death_during_adoption_fails_over() {
     signal(old[0], Signal::SIGSTOP);
     fixture.start().await;
     let socket = fixture.root().join("socket/shared/api.sock");
-    wait::until_async("the snapshotter's call", async || has_pending_connection(&socket)).await.expect("in time");
+    wait::until_async("the snapshotter's call", async || has_pending_connection(&socket))
+        .await
+        .expect("in time");
     signal(old[0], Signal::SIGKILL);
     golden.compare(mounted(&fixture.mounts("c").await.expect("mounts")).path());
     golden.compare(container.path());
     let log = fixture.log();
-    assert!(!log.contains("must be restarted") && !log.contains("detaching stale mount"), "{log}");
+    assert!(
+        !log.contains("must be restarted") && !log.contains("detaching stale mount"),
+        "{log}"
+    );
 }
 
 #[tokio::test]
@@ -124,17 +149,31 @@ async fn holderless_nydusd_serves_until_unused() {
     drop(container);
     fixture.remove("c").await.expect("removed");
     fixture.remove(&image).await.expect("removed");
-    wait::until_async("the end of nydusd", async || fixture.nydusds().is_empty()).await.expect("in time");
+    wait::until_async("the end of nydusd", async || fixture.nydusds().is_empty())
+        .await
+        .expect("in time");
     let image = pull(&mut fixture, &golden, "two").await;
     golden.compare(mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared")).path());
-    assert_eq!((fixture.nydusds().len(), fixture.holders().len()), (1, 1), "{}", fixture.log());
+    assert_eq!(
+        (fixture.nydusds().len(), fixture.holders().len()),
+        (1, 1),
+        "{}",
+        fixture.log()
+    );
 }
 
 #[tokio::test]
 async fn lost_containers_are_logged() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let image = pull(&mut fixture, &golden, "one").await;
-    let _lost = mounted(&fixture.prepare("some-container", &image, labels(&[])).await.expect("prepared"));
+    let _lost = mounted(
+        &fixture
+            .prepare("some-container", &image, labels(&[]))
+            .await
+            .expect("prepared"),
+    );
     let (old, holders) = (fixture.nydusds(), fixture.holders());
     assert_eq!((old.len(), holders.len()), (1, 1));
     // From nydusd's point of view, both die at once.
@@ -144,7 +183,10 @@ async fn lost_containers_are_logged() {
     wait_for_new_nydusd(&fixture, &old).await;
     golden.compare(mounted(&fixture.prepare("another", &image, labels(&[])).await.expect("prepared")).path());
     let log = fixture.log();
-    let named = log.lines().find(|line| line.contains("must be restarted")).expect("a line names them");
+    let named = log
+        .lines()
+        .find(|line| line.contains("must be restarted"))
+        .expect("a line names them");
     assert!(named.contains("some-container"), "{named}");
 }
 
@@ -158,14 +200,33 @@ async fn activated_socket_is_used_and_kept() {
     fixture.stop().await;
     let socket = fixture.dir.path().join("s.sock");
     assert!(!socket.exists());
-    let log = std::fs::File::options().append(true).open(fixture.dir.path().join("log")).expect("opened");
+    let log = std::fs::File::options()
+        .append(true)
+        .open(fixture.dir.path().join("log"))
+        .expect("opened");
     let mut command = Command::new(program);
-    command.arg("--listen").arg(&socket).arg(env!("CARGO_BIN_EXE_containerd-nydus-grpc"));
-    command.arg("--root").arg(fixture.root()).arg("--address").arg(&socket).arg("--nydusd").arg(Path::new("/bin/true"));
-    command.arg("--nydusd-config").arg(fixture.dir.path().join("template.json")).arg("--log-to-stdout");
+    command
+        .arg("--listen")
+        .arg(&socket)
+        .arg(env!("CARGO_BIN_EXE_containerd-nydus-grpc"));
+    command
+        .arg("--root")
+        .arg(fixture.root())
+        .arg("--address")
+        .arg(&socket)
+        .arg("--nydusd")
+        .arg(Path::new("/bin/true"));
+    command
+        .arg("--nydusd-config")
+        .arg(fixture.dir.path().join("template.json"))
+        .arg("--log-to-stdout");
     command.arg("--config").arg(fixture.config());
-    let mut child =
-        command.stdin(Stdio::null()).stdout(log.try_clone().expect("cloned")).stderr(log).spawn().expect("run");
+    let mut child = command
+        .stdin(Stdio::null())
+        .stdout(log.try_clone().expect("cloned"))
+        .stderr(log)
+        .spawn()
+        .expect("run");
     // The socket file exists shortly before it accepts connections.
     fixture.wait_for_log("Listening on").await;
     // The first call activates the snapshotter.
@@ -218,12 +279,19 @@ async fn restart_and_api_upgrade_nydusd() {
     let answer = upgrade(&nydusd);
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     assert_ne!(serving(), second);
-    assert!(!fixture.log().contains("failover completed"), "an upgrade is not a crash: {}", fixture.log());
+    assert!(
+        !fixture.log().contains("failover completed"),
+        "an upgrade is not a crash: {}",
+        fixture.log()
+    );
 
     // This program passes the compatibility check and then fails.
     std::fs::write(&newer, format!("#!/bin/sh\nexec {} $1 $2\n", nydusd.display())).expect("written");
     let answer = upgrade(&newer);
-    assert!(answer.starts_with("HTTP/1.1 500") && answer.contains("rolled back"), "{answer}");
+    assert!(
+        answer.starts_with("HTTP/1.1 500") && answer.contains("rolled back"),
+        "{answer}"
+    );
     golden.compare(container.path());
 }
 
@@ -240,7 +308,13 @@ async fn upgrade_replaces_dead_or_broken_nydusd() {
     let image = pull(&mut fixture, &golden, "one").await;
     let container = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
     let holder = HolderClient::of(&fixture.root().join("socket/shared/api.sock"));
-    let serving = || holder.status().expect("the holder answers").pid.expect("a nydusd serves");
+    let serving = || {
+        holder
+            .status()
+            .expect("the holder answers")
+            .pid
+            .expect("a nydusd serves")
+    };
     for (broken, program) in [(Some(&old), &new), (None, &nydusd)] {
         if let Some(broken) = broken {
             std::fs::set_permissions(broken, std::os::unix::fs::PermissionsExt::from_mode(0o644)).expect("set");
@@ -248,7 +322,10 @@ async fn upgrade_replaces_dead_or_broken_nydusd() {
         signal(serving(), Signal::SIGKILL);
         let answer = upgrade(&socket, program);
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-        assert_eq!(std::fs::read_link(format!("/proc/{}/exe", serving())).ok(), program.canonicalize().ok());
+        assert_eq!(
+            std::fs::read_link(format!("/proc/{}/exe", serving())).ok(),
+            program.canonicalize().ok()
+        );
     }
     assert!(upgrade(&socket, &old).starts_with("HTTP/1.1 500"));
     golden.compare(container.path());
@@ -256,7 +333,9 @@ async fn upgrade_replaces_dead_or_broken_nydusd() {
 
 #[tokio::test]
 async fn shutdown_stops_only_unused_nydusd() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let image = pull(&mut fixture, &golden, "one").await;
     fixture.view("v", &image).await.expect("mounted");
     fixture.stop().await;
@@ -273,7 +352,11 @@ async fn shutdown_stops_only_unused_nydusd() {
 /// Copies nydusd and appends a byte, which gives a different build with the same version.
 fn another_build(nydusd: &Path, copy: &Path) {
     // Not in this process: a child of another test could inherit the open file, which prevents its execution.
-    let copied = Command::new("sh").args(["-c", r#"cp "$0" "$1" && echo >> "$1""#]).arg(nydusd).arg(copy).status();
+    let copied = Command::new("sh")
+        .args(["-c", r#"cp "$0" "$1" && echo >> "$1""#])
+        .arg(nydusd)
+        .arg(copy)
+        .status();
     assert!(copied.expect("sh runs").success());
 }
 
@@ -293,6 +376,8 @@ fn has_pending_connection(socket: &Path) -> bool {
     const CONNECTING: &str = "02";
     let table = std::fs::read("/proc/net/unix").expect("read");
     let table = String::from_utf8_lossy(&table);
-    let mut rows = table.lines().filter(|row| row.contains(socket.to_str().expect("UTF-8")));
+    let mut rows = table
+        .lines()
+        .filter(|row| row.contains(socket.to_str().expect("UTF-8")));
     rows.any(|row| row.split_whitespace().nth(STATE_COLUMN) == Some(CONNECTING))
 }

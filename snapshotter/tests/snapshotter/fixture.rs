@@ -39,7 +39,10 @@ pub(crate) fn localfs_template(blobs: &Path) -> String {
 }
 
 pub(crate) fn labels(pairs: &[(&str, &str)]) -> HashMap<String, String> {
-    pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+    pairs
+        .iter()
+        .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+        .collect()
 }
 
 pub(crate) fn none() -> HashMap<String, String> {
@@ -48,13 +51,22 @@ pub(crate) fn none() -> HashMap<String, String> {
 
 /// Returns a Prepare request without labels.
 pub(crate) fn request(key: &str, parent: &str) -> PrepareSnapshotRequest {
-    PrepareSnapshotRequest { key: key.into(), parent: parent.into(), ..Default::default() }
+    PrepareSnapshotRequest {
+        key: key.into(),
+        parent: parent.into(),
+        ..Default::default()
+    }
 }
 
 impl Fixture {
     /// Starts a snapshotter without a working nydusd.
     pub(crate) async fn plain() -> Self {
-        Self::new(Path::new("/bin/true"), &localfs_template(Path::new("/nonexistent")), &[]).await
+        Self::new(
+            Path::new("/bin/true"),
+            &localfs_template(Path::new("/nonexistent")),
+            &[],
+        )
+        .await
     }
 
     pub(crate) async fn new(nydusd: &Path, template: &str, flags: &[&str]) -> Self {
@@ -70,7 +82,14 @@ impl Fixture {
         let client = connect(&dir.path().join("s.sock"));
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let environment = Vec::new();
-        let mut fixture = Self { dir, client, child: None, nydusd: nydusd.to_path_buf(), flags, environment };
+        let mut fixture = Self {
+            dir,
+            client,
+            child: None,
+            nydusd: nydusd.to_path_buf(),
+            flags,
+            environment,
+        };
         fixture.configure("");
         fixture
     }
@@ -86,8 +105,11 @@ impl Fixture {
     /// Replaces the configuration with these tables. It keeps the snapshotter away from a mirror of the machine.
     pub(crate) fn configure(&mut self, tables: &str) {
         let mirror = self.dir.path().join("mirror");
-        std::fs::write(self.config(), format!("version = 1\n{tables}\n[mirror]\ndata_dir = {mirror:?}\n"))
-            .expect("written");
+        std::fs::write(
+            self.config(),
+            format!("version = 1\n{tables}\n[mirror]\ndata_dir = {mirror:?}\n"),
+        )
+        .expect("written");
     }
 
     /// Sets the nydusd for the next start.
@@ -98,31 +120,60 @@ impl Fixture {
     /// Starts the snapshotter and waits until it serves.
     pub(crate) async fn start(&mut self) {
         assert!(self.child.is_none(), "it runs already");
-        let log =
-            std::fs::OpenOptions::new().create(true).append(true).open(self.dir.path().join("log")).expect("opened");
+        let log = std::fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(self.dir.path().join("log"))
+            .expect("opened");
         let mut command = Command::new(env!("CARGO_BIN_EXE_containerd-nydus-grpc"));
-        command.arg("--root").arg(self.root()).arg("--address").arg(self.dir.path().join("s.sock"));
-        command.arg("--nydusd-config").arg(self.dir.path().join("template.json")).arg("--nydusd").arg(&self.nydusd);
-        command.args(["--log-to-stdout", "--log-level", "debug"]).arg("--config").arg(self.config()).args(&self.flags);
+        command
+            .arg("--root")
+            .arg(self.root())
+            .arg("--address")
+            .arg(self.dir.path().join("s.sock"));
+        command
+            .arg("--nydusd-config")
+            .arg(self.dir.path().join("template.json"))
+            .arg("--nydusd")
+            .arg(&self.nydusd);
+        command
+            .args(["--log-to-stdout", "--log-level", "debug"])
+            .arg("--config")
+            .arg(self.config())
+            .args(&self.flags);
         // Isolates the test from the user's own credentials.
-        command.env("DOCKER_CONFIG", self.dir.path().join("docker")).envs(self.environment.iter().cloned());
-        command.stdin(Stdio::null()).stdout(log.try_clone().expect("cloned")).stderr(log);
+        command
+            .env("DOCKER_CONFIG", self.dir.path().join("docker"))
+            .envs(self.environment.iter().cloned());
+        command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().expect("cloned"))
+            .stderr(log);
         self.child = Some(command.spawn().expect("the program was built for this test"));
         let serves = async || {
-            let ended = self.child.as_mut().expect("just started").try_wait().expect("a child process");
+            let ended = self
+                .child
+                .as_mut()
+                .expect("just started")
+                .try_wait()
+                .expect("a child process");
             assert!(ended.is_none(), "it ended with {ended:?}:\n{}", self.log());
             // An old connection may be in backoff.
             self.reconnect();
             self.list(&[]).await.is_ok()
         };
-        wait::until_async("the snapshotter", serves).await.unwrap_or_else(|error| panic!("{error}:\n{}", self.log()));
+        wait::until_async("the snapshotter", serves)
+            .await
+            .unwrap_or_else(|error| panic!("{error}:\n{}", self.log()));
     }
 
     /// Waits until the snapshotter and its nydusd daemons have no background work.
     pub(crate) async fn settle(&self) {
         let root = self.root();
         let settled = tokio::task::spawn_blocking(move || jobs::settle(|| jobs::of_snapshotter(&root))).await;
-        settled.expect("no panic").unwrap_or_else(|error| panic!("{error:#}:\n{}", self.log()));
+        settled
+            .expect("no panic")
+            .unwrap_or_else(|error| panic!("{error:#}:\n{}", self.log()));
     }
 
     pub(crate) async fn wait_for_log(&self, text: &str) {
@@ -153,8 +204,9 @@ impl Fixture {
     pub(crate) async fn stop(&mut self) {
         let mut child = self.child.take().expect("it runs");
         signal(i32::try_from(child.id()).expect("small"), Signal::SIGTERM);
-        let status =
-            wait::until_async("its end", async || child.try_wait().expect("a child process")).await.expect("in time");
+        let status = wait::until_async("its end", async || child.try_wait().expect("a child process"))
+            .await
+            .expect("in time");
         assert!(status.success(), "it ended with {status}:\n{}", self.log());
     }
 
@@ -164,17 +216,27 @@ impl Fixture {
         parent: &str,
         labels: HashMap<String, String>,
     ) -> Result<Vec<Mount>, Status> {
-        let request = PrepareSnapshotRequest { labels, ..request(key, parent) };
+        let request = PrepareSnapshotRequest {
+            labels,
+            ..request(key, parent)
+        };
         Ok(self.client.prepare(request).await?.into_inner().mounts)
     }
 
     pub(crate) async fn view(&mut self, key: &str, parent: &str) -> Result<Vec<Mount>, Status> {
-        let request = ViewSnapshotRequest { key: key.into(), parent: parent.into(), ..Default::default() };
+        let request = ViewSnapshotRequest {
+            key: key.into(),
+            parent: parent.into(),
+            ..Default::default()
+        };
         Ok(self.client.view(request).await?.into_inner().mounts)
     }
 
     pub(crate) async fn mounts(&mut self, key: &str) -> Result<Vec<Mount>, Status> {
-        let request = MountsRequest { snapshotter: String::new(), key: key.into() };
+        let request = MountsRequest {
+            snapshotter: String::new(),
+            key: key.into(),
+        };
         Ok(self.client.mounts(request).await?.into_inner().mounts)
     }
 
@@ -184,22 +246,43 @@ impl Fixture {
         key: &str,
         labels: HashMap<String, String>,
     ) -> Result<(), Status> {
-        let request = CommitSnapshotRequest { snapshotter: String::new(), name: name.into(), key: key.into(), labels };
+        let request = CommitSnapshotRequest {
+            snapshotter: String::new(),
+            name: name.into(),
+            key: key.into(),
+            labels,
+        };
         self.client.commit(request).await.map(drop)
     }
 
     pub(crate) async fn remove(&mut self, key: &str) -> Result<(), Status> {
-        self.client.remove(RemoveSnapshotRequest { snapshotter: String::new(), key: key.into() }).await.map(drop)
+        self.client
+            .remove(RemoveSnapshotRequest {
+                snapshotter: String::new(),
+                key: key.into(),
+            })
+            .await
+            .map(drop)
     }
 
     pub(crate) async fn stat(&mut self, key: &str) -> Result<Info, Status> {
-        let answer = self.client.stat(StatSnapshotRequest { snapshotter: String::new(), key: key.into() }).await?;
+        let answer = self
+            .client
+            .stat(StatSnapshotRequest {
+                snapshotter: String::new(),
+                key: key.into(),
+            })
+            .await?;
         Ok(answer.into_inner().info.expect("the response has the info"))
     }
 
     pub(crate) async fn update(&mut self, info: Info, fields: &[&str]) -> Result<Info, Status> {
         let paths = fields.iter().map(|field| (*field).to_owned()).collect();
-        let mut request = UpdateSnapshotRequest { snapshotter: String::new(), info: Some(info), update_mask: None };
+        let mut request = UpdateSnapshotRequest {
+            snapshotter: String::new(),
+            info: Some(info),
+            update_mask: None,
+        };
         let mut mask = request.update_mask.take().unwrap_or_default();
         mask.paths = paths;
         request.update_mask = Some(mask);
@@ -208,17 +291,35 @@ impl Fixture {
     }
 
     pub(crate) async fn usage(&mut self, key: &str) -> Result<UsageResponse, Status> {
-        Ok(self.client.usage(UsageRequest { snapshotter: String::new(), key: key.into() }).await?.into_inner())
+        Ok(self
+            .client
+            .usage(UsageRequest {
+                snapshotter: String::new(),
+                key: key.into(),
+            })
+            .await?
+            .into_inner())
     }
 
     pub(crate) async fn cleanup(&mut self) -> Result<(), Status> {
-        self.client.cleanup(CleanupRequest { snapshotter: String::new() }).await.map(drop)
+        self.client
+            .cleanup(CleanupRequest {
+                snapshotter: String::new(),
+            })
+            .await
+            .map(drop)
     }
 
     pub(crate) async fn list(&mut self, filters: &[&str]) -> Result<Vec<Info>, Status> {
         let filters = filters.iter().map(|filter| (*filter).to_owned()).collect();
-        let mut stream =
-            self.client.list(ListSnapshotsRequest { snapshotter: String::new(), filters }).await?.into_inner();
+        let mut stream = self
+            .client
+            .list(ListSnapshotsRequest {
+                snapshotter: String::new(),
+                filters,
+            })
+            .await?
+            .into_inner();
         let mut all = Vec::new();
         while let Some(part) = stream.message().await? {
             all.extend(part.info);
@@ -229,8 +330,9 @@ impl Fixture {
     /// Returns the names of the snapshot directories.
     pub(crate) fn directories(&self) -> Vec<String> {
         let entries = std::fs::read_dir(self.root().join("snapshots")).expect("it is there");
-        let mut names: Vec<String> =
-            entries.map(|entry| entry.expect("read").file_name().into_string().expect("text")).collect();
+        let mut names: Vec<String> = entries
+            .map(|entry| entry.expect("read").file_name().into_string().expect("text"))
+            .collect();
         names.sort();
         names
     }
@@ -243,7 +345,9 @@ impl Fixture {
             let read = |name| std::fs::read(entry.path().join(name)).unwrap_or_default();
             read("comm") == b"nydus-holder\n" && String::from_utf8_lossy(&read("environ")).contains(&root)
         });
-        holders.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+        holders
+            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+            .collect()
     }
 
     /// Returns the nydusd processes of this root.
@@ -278,7 +382,11 @@ impl Drop for Fixture {
             let logs = self.root().join("logs");
             for entry in std::fs::read_dir(logs).into_iter().flatten().flatten() {
                 let path = entry.path().join("nydusd.log");
-                println!("{}:\n{}", path.display(), std::fs::read_to_string(&path).unwrap_or_default());
+                println!(
+                    "{}:\n{}",
+                    path.display(),
+                    std::fs::read_to_string(&path).unwrap_or_default()
+                );
             }
         }
     }
@@ -287,8 +395,10 @@ impl Drop for Fixture {
 /// Connects at the first call.
 fn connect(socket: &Path) -> SnapshotsClient<Channel> {
     let socket = socket.to_path_buf();
-    let channel = Endpoint::from_static("http://socket")
-        .connect_with_connector_lazy(tower::service_fn(move |_: Uri| tokio::net::UnixStream::connect(socket.clone())));
+    let channel =
+        Endpoint::from_static("http://socket").connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
+            tokio::net::UnixStream::connect(socket.clone())
+        }));
     SnapshotsClient::new(channel)
 }
 
@@ -317,15 +427,36 @@ impl Drop for Mounted {
 
 /// Mounts the result of a call, as containerd does.
 pub(crate) fn mounted(mounts: &[Mount]) -> Mounted {
-    let [one] = mounts else { panic!("one mount is expected: {mounts:?}") };
-    let at = Mounted(tempfile::Builder::new().prefix("snap-mnt-").tempdir().expect("a directory"));
+    let [one] = mounts else {
+        panic!("one mount is expected: {mounts:?}")
+    };
+    let at = Mounted(
+        tempfile::Builder::new()
+            .prefix("snap-mnt-")
+            .tempdir()
+            .expect("a directory"),
+    );
     let bind = one.r#type == "bind";
-    let data: Vec<&str> =
-        one.options.iter().map(String::as_str).filter(|option| !matches!(*option, "rw" | "ro" | "rbind")).collect();
-    let flags = if bind { MsFlags::MS_BIND | MsFlags::MS_REC } else { MsFlags::empty() };
+    let data: Vec<&str> = one
+        .options
+        .iter()
+        .map(String::as_str)
+        .filter(|option| !matches!(*option, "rw" | "ro" | "rbind"))
+        .collect();
+    let flags = if bind {
+        MsFlags::MS_BIND | MsFlags::MS_REC
+    } else {
+        MsFlags::empty()
+    };
     let data = data.join(",");
-    mount(Some(one.source.as_str()), at.path(), Some(one.r#type.as_str()), flags, Some(data.as_str()))
-        .unwrap_or_else(|error| panic!("{one:?}: {error}"));
+    mount(
+        Some(one.source.as_str()),
+        at.path(),
+        Some(one.r#type.as_str()),
+        flags,
+        Some(data.as_str()),
+    )
+    .unwrap_or_else(|error| panic!("{one:?}: {error}"));
     if bind && one.options.iter().any(|option| option == "ro") {
         let again = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
         mount(None::<&str>, at.path(), None::<&str>, again, None::<&str>).expect("made read-only");

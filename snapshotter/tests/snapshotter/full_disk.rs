@@ -27,8 +27,11 @@ struct Filler {
 
 impl Filler {
     fn start(root: &Path) -> Self {
-        let (directory, stop, rounds) =
-            (root.join("filler"), Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
+        let (directory, stop, rounds) = (
+            root.join("filler"),
+            Arc::<AtomicBool>::default(),
+            Arc::<AtomicU64>::default(),
+        );
         fs::create_dir(&directory).expect("made");
         let mut file = File::create(directory.join("blocks")).expect("made");
         let (at, stopped, round) = (directory.clone(), stop.clone(), rounds.clone());
@@ -48,7 +51,12 @@ impl Filler {
                 std::thread::sleep(Duration::from_millis(1));
             }
         });
-        Self { directory, stop, rounds, thread: Some(thread) }
+        Self {
+            directory,
+            stop,
+            rounds,
+            thread: Some(thread),
+        }
     }
 
     async fn wait_until_full(&self) {
@@ -69,7 +77,9 @@ impl Drop for Filler {
 
 #[tokio::test]
 async fn removals_succeed_while_disk_stays_full() {
-    let Some(nydusd) = fixture::nydusd().filter(|_| needs::met(&[Need::Program("mkfs.ext4")])) else { return };
+    let Some(nydusd) = fixture::nydusd().filter(|_| needs::met(&[Need::Program("mkfs.ext4")])) else {
+        return;
+    };
     let golden = Golden::unpack();
     let mut fixture = Fixture::unstarted(&nydusd, &golden.template(), &[]);
     let root = fixture.root();
@@ -80,8 +90,12 @@ async fn removals_succeed_while_disk_stays_full() {
         let image = pull(&mut fixture, &golden, "one").await;
         let keys: Vec<String> = (0..containers).map(|number| format!("c{number}")).collect();
         for key in &keys {
-            let at =
-                mounted(&fixture.prepare(key, &image, labels(&[("l", &"x".repeat(3000))])).await.expect("prepared"));
+            let at = mounted(
+                &fixture
+                    .prepare(key, &image, labels(&[("l", &"x".repeat(3000))]))
+                    .await
+                    .expect("prepared"),
+            );
             fs::write(at.path().join("new"), [1; 10_000]).expect("written");
         }
         golden.compare(mounted(&fixture.mounts("c0").await.expect("mounts")).path());
@@ -105,19 +119,29 @@ async fn removals_succeed_while_disk_stays_full() {
             fixture.start().await;
         }
 
-        for key in keys.iter().rev().map(String::as_str).chain([&image, "sha256:chain1", "sha256:chain0"]) {
+        for key in keys
+            .iter()
+            .rev()
+            .map(String::as_str)
+            .chain([&image, "sha256:chain1", "sha256:chain0"])
+        {
             fixture.remove(key).await.expect("removed");
         }
         fixture.cleanup().await.expect("cleaned up");
         assert_eq!(fixture.directories(), Vec::<String>::new());
         wait::until_async("the blobs are deleted", async || {
-            let mut names = fs::read_dir(root.join("cache")).expect("there").flatten().map(|file| file.file_name());
+            let mut names = fs::read_dir(root.join("cache"))
+                .expect("there")
+                .flatten()
+                .map(|file| file.file_name());
             !names.any(|name| LAYERS.iter().any(|blob| name.to_string_lossy().starts_with(blob)))
         })
         .await
         .expect("in time");
         drop(filler);
-        wait::until_async("the socket is back", async || root.join("socket/own.sock").exists()).await.expect("in time");
+        wait::until_async("the socket is back", async || root.join("socket/own.sock").exists())
+            .await
+            .expect("in time");
     }
 }
 
@@ -130,7 +154,9 @@ async fn removal_needs_no_rename() {
     fixture.prepare("c", "", none()).await.expect("prepared");
     let _full = FaultInjection::attach(fixture.pid(), "/^rename", "error=ENOSPC");
     fixture.remove("c").await.expect("removed");
-    wait::until_async("it is deleted", async || fixture.directories().is_empty()).await.expect("in time");
+    wait::until_async("it is deleted", async || fixture.directories().is_empty())
+        .await
+        .expect("in time");
     // As after a kill between the record's removal and that of the files.
     fs::create_dir_all(fixture.root().join("snapshots/1/fs")).expect("made");
     fixture.cleanup().await.expect("cleaned up");
@@ -163,7 +189,10 @@ async fn removals_succeed_when_no_write_does() {
         fixture.kill();
         fixture.start().await;
         // containerd's next collection removes the records that came back.
-        assert_eq!(fixture.list(&[]).await.expect("listed").len(), if killed { 2 } else { 0 });
+        assert_eq!(
+            fixture.list(&[]).await.expect("listed").len(),
+            if killed { 2 } else { 0 }
+        );
         for key in ["c", "layer"].into_iter().filter(|_| killed) {
             fixture.remove(key).await.expect("removed");
         }

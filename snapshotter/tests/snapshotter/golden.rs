@@ -61,10 +61,15 @@ impl Golden {
         for line in manifest.lines() {
             let expected: serde_json::Value = serde_json::from_str(line).expect("JSON");
             let hex = expected["path_hex"].as_str().expect("text");
-            let bytes: Vec<u8> =
-                (0..hex.len() / 2).map(|i| u8::from_str_radix(&hex[2 * i..2 * i + 2], 16).expect("hex")).collect();
-            let path = at.join(Path::new(<std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(&bytes)));
-            let found = path.symlink_metadata().unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+            let bytes: Vec<u8> = (0..hex.len() / 2)
+                .map(|i| u8::from_str_radix(&hex[2 * i..2 * i + 2], 16).expect("hex"))
+                .collect();
+            let path = at.join(Path::new(
+                <std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(&bytes),
+            ));
+            let found = path
+                .symlink_metadata()
+                .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
             let mode = u32::from_str_radix(expected["mode"].as_str().expect("text"), 8).expect("octal");
             assert_eq!(found.mode() & 0o7777, mode & 0o7777, "{}", path.display());
             if let Some(sum) = expected["sha256"].as_str().filter(|_| found.is_file()) {
@@ -108,12 +113,19 @@ pub(crate) async fn unpack_as(
         ]);
         layer_labels.extend(labels(extra));
         assert_eq!(
-            code(fixture.prepare(&format!("{namespace}/x{number}"), &parent, layer_labels).await),
+            code(
+                fixture
+                    .prepare(&format!("{namespace}/x{number}"), &parent, layer_labels)
+                    .await
+            ),
             Code::AlreadyExists
         );
         parent = target;
     }
-    let mut boot = labels(&[(TARGET, "sha256:top"), ("containerd.io/snapshot/nydus-bootstrap", "true")]);
+    let mut boot = labels(&[
+        (TARGET, "sha256:top"),
+        ("containerd.io/snapshot/nydus-bootstrap", "true"),
+    ]);
     boot.extend(labels(extra));
     let key = format!("{namespace}/extract");
     let mounts = fixture.prepare(&key, &parent, boot.clone()).await.expect("prepared");

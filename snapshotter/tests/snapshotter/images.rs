@@ -14,7 +14,9 @@ use tonic::Code;
 
 #[tokio::test]
 async fn container_reads_image_and_writes_upper() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let image = pull(&mut fixture, &golden, "one").await;
     let rafs = fixture.root().join("mnt/3");
     wait::until_async("a pulled image is mounted before a container asks for it", async || {
@@ -24,7 +26,10 @@ async fn container_reads_image_and_writes_upper() {
     .expect("in time");
     assert_eq!(fixture.nydusds().len(), 1);
     let mounts = fixture.prepare("c", &image, none()).await.expect("prepared");
-    assert!(mounts[0].options.contains(&format!("lowerdir={}", rafs.display())), "{mounts:?}");
+    assert!(
+        mounts[0].options.contains(&format!("lowerdir={}", rafs.display())),
+        "{mounts:?}"
+    );
     let at = mounted(&mounts);
     golden.compare(at.path());
     fs::write(at.path().join("new"), "x").expect("a container may write");
@@ -51,13 +56,20 @@ async fn container_reads_image_and_writes_upper() {
 
 #[tokio::test]
 async fn concurrent_containers_share_daemon() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let one = pull(&mut fixture, &golden, "one").await;
     let two = pull(&mut fixture, &golden, "two").await;
     let calls = (0..12).map(|number| {
         let mut client = fixture.client.clone();
         let parent = if number % 2 == 0 { one.clone() } else { two.clone() };
-        async move { client.prepare(request(&format!("c{number}"), &parent)).await.expect("prepared") }
+        async move {
+            client
+                .prepare(request(&format!("c{number}"), &parent))
+                .await
+                .expect("prepared")
+        }
     });
     futures::future::join_all(calls).await;
     assert_eq!(fixture.nydusds().len(), 1);
@@ -68,7 +80,9 @@ async fn concurrent_containers_share_daemon() {
 
 #[tokio::test]
 async fn local_layers_stack_on_image() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let image = pull(&mut fixture, &golden, "one").await;
     for (name, parent) in [("first", image.as_str()), ("second", "first")] {
         let key = format!("{name}-key");
@@ -101,7 +115,9 @@ async fn local_layers_stack_on_image() {
 
 #[tokio::test]
 async fn restart_adopts_running_daemon() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let image = pull(&mut fixture, &golden, "one").await;
     let mounts = fixture.prepare("c", &image, none()).await.expect("prepared");
     let at = mounted(&mounts);
@@ -126,7 +142,9 @@ async fn restart_adopts_running_daemon() {
 
 #[tokio::test]
 async fn dead_daemon_is_replaced() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let image = pull(&mut fixture, &golden, "one").await;
     let old = mounted(&fixture.prepare("c", &image, none()).await.expect("prepared"));
     for round in 0..3 {
@@ -143,7 +161,12 @@ async fn dead_daemon_is_replaced() {
         })
         .await
         .expect("in time");
-        let fresh = mounted(&fixture.prepare(&format!("d{round}"), &image, none()).await.expect("prepared"));
+        let fresh = mounted(
+            &fixture
+                .prepare(&format!("d{round}"), &image, none())
+                .await
+                .expect("prepared"),
+        );
         golden.compare(fresh.path());
     }
     assert_eq!(fixture.nydusds().len(), 1);
@@ -153,7 +176,9 @@ async fn dead_daemon_is_replaced() {
 
 #[tokio::test]
 async fn reboot_remounts_image() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let image = pull(&mut fixture, &golden, "one").await;
     let mounts = fixture.prepare("c", &image, none()).await.expect("prepared");
     fixture.kill();
@@ -168,9 +193,11 @@ async fn reboot_remounts_image() {
     assert!(!unused.exists() && fixture.root().join("config/shared/3/config.json").exists());
     // The image is remounted without a request.
     let rafs = fixture.root().join("mnt/3");
-    wait::until_async("mounting", async || fs::read_dir(&rafs).is_ok_and(|found| found.count() > 0))
-        .await
-        .expect("in time");
+    wait::until_async("mounting", async || {
+        fs::read_dir(&rafs).is_ok_and(|found| found.count() > 0)
+    })
+    .await
+    .expect("in time");
     assert_eq!(fixture.mounts("c").await.expect("mounts"), mounts);
     golden.compare(mounted(&mounts).path());
     assert_eq!(fixture.nydusds().len(), 1);
@@ -178,7 +205,9 @@ async fn reboot_remounts_image() {
 
 #[tokio::test]
 async fn requests_are_served_during_recovery() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let image = pull(&mut fixture, &golden, "one").await;
     fixture.prepare("c", &image, none()).await.expect("prepared");
     fixture.kill();
@@ -197,15 +226,23 @@ async fn requests_are_served_during_recovery() {
     fs::set_permissions(&slow, fs::Permissions::from_mode(0o755)).expect("made executable");
     fixture.use_nydusd(&slow);
     fixture.start().await;
-    fixture.prepare("plain", "", none()).await.expect("an image without nydusd");
-    assert!(!fixture.log().contains("cannot restart nydusd"), "requests waited for nydusd");
+    fixture
+        .prepare("plain", "", none())
+        .await
+        .expect("an image without nydusd");
+    assert!(
+        !fixture.log().contains("cannot restart nydusd"),
+        "requests waited for nydusd"
+    );
     fs::write(may, "").expect("written");
     golden.compare(mounted(&fixture.mounts("c").await.expect("mounts")).path());
 }
 
 #[tokio::test]
 async fn removal_unmounts_and_reclaims_cache() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let image = pull(&mut fixture, &golden, "one").await;
     let other = pull(&mut fixture, &golden, "two").await;
     for (key, parent) in [("c", &image), ("d", &other)] {
@@ -214,16 +251,28 @@ async fn removal_unmounts_and_reclaims_cache() {
     }
     let cached = |fixture: &Fixture| {
         let entries = fs::read_dir(fixture.root().join("cache")).expect("there").flatten();
-        entries.filter(|entry| LAYERS.iter().any(|blob| entry.file_name().to_string_lossy().starts_with(blob))).count()
+        entries
+            .filter(|entry| {
+                LAYERS
+                    .iter()
+                    .any(|blob| entry.file_name().to_string_lossy().starts_with(blob))
+            })
+            .count()
     };
     assert!(cached(&fixture) >= 2);
     let usage = fixture.usage("sha256:chain0").await.expect("measured");
-    assert!(usage.size > 100_000, "a data layer uses what is cached of it: {usage:?}");
+    assert!(
+        usage.size > 100_000,
+        "a data layer uses what is cached of it: {usage:?}"
+    );
     for key in ["c", "one/sha256:top"] {
         fixture.remove(key).await.expect("removed");
     }
     // Upstream's nydusd keeps an empty directory there.
-    assert!(fs::read_dir(fixture.root().join("mnt/3")).map_or(true, |entries| entries.count() == 0), "unmounted");
+    assert!(
+        fs::read_dir(fixture.root().join("mnt/3")).map_or(true, |entries| entries.count() == 0),
+        "unmounted"
+    );
     assert!(!fixture.root().join("config/shared/3").exists());
     assert!(cached(&fixture) >= 2, "the other image uses the same blobs");
     golden.compare(mounted(&fixture.mounts("d").await.expect("mounts")).path());
@@ -237,7 +286,9 @@ async fn removal_unmounts_and_reclaims_cache() {
     fixture.cleanup().await.expect("cleaned up");
     assert!(copy.exists(), "an open blob stays");
     drop(lock);
-    wait::until_async("unused blobs are deleted", async || cached(&fixture) == 0).await.expect("in time");
+    wait::until_async("unused blobs are deleted", async || cached(&fixture) == 0)
+        .await
+        .expect("in time");
     assert_eq!(fixture.directories(), Vec::<String>::new());
     // The image can be pulled again.
     let image = pull(&mut fixture, &golden, "one").await;
@@ -265,7 +316,9 @@ async fn symlinked_root_keeps_daemon_across_restart() {
 
 #[tokio::test]
 async fn dedicated_mode_runs_daemon_per_image() {
-    let Some((mut fixture, golden)) = ready(&["--daemon-mode", "dedicated"]).await else { return };
+    let Some((mut fixture, golden)) = ready(&["--daemon-mode", "dedicated"]).await else {
+        return;
+    };
     let one = pull(&mut fixture, &golden, "one").await;
     let two = pull(&mut fixture, &golden, "two").await;
     for (key, image) in [("c", &one), ("d", &two)] {
@@ -277,28 +330,41 @@ async fn dedicated_mode_runs_daemon_per_image() {
     fixture.start().await;
     assert_eq!(fixture.nydusds(), both);
     signal(both[0], Signal::SIGKILL);
-    wait::until_async("it is replaced", async || fixture.nydusds().len() == 2 && fixture.nydusds() != both)
-        .await
-        .expect("in time");
+    wait::until_async("it is replaced", async || {
+        fixture.nydusds().len() == 2 && fixture.nydusds() != both
+    })
+    .await
+    .expect("in time");
     for key in ["c", "d"] {
         golden.compare(mounted(&fixture.mounts(key).await.expect("mounts")).path());
     }
     for key in ["c", "one/sha256:top"] {
         fixture.remove(key).await.expect("removed");
     }
-    wait::until_async("its daemon ends", async || fixture.nydusds().len() == 1).await.expect("in time");
+    wait::until_async("its daemon ends", async || fixture.nydusds().len() == 1)
+        .await
+        .expect("in time");
     golden.compare(mounted(&fixture.mounts("d").await.expect("mounts")).path());
 }
 
 #[tokio::test]
 async fn broken_image_fails_cleanly() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let image = pull(&mut fixture, &golden, "one").await;
     let boot = fixture.root().join("snapshots/3/fs/image/image.boot");
     fs::write(&boot, "rubbish").expect("written");
-    let error = fixture.prepare("c", &image, none()).await.expect_err("there is nothing to mount");
+    let error = fixture
+        .prepare("c", &image, none())
+        .await
+        .expect_err("there is nothing to mount");
     assert!(error.message().contains("image.boot"), "{error}");
-    assert_eq!(code(fixture.stat("c").await), Code::NotFound, "a failed call leaves no record");
+    assert_eq!(
+        code(fixture.stat("c").await),
+        Code::NotFound,
+        "a failed call leaves no record"
+    );
     fs::copy(golden.image().join("bootstrap"), &boot).expect("copied");
     golden.compare(mounted(&fixture.prepare("c", &image, none()).await.expect("good again")).path());
 }
@@ -320,27 +386,38 @@ async fn plain_snapshots_work_without_daemon() {
 
 #[tokio::test]
 async fn hung_daemon_times_out_and_is_replaced() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let one = pull(&mut fixture, &golden, "one").await;
     fixture.prepare("c", &one, none()).await.expect("prepared");
     let stuck = fixture.nydusds();
     signal(stuck[0], Signal::SIGSTOP);
     let two = pull(&mut fixture, &golden, "two").await;
     assert_eq!(code(fixture.prepare("d", &two, none()).await), Code::Unavailable);
-    fixture.prepare("p", "", none()).await.expect("plain snapshots do not wait for it");
+    fixture
+        .prepare("p", "", none())
+        .await
+        .expect("plain snapshots do not wait for it");
     fixture.kill();
-    // The kernel resumes a stopped process whose parent has exited, and kills it unless it ignores SIGHUP (as under nohup).
+    // The kernel resumes a stopped process whose parent has exited, and kills it unless it ignores SIGHUP (as under
+    // nohup).
     signal(stuck[0], Signal::SIGSTOP);
     fixture.start().await;
     for (key, image) in [("e", &one), ("f", &two)] {
         golden.compare(mounted(&fixture.prepare(key, image, none()).await.expect("prepared")).path());
     }
-    assert!(!fixture.nydusds().contains(&stuck[0]), "a hung daemon is replaced before images are mounted");
+    assert!(
+        !fixture.nydusds().contains(&stuck[0]),
+        "a hung daemon is replaced before images are mounted"
+    );
 }
 
 #[tokio::test]
 async fn removal_after_kill_leaves_no_mount() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     for round in 0..3 {
         let image = pull(&mut fixture, &golden, &format!("r{round}")).await;
         let mut client = fixture.client.clone();
@@ -365,12 +442,16 @@ async fn removal_after_kill_leaves_no_mount() {
 
 #[tokio::test]
 async fn user_namespace_maps_lazy_image() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let image = pull(&mut fixture, &golden, "one").await;
     let plain = mounted(&fixture.prepare("plain", &image, none()).await.expect("prepared"));
     let (users, groups) = ("0:100000:10,10:300000:65526", "0:200000:65536");
-    let map =
-        fixture::labels(&[("containerd.io/snapshot/uidmapping", users), ("containerd.io/snapshot/gidmapping", groups)]);
+    let map = fixture::labels(&[
+        ("containerd.io/snapshot/uidmapping", users),
+        ("containerd.io/snapshot/gidmapping", groups),
+    ]);
     let mounts = fixture.prepare("mapped", &image, map.clone()).await.expect("prepared");
     let mapped = mounted(&mounts);
     // Unmapped IDs become the overflow ID.
@@ -424,9 +505,17 @@ async fn state_is_private_in_shared_root() {
         let image = pull(&mut fixture, &golden, "one").await;
         golden.compare(mounted(&fixture.prepare("c", &image, none()).await.expect("prepared")).path());
 
-        assert_eq!(root.metadata().expect("there").mode() & 0o777, 0o755, "the root may be shared");
+        assert_eq!(
+            root.metadata().expect("there").mode() & 0o777,
+            0o755,
+            "the root may be shared"
+        );
         for name in ["metadata.redb", "mnt", "snapshots", "config", "logs", "cache"] {
-            assert_eq!(root.join(name).metadata().expect(name).mode() & 0o077, 0, "{mode}: {name}");
+            assert_eq!(
+                root.join(name).metadata().expect(name).mode() & 0o077,
+                0,
+                "{mode}: {name}"
+            );
         }
     }
 }

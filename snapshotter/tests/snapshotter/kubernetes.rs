@@ -47,7 +47,10 @@ async fn secrets(
     api.secret.mark_changed();
     let changes = futures::stream::unfold(api.secret, async |mut secret| {
         secret.changed().await.ok()?;
-        let line = format!("{}\n", json!({"type": "MODIFIED", "object": *secret.borrow_and_update()}));
+        let line = format!(
+            "{}\n",
+            json!({"type": "MODIFIED", "object": *secret.borrow_and_update()})
+        );
         Some((Ok::<_, Infallible>(line), secret))
     });
     Body::from_stream(changes.filter(move |_| std::future::ready(is_selected))).into_response()
@@ -75,7 +78,10 @@ async fn rotated_secret_heals_reported_failures() {
     let golden = Golden::unpack();
     let registry = Registry::start(&golden.blobs());
     let (rotate, current) = watch::channel(secret(&registry, 1));
-    let api = Api { secret: current, events: Arc::default() };
+    let api = Api {
+        secret: current,
+        events: Arc::default(),
+    };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let server = format!("http://{}", listener.local_addr().expect("bound"));
     let router = Router::new().route("/api/v1/secrets", get(secrets));
@@ -83,14 +89,19 @@ async fn rotated_secret_heals_reported_failures() {
     tokio::spawn(axum::serve(listener, router.with_state(api.clone())).into_future());
 
     let mut fixture = Fixture::unstarted(&nydusd, &registry.template(), &[]);
-    let (kubeconfig, system) = (fixture.dir.path().join("kubeconfig"), fixture.dir.path().join("system.sock"));
+    let (kubeconfig, system) = (
+        fixture.dir.path().join("kubeconfig"),
+        fixture.dir.path().join("system.sock"),
+    );
     fixture.configure(&format!(
         "[remote.auth]\nenable_kubeconfig_keychain = true\nkubeconfig_path = {kubeconfig:?}\n\
          [kubernetes]\nevents = true\nnode_name = \"n1\"\n[system]\nenable = true\naddress = {system:?}\n"
     ));
     fs::write(&kubeconfig, format!("users: [{TOKEN}")).expect("written");
     fixture.start().await;
-    until("the warning", &fixture, || fixture.log().contains("is not a valid kubeconfig"));
+    until("the warning", &fixture, || {
+        fixture.log().contains("is not a valid kubeconfig")
+    });
     let config = json!({
         "current-context": "c", "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],
         "clusters": [{"name": "c", "cluster": {"server": server}}], "users": [{"name": "u", "user": {"token": TOKEN}}],
@@ -99,23 +110,44 @@ async fn rotated_secret_heals_reported_failures() {
     until("the list", &fixture, || fixture.log().contains("count=1"));
 
     let reference = registry.image();
-    let image = pull_as(&mut fixture, &golden, "one", &[("containerd.io/snapshot/cri.image-ref", &reference)]).await;
+    let image = pull_as(
+        &mut fixture,
+        &golden,
+        "one",
+        &[("containerd.io/snapshot/cri.image-ref", &reference)],
+    )
+    .await;
     let at = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
     let all = files(at.path());
-    assert!(fs::read(&all[0]).is_ok(), "the pull had no credential, but the Secret has one");
+    assert!(
+        fs::read(&all[0]).is_ok(),
+        "the pull had no credential, but the Secret has one"
+    );
 
     registry.rotate(2);
-    let cold = all.get(tokio::task::block_in_place(|| readable(&all))).expect("a read fails").clone();
+    let cold = all
+        .get(tokio::task::block_in_place(|| readable(&all)))
+        .expect("a read fails")
+        .clone();
     let metrics = crate::cache::metrics(&system).await;
     assert!(
-        metrics.get(&format!("nydusd_failed_reads_total{{image=\"{reference}\",cause=\"denied\"}}")).is_some(),
+        metrics
+            .get(&format!(
+                "nydusd_failed_reads_total{{image=\"{reference}\",cause=\"denied\"}}"
+            ))
+            .is_some(),
         "{metrics:?}"
     );
     until("the Event", &fixture, || !lock(&api.events).is_empty());
     let event = lock(&api.events)[0].clone();
-    assert_eq!((&event["reason"], &event["involvedObject"]["name"]), (&json!("ImageReadFailed"), &json!("n1")));
+    assert_eq!(
+        (&event["reason"], &event["involvedObject"]["name"]),
+        (&json!("ImageReadFailed"), &json!("n1"))
+    );
     assert!(
-        event["message"].as_str().is_some_and(|it| it.contains(&reference) && it.contains("denied access")),
+        event["message"]
+            .as_str()
+            .is_some_and(|it| it.contains(&reference) && it.contains("denied access")),
         "{event}"
     );
 
@@ -124,6 +156,9 @@ async fn rotated_secret_heals_reported_failures() {
     let whole = at.path().to_path_buf();
     blocking(move || golden.compare(&whole)).await;
     for secret in [password(1), password(2), TOKEN.to_owned()] {
-        assert!(!fixture.log().contains(&secret) && !event.to_string().contains(&secret), "a secret has leaked");
+        assert!(
+            !fixture.log().contains(&secret) && !event.to_string().contains(&secret),
+            "a secret has leaked"
+        );
     }
 }

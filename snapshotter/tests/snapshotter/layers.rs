@@ -6,7 +6,19 @@ use nydus_test_support::layers::assert_layers;
 
 /// The lowest first. The modules of one layer do not import each other.
 const LAYERS: &[&[&str]] = &[
-    &["cli", "containerd", "jobs", "kubernetes", "labels", "names", "notify", "processes", "status", "turns", "usage"],
+    &[
+        "cli",
+        "containerd",
+        "jobs",
+        "kubernetes",
+        "labels",
+        "names",
+        "notify",
+        "processes",
+        "status",
+        "turns",
+        "usage",
+    ],
     &["blocking", "layout", "meta"],
     &["auth", "hosts"],
     &["repositories"],

@@ -38,7 +38,9 @@ fn code<T>(answer: Result<T, Status>) -> Code {
 
 #[tokio::test]
 async fn nerdctl_session_replays() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let mut step = String::new();
     let mut seen = 0;
     for line in CALLS.lines() {
@@ -48,9 +50,15 @@ async fn nerdctl_session_replays() {
                     step = next;
                     continue;
                 }
-                Line::Call { call, key, parent, name, labels, filters, answer } => {
-                    (call, key, parent, name, labels, filters, answer)
-                }
+                Line::Call {
+                    call,
+                    key,
+                    parent,
+                    name,
+                    labels,
+                    filters,
+                    answer,
+                } => (call, key, parent, name, labels, filters, answer),
             };
         let bootstrap = labels.contains_key("containerd.io/snapshot/nydus-bootstrap");
         let got = match call.as_str() {
@@ -85,7 +93,10 @@ async fn nerdctl_session_replays() {
                 let filters: Vec<&str> = filters.iter().map(String::as_str).collect();
                 let found = fixture.list(&filters).await.expect("listed");
                 // After `AlreadyExists` containerd takes the first match, and fails the pull without one.
-                assert!(filters.is_empty() || found.len() == 1, "{step}: {filters:?} finds {found:?}");
+                assert!(
+                    filters.is_empty() || found.len() == 1,
+                    "{step}: {filters:?} finds {found:?}"
+                );
                 Code::Ok
             }
             other => panic!("{step}: {other} is not replayed"),

@@ -23,17 +23,29 @@ struct Node {
 impl Node {
     async fn start() -> Option<Self> {
         let (mut fixture, registry, golden) = Self::empty().await?;
-        let image =
-            pull_as(&mut fixture, &golden, "one", &[("containerd.io/snapshot/cri.image-ref", &registry.image())]).await;
+        let image = pull_as(
+            &mut fixture,
+            &golden,
+            "one",
+            &[("containerd.io/snapshot/cri.image-ref", &registry.image())],
+        )
+        .await;
         let root = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
-        Some(Self { root, fixture, registry, _golden: golden })
+        Some(Self {
+            root,
+            fixture,
+            registry,
+            _golden: golden,
+        })
     }
 
     async fn empty() -> Option<(Fixture, Registry, Golden)> {
         let nydusd = fixture::nydusd()?;
         let golden = Golden::unpack();
         let registry = Registry::start(&golden.blobs());
-        let template = registry.template().replace("\"read_deadline\":20", "\"read_deadline\":60");
+        let template = registry
+            .template()
+            .replace("\"read_deadline\":20", "\"read_deadline\":60");
         let mut fixture = Fixture::unstarted(&nydusd, &template, &[]);
         let config = fixture.dir.path().join("providers.json");
         fixture.configure(&format!(
@@ -62,7 +74,10 @@ impl Node {
             ("containerd.io/snapshot/pullusername", "puller"),
             ("containerd.io/snapshot/pullsecret", &secret),
         ];
-        self.fixture.prepare(&format!("{number}/extract"), "", labels(&pulled)).await.expect("prepared");
+        self.fixture
+            .prepare(&format!("{number}/extract"), "", labels(&pulled))
+            .await
+            .expect("prepared");
     }
 
     /// Reads past the page cache, so that the kernel does not repeat a failed read.
@@ -70,8 +85,11 @@ impl Node {
         let all = files(self.root.path());
         blocking(move || {
             for path in all {
-                let mut file =
-                    fs::File::options().read(true).custom_flags(nix::libc::O_DIRECT).open(path).expect("opened");
+                let mut file = fs::File::options()
+                    .read(true)
+                    .custom_flags(nix::libc::O_DIRECT)
+                    .open(path)
+                    .expect("opened");
                 file.read_exact(&mut [0]).expect("read");
             }
         })
@@ -93,7 +111,11 @@ fn provide(fixture: &Fixture, registry: &Registry, script: &str) {
             "apiVersion": "credentialprovider.kubelet.k8s.io/v1",
         })
     });
-    fs::write(fixture.dir.path().join("providers.json"), json!({"providers": providers}).to_string()).expect("written");
+    fs::write(
+        fixture.dir.path().join("providers.json"),
+        json!({"providers": providers}).to_string(),
+    )
+    .expect("written");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -136,7 +158,10 @@ async fn helper_that_fails_or_lags_is_asked_again() {
     let dir = node.fixture.dir.path();
     let helper = dir.join("docker-credential-cloud");
     let response = json!({"Username": "puller", "Secret": "%s"});
-    let script = format!("#!/bin/sh\ncd {dir:?}; new=$({}) && printf '{response}' $new", recovering("exit 1"));
+    let script = format!(
+        "#!/bin/sh\ncd {dir:?}; new=$({}) && printf '{response}' $new",
+        recovering("exit 1")
+    );
     fs::write(&helper, script).expect("written");
     fs::set_permissions(&helper, fs::Permissions::from_mode(0o755)).expect("set");
     fs::create_dir_all(dir.join("docker")).expect("made");
@@ -180,7 +205,10 @@ async fn abandoned_request_uses_up_no_credential() {
     let client =
         nydusd::api::Client::new(node.fixture.root().join("socket/own.sock")).with_timeout(Duration::from_secs(1));
     let path = "/api/v1/daemons/shared/backend?mountpoint=/3";
-    client.raw(axum::http::Method::GET, path, Default::default()).await.expect_err("it is late");
+    client
+        .raw(axum::http::Method::GET, path, Default::default())
+        .await
+        .expect_err("it is late");
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(node.renewals(), 0);
     node.read_all().await;
@@ -204,7 +232,9 @@ async fn stale_pull_secrets_do_not_fail_a_read_while_the_provider_lags() {
         node.pull_with(number).await;
     }
     let [old, new] = [1, 2].map(password);
-    node.rotate(&format!("echo >>runs; [ $(wc -l <runs) -gt 12 ] && echo {new} || echo {old}"));
+    node.rotate(&format!(
+        "echo >>runs; [ $(wc -l <runs) -gt 12 ] && echo {new} || echo {old}"
+    ));
     node.read_all().await;
     assert!(node.renewals() > 10);
 }

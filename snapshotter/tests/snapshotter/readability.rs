@@ -16,10 +16,21 @@ async fn pull(fixture: &mut Fixture, golden: &Golden, host: &str) -> Option<Stri
     let probes = |fixture: &Fixture| fixture.log().matches("blobs probed").count();
     let before = probes(fixture);
     let image = format!("{host}/app:1");
-    let (key, labels) = unpack_as(fixture, golden, "one", &[("containerd.io/snapshot/cri.image-ref", &image)]).await;
-    wait::until_async("the probe", async || probes(fixture) > before).await.expect("ended");
+    let (key, labels) = unpack_as(
+        fixture,
+        golden,
+        "one",
+        &[("containerd.io/snapshot/cri.image-ref", &image)],
+    )
+    .await;
+    wait::until_async("the probe", async || probes(fixture) > before)
+        .await
+        .expect("ended");
     let refusal = fixture.commit("top", &key, labels).await.err();
-    fixture.remove(if refusal.is_some() { &key } else { "top" }).await.expect("removed");
+    fixture
+        .remove(if refusal.is_some() { &key } else { "top" })
+        .await
+        .expect("removed");
     refusal.map(|status| status.message().to_owned())
 }
 
@@ -46,8 +57,13 @@ async fn pull_fails_only_if_every_source_has_definitely_failed() {
     assert!(refusal.contains(&format!("has no blob {}", LAYERS[0])), "{refusal}");
     registry.ask_for_password();
     registry.only(ANY, "Basic dTpw");
-    let refusal = pull(fixture, &golden, &host).await.expect("only containerd has the password");
-    assert!(refusal.contains("401") && refusal.contains("shoal-node install --kubelet"), "{refusal}");
+    let refusal = pull(fixture, &golden, &host)
+        .await
+        .expect("only containerd has the password");
+    assert!(
+        refusal.contains("401") && refusal.contains("shoal-node install --kubelet"),
+        "{refusal}"
+    );
     registry.stop();
     let refusal = pull(fixture, &golden, &host).await.expect("only containerd reaches it");
     assert!(refusal.contains("DNS"), "{refusal}");
@@ -67,9 +83,13 @@ async fn pull_fails_only_if_every_source_has_definitely_failed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn fast_pull_waits_to_be_refused_with_the_fix() {
     let Some(nydusd) = fixture::nydusd() else { return };
-    let Some(authority) = Authority::temporary() else { return };
+    let Some(authority) = Authority::temporary() else {
+        return;
+    };
     let golden = Golden::unpack();
-    let (_server, only_cbc) = authority.openssl_server("-tls1_2 -cipher ECDHE-ECDSA-AES128-SHA").expect("started");
+    let (_server, only_cbc) = authority
+        .openssl_server("-tls1_2 -cipher ECDHE-ECDSA-AES128-SHA")
+        .expect("started");
     let [gateway, behind, mirror] = [(); 3].map(|()| MockRegistry::with_files("app", &golden.blobs()).expect("read"));
     gateway.set(Mode::Redirect(behind.url()));
     behind.ask_for_password();
@@ -96,7 +116,12 @@ async fn fast_pull_waits_to_be_refused_with_the_fix() {
         let refusal = outcome.expect_err("nydusd cannot read it");
         assert!(refusal.message().contains(fix), "{refusal}");
     }
-    assert!(behind.requests().iter().all(|request| request.header("authorization").is_empty()));
+    assert!(
+        behind
+            .requests()
+            .iter()
+            .all(|request| request.header("authorization").is_empty())
+    );
 }
 
 async fn after_a_pull(nydusd: &Path, golden: &Golden) -> (Fixture, MockRegistry) {
@@ -119,7 +144,10 @@ async fn fast_pull_from_a_repository_that_was_read_waits_briefly() {
     let pulled = [("containerd.io/snapshot/cri.image-ref", image.as_str())];
     registry.set(Mode::Stall);
     let (key, labels) = unpack_as(fixture, &golden, "one", &pulled).await;
-    fixture.commit("slow", &key, labels).await.expect("silence refuses nothing");
+    fixture
+        .commit("slow", &key, labels)
+        .await
+        .expect("silence refuses nothing");
 
     let (key, labels) = unpack_as(fixture, &golden, "one", &pulled).await;
     let deny_late = async {
@@ -141,9 +169,14 @@ async fn refusal_that_comes_too_late_fails_the_next_pull() {
     let pulled = [("containerd.io/snapshot/cri.image-ref", image.as_str())];
     registry.set(Mode::Stall);
     let (key, labels) = unpack_as(fixture, &golden, "one", &pulled).await;
-    fixture.commit("slow", &key, labels).await.expect("silence refuses nothing");
+    fixture
+        .commit("slow", &key, labels)
+        .await
+        .expect("silence refuses nothing");
     registry.set(Mode::Status(403));
-    wait::until_async("the warning", async || fixture.log().contains("was just pulled")).await.expect("logged");
+    wait::until_async("the warning", async || fixture.log().contains("was just pulled"))
+        .await
+        .expect("logged");
 
     registry.set(Mode::Stall);
     let deny_late = async {

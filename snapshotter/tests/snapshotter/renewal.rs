@@ -32,7 +32,8 @@ impl Registry {
 
     /// Makes this password the current one, and revokes the token of the last.
     pub(crate) fn rotate(&self, number: usize) {
-        self.0.issue_token(&format!("token-{number}"), Some(&format!("Basic {}", auth(number))));
+        self.0
+            .issue_token(&format!("token-{number}"), Some(&format!("Basic {}", auth(number))));
         self.0.only(ANY, &format!("Bearer token-{number}"));
     }
 
@@ -93,7 +94,9 @@ async fn ready(flags: &[&str]) -> Option<(Fixture, Golden, Registry)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dedicated_daemon_renews_credential() {
-    let Some((mut fixture, golden, registry)) = ready(&["--daemon-mode", "dedicated"]).await else { return };
+    let Some((mut fixture, golden, registry)) = ready(&["--daemon-mode", "dedicated"]).await else {
+        return;
+    };
     let reference = registry.image();
     let named = [("containerd.io/snapshot/cri.image-ref", reference.as_str())];
     let image = pull_as(&mut fixture, &golden, "one", &named).await;
@@ -106,7 +109,9 @@ async fn dedicated_daemon_renews_credential() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mount_outlives_its_credential() {
-    let Some((mut fixture, golden, registry)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden, registry)) = ready(&[]).await else {
+        return;
+    };
     let docker = fixture.dir.path().join("docker");
     let reference = registry.image();
     let named = [("containerd.io/snapshot/cri.image-ref", reference.as_str())];
@@ -121,13 +126,23 @@ async fn mount_outlives_its_credential() {
     let started = Instant::now();
     let before = blocking(move || readable(&waiting)).await;
     assert!(before < all.len(), "everything was read with a revoked credential");
-    assert!(started.elapsed() < Duration::from_secs(30), "a rejection is reported before the deadline");
-    assert!(fixture.log().contains("log in again"), "the log names no fix:\n{}", fixture.log());
+    assert!(
+        started.elapsed() < Duration::from_secs(30),
+        "a rejection is reported before the deadline"
+    );
+    assert!(
+        fixture.log().contains("log in again"),
+        "the log names no fix:\n{}",
+        fixture.log()
+    );
 
     // Replaced in Docker's configuration: reads on the same mount succeed.
     fs::write(docker.join("config.json"), registry.docker_config(2)).expect("written");
     let (cold, rest) = (all[before].clone(), all[before..].to_vec());
-    assert!(blocking(move || fs::read(cold).is_ok()).await, "the current credential is not used");
+    assert!(
+        blocking(move || fs::read(cold).is_ok()).await,
+        "the current credential is not used"
+    );
     let config = fixture.root().join("config/shared/3/config.json");
     assert!(
         fs::read_to_string(&config).expect("read").contains(&auth(2)),
@@ -147,14 +162,24 @@ async fn mount_outlives_its_credential() {
         ("containerd.io/snapshot/pullusername", "puller"),
         ("containerd.io/snapshot/pullsecret", &secret),
     ];
-    fixture.prepare("two/extract", "", labels(&pulled)).await.expect("prepared");
+    fixture
+        .prepare("two/extract", "", labels(&pulled))
+        .await
+        .expect("prepared");
     let whole = at.path().to_path_buf();
     blocking(move || golden.compare(&whole)).await;
 
     let own = fixture.root().join("socket/own.sock");
-    assert_eq!(own.metadata().expect("bound").permissions().mode() & 0o077, 0, "only root may ask for credentials");
+    assert_eq!(
+        own.metadata().expect("bound").permissions().mode() & 0o077,
+        0,
+        "only root may ask for credentials"
+    );
     let daemon = fs::read_to_string(fixture.root().join("logs/shared/nydusd.log")).expect("read");
     for secret in (1..=3).flat_map(|number| [password(number), auth(number), format!("token-{number}")]) {
-        assert!(!fixture.log().contains(&secret) && !daemon.contains(&secret), "a secret is in a log");
+        assert!(
+            !fixture.log().contains(&secret) && !daemon.contains(&secret),
+            "a secret is in a log"
+        );
     }
 }

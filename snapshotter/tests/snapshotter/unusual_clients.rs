@@ -65,7 +65,10 @@ async fn random_labels_give_usable_snapshots() {
     }
     let mut fixture = Fixture::plain().await;
     fixture.prepare("base-key", "", labels(&[])).await.expect("prepared");
-    fixture.commit("base", "base-key", labels(&[])).await.expect("committed");
+    fixture
+        .commit("base", "base-key", labels(&[]))
+        .await
+        .expect("committed");
     let mut runner = TestRunner::deterministic();
     let mut met: HashMap<Code, usize> = HashMap::new();
     for round in 0..300 {
@@ -85,7 +88,10 @@ async fn random_labels_give_usable_snapshots() {
                     fs::write(mounted(&mounts).path().join("file"), "x")
                         .unwrap_or_else(|error| panic!("{what}: {error}"));
                 }
-                fixture.commit(&format!("name-{round}"), &key, asked.clone()).await.expect("committed");
+                fixture
+                    .commit(&format!("name-{round}"), &key, asked.clone())
+                    .await
+                    .expect("committed");
                 fixture.usage(&format!("name-{round}")).await.expect("measured");
                 fixture.remove(&format!("name-{round}")).await.expect("removed");
             }
@@ -95,7 +101,10 @@ async fn random_labels_give_usable_snapshots() {
                 let filter = format!("labels.\"containerd.io/snapshot.ref\"=={target:?},parent=={parent:?}");
                 // Go and Rust escape some characters differently, so only targets without those are checked.
                 if target.chars().all(|c| c.is_ascii_graphic() && c != '\'') {
-                    let found = fixture.list(&[&filter]).await.unwrap_or_else(|error| panic!("{filter}: {error}"));
+                    let found = fixture
+                        .list(&[&filter])
+                        .await
+                        .unwrap_or_else(|error| panic!("{filter}: {error}"));
                     assert_eq!(found.len(), 1, "{what}");
                 }
                 for info in fixture.list(&["name!=base"]).await.expect("listed") {
@@ -122,7 +131,10 @@ async fn empty_name_is_rejected() {
     assert_eq!(code(fixture.prepare("", "", labels(&[])).await), Code::InvalidArgument);
     assert_eq!(code(fixture.view("", "").await), Code::InvalidArgument);
     fixture.prepare("key", "", labels(&[])).await.expect("prepared");
-    assert_eq!(code(fixture.commit("", "key", labels(&[])).await), Code::InvalidArgument);
+    assert_eq!(
+        code(fixture.commit("", "key", labels(&[])).await),
+        Code::InvalidArgument
+    );
     assert_eq!(fixture.list(&[]).await.expect("listed").len(), 1);
 }
 
@@ -151,7 +163,9 @@ impl DelayedNydusd {
 
     /// Waits until the wrapper runs.
     async fn wait_for_start(&self) {
-        wait::until_async("the wrapper", async || self.dir.path().join("asked").exists()).await.expect("in time");
+        wait::until_async("the wrapper", async || self.dir.path().join("asked").exists())
+            .await
+            .expect("in time");
     }
 
     fn release(&self) {
@@ -197,21 +211,29 @@ async fn cancelled_prepare_leaves_key_free() {
     for pid in &killed {
         signal(*pid, Signal::SIGKILL);
     }
-    // Until the process is gone, the image counts as mounted and the call returns at once. This uses the snapshotter's own check, because a
-    // command line disappears shortly before its process.
-    wait::until_async("the end of nydusd", async || killed.iter().all(|pid| Process::find(*pid).is_none()))
-        .await
-        .expect("in time");
+    // Until the process is gone, the image counts as mounted and the call returns at once. This uses the snapshotter's
+    // own check, because a command line disappears shortly before its process.
+    wait::until_async("the end of nydusd", async || {
+        killed.iter().all(|pid| Process::find(*pid).is_none())
+    })
+    .await
+    .expect("in time");
     cancel("d", fixture.client.clone()).await;
     delayed.release();
     fixture.wait_for_log("cancelled by the caller").await;
     assert_eq!(code(fixture.stat("d").await), Code::NotFound);
-    assert_eq!(fixture.directories().len(), 4, "two layers, the bootstrap, one container");
+    assert_eq!(
+        fixture.directories().len(),
+        4,
+        "two layers, the bootstrap, one container"
+    );
 }
 
 #[tokio::test]
 async fn concurrent_prepares_create_one_snapshot() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let image = pull(&mut fixture, &golden, "one").await;
     for parent in ["", image.as_str()] {
         let key = format!("same-{}", parent.len());
@@ -221,10 +243,16 @@ async fn concurrent_prepares_create_one_snapshot() {
             async move { client.prepare(request).await.map(drop) }
         });
         let answers = futures::future::join_all(calls).await;
-        let codes: Vec<Code> =
-            answers.into_iter().map(|answer| answer.err().map_or(Code::Ok, |status| status.code())).collect();
+        let codes: Vec<Code> = answers
+            .into_iter()
+            .map(|answer| answer.err().map_or(Code::Ok, |status| status.code()))
+            .collect();
         assert_eq!(codes.iter().filter(|code| **code == Code::Ok).count(), 1, "{codes:?}");
-        assert_eq!(codes.iter().filter(|code| **code == Code::AlreadyExists).count(), 9, "{codes:?}");
+        assert_eq!(
+            codes.iter().filter(|code| **code == Code::AlreadyExists).count(),
+            9,
+            "{codes:?}"
+        );
         fixture.mounts(&key).await.expect("mounts");
     }
     assert_eq!(fixture.directories().len(), 5);
@@ -246,19 +274,27 @@ async fn concurrent_cleanup_keeps_live_snapshots() {
         let key = format!("k{number}");
         let mounts = fixture.prepare(&key, "", labels(&[])).await.expect("prepared");
         fs::write(Path::new(&mounts[0].source).join("file"), &key).expect("its directory is there");
-        fixture.commit(&format!("n{number}"), &key, labels(&[])).await.expect("committed");
+        fixture
+            .commit(&format!("n{number}"), &key, labels(&[]))
+            .await
+            .expect("committed");
         if number % 3 == 0 {
             fixture.remove(&format!("n{number}")).await.expect("removed");
         }
     }
     cleaning.await.expect("no panic");
     fixture.cleanup().await.expect("cleaned up");
-    assert_eq!(fixture.directories().len(), fixture.list(&[]).await.expect("listed").len());
+    assert_eq!(
+        fixture.directories().len(),
+        fixture.list(&[]).await.expect("listed").len()
+    );
 }
 
 #[tokio::test]
 async fn only_mounts_wait_for_hung_daemon() {
-    let Some((mut fixture, golden)) = ready(&[]).await else { return };
+    let Some((mut fixture, golden)) = ready(&[]).await else {
+        return;
+    };
     let image = pull(&mut fixture, &golden, "one").await;
     fixture.prepare("c", &image, labels(&[])).await.expect("prepared");
     let stuck = fixture.nydusds();
@@ -293,7 +329,9 @@ async fn socket_path_authority_is_accepted() {
     const PATH: &[u8] = b"/containerd.services.snapshots.v1.Snapshots/Stat";
     const AUTHORITY: &[u8] = b"run%2Fcontainerd-nydus%2Fs.sock";
     let fixture = Fixture::plain().await;
-    let mut connection = UnixStream::connect(fixture.root().with_file_name("s.sock")).await.expect("connected");
+    let mut connection = UnixStream::connect(fixture.root().with_file_name("s.sock"))
+        .await
+        .expect("connected");
     let text = |name: &[u8], value: &[u8]| {
         let length = |text: &[u8]| [u8::try_from(text.len()).expect("a short text")];
         [&[0x40][..], &length(name), name, &length(value), value].concat()
@@ -358,7 +396,10 @@ async fn silent_registry_blocks_no_call() {
     fixture.prepare("e", &image, labels(&[])).await.expect("prepared");
     fixture.commit("done", "e", labels(&[])).await.expect("committed");
     fixture.remove("done").await.expect("removed");
-    assert!(connected.swap(0, SeqCst) <= LAYERS.len(), "the registry got more than the pull's probe of each blob");
+    assert!(
+        connected.swap(0, SeqCst) <= LAYERS.len(),
+        "the registry got more than the pull's probe of each blob"
+    );
     let at = mounted(&mounts);
     let path = at.path().to_path_buf();
     let read = tokio::task::spawn_blocking(move || {
@@ -374,6 +415,9 @@ async fn silent_registry_blocks_no_call() {
         }
         panic!("the image has no file");
     });
-    assert!(!read.await.expect("no panic"), "bytes came from a registry that never answers");
+    assert!(
+        !read.await.expect("no panic"),
+        "bytes came from a registry that never answers"
+    );
     assert!(connected.load(SeqCst) > 0, "a read asks the registry");
 }

@@ -10,11 +10,15 @@ use std::process::ExitCode;
 use clap::Command;
 use clap_complete::Shell;
 
-/// Handles `PROGRAM --generate-manual DIR`, where `DIR` is laid out as `/usr/share`. Returns `None` for any other command line.
+/// Handles `PROGRAM --generate-manual DIR`, where `DIR` is laid out as `/usr/share`. Returns `None` for any other
+/// command line.
 #[expect(clippy::print_stderr, reason = "logging is not set up yet")]
 pub fn generate_if_requested(command: fn() -> Command) -> Option<ExitCode> {
     let mut args = std::env::args_os().skip(1);
-    let share = args.next().filter(|flag| flag == "--generate-manual").and(args.next())?;
+    let share = args
+        .next()
+        .filter(|flag| flag == "--generate-manual")
+        .and(args.next())?;
     Some(match generate(command(), Path::new(&share)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

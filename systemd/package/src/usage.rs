@@ -12,7 +12,11 @@ pub fn print(error: &clap::Error) -> io::Result<()> {
     let message = error.render().to_string();
     let escaped = text::printable(&message);
     // Only clap knows whether the terminal has colors.
-    if escaped == message { error.print() } else { io::stderr().write_all(escaped.as_bytes()) }
+    if escaped == message {
+        error.print()
+    } else {
+        io::stderr().write_all(escaped.as_bytes())
+    }
 }
 
 /// Prints `error`, and ends the process with its status. The return type suits `unwrap_or_else`.

@@ -29,11 +29,16 @@ impl SlowDisk {
         let scratch = Scratch::new("cloud-disk")?;
         let image = scratch.path().join("ext4");
         File::create(&image)?.set_len(SIZE)?;
-        run(Command::new("mkfs.ext4").args(["-qF", "-E", "lazy_itable_init=0,lazy_journal_init=0"]).arg(&image))?;
+        run(Command::new("mkfs.ext4")
+            .args(["-qF", "-E", "lazy_itable_init=0,lazy_journal_init=0"])
+            .arg(&image))?;
         run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(at))?;
         let source = run(Command::new("findmnt").args(["-no", "SOURCE", "-M"]).arg(at))?;
         run(Command::new("losetup").args(["--direct-io=on", source.trim()]))?;
-        let disk = Self { device: device_of(at)?, _image: scratch };
+        let disk = Self {
+            device: device_of(at)?,
+            _image: scratch,
+        };
         disk.limit(megabytes_per_second * 1_000_000, REQUESTS_PER_SECOND)?;
         Ok(disk)
     }
@@ -44,7 +49,12 @@ impl SlowDisk {
 
     /// Zeros remove the limits.
     fn limit(&self, bytes: u64, requests: u64) -> Result<()> {
-        let limits = [("read_bps", bytes), ("write_bps", bytes), ("read_iops", requests), ("write_iops", requests)];
+        let limits = [
+            ("read_bps", bytes),
+            ("write_bps", bytes),
+            ("read_iops", requests),
+            ("write_iops", requests),
+        ];
         for (name, value) in limits {
             let path = format!("{LIMITS}/blkio.throttle.{name}_device");
             fs::write(&path, format!("{} {value}", self.device)).with_context(|| format!("writing {path}"))?;
@@ -68,7 +78,11 @@ pub(super) fn written(path: &Path) -> Result<f64> {
         return Ok(0.0);
     }
     let fields = fs::read_to_string(statistics)?;
-    let sectors: f64 = fields.split_whitespace().nth(6).context("the disk's statistics are short")?.parse()?;
+    let sectors: f64 = fields
+        .split_whitespace()
+        .nth(6)
+        .context("the disk's statistics are short")?
+        .parse()?;
     Ok(sectors * SECTOR)
 }
 

@@ -37,9 +37,17 @@ pub(super) struct Image {
 
 impl Images {
     pub(super) fn new(dir: PathBuf, lone_mebibytes: u64, reader_mebibytes: u64, random_bits: u64) -> Result<Self> {
-        ensure!(lone_mebibytes > 0 && reader_mebibytes > 0, "`MIB` and `READER_MIB` must be 1 or more");
+        ensure!(
+            lone_mebibytes > 0 && reader_mebibytes > 0,
+            "`MIB` and `READER_MIB` must be 1 or more"
+        );
         ensure!((1..=8).contains(&random_bits), "`RANDOM_BITS` must be 1 to 8");
-        let images = Self { dir, lone_mebibytes, reader_mebibytes, random_bits };
+        let images = Self {
+            dir,
+            lone_mebibytes,
+            reader_mebibytes,
+            random_bits,
+        };
         fs::create_dir_all(images.blobs())?;
         Ok(images)
     }
@@ -51,9 +59,18 @@ impl Images {
 
     /// Returns an image with [`WEIGHTS`] for each reader.
     pub(super) fn large(&self, readers: usize) -> Result<Vec<Image>> {
-        let mebibytes = if readers == 1 { self.lone_mebibytes } else { self.reader_mebibytes };
-        let files = [("config".to_owned(), CONFIG_SIZE), (WEIGHTS.to_owned(), mebibytes << 20)];
-        (0..readers).map(|reader| self.image(format!("large-{mebibytes}-{reader}"), &files)).collect()
+        let mebibytes = if readers == 1 {
+            self.lone_mebibytes
+        } else {
+            self.reader_mebibytes
+        };
+        let files = [
+            ("config".to_owned(), CONFIG_SIZE),
+            (WEIGHTS.to_owned(), mebibytes << 20),
+        ];
+        (0..readers)
+            .map(|reader| self.image(format!("large-{mebibytes}-{reader}"), &files))
+            .collect()
     }
 
     /// Returns an image with the [`started_files`].
@@ -88,16 +105,29 @@ impl Images {
             let partial = own.with_extension(std::process::id().to_string());
             fs::create_dir(&partial)?;
             let mut create = Command::new(bin("nydus-image")?);
-            run(create.args(["create", "-B"]).arg(&bootstrap).arg("-D").arg(&partial).arg(root.path()))?;
+            run(create
+                .args(["create", "-B"])
+                .arg(&bootstrap)
+                .arg("-D")
+                .arg(&partial)
+                .arg(root.path()))?;
             fs::rename(partial, &own)?;
         }
-        let id = fs::read_dir(&own)?.next().context("nydus-image made no blob")??.file_name();
+        let id = fs::read_dir(&own)?
+            .next()
+            .context("nydus-image made no blob")??
+            .file_name();
         let served = self.blobs().join(&id);
         if !served.exists() {
             fs::hard_link(own.join(&id), &served)?;
         }
         let size = io::copy(&mut File::open(served)?, &mut io::sink())?;
-        Ok(Image { name, bootstrap, blob: format!("/v2/{REPOSITORY}/blobs/sha256:{}", id.display()), size })
+        Ok(Image {
+            name,
+            bootstrap,
+            blob: format!("/v2/{REPOSITORY}/blobs/sha256:{}", id.display()),
+            size,
+        })
     }
 }
 

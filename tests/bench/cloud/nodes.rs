@@ -44,7 +44,11 @@ impl<'a> Nodes<'a> {
     }
 
     pub(super) fn pids(&self) -> Vec<Pid> {
-        self.nydusd.iter().map(Process::pid).chain(self.mirrors.iter().map(Mirror::pid)).collect()
+        self.nydusd
+            .iter()
+            .map(Process::pid)
+            .chain(self.mirrors.iter().map(Mirror::pid))
+            .collect()
     }
 
     /// Adds the origin to `config`.
@@ -55,7 +59,11 @@ impl<'a> Nodes<'a> {
             None => config.default_registry(host),
         };
         let dir = self.scratch.dir(&format!("node{}", self.mirrors.len()))?;
-        self.mirrors.push(Mirror::start(Command::new(self.programs.join("nydus-p2p")), &dir, &config)?);
+        self.mirrors.push(Mirror::start(
+            Command::new(self.programs.join("nydus-p2p")),
+            &dir,
+            &config,
+        )?);
         Ok(())
     }
 
@@ -65,7 +73,9 @@ impl<'a> Nodes<'a> {
             let seed = self.mirrors.first().map(|first| first.swarm.clone());
             self.add_mirror(Config::any_ports().swarm(SECRET, seed.as_slice(), ""))?;
         }
-        self.mirrors.iter().try_for_each(|mirror| mirror.wait_for_members(self.mirrors.len()))
+        self.mirrors
+            .iter()
+            .try_for_each(|mirror| mirror.wait_for_members(self.mirrors.len()))
     }
 
     pub(super) fn blob_url(&self, image: &Image) -> Result<String> {
@@ -77,8 +87,16 @@ impl<'a> Nodes<'a> {
         let root = self.scratch.dir(MOUNT_POINT)?;
         let socket = self.scratch.path().join(SOCKET);
         let mut command = Command::new(self.programs.join("nydusd"));
-        command.args(["fuse", "--mountpoint"]).arg(&root).arg("--apisock").arg(&socket);
-        let nydusd = self.nydusd.insert(Process::start("nydusd", command, &self.scratch.path().join("nydusd.log"))?);
+        command
+            .args(["fuse", "--mountpoint"])
+            .arg(&root)
+            .arg("--apisock")
+            .arg(&socket);
+        let nydusd = self.nydusd.insert(Process::start(
+            "nydusd",
+            command,
+            &self.scratch.path().join("nydusd.log"),
+        )?);
         nydusd.wait_until(|| !mounts_below(&root).is_empty() && UnixStream::connect(&socket).is_ok())
     }
 
@@ -91,8 +109,10 @@ impl<'a> Nodes<'a> {
         backend["host"] = json!(self.origin.host);
         backend["repo"] = json!(REPOSITORY);
         backend["ca_cert_files"] = json!(self.origin.ca.as_slice());
-        let request =
-            serde_json::to_string(&MountRequest::rafs(image.bootstrap.to_string_lossy(), config.to_string()))?;
+        let request = serde_json::to_string(&MountRequest::rafs(
+            image.bootstrap.to_string_lossy(),
+            config.to_string(),
+        ))?;
         let url = format!("http://localhost/api/v1/mount?mountpoint=/{}", image.name);
         let mut curl = Command::new("curl");
         curl.args(["-sS", "--fail-with-body", "--json", &request, &url, "--unix-socket"]);

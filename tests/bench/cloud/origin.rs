@@ -39,16 +39,29 @@ pub(super) struct Origin {
 
 impl Origin {
     pub(super) fn start(profile: Profile, first_byte: Duration, blobs: PathBuf) -> Result<Self> {
-        let server =
-            PacedServer::start(Storage::Blobs(blobs), first_byte, f64::from(profile.megabytes_per_second.get()) * 1e6)?;
+        let server = PacedServer::start(
+            Storage::Blobs(blobs),
+            first_byte,
+            f64::from(profile.megabytes_per_second.get()) * 1e6,
+        )?;
         if profile.protocol == Protocol::Http1 {
-            return Ok(Self { host: server.address.to_string(), ca: None, server, _nginx: None });
+            return Ok(Self {
+                host: server.address.to_string(),
+                ca: None,
+                server,
+                _nginx: None,
+            });
         }
         let scratch = Scratch::new("cloud-nginx")?;
         let authority = Authority::generate(scratch.path())?;
         let host = format!("127.0.0.1:{}", free_port()?);
         let nginx = start_nginx(scratch.path(), &host, server.address)?;
-        Ok(Self { host, ca: Some(authority.ca()), server, _nginx: Some((nginx, scratch)) })
+        Ok(Self {
+            host,
+            ca: Some(authority.ca()),
+            server,
+            _nginx: Some((nginx, scratch)),
+        })
     }
 
     pub(super) fn scheme(&self) -> &'static str {
@@ -58,8 +71,9 @@ impl Origin {
 
 /// `dir` has the certificate.
 fn start_nginx(dir: &Path, host: &str, upstream: SocketAddr) -> Result<Process> {
-    let temporary =
-        ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path tmp;")).concat();
+    let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+        .map(|kind| format!("{kind}_temp_path tmp;"))
+        .concat();
     let config = format!(
         "daemon off; master_process off; pid nginx.pid; error_log stderr;
         events {{ worker_connections 4096; }}
@@ -90,8 +104,14 @@ impl FromStr for Profile {
 
     fn from_str(text: &str) -> Result<Self> {
         match text.split_once('x').map(|(protocol, rate)| (protocol, rate.parse())) {
-            Some(("h1", Ok(megabytes_per_second))) => Ok(Self { protocol: Protocol::Http1, megabytes_per_second }),
-            Some(("h2", Ok(megabytes_per_second))) => Ok(Self { protocol: Protocol::Http2, megabytes_per_second }),
+            Some(("h1", Ok(megabytes_per_second))) => Ok(Self {
+                protocol: Protocol::Http1,
+                megabytes_per_second,
+            }),
+            Some(("h2", Ok(megabytes_per_second))) => Ok(Self {
+                protocol: Protocol::Http2,
+                megabytes_per_second,
+            }),
             _ => bail!("`ORIGINS` names `{text}`; write a protocol and MB/s, such as h1x80 or h2x10"),
         }
     }
@@ -103,6 +123,10 @@ impl fmt::Display for Profile {
             Protocol::Http1 => "HTTP/1.1",
             Protocol::Http2 => "TLS and HTTP/2",
         };
-        write!(f, "{protocol} at {} MB/s for each connection", self.megabytes_per_second)
+        write!(
+            f,
+            "{protocol} at {} MB/s for each connection",
+            self.megabytes_per_second
+        )
     }
 }

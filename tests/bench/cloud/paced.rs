@@ -75,7 +75,12 @@ impl PacedServer {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         listen(&listener, Backlog::MAXCONN)?;
         let address = listener.local_addr()?;
-        let shared = Arc::new(Shared { storage, first_byte, bytes_per_second, state: Mutex::default() });
+        let shared = Arc::new(Shared {
+            storage,
+            first_byte,
+            bytes_per_second,
+            state: Mutex::default(),
+        });
         let weak = Arc::downgrade(&shared);
         thread::spawn(move || {
             for (connection, stream) in listener.incoming().flatten().enumerate() {
@@ -89,7 +94,10 @@ impl PacedServer {
 
     pub(crate) fn counts(&self) -> Counts {
         let state = self.shared.state();
-        Counts { connections: state.busy_until.len(), ..state.counts }
+        Counts {
+            connections: state.busy_until.len(),
+            ..state.counts
+        }
     }
 
     /// Runs a preparation without the delay and the limit.
@@ -106,8 +114,16 @@ impl PacedServer {
         let storage = &self.shared.storage;
         let found = storage.manifest(&format!("/v2/{}", name.replace(':', "/manifests/")));
         let (_, manifest, _) = found.with_context(|| format!("the origin lacks {image}"))?;
-        for digest in manifest["layers"].as_array().into_iter().flatten().filter_map(|layer| layer["digest"].as_str()) {
-            std::io::copy(&mut storage.open(digest).context("a layer is missing")?, &mut std::io::sink())?;
+        for digest in manifest["layers"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|layer| layer["digest"].as_str())
+        {
+            std::io::copy(
+                &mut storage.open(digest).context("a layer is missing")?,
+                &mut std::io::sink(),
+            )?;
         }
         Ok(())
     }
@@ -121,7 +137,9 @@ impl PacedServer {
 
 impl Storage {
     fn open(&self, digest: &str) -> Option<File> {
-        let id = digest.strip_prefix("sha256:").filter(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
+        let id = digest
+            .strip_prefix("sha256:")
+            .filter(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
         let path = match self {
             Self::Blobs(dir) => dir.join(id),
             Self::Registry(root) => root.join(format!("blobs/sha256/{id:.2}/{id}/data")),
@@ -133,7 +151,9 @@ impl Storage {
     fn manifest(&self, path: &str) -> Option<(String, Value, Vec<u8>)> {
         let Self::Registry(root) = self else { return None };
         let (repository, target) = path.strip_prefix("/v2/")?.split_once("/manifests/")?;
-        let link = root.join(format!("repositories/{repository}/_manifests/tags/{target}/current/link"));
+        let link = root.join(format!(
+            "repositories/{repository}/_manifests/tags/{target}/current/link"
+        ));
         let digest = std::fs::read_to_string(link).unwrap_or_else(|_| target.to_owned());
         let mut bytes = Vec::new();
         self.open(&digest)?.read_to_end(&mut bytes).ok()?;
@@ -170,22 +190,42 @@ impl Shared {
             stream.write_all(format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\n\r\n").as_bytes())
         };
         if let Some((digest, manifest, bytes)) = self.storage.manifest(&request.path) {
-            let kind = manifest["mediaType"].as_str().unwrap_or("application/vnd.oci.image.manifest.v1+json");
-            head(&format!("200 OK\r\nContent-Type: {kind}\r\nDocker-Content-Digest: {digest}"), bytes.len() as u64)?;
+            let kind = manifest["mediaType"]
+                .as_str()
+                .unwrap_or("application/vnd.oci.image.manifest.v1+json");
+            head(
+                &format!("200 OK\r\nContent-Type: {kind}\r\nDocker-Content-Digest: {digest}"),
+                bytes.len() as u64,
+            )?;
             return Ok(stream.write_all(if request.is_head { &[] } else { &bytes })?);
         }
-        let Some(file) = request.path.split_once("/blobs/").and_then(|(_, digest)| self.storage.open(digest)) else {
+        let Some(file) = request
+            .path
+            .split_once("/blobs/")
+            .and_then(|(_, digest)| self.storage.open(digest))
+        else {
             return Ok(head("404 Not Found", 0)?);
         };
         let size = file.metadata()?.len();
-        let range = request.range.as_ref().map_or(0..size, |range| range.start.min(size)..range.end.min(size));
+        let range = request
+            .range
+            .as_ref()
+            .map_or(0..size, |range| range.start.min(size)..range.end.min(size));
         let status = match request.range {
             None => "200 OK\r\nAccept-Ranges: bytes".to_owned(),
             Some(_) if range.is_empty() => format!("416 Range Not Satisfiable\r\nContent-Range: bytes */{size}"),
-            Some(_) => format!("206 Partial Content\r\nContent-Range: bytes {}-{}/{size}", range.start, range.end - 1),
+            Some(_) => format!(
+                "206 Partial Content\r\nContent-Range: bytes {}-{}/{size}",
+                range.start,
+                range.end - 1
+            ),
         };
         head(&status, range.end.saturating_sub(range.start))?;
-        if request.is_head { Ok(()) } else { self.send(stream, &file, range, request.connection) }
+        if request.is_head {
+            Ok(())
+        } else {
+            self.send(stream, &file, range, request.connection)
+        }
     }
 
     fn send(&self, stream: &TcpStream, file: &File, range: Range<u64>, connection: usize) -> Result<()> {
@@ -228,8 +268,17 @@ impl Request {
     fn read(reader: &mut impl BufRead, connection: usize) -> Result<Self> {
         let mut lines = reader.lines();
         let first = lines.next().context("the connection has ended")??;
-        let path = first.split([' ', '?']).nth(1).context("a request without a path")?.to_owned();
-        let mut request = Self { is_head: first.starts_with("HEAD "), path, range: None, connection };
+        let path = first
+            .split([' ', '?'])
+            .nth(1)
+            .context("a request without a path")?
+            .to_owned();
+        let mut request = Self {
+            is_head: first.starts_with("HEAD "),
+            path,
+            range: None,
+            connection,
+        };
         for line in lines {
             match line?.to_ascii_lowercase().split_once(": ") {
                 Some(("range", value)) => request.range = parse_range(value),

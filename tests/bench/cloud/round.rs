@@ -62,8 +62,13 @@ impl Round<'_> {
         let images = self.images.large(self.row.readers)?;
         let bytes = images.iter().map(|image| image.size as f64).sum();
         let nodes = self.start_nodes(&images[0])?;
-        let control = (self.row.work == Work::Start).then(|| self.start_alone(&nodes)).transpose()?;
-        let readers = images.iter().map(|image| self.readers(&nodes, image)).collect::<Result<Vec<_>>>()?;
+        let control = (self.row.work == Work::Start)
+            .then(|| self.start_alone(&nodes))
+            .transpose()?;
+        let readers = images
+            .iter()
+            .map(|image| self.readers(&nodes, image))
+            .collect::<Result<Vec<_>>>()?;
         nix::unistd::sync();
         let cpu_before = settled_cpu(&nodes.pids())?;
         let written_before = written(nodes.scratch.path())?;
@@ -140,17 +145,23 @@ impl Round<'_> {
     /// Returns the commands that together read an image.
     fn readers(&self, nodes: &Nodes<'_>, image: &Image) -> Result<Vec<Command>> {
         match self.row.work {
-            Work::Ranges => Ok((0..RANGES).map(|part| self.range(image, part, nodes.scratch.path())).collect()),
+            Work::Ranges => Ok((0..RANGES)
+                .map(|part| self.range(image, part, nodes.scratch.path()))
+                .collect()),
             Work::Blob => Ok(vec![whole_blob(nodes, image)?]),
             Work::Read | Work::Start => {
                 let mut dd = Command::new("dd");
-                dd.arg(format!("if={}", nodes.mount(image)?.join(WEIGHTS).display())).args(["of=/dev/null", "bs=4M"]);
+                dd.arg(format!("if={}", nodes.mount(image)?.join(WEIGHTS).display()))
+                    .args(["of=/dev/null", "bs=4M"]);
                 Ok(vec![dd])
             }
             Work::Map => {
                 let file = nodes.mount(image)?.join(WEIGHTS);
                 let mut python = Command::new("python3");
-                python.args(["-c", MAP]).arg(&file).args([&file.metadata()?.len().to_string(), "1"]);
+                python
+                    .args(["-c", MAP])
+                    .arg(&file)
+                    .args([&file.metadata()?.len().to_string(), "1"]);
                 Ok(vec![python])
             }
         }
@@ -160,7 +171,9 @@ impl Round<'_> {
         let length = image.size.div_ceil(RANGES);
         let url = format!("{}://{}{}", self.origin.scheme(), self.origin.host, image.blob);
         let mut command = curl(&url, &dir.join(part.to_string()));
-        command.arg("-r").arg(format!("{}-{}", part * length, (part + 1) * length - 1));
+        command
+            .arg("-r")
+            .arg(format!("{}-{}", part * length, (part + 1) * length - 1));
         if let Some(ca) = &self.origin.ca {
             command.arg("--cacert").arg(ca);
         }
@@ -179,10 +192,18 @@ fn run_all(commands: impl Iterator<Item = Command>) -> Result<Timing> {
     let ticks = Ticks::now()?;
     let begin = Instant::now();
     thread::scope(|scope| {
-        let running: Vec<_> = commands.map(|mut command| scope.spawn(move || run(&mut command))).collect();
-        running.into_iter().try_for_each(|reader| reader.join().expect("a reader does not panic").map(drop))
+        let running: Vec<_> = commands
+            .map(|mut command| scope.spawn(move || run(&mut command)))
+            .collect();
+        running
+            .into_iter()
+            .try_for_each(|reader| reader.join().expect("a reader does not panic").map(drop))
     })?;
-    Ok(Timing { begin, end: Instant::now(), busy_share: ticks.busy_share()? })
+    Ok(Timing {
+        begin,
+        end: Instant::now(),
+        busy_share: ticks.busy_share()?,
+    })
 }
 
 /// Mounts a small image, reads files one after the other, and returns the seconds.

@@ -58,11 +58,20 @@ const ALL: [Row; 16] = [
 ];
 
 const fn row(key: &'static str, work: Work, route: Route, readers: usize) -> Row {
-    Row { key, work, route, readers, has_slow_disk: false }
+    Row {
+        key,
+        work,
+        route,
+        readers,
+        has_slow_disk: false,
+    }
 }
 
 const fn on_slow_disk(key: &'static str, work: Work, route: Route) -> Row {
-    Row { has_slow_disk: true, ..row(key, work, route, 1) }
+    Row {
+        has_slow_disk: true,
+        ..row(key, work, route, 1)
+    }
 }
 
 /// Returns the rows of a list of keys, or all.

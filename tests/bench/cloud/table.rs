@@ -32,12 +32,20 @@ pub(super) struct Line {
 
 impl Line {
     pub(super) fn new(row: Row) -> Self {
-        Self { row, this: Vec::new(), other: Vec::new() }
+        Self {
+            row,
+            this: Vec::new(),
+            other: Vec::new(),
+        }
     }
 }
 
 pub(super) fn print(lines: &[Line]) {
-    println!("| | {} |\n| --- |{}", COLUMNS.join(" | "), " ---: |".repeat(COLUMNS.len()));
+    println!(
+        "| | {} |\n| --- |{}",
+        COLUMNS.join(" | "),
+        " ---: |".repeat(COLUMNS.len())
+    );
     for Line { row, this, other } in lines {
         let is_control = |line: &&Line| line.row.work == Work::Ranges && line.row.has_slow_disk == row.has_slow_disk;
         let ranges = lines.iter().find(is_control).map_or(&[][..], |line| &line.this);
@@ -60,7 +68,10 @@ fn print_read(name: &str, samples: &[Sample], ranges: &[Sample], other: &[Sample
         optional(speed(samples).ratio(&speed(ranges)), 2),
         format!("{:.0}", median(|sample| sample.bytes / 1e6 / sample.synced_seconds)),
         optional(median(|sample| sample.written / sample.bytes), 2),
-        format!("{:.0}", median(|sample| sample.origin.requests as f64 * GIB / sample.bytes)),
+        format!(
+            "{:.0}",
+            median(|sample| sample.origin.requests as f64 * GIB / sample.bytes)
+        ),
         format!("{:.0}", median(|sample| sample.origin.peak_open as f64)),
         format!("{:.0}", median(|sample| sample.origin.connections as f64)),
         format!("{:.2}", median(|sample| sample.origin.bytes as f64 / sample.bytes)),
@@ -75,8 +86,13 @@ fn print_read(name: &str, samples: &[Sample], ranges: &[Sample], other: &[Sample
 }
 
 fn print_starts(name: &str, samples: &[Sample]) {
-    let series =
-        |figure: fn(Starts) -> f64| samples.iter().filter_map(|sample| sample.starts).map(figure).collect::<Series>();
+    let series = |figure: fn(Starts) -> f64| {
+        samples
+            .iter()
+            .filter_map(|sample| sample.starts)
+            .map(figure)
+            .collect::<Series>()
+    };
     let alone = series(|starts| starts.alone);
     let beside = series(|starts| starts.beside);
     let overlap = series(|starts| starts.overlap / starts.beside * 100.0).median();
@@ -89,14 +105,24 @@ fn print_starts(name: &str, samples: &[Sample]) {
 }
 
 fn speed(samples: &[Sample]) -> Series {
-    samples.iter().map(|sample| sample.bytes / 1e6 / sample.seconds).collect()
+    samples
+        .iter()
+        .map(|sample| sample.bytes / 1e6 / sample.seconds)
+        .collect()
 }
 
 fn cpu(samples: &[Sample]) -> Series {
-    samples.iter().map(|sample| sample.cpu_seconds * GIB / sample.bytes).collect()
+    samples
+        .iter()
+        .map(|sample| sample.cpu_seconds * GIB / sample.bytes)
+        .collect()
 }
 
 /// Leaves out a figure of a daemon or a control that has not run.
 fn optional(value: f64, digits: usize) -> String {
-    if value.is_normal() { format!("{value:.digits$}") } else { "-".to_owned() }
+    if value.is_normal() {
+        format!("{value:.digits$}")
+    } else {
+        "-".to_owned()
+    }
 }

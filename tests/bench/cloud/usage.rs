@@ -21,10 +21,17 @@ pub(super) struct Ticks {
 impl Ticks {
     pub(super) fn now() -> Result<Self> {
         let stat = std::fs::read_to_string("/proc/stat")?;
-        let fields: Vec<f64> = stat.split_whitespace().skip(1).map_while(|field| field.parse().ok()).collect();
+        let fields: Vec<f64> = stat
+            .split_whitespace()
+            .skip(1)
+            .map_while(|field| field.parse().ok())
+            .collect();
         let [user, nice, system, idle, iowait, irq, softirq, steal] =
             *fields.first_chunk().context("/proc/stat is short")?;
-        Ok(Self { all: user + nice + system + idle + iowait + irq + softirq + steal, idle: idle + iowait })
+        Ok(Self {
+            all: user + nice + system + idle + iowait + irq + softirq + steal,
+            idle: idle + iowait,
+        })
     }
 
     /// Returns the share of the cores' time that was used since then.
@@ -36,7 +43,11 @@ impl Ticks {
 
 /// Returns the CPU seconds of `daemons` once they are idle, so that work after a reader's last byte counts.
 pub(super) fn settled_cpu(daemons: &[Pid]) -> Result<f64> {
-    let used = || daemons.iter().try_fold(0.0, |sum, pid| anyhow::Ok(sum + cpu_seconds(*pid)?));
+    let used = || {
+        daemons
+            .iter()
+            .try_fold(0.0, |sum, pid| anyhow::Ok(sum + cpu_seconds(*pid)?))
+    };
     wait::promptly("idle daemons", || {
         let before = used()?;
         std::thread::sleep(IDLE_WINDOW);

@@ -52,7 +52,9 @@ impl Round {
                 crowd.forget(&control)?;
                 crowd.read(holder, &blob, &AtomicUsize::new(0))?;
                 let mut round = read_and_kill(crowd, &[reader], &[holder], true, &blob)?;
-                round.figures.push(("s more than undisturbed (limit 1)", round.seconds[0] - undisturbed));
+                round
+                    .figures
+                    .push(("s more than undisturbed (limit 1)", round.seconds[0] - undisturbed));
                 round
             }
             Kind::Zones => {
@@ -77,11 +79,15 @@ impl Round {
         crowd.reset()?;
         let (mut round, sent) = start(crowd, &crowd.nodes(), bootstrap, workload)?;
         round.egress = sent as f64 / needed as f64;
-        round.figures = vec![("MB for one node", needed as f64 / 1e6), ("s for one node", alone.seconds[0])];
+        round.figures = vec![
+            ("MB for one node", needed as f64 / 1e6),
+            ("s for one node", alone.seconds[0]),
+        ];
         Ok(round)
     }
 
-    /// Runs `work`, which returns the readers' seconds; returns what `nodes` counted and what the registry sent meanwhile.
+    /// Runs `work`, which returns the readers' seconds; returns what `nodes` counted and what the registry sent
+    /// meanwhile.
     pub(super) fn counting(
         crowd: &Crowd,
         nodes: &[usize],
@@ -99,11 +105,20 @@ impl Round {
             }
             sent.extend(more);
         }
-        let mut round = Self { seconds, ..Self::default() };
-        for ((name, before), counts) in NAMES.into_iter().zip(before).zip([&mut round.causes, &mut round.incidents]) {
+        let mut round = Self {
+            seconds,
+            ..Self::default()
+        };
+        for ((name, before), counts) in NAMES
+            .into_iter()
+            .zip(before)
+            .zip([&mut round.causes, &mut round.incidents])
+        {
             let before = before?;
             *counts = crowd.counters(nodes, name)?;
-            counts.iter_mut().for_each(|(label, count)| *count -= before.get(label).unwrap_or(&0));
+            counts
+                .iter_mut()
+                .for_each(|(label, count)| *count -= before.get(label).unwrap_or(&0));
         }
         Ok((round, sent))
     }
@@ -114,7 +129,9 @@ pub(super) fn total<'s>(sent: impl IntoIterator<Item = &'s Sent>) -> usize {
 }
 
 fn sent_to<'s>(crowd: &Crowd, nodes: &[usize], sent: &'s [Sent]) -> Vec<&'s Sent> {
-    sent.iter().filter(|sent| nodes.iter().any(|node| sent.to == crowd.net.address(*node))).collect()
+    sent.iter()
+        .filter(|sent| nodes.iter().any(|node| sent.to == crowd.net.address(*node)))
+        .collect()
 }
 
 fn seconds(timings: &[Timing]) -> Vec<f64> {
@@ -122,7 +139,15 @@ fn seconds(timings: &[Timing]) -> Vec<f64> {
 }
 
 fn longest_pause(timings: &[Timing]) -> (&'static str, f64) {
-    ("s longest pause", timings.iter().map(|timing| timing.longest_pause).max().unwrap_or_default().as_secs_f64())
+    (
+        "s longest pause",
+        timings
+            .iter()
+            .map(|timing| timing.longest_pause)
+            .max()
+            .unwrap_or_default()
+            .as_secs_f64(),
+    )
 }
 
 fn read(crowd: &Crowd, readers: &[usize], blob: &Blob) -> Result<(Round, Vec<Sent>)> {
@@ -132,13 +157,27 @@ fn read(crowd: &Crowd, readers: &[usize], blob: &Blob) -> Result<(Round, Vec<Sen
         Ok(seconds(&timings))
     })?;
     let egress = total(&sent) as f64 / blob.bytes.len() as f64;
-    Ok((Round { egress, figures: vec![longest_pause(&timings)], ..round }, sent))
+    Ok((
+        Round {
+            egress,
+            figures: vec![longest_pause(&timings)],
+            ..round
+        },
+        sent,
+    ))
 }
 
 /// Kills `victims` when `readers` have a quarter of the blob on average, and restarts them afterwards.
 fn read_and_kill(crowd: &mut Crowd, readers: &[usize], victims: &[usize], unplug: bool, blob: &Blob) -> Result<Round> {
-    let mut mirrors = victims.iter().map(|node| crowd.take(*node)).collect::<Result<Vec<_>>>()?;
-    let survivors: Vec<usize> = crowd.nodes().into_iter().filter(|node| !victims.contains(node)).collect();
+    let mut mirrors = victims
+        .iter()
+        .map(|node| crowd.take(*node))
+        .collect::<Result<Vec<_>>>()?;
+    let survivors: Vec<usize> = crowd
+        .nodes()
+        .into_iter()
+        .filter(|node| !victims.contains(node))
+        .collect();
     let (size, progress) = (blob.bytes.len(), AtomicUsize::new(0));
     let (mut unsaved, mut timings) = (Vec::new(), Vec::new());
     let shared = &*crowd;
@@ -161,7 +200,12 @@ fn read_and_kill(crowd: &mut Crowd, readers: &[usize], victims: &[usize], unplug
             }
             let is_saved = |piece| survivors.iter().any(|node| shared.has_stored(*node, blob, piece));
             unsaved = (0..size.div_ceil(PIECE)).filter(|piece| !is_saved(*piece)).collect();
-            timings = reading.join().expect("a reader does not panic")?.into_iter().flatten().collect();
+            timings = reading
+                .join()
+                .expect("a reader does not panic")?
+                .into_iter()
+                .flatten()
+                .collect();
             Ok(seconds(&timings))
         })
     })?;
@@ -174,14 +218,18 @@ fn read_and_kill(crowd: &mut Crowd, readers: &[usize], victims: &[usize], unplug
     };
     let lost: usize = unsaved.into_iter().map(lost).sum();
     round.egress = (total(&sent) - lost) as f64 / size as f64;
-    round.figures = vec![("x lost with killed nodes", lost as f64 / size as f64), longest_pause(&timings)];
+    round.figures = vec![
+        ("x lost with killed nodes", lost as f64 / size as f64),
+        longest_pause(&timings),
+    ];
     mirrors.iter_mut().try_for_each(Mirror::crash)?;
     crowd.net.plug(victims)?;
     crowd.start_missing()?;
     Ok(round)
 }
 
-/// Mounts the image on each of `nodes` with the packaged configuration and runs the workload; also returns the egress in bytes.
+/// Mounts the image on each of `nodes` with the packaged configuration and runs the workload; also returns the egress
+/// in bytes.
 fn start(crowd: &Crowd, nodes: &[usize], bootstrap: &Path, workload: &Workload) -> Result<(Round, usize)> {
     let mut config: Value = serde_json::from_str(include_str!("../../../config/nydusd-config.json"))?;
     let (backend, host) = (&mut config["device"]["backend"]["config"], &crowd.registry.host);

@@ -77,20 +77,30 @@ impl FromStr for Row {
             let (size, suffix) = text.split_at(text.find('+').unwrap_or(text.len()));
             let (nodes, megabits) = size.split_once('x')?;
             let (kind, _) = SUFFIXES.into_iter().find(|(_, known)| *known == suffix)?;
-            Some(Self { nodes: nodes.parse().ok()?, megabits: megabits.parse().ok()?, kind })
+            Some(Self {
+                nodes: nodes.parse().ok()?,
+                megabits: megabits.parse().ok()?,
+                kind,
+            })
         };
         let row = parse().with_context(|| {
             let suffixes = SUFFIXES.map(|(_, suffix)| suffix).join(" ");
             format!("`CROWDS` names `{text}`; a row is NODESxMBIT, such as 8x100, and may end in one of{suffixes}")
         })?;
-        ensure!((3..=240).contains(&row.nodes) && row.megabits > 0, "`{text}`: use 3 to 240 nodes, and a rate above 0");
+        ensure!(
+            (3..=240).contains(&row.nodes) && row.megabits > 0,
+            "`{text}`: use 3 to 240 nodes, and a rate above 0"
+        );
         Ok(row)
     }
 }
 
 impl fmt::Display for Row {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let suffix = SUFFIXES.into_iter().find(|(kind, _)| *kind == self.kind).map_or("", |(_, suffix)| suffix);
+        let suffix = SUFFIXES
+            .into_iter()
+            .find(|(kind, _)| *kind == self.kind)
+            .map_or("", |(_, suffix)| suffix);
         write!(f, "{}x{}{suffix}", self.nodes, self.megabits)
     }
 }

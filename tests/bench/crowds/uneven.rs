@@ -1,4 +1,5 @@
-//! Crowds with a sick node, distant peers, a late registry, late seeds or churn. docs/dev/benches.md has the rows and the options.
+//! Crowds with a sick node, distant peers, a late registry, late seeds or churn. docs/dev/benches.md has the rows and
+//! the options.
 //!
 //! Each round has a new cluster, because nodes remember a sick peer.
 
@@ -38,7 +39,9 @@ pub(crate) fn run(rounds: usize, interrupted: &AtomicBool) -> Result<()> {
     let mut builds = vec![env_dir("PROGRAMS")?.map_or_else(programs, Ok)?];
     builds.extend(env_dir("OTHER_PROGRAMS")?);
 
-    let Options { mebibytes, small_blobs, .. } = options;
+    let Options {
+        mebibytes, small_blobs, ..
+    } = options;
     println!("\n## Uneven crowds: {mebibytes} MiB or {small_blobs} small blobs, {rounds} rounds, medians (min-max)\n");
     println!("| row | slowest, s | control, s | limit, s | egress | limit | verdict | pieces by cause | incidents |");
     println!("| --- | ---: | ---: | ---: | ---: | ---: | --- | --- | --- |");
@@ -73,7 +76,11 @@ fn print(name: &str, row: &Row, blobs: usize, outcomes: Vec<Outcome>) {
     let mut misses = Vec::from_iter(outcomes.iter().find_map(|outcome| outcome.failure.as_deref()));
     misses.extend(exceeds(&time, time_limit).then_some("time"));
     misses.extend(exceeds(&egress, egress_limit).then_some("egress"));
-    let verdict = if misses.is_empty() { "met".to_owned() } else { format!("**missed**: {}", misses.join(", ")) };
+    let verdict = if misses.is_empty() {
+        "met".to_owned()
+    } else {
+        format!("**missed**: {}", misses.join(", "))
+    };
     let shown = |limit: Option<f64>| limit.map_or_else(String::new, |limit| format!("{limit:.2}"));
     let rounds: Vec<Round> = outcomes.into_iter().map(|outcome| outcome.round).collect();
     println!(

@@ -1,4 +1,5 @@
-//! The inference image in its four forms, in the storage of a registry. What an earlier run has left there is used again.
+//! The inference image in its four forms, in the storage of a registry. What an earlier run has left there is used
+//! again.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

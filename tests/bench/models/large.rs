@@ -1,5 +1,5 @@
-//! A large model goes from the hub to a first node and on to a second, as a volume and by `hf download`. Fails unless rate and memory
-//! in the last tenth of each transfer are those of the first.
+//! A large model goes from the hub to a first node and on to a second, as a volume and by `hf download`. Fails unless
+//! rate and memory in the last tenth of each transfer are those of the first.
 //!
 //! docs/dev/benches.md has the variables and the limits.
 
@@ -40,10 +40,16 @@ struct Soak {
 }
 
 pub(crate) fn run() -> Result<()> {
-    ensure!(met(NETNS) && clients::installed(), "`large_model` needs root and `make clients`");
+    ensure!(
+        met(NETNS) && clients::installed(),
+        "`large_model` needs root and `make clients`"
+    );
     let model_size = env_amount("MODEL_MB", 20_000)? * 1_000_000;
     let file_size = env_amount("FILE_MB", 5000)? * 1_000_000;
-    ensure!(model_size > 0 && model_size.is_multiple_of(file_size), "`MODEL_MB` must be a multiple of `FILE_MB`");
+    ensure!(
+        model_size > 0 && model_size.is_multiple_of(file_size),
+        "`MODEL_MB` must be a multiple of `FILE_MB`"
+    );
     let quota = with_headroom(file_size);
     let needed = model_size + 2 * quota;
     let disk = nix::sys::statvfs::statvfs("/tmp")?;
@@ -52,8 +58,15 @@ pub(crate) fn run() -> Result<()> {
         "/tmp needs {} MB of free space",
         needed / 1_000_000
     );
-    let soak = Soak { lab: Lab::new(model_size, model_size / file_size)?, quota };
-    println!("\n## A model of {} MB in {} files: first and last tenth\n", model_size / 1_000_000, soak.lab.files.len());
+    let soak = Soak {
+        lab: Lab::new(model_size, model_size / file_size)?,
+        quota,
+    };
+    println!(
+        "\n## A model of {} MB in {} files: first and last tenth\n",
+        model_size / 1_000_000,
+        soak.lab.files.len()
+    );
     println!("{}", tenths::HEADER);
     let held = [soak.pass(Pass::Volume)?, soak.pass(Pass::Download)?];
     ensure!(!held.contains(&false), "the large model has missed a limit");
@@ -81,21 +94,28 @@ impl Soak {
 
         let second = self.mirror(1, &second_dir, self.quota)?;
         let from_peer = match pass {
-            Pass::Volume => self.lab.net.inside(1, || self.volume(image.trim(), &second_dir, &second, &first)),
-            Pass::Download => {
-                Tenths::record(&second, &[("mirror", second.pid()), ("peer", first.pid())], || self.download(1))
-            }
+            Pass::Volume => self
+                .lab
+                .net
+                .inside(1, || self.volume(image.trim(), &second_dir, &second, &first)),
+            Pass::Download => Tenths::record(&second, &[("mirror", second.pid()), ("peer", first.pid())], || {
+                self.download(1)
+            }),
         }?;
         println!("| {pass:?}, second node | {from_peer} |");
 
         let egress = (self.lab.hub.sent() - sent_before) as f64 / self.lab.size as f64;
         let is_shared = egress <= MAX_EGRESS;
-        println!("| {pass:?}, egress of {egress:.2}x | | | {} |", tenths::verdict(is_shared));
+        println!(
+            "| {pass:?}, egress of {egress:.2}x | | | {} |",
+            tenths::verdict(is_shared)
+        );
         Ok(from_hub.is_steady() && from_peer.is_steady() && is_shared)
     }
 
     fn mirror(&self, node: usize, dir: &Path, quota: u64) -> Result<Mirror> {
-        self.lab.mirror(node, dir, Config::default_ports().set("quota", mebibytes(quota)))
+        self.lab
+            .mirror(node, dir, Config::default_ports().set("quota", mebibytes(quota)))
     }
 
     /// Keeps one file at a time.
@@ -124,7 +144,12 @@ impl Soak {
         stack.mount_volume(&stack.only_chain_id()?, "volume", &volume)?;
         let nydusd = stack.processes("nydusd").pop().context("no nydusd serves the volume")?;
         let daemons = [("mirror", mirror.pid()), ("peer", peer.pid()), ("nydusd", nydusd)];
-        let read = || self.lab.files.iter().try_for_each(|(name, content)| compare(&volume.join(name), content));
+        let read = || {
+            self.lab
+                .files
+                .iter()
+                .try_for_each(|(name, content)| compare(&volume.join(name), content))
+        };
         let tenths = Tenths::record(mirror, &daemons, read);
         nix::mount::umount(&volume)?;
         tenths
@@ -141,11 +166,16 @@ fn mebibytes(bytes: u64) -> String {
 
 fn compare(path: &Path, content: &Content) -> Result<()> {
     let mut file = File::open(path).with_context(|| format!("opening {}", path.display()))?;
-    ensure!(file.metadata()?.len() == content.size, "{} has a wrong size", path.display());
+    ensure!(
+        file.metadata()?.len() == content.size,
+        "{} has a wrong size",
+        path.display()
+    );
     let mut buffer = Vec::new();
     for part in content.parts(0..content.size) {
         buffer.resize(part.len(), 0);
-        file.read_exact(&mut buffer).with_context(|| format!("reading {}", path.display()))?;
+        file.read_exact(&mut buffer)
+            .with_context(|| format!("reading {}", path.display()))?;
         ensure!(buffer == part, "{} has wrong bytes", path.display());
     }
     Ok(())

@@ -31,7 +31,10 @@ pub(crate) fn run(rounds: usize) -> Result<()> {
     let dir = lab.scratch.dir("first")?;
     let _first = lab.mirror(0, &dir, Config::default_ports())?;
     let image = |revision: &str| {
-        let mut command = nydusctl(&dir, &["image", &format!("hf://org/model@{revision}"), "--mirror-dir=p2p"])?;
+        let mut command = nydusctl(
+            &dir,
+            &["image", &format!("hf://org/model@{revision}"), "--mirror-dir=p2p"],
+        )?;
         anyhow::Ok(run_command(&mut command)?.trim().to_owned())
     };
     let old = (image("main")?, lab.files.clone());
@@ -66,12 +69,17 @@ fn read(stack: &Stack, mirror: &Mirror, (image, files): &Revision, name: &str) -
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async { stack.cri().await?.pull(image).await })?;
     let after = snapshots()?;
-    let chain_id = after.split_whitespace().find(|word| word.starts_with("sha256:") && !before.contains(word));
+    let chain_id = after
+        .split_whitespace()
+        .find(|word| word.starts_with("sha256:") && !before.contains(word));
     let volume = stack.dir.join(name);
     std::fs::create_dir(&volume)?;
     stack.mount_volume(chain_id.context("no new snapshot")?, name, &volume)?;
     for (file, content) in files {
-        ensure!(std::fs::read(volume.join(file))? == content.bytes(), "{file} of the {name} revision has wrong bytes");
+        ensure!(
+            std::fs::read(volume.join(file))? == content.bytes(),
+            "{file} of the {name} revision has wrong bytes"
+        );
     }
     run_command(Command::new("umount").arg(&volume))?;
     let from = |source: &str| mirror.metric(&format!("nydus_p2p_source_bytes_total{{source={source:?}}}"));

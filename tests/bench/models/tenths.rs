@@ -1,4 +1,5 @@
-//! Compares the last tenth of a transfer with the first: the rate at which a mirror receives, and the memory of daemons.
+//! Compares the last tenth of a transfer with the first: the rate at which a mirror receives, and the memory of
+//! daemons.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -69,7 +70,9 @@ impl Tenths {
 
     pub(super) fn is_steady(&self) -> bool {
         self.last.megabytes_per_second >= MIN_RATE * self.first.megabytes_per_second
-            && self.memory().all(|(first, last)| *last <= MAX_MEMORY * first + SLACK_MEBIBYTES)
+            && self
+                .memory()
+                .all(|(first, last)| *last <= MAX_MEMORY * first + SLACK_MEBIBYTES)
     }
 
     fn memory(&self) -> impl Iterator<Item = (&f64, &f64)> {
@@ -80,10 +83,18 @@ impl Tenths {
 /// Formats as the cells below [`HEADER`].
 impl fmt::Display for Tenths {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let memory =
-            self.daemons.iter().zip(self.memory()).map(|(name, (first, last))| format!("{name} {first}, {last}"));
+        let memory = self
+            .daemons
+            .iter()
+            .zip(self.memory())
+            .map(|(name, (first, last))| format!("{name} {first}, {last}"));
         write!(f, "{:.0?} | ", self.rates)?;
-        write!(f, "{} | {}", Vec::from_iter(memory).join("; "), verdict(self.is_steady()))
+        write!(
+            f,
+            "{} | {}",
+            Vec::from_iter(memory).join("; "),
+            verdict(self.is_steady())
+        )
     }
 }
 
@@ -116,9 +127,15 @@ impl Sample {
         let from = |source| metrics.count(&format!("nydus_p2p_source_bytes_total{{source=\"{source}\"}}"));
         let memory = |(name, pid): &(&str, Pid)| {
             let bytes = memory_usage(pid.as_raw().unsigned_abs(), Memory::Anonymous);
-            bytes.map(|bytes| (bytes >> 20) as f64).with_context(|| format!("the {name} has ended"))
+            bytes
+                .map(|bytes| (bytes >> 20) as f64)
+                .with_context(|| format!("the {name} has ended"))
         };
         let mebibytes = daemons.iter().map(memory).collect::<Result<_>>()?;
-        Ok(Self { time: Instant::now(), received: from("registry") + from("peer"), mebibytes })
+        Ok(Self {
+            time: Instant::now(),
+            received: from("registry") + from("peer"),
+            mebibytes,
+        })
     }
 }

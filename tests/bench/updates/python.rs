@@ -1,4 +1,5 @@
-//! The Python image with its packages installed again around a newer flask: its first start on a node that has started the old one.
+//! The Python image with its packages installed again around a newer flask: its first start on a node that has started
+//! the old one.
 
 use std::fs;
 use std::process::Command;
@@ -33,17 +34,28 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
         println!("\n`rebuilt` is skipped: it cannot rebuild `IMAGE`");
         return Ok(());
     }
-    run_command(Command::new("/usr/bin/python3").args(["-m", "venv"]).arg(fixture.dir("pip")?))?;
+    run_command(
+        Command::new("/usr/bin/python3")
+            .args(["-m", "venv"])
+            .arg(fixture.dir("pip")?),
+    )?;
     for flask in FLASKS {
         push(fixture, flask).await?;
     }
     let mut rows = Vec::new();
     for (number, (name, nydusd)) in programs()?.into_iter().enumerate() {
         for (path, direct) in [("directly", true), ("through a mirror", false)] {
-            let alternative = Alternative { snapshotter: bin("containerd-nydus-grpc")?, nydusd: nydusd.clone() };
+            let alternative = Alternative {
+                snapshotter: bin("containerd-nydus-grpc")?,
+                nydusd: nydusd.clone(),
+            };
             rows.push((
                 format!("{name}, {path}"),
-                Setup { direct, alternative: (number > 0).then_some(alternative), ..fixture.setup() },
+                Setup {
+                    direct,
+                    alternative: (number > 0).then_some(alternative),
+                    ..fixture.setup()
+                },
                 Row::default(),
             ));
         }
@@ -54,9 +66,25 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
             measure(fixture, &fixture.runner(&node.containerd, "nydus").await?, row).await?;
         }
     }
-    println!("\n## The start with flask {} after that with {}, over 200 Mbit/s and 20 ms\n", FLASKS[1], FLASKS[0]);
-    println!("| | pull and start, s | warm start, s | difference (limit 0.6) | MB |\n| --- |{}", " ---: |".repeat(4));
-    for (name, _, Row { first, warm, extra, megabytes }) in rows {
+    println!(
+        "\n## The start with flask {} after that with {}, over 200 Mbit/s and 20 ms\n",
+        FLASKS[1], FLASKS[0]
+    );
+    println!(
+        "| | pull and start, s | warm start, s | difference (limit 0.6) | MB |\n| --- |{}",
+        " ---: |".repeat(4)
+    );
+    for (
+        name,
+        _,
+        Row {
+            first,
+            warm,
+            extra,
+            megabytes,
+        },
+    ) in rows
+    {
         println!("| {name} | {first} | {warm} | {extra} | {megabytes} |");
     }
     Ok(())
@@ -67,10 +95,32 @@ async fn push(fixture: &Fixture, flask: &str) -> Result<()> {
     let root = fixture.dir(flask)?;
     let python = fixture.dir("pip")?.join("bin/python");
     let mut install = Command::new(&python);
-    install.args(["-m", "pip", "install", "--quiet", "--no-compile", "numpy==1.26.4", "requests==2.32.3"]);
-    run_command(install.arg(format!("flask=={flask}")).arg("--target").arg(root.join(PACKAGES)))?;
+    install.args([
+        "-m",
+        "pip",
+        "install",
+        "--quiet",
+        "--no-compile",
+        "numpy==1.26.4",
+        "requests==2.32.3",
+    ]);
+    run_command(
+        install
+            .arg(format!("flask=={flask}"))
+            .arg("--target")
+            .arg(root.join(PACKAGES)),
+    )?;
     let mut compile = Command::new(&python);
-    compile.args(["-m", "compileall", "-q", "--invalidation-mode", "checked-hash", "-p", "/", "-s"]);
+    compile.args([
+        "-m",
+        "compileall",
+        "-q",
+        "--invalidation-mode",
+        "checked-hash",
+        "-p",
+        "/",
+        "-s",
+    ]);
     run_command(compile.args([&root, &root]))?;
     fs::create_dir(root.join("app"))?;
     fs::write(root.join("app/web.py"), SCRIPT)?;
@@ -84,7 +134,14 @@ async fn push(fixture: &Fixture, flask: &str) -> Result<()> {
     )?;
     let layers = [&fixture.layers[..], &[Layer::new(&fs::read(tar)?)?]].concat();
     let host = &fixture.registry.host;
-    image::push(&image::client(host)?, "image", "flask-source", &layers, json!({"Cmd": COMMAND})).await?;
+    image::push(
+        &image::client(host)?,
+        "image",
+        "flask-source",
+        &layers,
+        json!({"Cmd": COMMAND}),
+    )
+    .await?;
     fixture.convert(&format!("{host}/image:flask-source"), flask, &[])
 }
 

@@ -59,14 +59,24 @@ pub(super) struct Catalog {
 }
 
 impl Catalog {
-    /// The last version has a base of its own. Most files of the next layer are in all images, and but for version 2, those of a
-    /// version share that layer.
+    /// The last version has a base of its own. Most files of the next layer are in all images, and but for version 2,
+    /// those of a version share that layer.
     pub(super) async fn publish(scratch: &Scratch, setup: &Setup) -> Result<Self> {
         let published = i64::try_from(SystemTime::UNIX_EPOCH.elapsed()?.as_secs())?;
-        let mut catalog = Self { images: Vec::new(), key: Key::generate(&scratch.dir("key")?)?, published };
+        let mut catalog = Self {
+            images: Vec::new(),
+            key: Key::generate(&scratch.dir("key")?)?,
+            published,
+        };
         let pause = debian::pause(&scratch.dir("pause")?)?;
-        image::push(&image::client(&setup.registry)?, "pause", "1", &[pause], json!({"Entrypoint": ["/pause"]}))
-            .await?;
+        image::push(
+            &image::client(&setup.registry)?,
+            "pause",
+            "1",
+            &[pause],
+            json!({"Entrypoint": ["/pause"]}),
+        )
+        .await?;
         let control = setup.plain_containerd(&scratch.dir("control")?)?;
         let cri = Cri::connect(&control.socket, &scratch.dir("control/pods")?).await?;
         let has_transfer_service = !control.version().trim_start_matches('v').starts_with("1.");
@@ -82,16 +92,25 @@ impl Catalog {
             for kind in Kind::ALL {
                 let own = format!("{kind:?}-{version}");
                 let top = tar(&[file("etc/replaced", &own), empty(format!(".wh.{}", Version::name(0)))]);
-                let files = if version == 2 { files.changed(100 + kind as u64, 1) } else { files.clone() };
+                let files = if version == 2 {
+                    files.changed(100 + kind as u64, 1)
+                } else {
+                    files.clone()
+                };
                 // The second layer has a name that is not UTF-8, with which eStargz would be unpacked.
                 let base = if kind == Kind::Estargz { &base[..1] } else { &base };
                 let tars = [base, &[files.tar(), top]].concat();
-                let (source, name) = catalog.push(kind, version, &tars, &setup.registry, &scratch.dir("work")?).await?;
+                let (source, name) = catalog
+                    .push(kind, version, &tars, &setup.registry, &scratch.dir("work")?)
+                    .await?;
 
                 cri.pull(&source).await?;
                 let container = cri.start(&own, &source, IDLE).await?;
                 let tree = read_tree(&container.root(&control.dir))?;
-                ensure!(tree.contains_key(Path::new("bin/busybox")), "the container of {source} has no files");
+                ensure!(
+                    tree.contains_key(Path::new("bin/busybox")),
+                    "the container of {source} has no files"
+                );
                 cri.remove(container).await?;
 
                 let is_importable = match kind {
@@ -105,9 +124,19 @@ impl Catalog {
                     run(control.ctr().args(["content", "fetch", "--plain-http", &name]))?;
                     // Through that service, ctr may exit before it has written all of the archive.
                     let local = has_transfer_service.then_some("--local");
-                    run(control.ctr().args(["images", "export"]).args(local).arg(archive).arg(&name))?;
+                    run(control
+                        .ctr()
+                        .args(["images", "export"])
+                        .args(local)
+                        .arg(archive)
+                        .arg(&name))?;
                 }
-                catalog.images.push(Image { kind, name, archive, tree });
+                catalog.images.push(Image {
+                    kind,
+                    name,
+                    archive,
+                    tree,
+                });
             }
         }
         Ok(catalog)
@@ -133,7 +162,14 @@ impl Catalog {
             _ => Layer::seekable(tar),
         };
         let layers = tars.iter().map(compress).collect::<Result<Vec<_>>>()?;
-        image::push(&client, &repository, &version.to_string(), &layers, json!({"Env": ["PATH=/bin"]})).await?;
+        image::push(
+            &client,
+            &repository,
+            &version.to_string(),
+            &layers,
+            json!({"Env": ["PATH=/bin"]}),
+        )
+        .await?;
 
         let source = format!("{host}/{repository}:{version}");
         let convert = |flags: &[&str]| {

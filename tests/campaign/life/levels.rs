@@ -22,7 +22,8 @@ enum Resource {
 }
 
 impl Resource {
-    /// The growth that is no leak: free memory of the allocator, a timer's thread, pooled connections, and pages of the database.
+    /// The growth that is no leak: free memory of the allocator, a timer's thread, pooled connections, and pages of the
+    /// database.
     fn slack(self) -> u64 {
         match self {
             Self::MemoryKib => 4096,
@@ -48,22 +49,42 @@ pub(super) struct Levels {
 impl Levels {
     pub(super) fn of(node: &Node) -> Result<Self> {
         let owners = ["snapshotter", "mirror", "nydusd", "holder"];
-        let pids = [vec![node.snapshotter.pid(), node.mirror.pid()], node.nydusd_pids(), node.holder_pids()].concat();
-        ensure!(pids.len() == owners.len(), "{owners:?} should be one process each: {pids:?}");
+        let pids = [
+            vec![node.snapshotter.pid(), node.mirror.pid()],
+            node.nydusd_pids(),
+            node.holder_pids(),
+        ]
+        .concat();
+        ensure!(
+            pids.len() == owners.len(),
+            "{owners:?} should be one process each: {pids:?}"
+        );
         let mut levels = Vec::new();
         let mut add = |owner, resource, value| levels.push(Level { owner, resource, value });
         for (owner, pid) in owners.into_iter().zip(&pids) {
             let entries = |name| std::fs::read_dir(format!("/proc/{pid}/{name}")).map(|all| all.count() as u64);
             let memory = memory_usage(pid.as_raw().unsigned_abs(), Memory::Anonymous);
-            add(owner, Resource::MemoryKib, memory.with_context(|| format!("the {owner} has ended"))? >> 10);
+            add(
+                owner,
+                Resource::MemoryKib,
+                memory.with_context(|| format!("the {owner} has ended"))? >> 10,
+            );
             add(owner, Resource::Threads, entries("task")?);
             add(owner, Resource::Descriptors, entries("fd")?);
         }
         let size = |name| allocated(&node.dir.join(name));
         // Logs are rotated, and the mirror keeps blobs up to its quota.
-        add("snapshotter", Resource::DiskKib, size("snap").saturating_sub(size("snap/logs")) >> 10);
+        add(
+            "snapshotter",
+            Resource::DiskKib,
+            size("snap").saturating_sub(size("snap/logs")) >> 10,
+        );
         add("nydusd", Resource::DiskKib, size("cache") >> 10);
-        add("mirror, above its quota", Resource::DiskKib, size("p2p").saturating_sub(QUOTA) >> 10);
+        add(
+            "mirror, above its quota",
+            Resource::DiskKib,
+            size("p2p").saturating_sub(QUOTA) >> 10,
+        );
         Ok(Self { pids, levels })
     }
 
@@ -89,7 +110,11 @@ impl Levels {
     pub(super) fn table(&self, before: &Self) -> String {
         let mut lines = vec![format!("{:<36} {:>8} {:>8}", "empty node", "before", "after")];
         for (Level { owner, resource, value }, earlier) in self.levels.iter().zip(&before.levels) {
-            lines.push(format!("{:<36} {:>8} {value:>8}", format!("{owner}: {resource:?}"), earlier.value));
+            lines.push(format!(
+                "{:<36} {:>8} {value:>8}",
+                format!("{owner}: {resource:?}"),
+                earlier.value
+            ));
         }
         lines.join("\n")
     }
@@ -103,7 +128,11 @@ mod tests {
     fn growth_and_restarts_fail() {
         let levels = |pid, value| Levels {
             pids: vec![Pid::from_raw(pid)],
-            levels: vec![Level { owner: "nydusd", resource: Resource::Descriptors, value }],
+            levels: vec![Level {
+                owner: "nydusd",
+                resource: Resource::Descriptors,
+                value,
+            }],
         };
         let passes = |pid, value| levels(pid, value).within(&levels(1, 20)).is_ok();
         assert_eq!([passes(1, 22), passes(1, 23), passes(2, 20)], [true, false, false]);

@@ -21,7 +21,8 @@ pub(super) enum Restart {
     NydusdReplaced,
 }
 
-/// The times in which containerd or the snapshotter is down. Only then may a call to containerd fail, and a read never may.
+/// The times in which containerd or the snapshotter is down. Only then may a call to containerd fail, and a read never
+/// may.
 #[derive(Debug, Default)]
 pub(super) struct Outages {
     /// Counts their beginnings and ends, and so is odd during one.
@@ -46,7 +47,12 @@ impl Outages {
         self.edges.fetch_add(1, Ordering::SeqCst);
         restart(node)?;
         // containerd connects with a backoff.
-        let snapshots = |verb| run(node.containerd.ctr().args(["snapshots", "--snapshotter", "nydus", verb, "probe"]));
+        let snapshots = |verb| {
+            run(node
+                .containerd
+                .ctr()
+                .args(["snapshots", "--snapshotter", "nydus", verb, "probe"]))
+        };
         wait::until_ok("containerd's connection to the snapshotter", || snapshots("prepare"))?;
         snapshots("rm")?;
         self.edges.fetch_add(1, Ordering::SeqCst);

@@ -27,7 +27,14 @@ enum Step {
     Remove,
 }
 
-const STEPS: [Step; 6] = [Step::Pull, Step::Import, Step::Run, Step::Run, Step::Remove, Step::Remove];
+const STEPS: [Step; 6] = [
+    Step::Pull,
+    Step::Import,
+    Step::Run,
+    Step::Run,
+    Step::Remove,
+    Step::Remove,
+];
 /// One in this many steps is followed by the removal of all unused images, so that shared layers come and go too.
 const COLLECTION_ODDS: u64 = 16;
 
@@ -81,7 +88,14 @@ impl<'c> Workers<'c> {
             outages: Outages::default(),
             catalog,
             checker,
-            slots: catalog.images.iter().map(|image| Slot { image, users: RwLock::default() }).collect(),
+            slots: catalog
+                .images
+                .iter()
+                .map(|image| Slot {
+                    image,
+                    users: RwLock::default(),
+                })
+                .collect(),
             cri: block_on(node.cri())?,
             ctr: node.containerd.limited_ctr(wait::PATIENCE.as_secs()),
             containerd: node.containerd.dir.clone(),
@@ -165,7 +179,9 @@ impl<'c> Workers<'c> {
         self.call(image, async || {
             let mut ctr = Command::new(self.ctr.get_program());
             ctr.args(self.ctr.get_args());
-            run(ctr.args(["-n", "k8s.io", "images", "import", "--snapshotter", "nydus"]).arg(archive))
+            run(ctr
+                .args(["-n", "k8s.io", "images", "import", "--snapshotter", "nydus"])
+                .arg(archive))
         })?;
         wait::until("CRI to know the image", || self.has(image))?;
         self.count(image, |counts| counts.imports += 1);
@@ -204,10 +220,18 @@ impl<'c> Workers<'c> {
     fn finish(&self, running: &Running<'_>) -> Result<()> {
         let Running { image, container, .. } = running;
         let root = container.root(&self.containerd);
-        self.catalog.compare(image, &root).with_context(|| format!("reading a container of {}", image.name))?;
+        self.catalog
+            .compare(image, &root)
+            .with_context(|| format!("reading a container of {}", image.name))?;
         let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
-        let mount = mounts.lines().find(|line| line.contains(container.id())).context("a container has no mount")?;
-        let lowers = mount.split(',').find(|option| option.starts_with("lowerdir=")).context("it is no overlay")?;
+        let mount = mounts
+            .lines()
+            .find(|line| line.contains(container.id()))
+            .context("a container has no mount")?;
+        let lowers = mount
+            .split(',')
+            .find(|option| option.starts_with("lowerdir="))
+            .context("it is no overlay")?;
         let is_lazy = !lowers.contains("/snap/snapshots/");
         self.count(image, |counts| {
             counts.runs += 1;
@@ -215,13 +239,16 @@ impl<'c> Workers<'c> {
         });
         lock(&self.run_in_phase).insert(image.kind);
         let _containerd = self.outages.keep_containerd();
-        self.call(image, async || self.cri.remove(container.clone()).await).context("removing a container")
+        self.call(image, async || self.cri.remove(container.clone()).await)
+            .context("removing a container")
     }
 
     /// Makes a call to containerd, and repeats it only if it has failed in an outage.
     fn call<T>(&self, image: &Image, call: impl AsyncFn() -> Result<T>) -> Result<T> {
         wait::until("the end of the outage", || {
-            let (answer, is_excused) = self.outages.observe(|| block_on(tokio::time::timeout(wait::PATIENCE, call())));
+            let (answer, is_excused) = self
+                .outages
+                .observe(|| block_on(tokio::time::timeout(wait::PATIENCE, call())));
             match answer.context("containerd does not answer")? {
                 Err(error) if is_excused => {
                     self.checker.log(&format!("in an outage: {error:#}"));
@@ -237,18 +264,38 @@ impl<'c> Workers<'c> {
         change(lock(&self.counts).entry(image.kind).or_default());
     }
 
-    /// Runs the first image of a kind on an empty node. Later, an image may rightly be unpacked because its layers are there.
+    /// Runs the first image of a kind on an empty node. Later, an image may rightly be unpacked because its layers are
+    /// there.
     pub(super) fn ensure_lazy_unless_ordinary(&self, kind: Kind) -> Result<()> {
-        let slot = self.slots.iter().find(|slot| slot.image.kind == kind).context("a kind has no image")?;
+        let slot = self
+            .slots
+            .iter()
+            .find(|slot| slot.image.kind == kind)
+            .context("a kind has no image")?;
         self.finish(&self.start(slot)?)?;
         let is_lazy = lock(&self.counts)[&kind].lazy_runs > 0;
-        ensure!(is_lazy == (kind != Kind::Ordinary), "{}: lazy is {is_lazy}", slot.image.name);
+        ensure!(
+            is_lazy == (kind != Kind::Ordinary),
+            "{}: lazy is {is_lazy}",
+            slot.image.name
+        );
         Ok(())
     }
 
     pub(super) fn table(&self) -> String {
         let mut lines = vec!["image         pulls  imports  runs  lazily  removals  calls repeated".to_owned()];
-        for (kind, Counts { pulls, imports, runs, lazy_runs, removals, repeated }) in lock(&self.counts).iter() {
+        for (
+            kind,
+            Counts {
+                pulls,
+                imports,
+                runs,
+                lazy_runs,
+                removals,
+                repeated,
+            },
+        ) in lock(&self.counts).iter()
+        {
             let kind = format!("{kind:?}");
             lines.push(format!(
                 "{kind:<12} {pulls:>6} {imports:>8} {runs:>5} {lazy_runs:>7} {removals:>9} {repeated:>15}"

@@ -26,7 +26,8 @@ use crate::scratch::Scratch;
 pub const PIECE: usize = 1 << 20;
 /// The nodes through which all join.
 pub const SEEDS: [usize; 2] = [0, 1];
-/// In clusters up to this size every member can be a home node immediately; in larger ones, after [`HOME_ELIGIBLE_AFTER`].
+/// In clusters up to this size every member can be a home node immediately; in larger ones, after
+/// [`HOME_ELIGIBLE_AFTER`].
 const MAX_IMMEDIATE_HOMES: usize = 8;
 /// The scheduler's 5 s, and one more for all views to agree.
 const HOME_ELIGIBLE_AFTER: Duration = Duration::from_secs(6);
@@ -96,7 +97,13 @@ impl Crowd {
         let net = VirtualNet::new(members.len())?;
         net.pin_neighbors()?;
         let mirrors = members.iter().map(|_| None).collect();
-        Ok(Self { mirrors, members, registry: MockRegistry::start_at(net.gateway())?, net, scratch })
+        Ok(Self {
+            mirrors,
+            members,
+            registry: MockRegistry::start_at(net.gateway())?,
+            net,
+            scratch,
+        })
     }
 
     /// Returns the numbers of all nodes.
@@ -111,7 +118,9 @@ impl Crowd {
 
     /// Sets the rate of all links, in Mbit/s.
     pub fn shape(&self, megabits: u32) -> Result<()> {
-        self.nodes().into_iter().try_for_each(|node| self.net.shape(node, &format!("{megabits}mbit")))
+        self.nodes()
+            .into_iter()
+            .try_for_each(|node| self.net.shape(node, &format!("{megabits}mbit")))
     }
 
     /// Takes a node's process, for the caller to kill.
@@ -160,27 +169,44 @@ impl Crowd {
             &seeds,
             &format!("zone = {zone:?}"),
         );
-        Mirror::start(self.net.command(node, programs.join("nydus-p2p")), &self.dir(node), &config)
+        Mirror::start(
+            self.net.command(node, programs.join("nydus-p2p")),
+            &self.dir(node),
+            &config,
+        )
     }
 
     /// Adds a blob of `size` random bytes to the registry.
     pub fn publish(&self, seed: u64, size: usize) -> Blob {
         let bytes = Bytes::from(noise(seed, size));
-        Blob { digest: self.registry.put(bytes.clone()), bytes }
+        Blob {
+            digest: self.registry.put(bytes.clone()),
+            bytes,
+        }
     }
 
     /// Deletes a blob from the registry and, within half a minute, from all disks.
     pub fn forget(&self, blob: &Blob) -> Result<()> {
         self.registry.remove(&blob.digest);
         let mut forget = Command::new(self.members[0].programs.join("nydusctl"));
-        run(forget.args(["swarm", "forget", &blob.digest, "--socket"]).arg(self.dir(0).join("data/control.sock")))
-            .map(drop)
+        run(forget
+            .args(["swarm", "forget", &blob.digest, "--socket"])
+            .arg(self.dir(0).join("data/control.sock")))
+        .map(drop)
     }
 
     /// Empties the cache of a node.
     pub fn prune(&self, node: usize) -> Result<()> {
         let mut curl = Command::new("curl");
-        curl.args(["-fsS", "--noproxy", "*", "-d", "{}", "http://localhost/cache/prune", "--unix-socket"]);
+        curl.args([
+            "-fsS",
+            "--noproxy",
+            "*",
+            "-d",
+            "{}",
+            "http://localhost/cache/prune",
+            "--unix-socket",
+        ]);
         run(curl.arg(self.dir(node).join("data/control.sock"))).map(drop)
     }
 
@@ -203,16 +229,24 @@ impl Crowd {
         let (mut offset, mut last, mut longest_pause) = (0, begin, Duration::ZERO);
         while offset < blob.bytes.len() {
             set_deadline(body.get_ref(), deadline)?;
-            let part = body.fill_buf().with_context(|| format!("reading from node {node} at byte {offset}"))?;
+            let part = body
+                .fill_buf()
+                .with_context(|| format!("reading from node {node} at byte {offset}"))?;
             let length = part.len();
             ensure!(length > 0, "the response of node {node} ends at byte {offset}");
-            ensure!(blob.bytes[offset..].starts_with(part), "node {node} sent wrong bytes after byte {offset}");
+            ensure!(
+                blob.bytes[offset..].starts_with(part),
+                "node {node} sent wrong bytes after byte {offset}"
+            );
             body.consume(length);
             offset += length;
             progress.fetch_add(length, Ordering::Relaxed);
             longest_pause = longest_pause.max(std::mem::replace(&mut last, Instant::now()).elapsed());
         }
-        Ok(Timing { total: begin.elapsed(), longest_pause })
+        Ok(Timing {
+            total: begin.elapsed(),
+            longest_pause,
+        })
     }
 
     /// Returns whether a piece is on a node's disk.
@@ -224,7 +258,13 @@ impl Crowd {
     pub fn counters(&self, nodes: &[usize], name: &str) -> Result<BTreeMap<String, u64>> {
         let mut sums = BTreeMap::new();
         for node in nodes {
-            for sample in self.mirror(*node)?.metrics()?.samples().iter().filter(|sample| sample.name == name) {
+            for sample in self
+                .mirror(*node)?
+                .metrics()?
+                .samples()
+                .iter()
+                .filter(|sample| sample.name == name)
+            {
                 let label = sample.labels.values().next().context("a label")?;
                 *sums.entry(label.clone()).or_default() += sample.value as u64;
             }
@@ -239,14 +279,25 @@ impl Crowd {
 
     /// Sends a request from a node; returns the body of a response with status 200.
     fn get(&self, node: usize, route: Route, path: &str, deadline: Option<Instant>) -> Result<BufReader<TcpStream>> {
-        let address = if route == Route::Direct { self.registry.address() } else { ([127, 0, 0, 1], 4001).into() };
-        let header = if route == Route::NoPeer { "X-Shoal-No-Peer: 1\r\n" } else { "" };
+        let address = if route == Route::Direct {
+            self.registry.address()
+        } else {
+            ([127, 0, 0, 1], 4001).into()
+        };
+        let header = if route == Route::NoPeer {
+            "X-Shoal-No-Peer: 1\r\n"
+        } else {
+            ""
+        };
         let mut stream = self.net.inside(node, || Ok(TcpStream::connect(address)?))?;
         set_deadline(&stream, deadline)?;
         stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\n{header}Connection: close\r\n\r\n").as_bytes())?;
         let (mut response, mut head) = (BufReader::with_capacity(256 << 10, stream), String::new());
         while response.read_line(&mut head)? > "\r\n".len() {}
-        ensure!(head.starts_with("HTTP/1.1 200"), "node {node} answers {path} with {head:?}");
+        ensure!(
+            head.starts_with("HTTP/1.1 200"),
+            "node {node} answers {path} with {head:?}"
+        );
         Ok(response)
     }
 }
@@ -254,7 +305,9 @@ impl Crowd {
 fn set_deadline(stream: &TcpStream, deadline: Option<Instant>) -> Result<()> {
     /// The kernel counts in ticks, so a timeout may end this much early.
     const TICK: Duration = Duration::from_millis(10);
-    let left = deadline.map_or(Some(wait::PATIENCE), |deadline| deadline.checked_duration_since(Instant::now()));
+    let left = deadline.map_or(Some(wait::PATIENCE), |deadline| {
+        deadline.checked_duration_since(Instant::now())
+    });
     Ok(stream.set_read_timeout(Some(left.context("the time is up")? + TICK))?)
 }
 
@@ -263,7 +316,10 @@ pub fn in_parallel<T: Send>(nodes: &[usize], work: impl Fn(usize) -> Result<T> +
     std::thread::scope(|scope| {
         let work = &work;
         let threads: Vec<_> = nodes.iter().map(|node| scope.spawn(move || work(*node))).collect();
-        threads.into_iter().map(|thread| thread.join().expect("a worker does not panic")).collect()
+        threads
+            .into_iter()
+            .map(|thread| thread.join().expect("a worker does not panic"))
+            .collect()
     })
 }
 

@@ -5,7 +5,8 @@
 //!     node 1, 2, …                        10.N.0.11, 10.N.0.12, …
 //! ```
 //!
-//! Links can be rate-limited and partitioned. N is reserved, so that concurrent tests do not collide. Dropping removes everything.
+//! Links can be rate-limited and partitioned. N is reserved, so that concurrent tests do not collide. Dropping removes
+//! everything.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -23,7 +24,12 @@ use crate::needs::{Need, program};
 use crate::process::{reserve, run};
 
 /// The requirements of a virtual network.
-pub const NETNS: &[Need] = &[Need::Root, Need::Program("ip"), Need::Program("tc"), Need::Program("nsenter")];
+pub const NETNS: &[Need] = &[
+    Need::Root,
+    Need::Program("ip"),
+    Need::Program("tc"),
+    Need::Program("nsenter"),
+];
 
 /// The network.
 #[derive(Debug)]
@@ -40,7 +46,12 @@ impl VirtualNet {
         let (subnet, _reservation) = (64..192)
             .find_map(|subnet| Some((subnet, reserve(&format!("subnet-{subnet}"))?)))
             .context("other tests have reserved all subnets")?;
-        let net = Self { name: format!("sl{subnet}"), subnet, nodes, _reservation };
+        let net = Self {
+            name: format!("sl{subnet}"),
+            subnet,
+            nodes,
+            _reservation,
+        };
         // A killed run may have left interfaces behind.
         net.remove();
         let bridge = net.bridge();
@@ -50,7 +61,9 @@ impl VirtualNet {
         for node in 0..nodes {
             let (namespace, host) = (net.namespace(node), net.host_end(node));
             ip(&["netns", "add", &namespace])?;
-            ip(&["link", "add", &host, "type", "veth", "peer", "name", "eth0", "netns", &namespace])?;
+            ip(&[
+                "link", "add", &host, "type", "veth", "peer", "name", "eth0", "netns", &namespace,
+            ])?;
             ip(&["link", "set", &host, "master", &bridge, "up"])?;
             let address = format!("{}/24", net.address(node));
             ip(&["-n", &namespace, "addr", "add", &address, "dev", "eth0"])?;
@@ -90,7 +103,9 @@ impl VirtualNet {
     /// Returns a command that runs `program` on a node.
     pub fn command(&self, node: usize, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
-        command.arg(format!("--net={}", self.network(node).display())).arg(program);
+        command
+            .arg(format!("--net={}", self.network(node).display()))
+            .arg(program);
         command
     }
 
@@ -110,13 +125,22 @@ impl VirtualNet {
     /// Limits a node's link in both directions to a rate in `tc` syntax, such as `1gbit`.
     pub fn shape(&self, node: usize, rate: &str) -> Result<()> {
         let limit = rate_limit(rate);
-        run(Command::new("tc").args(["qdisc", "replace", "dev", &self.host_end(node)]).args(limit))?;
-        run(self.command(node, "tc").args(["qdisc", "replace", "dev", "eth0"]).args(limit)).map(drop)
+        run(Command::new("tc")
+            .args(["qdisc", "replace", "dev", &self.host_end(node)])
+            .args(limit))?;
+        run(self
+            .command(node, "tc")
+            .args(["qdisc", "replace", "dev", "eth0"])
+            .args(limit))
+        .map(drop)
     }
 
     /// Limits what the host, and so its registry, sends to all nodes together.
     pub fn shape_gateway(&self, rate: &str) -> Result<()> {
-        run(Command::new("tc").args(["qdisc", "replace", "dev", &self.bridge()]).args(rate_limit(rate))).map(drop)
+        run(Command::new("tc")
+            .args(["qdisc", "replace", "dev", &self.bridge()])
+            .args(rate_limit(rate)))
+        .map(drop)
     }
 
     /// Limits what the host, and so its registry, sends to one node. What its peers send is limited to `link`.
@@ -127,9 +151,14 @@ impl VirtualNet {
             format!("class add dev {device} parent 1: classid 1:1 htb rate {link} burst 256kb cburst 256kb"),
             format!("class add dev {device} parent 1: classid 1:2 htb rate {rate}"),
             format!("qdisc add dev {device} parent 1:2 {}", rate_limit(rate)[1..].join(" ")),
-            format!("filter add dev {device} parent 1: protocol ip u32 match ip src {} flowid 1:2", self.gateway()),
+            format!(
+                "filter add dev {device} parent 1: protocol ip u32 match ip src {} flowid 1:2",
+                self.gateway()
+            ),
         ];
-        steps.iter().try_for_each(|step| run(Command::new("tc").args(step.split(' '))).map(drop))
+        steps
+            .iter()
+            .try_for_each(|step| run(Command::new("tc").args(step.split(' '))).map(drop))
     }
 
     /// Drops a node's packets to the host without an error. Its peers still reach it.
@@ -141,8 +170,8 @@ impl VirtualNet {
         )
     }
 
-    /// Makes the nodes' ARP entries permanent. All namespaces share one neighbor table, whose default limit of 1,024 dynamic entries
-    /// suffices for 32 nodes.
+    /// Makes the nodes' ARP entries permanent. All namespaces share one neighbor table, whose default limit of 1,024
+    /// dynamic entries suffices for 32 nodes.
     pub fn pin_neighbors(&self) -> Result<()> {
         let mac = |node: usize| format!("02:00:00:00:{:02x}:{node:02x}", self.subnet);
         (0..self.nodes).try_for_each(|node| {
@@ -183,7 +212,10 @@ impl VirtualNet {
         let name = &self.name;
         let ends = [format!("{name}-t0"), format!("{name}-t1")];
         let mut command = Command::new("python3");
-        command.args(["-c", include_str!("delay.py")]).args(&ends).arg((round_trip / 2).as_secs_f64().to_string());
+        command
+            .args(["-c", include_str!("delay.py")])
+            .args(&ends)
+            .arg((round_trip / 2).as_secs_f64().to_string());
         let mut trunk = Process::start("the trunk", command, log)?;
         trunk.wait_until(|| ip(&["link", "show", &ends[1]]).is_ok())?;
         let commands = [
@@ -201,14 +233,22 @@ impl VirtualNet {
         let count = |direction: &str| {
             let path = format!("/sys/class/net/{}-t0/statistics/{direction}_bytes", self.name);
             anyhow::Ok(
-                std::fs::read_to_string(&path).with_context(|| format!("reading {path}"))?.trim().parse::<u64>()?,
+                std::fs::read_to_string(&path)
+                    .with_context(|| format!("reading {path}"))?
+                    .trim()
+                    .parse::<u64>()?,
             )
         };
         Ok(count("rx")? + count("tx")?)
     }
 
     fn set_links(&self, nodes: &[usize], setting: &str) -> Result<()> {
-        batch(&[], nodes.iter().map(|node| format!("link set {} {setting}", self.host_end(*node))))
+        batch(
+            &[],
+            nodes
+                .iter()
+                .map(|node| format!("link set {} {setting}", self.host_end(*node))),
+        )
     }
 
     /// Partitions a node from `others` with blackhole routes in both directions.
@@ -263,6 +303,9 @@ fn ip(words: &[&str]) -> Result<()> {
 /// Runs many commands in one `ip`.
 fn batch(options: &[&str], commands: impl IntoIterator<Item = String>) -> Result<()> {
     let file = tempfile::NamedTempFile::new()?;
-    std::fs::write(&file, commands.into_iter().map(|command| command + "\n").collect::<String>())?;
+    std::fs::write(
+        &file,
+        commands.into_iter().map(|command| command + "\n").collect::<String>(),
+    )?;
     ip(&[options, &["-batch", &file.path().to_string_lossy()]].concat())
 }

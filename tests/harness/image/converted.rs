@@ -48,7 +48,11 @@ impl Converted {
                 let mut bytes = Vec::new();
                 entry.read_to_end(&mut bytes)?;
                 fs::write(&bootstrap, bytes)?;
-                return Ok(Self { manifest, bootstrap, blobs });
+                return Ok(Self {
+                    manifest,
+                    bootstrap,
+                    blobs,
+                });
             }
         }
         anyhow::bail!("the last layer holds no image/image.boot")
@@ -67,7 +71,9 @@ impl Converted {
             file.set_len(blob.plain_size)?;
             for chunk in bootstrap.chunks(index)?.all() {
                 let range = usize::try_from(chunk.stored.start)?..usize::try_from(chunk.stored.end)?;
-                let bytes = stored.get(range).with_context(|| format!("{chunk:?} is outside its blob"))?;
+                let bytes = stored
+                    .get(range)
+                    .with_context(|| format!("{chunk:?} is outside its blob"))?;
                 file.write_all_at(Verified::decode(chunk, bytes)?.bytes(), chunk.plain.start)?;
             }
             devices.push(path);
@@ -80,8 +86,15 @@ impl Converted {
 pub(super) async fn fetch(client: &Client, repo: &str, descriptor: &Value) -> Result<(String, Vec<u8>)> {
     let digest = descriptor["digest"].as_str().context("a descriptor has a digest")?;
     let size = descriptor["size"].as_u64().context("a descriptor has a size")?;
-    let bytes = client.blob(repo, digest, &BlobRequest::default()).await?.read(size).await?;
+    let bytes = client
+        .blob(repo, digest, &BlobRequest::default())
+        .await?
+        .read(size)
+        .await?;
     let hex = digest.trim_start_matches("sha256:").to_owned();
-    ensure!(nydus_rafs::Algorithm::Sha256.digest(&bytes).to_string() == hex, "digest mismatch for {digest}");
+    ensure!(
+        nydus_rafs::Algorithm::Sha256.digest(&bytes).to_string() == hex,
+        "digest mismatch for {digest}"
+    );
     Ok((hex, bytes.to_vec()))
 }

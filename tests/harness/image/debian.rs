@@ -32,7 +32,10 @@ pub fn python(work: &Path) -> Result<Vec<Layer>> {
     for entry in archive.entries()? {
         let mut entry = entry?;
         let path = PathBuf::from(OsString::from_vec(entry.path_bytes().into_owned()));
-        let clean: PathBuf = path.components().filter(|part| !matches!(part, std::path::Component::CurDir)).collect();
+        let clean: PathBuf = path
+            .components()
+            .filter(|part| !matches!(part, std::path::Component::CurDir))
+            .collect();
         if clean.starts_with("dev") && clean != Path::new("dev") {
             continue;
         }
@@ -42,7 +45,11 @@ pub fn python(work: &Path) -> Result<Vec<Layer>> {
     let base = base.into_inner()?;
     let base = std::thread::spawn(move || Layer::seekable(&base));
     let python = Layer::seekable(&python.into_inner()?)?;
-    Ok(vec![base.join().expect("compressing does not panic")?, python, Layer::seekable(&application()?)?])
+    Ok(vec![
+        base.join().expect("compressing does not panic")?,
+        python,
+        Layer::seekable(&application()?)?,
+    ])
 }
 
 /// Returns the next version of [`python`]'s layers: that of Python is built again, with one more module.
@@ -57,7 +64,11 @@ pub fn next_python(layers: &[Layer]) -> Result<Vec<Layer>> {
     let module = "VERSION = 2\n";
     header.set_mode(0o644);
     header.set_size(module.len() as u64);
-    tar.append_data(&mut header, "usr/lib/python3/dist-packages/update.py", module.as_bytes())?;
+    tar.append_data(
+        &mut header,
+        "usr/lib/python3/dist-packages/update.py",
+        module.as_bytes(),
+    )?;
     let mut next = layers.to_vec();
     next[1] = Layer::seekable(&tar.into_inner()?)?;
     Ok(next)
@@ -72,7 +83,10 @@ fn append(to: &mut tar::Builder<Vec<u8>>, entry: &mut tar::Entry<'_, impl Read>,
     match entry.link_name()? {
         Some(target) if header.entry_type().is_hard_link() || header.entry_type().is_symlink() => {
             let target: PathBuf = if header.entry_type().is_hard_link() {
-                target.components().filter(|part| !matches!(part, std::path::Component::CurDir)).collect()
+                target
+                    .components()
+                    .filter(|part| !matches!(part, std::path::Component::CurDir))
+                    .collect()
             } else {
                 target.into_owned()
             };
@@ -95,14 +109,28 @@ fn python_files(tar: &Path) -> Result<BTreeSet<PathBuf>> {
     for entry in archive.entries()? {
         let mut entry = entry?;
         let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-        let Some(name) = path.strip_suffix(".list").and_then(|path| path.rsplit_once("/info/")).map(|(_, name)| name)
+        let Some(name) = path
+            .strip_suffix(".list")
+            .and_then(|path| path.rsplit_once("/info/"))
+            .map(|(_, name)| name)
         else {
             continue;
         };
         let mut list = String::new();
         entry.read_to_string(&mut list)?;
-        let is_python = ["python3", "libpython3", "libblas", "liblapack", "libgfortran", "libquadmath"];
-        let set = if is_python.iter().any(|prefix| name.starts_with(prefix)) { &mut owned } else { &mut others };
+        let is_python = [
+            "python3",
+            "libpython3",
+            "libblas",
+            "liblapack",
+            "libgfortran",
+            "libquadmath",
+        ];
+        let set = if is_python.iter().any(|prefix| name.starts_with(prefix)) {
+            &mut owned
+        } else {
+            &mut others
+        };
         set.extend(list.lines().map(|line| PathBuf::from(line.trim_start_matches('/'))));
     }
     Ok(owned.difference(&others).cloned().collect())
@@ -110,9 +138,11 @@ fn python_files(tar: &Path) -> Result<BTreeSet<PathBuf>> {
 
 fn application() -> Result<Vec<u8>> {
     let mut tar = tar::Builder::new(Vec::new());
-    for (path, mode, body) in
-        [("app/main.py", 0o644, SCRIPT), ("usr/share/.wh.man", 0o644, ""), ("usr/share/.wh.locale", 0o644, "")]
-    {
+    for (path, mode, body) in [
+        ("app/main.py", 0o644, SCRIPT),
+        ("usr/share/.wh.man", 0o644, ""),
+        ("usr/share/.wh.locale", 0o644, ""),
+    ] {
         let mut header = tar::Header::new_ustar();
         header.set_mode(mode);
         header.set_mtime(1_735_689_600);
@@ -124,7 +154,9 @@ fn application() -> Result<Vec<u8>> {
 
 /// Compiles the pause process of pods into a one-file layer.
 pub fn pause(work: &Path) -> Result<Layer> {
-    once::layers("pause", || Ok(vec![compile_pause(work)?]))?.pop().context("it has a layer")
+    once::layers("pause", || Ok(vec![compile_pause(work)?]))?
+        .pop()
+        .context("it has a layer")
 }
 
 fn compile_pause(work: &Path) -> Result<Layer> {
@@ -136,8 +168,11 @@ fn compile_pause(work: &Path) -> Result<Layer> {
          int main(void) { signal(SIGTERM, end); signal(SIGINT, end); for (;;) pause(); }\n",
     )?;
     let binary = work.join("pause");
-    run(Command::new("cc").args(["-Os", "-static", "-s", "-o"]).arg(&binary).arg(&source))
-        .context("compiling pause")?;
+    run(Command::new("cc")
+        .args(["-Os", "-static", "-s", "-o"])
+        .arg(&binary)
+        .arg(&source))
+    .context("compiling pause")?;
     let mut tar = tar::Builder::new(Vec::new());
     tar.append_path_with_name(&binary, "pause")?;
     Layer::new(&tar.into_inner()?)

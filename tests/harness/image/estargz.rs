@@ -1,5 +1,5 @@
-//! Builds eStargz layers from tars: each chunk of a file starts a gzip member, and the layer ends with a table of contents (TOC) and a
-//! footer that holds the TOC's offset.
+//! Builds eStargz layers from tars: each chunk of a file starts a gzip member, and the layer ends with a table of
+//! contents (TOC) and a footer that holds the TOC's offset.
 
 use std::io::Write as _;
 
@@ -25,7 +25,11 @@ struct Writer {
 
 impl Writer {
     fn new() -> Self {
-        Self { stored: Vec::new(), plain: Vec::new(), member: member() }
+        Self {
+            stored: Vec::new(),
+            plain: Vec::new(),
+            member: member(),
+        }
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
@@ -96,11 +100,21 @@ fn finish(mut writer: Writer, toc: &Value) -> Result<Layer> {
     writer.write(&builder.into_inner()?)?;
     writer.start_member()?;
     let extra = format!("{position:016x}STARGZ");
-    writer.stored.extend([0x1f, 0x8b, 8, 4, 0, 0, 0, 0, 0, 255, 26, 0, b'S', b'G', 22, 0]);
+    writer
+        .stored
+        .extend([0x1f, 0x8b, 8, 4, 0, 0, 0, 0, 0, 255, 26, 0, b'S', b'G', 22, 0]);
     writer.stored.extend(extra.bytes());
     writer.stored.extend([1, 0, 0, 0xff, 0xff, 0, 0, 0, 0, 0, 0, 0, 0]);
-    let annotations = [(TOC_DIGEST.to_owned(), format!("sha256:{}", Algorithm::Sha256.digest(&toc)))].into();
-    Ok(Layer { diff_id: Algorithm::Sha256.digest(&writer.plain), gzip: writer.stored, annotations })
+    let annotations = [(
+        TOC_DIGEST.to_owned(),
+        format!("sha256:{}", Algorithm::Sha256.digest(&toc)),
+    )]
+    .into();
+    Ok(Layer {
+        diff_id: Algorithm::Sha256.digest(&writer.plain),
+        gzip: writer.stored,
+        annotations,
+    })
 }
 
 /// Returns the TOC entry of a tar entry. Names that are not UTF-8 are converted lossily, as by any JSON writer.
@@ -114,7 +128,10 @@ fn toc_entry(entry: &Entry) -> Value {
         EntryKind::BlockDevice => "block",
         EntryKind::Fifo => "fifo",
     };
-    let xattrs = entry.xattrs.iter().map(|(name, value)| (name.display().to_string(), json!(STANDARD.encode(value))));
+    let xattrs = entry
+        .xattrs
+        .iter()
+        .map(|(name, value)| (name.display().to_string(), json!(STANDARD.encode(value))));
     let mut toc_entry = json!({
         "name": String::from_utf8_lossy(&entry.path), "type": kind, "size": entry.size, "mode": entry.permissions,
         "uid": entry.uid, "gid": entry.gid, "modtime": rfc_3339(entry.mtime.unsigned_abs()),
@@ -136,7 +153,15 @@ fn rfc_3339(seconds: u64) -> String {
     let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
     let of_year = day - (365 * year + year / 4 - year / 100);
     let month = (5 * of_year + 2) / 153;
-    let (day, month_number) = (of_year - (153 * month + 2) / 5 + 1, if month < 10 { month + 3 } else { month - 9 });
+    let (day, month_number) = (
+        of_year - (153 * month + 2) / 5 + 1,
+        if month < 10 { month + 3 } else { month - 9 },
+    );
     let year = era * 400 + year + u64::from(month_number <= 2);
-    format!("{year:04}-{month_number:02}-{day:02}T{:02}:{:02}:{:02}Z", second / 3600, second / 60 % 60, second % 60)
+    format!(
+        "{year:04}-{month_number:02}-{day:02}T{:02}:{:02}:{:02}Z",
+        second / 3600,
+        second / 60 % 60,
+        second % 60
+    )
 }

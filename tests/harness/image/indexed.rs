@@ -14,7 +14,11 @@ use crate::process::{bin, run};
 /// Writes the index of a layer, and returns what the builder has printed.
 pub fn build(layer: &Path, index: &Path) -> Result<Value> {
     let mut build = Command::new(bin("nydus-image")?);
-    let output = build.args(["index", "build", "--output"]).arg(index).stdin(File::open(layer)?).output()?;
+    let output = build
+        .args(["index", "build", "--output"])
+        .arg(index)
+        .stdin(File::open(layer)?)
+        .output()?;
     serde_json::from_slice(&output.stdout).with_context(|| String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
@@ -30,9 +34,15 @@ pub async fn pull(client: &Client, repo: &str, tag: &str, dir: &Path) -> Result<
         let (layer, index) = (blobs.join(&digest), dir.join(&digest));
         fs::write(&layer, bytes)?;
         let built = build(&layer, &index)?;
-        let Some(diff_id) = built["diff_id"].as_str() else { return Ok(Err(built["refusal"].to_string())) };
+        let Some(diff_id) = built["diff_id"].as_str() else {
+            return Ok(Err(built["refusal"].to_string()));
+        };
         merge.arg(format!("{digest}:{diff_id}:{}", index.display()));
     }
     run(&mut merge)?;
-    Ok(Ok(Converted { manifest, bootstrap: image.join("image.boot"), blobs }))
+    Ok(Ok(Converted {
+        manifest,
+        bootstrap: image.join("image.boot"),
+        blobs,
+    }))
 }

@@ -25,7 +25,10 @@ fn layers_in(dir: &Path, build: impl FnOnce() -> Result<Vec<Layer>>) -> Result<V
     turn.lock()?;
     let list = dir.join("diff-ids");
     if list.exists() {
-        return fs::read_to_string(list)?.lines().map(|diff_id| read(dir, diff_id)).collect();
+        return fs::read_to_string(list)?
+            .lines()
+            .map(|diff_id| read(dir, diff_id))
+            .collect();
     }
     let layers = build()?;
     let mut diff_ids = String::new();
@@ -39,7 +42,11 @@ fn layers_in(dir: &Path, build: impl FnOnce() -> Result<Vec<Layer>>) -> Result<V
 
 fn read(dir: &Path, name: &str) -> Result<Layer> {
     let diff_id: Digest = name.parse().ok().with_context(|| format!("{name} is no digest"))?;
-    Ok(Layer { diff_id, gzip: fs::read(dir.join(name))?, annotations: Default::default() })
+    Ok(Layer {
+        diff_id,
+        gzip: fs::read(dir.join(name))?,
+        annotations: Default::default(),
+    })
 }
 
 #[cfg(test)]

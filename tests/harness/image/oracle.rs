@@ -15,7 +15,10 @@ fn script(name: &str) -> PathBuf {
 /// Returns a Python with `blake3` and `cryptography`, from a virtual environment in the target directory.
 fn python() -> Result<PathBuf> {
     let target = std::env::current_exe()?;
-    let target = target.ancestors().nth(3).context("test binaries are three levels below the target directory")?;
+    let target = target
+        .ancestors()
+        .nth(3)
+        .context("test binaries are three levels below the target directory")?;
     let python = target.join("oracle/bin/python3");
     let ready = || run(Command::new(&python).args(["-c", "import blake3, cryptography"])).is_ok();
     // Serializes the installation between concurrent tests.
@@ -43,9 +46,15 @@ pub fn manifest(root: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Checks every digest, attribute and byte of an image against a manifest. `known` lists the expected differences, as `key` or `key:/path`.
+/// Checks every digest, attribute and byte of an image against a manifest. `known` lists the expected differences, as
+/// `key` or `key:/path`.
 pub fn verify(bootstrap: &Path, blobs: &Path, manifest: &Path, known: &str) -> Result<String> {
-    run(Command::new(python()?).arg(script("verify.py")).arg(bootstrap).arg(blobs).arg(manifest).arg(known))
+    run(Command::new(python()?)
+        .arg(script("verify.py"))
+        .arg(bootstrap)
+        .arg(blobs)
+        .arg(manifest)
+        .arg(known))
 }
 
 /// Lists the sections of a blob, from its end.
@@ -78,9 +87,18 @@ impl Erofs {
     /// Mounts `bootstrap` at `path`, files as devices.
     pub fn mount(bootstrap: &Path, devices: &[PathBuf], path: &Path) -> Result<Self> {
         std::fs::create_dir_all(path)?;
-        let options: Vec<String> = devices.iter().map(|device| format!("device={}", device.display())).collect();
-        mount(Some(bootstrap), path, Some("erofs"), MsFlags::MS_RDONLY, Some(options.join(",").as_str()))
-            .with_context(|| format!("mounting {} with the kernel's EROFS", bootstrap.display()))?;
+        let options: Vec<String> = devices
+            .iter()
+            .map(|device| format!("device={}", device.display()))
+            .collect();
+        mount(
+            Some(bootstrap),
+            path,
+            Some("erofs"),
+            MsFlags::MS_RDONLY,
+            Some(options.join(",").as_str()),
+        )
+        .with_context(|| format!("mounting {} with the kernel's EROFS", bootstrap.display()))?;
         Ok(Self { path: path.to_owned() })
     }
 }

@@ -110,10 +110,16 @@ impl Entry {
         }
         let (name, link) = (&self.name, &self.link);
         if name.len() > 100 && !self.pax.windows(5).any(|part| part == b"path=") {
-            Self::new(b'L', "././@LongLink").gnu().body([name, &b"\0"[..]].concat()).write(out);
+            Self::new(b'L', "././@LongLink")
+                .gnu()
+                .body([name, &b"\0"[..]].concat())
+                .write(out);
         }
         if link.len() > 100 && !self.pax.windows(9).any(|part| part == b"linkpath=") {
-            Self::new(b'K', "././@LongLink").gnu().body([link, &b"\0"[..]].concat()).write(out);
+            Self::new(b'K', "././@LongLink")
+                .gnu()
+                .body([link, &b"\0"[..]].concat())
+                .write(out);
         }
         let mut block = [0; 512];
         let mut put = |at: usize, bytes: &[u8]| block[at..at + bytes.len()].copy_from_slice(bytes);
@@ -121,7 +127,10 @@ impl Entry {
         put(100, format!("{:07o}\0", self.mode).as_bytes());
         put(108, format!("{:07o}\0", self.owner.0).as_bytes());
         put(116, format!("{:07o}\0", self.owner.1).as_bytes());
-        put(124, format!("{:011o}\0", self.size.unwrap_or(self.body.len() as u64)).as_bytes());
+        put(
+            124,
+            format!("{:011o}\0", self.size.unwrap_or(self.body.len() as u64)).as_bytes(),
+        );
         put(136, format!("{:011o}\0", self.time).as_bytes());
         put(148, b"        ");
         put(156, &[self.kind]);

@@ -27,11 +27,20 @@ pub struct Key {
 impl Key {
     /// Makes one in `dir`, unless that has one.
     pub fn generate(dir: &Path) -> Result<Self> {
-        let key = Self { private: dir.join("index.key"), public: dir.join("index.pub") };
+        let key = Self {
+            private: dir.join("index.key"),
+            public: dir.join("index.pub"),
+        };
         if !key.private.exists() {
-            run(Command::new("openssl").args(["genpkey", "-algorithm", "ed25519", "-out"]).arg(&key.private))?;
+            run(Command::new("openssl")
+                .args(["genpkey", "-algorithm", "ed25519", "-out"])
+                .arg(&key.private))?;
         }
-        run(Command::new("openssl").args(["pkey", "-pubout", "-in"]).arg(&key.private).arg("-out").arg(&key.public))?;
+        run(Command::new("openssl")
+            .args(["pkey", "-pubout", "-in"])
+            .arg(&key.private)
+            .arg("-out")
+            .arg(&key.public))?;
         Ok(key)
     }
 
@@ -43,9 +52,16 @@ impl Key {
     /// The same, with further flags.
     pub fn index_with(&self, image: &str, flags: &[&str]) -> Result<String> {
         let mut command = Command::new("prlimit");
-        command.arg("--data=1073741824").arg(bin("nydusify")?).args(["index", image, "--key"]).arg(&self.private);
-        let output =
-            command.args(flags).arg("--work-dir").arg(self.private.parent().context("a directory")?).output()?;
+        command
+            .arg("--data=1073741824")
+            .arg(bin("nydusify")?)
+            .args(["index", image, "--key"])
+            .arg(&self.private);
+        let output = command
+            .args(flags)
+            .arg("--work-dir")
+            .arg(self.private.parent().context("a directory")?)
+            .output()?;
         let log = String::from_utf8_lossy(&output.stderr).into_owned();
         ensure!(output.status.success(), "nydusify index has failed: {log}");
         Ok(log)
@@ -54,9 +70,19 @@ impl Key {
 
 /// Returns the digest and the manifest of the last referrer of `repo:tag`.
 pub async fn artifact(client: &Client, repo: &str, tag: &str) -> Result<(String, Value)> {
-    let listed = client.referrers(repo, &client.manifest(repo, tag).await?.digest, None).await?;
-    let digest = listed.manifests().last().context("it has no referrer")?.digest().to_string();
-    Ok((digest.clone(), serde_json::from_slice(&client.manifest(repo, &digest).await?.bytes)?))
+    let listed = client
+        .referrers(repo, &client.manifest(repo, tag).await?.digest, None)
+        .await?;
+    let digest = listed
+        .manifests()
+        .last()
+        .context("it has no referrer")?
+        .digest()
+        .to_string();
+    Ok((
+        digest.clone(),
+        serde_json::from_slice(&client.manifest(repo, &digest).await?.bytes)?,
+    ))
 }
 
 /// Pushes the image `repo:tag` again as `repo:zstd`, with zstd in place of gzip.
@@ -75,7 +101,9 @@ pub async fn push_as_zstd(client: &Client, repo: &str, tag: &str) -> Result<()> 
             layer["size"] = zstd.len().into();
         }
     }
-    client.put_manifest(repo, "zstd", MANIFEST, manifest.to_string().into()).await?;
+    client
+        .put_manifest(repo, "zstd", MANIFEST, manifest.to_string().into())
+        .await?;
     Ok(())
 }
 
@@ -100,8 +128,16 @@ pub async fn pull(client: &Client, repo: &str, tag: &str, dir: &Path) -> Result<
             .find(|it| it["annotations"]["vnd.shoal.index.layer"] == layer["digest"])
             .context("a layer has no index")?;
         let diff_id = hex(&index["annotations"]["vnd.shoal.index.diff-id"]);
-        merge.arg(format!("{}:{diff_id}:{}", hex(&layer["digest"]), blobs.join(hex(&index["digest"])).display()));
+        merge.arg(format!(
+            "{}:{diff_id}:{}",
+            hex(&layer["digest"]),
+            blobs.join(hex(&index["digest"])).display()
+        ));
     }
     run(&mut merge)?;
-    Ok(Converted { manifest, bootstrap: image.join("image.boot"), blobs })
+    Ok(Converted {
+        manifest,
+        bootstrap: image.join("image.boot"),
+        blobs,
+    })
 }

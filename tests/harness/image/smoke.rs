@@ -1,4 +1,5 @@
-//! A small image with hard links, whiteouts, an opaque directory, a FIFO, set-uid, xattrs, long and non-UTF-8 names, and a shell.
+//! A small image with hard links, whiteouts, an opaque directory, a FIFO, set-uid, xattrs, long and non-UTF-8 names,
+//! and a shell.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -48,9 +49,22 @@ pub fn tars() -> Result<Vec<Vec<u8>>> {
     }
     one.dir("tmp", 0o1777)?;
     one.file("bin/busybox", 0o755, &busybox)?;
-    for applet in
-        ["sh", "cat", "test", "[", "find", "wc", "sha256sum", "sleep", "ls", "echo", "true", "stat", "cut", "dd"]
-    {
+    for applet in [
+        "sh",
+        "cat",
+        "test",
+        "[",
+        "find",
+        "wc",
+        "sha256sum",
+        "sleep",
+        "ls",
+        "echo",
+        "true",
+        "stat",
+        "cut",
+        "dd",
+    ] {
         one.symlink(&format!("bin/{applet}"), "busybox")?;
     }
     one.hard_link("bin/hard", "bin/busybox")?;
@@ -65,7 +79,11 @@ pub fn tars() -> Result<Vec<Vec<u8>>> {
     two.dir("data", 0o755)?;
     two.dir("data/small", 0o750)?;
     for i in 0..200_usize {
-        two.file(&format!("data/small/f{i:03}"), 0o644, format!("{i}\n").repeat(i * 7).as_bytes())?;
+        two.file(
+            &format!("data/small/f{i:03}"),
+            0o644,
+            format!("{i}\n").repeat(i * 7).as_bytes(),
+        )?;
     }
     two.file("data/random", 0o644, &random())?;
     two.file("data/zeros", 0o644, &vec![0; 2 << 20])?;
@@ -135,12 +153,16 @@ impl Tar {
 
     fn bytes(&mut self, path: &[u8], mode: u32, body: &[u8]) -> Result<()> {
         let mut header = self.header(tar::EntryType::Regular, mode, body.len());
-        Ok(self.builder().append_data(&mut header, Path::new(OsStr::from_bytes(path)), body)?)
+        Ok(self
+            .builder()
+            .append_data(&mut header, Path::new(OsStr::from_bytes(path)), body)?)
     }
 
     fn dir(&mut self, path: &str, mode: u32) -> Result<()> {
         let mut header = self.header(tar::EntryType::Directory, mode, 0);
-        Ok(self.builder().append_data(&mut header, format!("{path}/"), std::io::empty())?)
+        Ok(self
+            .builder()
+            .append_data(&mut header, format!("{path}/"), std::io::empty())?)
     }
 
     fn symlink(&mut self, path: &str, target: &str) -> Result<()> {

@@ -1,7 +1,7 @@
 //! File trees as comparable tables: attributes and content by path.
 //!
-//! The table omits what legitimately differs between file systems: atime, ctime, inode numbers, blocks, and the size and nlink of
-//! directories.
+//! The table omits what legitimately differs between file systems: atime, ctime, inode numbers, blocks, and the size
+//! and nlink of directories.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -109,7 +109,11 @@ fn record(path: &Path) -> io::Result<Record> {
         size: matches!(letter, 'f' | 'l').then(|| meta.size()),
         rdev: matches!(letter, 'b' | 'c').then(|| meta.rdev()),
         content: if letter == 'f' { Some(content(path)?) } else { None },
-        target: if letter == 'l' { Some(fs::read_link(path)?.into_os_string().into_vec()) } else { None },
+        target: if letter == 'l' {
+            Some(fs::read_link(path)?.into_os_string().into_vec())
+        } else {
+            None
+        },
         xattrs,
     })
 }
@@ -146,7 +150,10 @@ fn from_line(line: &str) -> Result<(PathBuf, Record)> {
     };
     let mut xattrs = BTreeMap::new();
     for (name, value) in line["xattrs"].as_object().into_iter().flatten() {
-        xattrs.insert(name.clone().into_bytes(), hex::decode(value.as_str().context("a value is text")?)?);
+        xattrs.insert(
+            name.clone().into_bytes(),
+            hex::decode(value.as_str().context("a value is text")?)?,
+        );
     }
     let path = PathBuf::from(OsString::from_vec(hex::decode(text("path_hex")?)?));
     let record = Record {
@@ -155,7 +162,11 @@ fn from_line(line: &str) -> Result<(PathBuf, Record)> {
         uid: u32::try_from(number("uid")?)?,
         gid: u32::try_from(number("gid")?)?,
         mtime: (number("mtime")?, number("mtime_nsec")?),
-        nlink: if kind == 'd' { None } else { Some(u64::try_from(number("nlink")?)?) },
+        nlink: if kind == 'd' {
+            None
+        } else {
+            Some(u64::try_from(number("nlink")?)?)
+        },
         size: line["size"].as_u64(),
         rdev: match (line["rdev"][0].as_u64(), line["rdev"][1].as_u64()) {
             (Some(major), Some(minor)) => Some(nix::sys::stat::makedev(major, minor)),

@@ -64,7 +64,10 @@ impl Version {
     /// Returns its layer.
     pub fn tar(&self) -> Vec<u8> {
         rawtar::tar(&Vec::from_iter(
-            self.0.iter().enumerate().map(|(at, file)| rawtar::file(Self::name(at), file.bytes())),
+            self.0
+                .iter()
+                .enumerate()
+                .map(|(at, file)| rawtar::file(Self::name(at), file.bytes())),
         ))
     }
 
@@ -78,7 +81,11 @@ impl Version {
             Format::Converted(flags) => {
                 let tar = dir.join("layer.tar");
                 fs::write(&tar, self.tar())?;
-                builder.args(["create", "--type", "tar-rafs"]).args(flags).arg("--bootstrap").arg(&bootstrap);
+                builder
+                    .args(["create", "--type", "tar-rafs"])
+                    .args(flags)
+                    .arg("--bootstrap")
+                    .arg(&bootstrap);
                 run(builder.arg("--blob-dir").arg(&blobs).arg(&tar))?;
                 fs::remove_file(tar)?;
             }
@@ -94,7 +101,10 @@ impl Version {
                     .arg(format!("{digest}:{diff_id}:{}", index.display())))?;
             }
         }
-        Ok(Built { bootstrap, blob: fs::read_dir(blobs)?.next().context("no blob was written")??.path() })
+        Ok(Built {
+            bootstrap,
+            blob: fs::read_dir(blobs)?.next().context("no blob was written")??.path(),
+        })
     }
 
     /// Reads all files below `root`, and compares them.

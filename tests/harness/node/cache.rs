@@ -16,13 +16,20 @@ pub fn chunk_maps(dir: &Path) -> Vec<PathBuf> {
 /// Truncates a file, so that its chunks must be fetched again.
 pub fn truncate(path: &Path) {
     // The file may have been removed already.
-    drop(OpenOptions::new().write(true).open(path).and_then(|file| file.set_len(0)));
+    drop(
+        OpenOptions::new()
+            .write(true)
+            .open(path)
+            .and_then(|file| file.set_len(0)),
+    );
 }
 
 fn with_suffix(dir: &Path, suffix: &str) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut paths: Vec<PathBuf> =
-        entries.map(|entry| entry.path()).filter(|path| path.to_string_lossy().ends_with(suffix)).collect();
+    let mut paths: Vec<PathBuf> = entries
+        .map(|entry| entry.path())
+        .filter(|path| path.to_string_lossy().ends_with(suffix))
+        .collect();
     paths.sort();
     paths
 }
@@ -35,5 +42,7 @@ pub fn has_profile(profiles: &Path) -> bool {
 /// Counts the finished profiles. A repository has one that the node has recorded, and one that it has from the cluster.
 pub fn count_profiles(profiles: &Path) -> usize {
     let files = std::fs::read_dir(profiles).into_iter().flatten().flatten();
-    files.filter(|file| !file.file_name().as_encoded_bytes().starts_with(b".")).count()
+    files
+        .filter(|file| !file.file_name().as_encoded_bytes().starts_with(b"."))
+        .count()
 }

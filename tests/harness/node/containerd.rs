@@ -9,11 +9,13 @@ use nydus_test_support::wait;
 use crate::needs::program;
 use crate::process::{Process, run};
 
-/// Returns the binaries in the colon-separated `SHOAL_CONTAINERD`. Tests run them in addition to the installed containerd, or instead of it
-/// if they start only one.
+/// Returns the binaries in the colon-separated `SHOAL_CONTAINERD`. Tests run them in addition to the installed
+/// containerd, or instead of it if they start only one.
 pub fn custom_binaries() -> Vec<PathBuf> {
     let all = std::env::var_os("SHOAL_CONTAINERD").unwrap_or_default();
-    std::env::split_paths(&all).filter(|path| !path.as_os_str().is_empty()).collect()
+    std::env::split_paths(&all)
+        .filter(|path| !path.as_os_str().is_empty())
+        .collect()
 }
 
 const TUNING: &str = "
@@ -40,7 +42,8 @@ pub struct Options {
     pub binary: Option<PathBuf>,
     /// The network namespace of containerd and `ctr`; `None` is that of this process.
     pub network: Option<PathBuf>,
-    /// Whether it downloads ranges and unpacks layers in parallel, with pigz if that is installed. This needs version 2.2.
+    /// Whether it downloads ranges and unpacks layers in parallel, with pigz if that is installed. This needs version
+    /// 2.2.
     pub is_tuned: bool,
     /// Further variables of its process.
     pub environment: Vec<(String, String)>,
@@ -93,13 +96,19 @@ impl Containerd {
         };
         let socket = dir.join("c.sock");
         let plain = options.plain_http.iter().map(|host| (host, "http", String::new()));
-        let private = options.private.iter().map(|(host, ca)| (host, "https", format!("  ca = {ca:?}\n")));
+        let private = options
+            .private
+            .iter()
+            .map(|(host, ca)| (host, "https", format!("  ca = {ca:?}\n")));
         for (host, scheme, ca) in plain.chain(private) {
             let certs = dir.join("certs.d").join(host);
             std::fs::create_dir_all(&certs)?;
-            // The mirror forwards the token realm, so containerd looks for the token service's CA in the mirror's section.
-            let mirror =
-                options.mirror.as_ref().map(|url| format!("[host.\"{url}\"]\n  capabilities = [\"pull\"]\n{ca}"));
+            // The mirror forwards the token realm, so containerd looks for the token service's CA in the mirror's
+            // section.
+            let mirror = options
+                .mirror
+                .as_ref()
+                .map(|url| format!("[host.\"{url}\"]\n  capabilities = [\"pull\"]\n{ca}"));
             let text = format!(
                 "server = \"{scheme}://{host}\"\n{}[host.\"{scheme}://{host}\"]\n  \
                  capabilities = [\"pull\", \"resolve\", \"push\"]\n{ca}",
@@ -107,12 +116,34 @@ impl Containerd {
             );
             std::fs::write(certs.join("hosts.toml"), text)?;
         }
-        std::fs::write(dir.join("config.toml"), toml(dir, &socket, options) + &options.more_config)?;
-        let custom_dir = options.binary.as_ref().and_then(|binary| binary.parent()).map(Path::to_owned);
+        std::fs::write(
+            dir.join("config.toml"),
+            toml(dir, &socket, options) + &options.more_config,
+        )?;
+        let custom_dir = options
+            .binary
+            .as_ref()
+            .and_then(|binary| binary.parent())
+            .map(Path::to_owned);
         let network = options.network.clone();
         let environment = options.environment.clone();
-        let process = launch(dir, &binary, &socket, custom_dir.as_deref(), network.as_deref(), &environment)?;
-        Ok(Self { process, socket, dir: dir.to_owned(), binary, custom_dir, network, environment })
+        let process = launch(
+            dir,
+            &binary,
+            &socket,
+            custom_dir.as_deref(),
+            network.as_deref(),
+            &environment,
+        )?;
+        Ok(Self {
+            process,
+            socket,
+            dir: dir.to_owned(),
+            binary,
+            custom_dir,
+            network,
+            environment,
+        })
     }
 
     /// Restarts it after a stop or kill. Its containers keep running.
@@ -139,7 +170,10 @@ impl Containerd {
     pub fn limited_ctr(&self, seconds: u64) -> Command {
         let ctr = self.ctr();
         let mut command = Command::new("timeout");
-        command.args(["-k", "1", &seconds.to_string()]).arg(ctr.get_program()).args(ctr.get_args());
+        command
+            .args(["-k", "1", &seconds.to_string()])
+            .arg(ctr.get_program())
+            .args(ctr.get_args());
         command
     }
 
@@ -206,7 +240,9 @@ impl Drop for Containerd {
 
 /// Returns a command that runs in the given network namespace.
 fn within(network: Option<&Path>, program: &Path) -> Command {
-    let Some(network) = network else { return Command::new(program) };
+    let Some(network) = network else {
+        return Command::new(program);
+    };
     let mut command = Command::new("nsenter");
     command.arg(format!("--net={}", network.display())).arg(program);
     command
@@ -245,9 +281,14 @@ fn launch(
 fn toml(dir: &Path, socket: &Path, options: &Options) -> String {
     let (dir, socket) = (dir.display(), socket.display());
     let (cri, pause) = (options.cri_snapshotter, &options.pause);
-    let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+    let architecture = if cfg!(target_arch = "aarch64") {
+        "arm64"
+    } else {
+        "amd64"
+    };
     let tuning = if options.is_tuned { TUNING } else { "" };
-    // Version 2 is read by containerd 1.6 to 2.x. `opt` is moved and NRI is off, so that nothing outside `dir` is touched.
+    // Version 2 is read by containerd 1.6 to 2.x. `opt` is moved and NRI is off, so that nothing outside `dir` is
+    // touched.
     let mut text = format!(
         r#"version = 2
 root = "{dir}/root"

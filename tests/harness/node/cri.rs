@@ -222,7 +222,10 @@ impl Container {
 
     /// Returns where its root is mounted while it runs, given the directory of its containerd.
     pub fn root(&self, containerd: &Path) -> PathBuf {
-        containerd.join("state/io.containerd.runtime.v2.task/k8s.io").join(&self.id).join("rootfs")
+        containerd
+            .join("state/io.containerd.runtime.v2.task/k8s.io")
+            .join(&self.id)
+            .join("rootfs")
     }
 }
 
@@ -240,24 +243,43 @@ impl Cri {
     pub async fn connect(socket: &Path, logs: &Path) -> Result<Self> {
         let socket = socket.to_owned();
         let channel = Endpoint::from_static("http://cri.invalid")
-            .connect_with_connector(tower_04::service_fn(move |_: Uri| tokio::net::UnixStream::connect(socket.clone())))
+            .connect_with_connector(tower_04::service_fn(move |_: Uri| {
+                tokio::net::UnixStream::connect(socket.clone())
+            }))
             .await
             .context("connecting to containerd")?;
         std::fs::create_dir_all(logs)?;
-        Ok(Self { channel, logs: logs.to_owned(), handler: String::new(), users: None })
+        Ok(Self {
+            channel,
+            logs: logs.to_owned(),
+            handler: String::new(),
+            users: None,
+        })
     }
 
     /// Runs pods under this runtime handler, as a RuntimeClass does.
     #[must_use]
     pub fn with_handler(self, handler: &str) -> Self {
-        Self { handler: handler.to_owned(), ..self }
+        Self {
+            handler: handler.to_owned(),
+            ..self
+        }
     }
 
     /// Runs pods as `hostUsers: false` does. They need a CNI plugin.
     #[must_use]
     pub fn with_user_namespace(self) -> Self {
-        let ids = vec![message::IdMapping { host_id: 200_000, length: 65_536 }];
-        Self { users: Some(message::UserNamespace { uids: ids.clone(), gids: ids }), ..self }
+        let ids = vec![message::IdMapping {
+            host_id: 200_000,
+            length: 65_536,
+        }];
+        Self {
+            users: Some(message::UserNamespace {
+                uids: ids.clone(),
+                gids: ids,
+            }),
+            ..self
+        }
     }
 
     async fn call<Q, A>(&self, service: &str, verb: &str, request: Q) -> Result<A>
@@ -288,11 +310,23 @@ impl Cri {
 
     /// Pulls an image with credentials, as kubelet does with a pull secret.
     pub async fn pull_as(&self, image: &str, user: &str, password: &str) -> Result<()> {
-        self.pull_with(image, Some(message::Auth { username: user.to_owned(), password: password.to_owned() })).await
+        self.pull_with(
+            image,
+            Some(message::Auth {
+                username: user.to_owned(),
+                password: password.to_owned(),
+            }),
+        )
+        .await
     }
 
     async fn pull_with(&self, image: &str, auth: Option<message::Auth>) -> Result<()> {
-        let request = message::PullImage { image: Some(message::ImageSpec { image: image.to_owned() }), auth };
+        let request = message::PullImage {
+            image: Some(message::ImageSpec {
+                image: image.to_owned(),
+            }),
+            auth,
+        };
         let response: message::ImageRef = self.call("ImageService", "PullImage", request).await?;
         ensure!(!response.image_ref.is_empty(), "pulling {image} gave no image");
         Ok(())
@@ -307,24 +341,34 @@ impl Cri {
 
     /// Creates a container for `command`, in a new pod.
     pub async fn create(&self, name: &str, image: &str, command: &[&str]) -> Result<Container> {
-        // Like kubelet's default: containers of a pod do not share a PID namespace, and do not exit with the pause process.
+        // Like kubelet's default: containers of a pod do not share a PID namespace, and do not exit with the pause
+        // process.
         let namespaces = message::NamespaceOptions {
             network: if self.users.is_some() { POD } else { NODE },
             pid: CONTAINER,
             users: self.users.clone(),
         };
         let pod = message::SandboxConfig {
-            metadata: Some(message::Metadata { name: name.into(), uid: name.into(), namespace: "shoal".into() }),
+            metadata: Some(message::Metadata {
+                name: name.into(),
+                uid: name.into(),
+                namespace: "shoal".into(),
+            }),
             log_directory: self.logs.display().to_string(),
             linux: Some(message::LinuxSandbox {
-                security: Some(message::SandboxSecurity { namespaces: Some(namespaces.clone()) }),
+                security: Some(message::SandboxSecurity {
+                    namespaces: Some(namespaces.clone()),
+                }),
             }),
         };
         let sandbox: message::Id = self
             .call(
                 "RuntimeService",
                 "RunPodSandbox",
-                message::RunSandbox { config: Some(pod.clone()), handler: self.handler.clone() },
+                message::RunSandbox {
+                    config: Some(pod.clone()),
+                    handler: self.handler.clone(),
+                },
             )
             .await?;
         let log = format!("{name}.log");
@@ -334,18 +378,29 @@ impl Cri {
             command: command.iter().map(|word| (*word).to_owned()).collect(),
             log_path: log.clone(),
             linux: Some(message::LinuxContainer {
-                security: Some(message::ContainerSecurity { namespaces: Some(namespaces) }),
+                security: Some(message::ContainerSecurity {
+                    namespaces: Some(namespaces),
+                }),
             }),
         };
-        let create =
-            message::CreateContainer { sandbox: sandbox.id.clone(), config: Some(config), sandbox_config: Some(pod) };
+        let create = message::CreateContainer {
+            sandbox: sandbox.id.clone(),
+            config: Some(config),
+            sandbox_config: Some(pod),
+        };
         let container: message::Id = self.call("RuntimeService", "CreateContainer", create).await?;
-        Ok(Container { id: container.id, sandbox: sandbox.id, log: self.logs.join(log) })
+        Ok(Container {
+            id: container.id,
+            sandbox: sandbox.id,
+            log: self.logs.join(log),
+        })
     }
 
     /// Starts a created container.
     pub async fn launch(&self, container: &Container) -> Result<()> {
-        let request = message::Id { id: container.id.clone() };
+        let request = message::Id {
+            id: container.id.clone(),
+        };
         let _: message::Empty = self.call("RuntimeService", "StartContainer", request).await?;
         Ok(())
     }
@@ -359,21 +414,32 @@ impl Cri {
         };
         let response: message::Executed = self.call("RuntimeService", "ExecSync", request).await?;
         let output = [response.stdout, response.stderr].concat();
-        Ok(Exit { code: response.code, output: String::from_utf8_lossy(&output).into_owned() })
+        Ok(Exit {
+            code: response.code,
+            output: String::from_utf8_lossy(&output).into_owned(),
+        })
     }
 
     /// Waits for a container to exit.
     pub async fn wait(&self, container: &Container, limit: Duration) -> Result<Exit> {
         let begin = Instant::now();
         loop {
-            let request = message::Id { id: container.id.clone() };
+            let request = message::Id {
+                id: container.id.clone(),
+            };
             let response: message::StatusResponse = self.call("RuntimeService", "ContainerStatus", request).await?;
             let status = response.status.context("a container has a status")?;
             if status.state == EXITED {
-                return Ok(Exit { code: status.exit_code, output: self.output(container)? });
+                return Ok(Exit {
+                    code: status.exit_code,
+                    output: self.output(container)?,
+                });
             }
             if begin.elapsed() > limit {
-                bail!("the container did not exit within {limit:?}; its output:\n{}", self.output(container)?);
+                bail!(
+                    "the container did not exit within {limit:?}; its output:\n{}",
+                    self.output(container)?
+                );
             }
             // Benches time this wait, so its pauses do not grow.
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -404,7 +470,9 @@ impl Cri {
             ("StopPodSandbox", &container.sandbox),
             ("RemovePodSandbox", &container.sandbox),
         ] {
-            let _: message::Empty = self.call("RuntimeService", verb, message::Id { id: id.clone() }).await?;
+            let _: message::Empty = self
+                .call("RuntimeService", verb, message::Id { id: id.clone() })
+                .await?;
         }
         Ok(())
     }
@@ -422,21 +490,36 @@ impl Cri {
 
     /// Returns the size of an image in the list that kubelet's image collection uses.
     pub async fn image_size(&self, image: &str) -> Result<u64> {
-        let list: message::Images = self.call("ImageService", "ListImages", message::Empty::default()).await?;
-        let found = list.images.iter().find(|listed| listed.repo_tags.iter().any(|tag| tag == image));
+        let list: message::Images = self
+            .call("ImageService", "ListImages", message::Empty::default())
+            .await?;
+        let found = list
+            .images
+            .iter()
+            .find(|listed| listed.repo_tags.iter().any(|tag| tag == image));
         Ok(found.with_context(|| format!("{image} is not listed"))?.size)
     }
 
     /// Whether kubelet would start a pod of `image` without a pull.
     pub async fn has_image(&self, image: &str) -> Result<bool> {
-        let request = message::PullImage { image: Some(message::ImageSpec { image: image.to_owned() }), auth: None };
+        let request = message::PullImage {
+            image: Some(message::ImageSpec {
+                image: image.to_owned(),
+            }),
+            auth: None,
+        };
         let status: message::Images = self.call("ImageService", "ImageStatus", request).await?;
         Ok(!status.images.is_empty())
     }
 
     /// Removes an image.
     pub async fn remove_image(&self, image: &str) -> Result<()> {
-        let request = message::PullImage { image: Some(message::ImageSpec { image: image.to_owned() }), auth: None };
+        let request = message::PullImage {
+            image: Some(message::ImageSpec {
+                image: image.to_owned(),
+            }),
+            auth: None,
+        };
         let _: message::Empty = self.call("ImageService", "RemoveImage", request).await?;
         Ok(())
     }

@@ -45,7 +45,8 @@ impl Mounted {
         let request = serde_json::json!({"mountpoint": "/", "target": path}).to_string();
         let ask = || -> Result<ErofsState> {
             let mut curl = Command::new("curl");
-            curl.args(["-fsS", "--json", &request, "http://d/api/v1/erofs", "--unix-socket"]).arg(&self.socket);
+            curl.args(["-fsS", "--json", &request, "http://d/api/v1/erofs", "--unix-socket"])
+                .arg(&self.socket);
             Ok(serde_json::from_str(&run(&mut curl)?)?)
         };
         // A large image may take any time, as long as its cache grows.
@@ -67,7 +68,10 @@ impl Mounted {
     fn cached_blocks(&self) -> Result<u64> {
         let entries = std::fs::read_dir(self.path.with_file_name("cache"))?;
         // Temporary files go at any time.
-        Ok(entries.filter_map(|entry| entry.ok()?.metadata().ok()).map(|file| file.blocks()).sum())
+        Ok(entries
+            .filter_map(|entry| entry.ok()?.metadata().ok())
+            .map(|file| file.blocks())
+            .sum())
     }
 
     fn local_config(blobs: &Path, dir: &Path) -> serde_json::Value {
@@ -92,7 +96,12 @@ impl Mounted {
         std::fs::create_dir_all(&path)?;
         let (file, socket) = (dir.join("nydusd.json"), dir.join("api.sock"));
         std::fs::write(&file, config.to_string())?;
-        command.arg("fuse").arg("--config").arg(&file).arg("--bootstrap").arg(bootstrap);
+        command
+            .arg("fuse")
+            .arg("--config")
+            .arg(&file)
+            .arg("--bootstrap")
+            .arg(bootstrap);
         command.arg("--mountpoint").arg(&path).arg("--apisock").arg(&socket);
         let mut process = Process::start("nydusd", command, &dir.join("nydusd.log"))?;
         process.wait_until(|| {

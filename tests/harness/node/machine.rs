@@ -36,7 +36,10 @@ pub struct Machine {
 impl Machine {
     /// Boots with the files of `dir/files`, and waits for `machine.target`.
     pub fn boot(dir: &Path, network: Network) -> Result<Self> {
-        let log = std::fs::File::options().create(true).append(true).open(dir.join("console"))?;
+        let log = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(dir.join("console"))?;
         let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("harness/node/boot.sh"));
         command.arg(dir).args((network == Network::Private).then_some("--net"));
         command.env("SERVERS", programs()?.with_file_name("servers"));
@@ -45,14 +48,25 @@ impl Machine {
         let children = format!("/proc/{0}/task/{0}/children", boot.id());
         let booted = wait::within(WAIT_TIMEOUT, "the boot", || {
             ensure!(boot.try_wait()?.is_none(), "the machine has ended");
-            let init = std::fs::read_to_string(&children).ok().and_then(|text| text.trim().parse().ok());
-            let Some(init) = init.map(Pid::from_raw) else { return Ok(None) };
-            let is_up = within(init, &["systemctl", "is-active", "machine.target"]).output()?.status.success();
+            let init = std::fs::read_to_string(&children)
+                .ok()
+                .and_then(|text| text.trim().parse().ok());
+            let Some(init) = init.map(Pid::from_raw) else {
+                return Ok(None);
+            };
+            let is_up = within(init, &["systemctl", "is-active", "machine.target"])
+                .output()?
+                .status
+                .success();
             Ok(is_up.then_some(init))
         });
         let console = || std::fs::read_to_string(dir.join("console")).unwrap_or_default();
         let init = booted.map_err(|error| error.context(console()))?;
-        Ok(Self { dir: dir.to_owned(), boot, init })
+        Ok(Self {
+            dir: dir.to_owned(),
+            boot,
+            init,
+        })
     }
 
     /// Returns the host PID of the machine's systemd.
@@ -67,7 +81,13 @@ impl Machine {
 
     /// Runs a script in `/srv` up to its first failure, and returns standard output and error.
     pub fn sh(&self, script: &str) -> Result<String> {
-        self.run(&["bash", "-euo", "pipefail", "-c", &format!("exec 2>&1; cd /srv\n{script}")])
+        self.run(&[
+            "bash",
+            "-euo",
+            "pipefail",
+            "-c",
+            &format!("exec 2>&1; cd /srv\n{script}"),
+        ])
     }
 
     /// Repeats a script until it succeeds.
@@ -94,7 +114,9 @@ impl Machine {
     pub fn reboot(mut self) -> Result<()> {
         // The machine may be down before the command returns.
         drop(self.run(&["systemctl", "reboot"]));
-        wait::within(2 * WAIT_TIMEOUT, "the shutdown", || anyhow::Ok(self.boot.try_wait()?.is_some()))
+        wait::within(2 * WAIT_TIMEOUT, "the shutdown", || {
+            anyhow::Ok(self.boot.try_wait()?.is_some())
+        })
     }
 }
 
@@ -103,8 +125,13 @@ impl Drop for Machine {
         // Killing PID 1 kills the whole namespace.
         let _ = kill(self.init, Signal::SIGKILL);
         drop(self.boot.wait());
-        for group in std::fs::read_to_string(self.dir.join("groups")).unwrap_or_default().lines() {
-            drop(run(Command::new("find").arg(group).args(["-depth", "-type", "d", "-delete"])));
+        for group in std::fs::read_to_string(self.dir.join("groups"))
+            .unwrap_or_default()
+            .lines()
+        {
+            drop(run(Command::new("find")
+                .arg(group)
+                .args(["-depth", "-type", "d", "-delete"])));
         }
     }
 }
@@ -113,7 +140,10 @@ impl Drop for Machine {
 fn within(init: Pid, words: &[&str]) -> Command {
     let mut command = Command::new("nsenter");
     command.args(["-t", &init.to_string(), "-m", "-p", "-u", "-i", "-n", "-C"]);
-    command.arg("timeout").arg(WAIT_TIMEOUT.as_secs().to_string()).args(words);
+    command
+        .arg("timeout")
+        .arg(WAIT_TIMEOUT.as_secs().to_string())
+        .args(words);
     command
         .env_clear()
         .env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")

@@ -20,7 +20,12 @@ impl Nerdctl {
     pub fn find(containerd: &Containerd) -> Option<Self> {
         let binary = program("nerdctl")?;
         let (socket, dir) = (containerd.socket.clone(), &containerd.dir);
-        Some(Self { binary, socket, data: dir.join("nerdctl"), hosts: dir.join("certs.d") })
+        Some(Self {
+            binary,
+            socket,
+            data: dir.join("nerdctl"),
+            hosts: dir.join("certs.d"),
+        })
     }
 
     /// Returns `nerdctl --snapshotter SNAPSHOTTER ARGS`.

@@ -38,7 +38,11 @@ impl Runner {
             Some(nerdctl) => Client::Nerdctl(nerdctl),
             None => Client::Cri(Cri::connect(&containerd.socket, logs).await?),
         };
-        Ok(Self { client, snapshotter, interrupted: Arc::clone(interrupted) })
+        Ok(Self {
+            client,
+            snapshotter,
+            interrupted: Arc::clone(interrupted),
+        })
     }
 
     /// Returns the client's display name.
@@ -71,7 +75,13 @@ impl Runner {
     /// Creates and runs a container, and returns the duration of both steps.
     pub async fn time(&self, image: &str, command: &[String]) -> Result<RunTimes> {
         let command: Vec<&str> = command.iter().map(String::as_str).collect();
-        let name = format!("time-{}", std::time::UNIX_EPOCH.elapsed().context("the clock is before 1970")?.as_nanos());
+        let name = format!(
+            "time-{}",
+            std::time::UNIX_EPOCH
+                .elapsed()
+                .context("the clock is before 1970")?
+                .as_nanos()
+        );
         let begin = Instant::now();
         match &self.client {
             Client::Nerdctl(nerdctl) => {
@@ -93,7 +103,12 @@ impl Runner {
                 let run_time = begin.elapsed() - create;
                 cri.remove(container).await?;
                 let ended = ended?;
-                ensure!(ended.code == 0, "{command:?} ended with {}:\n{}", ended.code, ended.output);
+                ensure!(
+                    ended.code == 0,
+                    "{command:?} ended with {}:\n{}",
+                    ended.code,
+                    ended.output
+                );
                 Ok(RunTimes { create, run_time })
             }
         }
@@ -109,10 +124,20 @@ impl Runner {
                 run(nerdctl.command(self.snapshotter, &words), &self.interrupted)
             }
             Client::Cri(cri) => {
-                let name =
-                    format!("run-{}", std::time::UNIX_EPOCH.elapsed().context("the clock is before 1970")?.as_nanos());
+                let name = format!(
+                    "run-{}",
+                    std::time::UNIX_EPOCH
+                        .elapsed()
+                        .context("the clock is before 1970")?
+                        .as_nanos()
+                );
                 let ended = cri.run(&name, image, &command).await?;
-                ensure!(ended.code == 0, "{command:?} ended with {}:\n{}", ended.code, ended.output);
+                ensure!(
+                    ended.code == 0,
+                    "{command:?} ended with {}:\n{}",
+                    ended.code,
+                    ended.output
+                );
                 Ok(ended.output)
             }
         }
@@ -135,13 +160,18 @@ pub fn run_visibly(mut command: Command, interrupted: &AtomicBool) -> Result<()>
 }
 
 fn run(mut command: Command, interrupted: &AtomicBool) -> Result<String> {
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     wait(command, interrupted)
 }
 
 /// Waits for a command, and kills it when the user interrupts.
 fn wait(mut command: Command, interrupted: &AtomicBool) -> Result<String> {
-    let mut child = command.spawn().with_context(|| format!("starting {:?}", command.get_program()))?;
+    let mut child = command
+        .spawn()
+        .with_context(|| format!("starting {:?}", command.get_program()))?;
     while child.try_wait()?.is_none() {
         if interrupted.load(Ordering::Relaxed) {
             child.kill()?;

@@ -38,14 +38,25 @@ impl SharedNydusd {
     pub fn launch(mut command: Command, dir: &Path, registry: &str, mirror: Option<&Mirror>) -> Result<Self> {
         let socket = dir.join("api.sock");
         std::fs::create_dir_all(dir.join("mnt"))?;
-        command.arg("fuse").arg("--mountpoint").arg(dir.join("mnt")).arg("--apisock").arg(&socket).env(VARIABLE, ON);
+        command
+            .arg("fuse")
+            .arg("--mountpoint")
+            .arg(dir.join("mnt"))
+            .arg("--apisock")
+            .arg(&socket)
+            .env(VARIABLE, ON);
         let mut process = Process::start("nydusd", command, &dir.join("nydusd.log"))?;
         process.wait_until(|| std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
         let mut template = template::shipped(mirror)?;
         template["device"]["backend"]["config"]["scheme"] = json!("http");
         template["device"]["backend"]["config"]["host"] = json!(registry);
         template["device"]["cache"]["config"]["work_dir"] = json!(dir.join("cache"));
-        Ok(Self { client: Client::new(socket), template, dir: dir.to_owned(), process })
+        Ok(Self {
+            client: Client::new(socket),
+            template,
+            dir: dir.to_owned(),
+            process,
+        })
     }
 
     /// Mounts an image of `repository` at `/name`, and returns its root.
@@ -59,7 +70,12 @@ impl SharedNydusd {
 
     /// Returns the bytes that the image at `/name` has taken from other versions.
     pub async fn reused(&self, name: &str) -> Result<u64> {
-        self.client.full_cache().await?.reused.remove(&format!("/{name}")).context("it is not mounted")
+        self.client
+            .full_cache()
+            .await?
+            .reused
+            .remove(&format!("/{name}"))
+            .context("it is not mounted")
     }
 
     /// Waits until the cache has all of the image at `/name`.
@@ -78,13 +94,20 @@ impl SharedNydusd {
         let holder = HolderClient::of(self.client.socket());
         let old = self.serving_pid()?;
         kill(Pid::from_raw(old), Signal::SIGKILL)?;
-        wait::until("a successor", || holder.status().is_ok_and(|status| status.serving && status.pid != Some(old)))?;
+        wait::until("a successor", || {
+            holder
+                .status()
+                .is_ok_and(|status| status.serving && status.pid != Some(old))
+        })?;
         wait::until_async("its API", async || self.client.info().await.is_ok()).await
     }
 
     /// Returns the process that serves now.
     pub fn serving_pid(&self) -> Result<i32> {
-        HolderClient::of(self.client.socket()).status()?.pid.context("no nydusd runs")
+        HolderClient::of(self.client.socket())
+            .status()?
+            .pid
+            .context("no nydusd runs")
     }
 }
 

@@ -40,8 +40,21 @@ impl SixStarts<'_> {
     /// Returns the seconds from each pull until the command has exited. The last start has no pull.
     pub async fn measure(&self, dir: &Path) -> Result<[f64; 6]> {
         let [plain, lazy] = self.images;
-        let oci = self.start(&self.setup.plain_containerd(&dir.join("oci"))?, "overlayfs", plain, true).await?;
-        let direct = Node::start(&dir.join("direct"), &Setup { direct: true, ..self.setup.clone() })?;
+        let oci = self
+            .start(
+                &self.setup.plain_containerd(&dir.join("oci"))?,
+                "overlayfs",
+                plain,
+                true,
+            )
+            .await?;
+        let direct = Node::start(
+            &dir.join("direct"),
+            &Setup {
+                direct: true,
+                ..self.setup.clone()
+            },
+        )?;
         let cold = self.start(&direct.containerd, "nydus", lazy, true).await?;
         drop(direct);
 
@@ -50,7 +63,10 @@ impl SixStarts<'_> {
         let mut join = || {
             let member = SwarmSettings::new(dir, &seeds)?;
             seeds.push(member.listen.clone());
-            let setup = Setup { member: Some(member), ..self.setup.clone() };
+            let setup = Setup {
+                member: Some(member),
+                ..self.setup.clone()
+            };
             let node = Node::start(&dir.join(seeds.len().to_string()), &setup)?;
             node.mirror.wait_for_members(seeds.len()).map(|()| node)
         };
@@ -66,12 +82,24 @@ impl SixStarts<'_> {
             .args(["preheat", lazy, "--nodes=1", "--mirror-dir"])
             .arg(third.dir.join("p2p")))?;
         let local = self.start(&third.containerd, "nydus", lazy, true).await?;
-        Ok([oci, cold, mirrored, peer, local, self.start(&third.containerd, "nydus", lazy, false).await?])
+        Ok([
+            oci,
+            cold,
+            mirrored,
+            peer,
+            local,
+            self.start(&third.containerd, "nydus", lazy, false).await?,
+        ])
     }
 
     async fn start(&self, containerd: &Containerd, snapshotter: &'static str, image: &str, pulls: bool) -> Result<f64> {
-        let runner =
-            Runner::new(containerd, snapshotter, &containerd.dir.join("client-logs"), self.interrupted).await?;
+        let runner = Runner::new(
+            containerd,
+            snapshotter,
+            &containerd.dir.join("client-logs"),
+            self.interrupted,
+        )
+        .await?;
         runner.warm_up(&self.setup.pause).await?;
         nix::unistd::sync();
         let begin = Instant::now();

@@ -36,8 +36,8 @@ pub struct Stack {
 }
 
 impl Stack {
-    /// Starts containerd in `dir` with the snapshotter `name` (`nydus` or `overlayfs`) and a plain HTTP `registry`. `binary` replaces the
-    /// installed containerd.
+    /// Starts containerd in `dir` with the snapshotter `name` (`nydus` or `overlayfs`) and a plain HTTP `registry`.
+    /// `binary` replaces the installed containerd.
     pub fn start(dir: &Path, registry: &str, name: &'static str, binary: Option<PathBuf>) -> Result<Self> {
         let backend = json!({"type": "registry", "config": {"scheme": "http"}});
         Self::build(dir, registry, name, binary, backend, None)
@@ -53,10 +53,18 @@ impl Stack {
     /// Starts a stack with a mirror.
     pub fn mirrored(dir: &Path, registry: &str) -> Result<Self> {
         let backend = json!({"type": "registry", "config": {"scheme": "http"}});
-        Self::build(dir, registry, "nydus", None, backend, Some(Config::stable_ports()?.registry(registry)))
+        Self::build(
+            dir,
+            registry,
+            "nydus",
+            None,
+            backend,
+            Some(Config::stable_ports()?.registry(registry)),
+        )
     }
 
-    /// Starts a stack for the images of the running mirror at `host:port`. Its template says HTTPS and prefetches, as the sample does.
+    /// Starts a stack for the images of the running mirror at `host:port`. Its template says HTTPS and prefetches, as
+    /// the sample does.
     pub fn of_mirror(dir: &Path, mirror: &str) -> Result<Self> {
         let backend = json!({"type": "registry", "config": {"scheme": "https", "mirrors": [{"host": format!("http://{mirror}")}]}});
         Self::build(dir, mirror, "nydus", None, backend, None)
@@ -68,19 +76,33 @@ impl Stack {
         std::fs::write(dir.join("template.json"), template.to_string())?;
         std::fs::write(dir.join("config.toml"), format!("version = 1\n{lines}"))?;
         let (name, snapshotter) = ("nydus", Some(start_snapshotter(dir)?));
-        let options =
-            Options { cri_snapshotter: name, snapshotter: Some(dir.join("snap.sock")), ..Options::plain(registry) };
+        let options = Options {
+            cri_snapshotter: name,
+            snapshotter: Some(dir.join("snap.sock")),
+            ..Options::plain(registry)
+        };
         let containerd = Containerd::start(&dir.join("ctd"), &options)?;
-        Ok(Self { containerd, snapshotter, mirror: None, dir: dir.to_owned(), name })
+        Ok(Self {
+            containerd,
+            snapshotter,
+            mirror: None,
+            dir: dir.to_owned(),
+            name,
+        })
     }
 
     /// Returns the chain ID of the only image, which has one layer.
     pub fn only_chain_id(&self) -> Result<String> {
         let snapshots = run(self.ctr().args(["snapshots", "--snapshotter", self.name, "ls"]))?;
-        snapshots.split_whitespace().find(|word| word.starts_with("sha256:")).map(str::to_owned).context("no snapshot")
+        snapshots
+            .split_whitespace()
+            .find(|word| word.starts_with("sha256:"))
+            .map(str::to_owned)
+            .context("no snapshot")
     }
 
-    /// Mounts the image of this chain ID at `target`, as containerd does for an image volume. `ctr images mount` of 1.6 ignores the snapshotter.
+    /// Mounts the image of this chain ID at `target`, as containerd does for an image volume. `ctr images mount` of 1.6
+    /// ignores the snapshotter.
     pub fn mount_volume(&self, chain_id: &str, key: &str, target: &Path) -> Result<()> {
         let prepare = ["snapshots", "--snapshotter", self.name, "prepare", "--target"];
         let mount = run(self.ctr().args(prepare).arg(target).args([key, chain_id]))?;
@@ -121,7 +143,13 @@ impl Stack {
         std::fs::write(dir.join("template.json"), template.to_string())?;
         let snapshotter = is_nydus.then(|| start_snapshotter(dir)).transpose()?;
         let containerd = Containerd::start(&dir.join("ctd"), &options)?;
-        Ok(Self { containerd, snapshotter, mirror, dir: dir.to_owned(), name })
+        Ok(Self {
+            containerd,
+            snapshotter,
+            mirror,
+            dir: dir.to_owned(),
+            name,
+        })
     }
 
     /// Restarts the snapshotter after a kill.
@@ -136,7 +164,10 @@ impl Stack {
         let mut template: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
         (template["erofs"], template["fs_prefetch"]) = (json!(true), json!({"enable": true, "prefetch_all": true}));
         std::fs::write(path, template.to_string())?;
-        self.snapshotter.take().map(|mut snapshotter| snapshotter.stop(wait::PATIENCE)).transpose()?;
+        self.snapshotter
+            .take()
+            .map(|mut snapshotter| snapshotter.stop(wait::PATIENCE))
+            .transpose()?;
         let mut snapshotter = start_snapshotter(&self.dir)?;
         // containerd reconnects after a pause.
         let call = |verb| run(self.ctr().args(["snapshots", "--snapshotter", "nydus", verb, "probe"]));
@@ -161,14 +192,19 @@ impl Stack {
     /// Returns a command that runs `words` in a container of a pulled image, and removes it.
     pub fn run(&self, image: &str, container: &str, words: &[&str]) -> Command {
         let mut command = self.ctr();
-        command.args(["run", "--rm", "--snapshotter", self.name, image, &unique(container)]).args(words);
+        command
+            .args(["run", "--rm", "--snapshotter", self.name, image, &unique(container)])
+            .args(words);
         command
     }
 
     /// Runs `words` in a container and returns the output.
     pub fn output(&self, image: &str, container: &str, words: &[&str]) -> Result<String> {
         let container = unique(container);
-        container_output(self.ctr(), &[&["--snapshotter", self.name, image, &container], words].concat())
+        container_output(
+            self.ctr(),
+            &[&["--snapshotter", self.name, image, &container], words].concat(),
+        )
     }
 
     /// Removes all containers, images and leases, and waits for one round of garbage collection.
@@ -178,7 +214,9 @@ impl Stack {
 
     /// Lists the snapshots directly from the snapshotter, bypassing containerd.
     pub async fn records(&self) -> Result<Vec<Info>> {
-        let response = snapshots(&self.dir.join("snap.sock")).list(ListSnapshotsRequest::default()).await;
+        let response = snapshots(&self.dir.join("snap.sock"))
+            .list(ListSnapshotsRequest::default())
+            .await;
         let mut stream = response.context("asking the snapshotter")?.into_inner();
         let mut all = Vec::new();
         while let Some(part) = stream.message().await? {
@@ -205,7 +243,10 @@ impl Drop for Stack {
         if let Err(error) = self.containerd.remove_containers() {
             println!("could not remove the containers of {}: {error:#}", self.dir.display());
         }
-        for process in [Some(&mut self.containerd.process), self.snapshotter.as_mut()].into_iter().flatten() {
+        for process in [Some(&mut self.containerd.process), self.snapshotter.as_mut()]
+            .into_iter()
+            .flatten()
+        {
             if let Err(error) = process.stop(Duration::from_secs(10)) {
                 println!("could not stop a process of {}: {error}", self.dir.display());
             }
@@ -228,9 +269,19 @@ fn unique(container: &str) -> String {
 
 fn start_snapshotter(dir: &Path) -> Result<Process> {
     let mut command = Command::new(bin("containerd-nydus-grpc")?);
-    command.arg("--root").arg(dir.join("snap")).arg("--address").arg(dir.join("snap.sock"));
-    command.arg("--nydusd").arg(bin("nydusd")?).arg("--nydusd-config").arg(dir.join("template.json"));
-    command.args(["--log-to-stdout", "--log-level", "debug"]).env("DOCKER_CONFIG", dir.join("docker"));
+    command
+        .arg("--root")
+        .arg(dir.join("snap"))
+        .arg("--address")
+        .arg(dir.join("snap.sock"));
+    command
+        .arg("--nydusd")
+        .arg(bin("nydusd")?)
+        .arg("--nydusd-config")
+        .arg(dir.join("template.json"));
+    command
+        .args(["--log-to-stdout", "--log-level", "debug"])
+        .env("DOCKER_CONFIG", dir.join("docker"));
     if dir.join("config.toml").exists() {
         command.arg("--config").arg(dir.join("config.toml"));
     }

@@ -21,7 +21,10 @@ impl KillTimes {
 
     /// Returns a random duration below `whole`.
     pub fn within(&mut self, whole: Duration) -> Duration {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         whole.mul_f64((self.0 >> 33) as f64 / f64::from(1_u32 << 31))
     }
 }

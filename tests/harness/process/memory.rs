@@ -21,14 +21,18 @@ pub fn memory_usage(pid: u32, which: Memory) -> Option<u64> {
         Memory::Anonymous => "RssAnon:",
     };
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let kilobytes = status.lines().find_map(|line| line.strip_prefix(name)?.trim().strip_suffix(" kB"))?;
+    let kilobytes = status
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.trim().strip_suffix(" kB"))?;
     Some(kilobytes.trim().parse::<u64>().ok()? * 1024)
 }
 
 /// Runs a command and returns its peak anonymous memory in bytes, sampled every 10 ms.
 pub fn peak_anonymous(command: &mut Command) -> Result<u64> {
     let quiet = command.stdin(Stdio::null()).stdout(Stdio::null());
-    let mut child = quiet.spawn().with_context(|| format!("starting {}", quiet.get_program().display()))?;
+    let mut child = quiet
+        .spawn()
+        .with_context(|| format!("starting {}", quiet.get_program().display()))?;
     let mut peak = 0;
     let status = loop {
         peak = peak.max(memory_usage(child.id(), Memory::Anonymous).unwrap_or(0));

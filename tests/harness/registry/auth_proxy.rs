@@ -1,8 +1,9 @@
 //! A proxy that makes a plain registry private: TLS, a separate token service and a separate blob store.
 //!
-//! It has three TLS listeners, each behind a [`ThrottlingProxy`]: the registry at `127.0.0.1`, and the token service and the blob store at
-//! `localhost`. The registry requires a bearer token for the repository and action, and redirects blob reads to expiring URLs of the store.
-//! The store counts `Authorization` headers, which no client may send there. Registry and store each have a [`FaultInjector`] for blob responses.
+//! It has three TLS listeners, each behind a [`ThrottlingProxy`]: the registry at `127.0.0.1`, and the token service
+//! and the blob store at `localhost`. The registry requires a bearer token for the repository and action, and redirects
+//! blob reads to expiring URLs of the store. The store counts `Authorization` headers, which no client may send there.
+//! Registry and store each have a [`FaultInjector`] for blob responses.
 
 use std::collections::HashMap;
 use std::io;
@@ -101,7 +102,9 @@ pub struct AuthProxy {
 
 impl std::fmt::Debug for Shared {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shared").field("upstream", &self.upstream).finish_non_exhaustive()
+        f.debug_struct("Shared")
+            .field("upstream", &self.upstream)
+            .finish_non_exhaustive()
     }
 }
 
@@ -128,7 +131,10 @@ impl AuthProxy {
         let counters = Arc::new(Counters::default());
         let shared = Arc::new(Shared {
             upstream: upstream.to_owned(),
-            http: reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build()?,
+            http: reqwest::Client::builder()
+                .no_proxy()
+                .redirect(reqwest::redirect::Policy::none())
+                .build()?,
             realm: format!("https://{}/token", by_name(&links[1])),
             store: format!("https://{}", by_name(&links[2])),
             h2_store: OnceLock::new(),
@@ -154,8 +160,15 @@ impl AuthProxy {
             tokio::spawn(async move { axum::serve(tls, router).await });
         }
         let address = h2_server::listen(authority.acceptor(&[b"h2"])?, Arc::clone(&shared)).await?;
-        shared.h2_store.get_or_init(|| format!("https://localhost:{}", address.port()));
-        Ok(Self { host: links[0].host.clone(), counters, links, shared })
+        shared
+            .h2_store
+            .get_or_init(|| format!("https://localhost:{}", address.port()));
+        Ok(Self {
+            host: links[0].host.clone(),
+            counters,
+            links,
+            shared,
+        })
     }
 
     /// Sets the lifetime of new tokens and store URLs.
@@ -184,7 +197,9 @@ impl AuthProxy {
     pub fn set_quirk(&self, quirk: AuthQuirk) {
         let bad = matches!(quirk, AuthQuirk::Http2(h2_fault) if h2_fault != H2Fault::None);
         // Enough for each of two nodes to hit the fault, and few enough that neither reaches its deadline.
-        self.shared.h2_faults_left.store(if bad { 4 } else { 0 }, Ordering::Relaxed);
+        self.shared
+            .h2_faults_left
+            .store(if bad { 4 } else { 0 }, Ordering::Relaxed);
         *lock(&self.shared.quirk) = quirk;
     }
 
@@ -221,10 +236,13 @@ impl AuthProxy {
 
     /// Returns the traffic of all three listeners, including handshakes and headers.
     pub fn traffic(&self) -> Traffic {
-        self.links.iter().map(ThrottlingProxy::traffic).fold(Traffic::default(), |all, link| Traffic {
-            requests: all.requests + link.requests,
-            bytes: all.bytes + link.bytes,
-        })
+        self.links
+            .iter()
+            .map(ThrottlingProxy::traffic)
+            .fold(Traffic::default(), |all, link| Traffic {
+                requests: all.requests + link.requests,
+                bytes: all.bytes + link.bytes,
+            })
     }
 
     /// Returns how many connections were refused while blocked.
@@ -248,36 +266,60 @@ impl AuthProxy {
     }
 }
 
-/// Returns the lifetime of a token or URL. containerd always gets a long one, because it fails a pull whose token expires.
+/// Returns the lifetime of a token or URL. containerd always gets a long one, because it fails a pull whose token
+/// expires.
 fn lifetime(millis: &AtomicU64, headers: &HeaderMap) -> Duration {
-    let is_containerd = headers.get("user-agent").is_some_and(|agent| agent.as_bytes().starts_with(b"containerd"));
-    Duration::from_millis(if is_containerd { 300_000 } else { millis.load(Ordering::Relaxed) })
+    let is_containerd = headers
+        .get("user-agent")
+        .is_some_and(|agent| agent.as_bytes().starts_with(b"containerd"));
+    Duration::from_millis(if is_containerd {
+        300_000
+    } else {
+        millis.load(Ordering::Relaxed)
+    })
 }
 
 impl Shared {
     fn credential(&self) -> Credential {
-        Credential::Basic { user: USER.into(), password: lock(&self.password).clone() }
+        Credential::Basic {
+            user: USER.into(),
+            password: lock(&self.password).clone(),
+        }
     }
 
     fn new_token(&self, scopes: Vec<String>, lifetime: Duration) -> String {
         let number = self.counters.tokens.fetch_add(1, Ordering::Relaxed);
         let text = format!("token-{number}");
-        lock(&self.tokens).insert(text.clone(), Token { end: Instant::now() + lifetime, scopes });
+        lock(&self.tokens).insert(
+            text.clone(),
+            Token {
+                end: Instant::now() + lifetime,
+                scopes,
+            },
+        );
         text
     }
 
     /// Whether the request's token allows `verb` on `repository`; an empty repository needs only a token.
     fn allows(&self, request: &Request, repository: &str, verb: &str) -> bool {
-        let header = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let header = request
+            .headers()
+            .get(AUTHORIZATION)
+            .and_then(|value| value.to_str().ok())
+            .unwrap_or_default();
         let quirk = self.quirk();
         if quirk == AuthQuirk::Basic {
             return self.credential().basic_header().as_deref() == Some(header);
         }
         let tokens = lock(&self.tokens);
-        let Some(token) = header.strip_prefix("Bearer ").and_then(|text| tokens.get(text)) else { return false };
+        let Some(token) = header.strip_prefix("Bearer ").and_then(|text| tokens.get(text)) else {
+            return false;
+        };
         let grants = |repository: &str, verb: &str| {
-            let mut scopes =
-                token.scopes.iter().filter_map(|scope| scope.strip_prefix("repository:")?.rsplit_once(':'));
+            let mut scopes = token
+                .scopes
+                .iter()
+                .filter_map(|scope| scope.strip_prefix("repository:")?.rsplit_once(':'));
             scopes.any(|(name, verbs)| name == repository && verbs.split(',').any(|given| given == verb))
         };
         let granted = grants(repository, verb) && (quirk != AuthQuirk::SeveralScopes || grants(SIBLING, "pull"));
@@ -290,7 +332,9 @@ impl Shared {
 
     fn count_quirk(&self, headers: &HeaderMap) {
         self.counters.quirks.fetch_add(1, Ordering::Relaxed);
-        self.counters.mirror_quirks.fetch_add(u64::from(is_mirror(headers)), Ordering::Relaxed);
+        self.counters
+            .mirror_quirks
+            .fetch_add(u64::from(is_mirror(headers)), Ordering::Relaxed);
     }
 
     /// Redirects a blob request to the store.
@@ -299,8 +343,10 @@ impl Shared {
         let now = self.begin.elapsed().as_millis();
         let until = now + lifetime(&self.url_lifetime, request.headers()).as_millis();
         let quirk = self.quirk();
-        let (mut status, mut location) =
-            (StatusCode::TEMPORARY_REDIRECT, format!("{}{path}?since={now}&until={until}", self.store));
+        let (mut status, mut location) = (
+            StatusCode::TEMPORARY_REDIRECT,
+            format!("{}{path}?since={now}&until={until}", self.store),
+        );
         match (quirk, path.strip_prefix(RELATIVE_PREFIX)) {
             (_, Some(path)) => location = format!("{}{path}?since={now}&until={until}", self.store),
             (AuthQuirk::Relative, _) => location = format!("{RELATIVE_PREFIX}{path}"),
@@ -320,12 +366,20 @@ impl Shared {
     /// Forwards the request to the backing registry.
     async fn forward(&self, request: Request) -> Response {
         let (head, body) = request.into_parts();
-        let url = format!("http://{}{}", self.upstream, head.uri.path_and_query().map_or("", |path| path.as_str()));
+        let url = format!(
+            "http://{}{}",
+            self.upstream,
+            head.uri.path_and_query().map_or("", |path| path.as_str())
+        );
         let mut headers = head.headers;
         headers.remove(AUTHORIZATION);
         headers.insert("x-forwarded-proto", HeaderValue::from_static("https"));
         let sent = self.http.request(head.method, url).headers(headers);
-        let reply = match sent.body(reqwest::Body::wrap_stream(body.into_data_stream())).send().await {
+        let reply = match sent
+            .body(reqwest::Body::wrap_stream(body.into_data_stream()))
+            .send()
+            .await
+        {
             Ok(reply) => reply,
             Err(_) => {
                 self.counters.unreachable.fetch_add(1, Ordering::Relaxed);
@@ -362,7 +416,8 @@ impl h2_server::Handler for Shared {
 
 /// Decrements the counter; returns false if it was zero.
 fn try_decrement(left: &AtomicU64) -> bool {
-    left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
+    left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+        .is_ok()
 }
 
 /// The second repository that tokens must cover under [`AuthQuirk::SeveralScopes`].
@@ -374,8 +429,14 @@ async fn serve_registry(State(shared): State<Arc<Shared>>, request: Request) -> 
     let path = request.uri().path().to_owned();
     let reads = matches!(*request.method(), Method::GET | Method::HEAD);
     let verb = if reads { "pull" } else { "push" };
-    let inner = path.strip_prefix(RELATIVE_PREFIX).unwrap_or(&path).strip_prefix("/v2/").unwrap_or_default();
-    let repository = ["/blobs/", "/manifests/", "/tags/"].iter().find_map(|part| Some(inner.split_once(part)?.0));
+    let inner = path
+        .strip_prefix(RELATIVE_PREFIX)
+        .unwrap_or(&path)
+        .strip_prefix("/v2/")
+        .unwrap_or_default();
+    let repository = ["/blobs/", "/manifests/", "/tags/"]
+        .iter()
+        .find_map(|part| Some(inner.split_once(part)?.0));
     let repository = repository.unwrap_or_default();
     if !shared.allows(&request, repository, verb) {
         shared.counters.refused.fetch_add(1, Ordering::Relaxed);
@@ -395,7 +456,11 @@ async fn serve_registry(State(shared): State<Arc<Shared>>, request: Request) -> 
             AuthQuirk::NoChallenge => vec![],
             AuthQuirk::SeveralChallenges => vec!["Negotiate".to_owned(), challenge],
             AuthQuirk::Basic => vec!["Basic realm=\"shoal tests\"".to_owned()],
-            AuthQuirk::Unquoted => vec![challenge.replace("service=\"shoal tests\"", "service=shoal").replace('"', "")],
+            AuthQuirk::Unquoted => vec![
+                challenge
+                    .replace("service=\"shoal tests\"", "service=shoal")
+                    .replace('"', ""),
+            ],
             _ => vec![challenge],
         };
         if shared.quirk().affects_challenges() {
@@ -412,10 +477,16 @@ async fn serve_registry(State(shared): State<Arc<Shared>>, request: Request) -> 
     let (method, headers) = (request.method().clone(), request.headers().clone());
     // A redirect has no blob length anyway, so this quirk needs the real response.
     if method == Method::HEAD && shared.registry_faults.current() == ResponseFault::Quirk(ResponseQuirk::NoLength) {
-        return shared.registry_faults.apply(&method, &headers, shared.forward(request)).await;
+        return shared
+            .registry_faults
+            .apply(&method, &headers, shared.forward(request))
+            .await;
     }
     let response = shared.redirect(&request);
-    shared.registry_faults.apply(&method, &headers, async { response }).await
+    shared
+        .registry_faults
+        .apply(&method, &headers, async { response })
+        .await
 }
 
 async fn serve_store(State(shared): State<Arc<Shared>>, mut request: Request) -> Response {
@@ -424,14 +495,23 @@ async fn serve_store(State(shared): State<Arc<Shared>>, mut request: Request) ->
         return StatusCode::BAD_REQUEST.into_response();
     }
     let query = request.uri().query().unwrap_or_default().to_owned();
-    let field = |name: &str| query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+    let field = |name: &str| {
+        query
+            .split('&')
+            .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
+    };
     let time = |name: &str| field(name).and_then(|text| text.parse::<u128>().ok());
     let (since, until) = (time("since").unwrap_or(0), time("until").unwrap_or(0));
     let (revoked_urls, status) = *lock(&shared.revoked_urls);
     if until < shared.begin.elapsed().as_millis() || since <= revoked_urls {
         shared.counters.expired.fetch_add(1, Ordering::Relaxed);
         shared.count_quirk(request.headers());
-        return (if since <= revoked_urls { status } else { StatusCode::FORBIDDEN }).into_response();
+        return (if since <= revoked_urls {
+            status
+        } else {
+            StatusCode::FORBIDDEN
+        })
+        .into_response();
     }
     if let Some(hops) = field("hops").and_then(|text| text.parse::<u32>().ok()?.checked_sub(1)) {
         shared.count_quirk(request.headers());
@@ -443,7 +523,10 @@ async fn serve_store(State(shared): State<Arc<Shared>>, mut request: Request) ->
     if shared.store_faults.current() == ResponseFault::Quirk(ResponseQuirk::Whole) {
         request.headers_mut().remove(RANGE);
     }
-    shared.store_faults.apply(&method, &headers, shared.forward(request)).await
+    shared
+        .store_faults
+        .apply(&method, &headers, shared.forward(request))
+        .await
 }
 
 /// Issues a token for a GET with a query or a POST with a form, if the password is right.
@@ -458,22 +541,35 @@ async fn serve_token(State(shared): State<Arc<Shared>>, request: Request) -> Res
         AuthQuirk::TokensLimited => return ResponseFault::retry_after_date(),
         _ => {}
     }
-    let Ok(body) = axum::body::to_bytes(body, 64 << 10).await else { return StatusCode::BAD_REQUEST.into_response() };
+    let Ok(body) = axum::body::to_bytes(body, 64 << 10).await else {
+        return StatusCode::BAD_REQUEST.into_response();
+    };
     let form = String::from_utf8_lossy(&body);
     let form = head.uri.query().unwrap_or(&form);
     let Ok(url) = reqwest::Url::parse(&format!("http://form.invalid/?{form}")) else {
         return StatusCode::BAD_REQUEST.into_response();
     };
     let pairs: Vec<(String, String)> = url.query_pairs().into_owned().collect();
-    let field = |name: &str| pairs.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str());
+    let field = |name: &str| {
+        pairs
+            .iter()
+            .find(|(key, _)| key == name)
+            .map(|(_, value)| value.as_str())
+    };
     let by_form = field("username") == Some(USER) && field("password") == Some(lock(&shared.password).as_str());
-    let authorization = head.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()).map(str::to_owned);
+    let authorization = head
+        .headers
+        .get(AUTHORIZATION)
+        .and_then(|value| value.to_str().ok())
+        .map(str::to_owned);
     if !by_form && authorization != shared.credential().basic_header() {
         shared.counters.bad_logins.fetch_add(1, Ordering::Relaxed);
         return StatusCode::UNAUTHORIZED.into_response();
     }
     let scopes = pairs.iter().filter(|(key, _)| key == "scope");
-    let scopes = scopes.flat_map(|(_, value)| value.split(' ').map(str::to_owned)).collect();
+    let scopes = scopes
+        .flat_map(|(_, value)| value.split(' ').map(str::to_owned))
+        .collect();
     let lifetime = lifetime(&shared.lifetime, &head.headers);
     let token = shared.new_token(scopes, lifetime);
     let mut given = json!({"token": token, "access_token": token});

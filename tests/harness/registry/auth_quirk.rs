@@ -39,12 +39,18 @@ pub enum AuthQuirk {
 impl AuthQuirk {
     /// Whether it affects 401 responses.
     pub(crate) fn affects_challenges(self) -> bool {
-        matches!(self, Self::NoChallenge | Self::SeveralChallenges | Self::Unquoted | Self::Basic | Self::SeveralScopes)
+        matches!(
+            self,
+            Self::NoChallenge | Self::SeveralChallenges | Self::Unquoted | Self::Basic | Self::SeveralScopes
+        )
     }
 
     /// Whether it affects the token service.
     pub(crate) fn affects_tokens(self) -> bool {
-        matches!(self, Self::NoPosts | Self::NoExpiry | Self::IssuedLongAgo | Self::TokensLimited)
+        matches!(
+            self,
+            Self::NoPosts | Self::NoExpiry | Self::IssuedLongAgo | Self::TokensLimited
+        )
     }
 }
 

@@ -1,5 +1,5 @@
-//! A plain HTTP proxy that presents a registry under another name and password. It records foreign credentials and fails blob reads on
-//! demand.
+//! A plain HTTP proxy that presents a registry under another name and password. It records foreign credentials and
+//! fails blob reads on demand.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -79,7 +79,11 @@ impl BasicAuthProxy {
             refusals: RwLock::default(),
         });
         tokio::spawn(axum::serve(listener, Router::new().fallback(serve).with_state(inner.clone())).into_future());
-        Ok(Self { host: throttle.host.clone(), throttle, inner })
+        Ok(Self {
+            host: throttle.host.clone(),
+            throttle,
+            inner,
+        })
     }
 
     /// Returns its credential in the format of a Docker configuration.
@@ -116,7 +120,11 @@ impl BasicAuthProxy {
     /// Sets or clears the fault.
     pub fn fail(&self, fault: Option<Fault>) {
         self.inner.state().fault = fault;
-        if fault == Some(Fault::Down) { self.throttle.block() } else { self.throttle.unblock() }
+        if fault == Some(Fault::Down) {
+            self.throttle.block()
+        } else {
+            self.throttle.unblock()
+        }
     }
 
     /// Returns the number of requests.

@@ -1,7 +1,7 @@
 //! Fault injection for blob responses.
 //!
-//! A change also affects responses in flight: a slow or hanging one continues at full speed when the fault is cleared, as with a server
-//! that was overloaded or stopped.
+//! A change also affects responses in flight: a slow or hanging one continues at full speed when the fault is cleared,
+//! as with a server that was overloaded or stopped.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -106,7 +106,8 @@ impl FaultInjector {
             return response.await;
         }
         self.hits.fetch_add(1, Ordering::Relaxed);
-        self.mirror_hits.fetch_add(u64::from(is_mirror(headers)), Ordering::Relaxed);
+        self.mirror_hits
+            .fetch_add(u64::from(is_mirror(headers)), Ordering::Relaxed);
         match fault {
             ResponseFault::Status(status) => status.into_response(),
             ResponseFault::RetryAfter(seconds) => {
@@ -134,7 +135,9 @@ impl FaultInjector {
 
 /// Whether the request comes from a mirror.
 pub(crate) fn is_mirror(headers: &HeaderMap) -> bool {
-    headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"nydus-p2p/"))
+    headers
+        .get(USER_AGENT)
+        .is_some_and(|agent| agent.as_bytes().starts_with(b"nydus-p2p/"))
 }
 
 fn with_body<S>(response: Response, change: impl FnOnce(axum::body::BodyDataStream) -> S) -> Response
@@ -153,7 +156,9 @@ fn truncate(
     body.map(move |part| {
         let part = part?;
         if left == 0 {
-            return Err(axum::Error::new(std::io::Error::from(std::io::ErrorKind::ConnectionReset)));
+            return Err(axum::Error::new(std::io::Error::from(
+                std::io::ErrorKind::ConnectionReset,
+            )));
         }
         let part = part.slice(..part.len().min(left));
         left -= part.len();
@@ -190,7 +195,9 @@ fn slow(
 /// Removes the last byte and adjusts only `Content-Length`.
 async fn shorten(response: Response) -> Response {
     let (mut head, body) = response.into_parts();
-    let Ok(bytes) = axum::body::to_bytes(body, 256 << 20).await else { return StatusCode::BAD_GATEWAY.into_response() };
+    let Ok(bytes) = axum::body::to_bytes(body, 256 << 20).await else {
+        return StatusCode::BAD_GATEWAY.into_response();
+    };
     let bytes = bytes.slice(..bytes.len().saturating_sub(1));
     head.headers.insert(CONTENT_LENGTH, HeaderValue::from(bytes.len()));
     let body = stream::iter([Ok::<_, Infallible>(bytes)]);
@@ -203,7 +210,9 @@ mod tests {
 
     async fn apply(injector: &FaultInjector, agent: &'static str) -> (StatusCode, Option<Vec<u8>>) {
         let headers = HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static(agent))]);
-        let response = injector.apply(&Method::GET, &headers, async { "0123456789".into_response() }).await;
+        let response = injector
+            .apply(&Method::GET, &headers, async { "0123456789".into_response() })
+            .await;
         let status = response.status();
         let body = axum::body::to_bytes(response.into_body(), 1 << 10).await;
         (status, body.ok().map(|bytes| bytes.to_vec()))
@@ -221,7 +230,11 @@ mod tests {
             (ResponseFault::Flipped(Audience::Mirrors), 200, Some(b"0123456789")),
             (ResponseFault::Truncated(0), 200, None),
             (ResponseFault::RetryAfterDate, 429, Some(b"")),
-            (ResponseFault::Quirk(ResponseQuirk::Html), 200, Some(b"<html>please log in</html>")),
+            (
+                ResponseFault::Quirk(ResponseQuirk::Html),
+                200,
+                Some(b"<html>please log in</html>"),
+            ),
             (ResponseFault::Slow(1_000), 200, Some(b"0123456789")),
             (ResponseFault::Quirk(ResponseQuirk::NoHead), 200, Some(b"0123456789")),
         ];
@@ -243,7 +256,11 @@ mod tests {
         injector.set(ResponseFault::Hang);
         let waiting = apply(&injector, "reader");
         tokio::pin!(waiting);
-        assert!(tokio::time::timeout(Duration::from_millis(50), &mut waiting).await.is_err());
+        assert!(
+            tokio::time::timeout(Duration::from_millis(50), &mut waiting)
+                .await
+                .is_err()
+        );
         injector.set(ResponseFault::None);
         assert_eq!(waiting.await.1.unwrap(), b"0123456789");
     }

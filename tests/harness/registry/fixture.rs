@@ -1,7 +1,7 @@
 //! A private registry with an image that was converted through its TLS endpoint.
 //!
-//! Only the clients hold credentials: `nydusify` and the snapshotter get a Docker configuration, and CRI gets a pull secret. The mirror has
-//! none.
+//! Only the clients hold credentials: `nydusify` and the snapshotter get a Docker configuration, and CRI gets a pull
+//! secret. The mirror has none.
 
 use std::path::Path;
 use std::process::Command;
@@ -59,16 +59,31 @@ impl Fixture {
             json!({"Entrypoint": ["/pause"]}),
         )
         .await?;
-        image::push(&client, REPOSITORY, "oci", layers, json!({"Cmd": ["/bin/sh"], "Env": ["PATH=/bin"]})).await?;
+        image::push(
+            &client,
+            REPOSITORY,
+            "oci",
+            layers,
+            json!({"Cmd": ["/bin/sh"], "Env": ["PATH=/bin"]}),
+        )
+        .await?;
 
         let authority = Authority::generate(&scratch.dir("authority")?)?;
         let mut proxy = AuthProxy::start(&registry.host, &authority).await?;
         proxy.host = proxy.host.replace("127.0.0.1", name);
         std::fs::write(scratch.dir("docker")?.join("config.json"), proxy.docker_config())?;
-        let fixture = Self { proxy, authority, registry, scratch };
+        let fixture = Self {
+            proxy,
+            authority,
+            registry,
+            scratch,
+        };
         let work = fixture.scratch.path().join("work");
         let refused = run(&mut fixture.convert("no-login", &work)?).expect_err("the conversion needs credentials");
-        ensure!(refused.to_string().contains(&fixture.proxy.host), "the refusal does not name the registry: {refused}");
+        ensure!(
+            refused.to_string().contains(&fixture.proxy.host),
+            "the refusal does not name the registry: {refused}"
+        );
         run(&mut fixture.convert("docker", &work)?)?;
         Ok(fixture)
     }
@@ -81,8 +96,15 @@ impl Fixture {
     /// Like [`Self::convert`], with another target `tag`.
     pub fn convert_to(&self, tag: &str, docker: &str, work: &Path) -> Result<Command> {
         let target = format!("{}/{REPOSITORY}:{tag}", self.proxy.host);
-        let mut convert = nydusify("convert", &format!("{}/{REPOSITORY}:oci", self.proxy.host), &target, work)?;
-        convert.env("DOCKER_CONFIG", self.scratch.dir(docker)?).env("SSL_CERT_FILE", self.authority.ca());
+        let mut convert = nydusify(
+            "convert",
+            &format!("{}/{REPOSITORY}:oci", self.proxy.host),
+            &target,
+            work,
+        )?;
+        convert
+            .env("DOCKER_CONFIG", self.scratch.dir(docker)?)
+            .env("SSL_CERT_FILE", self.authority.ca());
         Ok(convert)
     }
 
@@ -106,18 +128,24 @@ impl Fixture {
     /// Connects to a node's CRI and pulls both images as kubelet would.
     pub async fn pull(&self, node: &Node) -> Result<Cri> {
         let cri = node.cri().await?;
-        cri.pull_as(&format!("{}/pause:1", self.proxy.host), USER, PASSWORD).await?;
+        cri.pull_as(&format!("{}/pause:1", self.proxy.host), USER, PASSWORD)
+            .await?;
         cri.pull_as(&self.image(), USER, PASSWORD).await?;
         Ok(cri)
     }
 
     /// Returns the digests of the image's data blobs, the largest first.
     pub async fn blobs(&self) -> Result<Vec<String>> {
-        let manifest = image::client(&self.registry.host)?.manifest(REPOSITORY, "nydus").await?;
+        let manifest = image::client(&self.registry.host)?
+            .manifest(REPOSITORY, "nydus")
+            .await?;
         let manifest: Value = serde_json::from_slice(&manifest.bytes)?;
         let mut layers = manifest["layers"].as_array().context("a manifest has layers")?.clone();
         layers.pop().context("a converted image has a bootstrap")?;
         layers.sort_by_key(|layer| std::cmp::Reverse(layer["size"].as_u64()));
-        Ok(layers.iter().filter_map(|layer| Some(layer["digest"].as_str()?.to_owned())).collect())
+        Ok(layers
+            .iter()
+            .filter_map(|layer| Some(layer["digest"].as_str()?.to_owned()))
+            .collect())
     }
 }

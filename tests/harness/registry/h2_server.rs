@@ -31,8 +31,12 @@ pub(crate) async fn listen<H: Handler>(acceptor: TlsAcceptor, handler: Arc<H>) -
         while let Ok((stream, _)) = listener.accept().await {
             let (acceptor, handler) = (acceptor.clone(), Arc::clone(&handler));
             tokio::spawn(async move {
-                let Ok(stream) = acceptor.accept(stream).await else { return };
-                let Ok(mut connection) = h2::server::handshake(stream).await else { return };
+                let Ok(stream) = acceptor.accept(stream).await else {
+                    return;
+                };
+                let Ok(mut connection) = h2::server::handshake(stream).await else {
+                    return;
+                };
                 let mut held = Vec::new();
                 while let Some(Ok((request, mut response))) = connection.accept().await {
                     match handler.h2_fault() {
@@ -55,16 +59,24 @@ async fn send<H: Handler>(
     h2_fault: H2Fault,
 ) {
     // Blob requests have no body.
-    let (head, mut body) =
-        handler.respond(request.map(|_| Body::empty())).await.map(Body::into_data_stream).into_parts();
-    let Ok(mut stream) = to.send_response(Response::from_parts(head, ()), false) else { return };
+    let (head, mut body) = handler
+        .respond(request.map(|_| Body::empty()))
+        .await
+        .map(Body::into_data_stream)
+        .into_parts();
+    let Ok(mut stream) = to.send_response(Response::from_parts(head, ()), false) else {
+        return;
+    };
     while let Some(Ok(mut part)) = body.next().await {
         while !part.is_empty() {
             stream.reserve_capacity(part.len());
             let Some(Ok(capacity)) = std::future::poll_fn(|context| stream.poll_capacity(context)).await else {
                 return;
             };
-            if stream.send_data(part.split_to(capacity.min(part.len())), false).is_err() {
+            if stream
+                .send_data(part.split_to(capacity.min(part.len())), false)
+                .is_err()
+            {
                 return;
             }
         }

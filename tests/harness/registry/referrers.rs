@@ -1,4 +1,5 @@
-//! A proxy that gives a registry the referrers API of the distribution specification 1.1, Harbor's policy for signatures, and Quay's habits.
+//! A proxy that gives a registry the referrers API of the distribution specification 1.1, Harbor's policy for
+//! signatures, and Quay's habits.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -90,7 +91,10 @@ impl ReferrersApi {
 }
 
 async fn serve(State(inner): State<Arc<Inner>>, request: Request) -> Response {
-    inner.answer(request).await.unwrap_or_else(|error| (StatusCode::BAD_GATEWAY, error.to_string()).into_response())
+    inner
+        .answer(request)
+        .await
+        .unwrap_or_else(|error| (StatusCode::BAD_GATEWAY, error.to_string()).into_response())
 }
 
 impl Inner {
@@ -108,18 +112,26 @@ impl Inner {
             let list = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries});
             return Ok(([(CONTENT_TYPE, INDEX)], list.to_string()).into_response());
         }
-        let Some((repository, _)) = path.split_once("/manifests/") else { return self.forward(request).await };
+        let Some((repository, _)) = path.split_once("/manifests/") else {
+            return self.forward(request).await;
+        };
         if method == Method::PUT {
             return self.put(repository, request).await;
         }
         let response = self.forward(request).await?;
-        let digest = response.headers().get("docker-content-digest").and_then(|digest| digest.to_str().ok());
+        let digest = response
+            .headers()
+            .get("docker-content-digest")
+            .and_then(|digest| digest.to_str().ok());
         let is_referrer = digest.is_some_and(|digest| self.lists().values().any(|list| list.contains_key(digest)));
         if is_referrer && self.demands_signatures.load(Ordering::Relaxed) {
             let error = json!({"code": "PROJECTPOLICYVIOLATION", "message": "a signature is missing"});
             return Ok((StatusCode::PRECONDITION_FAILED, json!({"errors": [error]}).to_string()).into_response());
         }
-        self.pulls.fetch_add((method == Method::GET && response.status().is_success()).into(), Ordering::Relaxed);
+        self.pulls.fetch_add(
+            (method == Method::GET && response.status().is_success()).into(),
+            Ordering::Relaxed,
+        );
         Ok(response)
     }
 
@@ -127,16 +139,24 @@ impl Inner {
         let is_by_digest = request.uri().path().contains("/manifests/sha256:");
         let (head, body) = request.into_parts();
         let bytes = to_bytes(body, usize::MAX).await?;
-        let mut response = self.forward(Request::from_parts(head, Body::from(bytes.clone()))).await?;
+        let mut response = self
+            .forward(Request::from_parts(head, Body::from(bytes.clone())))
+            .await?;
         let manifest: Value = serde_json::from_slice(&bytes)?;
-        if let Some(subject) = manifest["subject"]["digest"].as_str().filter(|_| response.status().is_success()) {
+        if let Some(subject) = manifest["subject"]["digest"]
+            .as_str()
+            .filter(|_| response.status().is_success())
+        {
             let mut entry = descriptor(manifest["mediaType"].as_str().unwrap_or_default(), &bytes);
             for field in ["artifactType", "annotations"] {
                 entry[field] = manifest[field].clone();
             }
             let digest = entry["digest"].as_str().unwrap_or_default().to_owned();
-            let known =
-                self.lists().entry(format!("{repository}/referrers/{subject}")).or_default().insert(digest, entry);
+            let known = self
+                .lists()
+                .entry(format!("{repository}/referrers/{subject}"))
+                .or_default()
+                .insert(digest, entry);
             if is_by_digest && known.is_none() {
                 self.untagged_arrivals.fetch_add(1, Ordering::Relaxed);
             }

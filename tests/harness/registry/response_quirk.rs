@@ -42,7 +42,11 @@ impl ResponseQuirk {
     pub(crate) fn apply(self, mut response: Response) -> Response {
         match self {
             Self::Html => return ([(CONTENT_TYPE, "text/html")], "<html>please log in</html>").into_response(),
-            Self::Encoded => drop(response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"))),
+            Self::Encoded => drop(
+                response
+                    .headers_mut()
+                    .insert(CONTENT_ENCODING, HeaderValue::from_static("gzip")),
+            ),
             Self::NoContentRange => drop(response.headers_mut().remove(CONTENT_RANGE)),
             Self::OtherContentRange => {
                 let other = HeaderValue::from_static("bytes 4096-8191/1000000");
@@ -62,9 +66,10 @@ impl ResponseQuirk {
             }
             Self::OtherDigest => {
                 let other = format!("sha256:{}", "5a".repeat(32));
-                response
-                    .headers_mut()
-                    .insert(DIGEST, HeaderValue::try_from(other).expect("a digest is a header's value"));
+                response.headers_mut().insert(
+                    DIGEST,
+                    HeaderValue::try_from(other).expect("a digest is a header's value"),
+                );
             }
             Self::NoDigest => drop(response.headers_mut().remove(DIGEST)),
             Self::Whole => {}

@@ -1,7 +1,7 @@
 //! A proxy that adds resumable uploads to a registry.
 //!
-//! It keeps the upload sessions itself: GET reports the received length, and PATCH appends. Complete blobs and all other requests go to the
-//! backing registry.
+//! It keeps the upload sessions itself: GET reports the received length, and PATCH appends. Complete blobs and all
+//! other requests go to the backing registry.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -44,7 +44,10 @@ impl ResumableRegistry {
         let host = listener.local_addr()?.to_string();
         let inner = Arc::new(Inner {
             upstream: upstream.to_owned(),
-            http: reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build()?,
+            http: reqwest::Client::builder()
+                .no_proxy()
+                .redirect(reqwest::redirect::Policy::none())
+                .build()?,
             sessions: Mutex::default(),
             opened: AtomicU64::new(0),
             received: AtomicU64::new(0),
@@ -84,8 +87,10 @@ impl Inner {
         let Some(have) = self.sessions().get(&path).map(Vec::len) else {
             return Ok(StatusCode::NOT_FOUND.into_response());
         };
-        let begin =
-            head.headers.get(CONTENT_RANGE).and_then(|range| range.to_str().ok()?.split_once('-')?.0.parse().ok());
+        let begin = head
+            .headers
+            .get(CONTENT_RANGE)
+            .and_then(|range| range.to_str().ok()?.split_once('-')?.0.parse().ok());
         if begin.unwrap_or(have) != have || head.method == Method::PATCH && begin.is_none() && have > 0 {
             return Ok(StatusCode::RANGE_NOT_SATISFIABLE.into_response());
         }
@@ -104,8 +109,15 @@ impl Inner {
                 Ok(StatusCode::NO_CONTENT.into_response())
             }
             method => {
-                let last = self.sessions().get(&path).map_or(0, |bytes| bytes.len().saturating_sub(1));
-                let status = if method == Method::GET { StatusCode::NO_CONTENT } else { StatusCode::ACCEPTED };
+                let last = self
+                    .sessions()
+                    .get(&path)
+                    .map_or(0, |bytes| bytes.len().saturating_sub(1));
+                let status = if method == Method::GET {
+                    StatusCode::NO_CONTENT
+                } else {
+                    StatusCode::ACCEPTED
+                };
                 Ok((status, [(LOCATION, path), (RANGE, format!("0-{last}"))]).into_response())
             }
         }
@@ -115,10 +127,24 @@ impl Inner {
     async fn close(&self, path: &str, query: &str) -> Result<Response> {
         let bytes = self.sessions().remove(path).unwrap_or_default();
         let uploads = &path[..path.rfind('/').context("a path")? + 1];
-        let opened = self.http.post(format!("http://{}{uploads}", self.upstream)).send().await?.error_for_status()?;
-        let location = opened.headers().get(LOCATION).context("the upload has no location")?.to_str()?;
+        let opened = self
+            .http
+            .post(format!("http://{}{uploads}", self.upstream))
+            .send()
+            .await?
+            .error_for_status()?;
+        let location = opened
+            .headers()
+            .get(LOCATION)
+            .context("the upload has no location")?
+            .to_str()?;
         let sign = if location.contains('?') { '&' } else { '?' };
-        let closed = self.http.put(format!("{location}{sign}{query}")).body(bytes).send().await?;
+        let closed = self
+            .http
+            .put(format!("{location}{sign}{query}"))
+            .body(bytes)
+            .send()
+            .await?;
         Ok((closed.status(), Body::empty()).into_response())
     }
 }

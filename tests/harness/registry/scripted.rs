@@ -57,15 +57,23 @@ struct Inner {
 }
 
 impl ScriptedRegistry {
-    /// Starts a proxy for the registry at `upstream` (`host:port`, plain HTTP). It makes upload locations relative, as some registries do.
+    /// Starts a proxy for the registry at `upstream` (`host:port`, plain HTTP). It makes upload locations relative, as
+    /// some registries do.
     pub async fn start(
         upstream: &str,
         decide: impl Fn(&RequestInfo<'_>) -> Action + Send + Sync + 'static,
     ) -> Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
         let host = listener.local_addr()?.to_string();
-        let http = reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build()?;
-        let inner = Arc::new(Inner { upstream: upstream.to_owned(), http, decide: Box::new(decide) });
+        let http = reqwest::Client::builder()
+            .no_proxy()
+            .redirect(reqwest::redirect::Policy::none())
+            .build()?;
+        let inner = Arc::new(Inner {
+            upstream: upstream.to_owned(),
+            http,
+            decide: Box::new(decide),
+        });
         let router = Router::new().fallback(serve).with_state(inner);
         tokio::spawn(async move { axum::serve(listener, router).await });
         Ok(Self { host })
@@ -73,15 +81,28 @@ impl ScriptedRegistry {
 }
 
 async fn serve(State(inner): State<Arc<Inner>>, request: Request) -> Response {
-    let length = request.headers().get("content-length").and_then(|value| value.to_str().ok()?.parse().ok());
-    let unknown = if request.headers().contains_key(TRANSFER_ENCODING) { u64::MAX } else { 0 };
-    let info = RequestInfo { method: request.method(), uri: request.uri(), length: length.unwrap_or(unknown) };
+    let length = request
+        .headers()
+        .get("content-length")
+        .and_then(|value| value.to_str().ok()?.parse().ok());
+    let unknown = if request.headers().contains_key(TRANSFER_ENCODING) {
+        u64::MAX
+    } else {
+        0
+    };
+    let info = RequestInfo {
+        method: request.method(),
+        uri: request.uri(),
+        length: length.unwrap_or(unknown),
+    };
     let action = (inner.decide)(&info);
     match &action {
         Action::Refuse(status, header) => {
             let mut response = status.into_response();
             if let Some((name, value)) = header {
-                response.headers_mut().insert(*name, HeaderValue::try_from(value).expect("the test gives a header"));
+                response
+                    .headers_mut()
+                    .insert(*name, HeaderValue::try_from(value).expect("the test gives a header"));
             }
             response
         }
@@ -105,8 +126,13 @@ pub(crate) async fn forward(
         Action::DropQuery => head.uri.path(),
         _ => head.uri.path_and_query().map_or("", |path| path.as_str()),
     };
-    let sent = http.request(head.method, format!("http://{upstream}{path}")).headers(head.headers);
-    let answer = sent.body(reqwest::Body::wrap_stream(body.into_data_stream())).send().await?;
+    let sent = http
+        .request(head.method, format!("http://{upstream}{path}"))
+        .headers(head.headers);
+    let answer = sent
+        .body(reqwest::Body::wrap_stream(body.into_data_stream()))
+        .send()
+        .await?;
     let mut response = Response::new(Body::empty());
     *response.status_mut() = answer.status();
     *response.headers_mut() = answer.headers().clone();
@@ -114,20 +140,27 @@ pub(crate) async fn forward(
     if let Some(location) = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()) {
         let path = location.split_once("://").and_then(|(_, rest)| rest.split_once('/'));
         let relative = path.map_or_else(|| location.to_owned(), |(_, path)| format!("/{path}"));
-        response.headers_mut().insert(LOCATION, HeaderValue::try_from(relative)?);
+        response
+            .headers_mut()
+            .insert(LOCATION, HeaderValue::try_from(relative)?);
     }
     if let Action::AddHeader(name, value) = action {
         response.headers_mut().insert(*name, HeaderValue::from_static(value));
     }
     if *action == Action::Truncate && answer.status() == StatusCode::OK && answer.content_length() > Some(1 << 20) {
         let bytes = answer.bytes().await?;
-        let parts = [Ok(bytes.slice(..bytes.len() / 2)), Err(std::io::Error::other("truncated"))];
+        let parts = [
+            Ok(bytes.slice(..bytes.len() / 2)),
+            Err(std::io::Error::other("truncated")),
+        ];
         *response.body_mut() = Body::from_stream(futures::stream::iter(parts));
         return Ok(response);
     }
     *response.body_mut() = Body::from_stream(answer.bytes_stream());
     if *action == Action::Corrupt {
-        let mut bytes = to_bytes(std::mem::take(response.body_mut()), usize::MAX).await?.to_vec();
+        let mut bytes = to_bytes(std::mem::take(response.body_mut()), usize::MAX)
+            .await?
+            .to_vec();
         let middle = bytes.len() / 2;
         if let Some(byte) = bytes.get_mut(middle) {
             *byte ^= 1;

@@ -52,10 +52,19 @@ impl SiteHost {
     /// Starts one on loopback.
     pub async fn start(registry: &str, tls: Option<TlsAcceptor>, rules: Rules) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let url = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, listener.local_addr()?);
+        let url = format!(
+            "{}://{}",
+            if tls.is_some() { "https" } else { "http" },
+            listener.local_addr()?
+        );
         let requests = Arc::default();
-        let server =
-            Server { url: url.clone(), registry: registry.to_owned(), rules, tls, requests: Arc::clone(&requests) };
+        let server = Server {
+            url: url.clone(),
+            registry: registry.to_owned(),
+            rules,
+            tls,
+            requests: Arc::clone(&requests),
+        };
         let is_contacted = Arc::new(AtomicBool::new(false));
         let noted = is_contacted.clone();
         let task = tokio::spawn(async move {
@@ -65,7 +74,12 @@ impl SiteHost {
                 tokio::spawn(server.clone().accept(stream));
             }
         });
-        Ok(Self { url, is_contacted, requests, task })
+        Ok(Self {
+            url,
+            is_contacted,
+            requests,
+            task,
+        })
     }
 
     /// Returns `HOST:PORT`.
@@ -107,7 +121,10 @@ impl Server {
         }
         let mut head = String::new();
         while stream.read_line(&mut head).await? > "\r\n".len() {}
-        self.requests.lock().expect("no holder panics").push(head.replace("\r\n", " | "));
+        self.requests
+            .lock()
+            .expect("no holder panics")
+            .push(head.replace("\r\n", " | "));
         if let Some(answer) = self.own_answer(&head)? {
             stream.write_all(answer.as_bytes()).await?;
             stream.shutdown().await?;
@@ -120,7 +137,9 @@ impl Server {
         }
         let head = head.replacen(&format!(" {}/", self.rules.root), " /v2/", 1);
         let mut registry = TcpStream::connect(&self.registry).await?;
-        registry.write_all(head.replacen("\r\n", "\r\nConnection: close\r\n", 1).as_bytes()).await?;
+        registry
+            .write_all(head.replacen("\r\n", "\r\nConnection: close\r\n", 1).as_bytes())
+            .await?;
         tokio::io::copy_bidirectional(&mut stream, &mut registry).await?;
         Ok(())
     }
@@ -128,7 +147,14 @@ impl Server {
     fn own_answer(&self, head: &str) -> Result<Option<String>> {
         let path = head.split(' ').nth(1).context("no request")?;
         let has = |header: String| head.lines().any(|line| line.eq_ignore_ascii_case(&header));
-        let Rules { root, header, account, fault, ref redirect, .. } = self.rules;
+        let Rules {
+            root,
+            header,
+            account,
+            fault,
+            ref redirect,
+            ..
+        } = self.rules;
         let refusal = |status| Ok(Some(response(status, "", "")));
         if let Some(account) = account.filter(|_| path.starts_with("/token")) {
             if !has(format!("authorization: Basic {account}")) {
@@ -140,7 +166,10 @@ impl Server {
             return refusal(403);
         }
         if account.is_some() && !has(format!("authorization: Bearer {}", self.url)) {
-            let challenge = format!("WWW-Authenticate: Bearer realm=\"{}/token\",service=\"site\"\r\n", self.url);
+            let challenge = format!(
+                "WWW-Authenticate: Bearer realm=\"{}/token\",service=\"site\"\r\n",
+                self.url
+            );
             return Ok(Some(response(401, &challenge, "")));
         }
         if let Some(url) = redirect.as_ref().filter(|_| is_own_read(head)) {
@@ -159,5 +188,8 @@ fn is_own_read(head: &str) -> bool {
 }
 
 fn response(status: u16, headers: &str, body: &str) -> String {
-    format!("HTTP/1.1 {status} -\r\nConnection: close\r\nContent-Length: {}\r\n{headers}\r\n{body}", body.len())
+    format!(
+        "HTTP/1.1 {status} -\r\nConnection: close\r\nContent-Length: {}\r\n{headers}\r\n{body}",
+        body.len()
+    )
 }

@@ -34,7 +34,10 @@ impl std::ops::Sub for Traffic {
     type Output = Self;
 
     fn sub(self, before: Self) -> Self {
-        Self { requests: self.requests - before.requests, bytes: self.bytes - before.bytes }
+        Self {
+            requests: self.requests - before.requests,
+            bytes: self.bytes - before.bytes,
+        }
     }
 }
 
@@ -123,9 +126,12 @@ impl ThrottlingProxy {
         }
     }
 
-    /// Returns the time from the first request to the last response bytes since the previous call; zero without requests.
+    /// Returns the time from the first request to the last response bytes since the previous call; zero without
+    /// requests.
     pub fn take_busy_time(&self) -> Duration {
-        lock(&self.inner.busy).take().map_or(Duration::ZERO, |(begin, end)| end - begin)
+        lock(&self.inner.busy)
+            .take()
+            .map_or(Duration::ZERO, |(begin, end)| end - begin)
     }
 
     /// Returns how many connections were refused while blocked.
@@ -153,10 +159,17 @@ impl ThrottlingProxy {
         if disconnect == Disconnect::Silent {
             // BPF_RET | BPF_K with length 0 drops every packet, so none is acknowledged.
             const DROP_ALL: &[SockFilter] = &[SockFilter::new(0x06, 0, 0, 0)];
-            let open: Vec<_> = lock(&self.inner.clients).drain(..).filter_map(|client| client.upgrade()).collect();
-            return open.iter().try_for_each(|client| SockRef::from(&**client).attach_filter(DROP_ALL));
+            let open: Vec<_> = lock(&self.inner.clients)
+                .drain(..)
+                .filter_map(|client| client.upgrade())
+                .collect();
+            return open
+                .iter()
+                .try_for_each(|client| SockRef::from(&**client).attach_filter(DROP_ALL));
         }
-        self.inner.resets.store(disconnect == Disconnect::Reset, Ordering::Relaxed);
+        self.inner
+            .resets
+            .store(disconnect == Disconnect::Reset, Ordering::Relaxed);
         self.inner.generation.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
@@ -207,8 +220,12 @@ fn relay(client: &Arc<TcpStream>, inner: &Arc<Inner>) -> io::Result<()> {
     // Set by a request, and cleared by the first byte of its response.
     let awaiting_response = Arc::new(AtomicBool::new(false));
     let upload = {
-        let (client, server, inner, awaiting_response) =
-            (client.try_clone()?, server.try_clone()?, Arc::clone(inner), Arc::clone(&awaiting_response));
+        let (client, server, inner, awaiting_response) = (
+            client.try_clone()?,
+            server.try_clone()?,
+            Arc::clone(inner),
+            Arc::clone(&awaiting_response),
+        );
         std::thread::spawn(move || {
             drop(copy(&client, &server, &inner, |bytes| {
                 let requests = requests_in(bytes);
@@ -246,7 +263,10 @@ fn copy(mut from: &TcpStream, mut to: &TcpStream, inner: &Inner, mut on_bytes: i
     let result = loop {
         if inner.generation.load(Ordering::Relaxed) != generation {
             if inner.resets.load(Ordering::Relaxed) {
-                let abort = nix::libc::linger { l_onoff: 1, l_linger: 0 };
+                let abort = nix::libc::linger {
+                    l_onoff: 1,
+                    l_linger: 0,
+                };
                 for stream in [from, to] {
                     setsockopt(stream, sockopt::Linger, &abort)?;
                 }
@@ -353,7 +373,9 @@ mod tests {
             client.read_exact(&mut [0; 16])
         };
         let old = TcpStream::connect(&throttle.host).unwrap();
-        SockRef::from(&old).set_tcp_user_timeout(Some(Duration::from_millis(300))).unwrap();
+        SockRef::from(&old)
+            .set_tcp_user_timeout(Some(Duration::from_millis(300)))
+            .unwrap();
         echo(&old).unwrap();
         throttle.cut(Disconnect::Silent).unwrap();
         // Only the client's own TCP timeout ends the connection.

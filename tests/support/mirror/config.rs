@@ -32,13 +32,21 @@ struct Swarm {
 impl Config {
     /// Listens where the product does by default, for a mirror in its own network namespace.
     pub fn default_ports() -> Self {
-        let empty = Self { keys: BTreeMap::new(), text: String::new(), is_on_loopback: false, swarm: None };
+        let empty = Self {
+            keys: BTreeMap::new(),
+            text: String::new(),
+            is_on_loopback: false,
+            swarm: None,
+        };
         empty.set("keep_free", "0%")
     }
 
     /// Listens on loopback, on other ports after each start.
     pub fn any_ports() -> Self {
-        let config = Self { is_on_loopback: true, ..Self::default_ports() };
+        let config = Self {
+            is_on_loopback: true,
+            ..Self::default_ports()
+        };
         LISTENERS.iter().fold(config, |config, key| config.set(key, ANY_PORT))
     }
 
@@ -97,14 +105,18 @@ impl Config {
 
     /// Joins the cluster whose key repeats the byte `secret`. `more` follows the keys of `[swarm]`, and ends the file.
     pub fn swarm(mut self, secret: u8, seeds: &[String], more: &str) -> Self {
-        self.swarm = Some(Swarm { secret, keys: format!("seeds = {seeds:?}\n{more}\n") });
+        self.swarm = Some(Swarm {
+            secret,
+            keys: format!("seeds = {seeds:?}\n{more}\n"),
+        });
         self
     }
 
     /// Writes the cluster's key to `dir/key`, and returns the text. `data_dir` is `dir/data` unless it is set.
     pub(super) fn install(&self, dir: &Path) -> Result<String> {
         let mut keys = self.keys.clone();
-        keys.entry("data_dir".to_owned()).or_insert_with(|| format!("{:?}", dir.join("data")));
+        keys.entry("data_dir".to_owned())
+            .or_insert_with(|| format!("{:?}", dir.join("data")));
         let mut text: String = keys.iter().map(|(key, value)| format!("{key} = {value}\n")).collect();
         text += &self.text;
         if let Some(swarm) = &self.swarm {

@@ -26,7 +26,9 @@ impl Access {
     /// Returns `None` if the caller may read.
     pub(super) fn refusal(&self, request: &Request) -> Option<Response> {
         let repository = request.subject().map(|(repository, _)| repository);
-        let accepted = repository.and_then(|name| self.accepted.get(name)).or(self.accepted.get(ANY))?;
+        let accepted = repository
+            .and_then(|name| self.accepted.get(name))
+            .or(self.accepted.get(ANY))?;
         if request.header("authorization").strip_prefix("Bearer ") == Some(ANONYMOUS) && self.hides {
             return Some(Response::new(404));
         }
@@ -38,7 +40,9 @@ impl Access {
         if self.asks_for_password {
             return "Basic realm=\"mock\"".to_owned();
         }
-        let scope = repository.map(|name| format!(",scope=\"repository:{name}:pull\"")).unwrap_or_default();
+        let scope = repository
+            .map(|name| format!(",scope=\"repository:{name}:pull\""))
+            .unwrap_or_default();
         format!("Bearer realm=\"{}\",service=\"mock\"{scope}", self.realm)
     }
 

@@ -71,14 +71,24 @@ impl Content {
     pub(super) fn find(&self, request: &Request) -> Option<&Object> {
         let (repository, place) = request.subject()?;
         let (kind, _) = place.split_once('/')?;
-        let paths = [path(repository, place), path(ANY, place), path(ANY, &format!("{kind}/{ANY}"))];
+        let paths = [
+            path(repository, place),
+            path(ANY, place),
+            path(ANY, &format!("{kind}/{ANY}")),
+        ];
         paths.iter().find_map(|path| self.0.get(path))
     }
 
     /// Returns the path.
     pub(super) fn insert(&mut self, repository: &str, place: &str, media_type: &str, bytes: Bytes) -> String {
         let path = path(repository, place);
-        self.0.insert(path.clone(), Object { media_type: media_type.to_owned(), bytes });
+        self.0.insert(
+            path.clone(),
+            Object {
+                media_type: media_type.to_owned(),
+                bytes,
+            },
+        );
         path
     }
 
@@ -93,7 +103,10 @@ fn path(repository: &str, place: &str) -> String {
 
 /// Returns `sha256:HEX`.
 pub fn digest(bytes: &[u8]) -> String {
-    format!("sha256:{}", hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes)))
+    format!(
+        "sha256:{}",
+        hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes))
+    )
 }
 
 /// Returns the path at which a registry has this blob.

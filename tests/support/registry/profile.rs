@@ -14,11 +14,13 @@ pub const LOGIN: &str = "dXNlcjpzZWNyZXQ=";
 /// A real service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
-    /// public.ecr.aws refuses a puller's HEAD of a blob with 401 (aws/containers-roadmap#2671), and redirects GET to storage.
+    /// public.ecr.aws refuses a puller's HEAD of a blob with 401 (aws/containers-roadmap#2671), and redirects GET to
+    /// storage.
     EcrPublic,
     /// registry.k8s.io needs no token, takes no push, and redirects whether or not it has the content.
     Kubernetes,
-    /// ghcr.io refuses a part above 4 MiB with 416 (oras-project/rust-oci-client#35), and redirects GET of a blob to storage.
+    /// ghcr.io refuses a part above 4 MiB with 416 (oras-project/rust-oci-client#35), and redirects GET of a blob to
+    /// storage.
     Ghcr,
     /// Google's takes a blob only in one request (dotnet/sdk-container-builds#287), and issues tokens below `/v2/`.
     ArtifactRegistry,
@@ -100,17 +102,24 @@ impl Service {
 
     fn challenge(self, host: SocketAddr, request: &Request) -> Response {
         let realm = format!("http://{host}{}", self.profile.token_path());
-        Response::new(401)
-            .header("WWW-Authenticate", format!("Bearer realm=\"{realm}\",service=\"mock\"{}", scope(request)))
+        Response::new(401).header(
+            "WWW-Authenticate",
+            format!("Bearer realm=\"{realm}\",service=\"mock\"{}", scope(request)),
+        )
     }
 
     fn redirect(self, request: &Request) -> Response {
-        Response::new(307).header("Location", format!("http://{}{}", self.addresses.tokens, request.target))
+        Response::new(307).header(
+            "Location",
+            format!("http://{}{}", self.addresses.tokens, request.target),
+        )
     }
 }
 
 fn scope(request: &Request) -> String {
-    let Some((repository, _)) = request.upload().or(request.subject()) else { return String::new() };
+    let Some((repository, _)) = request.upload().or(request.subject()) else {
+        return String::new();
+    };
     let actions = if is_push(request) { "pull,push" } else { "pull" };
     format!(",scope=\"repository:{repository}:{actions}\"")
 }

@@ -64,7 +64,9 @@ impl Request {
     /// Returns a parameter of its query.
     pub(super) fn parameter(&self, name: &str) -> Option<String> {
         let (_, query) = self.target.split_once('?')?;
-        url::form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
+        url::form_urlencoded::parse(query.as_bytes())
+            .find(|(key, _)| key == name)
+            .map(|(_, value)| value.into_owned())
     }
 
     pub(super) fn is_for_blob(&self) -> bool {
@@ -81,10 +83,17 @@ impl Request {
         let [method, target, _] = first.split(' ').collect::<Vec<_>>()[..] else {
             return Err(io::ErrorKind::InvalidData.into());
         };
-        let mut request =
-            Self { method: method.into(), target: target.into(), headers: HashMap::new(), body: Bytes::new() };
+        let mut request = Self {
+            method: method.into(),
+            target: target.into(),
+            headers: HashMap::new(),
+            body: Bytes::new(),
+        };
         while let Some((name, value)) = lines.next_line().await?.unwrap_or_default().split_once(':') {
-            request.headers.entry(name.to_ascii_lowercase()).or_insert_with(|| value.trim().to_owned());
+            request
+                .headers
+                .entry(name.to_ascii_lowercase())
+                .or_insert_with(|| value.trim().to_owned());
         }
         let mut body = vec![0; request.header("content-length").parse().unwrap_or(0)];
         stream.read_exact(&mut body).await?;

@@ -27,7 +27,13 @@ pub(super) enum Framing {
 
 impl Response {
     pub(super) fn new(status: u16) -> Self {
-        Self { status, headers: String::new(), body: Bytes::new(), framing: Framing::Length, offset: None }
+        Self {
+            status,
+            headers: String::new(),
+            body: Bytes::new(),
+            framing: Framing::Length,
+            offset: None,
+        }
     }
 
     pub(super) fn header(mut self, name: &str, value: impl Display) -> Self {
@@ -36,7 +42,10 @@ impl Response {
     }
 
     pub(super) fn text(self, text: impl Into<Bytes>) -> Self {
-        Self { body: text.into(), ..self }
+        Self {
+            body: text.into(),
+            ..self
+        }
     }
 
     /// Returns all that precedes the body.
@@ -66,7 +75,12 @@ impl Response {
 
     /// Returns the answer of a mode that does not look at the caller.
     fn failure(request: &Request, mode: &Mode, state: &State) -> Option<Self> {
-        let was_read = || state.requests.iter().any(|other| !other.is_head() && other.path() == request.path());
+        let was_read = || {
+            state
+                .requests
+                .iter()
+                .any(|other| !other.is_head() && other.path() == request.path())
+        };
         Some(match *mode {
             Mode::Down => Self::new(503),
             Mode::Status(status) => Self::new(status).header("Retry-After", 7),
@@ -74,13 +88,19 @@ impl Response {
             Mode::GetStatus(status) if request.is_for_blob() && !request.is_head() => Self::new(status),
             Mode::NoHead if request.is_head() => Self::new(405),
             Mode::PullThrough if request.is_for_blob() && request.is_head() && !was_read() => Self::new(404),
-            Mode::Html => Self::new(200).header("Content-Type", "text/html").text("<html>log in first</html>"),
+            Mode::Html => Self::new(200)
+                .header("Content-Type", "text/html")
+                .text("<html>log in first</html>"),
             _ => return None,
         })
     }
 
     fn whole(request: &Request, mode: &Mode, object: &Object) -> Self {
-        let mut response = Self { body: object.bytes.clone(), offset: Some(0), ..Self::new(200) };
+        let mut response = Self {
+            body: object.bytes.clone(),
+            offset: Some(0),
+            ..Self::new(200)
+        };
         if request.path().contains("/referrers/") {
             response = response.header("OCI-Filters-Applied", "artifactType");
         }
@@ -96,15 +116,26 @@ impl Response {
     fn narrowed(self, request: &Request, mode: &Mode) -> Self {
         let size = self.body.len();
         match (mode, request.range_of(size).filter(|_| !request.is_head())) {
-            (Mode::NoLength, _) => Self { framing: Framing::Close, ..self },
+            (Mode::NoLength, _) => Self {
+                framing: Framing::Close,
+                ..self
+            },
             (Mode::PullThrough, _) if request.is_head() => self.text(""),
-            (Mode::PullThrough, _) => Self { framing: Framing::Chunks, ..self },
+            (Mode::PullThrough, _) => Self {
+                framing: Framing::Chunks,
+                ..self
+            },
             (Mode::NoRanges, _) | (_, None) => self,
             (_, Some(range)) if range.is_empty() => Self::new(416).header("Content-Range", format!("bytes */{size}")),
             (_, Some(range)) => {
                 let error = usize::from(*mode == Mode::WrongRange);
                 let stated = format!("bytes {}-{}/{size}", range.start + error, range.end - 1 + error);
-                let part = Self { status: 206, offset: Some(range.start), body: self.body.slice(range), ..self };
+                let part = Self {
+                    status: 206,
+                    offset: Some(range.start),
+                    body: self.body.slice(range),
+                    ..self
+                };
                 part.header("Content-Range", stated)
             }
         }
@@ -129,5 +160,9 @@ impl State {
 
 /// Returns content as this mode sends it.
 pub(super) fn as_sent(bytes: &Bytes, mode: &Mode) -> Bytes {
-    if *mode == Mode::Corrupt { bytes.iter().map(|byte| byte ^ 1).collect() } else { bytes.clone() }
+    if *mode == Mode::Corrupt {
+        bytes.iter().map(|byte| byte ^ 1).collect()
+    } else {
+        bytes.clone()
+    }
 }

@@ -1,4 +1,5 @@
-//! The sockets of the mock registry. It writes HTTP itself, to count what a socket accepts and to cut a body at any byte.
+//! The sockets of the mock registry. It writes HTTP itself, to count what a socket accepts and to cut a body at any
+//! byte.
 
 use std::io;
 use std::net::SocketAddr;
@@ -41,15 +42,28 @@ impl Server {
     pub(super) fn start(addresses: Addresses, shared: Arc<Shared>) -> io::Result<(Self, Addresses)> {
         let registry = bind(addresses.registry)?;
         let tokens = bind(addresses.tokens)?;
-        let addresses = Addresses { registry: registry.local_addr()?, tokens: tokens.local_addr()? };
+        let addresses = Addresses {
+            registry: registry.local_addr()?,
+            tokens: tokens.local_addr()?,
+        };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let context = runtime.enter();
-        runtime.spawn(accept(registry.listen(BACKLOG)?, shared.clone(), Connection::serve_registry));
+        runtime.spawn(accept(
+            registry.listen(BACKLOG)?,
+            shared.clone(),
+            Connection::serve_registry,
+        ));
         runtime.spawn(accept(tokens.listen(BACKLOG)?, shared, Connection::serve_tokens));
         drop(context);
         let (mut owner, alive) = oneshot::channel();
         let thread = std::thread::spawn(move || runtime.block_on(owner.closed()));
-        Ok((Self { alive, thread: Some(thread) }, addresses))
+        Ok((
+            Self {
+                alive,
+                thread: Some(thread),
+            },
+            addresses,
+        ))
     }
 }
 
@@ -78,7 +92,11 @@ where
     loop {
         if let Ok((stream, client)) = listener.accept().await {
             // An error means that the client has left, or that a fault has ended the connection.
-            tokio::spawn(serve(Connection { stream: BufReader::new(stream), client, shared: shared.clone() }));
+            tokio::spawn(serve(Connection {
+                stream: BufReader::new(stream),
+                client,
+                shared: shared.clone(),
+            }));
         }
     }
 }
@@ -142,21 +160,34 @@ impl Connection {
         }
         self.shared.state().stalled.push(request.clone());
         let mut modes = self.shared.mode.subscribe();
-        let mode = modes.wait_for(|mode| !stalls(mode)).await.expect("the sender is shared").clone();
+        let mode = modes
+            .wait_for(|mode| !stalls(mode))
+            .await
+            .expect("the sender is shared")
+            .clone();
         self.shared.state().stalled.retain(|other| other != request);
         mode
     }
 
     async fn send(&mut self, request: &Request, response: &Response, mode: &Mode) -> io::Result<()> {
         if response.offset.is_some() {
-            self.shared.state().lengths.push(if request.is_head() { 0 } else { response.body.len() });
+            self.shared
+                .state()
+                .lengths
+                .push(if request.is_head() { 0 } else { response.body.len() });
         }
         self.stream.write_all(response.head().as_bytes()).await?;
         if request.is_head() {
             return Ok(());
         }
-        let Some(offset) = response.offset else { return self.stream.write_all(&response.body).await };
-        let mode = if *mode == Mode::Gated && !request.is_for_blob() { &Mode::Plain } else { mode };
+        let Some(offset) = response.offset else {
+            return self.stream.write_all(&response.body).await;
+        };
+        let mode = if *mode == Mode::Gated && !request.is_for_blob() {
+            &Mode::Plain
+        } else {
+            mode
+        };
         self.shared.state().open_bodies += 1;
         let outcome = self.send_content(response, offset, mode).await;
         self.shared.state().open_bodies -= 1;
@@ -170,7 +201,12 @@ impl Connection {
             let part_end = done + PART - (offset + done) % PART;
             let end = self.limit(done, mode).await?.min(part_end).min(size);
             self.frame(response, &format!("{:x}\r\n", end - done)).await?;
-            self.write_counted(&as_sent(&response.body.slice(done..end), mode), offset + done, end == size).await?;
+            self.write_counted(
+                &as_sent(&response.body.slice(done..end), mode),
+                offset + done,
+                end == size,
+            )
+            .await?;
             self.frame(response, "\r\n").await?;
             done = end;
             // A client that keeps up must not starve the others.
@@ -195,7 +231,11 @@ impl Connection {
 
     /// Writes `text` if the body goes in chunks.
     async fn frame(&mut self, response: &Response, text: &str) -> io::Result<()> {
-        if response.framing == Framing::Chunks { self.stream.write_all(text.as_bytes()).await } else { Ok(()) }
+        if response.framing == Framing::Chunks {
+            self.stream.write_all(text.as_bytes()).await
+        } else {
+            Ok(())
+        }
     }
 
     async fn write_counted(&self, mut bytes: &[u8], mut offset: usize, ends_body: bool) -> io::Result<()> {
@@ -208,7 +248,11 @@ impl Connection {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
                 written => written?,
             };
-            state.sent.push(Sent { to: self.client.ip(), offset, length });
+            state.sent.push(Sent {
+                to: self.client.ip(),
+                offset,
+                length,
+            });
             state.finished_bodies += usize::from(ends_body && length == bytes.len());
             bytes = &bytes[length..];
             offset += length;

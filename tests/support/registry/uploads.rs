@@ -17,14 +17,21 @@ pub(super) struct Uploads {
 
 impl Uploads {
     pub(super) fn answer(&mut self, request: &Request, profile: Profile, content: &mut Content) -> Response {
-        let Some((repository, id)) = request.upload() else { return put_manifest(request, content) };
+        let Some((repository, id)) = request.upload() else {
+            return put_manifest(request, content);
+        };
         if request.method == "POST" {
             self.begun += 1;
             self.open.insert(self.begun.to_string(), Vec::new());
             return Response::new(202).header("Location", format!("{}{}", request.path(), self.begun));
         }
-        let Some(bytes) = self.open.get_mut(id) else { return Response::new(404) };
-        let offset = request.header("content-range").split_once('-').and_then(|(first, _)| first.parse::<usize>().ok());
+        let Some(bytes) = self.open.get_mut(id) else {
+            return Response::new(404);
+        };
+        let offset = request
+            .header("content-range")
+            .split_once('-')
+            .and_then(|(first, _)| first.parse::<usize>().ok());
         match (request.method.as_str(), profile) {
             ("GET", _) => progress(204, request, bytes),
             ("PATCH", Profile::Ghcr) if offset.is_some() && request.body.len() > GHCR_MAX_PART => Response::new(416),
@@ -45,7 +52,9 @@ impl Uploads {
                     return Response::new(400);
                 };
                 let path = content.insert(repository, &format!("blobs/{name}"), BLOB, blob.into());
-                Response::new(201).header("Location", path).header("Docker-Content-Digest", name)
+                Response::new(201)
+                    .header("Location", path)
+                    .header("Docker-Content-Digest", name)
             }
             ("DELETE", _) => {
                 self.open.remove(id);
@@ -58,11 +67,15 @@ impl Uploads {
 
 fn progress(status: u16, request: &Request, bytes: &[u8]) -> Response {
     let range = format!("0-{}", bytes.len().saturating_sub(1));
-    Response::new(status).header("Location", request.path()).header("Range", range)
+    Response::new(status)
+        .header("Location", request.path())
+        .header("Range", range)
 }
 
 fn put_manifest(request: &Request, content: &mut Content) -> Response {
-    let Some((repository, place)) = request.subject() else { return Response::new(404) };
+    let Some((repository, place)) = request.subject() else {
+        return Response::new(404);
+    };
     let name = digest(&request.body);
     for place in [place, &format!("manifests/{name}")] {
         content.insert(repository, place, request.header("content-type"), request.body.clone());

@@ -22,7 +22,10 @@ pub struct Answer {
 impl Answer {
     /// Sends a request to an `http://` URL. Each of `headers` is a line without its end.
     pub fn to(method: &str, url: &str, headers: &[&str]) -> io::Result<Self> {
-        let (host, path) = url.trim_start_matches("http://").split_once('/').ok_or(io::ErrorKind::InvalidInput)?;
+        let (host, path) = url
+            .trim_start_matches("http://")
+            .split_once('/')
+            .ok_or(io::ErrorKind::InvalidInput)?;
         let stream = TcpStream::connect(host)?;
         stream.set_read_timeout(Some(Duration::from_secs(120)))?;
         Self::over(stream, method, host, &format!("/{path}"), headers)
@@ -40,7 +43,10 @@ impl Answer {
         stream.write_all(request.as_bytes())?;
         let (mut stream, mut line, mut body) = (BufReader::new(stream), String::new(), Vec::new());
         stream.read_line(&mut line)?;
-        let status = line.get(9..12).and_then(|status| status.parse().ok()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let status = line
+            .get(9..12)
+            .and_then(|status| status.parse().ok())
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
         let headers = read_headers(&mut stream)?;
         let ended = match stream.read_to_end(&mut body) {
             Err(error) if error.kind() == io::ErrorKind::ConnectionReset => false,
@@ -54,7 +60,12 @@ impl Answer {
             }
             None => ended,
         };
-        Ok(Self { status, headers, body, is_complete })
+        Ok(Self {
+            status,
+            headers,
+            body,
+            is_complete,
+        })
     }
 
     /// Returns a header, or an empty string.
@@ -70,9 +81,18 @@ impl Answer {
 
 impl std::fmt::Debug for Answer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { status, headers, body, is_complete } = self;
+        let Self {
+            status,
+            headers,
+            body,
+            is_complete,
+        } = self;
         let text = std::str::from_utf8(&body[..body.len().min(600)]).unwrap_or("binary");
-        write!(f, "{status} {headers:?}, {} bytes, complete: {is_complete}: {text}", body.len())
+        write!(
+            f,
+            "{status} {headers:?}, {} bytes, complete: {is_complete}: {text}",
+            body.len()
+        )
     }
 }
 

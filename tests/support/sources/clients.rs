@@ -21,7 +21,10 @@ pub fn installed() -> bool {
 /// Returns the path of a program, such as `current/bin/hf` or `old/bin/python`.
 pub fn program(name: &str) -> PathBuf {
     let home = || Path::new(&std::env::var_os("HOME").unwrap_or_default()).join(".cache");
-    std::env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from).join("shoal-clients").join(name)
+    std::env::var_os("XDG_CACHE_HOME")
+        .map_or_else(home, PathBuf::from)
+        .join("shoal-clients")
+        .join(name)
 }
 
 /// A user with an empty home, which is also the working directory.
@@ -37,7 +40,10 @@ impl User {
     /// Creates one.
     pub fn new() -> Result<Self> {
         let tripwire = Server::start(Ipv4Addr::LOCALHOST.into(), |_| Response::new(403))?;
-        Ok(Self { home: tempfile::tempdir()?, tripwire })
+        Ok(Self {
+            home: tempfile::tempdir()?,
+            tripwire,
+        })
     }
 
     /// Runs a [`program`] and its arguments with only these variables; returns its output and its error output.
@@ -45,17 +51,40 @@ impl User {
     /// Fails if the program does, or if it tries to reach a real host.
     pub fn run(&self, words: &[&str], variables: &[(&str, &str)]) -> Result<(String, String)> {
         let (home, mut command) = (self.home.path(), Command::new(program(words[0])));
-        command.args(&words[1..]).current_dir(home).env_clear().env("PATH", "/usr/bin:/bin");
-        command.env("HOME", home).env("XDG_CONFIG_DIRS", home).env("HTTPS_PROXY", self.tripwire.url());
-        command.env("PIP_CONFIG_FILE", "/dev/null").env("UV_PYTHON", program("current/bin/python"));
-        let switches = ["HF_HUB_DISABLE_TELEMETRY", "HF_HUB_DISABLE_UPDATE_CHECK", "HF_HUB_DISABLE_PROGRESS_BARS"];
+        command
+            .args(&words[1..])
+            .current_dir(home)
+            .env_clear()
+            .env("PATH", "/usr/bin:/bin");
+        command
+            .env("HOME", home)
+            .env("XDG_CONFIG_DIRS", home)
+            .env("HTTPS_PROXY", self.tripwire.url());
+        command
+            .env("PIP_CONFIG_FILE", "/dev/null")
+            .env("UV_PYTHON", program("current/bin/python"));
+        let switches = [
+            "HF_HUB_DISABLE_TELEMETRY",
+            "HF_HUB_DISABLE_UPDATE_CHECK",
+            "HF_HUB_DISABLE_PROGRESS_BARS",
+        ];
         command.envs(
-            switches.into_iter().chain(["PIP_DISABLE_PIP_VERSION_CHECK", "PIP_NO_INPUT"]).map(|name| (name, "1")),
+            switches
+                .into_iter()
+                .chain(["PIP_DISABLE_PIP_VERSION_CHECK", "PIP_NO_INPUT"])
+                .map(|name| (name, "1")),
         );
-        let output =
-            command.envs(variables.iter().copied()).output().with_context(|| format!("starting {}", words[0]))?;
+        let output = command
+            .envs(variables.iter().copied())
+            .output()
+            .with_context(|| format!("starting {}", words[0]))?;
         let [printed, errors] = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
-        let escaped: Vec<_> = self.tripwire.take_requests().into_iter().map(|request| request.target).collect();
+        let escaped: Vec<_> = self
+            .tripwire
+            .take_requests()
+            .into_iter()
+            .map(|request| request.target)
+            .collect();
         assert!(escaped.is_empty(), "{words:?} tried to reach {escaped:?}:\n{errors}");
         ensure!(output.status.success(), "{words:?} failed:\n{printed}\n{errors}");
         Ok((printed, errors))

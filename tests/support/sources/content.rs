@@ -21,17 +21,26 @@ impl Content {
     pub fn noise(seed: u64, size: u64) -> Self {
         let mut block = vec![0; size.min(BLOCK) as usize];
         fastrand::Rng::with_seed(seed).fill(&mut block);
-        Self { block: block.into(), size }
+        Self {
+            block: block.into(),
+            size,
+        }
     }
 
     /// Returns `bytes`, once.
     pub fn of(bytes: impl AsRef<[u8]>) -> Self {
-        Self { block: bytes.as_ref().into(), size: bytes.as_ref().len() as u64 }
+        Self {
+            block: bytes.as_ref().into(),
+            size: bytes.as_ref().len() as u64,
+        }
     }
 
     /// Returns `bytes`, repeated up to `size`.
     pub fn repeated(bytes: &str, size: u64) -> Self {
-        Self { size, ..Self::of(bytes) }
+        Self {
+            size,
+            ..Self::of(bytes)
+        }
     }
 
     /// Returns the bytes of a range, in parts.

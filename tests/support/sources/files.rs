@@ -45,7 +45,10 @@ impl Files {
 
     /// Adds or replaces a file.
     pub fn put(&self, path: &str, content: &Content) {
-        self.files.write().unwrap().insert(path.into(), (content.clone(), format!("\"{}\"", &content.sha256()[..32])));
+        self.files.write().unwrap().insert(
+            path.into(),
+            (content.clone(), format!("\"{}\"", &content.sha256()[..32])),
+        );
     }
 
     /// Returns a query that allows GET of `path`. It differs for each `expires`.
@@ -54,8 +57,11 @@ impl Files {
             "X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential={KEY_ID}%2F20260101%2F{REGION}%2Fs3%2Faws4_request\
              &X-Amz-Date=20260101T000000Z&X-Amz-Expires={expires}&X-Amz-SignedHeaders=host"
         );
-        let canonical =
-            format!("GET\n{}\n{query}\nhost:{}\n\nhost\nUNSIGNED-PAYLOAD", encode(path), self.server.address);
+        let canonical = format!(
+            "GET\n{}\n{query}\nhost:{}\n\nhost\nUNSIGNED-PAYLOAD",
+            encode(path),
+            self.server.address
+        );
         format!("{query}&X-Amz-Signature={}", sign("20260101T000000Z", &canonical))
     }
 }
@@ -66,10 +72,14 @@ fn list<'a>(request: &Request, paths: impl Iterator<Item = &'a String>) -> Respo
     if bucket.contains("signed") && is_signed(request) != Some(true) {
         return Response::new(403);
     }
-    let mut keys: Vec<&str> =
-        paths.filter_map(|path| path.strip_prefix(&bucket)).filter(|key| key.starts_with(&query["prefix"])).collect();
+    let mut keys: Vec<&str> = paths
+        .filter_map(|path| path.strip_prefix(&bucket))
+        .filter(|key| key.starts_with(&query["prefix"]))
+        .collect();
     keys.sort_unstable();
-    let start = query.get("continuation-token").map_or(0, |token| token.trim_start_matches("a&b/").parse().unwrap());
+    let start = query
+        .get("continuation-token")
+        .map_or(0, |token| token.trim_start_matches("a&b/").parse().unwrap());
     let entry = |key: &&str| format!("<Contents><Key>{}</Key></Contents>", encode(key).replace("%20", "+"));
     let entries: String = keys.iter().skip(start).take(2).map(entry).collect();
     let next = (start + 2 < keys.len())
@@ -77,7 +87,10 @@ fn list<'a>(request: &Request, paths: impl Iterator<Item = &'a String>) -> Respo
     Response::document(
         request,
         "application/xml",
-        format!("<ListBucketResult>{entries}{}</ListBucketResult>", next.unwrap_or_default()),
+        format!(
+            "<ListBucketResult>{entries}{}</ListBucketResult>",
+            next.unwrap_or_default()
+        ),
     )
 }
 
@@ -88,9 +101,9 @@ fn answer(request: &Request, file: Option<&(Content, String)>) -> Response {
         None => Response::new(404),
         Some((content, _)) if has("untagged") => Response::file(request, content),
         Some((content, etag)) if has("weak") => Response::file(request, content).header("ETag", format!("W/{etag}")),
-        Some((content, etag)) if has("unsized") => {
-            Response::whole(200, content.clone()).header("ETag", etag).without_length()
-        }
+        Some((content, etag)) if has("unsized") => Response::whole(200, content.clone())
+            .header("ETag", etag)
+            .without_length(),
         Some((_, etag)) if !has("careless") && !["", etag].contains(&request.header("if-match")) => Response::new(412),
         Some((content, etag)) => Response::file(request, content).header("ETag", etag),
     }
@@ -98,7 +111,10 @@ fn answer(request: &Request, file: Option<&(Content, String)>) -> Response {
 
 fn sign(time: &str, canonical_request: &str) -> String {
     let scope = format!("{}/{REGION}/s3/aws4_request", &time[..8]);
-    let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", Content::of(canonical_request).sha256());
+    let text = format!(
+        "AWS4-HMAC-SHA256\n{time}\n{scope}\n{}",
+        Content::of(canonical_request).sha256()
+    );
     derive(&format!("AWS4{SECRET}"), scope.split('/').chain([text.as_str()]))
 }
 

@@ -79,7 +79,12 @@ impl Hub {
             let refusal = counter.lock().unwrap().refusal(request);
             refusal.unwrap_or_else(|| answer(request, &for_server.read().unwrap(), &cdn_url))
         })?;
-        Ok(Self { server, cdn, store, limit })
+        Ok(Self {
+            server,
+            cdn,
+            store,
+            limit,
+        })
     }
 
     /// Moves `main` of `ORG/NAME` or `datasets/ORG/NAME` to a commit with these files; returns its id.
@@ -88,15 +93,38 @@ impl Hub {
     pub fn push(&self, repository: &str, files: &[(impl AsRef<str>, Content)]) -> String {
         let git_id = |content: &Content| content.hash(&SHA1, &format!("blob {}\0", content.size));
         let file = |content: &Content| {
-            let hashed = if content.size > 50_000_000_000 { Content::of("too large") } else { content.clone() };
+            let hashed = if content.size > 50_000_000_000 {
+                Content::of("too large")
+            } else {
+                content.clone()
+            };
             let lfs = (content.size >= 100_000).then(|| hashed.sha256());
-            File { content: content.clone(), git_id: git_id(&lfs.as_ref().map_or(hashed, Content::of)), lfs }
+            File {
+                content: content.clone(),
+                git_id: git_id(&lfs.as_ref().map_or(hashed, Content::of)),
+                lfs,
+            }
         };
-        let files: BTreeMap<_, _> = files.iter().map(|(path, content)| (path.as_ref().into(), file(content))).collect();
-        let id = git_id(&Content::of(files.values().fold(repository.to_owned(), |all, file| all + &file.git_id)));
+        let files: BTreeMap<_, _> = files
+            .iter()
+            .map(|(path, content)| (path.as_ref().into(), file(content)))
+            .collect();
+        let id = git_id(&Content::of(
+            files
+                .values()
+                .fold(repository.to_owned(), |all, file| all + &file.git_id),
+        ));
         let mut store = self.store.write().unwrap();
-        store.by_xet_hash.extend(files.values().filter_map(|file| Some((xet_hash(file)?, file.content.clone()))));
-        store.repositories.entry(key_of(repository)).or_default().push(Commit { id: id.clone(), files });
+        store.by_xet_hash.extend(
+            files
+                .values()
+                .filter_map(|file| Some((xet_hash(file)?, file.content.clone()))),
+        );
+        store
+            .repositories
+            .entry(key_of(repository))
+            .or_default()
+            .push(Commit { id: id.clone(), files });
         drop(store);
         self.set_branch(repository, "main", Some(&id));
         id
@@ -104,7 +132,11 @@ impl Hub {
 
     /// Treats a repository from now on as if its name had this word.
     pub fn set_habit(&self, repository: &str, word: &str) {
-        self.store.write().unwrap().habits.insert(key_of(repository), word.to_owned());
+        self.store
+            .write()
+            .unwrap()
+            .habits
+            .insert(key_of(repository), word.to_owned());
     }
 
     /// Gives another token the rights of [`TOKEN`], or withdraws them.
@@ -114,7 +146,11 @@ impl Hub {
 
     /// Deletes the object of an LFS file without rewriting the history, so that trees go on listing it.
     pub fn lose(&self, repository: &str, path: &str) {
-        self.store.write().unwrap().lost.insert((key_of(repository), path.to_owned()));
+        self.store
+            .write()
+            .unwrap()
+            .lost
+            .insert((key_of(repository), path.to_owned()));
     }
 
     /// Makes, resets or deletes a branch.
@@ -142,7 +178,11 @@ impl Hub {
 }
 
 fn key_of(repository: &str) -> String {
-    if repository.matches('/').count() == 2 { repository.into() } else { format!("models/{repository}") }
+    if repository.matches('/').count() == 2 {
+        repository.into()
+    } else {
+        format!("models/{repository}")
+    }
 }
 
 fn xet_hash(file: &File) -> Option<String> {
@@ -161,7 +201,9 @@ fn download(request: &Request, store: &Store) -> Response {
 
 fn error(status: u16, code: &str) -> Response {
     let body = Content::of(json!({"error": code}).to_string());
-    Response::whole(status, body).header("X-Error-Code", code).header("X-Error-Message", format!("Sorry: {code}"))
+    Response::whole(status, body)
+        .header("X-Error-Code", code)
+        .header("X-Error-Message", format!("Sorry: {code}"))
 }
 
 fn answer(request: &Request, store: &Store, cdn: &str) -> Response {
@@ -174,21 +216,37 @@ fn answer(request: &Request, store: &Store, cdn: &str) -> Response {
         ["api", "resolve-cache", kind, org, name, ref rest @ ..] => (kind, org, name, "resolve-cache", rest.join("/")),
         ["api", kind, org, name] => (kind, org, name, "revision", "main".into()),
         ["api", kind, org, name, verb, ref rest @ ..] => (kind, org, name, verb, rest.join("/")),
-        [kind @ ("datasets" | "spaces" | "kernels"), org, name, "resolve", ref rest @ ..] => {
-            (kind, org, name, "resolve", rest.join("/"))
-        }
+        [
+            kind @ ("datasets" | "spaces" | "kernels"),
+            org,
+            name,
+            "resolve",
+            ref rest @ ..,
+        ] => (kind, org, name, "resolve", rest.join("/")),
         [org, name, "resolve", ref rest @ ..] => ("models", org, name, "resolve", rest.join("/")),
         _ => return Response::new(404),
     };
-    let (repository, refusal) =
-        (format!("{kind}/{org}/{name}"), if request.header("authorization").is_empty() { 401 } else { 403 });
+    let (repository, refusal) = (
+        format!("{kind}/{org}/{name}"),
+        if request.header("authorization").is_empty() {
+            401
+        } else {
+            403
+        },
+    );
     let is = |word: &str| name.contains(word) || store.habits.get(&repository).is_some_and(|habit| habit == word);
-    let Some(commits) = store.repositories.get(&repository).filter(|_| is_authorized || !is("private")) else {
+    let Some(commits) = store
+        .repositories
+        .get(&repository)
+        .filter(|_| is_authorized || !is("private"))
+    else {
         return error(if refusal == 401 { 401 } else { 404 }, "RepoNotFound");
     };
     let (revision, path) = rest.split_once('/').unwrap_or((&rest, ""));
     let branches = &store.branches[&repository];
-    let id = branches.get(if revision.is_empty() { "main" } else { revision }).map_or(revision, String::as_str);
+    let id = branches
+        .get(if revision.is_empty() { "main" } else { revision })
+        .map_or(revision, String::as_str);
     let Some(commit) = commits.iter().rev().find(|commit| commit.id == id) else {
         return error(404, "RevisionNotFound");
     };
@@ -216,15 +274,25 @@ fn answer(request: &Request, store: &Store, cdn: &str) -> Response {
         _ if is_closed => error(refusal, "GatedRepo"),
         "paths-info" if request.method == "POST" => {
             let asked = url::form_urlencoded::parse(&request.body).filter(|(key, _)| key == "paths");
-            json(asked.filter_map(|(_, path)| Some(entry(&path, commit.files.get(&*path)?, false))).collect())
+            json(
+                asked
+                    .filter_map(|(_, path)| Some(entry(&path, commit.files.get(&*path)?, false)))
+                    .collect(),
+            )
         }
         "xet-read-token" => json(json!({"casUrl": cdn, "accessToken": "xet", "exp": 4_000_000_000_u64})),
         "resolve" | "resolve-cache" => match commit.files.get(path).filter(|_| !is_lost) {
             None => error(404, "EntryNotFound"),
             Some(file @ File { lfs: Some(sha256), .. }) => {
-                let signature = Some(request.header("range")).filter(|range| !range.is_empty()).unwrap_or("any");
+                let signature = Some(request.header("range"))
+                    .filter(|range| !range.is_empty())
+                    .unwrap_or("any");
                 let hash = xet_hash(file).unwrap_or_default();
-                let auth = format!("http://{}/api/{repository}/xet-read-token/{}", request.header("host"), commit.id);
+                let auth = format!(
+                    "http://{}/api/{repository}/xet-read-token/{}",
+                    request.header("host"),
+                    commit.id
+                );
                 Response::new(302)
                     .header("Location", format!("{cdn}/{hash}?Signature={}", encode(signature)))
                     .header("X-Linked-Etag", format!("\"{sha256}\""))
@@ -233,7 +301,10 @@ fn answer(request: &Request, store: &Store, cdn: &str) -> Response {
                     .header("Link", format!("<{auth}>; rel=\"xet-auth\""))
             }
             Some(file) if verb == "resolve" => Response::new(307)
-                .header("Location", format!("/api/resolve-cache/{repository}/{}/{}?etag=1", commit.id, encode(path)))
+                .header(
+                    "Location",
+                    format!("/api/resolve-cache/{repository}/{}/{}?etag=1", commit.id, encode(path)),
+                )
                 .header("X-Linked-Etag", format!("\"{}\"", file.git_id)),
             Some(file) => Response::file(request, &file.content).header("ETag", format!("\"{}\"", file.git_id)),
         }
@@ -243,7 +314,13 @@ fn answer(request: &Request, store: &Store, cdn: &str) -> Response {
 }
 
 fn entry(path: &str, file: &File, is_masked: bool) -> Value {
-    let mask = |hash: &String| if is_masked { "*".repeat(hash.len()) } else { hash.clone() };
+    let mask = |hash: &String| {
+        if is_masked {
+            "*".repeat(hash.len())
+        } else {
+            hash.clone()
+        }
+    };
     let mut entry = json!({"type": "file", "path": path, "size": file.content.size, "oid": file.git_id});
     if let Some((sha256, xet_hash)) = file.lfs.as_ref().zip(xet_hash(file)) {
         entry["lfs"] = json!({"oid": mask(sha256), "size": file.content.size, "pointerSize": 134});
@@ -254,17 +331,31 @@ fn entry(path: &str, file: &File, is_masked: bool) -> Value {
 
 fn tree(request: &Request, name: &str, commit: &Commit, folder: &str, is_masked: bool) -> Response {
     let query = request.query();
-    let is_recursive = query.get("recursive").is_some_and(|value| ["true", "True", "1"].contains(&value.as_str()));
+    let is_recursive = query
+        .get("recursive")
+        .is_some_and(|value| ["true", "True", "1"].contains(&value.as_str()));
     let start: usize = query.get("cursor").map_or(0, |cursor| cursor.parse().unwrap());
-    let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
-    let is_listed = |path: &&str| path.strip_prefix(&prefix).is_some_and(|rest| is_recursive || !rest.contains('/'));
+    let prefix = if folder.is_empty() {
+        String::new()
+    } else {
+        format!("{folder}/")
+    };
+    let is_listed = |path: &&str| {
+        path.strip_prefix(&prefix)
+            .is_some_and(|rest| is_recursive || !rest.contains('/'))
+    };
     let paths = || commit.files.keys().map(String::as_str);
-    let folders: BTreeSet<&str> = paths().flat_map(|path| path.match_indices('/').map(|(at, _)| &path[..at])).collect();
+    let folders: BTreeSet<&str> = paths()
+        .flat_map(|path| path.match_indices('/').map(|(at, _)| &path[..at]))
+        .collect();
     let all: Vec<&str> = folders.into_iter().chain(paths()).filter(is_listed).collect();
     if all.is_empty() {
         return error(404, "EntryNotFound");
     }
-    let (end, is_endless) = (start + if name.contains("paged") { 2 } else { 1000 }, name.contains("endless"));
+    let (end, is_endless) = (
+        start + if name.contains("paged") { 2 } else { 1000 },
+        name.contains("endless"),
+    );
     let describe = |at: usize| match all.get(at).map(|path| (path, commit.files.get(*path))) {
         Some((path, Some(file))) => Some(entry(path, file, is_masked)),
         Some((path, None)) => Some(json!({"type": "directory", "path": path, "size": 0, "oid": commit.id})),
@@ -275,5 +366,8 @@ fn tree(request: &Request, name: &str, commit: &Commit, folder: &str, is_masked:
         return page;
     }
     let here = format!("http://{}{}", request.header("host"), encode(&request.path()));
-    page.header("Link", format!("<{here}?expand=false&recursive={is_recursive}&cursor={end}>; rel=\"next\""))
+    page.header(
+        "Link",
+        format!("<{here}?expand=false&recursive={is_recursive}&cursor={end}>; rel=\"next\""),
+    )
 }

@@ -6,8 +6,8 @@
 //! | `/private/simple/` | needs [`ACCOUNT`]; relative links, no `.metadata` |
 //! | `/whl/cpu/` | as PyTorch's: HTML only, root-relative links that leave the index, `%2B` |
 //!
-//! A project's name adds more: `far` is always on the second host, `unhashed` has no hash, `mishashed` a wrong one. The pages `huge`
-//! and `huge-unsized` have 100 MB. Version 9.0 is yanked, and version N was uploaded in the year 202N.
+//! A project's name adds more: `far` is always on the second host, `unhashed` has no hash, `mishashed` a wrong one. The
+//! pages `huge` and `huge-unsized` have 100 MB. Version 9.0 is yanked, and version N was uploaded in the year 202N.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -53,30 +53,54 @@ impl Index {
     pub fn start(ip: IpAddr) -> io::Result<Self> {
         let wheels = Arc::<RwLock<Wheels>>::default();
         let (for_cdn, for_server) = (wheels.clone(), wheels.clone());
-        let cdn = Server::start(ip, move |request| file(request, &for_cdn.read().unwrap(), &["/packages/ab/cd"]))?;
+        let cdn = Server::start(ip, move |request| {
+            file(request, &for_cdn.read().unwrap(), &["/packages/ab/cd"])
+        })?;
         let cdn_url = cdn.url();
-        let server = Server::start(ip, move |request| answer(request, &for_server.read().unwrap(), &cdn_url))?;
+        let server = Server::start(ip, move |request| {
+            answer(request, &for_server.read().unwrap(), &cdn_url)
+        })?;
         Ok(Self { server, cdn, wheels })
     }
 
     /// Adds a wheel that installs `payload` as `MODULE/VERSION.bin`; returns the wheel.
     pub fn publish(&self, project: &str, version: &str, requires: &[&str], payload: &Content) -> Content {
         let module = project.replace('-', "_");
-        let requires: String = requires.iter().map(|other| format!("Requires-Dist: {other}\n")).collect();
+        let requires: String = requires
+            .iter()
+            .map(|other| format!("Requires-Dist: {other}\n"))
+            .collect();
         let metadata = format!("Metadata-Version: 2.1\nName: {project}\nVersion: {version}\n{requires}");
         let info = format!("{module}-{version}.dist-info");
         let mut entries = vec![
             (format!("{module}/{version}.bin"), payload.bytes()),
             (format!("{info}/METADATA"), metadata.clone().into()),
-            (format!("{info}/WHEEL"), "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n".into()),
+            (
+                format!("{info}/WHEEL"),
+                "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n".into(),
+            ),
         ];
-        let record = entries.iter().fold(format!("{info}/RECORD,,\n"), |all, (path, _)| all + path + ",,\n");
+        let record = entries
+            .iter()
+            .fold(format!("{info}/RECORD,,\n"), |all, (path, _)| all + path + ",,\n");
         entries.push((format!("{info}/RECORD"), record.into()));
         let (content, metadata) = (Content::of(zip(&entries)), Content::of(metadata));
-        let sha256 = if project == "mishashed" { metadata.sha256().replace('a', "b") } else { content.sha256() };
-        let wheel =
-            Wheel { project: project.into(), version: version.into(), content: content.clone(), sha256, metadata };
-        self.wheels.write().unwrap().insert(format!("{module}-{version}-py3-none-any.whl"), wheel);
+        let sha256 = if project == "mishashed" {
+            metadata.sha256().replace('a', "b")
+        } else {
+            content.sha256()
+        };
+        let wheel = Wheel {
+            project: project.into(),
+            version: version.into(),
+            content: content.clone(),
+            sha256,
+            metadata,
+        };
+        self.wheels
+            .write()
+            .unwrap()
+            .insert(format!("{module}-{version}-py3-none-any.whl"), wheel);
         content
     }
 
@@ -99,18 +123,39 @@ fn zip(entries: &[(String, Vec<u8>)]) -> Vec<u8> {
         let (mut crc, size, path) = (flate2::Crc::new(), long(bytes.len()), path.as_bytes());
         crc.update(bytes);
         let version_to_date = b"\x14\0\0\0\0\0\0\0\x21\0";
-        let common =
-            [&version_to_date[..], &crc.sum().to_le_bytes(), &size, &size, &short(path.len()), &[0; 2]].concat();
+        let common = [
+            &version_to_date[..],
+            &crc.sum().to_le_bytes(),
+            &size,
+            &size,
+            &short(path.len()),
+            &[0; 2],
+        ]
+        .concat();
         directory.extend([&b"PK\x01\x02\x14\0"[..], &common, &[0; 10], &long(archive.len()), path].concat());
         archive.extend([&b"PK\x03\x04"[..], &common, path, bytes].concat());
     }
     let (count, size, start) = (short(entries.len()), long(directory.len()), long(archive.len()));
-    [&archive[..], &directory, b"PK\x05\x06\0\0\0\0", &count, &count, &size, &start, &[0; 2]].concat()
+    [
+        &archive[..],
+        &directory,
+        b"PK\x05\x06\0\0\0\0",
+        &count,
+        &count,
+        &size,
+        &start,
+        &[0; 2],
+    ]
+    .concat()
 }
 
 fn file(request: &Request, wheels: &Wheels, folders: &[&str]) -> Response {
     let path = request.path();
-    let name = path.rsplit_once('/').filter(|(folder, _)| folders.contains(folder)).unwrap_or_default().1;
+    let name = path
+        .rsplit_once('/')
+        .filter(|(folder, _)| folders.contains(folder))
+        .unwrap_or_default()
+        .1;
     match wheels.get(name.trim_end_matches(".metadata")) {
         Some(wheel) if name.ends_with(".metadata") => Response::file(request, &wheel.metadata),
         Some(wheel) => Response::file(request, &wheel.content).header("ETag", format!("\"{}\"", &wheel.sha256[..32])),
@@ -127,7 +172,10 @@ fn answer(request: &Request, wheels: &Wheels, cdn: &str) -> Response {
         return file(request, wheels, &["/private/packages", "/whl"]);
     };
     if project.starts_with("huge") {
-        let links = Content::repeated(&"<a href=\"huge-1.0.tar.gz\">huge-1.0.tar.gz</a>\n".repeat(1000), 100_000_000);
+        let links = Content::repeated(
+            &"<a href=\"huge-1.0.tar.gz\">huge-1.0.tar.gz</a>\n".repeat(1000),
+            100_000_000,
+        );
         let page = Response::whole(200, links).header("Content-Type", "text/html");
         return if project == "huge" { page } else { page.without_length() };
     }

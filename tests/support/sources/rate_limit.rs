@@ -1,4 +1,5 @@
-//! The rate limits of huggingface.co: fixed windows for the address and for each account, separately for the API and for `/resolve/`.
+//! The rate limits of huggingface.co: fixed windows for the address and for each account, separately for the API and
+//! for `/resolve/`.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -31,7 +32,10 @@ pub struct RateLimit {
 impl RateLimit {
     /// Starts from zero.
     pub fn reset(&mut self, quota: Option<Quota>) {
-        *self = Self { quota, ..Self::default() };
+        *self = Self {
+            quota,
+            ..Self::default()
+        };
     }
 
     pub(super) fn refusal(&mut self, request: &Request) -> Option<Response> {
@@ -42,10 +46,17 @@ impl RateLimit {
             _ => "resolvers",
         };
         self.counted += 1;
-        let Quota { anonymous, account, window } = self.quota?;
+        let Quota {
+            anonymous,
+            account,
+            window,
+        } = self.quota?;
         let token = request.header("authorization");
         self.windows.retain(|_, (begin, _)| begin.elapsed() < window);
-        let (begin, used) = self.windows.entry((token.to_owned(), kind)).or_insert((Instant::now(), 0));
+        let (begin, used) = self
+            .windows
+            .entry((token.to_owned(), kind))
+            .or_insert((Instant::now(), 0));
         *used += 1;
         (*used > if token.is_empty() { anonymous } else { account }).then(|| {
             self.refused += 1;

@@ -33,7 +33,9 @@ impl Request {
     pub fn path(&self) -> String {
         let path = self.target.split('?').next().unwrap_or_default();
         let escaped = path.replace('+', "%2B").replace('&', "%26").replace('=', "%3D");
-        url::form_urlencoded::parse(escaped.as_bytes()).map(|(path, _)| path).collect()
+        url::form_urlencoded::parse(escaped.as_bytes())
+            .map(|(path, _)| path)
+            .collect()
     }
 
     pub(crate) fn header_names(&self) -> impl Iterator<Item = &str> {
@@ -49,7 +51,15 @@ impl Request {
 /// Percent-encodes all but unreserved characters and `/`.
 pub(crate) fn encode(path: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte);
-    path.bytes().map(|byte| if plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }).collect()
+    path.bytes()
+        .map(|byte| {
+            if plain(byte) {
+                char::from(byte).to_string()
+            } else {
+                format!("%{byte:02X}")
+            }
+        })
+        .collect()
 }
 
 /// Reads header lines up to the empty one; names become lower case.
@@ -57,7 +67,9 @@ pub(super) fn read_headers(stream: &mut impl BufRead) -> io::Result<HashMap<Stri
     let mut headers = HashMap::new();
     for line in stream.lines() {
         let line = line?;
-        let Some((name, value)) = line.split_once(':') else { break };
+        let Some((name, value)) = line.split_once(':') else {
+            break;
+        };
         headers.insert(name.to_ascii_lowercase(), value.trim().to_owned());
     }
     Ok(headers)
@@ -81,22 +93,44 @@ impl Response {
     }
 
     pub(crate) fn whole(status: u16, body: Content) -> Self {
-        Self { status, headers: String::new(), range: 0..body.size, body, is_file: false, states_length: true }
+        Self {
+            status,
+            headers: String::new(),
+            range: 0..body.size,
+            body,
+            is_file: false,
+            states_length: true,
+        }
     }
 
     /// A page or an answer of an API, which can be revalidated.
     pub fn document(request: &Request, kind: &str, text: impl ToString) -> Self {
         let body = Content::of(text.to_string());
         let etag = format!("W/\"{}\"", &body.sha256()[..20]);
-        let response = if request.header("if-none-match") == etag { Self::new(304) } else { Self::whole(200, body) };
+        let response = if request.header("if-none-match") == etag {
+            Self::new(304)
+        } else {
+            Self::whole(200, body)
+        };
         response.header("ETag", etag).header("Content-Type", kind)
     }
 
     /// The requested range of a file.
     pub fn file(request: &Request, content: &Content) -> Self {
-        let (size, whole) = (content.size, Self { is_file: true, ..Self::whole(200, content.clone()) });
-        let whole = whole.header("Accept-Ranges", "bytes").header("Content-Type", "application/octet-stream");
-        let asked = request.header("range").strip_prefix("bytes=").and_then(|range| range.split_once('-'));
+        let (size, whole) = (
+            content.size,
+            Self {
+                is_file: true,
+                ..Self::whole(200, content.clone())
+            },
+        );
+        let whole = whole
+            .header("Accept-Ranges", "bytes")
+            .header("Content-Type", "application/octet-stream");
+        let asked = request
+            .header("range")
+            .strip_prefix("bytes=")
+            .and_then(|range| range.split_once('-'));
         let range = match asked.map(|(first, last)| (first.parse::<u64>(), last.parse::<u64>())) {
             Some((Ok(first), last)) => first..last.map_or(size, |last| size.min(last + 1)),
             Some((Err(_), Ok(suffix))) => size.saturating_sub(suffix)..size,
@@ -106,7 +140,12 @@ impl Response {
             return Self::new(416).header("Content-Range", format!("bytes */{size}"));
         }
         let stated = format!("bytes {}-{}/{size}", range.start, range.end - 1);
-        Self { status: 206, range, ..whole }.header("Content-Range", stated)
+        Self {
+            status: 206,
+            range,
+            ..whole
+        }
+        .header("Content-Range", stated)
     }
 
     /// Adds a header.
@@ -117,7 +156,11 @@ impl Response {
 
     /// Ends the body by closing the connection.
     pub(super) fn without_length(self) -> Self {
-        Self { states_length: false, ..self }.header("Connection", "close")
+        Self {
+            states_length: false,
+            ..self
+        }
+        .header("Connection", "close")
     }
 }
 
@@ -165,7 +208,10 @@ impl Server {
     /// Starts one on a free port.
     pub fn start(ip: IpAddr, handler: impl Fn(&Request) -> Response + Send + Sync + 'static) -> io::Result<Self> {
         let listener = TcpListener::bind((ip, 0))?;
-        let server = Self { address: listener.local_addr()?, state: Arc::default() };
+        let server = Self {
+            address: listener.local_addr()?,
+            state: Arc::default(),
+        };
         let (state, handler) = (Arc::downgrade(&server.state), Arc::new(handler));
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten().take_while(|_| state.strong_count() > 0) {
@@ -195,8 +241,13 @@ impl Server {
 
 fn caller(stream: &TcpStream) -> io::Result<Option<u32>> {
     let (from, to) = (stream.peer_addr()?.to_string(), stream.local_addr()?.to_string());
-    let sockets = Command::new("ss").args(["-Htnp", "src", &from, "dst", &to]).output()?.stdout;
-    Ok(String::from_utf8_lossy(&sockets).split_once("pid=").and_then(|(_, rest)| rest.split(',').next()?.parse().ok()))
+    let sockets = Command::new("ss")
+        .args(["-Htnp", "src", &from, "dst", &to])
+        .output()?
+        .stdout;
+    Ok(String::from_utf8_lossy(&sockets)
+        .split_once("pid=")
+        .and_then(|(_, rest)| rest.split(',').next()?.parse().ok()))
 }
 
 fn serve(mut stream: &TcpStream, state: &Weak<Mutex<State>>, handler: &dyn Fn(&Request) -> Response) -> io::Result<()> {
@@ -209,7 +260,9 @@ fn serve(mut stream: &TcpStream, state: &Weak<Mutex<State>>, handler: &dyn Fn(&R
             return Ok(());
         };
         let headers = read_headers(&mut reader)?;
-        let length = headers.get("content-length").map_or(0, |length| length.parse().unwrap());
+        let length = headers
+            .get("content-length")
+            .map_or(0, |length| length.parse().unwrap());
         reader.by_ref().take(length).read_to_end(&mut body)?;
         if known_caller.is_none() && state.lock().unwrap().finds_callers {
             known_caller = caller(stream)?;
@@ -227,9 +280,9 @@ fn serve(mut stream: &TcpStream, state: &Weak<Mutex<State>>, handler: &dyn Fn(&R
         let fault = state.lock().unwrap().fault;
         let mut response = match fault {
             Some(Fault::Down) => return Ok(()),
-            Some(Fault::Status(429)) => {
-                Response::new(429).header("Retry-After", 1).header("RateLimit", "\"api\";r=0;t=1")
-            }
+            Some(Fault::Status(429)) => Response::new(429)
+                .header("Retry-After", 1)
+                .header("RateLimit", "\"api\";r=0;t=1"),
             Some(Fault::Status(status)) => Response::new(status),
             _ => handler(&request),
         };
@@ -251,7 +304,11 @@ fn serve(mut stream: &TcpStream, state: &Weak<Mutex<State>>, handler: &dyn Fn(&R
 
 fn send_body(mut stream: &TcpStream, response: &Response, state: &Mutex<State>) -> io::Result<()> {
     let mut start = response.range.start;
-    for part in response.body.parts(response.range.clone()).flat_map(|part| part.chunks(64 << 10)) {
+    for part in response
+        .body
+        .parts(response.range.clone())
+        .flat_map(|part| part.chunks(64 << 10))
+    {
         let span = start..start + part.len() as u64;
         let is_due = |fault: &mut Fault| matches!(fault, Fault::Cut(at) | Fault::Wrong(at) if span.contains(at));
         let fault = response.is_file.then(|| {

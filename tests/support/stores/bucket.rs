@@ -86,14 +86,28 @@ impl Bucket {
 
     /// The same on another address of this machine.
     pub fn start_at(kind: &str, ip: IpAddr) -> io::Result<Self> {
-        let keys = HashMap::from([(KEY_ID.into(), Key { secret: SECRET.into(), ..Key::default() })]);
-        let (state, is_oss) = (Arc::new(Mutex::new(State { keys, ..State::default() })), kind == "oss");
+        let keys = HashMap::from([(
+            KEY_ID.into(),
+            Key {
+                secret: SECRET.into(),
+                ..Key::default()
+            },
+        )]);
+        let (state, is_oss) = (
+            Arc::new(Mutex::new(State {
+                keys,
+                ..State::default()
+            })),
+            kind == "oss",
+        );
         let shared = state.clone();
         let server = Server::start(ip, move |request| {
             let answer = shared.lock().unwrap().answer(request, is_oss);
             // As the real ones do, an error repeats the session token.
             answer.unwrap_or_else(|(status, code)| {
-                let token = Signature::of(request).map(|signature| signature.token).unwrap_or_default();
+                let token = Signature::of(request)
+                    .map(|signature| signature.token)
+                    .unwrap_or_default();
                 let error =
                     format!("<Code>{code}</Code><Message>The mock says no.</Message><Token-0>{token}</Token-0>");
                 xml(status, format!("<Error>{error}</Error>"))
@@ -129,12 +143,20 @@ impl Bucket {
 
     /// Fails the next `times` requests whose `METHOD target` contains `of`.
     pub fn fail(&self, times: usize, of: &'static str, status: u16, code: &'static str) {
-        self.state().failure = Some(Failure { times, of, status, code });
+        self.state().failure = Some(Failure {
+            times,
+            of,
+            status,
+            code,
+        });
     }
 
     /// Lets all session tokens expire.
     pub fn expire_tokens(&self) {
-        self.state().keys.values_mut().for_each(|key| key.is_expired = !key.token.is_empty());
+        self.state()
+            .keys
+            .values_mut()
+            .for_each(|key| key.is_expired = !key.token.is_empty());
     }
 }
 
@@ -144,13 +166,20 @@ type Refusal = (u16, &'static str);
 impl State {
     fn answer(&mut self, request: &Request, is_oss: bool) -> Result<Response, Refusal> {
         let line = format!("{} {}", request.method, request.target);
-        if let Some(failure) = self.failure.as_mut().filter(|failure| failure.times > 0 && line.contains(failure.of)) {
+        if let Some(failure) = self
+            .failure
+            .as_mut()
+            .filter(|failure| failure.times > 0 && line.contains(failure.of))
+        {
             failure.times -= 1;
             return Err((failure.status, failure.code));
         }
         self.authorize(request, is_oss)?;
         let (path, query, body) = (request.path(), request.query(), &request.body);
-        let key = path.strip_prefix(&format!("/{NAME}/")).ok_or((404, "NoSuchBucket"))?.to_owned();
+        let key = path
+            .strip_prefix(&format!("/{NAME}/"))
+            .ok_or((404, "NoSuchBucket"))?
+            .to_owned();
         if matches!(&*request.method, "PUT" | "POST") && request.header("content-length").is_empty() {
             return Err((411, "MissingContentLength"));
         }
@@ -186,8 +215,10 @@ impl State {
                 ))
             }
             ("PUT", Some(id)) => {
-                let number =
-                    query.get("partNumber").and_then(|number| number.parse().ok()).filter(|number| *number > 0);
+                let number = query
+                    .get("partNumber")
+                    .and_then(|number| number.parse().ok())
+                    .filter(|number| *number > 0);
                 self.uploads
                     .get_mut(id)
                     .ok_or(no_upload)?
@@ -197,7 +228,10 @@ impl State {
             ("POST", Some(id)) => {
                 let parts = self.uploads.get(id).ok_or(no_upload)?;
                 let entry = |(number, part): (_, &Arc<[u8]>)| {
-                    format!("<Part><PartNumber>{number}</PartNumber><ETag>{}</ETag></Part>", tag(part))
+                    format!(
+                        "<Part><PartNumber>{number}</PartNumber><ETag>{}</ETag></Part>",
+                        tag(part)
+                    )
                 };
                 if !String::from_utf8_lossy(body).contains(&parts.iter().map(entry).collect::<String>()) {
                     return Err((400, "InvalidPart"));
@@ -205,9 +239,13 @@ impl State {
                 if parts.values().rev().skip(1).any(|part| part.len() < MIN_PART) {
                     return Err((400, "EntityTooSmall"));
                 }
-                self.objects.insert(key, Content::of(parts.values().cloned().collect::<Vec<_>>().concat()));
+                self.objects
+                    .insert(key, Content::of(parts.values().cloned().collect::<Vec<_>>().concat()));
                 self.uploads.remove(id);
-                Ok(xml(200, "<CompleteMultipartUploadResult></CompleteMultipartUploadResult>".into()))
+                Ok(xml(
+                    200,
+                    "<CompleteMultipartUploadResult></CompleteMultipartUploadResult>".into(),
+                ))
             }
             ("DELETE", Some(id)) => self.uploads.remove(id).map(|_| Response::new(204)).ok_or(no_upload),
             _ => Err((405, "MethodNotAllowed")),
@@ -217,7 +255,11 @@ impl State {
     fn authorize(&self, request: &Request, is_oss: bool) -> Result<(), Refusal> {
         let Some(signature) = Signature::of(request).filter(|signature| signature.is_oss == is_oss) else {
             let is_read = matches!(&*request.method, "GET" | "HEAD") && request.header("authorization").is_empty();
-            return if self.is_public && is_read { Ok(()) } else { Err((403, "AccessDenied")) };
+            return if self.is_public && is_read {
+                Ok(())
+            } else {
+                Err((403, "AccessDenied"))
+            };
         };
         match self.keys.get(&signature.key_id).ok_or((403, "InvalidAccessKeyId"))? {
             _ if !self.accepts_any_region && !["", REGION].contains(&&*signature.region) => {

@@ -1,4 +1,5 @@
-//! STS, a container agent and the instance metadata service, as one server on loopback. Each answer is a new key of a [`Bucket`].
+//! STS, a container agent and the instance metadata service, as one server on loopback. Each answer is a new key of a
+//! [`Bucket`].
 
 use std::collections::HashMap;
 use std::io;
@@ -20,13 +21,20 @@ pub const TOKEN: &str = "hidden.identity+token";
 const SESSION: &str = "hidden-session";
 const ROLES: &str = "/latest/meta-data/iam/security-credentials/";
 
-/// Keeps a program from every credential of this machine and from the real metadata service. Variables that are set later win.
+/// Keeps a program from every credential of this machine and from the real metadata service. Variables that are set
+/// later win.
 pub fn isolate(command: &mut Command) -> &mut Command {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"AWS_")) {
         command.env_remove(name);
     }
-    command.envs([("AWS_CONFIG_FILE", "/nonexistent"), ("AWS_SHARED_CREDENTIALS_FILE", "/nonexistent")]);
-    command.envs([("AWS_EC2_METADATA_DISABLED", "true"), ("AWS_EC2_METADATA_SERVICE_ENDPOINT", "http://127.0.0.1:1")])
+    command.envs([
+        ("AWS_CONFIG_FILE", "/nonexistent"),
+        ("AWS_SHARED_CREDENTIALS_FILE", "/nonexistent"),
+    ]);
+    command.envs([
+        ("AWS_EC2_METADATA_DISABLED", "true"),
+        ("AWS_EC2_METADATA_SERVICE_ENDPOINT", "http://127.0.0.1:1"),
+    ])
 }
 
 /// The providers.
@@ -41,7 +49,9 @@ impl Roles {
     pub fn start(bucket: &Bucket, lifetime: Duration) -> io::Result<Self> {
         let state = bucket.state.clone();
         Ok(Self {
-            server: Server::start(Ipv4Addr::LOCALHOST.into(), move |request| answer(request, &state, lifetime))?,
+            server: Server::start(Ipv4Addr::LOCALHOST.into(), move |request| {
+                answer(request, &state, lifetime)
+            })?,
         })
     }
 }
@@ -51,8 +61,20 @@ fn answer(request: &Request, bucket: &Arc<Mutex<bucket::State>>, lifetime: Durat
         let keys = &mut bucket.lock().unwrap().keys;
         let [id, secret, token] =
             ["ASIA", "hidden/secret", "hidden/token+="].map(|name| format!("{name}{}", keys.len()));
-        keys.insert(id.clone(), Key { secret: secret.clone(), token: token.clone(), is_expired: false });
-        (id, secret, token, humantime::format_rfc3339_seconds(SystemTime::now() + lifetime).to_string())
+        keys.insert(
+            id.clone(),
+            Key {
+                secret: secret.clone(),
+                token: token.clone(),
+                is_expired: false,
+            },
+        );
+        (
+            id,
+            secret,
+            token,
+            humantime::format_rfc3339_seconds(SystemTime::now() + lifetime).to_string(),
+        )
     };
     let text = |text: &str| Response::whole(200, Content::of(text));
     let as_json = || {
@@ -62,8 +84,15 @@ fn answer(request: &Request, bucket: &Arc<Mutex<bucket::State>>, lifetime: Durat
     match (&*request.method, &*request.path()) {
         ("POST", "/") => {
             let form: HashMap<_, _> = url::form_urlencoded::parse(&request.body).collect();
-            let wanted = [("Action", "AssumeRoleWithWebIdentity"), ("RoleArn", ROLE), ("WebIdentityToken", TOKEN)];
-            if !wanted.iter().all(|(name, value)| form.get(*name).is_some_and(|given| given == value)) {
+            let wanted = [
+                ("Action", "AssumeRoleWithWebIdentity"),
+                ("RoleArn", ROLE),
+                ("WebIdentityToken", TOKEN),
+            ];
+            if !wanted
+                .iter()
+                .all(|(name, value)| form.get(*name).is_some_and(|given| given == value))
+            {
                 return xml(
                     400,
                     "<ErrorResponse><Error><Code>InvalidIdentityToken</Code></Error></ErrorResponse>".into(),

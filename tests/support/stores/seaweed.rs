@@ -57,17 +57,42 @@ impl Seaweed {
              -s3 -s3.config=keys.json -s3.iam.config=roles.json -s3.port.iceberg=0 -s3.localSocket=s3.sock"
                 .split_whitespace(),
         );
-        let listeners: Vec<_> = (0..8).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
-        let ports: Vec<_> = listeners.into_iter().map(|it| Ok(it.local_addr()?.port())).collect::<Result<_>>()?;
+        let listeners: Vec<_> = (0..8)
+            .map(|_| TcpListener::bind("127.0.0.1:0"))
+            .collect::<Result<_, _>>()?;
+        let ports: Vec<_> = listeners
+            .into_iter()
+            .map(|it| Ok(it.local_addr()?.port()))
+            .collect::<Result<_>>()?;
         for (name, pair) in ["master", "s3", "volume", "filer"].into_iter().zip(ports.chunks(2)) {
-            command.args([format!("-{name}.port={}", pair[0]), format!("-{name}.port.grpc={}", pair[1])]);
+            command.args([
+                format!("-{name}.port={}", pair[0]),
+                format!("-{name}.port.grpc={}", pair[1]),
+            ]);
         }
         let log = File::create(dir.path().join("log"))?;
-        let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?;
-        let (master, endpoint) = (format!("127.0.0.1:{}.{}", ports[0], ports[1]), format!("127.0.0.1:{}", ports[2]));
-        let server = Self { endpoint, program, master, child, dir };
+        let child = command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log)
+            .spawn()?;
+        let (master, endpoint) = (
+            format!("127.0.0.1:{}.{}", ports[0], ports[1]),
+            format!("127.0.0.1:{}", ports[2]),
+        );
+        let server = Self {
+            endpoint,
+            program,
+            master,
+            child,
+            dir,
+        };
         server.wait_until(|| server.curl("s3", NAME, &["-X", "PUT"]).is_ok())?;
-        server.wait_until(|| server.curl("s3", &format!("{NAME}/probe"), &["-X", "PUT", "-d", "probe"]).is_ok())?;
+        server.wait_until(|| {
+            server
+                .curl("s3", &format!("{NAME}/probe"), &["-X", "PUT", "-d", "probe"])
+                .is_ok()
+        })?;
         Ok(Some(server))
     }
 
@@ -100,7 +125,11 @@ impl Seaweed {
     pub fn throttle(&self, is_on: bool) -> Result<()> {
         let mut shell = Command::new(&self.program);
         shell.args(["shell", "-master", &self.master]).current_dir(&self.dir);
-        let mut shell = shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        let mut shell = shell
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()?;
         let line = format!(
             "s3.circuitBreaker -global -type Count -actions Read -values {} -apply\n",
             if is_on { 0 } else { 1000 }
@@ -112,8 +141,17 @@ impl Seaweed {
 
     fn curl(&self, service: &str, path: &str, more: &[&str]) -> Result<String> {
         let mut curl = Command::new("curl");
-        curl.args(["-qsf", "-m", "60", "--noproxy", "*", "-u", &format!("{KEY_ID}:{SECRET}")]);
-        curl.args(["--aws-sigv4", &format!("aws:amz:{REGION}:{service}")]).args(more);
+        curl.args([
+            "-qsf",
+            "-m",
+            "60",
+            "--noproxy",
+            "*",
+            "-u",
+            &format!("{KEY_ID}:{SECRET}"),
+        ]);
+        curl.args(["--aws-sigv4", &format!("aws:amz:{REGION}:{service}")])
+            .args(more);
         if service == "s3" {
             curl.args(["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]);
         }

@@ -56,7 +56,12 @@ impl Signature {
         let (key_id, value, time, token) = match request.header("authorization").strip_prefix("OSS ") {
             Some(both) => {
                 let (id, value) = both.split_once(':')?;
-                (id, value, request.header("date"), request.header("x-oss-security-token"))
+                (
+                    id,
+                    value,
+                    request.header("date"),
+                    request.header("x-oss-security-token"),
+                )
             }
             None => {
                 let field = |name: &str| query.get(name).map(String::as_str);
@@ -68,37 +73,89 @@ impl Signature {
                 )
             }
         };
-        let headers = lines(request, request.header_names().filter(|name| name.starts_with("x-oss-")));
+        let headers = lines(
+            request,
+            request.header_names().filter(|name| name.starts_with("x-oss-")),
+        );
         let is_signed = |name: &str| ["partNumber", "security-token", "uploadId", "uploads"].contains(&name);
-        let pair =
-            |(name, value): (&String, &String)| if value.is_empty() { name.clone() } else { format!("{name}={value}") };
+        let pair = |(name, value): (&String, &String)| {
+            if value.is_empty() {
+                name.clone()
+            } else {
+                format!("{name}={value}")
+            }
+        };
         let pairs: Vec<_> = query.iter().filter(|(name, _)| is_signed(name)).map(pair).collect();
-        let resource = format!("{}{}{}", request.path(), if pairs.is_empty() { "" } else { "?" }, pairs.join("&"));
-        let (method, sum, kind) = (&request.method, request.header("content-md5"), request.header("content-type"));
+        let resource = format!(
+            "{}{}{}",
+            request.path(),
+            if pairs.is_empty() { "" } else { "?" },
+            pairs.join("&")
+        );
+        let (method, sum, kind) = (
+            &request.method,
+            request.header("content-md5"),
+            request.header("content-type"),
+        );
         let text = format!("{method}\n{sum}\n{kind}\n{time}\n{headers}{resource}");
         let (key_id, token, value) = (key_id.into(), token.into(), value.into());
-        Some(Self { key_id, token, region: String::new(), is_oss: true, scope: Vec::new(), text, value })
+        Some(Self {
+            key_id,
+            token,
+            region: String::new(),
+            is_oss: true,
+            scope: Vec::new(),
+            text,
+            value,
+        })
     }
 
     fn version_4(request: &Request, mut query: BTreeMap<String, String>, is_oss: bool) -> Option<Self> {
-        let (prefix, algorithm) = if is_oss { ("x-oss-", "OSS4-HMAC-SHA256") } else { ("x-amz-", "AWS4-HMAC-SHA256") };
+        let (prefix, algorithm) = if is_oss {
+            ("x-oss-", "OSS4-HMAC-SHA256")
+        } else {
+            ("x-amz-", "AWS4-HMAC-SHA256")
+        };
         let in_query = query.remove(if is_oss { "x-oss-signature" } else { "X-Amz-Signature" });
         let parameter = |name: &str| {
-            let found = query.iter().find(|(key, _)| key.eq_ignore_ascii_case(&format!("{prefix}{name}")));
+            let found = query
+                .iter()
+                .find(|(key, _)| key.eq_ignore_ascii_case(&format!("{prefix}{name}")));
             found.map(|(_, value)| value.as_str())
         };
         let header = |name: &str| request.header(&format!("{prefix}{name}"));
-        let field = |name: &str| request.header("authorization").split_once(&format!("{name}="))?.1.split(',').next();
+        let field = |name: &str| {
+            request
+                .header("authorization")
+                .split_once(&format!("{name}="))?
+                .1
+                .split(',')
+                .next()
+        };
         let (value, credential, time, token, listed, payload) = match &in_query {
             Some(value) => {
                 let listed = parameter(if is_oss { "additional-headers" } else { "signedheaders" });
                 let token = parameter("security-token").unwrap_or("");
-                (value.as_str(), parameter("credential")?, parameter("date")?, token, listed, "UNSIGNED-PAYLOAD")
+                (
+                    value.as_str(),
+                    parameter("credential")?,
+                    parameter("date")?,
+                    token,
+                    listed,
+                    "UNSIGNED-PAYLOAD",
+                )
             }
             None => {
                 let listed = field(if is_oss { "AdditionalHeaders" } else { "SignedHeaders" });
                 let payload = Some(header("content-sha256")).filter(|payload| !payload.is_empty())?;
-                (field("Signature")?, field("Credential")?, header("date"), header("security-token"), listed, payload)
+                (
+                    field("Signature")?,
+                    field("Credential")?,
+                    header("date"),
+                    header("security-token"),
+                    listed,
+                    payload,
+                )
             }
         };
         let listed = listed.unwrap_or("");
@@ -110,17 +167,29 @@ impl Signature {
         if !is_oss && request.header_names().any(|name| is_required(name) && !is_listed(name)) {
             return None;
         }
-        let headers = lines(request, request.header_names().filter(|name| is_required(name) || is_listed(name)));
+        let headers = lines(
+            request,
+            request
+                .header_names()
+                .filter(|name| is_required(name) || is_listed(name)),
+        );
         let pair = |(name, value): (&String, &String)| match value.as_str() {
             "" if is_oss => name.clone(),
             value => format!("{name}={}", encode(value).replace('/', "%2F")),
         };
-        let (path, pairs) = (encode(&request.path()), query.iter().map(pair).collect::<Vec<_>>().join("&"));
+        let (path, pairs) = (
+            encode(&request.path()),
+            query.iter().map(pair).collect::<Vec<_>>().join("&"),
+        );
         let canonical = format!("{}\n{path}\n{pairs}\n{headers}\n{listed}\n{payload}", request.method);
         let (key_id, scope) = credential.split_once('/')?;
         let text = format!("{algorithm}\n{time}\n{scope}\n{}", Content::of(canonical).sha256());
         let region = scope.split('/').nth(1)?;
-        let service = if is_oss { "oss/aliyun_v4_request" } else { "s3/aws4_request" };
+        let service = if is_oss {
+            "oss/aliyun_v4_request"
+        } else {
+            "s3/aws4_request"
+        };
         (scope == format!("{}/{region}/{service}", time.get(..8)?)).then(|| Self {
             key_id: key_id.into(),
             token: token.into(),
@@ -136,7 +205,9 @@ impl Signature {
 /// Returns the hex of a chain of HMAC-SHA256 from the key `root` over `parts`.
 pub(crate) fn derive<'a>(root: &str, parts: impl Iterator<Item = &'a str>) -> String {
     let step = |key: Vec<u8>, part: &str| {
-        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes()).as_ref().to_vec()
+        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes())
+            .as_ref()
+            .to_vec()
     };
     hex::encode(parts.fold(root.as_bytes().to_vec(), step))
 }
@@ -144,5 +215,8 @@ pub(crate) fn derive<'a>(root: &str, parts: impl Iterator<Item = &'a str>) -> St
 fn lines<'a>(request: &Request, names: impl Iterator<Item = &'a str>) -> String {
     let mut names: Vec<_> = names.collect();
     names.sort_unstable();
-    names.iter().map(|name| format!("{name}:{}\n", request.header(name))).collect()
+    names
+        .iter()
+        .map(|name| format!("{name}:{}\n", request.header(name)))
+        .collect()
 }

@@ -1,4 +1,5 @@
-//! Registry egress of real mirrors with default settings. `ONLY=crowds make bench` runs larger clusters and measures time.
+//! Registry egress of real mirrors with default settings. `ONLY=crowds make bench` runs larger clusters and measures
+//! time.
 
 use std::sync::atomic::AtomicUsize;
 
@@ -15,7 +16,13 @@ fn slow_links_read_registry_once() -> Result<()> {
     if !met(NETNS) {
         return Ok(());
     }
-    let crowd = Crowd::start(vec![Member { programs: programs()?, zone: "" }; 8])?;
+    let crowd = Crowd::start(vec![
+        Member {
+            programs: programs()?,
+            zone: ""
+        };
+        8
+    ])?;
     // A piece takes a third of a second, which is more than `peer_timeout`.
     crowd.shape(25)?;
     let (nodes, blob, progress) = (crowd.nodes(), crowd.publish(1, PIECES * PIECE), AtomicUsize::new(0));

@@ -43,15 +43,27 @@ impl Image {
         let plain = image::push(&client, REPOSITORY, "oci", &layers, json!({"Cmd": ["/bin/sh"]})).await?;
         println!("pushed: {:.1} s", begin.elapsed().as_secs_f64());
         let [source, target] = ["oci", "nydus"].map(|tag| format!("{host}/{REPOSITORY}:{tag}"));
-        run(&mut nydusify("convert", &source, &target, &cluster.scratch.dir("work")?)?)?;
+        run(&mut nydusify(
+            "convert",
+            &source,
+            &target,
+            &cluster.scratch.dir("work")?,
+        )?)?;
         println!("converted: {:.1} s", begin.elapsed().as_secs_f64());
         let converted = Converted::pull(&client, REPOSITORY, "nydus", &cluster.scratch.dir("image")?).await?;
         let blobs = std::fs::read_dir(&converted.blobs)?;
-        let lazy = blobs.map(|blob| Ok(blob?.metadata()?.len())).sum::<std::io::Result<u64>>()?;
+        let lazy = blobs
+            .map(|blob| Ok(blob?.metadata()?.len()))
+            .sum::<std::io::Result<u64>>()?;
         let local = Mounted::localfs(&converted.bootstrap, &converted.blobs, &cluster.scratch.dir("local")?)?;
         let tree = tree::read(&local.path)?;
         println!("read: {:.1} s", begin.elapsed().as_secs_f64());
-        Ok(Self { tree, converted, lazy, plain })
+        Ok(Self {
+            tree,
+            converted,
+            lazy,
+            plain,
+        })
     }
 }
 
@@ -66,7 +78,8 @@ fn check_egress(
     check_egress_with_loss(cluster, what, size, percent, || work().map(|()| 0))
 }
 
-/// Like [`check_egress`], but `work` returns how many bytes the cluster has lost. They may leave the registry once more.
+/// Like [`check_egress`], but `work` returns how many bytes the cluster has lost. They may leave the registry once
+/// more.
 fn check_egress_with_loss(
     cluster: &Cluster,
     what: &str,
@@ -80,7 +93,11 @@ fn check_egress_with_loss(
     cluster.settle()?;
     let traffic = cluster.traffic() - before;
     let times = traffic.bytes as f64 / size as f64;
-    println!("{what}: {times:.3}x of {size} bytes in {} requests, {:.1} s", traffic.requests, took.as_secs_f64());
+    println!(
+        "{what}: {times:.3}x of {size} bytes in {} requests, {:.1} s",
+        traffic.requests,
+        took.as_secs_f64()
+    );
     ensure!(
         traffic.bytes <= size * percent / 100 + lost,
         "{what}: {times:.3}x of {size} bytes left the registry\n{}",
@@ -96,9 +113,13 @@ fn read_lazy_image(cluster: &Cluster, endpoint: Endpoint, image: &Image) -> Resu
         ensure!(found.is_empty(), "node {node}: {found:#?}");
         Ok(())
     };
-    check_egress(cluster, &format!("lazy image, {endpoint:?} endpoint"), image.lazy, 105, || {
-        Cluster::in_parallel(&cluster.all_nodes(), check, || Ok(()))
-    })
+    check_egress(
+        cluster,
+        &format!("lazy image, {endpoint:?} endpoint"),
+        image.lazy,
+        105,
+        || Cluster::in_parallel(&cluster.all_nodes(), check, || Ok(())),
+    )
 }
 
 /// Pulls and unpacks the plain image with the containerd of every node.
@@ -116,11 +137,19 @@ fn pull_plain_image(cluster: &Cluster, endpoint: Endpoint, image: &Image) -> Res
         ensure!(found.is_empty(), "node {node}: {found:#?}");
         Ok(())
     };
-    check_egress(cluster, &format!("plain image, {endpoint:?} endpoint"), image.plain, 105, || {
-        Cluster::in_parallel(&cluster.all_nodes(), pull, || Ok(()))
-    })?;
+    check_egress(
+        cluster,
+        &format!("plain image, {endpoint:?} endpoint"),
+        image.plain,
+        105,
+        || Cluster::in_parallel(&cluster.all_nodes(), pull, || Ok(())),
+    )?;
     for containerd in &mut containerds {
-        ensure!(containerd.process.stop(wait::PATIENCE)?, "containerd did not stop: {}", containerd.process.log());
+        ensure!(
+            containerd.process.stop(wait::PATIENCE)?,
+            "containerd did not stop: {}",
+            containerd.process.log()
+        );
     }
     Ok(())
 }
@@ -134,8 +163,14 @@ fn check_unauthorized(cluster: &Cluster, image: &Image) -> Result<()> {
             let get = |headers: &str| cluster.get(node, 4001, &path, &format!("Range: bytes=0-99999\r\n{headers}"));
             let (status, body) = get(&cluster.invalid_auth_headers())?;
             let text = String::from_utf8_lossy(&body);
-            ensure!(status == 401 && body.len() < 1000, "node {node} responds {status} to an invalid token: {text}");
-            ensure!(get(&cluster.auth_headers(Endpoint::Private))?.0 == 206, "node {node}: {path}");
+            ensure!(
+                status == 401 && body.len() < 1000,
+                "node {node} responds {status} to an invalid token: {text}"
+            );
+            ensure!(
+                get(&cluster.auth_headers(Endpoint::Private))?.0 == 206,
+                "node {node}: {path}"
+            );
         }
     }
     Ok(())
@@ -152,17 +187,28 @@ fn check_nydusctl(cluster: &Cluster) -> Result<()> {
     ensure!(ready, "{status}");
     ensure!(peers.lines().count() == 5 && peers.contains("(this node)"), "{peers}");
     // `forget` removes a blob from other nodes too.
-    let digest = blobs.lines().find_map(|line| line.split(' ').find(|word| word.starts_with("sha256:")));
+    let digest = blobs
+        .lines()
+        .find_map(|line| line.split(' ').find(|word| word.starts_with("sha256:")));
     let (digest, socket) = (digest.context("a blob")?, cluster.dir(1).join("data/control.sock"));
-    run(Command::new(bin("nydusctl")?).args(["swarm", "forget", digest, "--socket"]).arg(socket))?;
-    wait::until("the blob to be forgotten", || show("blobs").map(|blobs| !blobs.contains(digest)))
+    run(Command::new(bin("nydusctl")?)
+        .args(["swarm", "forget", digest, "--socket"])
+        .arg(socket))?;
+    wait::until("the blob to be forgotten", || {
+        show("blobs").map(|blobs| !blobs.contains(digest))
+    })
 }
 
 /// Returns the pieces of a blob that a mirror has requested from the registry, according to its log.
 fn requested_pieces(log: &str, digest: &str) -> Result<BTreeSet<usize>> {
     let mut pieces = BTreeSet::new();
-    for line in log.lines().filter(|line| line.contains("reading upstream") && line.contains(digest)) {
-        let range = line.split(' ').find_map(|field| field.strip_prefix("pieces=")?.split_once(".."));
+    for line in log
+        .lines()
+        .filter(|line| line.contains("reading upstream") && line.contains(digest))
+    {
+        let range = line
+            .split(' ')
+            .find_map(|field| field.strip_prefix("pieces=")?.split_once(".."));
         let (start, end) = range.with_context(|| format!("no range of pieces in {line}"))?;
         pieces.extend(start.parse::<usize>()?..end.parse()?);
     }
@@ -174,24 +220,37 @@ async fn kill_node_during_read(cluster: &mut Cluster, endpoint: Endpoint, seed: 
     let (_, digest) = path.rsplit_once(':').context("a digest")?;
     let mut victim = cluster.take(3)?;
     let survivors = [0, 1, 2];
-    let is_saved = |piece: usize| survivors.iter().any(|&node| is_on_disk(&cluster.dir(node), digest, &bytes, piece));
+    let is_saved = |piece: usize| {
+        survivors
+            .iter()
+            .any(|&node| is_on_disk(&cluster.dir(node), digest, &bytes, piece))
+    };
     let (size, before) = (bytes.len() as u64, cluster.traffic());
-    check_egress_with_loss(cluster, &format!("one of four dies, {endpoint:?} endpoint"), size, 105, || {
-        let mut lost = 0;
-        // Reads on the killed node may fail; the others must not.
-        std::thread::scope(|scope| {
-            scope.spawn(|| drop(cluster.get(3, 4001, &path, &cluster.auth_headers(endpoint))));
-            cluster.read_while(&survivors, endpoint, &path, &bytes, || {
-                wait::promptly("a third of the blob", || (cluster.traffic() - before).bytes >= size / 3)?;
-                victim.crash()?;
-                // The nodes read ahead, so one of them may die with several groups that no peer has fetched yet.
-                lost = requested_pieces(&victim.log(), digest)?.into_iter().filter(|&piece| !is_saved(piece)).count();
-                Ok(())
-            })
-        })?;
-        println!("pieces lost with the killed node: {lost}");
-        Ok((lost * PIECE) as u64)
-    })?;
+    check_egress_with_loss(
+        cluster,
+        &format!("one of four dies, {endpoint:?} endpoint"),
+        size,
+        105,
+        || {
+            let mut lost = 0;
+            // Reads on the killed node may fail; the others must not.
+            std::thread::scope(|scope| {
+                scope.spawn(|| drop(cluster.get(3, 4001, &path, &cluster.auth_headers(endpoint))));
+                cluster.read_while(&survivors, endpoint, &path, &bytes, || {
+                    wait::promptly("a third of the blob", || (cluster.traffic() - before).bytes >= size / 3)?;
+                    victim.crash()?;
+                    // The nodes read ahead, so one of them may die with several groups that no peer has fetched yet.
+                    lost = requested_pieces(&victim.log(), digest)?
+                        .into_iter()
+                        .filter(|&piece| !is_saved(piece))
+                        .count();
+                    Ok(())
+                })
+            })?;
+            println!("pieces lost with the killed node: {lost}");
+            Ok((lost * PIECE) as u64)
+        },
+    )?;
     cluster.start_node(3)?;
     cluster.wait_converged()
 }
@@ -242,7 +301,12 @@ async fn egress_stays_bounded_under_faults() -> Result<()> {
         cluster.net.shape(node, "1gbit")?;
     }
     let image = Image::make(&cluster).await?;
-    ensure!(image.lazy.min(image.plain) >= 100 << 20, "an image of {} and {} bytes", image.lazy, image.plain);
+    ensure!(
+        image.lazy.min(image.plain) >= 100 << 20,
+        "an image of {} and {} bytes",
+        image.lazy,
+        image.plain
+    );
     read_lazy_image(&cluster, Endpoint::Public, &image)?;
     pull_plain_image(&cluster, Endpoint::Public, &image)?;
     check_nydusctl(&cluster)?;
@@ -262,9 +326,17 @@ async fn mdns_discovers_members() -> Result<()> {
     if !met(&[NETNS, &[Need::Program("docker-registry"), Need::Program("openssl")]].concat()) {
         return Ok(());
     }
-    let speed = LinkSpeed { bits_per_second: 0, round_trip: Duration::from_millis(20) };
+    let speed = LinkSpeed {
+        bits_per_second: 0,
+        round_trip: Duration::from_millis(20),
+    };
     let keys = format!("mdns = true\n{KEYS}");
-    let options = ClusterOptions { keys: Some(&keys), speed, seeds: Seeds::None, log: DEBUG_LOG };
+    let options = ClusterOptions {
+        keys: Some(&keys),
+        speed,
+        seeds: Seeds::None,
+        log: DEBUG_LOG,
+    };
     // Returns when all nodes know each other.
     let cluster = Cluster::start_with(3, options).await?;
     // Large enough that one piece of 1 MiB, read twice because of a slow peer, stays within 5%.
@@ -280,8 +352,16 @@ async fn dns_seeds_rejoin_after_partition() -> Result<()> {
     if !met(&[NETNS, &programs].concat()) {
         return Ok(());
     }
-    let speed = LinkSpeed { bits_per_second: 0, round_trip: Duration::from_millis(20) };
-    let options = ClusterOptions { keys: Some(""), speed, seeds: Seeds::Names, log: DEBUG_LOG };
+    let speed = LinkSpeed {
+        bits_per_second: 0,
+        round_trip: Duration::from_millis(20),
+    };
+    let options = ClusterOptions {
+        keys: Some(""),
+        speed,
+        seeds: Seeds::Names,
+        log: DEBUG_LOG,
+    };
     let begin = Instant::now();
     let cluster = Cluster::start_with(4, options).await?;
     let named = begin.elapsed();

@@ -36,13 +36,19 @@ struct Member {
 impl Cluster {
     fn new(purpose: &str) -> Result<Self> {
         let scratch = Scratch::new(purpose)?;
-        Ok(Self { registry: Registry::start(&scratch.dir("registry")?)?, seeds: Vec::new(), scratch })
+        Ok(Self {
+            registry: Registry::start(&scratch.dir("registry")?)?,
+            seeds: Vec::new(),
+            scratch,
+        })
     }
 
     /// Each entry gets a layer, so that none is fetched as the neighbor of another.
     async fn push(&self, tag: &str, entries: Vec<Entry>) -> Result<Converted> {
-        let layers: Vec<Layer> =
-            entries.into_iter().map(|it| Layer::stored(&rawtar::tar(&[it]))).collect::<Result<_>>()?;
+        let layers: Vec<Layer> = entries
+            .into_iter()
+            .map(|it| Layer::stored(&rawtar::tar(&[it])))
+            .collect::<Result<_>>()?;
         let (client, dir) = (image::client(&self.registry.host)?, self.scratch.dir(tag)?);
         image::push(&client, "app", "oci", &layers, json!({})).await?;
         let [source, target] = ["oci", tag].map(|tag| format!("{}/app:{tag}", self.registry.host));
@@ -51,7 +57,10 @@ impl Cluster {
     }
 
     fn join(&mut self, image: &Converted) -> Result<Member> {
-        let (dir, host) = (self.scratch.dir(&format!("n{}", self.seeds.len()))?, &self.registry.host);
+        let (dir, host) = (
+            self.scratch.dir(&format!("n{}", self.seeds.len()))?,
+            &self.registry.host,
+        );
         let swarm = SwarmSettings::new(self.scratch.path(), &self.seeds)?;
         let config = Config::stable_ports()?.registry(host).text(&swarm.section());
         self.seeds.push(swarm.listen);
@@ -62,18 +71,32 @@ impl Cluster {
             "backend": {"type": "registry", "config": {"scheme": "http", "host": host, "repo": "app", "mirrors": mirrors}},
             "cache": {"type": "blobcache", "config": {"work_dir": dir.join("cache"), "keep_free": "0%"}},
         }});
-        Ok(Member { mounted: Mounted::start(&image.bootstrap, &config, &dir)?, mirror, dir })
+        Ok(Member {
+            mounted: Mounted::start(&image.bootstrap, &config, &dir)?,
+            mirror,
+            dir,
+        })
     }
 }
 
 /// Returns the files in `dir` whose names end in `.data`.
 fn data_files(dir: &Path) -> Vec<PathBuf> {
-    let files = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    files.filter(|path| path.extension().is_some_and(|extension| extension == "data")).collect()
+    let files = std::fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
+    files
+        .filter(|path| path.extension().is_some_and(|extension| extension == "data"))
+        .collect()
 }
 
 fn allocated(dir: &Path) -> u64 {
-    data_files(dir).iter().filter_map(|file| file.metadata().ok()).map(|file| file.blocks() * 512).sum()
+    data_files(dir)
+        .iter()
+        .filter_map(|file| file.metadata().ok())
+        .map(|file| file.blocks() * 512)
+        .sum()
 }
 
 #[tokio::test]
@@ -83,18 +106,31 @@ async fn second_node_prefetches_the_first_nodes_start_for_the_next_tag() -> Resu
     }
     let mut cluster = Cluster::new("profile")?;
     let (read, unread) = (noise(1, 100_000), noise(2, 300_000));
-    let first = cluster.push("one", vec![file("read", &read[..]), file("unread", &unread[..])]).await?;
-    let next = cluster.push("two", vec![file("unread", &unread[..]), file("renamed", &read[..])]).await?;
+    let first = cluster
+        .push("one", vec![file("read", &read[..]), file("unread", &unread[..])])
+        .await?;
+    let next = cluster
+        .push("two", vec![file("unread", &unread[..]), file("renamed", &read[..])])
+        .await?;
     let one = cluster.join(&first)?;
     ensure!(std::fs::read(one.mounted.path.join("read"))? == read);
     let blob = first.manifest["layers"][0]["digest"].as_str().unwrap_or_default();
     let path = format!("/v2/app/profiles/{blob}?ns={}", cluster.registry.host);
-    let has_profile = || one.mirror.get(&path, &[]).map(|answer| answer.status == 200 && !answer.body.is_empty());
+    let has_profile = || {
+        one.mirror
+            .get(&path, &[])
+            .map(|answer| answer.status == 200 && !answer.body.is_empty())
+    };
     one.mirror.until("the profile", has_profile)?;
 
     let mut two = cluster.join(&next)?;
-    two.mounted.process.wait_until(|| allocated(&two.dir.join("cache")) >= read.len() as u64)?;
-    ensure!(allocated(&two.dir.join("cache")) < unread.len() as u64, "more than the profile was fetched");
+    two.mounted
+        .process
+        .wait_until(|| allocated(&two.dir.join("cache")) >= read.len() as u64)?;
+    ensure!(
+        allocated(&two.dir.join("cache")) < unread.len() as u64,
+        "more than the profile was fetched"
+    );
     Ok(())
 }
 
@@ -112,7 +148,11 @@ async fn large_file_is_kept_once_and_still_reaches_peers() -> Result<()> {
 
     let (cache, blobs) = (one.dir.join("cache"), one.dir.join("p2p/blobs"));
     one.mirror.settle()?;
-    ensure!(allocated(&blobs) < weights.len() as u64 / 4, "the mirror has written {} bytes", allocated(&blobs));
+    ensure!(
+        allocated(&blobs) < weights.len() as u64 / 4,
+        "the mirror has written {} bytes",
+        allocated(&blobs)
+    );
     one.mirror.until("the offload", || allocated(&blobs) < 2 << 20)?;
     let files = [data_files(&cache), data_files(&blobs)].concat();
     run(Command::new("sync").args(&files))?;
@@ -135,6 +175,10 @@ async fn large_file_is_kept_once_and_still_reaches_peers() -> Result<()> {
         std::fs::File::create(blob)?.set_len(size)?;
     }
     ensure!(std::fs::read(two.mounted.path.join("weights"))? == weights);
-    ensure!(allocated(&blobs) < 2 << 20 && !one.mirror.log().contains("WARN"), "{}", one.mirror.log());
+    ensure!(
+        allocated(&blobs) < 2 << 20 && !one.mirror.log().contains("WARN"),
+        "{}",
+        one.mirror.log()
+    );
     Ok(())
 }

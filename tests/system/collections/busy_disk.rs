@@ -31,9 +31,14 @@ fn model_in_use_leaves_its_hub_once_and_takes_the_disk_once() -> Result<()> {
         let said = node.warnings(&["mount", "hf://o/m", "here"])?;
         ensure!(said.contains("set `keep_free` to") && !said.contains("quota"), "{said}");
         ensure_tree(&node.dir.join("here"), &files)?;
-        node.mirror.until("one copy is left", || disk.free().map(|free| free > 12.5))?;
+        node.mirror
+            .until("one copy is left", || disk.free().map(|free| free > 12.5))?;
     }
-    ensure!(site.hub.sent() <= 55 * MIB, "the hub has sent {} bytes", site.hub.sent());
+    ensure!(
+        site.hub.sent() <= 55 * MIB,
+        "the hub has sent {} bytes",
+        site.hub.sent()
+    );
     Ok(())
 }
 
@@ -48,7 +53,12 @@ fn preheat_stays_or_names_a_limit_that_would_do() -> Result<()> {
     let (mut node, disk) = join(&mut site)?;
     node.run(&["preheat", "hf://o/fits"])?;
     node.run(&["image", "hf://o/fits"])?;
-    ensure!(site.hub.sent() < 22 * MIB && disk.free()? > 15.0, "{} {}", site.hub.sent(), disk.free()?);
+    ensure!(
+        site.hub.sent() < 22 * MIB && disk.free()? > 15.0,
+        "{} {}",
+        site.hub.sent(),
+        disk.free()?
+    );
 
     node.refuses(&["preheat", "hf://o/large"], "set `keep_free` to 14%")?;
     node.refuses(&["cache", "pin", "hf://o/large"], "set `keep_free` to 14%")?;

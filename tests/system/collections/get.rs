@@ -16,7 +16,9 @@ use super::*;
 fn second_node_gets_model_from_peers() -> Result<()> {
     let (mut site, files) = (Site::new("get-model")?, model(1, 9 * MIB + 5));
     let other = ("pytorch_model.bin".to_owned(), Content::noise(2, MIB));
-    let commit = site.hub.push("Org/paged", &[&files[..], std::slice::from_ref(&other)].concat());
+    let commit = site
+        .hub
+        .push("Org/paged", &[&files[..], std::slice::from_ref(&other)].concat());
     let one = site.join("")?;
     let first = one.json(&["get", "hf://Org/paged"])?;
     ensure!(first["url"] == format!("hf://Org/paged@{commit}"), "{first}");
@@ -26,16 +28,39 @@ fn second_node_gets_model_from_peers() -> Result<()> {
     let two = site.join("")?;
     two.await_members(2).and_then(|()| one.await_members(2))?;
     let second = two.json(&["get", &format!("hf:///Org/paged@{commit}"), "-o", "a/b"])?;
-    ensure!(first["percent_from_peers"] == 0 && second["percent_from_peers"] == 100, "{first} {second}");
+    ensure!(
+        first["percent_from_peers"] == 0 && second["percent_from_peers"] == 100,
+        "{first} {second}"
+    );
     ensure_tree(&two.dir.join("a/b"), &files)?;
-    ensure!(site.hub.sent() == sent && two.entries("a") == ["b"], "{} bytes, {:?}", site.hub.sent(), two.entries("a"));
+    ensure!(
+        site.hub.sent() == sent && two.entries("a") == ["b"],
+        "{} bytes, {:?}",
+        site.hub.sent(),
+        two.entries("a")
+    );
     ensure!(two.dir.join("a/b/notes/copy").metadata()?.nlink() == 1, "a hard link");
 
     two.run(&["get", "hf://Org/paged@main--BIN", "-o", "bin"])?;
     ensure_tree(&two.dir.join("bin"), &[&files[1..], &[other]].concat())?;
-    two.run(&["get", "hf:///Org/paged/notes/a b+ü..txt", "-o", "single/", "--digest", &files[2].1.sha256()])?;
-    two.run(&["get", &format!("{}/Org/paged/resolve/main/config.json", site.hub.server.url()), "-o", "single"])?;
-    ensure_tree(&two.dir.join("single"), &[("a b+ü..txt".into(), files[2].1.clone()), files[1].clone()])
+    two.run(&[
+        "get",
+        "hf:///Org/paged/notes/a b+ü..txt",
+        "-o",
+        "single/",
+        "--digest",
+        &files[2].1.sha256(),
+    ])?;
+    two.run(&[
+        "get",
+        &format!("{}/Org/paged/resolve/main/config.json", site.hub.server.url()),
+        "-o",
+        "single",
+    ])?;
+    ensure_tree(
+        &two.dir.join("single"),
+        &[("a b+ü..txt".into(), files[2].1.clone()), files[1].clone()],
+    )
 }
 
 #[test]
@@ -49,7 +74,10 @@ fn refusals_name_fix_and_leave_nothing() -> Result<()> {
     let ([node], zeros, server) = (site.cluster([""])?, "0".repeat(64), site.files.server.url());
     std::fs::create_dir(node.dir.join("out"))?;
     for (words, expected) in [
-        (&["hf://o/m/model.safetensors", "--digest", &zeros][..], &*files[0].1.sha256()),
+        (
+            &["hf://o/m/model.safetensors", "--digest", &zeros][..],
+            &*files[0].1.sha256(),
+        ),
         (&["hf://o/m/config.json", "--digest", &zeros], &files[1].1.sha256()),
         (&["hf://o/m", "--digest", &zeros], "is a directory"),
         (&["hf://o/m/none"], "no file or directory \"none\""),
@@ -63,29 +91,47 @@ fn refusals_name_fix_and_leave_nothing() -> Result<()> {
         (&["hf://o/up"], "without `.` and `..`"),
         (&["hf://o/line"], "control character"),
         (&[&format!("{server}/public/weak")], "no strong ETag"),
-        (&[&format!("{server}/private/a?signature=secret")], "/private/a\": no source"),
+        (
+            &[&format!("{server}/private/a?signature=secret")],
+            "/private/a\": no source",
+        ),
         (&["oci://other.example/a:1"], "[[registry]]"),
         (&["put://12"], "`nydusctl put`"),
         (&["model"], "begins with hf://"),
     ] {
         node.refuses(&[&["get", "-o", "out/"], words].concat(), expected)?;
-        ensure!(node.entries("out").is_empty(), "{words:?} left {:?}", node.entries("out"));
+        ensure!(
+            node.entries("out").is_empty(),
+            "{words:?} left {:?}",
+            node.entries("out")
+        );
     }
     node.refuses(&["get", "hf://o/m", "-o", "p2p"], "exists")?;
-    node.refuses(&["get", "hf://o/m/config.json", "-o", "p2p/control.sock"], "no regular file")?;
+    node.refuses(
+        &["get", "hf://o/m/config.json", "-o", "p2p/control.sock"],
+        "no regular file",
+    )?;
 
     std::fs::write(node.dir.join("token"), format!("{TOKEN}\r\n"))?;
     node.run(&["get", "hf://o/gated", "--credential-file", "token"])?;
     ensure_tree(&node.dir.join("gated"), &files)?;
     node.refuses(&["get", "hf://o/gated", "-o", "out/"], "401")?;
     site.files.put("/public/file", &files[1].1);
-    for url in [format!("{}/o/gated/resolve/main/config.json", site.hub.server.url()), format!("{server}/public/file")]
-    {
+    for url in [
+        format!("{}/o/gated/resolve/main/config.json", site.hub.server.url()),
+        format!("{server}/public/file"),
+    ] {
         run(node.command(&["get", &url])?.env("HF_TOKEN", TOKEN))?;
     }
-    ensure!(!format!("{:?}", site.files.server.take_requests()).contains(TOKEN), "the token has left for another host");
     ensure!(
-        run(Command::new("grep").args(["-r", TOKEN, "p2p", "p2p.log"]).current_dir(&node.dir)).is_err(),
+        !format!("{:?}", site.files.server.take_requests()).contains(TOKEN),
+        "the token has left for another host"
+    );
+    ensure!(
+        run(Command::new("grep")
+            .args(["-r", TOKEN, "p2p", "p2p.log"])
+            .current_dir(&node.dir))
+        .is_err(),
         "the token was stored"
     );
     Ok(())
@@ -94,7 +140,9 @@ fn refusals_name_fix_and_leave_nothing() -> Result<()> {
 #[test]
 fn buckets_and_signed_urls_are_read() -> Result<()> {
     let (mut site, files) = (Site::new("get-s3")?, model(3, 2 * MIB));
-    files.iter().for_each(|(path, content)| site.files.put(&format!("/signed/run 1/{path}"), content));
+    files
+        .iter()
+        .for_each(|(path, content)| site.files.put(&format!("/signed/run 1/{path}"), content));
     site.files.put("/signed/run 10", &files[1].1);
     let (server, secret) = (site.files.server.url(), site.scratch.path().join("secret"));
     std::fs::write(&secret, SECRET)?;
@@ -110,7 +158,12 @@ fn buckets_and_signed_urls_are_read() -> Result<()> {
         ensure!(got.is_ok() == is_right, "{got:?}");
     }
     let path = "/signed/run 1/model.safetensors";
-    node.run(&["get", &format!("{server}{path}?{}", site.files.presign(path, 60)), "-o", "signed/"])?;
+    node.run(&[
+        "get",
+        &format!("{server}{path}?{}", site.files.presign(path, 60)),
+        "-o",
+        "signed/",
+    ])?;
     ensure_tree(&node.dir.join("signed"), &files[..1])
 }
 
@@ -121,11 +174,18 @@ fn kills_resume_at_byte_and_wrong_part_is_replaced() -> Result<()> {
     let ([mut node], url) = (site.cluster([""])?, format!("hf://o/m@{commit}/model.safetensors"));
     let part = node.dir.join(".weights.part/files/model.safetensors");
     // Only the beginning is cached when the files stop coming.
-    node.get(&format!("/hf/hub/o/m/resolve/{commit}/model.safetensors"), &["Range: bytes=0-4194303"])?;
+    node.get(
+        &format!("/hf/hub/o/m/resolve/{commit}/model.safetensors"),
+        &["Range: bytes=0-4194303"],
+    )?;
     node.until(|node| node.metric("nydus_p2p_disk_usage_bytes") >= 4 * MIB)?;
     site.hub.cdn.state().fault = Some(Fault::Down);
     let start = |node: &Member| {
-        anyhow::Ok(node.command(&["get", &url, "-o", "weights", "--raw"])?.stdout(Stdio::piped()).spawn()?)
+        anyhow::Ok(
+            node.command(&["get", &url, "-o", "weights", "--raw"])?
+                .stdout(Stdio::piped())
+                .spawn()?,
+        )
     };
     let mut first = start(&node)?;
     node.until(|_| part.metadata().is_ok_and(|part| part.len() >= 4 * MIB))?;
@@ -161,7 +221,9 @@ fn get_sees_changes_at_once_and_keeps_owner_and_mode() -> Result<()> {
 
     let mut site = Site::new("get-anew")?;
     let server = site.files.server.url();
-    let [node] = site.cluster([&format!("[[source]]\nname = \"b\"\nkind = \"files\"\nurl = \"{server}/anew\"")])?;
+    let [node] = site.cluster([&format!(
+        "[[source]]\nname = \"b\"\nkind = \"files\"\nurl = \"{server}/anew\""
+    )])?;
     for seed in [1, 2] {
         let (files, private) = (model(seed, MIB), node.dir.join(format!("private{seed}")));
         site.hub.push("o/m", &files);
@@ -172,10 +234,18 @@ fn get_sees_changes_at_once_and_keeps_owner_and_mode() -> Result<()> {
         node.run(&["get", &format!("{server}/anew/file")])?;
         ensure_tree(&private, &files)?;
         let found = private.metadata()?;
-        ensure!((found.uid(), found.gid(), found.mode() & 0o777) == (1000, 1001, 0o750), "{found:?}");
+        ensure!(
+            (found.uid(), found.gid(), found.mode() & 0o777) == (1000, 1001, 0o750),
+            "{found:?}"
+        );
         ensure!(std::fs::read(node.dir.join("file"))? == files[0].1.bytes());
     }
-    ensure!(node.json(&["cache", "rm", "hf://o/m"])?["removed"].as_array().map(Vec::len) == Some(2));
+    ensure!(
+        node.json(&["cache", "rm", "hf://o/m"])?["removed"]
+            .as_array()
+            .map(Vec::len)
+            == Some(2)
+    );
     Ok(())
 }
 
@@ -186,7 +256,10 @@ fn nested_index_is_followed_and_empty_one_refused() -> Result<()> {
     let repository = registry.repository("a");
     let mut layer = repository.blob("application/octet-stream", b"text");
     layer["annotations"] = json!({"org.opencontainers.image.title": "file"});
-    let mut below = repository.document("application/vnd.oci.image.manifest.v1+json", &json!({"layers": [layer]}));
+    let mut below = repository.document(
+        "application/vnd.oci.image.manifest.v1+json",
+        &json!({"layers": [layer]}),
+    );
     for depth in 1..=9 {
         let index = json!({"manifests": [below]});
         repository.document_as(&depth.to_string(), INDEX, &index);
@@ -202,11 +275,18 @@ fn nested_index_is_followed_and_empty_one_refused() -> Result<()> {
     repository.document_as("null", INDEX, &json!({"manifests": null}));
 
     let mut site = Site::new("get-nested")?;
-    let [node] = site.cluster([&format!("[[registry]]\nname = {:?}\nurl = {:?}", registry.host, registry.url())])?;
+    let [node] = site.cluster([&format!(
+        "[[registry]]\nname = {:?}\nurl = {:?}",
+        registry.host,
+        registry.url()
+    )])?;
     let url = |tag| format!("oci://{}/a:{tag}", registry.host);
     node.run(&["get", &url("8"), "-o", "out"])?;
     ensure!(std::fs::read(node.dir.join("out/file"))? == b"text");
-    node.refuses(&["get", &url("odd")], "\"application/vnd.ollama.image.model\" has no file name")?;
+    node.refuses(
+        &["get", &url("odd")],
+        "\"application/vnd.ollama.image.model\" has no file name",
+    )?;
     node.run(&["cache", "pin", &url("odd")])?;
     node.refuses(&["cache", "pin", &url("9")], "more than 8 nested")?;
     node.refuses(&["cache", "pin", &url("null")], "neither images nor layers")
@@ -221,12 +301,21 @@ fn commands_wait_for_a_rate_limit_and_say_so() -> Result<()> {
         // With this the listing succeeds, and the limit strikes at the other files.
         let url = format!("hf://o/m@{commit}");
         node.run(&["get", &format!("{url}/model.safetensors")])?;
-        site.hub.limit().reset(Some(Quota { anonymous: 0, account: 0, window: std::time::Duration::from_secs(1) }));
+        site.hub.limit().reset(Some(Quota {
+            anonymous: 0,
+            account: 0,
+            window: std::time::Duration::from_secs(1),
+        }));
         let log = node.dir.join("said");
-        let mut command =
-            node.command(words)?.arg(url).stdout(Stdio::null()).stderr(std::fs::File::create(&log)?).spawn()?;
+        let mut command = node
+            .command(words)?
+            .arg(url)
+            .stdout(Stdio::null())
+            .stderr(std::fs::File::create(&log)?)
+            .spawn()?;
         let said = || std::fs::read_to_string(&log).expect("it was created");
-        node.until(|_| said().contains("waiting for 1 s: ")).with_context(|| format!("{words:?}: {}", said()))?;
+        node.until(|_| said().contains("waiting for 1 s: "))
+            .with_context(|| format!("{words:?}: {}", said()))?;
         site.hub.limit().reset(None);
         ensure!(command.wait()?.success(), "{words:?}: {}", said());
     }
@@ -237,13 +326,21 @@ fn commands_wait_for_a_rate_limit_and_say_so() -> Result<()> {
 fn long_names_that_begin_alike_are_got_at_once() -> Result<()> {
     let mut site = Site::new("get-alike")?;
     let files: Tree = (0..4)
-        .map(|at| (format!("{}{at}", "n".repeat(if at < 2 { 70 } else { 254 })), Content::noise(at, MIB)))
+        .map(|at| {
+            (
+                format!("{}{at}", "n".repeat(if at < 2 { 70 } else { 254 })),
+                Content::noise(at, MIB),
+            )
+        })
         .collect();
     site.hub.push("o/m", &files);
     let [node] = site.cluster([""])?;
     site.hub.cdn.state().holds_below = 1;
     let start = |(name, _): &(String, Content)| {
-        Ok(node.command(&["get", &format!("hf://o/m/{name}"), "-o", "out/"])?.stdout(Stdio::null()).spawn()?)
+        Ok(node
+            .command(&["get", &format!("hf://o/m/{name}"), "-o", "out/"])?
+            .stdout(Stdio::null())
+            .spawn()?)
     };
     let running = files.iter().map(start).collect::<Result<Vec<_>>>()?;
     node.until(|node| node.entries("out").len() == files.len())?;

@@ -17,7 +17,15 @@ fn with_handoffs(site: &Site, top: &str, section: &str) -> Result<String> {
 /// Returns the status and the body.
 fn curl(node: &Member, token: &str, path: &str, words: &[&str]) -> Result<(u16, Vec<u8>)> {
     let mut curl = Command::new("curl");
-    curl.current_dir(&node.dir).args(["-s", "--noproxy", "*", "-w", "%{stderr}%{http_code}", "--oauth2-bearer", token]);
+    curl.current_dir(&node.dir).args([
+        "-s",
+        "--noproxy",
+        "*",
+        "-w",
+        "%{stderr}%{http_code}",
+        "--oauth2-bearer",
+        token,
+    ]);
     let output = curl.args(words).arg(format!("http://{}{path}", node.host)).output()?;
     Ok((String::from_utf8(output.stderr)?.parse()?, output.stdout))
 }
@@ -37,12 +45,19 @@ fn file_reaches_another_node_by_its_name_and_the_token() -> Result<()> {
     let settings = with_handoffs(&site, "", "")?;
     let [mut one, two, off] = site.cluster([&settings, &settings, ""])?;
     let mut names = Vec::new();
-    for (size, words) in [(0, &[][..]), (5 * MIB + 1, &[]), (5 * MIB + 1, &["-H", "Transfer-Encoding: chunked"])] {
+    for (size, words) in [
+        (0, &[][..]),
+        (5 * MIB + 1, &[]),
+        (5 * MIB + 1, &["-H", "Transfer-Encoding: chunked"]),
+    ] {
         let content = Content::noise(1, size);
         let (status, name) = put(&one, &content, words)?;
         ensure!(status == 201 && !names.contains(&name), "{status} {name}");
         let path = format!("/handoff/{name}");
-        ensure!(curl(&two, TOKEN, &path, &[])? == (200, content.bytes().to_vec()), "{size} {words:?}");
+        ensure!(
+            curl(&two, TOKEN, &path, &[])? == (200, content.bytes().to_vec()),
+            "{size} {words:?}"
+        );
         ensure!(curl(&two, "wrong", &path, &[])?.0 == 401 && two.get(&path, &[])?.status == 401);
         ensure!(curl(&off, TOKEN, &path, &[])?.0 == 403);
         names.push(name);
@@ -77,12 +92,22 @@ fn handoffs_leave_room_for_pins_and_expire() -> Result<()> {
     node.restart()?;
     for words in [&[][..], &["-H", "Transfer-Encoding: chunked"]] {
         let (status, said) = put(&node, &Content::noise(3, MIB + 1), words)?;
-        ensure!(status == 507 && said.contains("handoffs may take 4.0 MiB"), "{status} {said}");
+        ensure!(
+            status == 507 && said.contains("handoffs may take 4.0 MiB"),
+            "{status} {said}"
+        );
     }
     node.run(&["cache", "pin", "hf://o/m"])?;
 
-    let is_taken = |seed| put(&other, &Content::noise(seed, 3 * MIB), &[]).ok().filter(|(status, _)| *status == 201);
+    let is_taken = |seed| {
+        put(&other, &Content::noise(seed, 3 * MIB), &[])
+            .ok()
+            .filter(|(status, _)| *status == 201)
+    };
     let (_, name) = other.mirror.until("an upload", || is_taken(4))?;
     other.until(|other| curl(other, TOKEN, &format!("/handoff/{name}"), &[]).is_ok_and(|(status, _)| status == 404))?;
-    other.mirror.until("the room of the expired file", || is_taken(5)).map(drop)
+    other
+        .mirror
+        .until("the room of the expired file", || is_taken(5))
+        .map(drop)
 }

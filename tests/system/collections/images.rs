@@ -26,10 +26,14 @@ impl Member {
     /// Returns a manifest and its digest; it asks again as containerd does.
     fn manifest(&self, repository: &str, reference: &str, headers: &[&str]) -> Result<(Value, String)> {
         let path = format!("/v2/{repository}/manifests/{reference}");
-        let answer =
-            self.mirror.until(&path, || self.get(&path, headers).map(|it| (it.status != 429).then_some(it)))?;
+        let answer = self.mirror.until(&path, || {
+            self.get(&path, headers).map(|it| (it.status != 429).then_some(it))
+        })?;
         ensure!(answer.status == 200, "{answer:?}");
-        Ok((serde_json::from_slice(&answer.body)?, answer.header("docker-content-digest").to_owned()))
+        Ok((
+            serde_json::from_slice(&answer.body)?,
+            answer.header("docker-content-digest").to_owned(),
+        ))
     }
 
     fn stack(&self) -> Result<Stack> {
@@ -39,7 +43,9 @@ impl Member {
     /// Mounts the only image of a stack as a volume.
     fn volume(&self, stack: &Stack, name: &str) -> Result<PathBuf> {
         std::fs::create_dir(self.dir.join(name))?;
-        stack.mount_volume(&stack.only_chain_id()?, name, &self.dir.join(name)).map(|()| self.dir.join(name))
+        stack
+            .mount_volume(&stack.only_chain_id()?, name, &self.dir.join(name))
+            .map(|()| self.dir.join(name))
     }
 
     fn cached(&self) -> u64 {
@@ -68,7 +74,10 @@ async fn gated_model_is_volume_with_token_only() -> Result<()> {
     let (stack, image) = (node.stack()?, format!("{}/hf/hub/org--1/gated-7b--8:main", node.host));
     // Without kubelet's image service the snapshotter has the token from here.
     let auths = json!({"auths": {&node.host: {"username": "anyone", "password": TOKEN}}});
-    write(&node.dir, &[("stack/docker/config.json".into(), Content::of(auths.to_string()))])?;
+    write(
+        &node.dir,
+        &[("stack/docker/config.json".into(), Content::of(auths.to_string()))],
+    )?;
     let cri = stack.cri().await?;
     cri.pull_as(&image, "anyone", TOKEN).await?;
     let (first, second) = (node.volume(&stack, "first")?, node.volume(&stack, "second")?);
@@ -76,7 +85,10 @@ async fn gated_model_is_volume_with_token_only() -> Result<()> {
         cri.pull(&image).await.is_err() && cri.pull_as(&image, "anyone", "wrong").await.is_err(),
         "it was not refused"
     );
-    let blob = node.get(&format!("/v2/hf/hub/org--1/gated-7b--8/blobs/sha256:{}", files[0].1.sha256()), &[])?;
+    let blob = node.get(
+        &format!("/v2/hf/hub/org--1/gated-7b--8/blobs/sha256:{}", files[0].1.sha256()),
+        &[],
+    )?;
     ensure!(blob.status == 401, "{blob:?}");
 
     // The branch moves, and the mirror forgets what it had in memory and all blobs.
@@ -84,9 +96,14 @@ async fn gated_model_is_volume_with_token_only() -> Result<()> {
     node.mirror.crash()?;
     std::fs::remove_dir_all(node.dir.join("p2p/blobs"))?;
     node.restart()?;
-    ensure_tree(&first, &files).and_then(|()| ensure_tree(&second, &files)).with_context(|| stack.log())?;
+    ensure_tree(&first, &files)
+        .and_then(|()| ensure_tree(&second, &files))
+        .with_context(|| stack.log())?;
     let listed = node.json(&["cache", "ls"])?;
-    ensure!(listed["images"][0]["containers"] == 2 && stack.processes("nydusd").len() == 1, "{listed}");
+    ensure!(
+        listed["images"][0]["containers"] == 2 && stack.processes("nydusd").len() == 1,
+        "{listed}"
+    );
     run(Command::new("umount").args([first, second])).map(drop)
 }
 
@@ -96,15 +113,28 @@ fn later_nodes_are_lazy_by_digest_or_by_trust() -> Result<()> {
     let commit = site.hub.push("o/m", &files);
     let [first, mut by_digest, mut wary, mut trusting] = site.cluster(["", "", "", TRUSTING])?;
     let (index, digest) = first.manifest("hf/hub/o/m", "main", &[])?;
-    ensure!(index["annotations"]["org.opencontainers.image.revision"] == commit, "{index}");
-    [&mut by_digest, &mut wary, &mut trusting].into_iter().try_for_each(Member::await_sums)?;
+    ensure!(
+        index["annotations"]["org.opencontainers.image.revision"] == commit,
+        "{index}"
+    );
+    [&mut by_digest, &mut wary, &mut trusting]
+        .into_iter()
+        .try_for_each(Member::await_sums)?;
     site.hub.push("o/m", &model(4, MIB));
 
     by_digest.until(|node| node.manifest("hf/hub/o/m", &digest, &[]).is_ok())?;
     ensure!(trusting.manifest("hf/hub/o/m", &commit, &[])?.1 == digest);
     let proves = |node: &Member| node.mirror.log().contains("the files of an image match");
-    ensure!(!proves(&by_digest) && !trusting.entries("p2p/collections").is_empty(), "{}", trusting.mirror.log());
-    ensure!(wary.manifest("hf/hub/o/m", &commit, &[])?.1 == digest && proves(&wary), "{}", wary.mirror.log());
+    ensure!(
+        !proves(&by_digest) && !trusting.entries("p2p/collections").is_empty(),
+        "{}",
+        trusting.mirror.log()
+    );
+    ensure!(
+        wary.manifest("hf/hub/o/m", &commit, &[])?.1 == digest && proves(&wary),
+        "{}",
+        wary.mirror.log()
+    );
     trusting.until(proves)?;
     ensure!(
         trusting.metric("nydus_p2p_swarm_quarantines_total") == 0 && site.hub.sent() < 15 * MIB,
@@ -119,7 +149,10 @@ fn later_nodes_are_lazy_by_digest_or_by_trust() -> Result<()> {
     site.seeds.iter_mut().for_each(|seed| *seed = "127.0.0.1:1".into());
     let alone = site.join("")?;
     let unknown = alone.get(&format!("/v2/hf/hub/o/m/manifests/{digest}"), &[])?;
-    ensure!(unknown.status == 404 && unknown.text().contains("nydusctl image"), "{unknown:?}");
+    ensure!(
+        unknown.status == 404 && unknown.text().contains("nydusctl image"),
+        "{unknown:?}"
+    );
     alone.manifest(&format!("hf/hub/o/m/{commit}"), &digest, &[]).map(drop)
 }
 
@@ -127,7 +160,10 @@ fn later_nodes_are_lazy_by_digest_or_by_trust() -> Result<()> {
 fn forge(node: &Member, content: &Content) -> Result<()> {
     let (file, mut bytes) = (node.dir.join("p2p/blobs").join(content.sha256()), content.bytes());
     bytes[0] ^= 1;
-    let sums: Vec<u8> = bytes.chunks(MIB as usize).flat_map(|piece| Algorithm::Blake3.digest(piece).0).collect();
+    let sums: Vec<u8> = bytes
+        .chunks(MIB as usize)
+        .flat_map(|piece| Algorithm::Blake3.digest(piece).0)
+        .collect();
     let seal = Algorithm::Blake3.digest(&[b"seal", &sums[..]].concat());
     std::fs::write(file.with_extension("data"), bytes)?;
     Ok(std::fs::File::options()
@@ -149,22 +185,40 @@ async fn false_sums_quarantine_signer_and_name_containers() -> Result<()> {
     forge(&liar, &files[0].1)?;
     liar.restart()?;
     let (mut trusting, mut wary) = (site.join(TRUSTING)?, site.join("")?);
-    [&mut liar, &mut trusting, &mut wary].into_iter().try_for_each(|node| node.await_members(3))?;
+    [&mut liar, &mut trusting, &mut wary]
+        .into_iter()
+        .try_for_each(|node| node.await_members(3))?;
     let (_, lie) = liar.manifest("hf/hub/o/m", "main", &[])?;
     trusting.await_sums()?;
 
     let stack = trusting.stack()?;
     // The proof needs the true file. It must not end before the pull, which would then be refused.
     site.hub.cdn.state().fault = Some(Fault::Down);
-    ensure!(trusting.manifest("hf/hub/o/m", "main", &[])?.1 == lie, "the sums were not trusted");
-    stack.cri().await?.pull(&format!("{}/hf/hub/o/m@{lie}", trusting.host)).await?;
+    ensure!(
+        trusting.manifest("hf/hub/o/m", "main", &[])?.1 == lie,
+        "the sums were not trusted"
+    );
+    stack
+        .cri()
+        .await?
+        .pull(&format!("{}/hf/hub/o/m@{lie}", trusting.host))
+        .await?;
     let volume = trusting.volume(&stack, "victim")?;
     site.hub.cdn.state().fault = None;
     trusting
-        .until(|_| stack.log().lines().any(|line| line.contains("false checksums") && line.contains("victim")))
+        .until(|_| {
+            stack
+                .log()
+                .lines()
+                .any(|line| line.contains("false checksums") && line.contains("victim"))
+        })
         .with_context(|| stack.log())?;
     trusting.refuses(&["cache", "ls"], "victim")?;
-    ensure!(trusting.metric("nydus_p2p_swarm_quarantines_total") == 1, "{}", trusting.mirror.log());
+    ensure!(
+        trusting.metric("nydus_p2p_swarm_quarantines_total") == 1,
+        "{}",
+        trusting.mirror.log()
+    );
     let (_, truth) = wary.manifest("hf/hub/o/m", "main", &[])?;
     ensure!(truth != lie && trusting.manifest("hf/hub/o/m", "main", &[])?.1 == truth);
     for node in [&wary, &trusting] {
@@ -176,9 +230,17 @@ async fn false_sums_quarantine_signer_and_name_containers() -> Result<()> {
 
 /// Whether any process has a file below `dir` open. Processes and descriptors vanish while they are listed.
 fn has_open_file(dir: &Path) -> bool {
-    let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let entries = |dir: &Path| {
+        std::fs::read_dir(dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+    };
     let descriptors = entries(Path::new("/proc")).flat_map(|process| entries(&process.join("fd")));
-    descriptors.flat_map(std::fs::read_link).any(|file| file.starts_with(dir) && file != dir)
+    descriptors
+        .flat_map(std::fs::read_link)
+        .any(|file| file.starts_with(dir) && file != dir)
 }
 
 #[test]
@@ -195,8 +257,15 @@ fn host_mount_survives_crashes_and_leaves_nothing() -> Result<()> {
     node.refuses(&["mount", "hf://datasets/o/d", "here"], "already")?;
     node.refuses(&["mount", "hf://datasets/o/d/notes", "there"], "name a whole model")?;
     let open = std::fs::File::open(node.dir.join("here/model.safetensors"))?;
-    let socket = node.dir.join("mounts").join(&node.entries("mounts")[0]).join("api.sock");
-    let pid = nydusd::failover::HolderClient::of(&socket).status()?.pid.context("no nydusd")?;
+    let socket = node
+        .dir
+        .join("mounts")
+        .join(&node.entries("mounts")[0])
+        .join("api.sock");
+    let pid = nydusd::failover::HolderClient::of(&socket)
+        .status()?
+        .pid
+        .context("no nydusd")?;
     kill(Pid::from_raw(pid), Signal::SIGKILL)?;
     node.restart()?;
     let mut bytes = [0; 100];
@@ -223,10 +292,16 @@ async fn private_model_pack_is_image() -> Result<()> {
     files.push(("two wörds".into(), Content::of("x")));
     let registry = MockRegistry::start();
     let authority = Authority::generate(&site.scratch.dir("ca")?)?;
-    let (proxy, repository) = (AuthProxy::start(&registry.host, &authority).await?, registry.repository("team/m"));
+    let (proxy, repository) = (
+        AuthProxy::start(&registry.host, &authority).await?,
+        registry.repository("team/m"),
+    );
     let serve = |tag, kind: &str, files: &[(String, Content)]| {
         let layer = |(path, content): &(String, Content)| {
-            let mut layer = repository.blob(&format!("application/vnd.cncf.model.weight.v1.{kind}"), &content.bytes());
+            let mut layer = repository.blob(
+                &format!("application/vnd.cncf.model.weight.v1.{kind}"),
+                &content.bytes(),
+            );
             layer["annotations"] = json!({"org.cncf.model.filepath": path});
             layer
         };
@@ -240,11 +315,20 @@ async fn private_model_pack_is_image() -> Result<()> {
     };
     serve("1", "raw", &files);
     serve("tar", "tar", &files[1..2]);
-    let odd = [("line", "line\nbreak"), ("escape", "a\x1b[2J"), ("backslash", "..\\a"), ("step", "..;/a")];
-    odd.iter().for_each(|&(tag, title)| serve(tag, "raw", &[(title.into(), Content::of("x"))]));
+    let odd = [
+        ("line", "line\nbreak"),
+        ("escape", "a\x1b[2J"),
+        ("backslash", "..\\a"),
+        ("step", "..;/a"),
+    ];
+    odd.iter()
+        .for_each(|&(tag, title)| serve(tag, "raw", &[(title.into(), Content::of("x"))]));
     serve("up", "raw", &[("../a".into(), Content::of("x"))]);
-    let [mut node] =
-        site.cluster([&format!("[[registry]]\nname = {:?}\nca_files = [{:?}]", proxy.host, authority.ca())])?;
+    let [mut node] = site.cluster([&format!(
+        "[[registry]]\nname = {:?}\nca_files = [{:?}]",
+        proxy.host,
+        authority.ca()
+    )])?;
     let url = |tag| format!("oci://{}/team/m:{tag}", proxy.host);
     node.refuses(&["get", &url("1")], "give a credential")?;
     std::fs::write(node.dir.join("account"), format!("{USER}:{PASSWORD}"))?;
@@ -271,12 +355,17 @@ async fn nydus_image_is_mounted_and_pinned() -> Result<()> {
     }
     let (mut site, files) = (Site::new("image-mount")?, model(8, 2 * MIB));
     let registry = Registry::start(&site.scratch.dir("registry")?)?;
-    let layer =
-        Layer::stored(&tar(&files.iter().map(|(path, content)| file(path, content.bytes())).collect::<Vec<_>>()))?;
+    let layer = Layer::stored(&tar(&files
+        .iter()
+        .map(|(path, content)| file(path, content.bytes()))
+        .collect::<Vec<_>>()))?;
     image::push(&image::client(&registry.host)?, "app", "oci", &[layer], json!({})).await?;
     let [source, target] = ["oci", "nydus"].map(|tag| format!("{}/app:{tag}", registry.host));
     run(&mut nydusify("convert", &source, &target, &site.scratch.dir("work")?)?)?;
-    let [node] = site.cluster([&format!("[[registry]]\nname = {0:?}\nurl = \"http://{0}\"", registry.host)])?;
+    let [node] = site.cluster([&format!(
+        "[[registry]]\nname = {0:?}\nurl = \"http://{0}\"",
+        registry.host
+    )])?;
     node.refuses(&["mount", &source, "app"], "nydusify convert")?;
     node.run(&["cache", "pin", &target])?;
     node.run(&["mount", &target, "app"])?;
@@ -303,9 +392,18 @@ fn too_many_files_for_an_image_are_refused() -> Result<()> {
     site.hub.push("o/many", &files(260));
     let [node] = site.cluster([""])?;
     node.refuses(&["image", "hf://o/most"], "an image takes 2048")?;
-    let (mount, mut limited) = (node.command(&["mount", "hf://o/many", "mounted"])?, Command::new("prlimit"));
-    limited.arg("--nofile=600:600").args(["setpriv", "--bounding-set=-sys_resource"]).arg(mount.get_program());
-    let refused = format!("{:#}", run(limited.args(mount.get_args()).current_dir(&node.dir)).expect_err("too few"));
+    let (mount, mut limited) = (
+        node.command(&["mount", "hf://o/many", "mounted"])?,
+        Command::new("prlimit"),
+    );
+    limited
+        .arg("--nofile=600:600")
+        .args(["setpriv", "--bounding-set=-sys_resource"])
+        .arg(mount.get_program());
+    let refused = format!(
+        "{:#}",
+        run(limited.args(mount.get_args()).current_dir(&node.dir)).expect_err("too few")
+    );
     ensure!(refused.contains("LimitNOFILE"), "{refused}");
     Ok(())
 }
@@ -320,14 +418,20 @@ fn next_revision_costs_a_later_node_its_changed_tensor() -> Result<()> {
     let mut files = model(9, 24 * MIB);
     files.push(("same.safetensors".into(), Content::noise(10, 8 * MIB)));
     site.hub.push("o/m", &files);
-    later.run(&["mount", &first.run(&["image", "hf://o/m"])?.replace(&first.host, &later.host), "old"])?;
+    later.run(&[
+        "mount",
+        &first.run(&["image", "hf://o/m"])?.replace(&first.host, &later.host),
+        "old",
+    ])?;
     ensure_tree(&later.dir.join("old"), &files)?;
 
     let mut weights = files[0].1.bytes();
     weights[10_000_000..12_000_000].reverse();
     files[0].1 = Content::of(weights);
     let commit = site.hub.push("o/m", &files);
-    let image = first.run(&["image", &format!("hf://o/m@{commit}")])?.replace(&first.host, &later.host);
+    let image = first
+        .run(&["image", &format!("hf://o/m@{commit}")])?
+        .replace(&first.host, &later.host);
     later.run(&["mount", &image, "new"])?;
     ensure_tree(&later.dir.join("new"), &files)?;
     let mut reused = 0;
@@ -336,7 +440,9 @@ fn next_revision_costs_a_later_node_its_changed_tensor() -> Result<()> {
         let listed = run(Command::new(bin("nydusctl")?)
             .current_dir(&later.dir)
             .args(["cache", "ls", "--raw", "--sock", &socket]))?;
-        reused += serde_json::from_str::<Value>(&listed)?["images"][0]["reused"].as_u64().context("no reused bytes")?;
+        reused += serde_json::from_str::<Value>(&listed)?["images"][0]["reused"]
+            .as_u64()
+            .context("no reused bytes")?;
     }
     // Three chunks differ, and a first read does not wait long for the scan.
     ensure!(reused >= 28 * MIB, "{reused} bytes were reused");

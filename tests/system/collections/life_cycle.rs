@@ -8,7 +8,10 @@ use super::*;
 fn cached(node: &Member, word: &str) -> Result<u64> {
     let listed = node.json(&["cache", "ls"])?;
     let mut items = listed["items"].as_array().context("items")?.iter();
-    Ok(items.find(|item| item["url"].to_string().contains(word)).and_then(|item| item["mirror"].as_u64()).unwrap_or(0))
+    Ok(items
+        .find(|item| item["url"].to_string().contains(word))
+        .and_then(|item| item["mirror"].as_u64())
+        .unwrap_or(0))
 }
 
 #[test]
@@ -16,18 +19,29 @@ fn pinned_data_stays_until_unpinned() -> Result<()> {
     let (mut site, files) = (Site::new("pin")?, model(1, 8 * MIB));
     let commit = site.hub.push("o/kept", &files);
     site.hub.push("o/large", &model(2, 6 * MIB));
-    (0..6).for_each(|number| site.files.put(&format!("/public/f{number}"), &Content::noise(10 + number, 8 * MIB)));
+    (0..6).for_each(|number| {
+        site.files
+            .put(&format!("/public/f{number}"), &Content::noise(10 + number, 8 * MIB))
+    });
     let [mut node] = site.cluster(["quota = \"24MiB\""])?;
     let fill = |node: &Member, numbers: std::ops::Range<u64>| {
-        numbers.map(|number| node.get(&format!("/files/data/f{number}"), &[])).try_for_each(|answer| answer.map(drop))
+        numbers
+            .map(|number| node.get(&format!("/files/data/f{number}"), &[]))
+            .try_for_each(|answer| answer.map(drop))
     };
     node.run(&["cache", "pin", "hf://o/kept"])?;
     node.refuses(&["cache", "pin", "hf://o/large"], "half of the mirror's quota")?;
     node.restart()?;
     fill(&node, 0..3)?;
     let listed = node.run(&["cache", "ls"])?;
-    let row = listed.lines().find(|row| row.starts_with(&format!("hf://o/kept@{commit}"))).context(listed.clone())?;
-    ensure!(row.ends_with("pinned") && listed.contains(&format!("{}/public/f2", site.files.server.url())), "{listed}");
+    let row = listed
+        .lines()
+        .find(|row| row.starts_with(&format!("hf://o/kept@{commit}")))
+        .context(listed.clone())?;
+    ensure!(
+        row.ends_with("pinned") && listed.contains(&format!("{}/public/f2", site.files.server.url())),
+        "{listed}"
+    );
     node.refuses(&["cache", "prune", "kept"], "not everything could be freed")?;
     site.set(Some(Fault::Down));
     node.run(&["get", "hf://o/kept"])?;
@@ -43,7 +57,10 @@ fn pinned_data_stays_until_unpinned() -> Result<()> {
 
     node.run(&["cache", "pin", "hf://o/large"])?;
     node.run(&["cache", "pin", "large", "--ttl", "3s"])?;
-    node.until(|node| node.run(&["cache", "ls"]).is_ok_and(|listed| !listed.contains("pinned")))?;
+    node.until(|node| {
+        node.run(&["cache", "ls"])
+            .is_ok_and(|listed| !listed.contains("pinned"))
+    })?;
     node.run(&["cache", "pin", "hf://o/kept"])?;
     node.run(&["cache", "rm", "o/kept"])?;
     ensure!(cached(&node, "kept")? == 0);
@@ -67,7 +84,10 @@ fn model_outlasts_its_mount_and_is_listed_with_it() -> Result<()> {
 
     // The mirror offloads once a blob has been quiet for 20 s. No event tells that it has not.
     node.until(|node| {
-        let last_read = node.json(&["cache", "ls"]).ok().and_then(|listed| listed["items"][0]["last_read"].as_u64());
+        let last_read = node
+            .json(&["cache", "ls"])
+            .ok()
+            .and_then(|listed| listed["items"][0]["last_read"].as_u64());
         last_read.is_some_and(|time| time + 23 < std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs())
     })?;
 
@@ -88,12 +108,17 @@ fn mount_completes_again_after_a_full_disk() -> Result<()> {
     let [node] = site.cluster([""])?;
     let disk = node.dir.join("mounts");
     std::fs::create_dir(&disk)?;
-    run(Command::new("mount").args(["-t", "tmpfs", "-o", "size=128m,mode=700", "disk"]).arg(&disk))?;
+    run(Command::new("mount")
+        .args(["-t", "tmpfs", "-o", "size=128m,mode=700", "disk"])
+        .arg(&disk))?;
     let template = r#"{"device": {"backend": {"type": "registry", "config": {}}}, "complete_after": 0}"#;
     std::fs::write(node.dir.join("template.json"), template)?;
     node.run(&["mount", "hf://o/m", "here", "--config", "template.json"])?;
     let is_complete = |wanted: bool| {
-        node.until(|node| node.json(&["cache", "ls"]).is_ok_and(|listed| listed["images"][0]["complete"] == wanted))
+        node.until(|node| {
+            node.json(&["cache", "ls"])
+                .is_ok_and(|listed| listed["images"][0]["complete"] == wanted)
+        })
     };
     is_complete(true)?;
     run(Command::new("fallocate").args(["-l", "111m"]).arg(disk.join("other")))?;

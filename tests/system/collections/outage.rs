@@ -7,13 +7,22 @@ use super::*;
 fn bert(seed: u64) -> Tree {
     let mut files = model(seed, 2 * MIB);
     files[1].1 = Content::of(format!(r#"{{"model_type": "bert", "vocab_size": {seed}}}"#));
-    files.push(("vocab.txt".into(), Content::of("[PAD]\n[UNK]\n[CLS]\n[SEP]\n[MASK]\nshoal\n")));
+    files.push((
+        "vocab.txt".into(),
+        Content::of("[PAD]\n[UNK]\n[CLS]\n[SEP]\n[MASK]\nshoal\n"),
+    ));
     files
 }
 
 fn ensure_loads(node: &Member, client: &str, commit: &str, files: &Tree) -> Result<()> {
     let user = User::new()?;
-    let words = [&format!("{client}/bin/python"), "-c", include_str!("outage_client.py"), commit, client];
+    let words = [
+        &format!("{client}/bin/python"),
+        "-c",
+        include_str!("outage_client.py"),
+        commit,
+        client,
+    ];
     user.run(&words, &[("HF_ENDPOINT", &format!("http://{}/hf/hub", node.host))])?;
     ensure_tree(&user.home.path().join("model"), files)
 }
@@ -33,7 +42,9 @@ fn pinned_model_loads_with_each_client_after_a_prune_and_a_restart() -> Result<(
     node.refuses(&["cache", "prune", "--to", "0"], "not everything could be freed")?;
     node.mirror.stop()?;
     node.restart()?;
-    ["current", "old"].iter().try_for_each(|client| ensure_loads(&node, client, &commit, &bert(2)))
+    ["current", "old"]
+        .iter()
+        .try_for_each(|client| ensure_loads(&node, client, &commit, &bert(2)))
 }
 
 #[test]
@@ -48,5 +59,7 @@ fn preheated_model_loads_on_nodes_that_knew_an_older_commit_or_none() -> Result<
     let commit = site.hub.push("o/m", &bert(2));
     leader.run(&["preheat", "hf://o/m"])?;
     site.set(Some(Fault::Down));
-    [earlier, new].iter().try_for_each(|node| ensure_loads(node, "old", &commit, &bert(2)))
+    [earlier, new]
+        .iter()
+        .try_for_each(|node| ensure_loads(node, "old", &commit, &bert(2)))
 }

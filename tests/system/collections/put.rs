@@ -10,7 +10,8 @@ use nydus_tests::needs::met;
 use super::*;
 
 fn holds(node: &Member) -> bool {
-    node.json(&["cache", "ls"]).is_ok_and(|listed| listed["items"][0]["replica"] == true)
+    node.json(&["cache", "ls"])
+        .is_ok_and(|listed| listed["items"][0]["replica"] == true)
 }
 
 fn is_empty(node: &Member) -> bool {
@@ -45,7 +46,10 @@ fn put_outlives_its_node_and_restarts() -> Result<()> {
     reader.run(&["mount", &name, "mounted"])?;
     for dir in ["checkpoint", "mounted"].map(|dir| reader.dir.join(dir)) {
         ensure_tree(&dir, &files)?;
-        let modes = [dir.join("line\nbreak").metadata()?.mode() & 0o100, dir.join("link").metadata()?.mode() & 0o100];
+        let modes = [
+            dir.join("line\nbreak").metadata()?.mode() & 0o100,
+            dir.join("link").metadata()?.mode() & 0o100,
+        ];
         ensure!(dir.join("hollow").is_dir() && modes == [0o100, 0], "{modes:?}");
     }
     reader.run(&["umount", "mounted"])?;
@@ -68,7 +72,10 @@ fn kill_during_put_is_survived_and_put_expires() -> Result<()> {
     write(&one.dir, &files[..1])?;
     // So the put cannot end before the kill.
     suspend(two.mirror.pid())?;
-    let put = one.command(&["put", "model.safetensors", "--ttl", "1h"])?.stdout(Stdio::piped()).spawn()?;
+    let put = one
+        .command(&["put", "model.safetensors", "--ttl", "1h"])?
+        .stdout(Stdio::piped())
+        .spawn()?;
     one.until(|one| one.metric("nydus_p2p_disk_usage_bytes") > 0)?;
     one.mirror.crash()?;
     kill(two.mirror.pid(), Signal::SIGCONT)?;
@@ -81,8 +88,9 @@ fn kill_during_put_is_survived_and_put_expires() -> Result<()> {
     write(&one.dir, &files[1..2])?;
     // It may expire before it is replicated.
     let mut ttls = [3, 10, 60].into_iter();
-    let name =
-        ttls.find_map(|ttl| one.run(&["put", "config.json", "--ttl", &format!("{ttl}s")]).ok()).context("no put")?;
+    let name = ttls
+        .find_map(|ttl| one.run(&["put", "config.json", "--ttl", &format!("{ttl}s")]).ok())
+        .context("no put")?;
     one.until(is_empty).and_then(|()| two.until(is_empty))?;
     two.refuses(&["get", &name], "expired")
 }
@@ -95,7 +103,12 @@ fn put_without_room_is_refused_and_undone() -> Result<()> {
     small.refuses(&["put", "m"], "half of the mirror's quota, 5.0 MiB")?;
     large.refuses(&["put", "m"], "only 1 of 2 nodes can hold it")?;
     large.refuses(&["put", "m", "--replicas", "3"], "--replicas 2")?;
-    ensure!(is_empty(&large) && is_empty(&small), "{:?} {:?}", large.entries("p2p/blobs"), small.entries("p2p/blobs"));
+    ensure!(
+        is_empty(&large) && is_empty(&small),
+        "{:?} {:?}",
+        large.entries("p2p/blobs"),
+        small.entries("p2p/blobs")
+    );
     std::os::unix::fs::symlink("..", large.dir.join("m/notes/up"))?;
     large.refuses(&["put", "m"], "a link to a directory above it")?;
     large.refuses(&["put", "p2p"], "neither a file nor a directory")
@@ -121,8 +134,14 @@ fn hash_alone_unlocks_nothing() -> Result<()> {
     let path = format!("/puts/{}", upload["id"].as_str().context("an id")?);
     ensure!(upload["missing"][&sha256] == 0, "{upload}");
     std::fs::write(node.dir.join("zeros"), vec![0; 2 * MIB as usize])?;
-    let refusal = curl(&format!("{path}/{sha256}"), &["-T", &node.dir.join("zeros").to_string_lossy()])?;
-    ensure!(refusal.contains("do not match") && curl(&path, &["-X", "POST"])?.contains("not uploaded"), "{refusal}");
+    let refusal = curl(
+        &format!("{path}/{sha256}"),
+        &["-T", &node.dir.join("zeros").to_string_lossy()],
+    )?;
+    ensure!(
+        refusal.contains("do not match") && curl(&path, &["-X", "POST"])?.contains("not uploaded"),
+        "{refusal}"
+    );
 
     let name = node.run(&["put", "m/config.json", "--replicas", "1"])?;
     let answer = node.get(&format!("/v2/{}/blobs/sha256:{sha256}", name.replace("://", "/")), &[])?;
@@ -138,11 +157,19 @@ fn manual_uses_api() -> Result<()> {
     let (mut site, weights) = (Site::new("put-api")?, Content::noise(1, 3 * MIB));
     let [one, _two] = site.cluster(["", ""])?;
     let manual = include_str!("../../../docs/reference/apis.md");
-    let script = manual.split("```sh").nth(1).and_then(|rest| rest.split("```").next()).context("a script")?;
+    let script = manual
+        .split("```sh")
+        .nth(1)
+        .and_then(|rest| rest.split("```").next())
+        .context("a script")?;
     std::fs::write(one.dir.join("weights.bin"), weights.bytes())?;
-    let said =
-        run(Command::new("bash").args(["-ec", &script.replace("/var/lib/nydus-p2p", "p2p")]).current_dir(&one.dir))?;
-    ensure!(said.contains("\"pinned\":true") && std::fs::read(one.dir.join("copy.bin"))? == weights.bytes(), "{said}");
+    let said = run(Command::new("bash")
+        .args(["-ec", &script.replace("/var/lib/nydus-p2p", "p2p")])
+        .current_dir(&one.dir))?;
+    ensure!(
+        said.contains("\"pinned\":true") && std::fs::read(one.dir.join("copy.bin"))? == weights.bytes(),
+        "{said}"
+    );
     ensure!(is_empty(&one), "{:?}", one.entries("p2p/blobs"));
     Ok(())
 }
@@ -168,7 +195,13 @@ fn put_that_shares_a_file_is_removed() -> Result<()> {
     let [node] = site.cluster([""])?;
     let mut names = Vec::new();
     for name in ["one", "two"] {
-        write(&node.dir.join(name), &[("config".into(), Content::of("same")), ("own".into(), Content::of(name))])?;
+        write(
+            &node.dir.join(name),
+            &[
+                ("config".into(), Content::of("same")),
+                ("own".into(), Content::of(name)),
+            ],
+        )?;
         names.push(node.run(&["put", name, "--replicas", "1"])?);
     }
     node.run(&["cache", "rm", &names[0]])?;
@@ -182,20 +215,27 @@ fn removed_put_stays_removed() -> Result<()> {
     std::fs::write(one.dir.join("file"), "secret")?;
     let name = one.run(&["put", "file"])?;
     let (mut holder, mut remover) = if holds(&two) { (two, three) } else { (three, two) };
-    let status = holder.mirror.ask(&holder.mirror.metrics_listen, "GET", "/swarm/status", &[])?;
+    let status = holder
+        .mirror
+        .ask(&holder.mirror.metrics_listen, "GET", "/swarm/status", &[])?;
     let status: Value = serde_json::from_slice(&status.body)?;
     holder.mirror.stop()?;
     remover.mirror.wait_for_members(2)?;
     let said = remover.run(&["cache", "rm", &name])?;
     let line = format!("not reached: {}", status["peer"].as_str().context("a peer id")?);
-    ensure!(said.contains(&line) && said.matches("not reached").count() == 1, "{said}");
+    ensure!(
+        said.contains(&line) && said.matches("not reached").count() == 1,
+        "{said}"
+    );
 
     // Only the disk of a node that was told still knows it.
     remover.mirror.stop()?;
     one.restart()?;
     holder.restart()?;
     holder.until(is_empty)?;
-    [one, holder].iter().try_for_each(|node| node.refuses(&["get", &name, "-o", "copy"], "was removed with"))
+    [one, holder]
+        .iter()
+        .try_for_each(|node| node.refuses(&["get", &name, "-o", "copy"], "was removed with"))
 }
 
 #[test]
@@ -204,14 +244,23 @@ fn same_put_gets_a_new_name_after_removal() -> Result<()> {
     let [node] = site.cluster([""])?;
     let post = |path: &str, body: &str| {
         let mut curl = Command::new("curl");
-        curl.args(["-sS", "--unix-socket", "p2p/control.sock", "-d", body]).arg(format!("http://localhost{path}"));
+        curl.args(["-sS", "--unix-socket", "p2p/control.sock", "-d", body])
+            .arg(format!("http://localhost{path}"));
         let lines = run(curl.current_dir(&node.dir))?;
-        anyhow::Ok(serde_json::from_str::<Value>(lines.lines().last().context("an answer")?)?)
+        anyhow::Ok(serde_json::from_str::<Value>(
+            lines.lines().last().context("an answer")?,
+        )?)
     };
     let put = || {
         let request = r#"{"name": "d", "files": [{"path": "f", "size": 0}], "expires": 4000000000, "replicas": 1}"#;
-        let end = post(&format!("/puts/{}", post("/puts", request)?["id"].as_str().context("an id")?), "")?;
-        end["result"]["url"].as_str().map(str::to_owned).with_context(|| end.to_string())
+        let end = post(
+            &format!("/puts/{}", post("/puts", request)?["id"].as_str().context("an id")?),
+            "",
+        )?;
+        end["result"]["url"]
+            .as_str()
+            .map(str::to_owned)
+            .with_context(|| end.to_string())
     };
     let first = put()?;
     ensure!(put()? == first);

@@ -5,19 +5,30 @@ use nydus_tests::needs::met;
 use super::*;
 
 fn named(names: &[&str]) -> Tree {
-    names.iter().map(|name| ((*name).to_owned(), Content::of(name))).collect()
+    names
+        .iter()
+        .map(|name| ((*name).to_owned(), Content::of(name)))
+        .collect()
 }
 
 #[test]
 fn parts_without_weights_are_named_and_filters_replace_the_selection() -> Result<()> {
     let mut site = Site::new("selection")?;
-    let files =
-        named(&["config.json", "model.safetensors", "pytorch_model.bin", "head.pt", "2_Dense/pytorch_model.bin"]);
+    let files = named(&[
+        "config.json",
+        "model.safetensors",
+        "pytorch_model.bin",
+        "head.pt",
+        "2_Dense/pytorch_model.bin",
+    ]);
     site.hub.push("o/m", &files);
     let [node] = site.cluster([""])?;
     for words in [&["get"][..], &["image"], &["cache", "pin"]] {
         let said = node.warnings(&[words, &["hf://o/m"]].concat())?;
-        ensure!(said.contains(r#"leaves no weights for "2_Dense/", "head.pt";"#), "{words:?}: {said}");
+        ensure!(
+            said.contains(r#"leaves no weights for "2_Dense/", "head.pt";"#),
+            "{words:?}: {said}"
+        );
     }
     ensure_tree(&node.dir.join("m"), &files[..2])?;
     for (words, expected) in [
@@ -36,13 +47,26 @@ fn parts_without_weights_are_named_and_filters_replace_the_selection() -> Result
 #[test]
 fn each_pattern_that_matches_nothing_is_named() -> Result<()> {
     let mut site = Site::new("unmatched")?;
-    site.hub.push("o/m", &named(&["config.json", "m-Q4.gguf", "original/params.json"]));
+    site.hub
+        .push("o/m", &named(&["config.json", "m-Q4.gguf", "original/params.json"]));
     let [node] = site.cluster([""])?;
-    let filter = ["hf://o/m", "--include=*.json", "--include=*q4*", "--exclude=original", "--exclude=*.gguf"];
+    let filter = [
+        "hf://o/m",
+        "--include=*.json",
+        "--include=*q4*",
+        "--exclude=original",
+        "--exclude=*.gguf",
+    ];
     for words in [&["get"][..], &["image"], &["preheat"], &["cache", "pin"]] {
         let said = node.warnings(&[words, &filter].concat())?;
-        ensure!(said.contains(r#"--include '*q4*' matches no file; its case differs from that of "m-Q4.gguf""#), said);
-        ensure!(said.contains("--exclude 'original' matches no file; write the folder as 'original/'"), said);
+        ensure!(
+            said.contains(r#"--include '*q4*' matches no file; its case differs from that of "m-Q4.gguf""#),
+            said
+        );
+        ensure!(
+            said.contains("--exclude 'original' matches no file; write the folder as 'original/'"),
+            said
+        );
         ensure!(said.matches("matches no file").count() == 2, said);
     }
     Ok(())
@@ -55,14 +79,19 @@ fn branch_may_have_two_dashes_also_in_an_outage() -> Result<()> {
     let commit = site.hub.push("o/m", &other);
     let main = named(&["a-q4.gguf", "a-q8.gguf"]);
     site.hub.push("o/m", &main);
-    ["fix--size", "main--new", "main--q4"].iter().for_each(|branch| site.hub.set_branch("o/m", branch, Some(&commit)));
+    ["fix--size", "main--new", "main--q4"]
+        .iter()
+        .for_each(|branch| site.hub.set_branch("o/m", branch, Some(&commit)));
     let [node] = site.cluster([""])?;
     node.refuses(&["get", "hf://o/m@fix--size--q2"], "b-q4.gguf")?;
     for fault in [None, Some(Fault::Down)] {
         site.set(fault);
-        for (revision, expected) in
-            [("fix--size", &other[..]), ("fix--size--q8", &other[1..]), ("main--new", &other), ("main--q4", &main[..1])]
-        {
+        for (revision, expected) in [
+            ("fix--size", &other[..]),
+            ("fix--size--q8", &other[1..]),
+            ("main--new", &other),
+            ("main--q4", &main[..1]),
+        ] {
             node.run(&["get", &format!("hf://o/m@{revision}")])?;
             ensure_tree(&node.dir.join("m"), expected)?;
             std::fs::remove_dir_all(node.dir.join("m"))?;
@@ -101,22 +130,42 @@ fn odd_entries_fail_no_others() -> Result<()> {
 /// Returns a mirror of the same hub that knows no other, and has this `weights`.
 fn stranger(site: &Site, name: &str, weights: &str) -> Result<Member> {
     let dir = site.scratch.dir(name)?;
-    let config = Config::stable_ports()?.source("hub", "huggingface", &site.hub.server.url()).text(weights);
+    let config = Config::stable_ports()?
+        .source("hub", "huggingface", &site.hub.server.url())
+        .text(weights);
     let mirror = start_mirror(&dir, config, &[])?;
-    Ok(Member { host: mirror.listen.clone(), mirror, dir })
+    Ok(Member {
+        host: mirror.listen.clone(),
+        mirror,
+        dir,
+    })
 }
 
 #[test]
 fn each_command_takes_the_chosen_files_and_lists_them() -> Result<()> {
     let mut site = Site::new("chosen")?;
     let names = ["m-Q4_K_M.gguf", "mmproj-F16.gguf", "m-F16.gguf", "m-Q2_K.gguf"];
-    let files: Tree = (1..).zip(names).map(|(seed, name)| (name.to_owned(), Content::noise(seed, MIB))).collect();
+    let files: Tree = (1..)
+        .zip(names)
+        .map(|(seed, name)| (name.to_owned(), Content::noise(seed, MIB)))
+        .collect();
     site.hub.push("o/m", &files);
     let [node, _peer] = site.cluster(["", ""])?;
-    let filter = ["hf://o/m", "--include", "*Q4_K_M*", "--include", "*F16*", "--exclude", "m-F16.gguf"];
+    let filter = [
+        "hf://o/m",
+        "--include",
+        "*Q4_K_M*",
+        "--include",
+        "*F16*",
+        "--exclude",
+        "m-F16.gguf",
+    ];
     for words in [&["preheat"][..], &["cache", "pin"], &["image"], &["get"]] {
         let said = node.warnings(&[words, &filter].concat())?;
-        ensure!(said.contains("chosen: 2 files, 2.0 MiB") && said.contains("1.0 MiB  mmproj-F16.gguf"), "{said}");
+        ensure!(
+            said.contains("chosen: 2 files, 2.0 MiB") && said.contains("1.0 MiB  mmproj-F16.gguf"),
+            "{said}"
+        );
     }
     ensure!(site.hub.sent() < 3 * MIB, "{}", site.hub.sent());
     let said = node.warnings(&["preheat", "hf://o/m@main--f16"])?;
@@ -159,7 +208,11 @@ fn printed_name_gives_the_same_files_in_any_cluster() -> Result<()> {
     // Earlier releases left the key's selection out of the name.
     let name = one.run(&["image", "hf://o/m"])?;
     let (_, digest) = name.split_once('@').context("a digest")?;
-    ensure!(one.get(&format!("/v2/hf/hub/o/m/{commit}/manifests/{digest}"), &[])?.status == 200);
+    ensure!(
+        one.get(&format!("/v2/hf/hub/o/m/{commit}/manifests/{digest}"), &[])?
+            .status
+            == 200
+    );
     Ok(())
 }
 
@@ -170,9 +223,18 @@ fn image_says_beforehand_what_cannot_work() -> Result<()> {
     let many = Vec::from_iter((0..200).map(|number| (format!("{number:03}.bin"), Content::noise(number, 99))));
     site.hub.push("o/many", &many);
     let [node] = site.cluster(["quota = '4MiB'"])?;
-    node.refuses(&["image", "hf://o/many", "--include", "*[02468].bin"], "choose whole folders")?;
-    node.refuses(&["image", &format!("hf://o/large@{}", "a".repeat(40))], "no longer has this commit")?;
+    node.refuses(
+        &["image", "hf://o/many", "--include", "*[02468].bin"],
+        "choose whole folders",
+    )?;
+    node.refuses(
+        &["image", &format!("hf://o/large@{}", "a".repeat(40))],
+        "no longer has this commit",
+    )?;
     let said = node.warnings(&["image", "hf://o/large"])?;
-    ensure!(said.contains("has room for 3.6 MiB") && said.contains("`quota`"), "{said}");
+    ensure!(
+        said.contains("has room for 3.6 MiB") && said.contains("`quota`"),
+        "{said}"
+    );
     Ok(())
 }

@@ -13,7 +13,10 @@ const MARKUP: &str = "<img src=x onerror=document.title='broken'>&amp;";
 impl Member {
     fn status(&self) -> Value {
         let answer = self.mirror.ask(&self.mirror.metrics_listen, "GET", "/status.json", &[]);
-        answer.ok().and_then(|answer| serde_json::from_slice(&answer.body).ok()).unwrap_or_default()
+        answer
+            .ok()
+            .and_then(|answer| serde_json::from_slice(&answer.body).ok())
+            .unwrap_or_default()
     }
 
     /// Waits until the status is as expected, and returns it.
@@ -30,15 +33,25 @@ impl Member {
 
 /// Returns the number of nodes that hold all of each item, by its name.
 fn holders(status: &Value) -> BTreeMap<String, usize> {
-    let whole = |item: &Value| item["held"].as_array().into_iter().flatten().filter(|it| it[1] == item["size"]).count();
+    let whole = |item: &Value| {
+        item["held"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|it| it[1] == item["size"])
+            .count()
+    };
     let items = status["items"].as_array().into_iter().flatten();
-    items.map(|item| (item["name"].as_str().unwrap_or("private").to_owned(), whole(item))).collect()
+    items
+        .map(|item| (item["name"].as_str().unwrap_or("private").to_owned(), whole(item)))
+        .collect()
 }
 
 /// Preheats a file with markup in its name, and a private model. Returns their names.
 fn fill(site: &Site, member: &Member) -> Result<[String; 2]> {
     let file = format!("{}/public/{MARKUP}", site.files.server.url());
-    site.files.put(&format!("/public/{MARKUP}"), &Content::noise(1, 3 * MIB));
+    site.files
+        .put(&format!("/public/{MARKUP}"), &Content::noise(1, 3 * MIB));
     let commit = site.hub.push("org/private", &model(2, 10 * MIB));
     std::fs::write(member.dir.join("token"), TOKEN)?;
     member.run(&["preheat", &file])?;
@@ -54,13 +67,21 @@ fn preheat_passes_over_absent_foreign_layers() -> Result<()> {
     const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
     let registry = MockRegistry::start();
     let mut site = Site::new("foreign")?;
-    let member = site.join(&format!("[[registry]]\nname = {:?}\nurl = {:?}", registry.host, registry.url()))?;
+    let member = site.join(&format!(
+        "[[registry]]\nname = {:?}\nurl = {:?}",
+        registry.host,
+        registry.url()
+    ))?;
     let repository = registry.repository("team/app");
     let config = repository.blob("application/vnd.oci.image.config.v1+json", b"{}");
     let url = |tag: &str, kind: &str, urls: &[String]| {
         let digest = format!("sha256:{}", "5".repeat(64));
         let absent = serde_json::json!({"mediaType": kind, "digest": digest, "size": 9, "urls": urls});
-        let layers = [absent, repository.blob(FOREIGN, &[1; 30]), repository.blob(LAYER, &[2; 400])];
+        let layers = [
+            absent,
+            repository.blob(FOREIGN, &[1; 30]),
+            repository.blob(LAYER, &[2; 400]),
+        ];
         repository.document_as(
             tag,
             MANIFEST,
@@ -68,7 +89,10 @@ fn preheat_passes_over_absent_foreign_layers() -> Result<()> {
         );
         format!("{}/v2/team/app/manifests/{tag}", registry.url())
     };
-    for url in [url("typed", FOREIGN, &[]), url("linked", LAYER, &[site.files.server.url()])] {
+    for url in [
+        url("typed", FOREIGN, &[]),
+        url("linked", LAYER, &[site.files.server.url()]),
+    ] {
         let report = member.json(&["preheat", &url])?;
         ensure!(report["size"] == 432, "{report}");
     }
@@ -81,28 +105,49 @@ fn page_adds_up_and_hides_private_names() -> Result<()> {
     let [mut first, mut second, third] = site.cluster(["", "", "show_private_names = true"])?;
     let [file, private] = fill(&site, &first)?;
     ensure!(
-        second.get("/hf/hub/org/private/resolve/main/model.safetensors", &[])?.status == 401,
+        second
+            .get("/hf/hub/org/private/resolve/main/model.safetensors", &[])?
+            .status
+            == 401,
         "a caller gained access"
     );
     let sent = site.hub.sent() + site.files.server.state().sent;
-    let path = format!("/files/data/{}", MARKUP.replace(' ', "%20").replace('<', "%3C").replace('>', "%3E"));
+    let path = format!(
+        "/files/data/{}",
+        MARKUP.replace(' ', "%20").replace('<', "%3C").replace('>', "%3E")
+    );
     for member in [&first, &second, &third] {
         ensure!(member.get(&path, &[])?.body == Content::noise(1, 3 * MIB).bytes());
     }
-    ensure!(site.hub.sent() + site.files.server.state().sent == sent, "a preheated file was fetched again");
+    ensure!(
+        site.hub.sent() + site.files.server.state().sent == sent,
+        "a preheated file was fetched again"
+    );
 
     let status = second.await_status(|it| it["traffic"]["served"] == 9 * MIB && it["traffic"]["cache"] == 9 * MIB)?;
     let (traffic, size) = (&status["traffic"], 13 * MIB + 3000 + model(2, 0)[1].1.size);
     let number = |key: &str| traffic[key].as_u64().unwrap_or(0);
     // A piece that two peers have sent is accepted once.
-    ensure!(number("sent") >= number("peers") && (size..=sent).contains(&number("origin")), "{traffic}, {sent} sent");
-    ensure!(number("origin") + number("peers") >= 3 * size && status["problems"] == serde_json::json!([]), "{status}");
-    ensure!(holders(&status) == [(file.clone(), 3), ("private".into(), 3)].into(), "{status}");
+    ensure!(
+        number("sent") >= number("peers") && (size..=sent).contains(&number("origin")),
+        "{traffic}, {sent} sent"
+    );
+    ensure!(
+        number("origin") + number("peers") >= 3 * size && status["problems"] == serde_json::json!([]),
+        "{status}"
+    );
+    ensure!(
+        holders(&status) == [(file.clone(), 3), ("private".into(), 3)].into(),
+        "{status}"
+    );
     ensure!(!status.to_string().contains("org/private"), "{status}");
     let named: BTreeMap<_, _> = [(file, 3), (private.clone(), 3)].into();
     third.await_status(|status| holders(status) == named)?;
     let top = second.run(&["top", "--root", "none"])?;
-    ensure!(top.starts_with("Healthy: 3 of 3 nodes up") && top.contains(&private) && top.contains(MARKUP), "{top}");
+    ensure!(
+        top.starts_with("Healthy: 3 of 3 nodes up") && top.contains(&private) && top.contains(MARKUP),
+        "{top}"
+    );
 
     // The node that knows the model's name keeps it.
     first.mirror.stop()?;
@@ -139,13 +184,18 @@ fn top_names_a_slow_peer() -> Result<()> {
     let mut number = 0;
     reader.mirror.until("a file whose home node is stopped", || {
         number += 1;
-        site.files.put(&format!("/public/{number}"), &Content::noise(number, 2 * MIB));
+        site.files
+            .put(&format!("/public/{number}"), &Content::noise(number, 2 * MIB));
         ensure!(reader.get(&format!("/files/data/{number}"), &[])?.status == 200);
         Ok(reader.metric("nydus_p2p_swarm_slow_peers") == 1)
     })?;
     kill(slow.mirror.pid(), Signal::SIGCONT)?;
     let top = reader.run(&["top", "--root", "none"])?;
-    ensure!(top.lines().any(|line| line.contains(&site.seeds[1]) && line.contains("is slow")), "{top}");
+    ensure!(
+        top.lines()
+            .any(|line| line.contains(&site.seeds[1]) && line.contains("is slow")),
+        "{top}"
+    );
     Ok(())
 }
 
@@ -159,14 +209,27 @@ fn preheat_names_failed_nodes_and_continues() -> Result<()> {
     first.refuses(&["preheat", &url, "--nodes", "0"], "a number from 1")?;
     first.refuses(&["preheat", &format!("{url}b")], "404")?;
     let report = first.json(&["preheat", &url, "--nodes", "1"])?;
-    ensure!(report["nodes"].as_array().map(Vec::len) == Some(1) && report["nodes"][0]["done"] == size, "{report}");
+    ensure!(
+        report["nodes"].as_array().map(Vec::len) == Some(1) && report["nodes"][0]["done"] == size,
+        "{report}"
+    );
 
     second.mirror.crash()?;
     let output = first.command(&["preheat", &url])?.output()?;
     let said = String::from_utf8_lossy(&output.stderr);
-    let cause = |node: usize| said.split("; ").find(|cause| cause.contains(&site.seeds[node])).unwrap_or_default();
-    ensure!(output.status.code() == Some(1) && said.contains("only 2 of 4 nodes"), "{said}");
-    ensure!(cause(1).contains("it ") && cause(2).is_empty() && cause(3).contains("no room for 20.0 MiB"), "{said}");
+    let cause = |node: usize| {
+        said.split("; ")
+            .find(|cause| cause.contains(&site.seeds[node]))
+            .unwrap_or_default()
+    };
+    ensure!(
+        output.status.code() == Some(1) && said.contains("only 2 of 4 nodes"),
+        "{said}"
+    );
+    ensure!(
+        cause(1).contains("it ") && cause(2).is_empty() && cause(3).contains("no room for 20.0 MiB"),
+        "{said}"
+    );
     ensure!(third.metric("nydus_p2p_disk_usage_bytes") == size);
 
     // The small node is replaced, and those that have it all fetch nothing.
@@ -187,11 +250,17 @@ fn preheat_ends_when_its_origin_stays_down() -> Result<()> {
     let url = "hf://org/model";
     site.hub.cdn.state().fault = Some(Fault::Down);
     let mut preheat = first.command(&["preheat", url])?;
-    let running = preheat.stderr(std::process::Stdio::piped()).stdout(std::process::Stdio::null()).spawn()?;
+    let running = preheat
+        .stderr(std::process::Stdio::piped())
+        .stdout(std::process::Stdio::null())
+        .spawn()?;
     first.until(|_| !site.hub.cdn.state().requests.is_empty())?;
     site.set(Some(Fault::Down));
     let said = String::from_utf8(running.wait_with_output()?.stderr)?;
-    ensure!(said.contains("source hub") && said.contains("repeat the command"), "{said}");
+    ensure!(
+        said.contains("source hub") && said.contains("repeat the command"),
+        "{said}"
+    );
     site.set(None);
     first.run(&["preheat", url]).map(drop)
 }
@@ -211,7 +280,10 @@ fn released_node_is_named_as_unsupported() -> Result<()> {
     first.await_members(3)?;
     site.files.put("/public/a", &Content::noise(1, 24 * MIB));
     let url = format!("{}/public/a", site.files.server.url());
-    first.refuses(&["preheat", &url], &format!("only 2 of 3 nodes hold {url}: {}: unsupported", swarm.listen))?;
+    first.refuses(
+        &["preheat", &url],
+        &format!("only 2 of 3 nodes hold {url}: {}: unsupported", swarm.listen),
+    )?;
     let is_older = |node: &Value| node["state"] == "older" && node["address"] == swarm.listen;
     first
         .await_status(|it| it["nodes"].as_array().into_iter().flatten().any(is_older) && it["problems"][0].is_null())
@@ -221,9 +293,18 @@ fn released_node_is_named_as_unsupported() -> Result<()> {
 /// Returns the page as a browser has it after its script has run.
 fn rendered(member: &Member) -> Result<String> {
     let mut browser = Command::new("chromium");
-    browser.args(["--headless", "--no-sandbox", "--disable-gpu", "--no-first-run", "--disable-background-networking"]);
+    browser.args([
+        "--headless",
+        "--no-sandbox",
+        "--disable-gpu",
+        "--no-first-run",
+        "--disable-background-networking",
+    ]);
     // Nothing else can be reached.
-    browser.args(["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]);
+    browser.args([
+        "--no-proxy-server",
+        "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+    ]);
     browser.arg(format!("--user-data-dir={}", member.dir.join("browser").display()));
     run(browser.args([
         "--virtual-time-budget=1500",
@@ -242,13 +323,19 @@ fn browser_shows_names_as_text_and_a_lost_node() -> Result<()> {
     let mut site = Site::new("page")?;
     let [first, mut second, mut third] = site.cluster(["", "", ""])?;
     let page = rendered(&first)?;
-    ensure!(page.contains("Healthy · 3 nodes") && page.contains("Nothing is cached yet"), "{page}");
+    ensure!(
+        page.contains("Healthy · 3 nodes") && page.contains("Nothing is cached yet"),
+        "{page}"
+    );
 
     fill(&site, &second)?;
     first.await_status(|status| holders(status).values().eq(&[3, 3]))?;
     let page = rendered(&first)?;
     let escaped = MARKUP.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    ensure!(page.contains(&escaped) && !page.contains("<img") && page.contains("<title>Shoal</title>"), "{page}");
+    ensure!(
+        page.contains(&escaped) && !page.contains("<img") && page.contains("<title>Shoal</title>"),
+        "{page}"
+    );
     ensure!(
         page.contains(">private<") && !page.contains("org/private") && page.matches("100 %\"").count() == 6,
         "{page}"
@@ -261,9 +348,15 @@ fn browser_shows_names_as_text_and_a_lost_node() -> Result<()> {
     second.restart()?;
     first.await_members(3)?;
     third.mirror.crash()?;
-    first
-        .await_status(|status| status["problems"][0]["text"].as_str().is_some_and(|text| text.contains("vanished")))?;
+    first.await_status(|status| {
+        status["problems"][0]["text"]
+            .as_str()
+            .is_some_and(|text| text.contains("vanished"))
+    })?;
     let page = rendered(&first)?;
-    ensure!(page.contains("1 problem · 2 of 3 nodes up") && page.contains(&site.seeds[2]), "{page}");
+    ensure!(
+        page.contains("1 problem · 2 of 3 nodes up") && page.contains(&site.seeds[2]),
+        "{page}"
+    );
     Ok(())
 }

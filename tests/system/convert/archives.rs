@@ -1,5 +1,5 @@
-//! Archives and OCI layouts as source and target of a conversion: containerd exports and imports, legacy `docker save` archives, and
-//! directories.
+//! Archives and OCI layouts as source and target of a conversion: containerd exports and imports, legacy `docker save`
+//! archives, and directories.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -32,7 +32,12 @@ impl Fixture {
         let registry = Registry::start(&scratch.dir("registry")?)?;
         let client = image::client(&registry.host)?;
         image::push(&client, "app", "1", &smoke::layers()?, json!({"Cmd": ["/bin/sh"]})).await?;
-        let mut fixture = Self { scratch, registry, client, expected: Value::Null };
+        let mut fixture = Self {
+            scratch,
+            registry,
+            client,
+            expected: Value::Null,
+        };
         fixture.convert(&[])?;
         fixture.expected = fixture.layers_in_registry().await?;
         Ok(fixture)
@@ -43,8 +48,13 @@ impl Fixture {
     }
 
     fn convert(&self, arguments: &[&str]) -> Result<String> {
-        run(nydusify("convert", &self.name("1"), &self.name("nydus"), &self.scratch.path().join("work"))?
-            .args(arguments))
+        run(nydusify(
+            "convert",
+            &self.name("1"),
+            &self.name("nydus"),
+            &self.scratch.path().join("work"),
+        )?
+        .args(arguments))
     }
 
     async fn layers_in_registry(&self) -> Result<Value> {
@@ -59,19 +69,38 @@ impl Fixture {
             Ok(serde_json::from_slice(&bytes)?)
         };
         let blob = |descriptor: &Value| {
-            dir.join("blobs").join(descriptor["digest"].as_str().unwrap_or_default().replace(':', "/"))
+            dir.join("blobs")
+                .join(descriptor["digest"].as_str().unwrap_or_default().replace(':', "/"))
         };
-        ensure!(read(dir.join("oci-layout"))? == json!({"imageLayoutVersion": "1.0.0"}), "invalid oci-layout");
+        ensure!(
+            read(dir.join("oci-layout"))? == json!({"imageLayoutVersion": "1.0.0"}),
+            "invalid oci-layout"
+        );
         let index = read(dir.join("index.json"))?;
         let root = &index["manifests"][0];
-        ensure!(root["annotations"]["io.containerd.image.name"] == self.name("nydus"), "the image has no name: {root}");
+        ensure!(
+            root["annotations"]["io.containerd.image.name"] == self.name("nydus"),
+            "the image has no name: {root}"
+        );
         let manifest = read(blob(root))?;
-        ensure!(manifest["layers"] == self.expected, "the layers differ from the registry's: {manifest}");
-        for descriptor in manifest["layers"].as_array().into_iter().flatten().chain([&manifest["config"]]) {
+        ensure!(
+            manifest["layers"] == self.expected,
+            "the layers differ from the registry's: {manifest}"
+        );
+        for descriptor in manifest["layers"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .chain([&manifest["config"]])
+        {
             let path = blob(descriptor);
             let bytes = std::fs::read(&path).with_context(|| format!("reading {}", path.display()))?;
             let digest = format!("sha256:{}", nydus_rafs::Algorithm::Sha256.digest(&bytes));
-            ensure!(descriptor["digest"] == digest.as_str(), "digest mismatch for {}", path.display());
+            ensure!(
+                descriptor["digest"] == digest.as_str(),
+                "digest mismatch for {}",
+                path.display()
+            );
         }
         Ok(())
     }
@@ -96,10 +125,21 @@ async fn containerd_export_converts_and_imports() -> Result<()> {
     let fixture = Fixture::new("archive").await?;
     let options = Options::plain(&fixture.registry.host);
     let containerd = Containerd::start(&fixture.scratch.dir("ctd")?, &options)?;
-    run(containerd.ctr().args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", &fixture.name("1")]))?;
-    let (exported, packed) =
-        (fixture.scratch.path().join("exported.tar"), fixture.scratch.path().join("exported.tar.gz"));
-    run(containerd.ctr().args(["images", "export", text(&exported), &fixture.name("1")]))?;
+    run(containerd.ctr().args([
+        "images",
+        "pull",
+        "--plain-http",
+        "--snapshotter",
+        "overlayfs",
+        &fixture.name("1"),
+    ]))?;
+    let (exported, packed) = (
+        fixture.scratch.path().join("exported.tar"),
+        fixture.scratch.path().join("exported.tar.gz"),
+    );
+    run(containerd
+        .ctr()
+        .args(["images", "export", text(&exported), &fixture.name("1")]))?;
     let mut gzip = flate2::write::GzEncoder::new(File::create(&packed)?, flate2::Compression::fast());
     gzip.write_all(&std::fs::read(&exported)?)?;
     gzip.finish()?;
@@ -109,25 +149,39 @@ async fn containerd_export_converts_and_imports() -> Result<()> {
     fixture.check_layout(&fixture.unpacked(&made)?)?;
     run(containerd.ctr().args(["images", "import", "--no-unpack", text(&made)]))?;
     let images = run(containerd.ctr().args(["images", "ls", "-q"]))?;
-    ensure!(images.lines().any(|line| line == fixture.name("nydus")), "containerd did not import it by name: {images}");
-    ensure!(run(containerd.ctr().args(["images", "check"]))?.contains("complete"), "the import is incomplete");
+    ensure!(
+        images.lines().any(|line| line == fixture.name("nydus")),
+        "containerd did not import it by name: {images}"
+    );
+    ensure!(
+        run(containerd.ctr().args(["images", "check"]))?.contains("complete"),
+        "the import is incomplete"
+    );
 
     let dir = fixture.scratch.dir("layout")?;
     fixture.convert(&["--source-archive", text(&packed), "--target-archive", text(&dir)])?;
     fixture.check_layout(&dir)?;
     // Mount the blobs in place: from the layout, and from containerd's content store.
     let image = Converted::pull(&fixture.client, "app", "nydus", &fixture.scratch.dir("pulled")?).await?;
-    let imported = containerd.dir.join("root/io.containerd.content.v1.content/blobs/sha256");
+    let imported = containerd
+        .dir
+        .join("root/io.containerd.content.v1.content/blobs/sha256");
     for (name, blobs) in [("from-layout", dir.join("blobs/sha256")), ("from-import", imported)] {
         let fuse = Mounted::localfs(&image.bootstrap, &blobs, &fixture.scratch.dir(name)?)?;
         let sum = nydus_rafs::Algorithm::Sha256.digest(&std::fs::read(fuse.path.join("data/random"))?);
-        ensure!(sum == nydus_rafs::Algorithm::Sha256.digest(&smoke::random()), "{name}: wrong file content");
+        ensure!(
+            sum == nydus_rafs::Algorithm::Sha256.digest(&smoke::random()),
+            "{name}: wrong file content"
+        );
         ensure!(tree::read(&fuse.path)?.len() > 200, "{name}: files are missing");
     }
     // From a directory to the registry.
     let source = fixture.unpacked(&exported)?;
     fixture.convert(&["--source-archive", text(&source)])?;
-    ensure!(fixture.layers_in_registry().await? == fixture.expected, "converting from a directory gives other layers");
+    ensure!(
+        fixture.layers_in_registry().await? == fixture.expected,
+        "converting from a directory gives other layers"
+    );
     Ok(())
 }
 
@@ -150,10 +204,18 @@ async fn imported_image_runs_from_content_store() -> Result<()> {
         skip_optional(format_args!("containerd 1.7 or newer, not {version}"));
         return Ok(());
     }
-    run(stack.ctr().args(["images", "import", "--local=false", "--snapshotter", "nydus", text(&made)]))?;
+    run(stack.ctr().args([
+        "images",
+        "import",
+        "--local=false",
+        "--snapshotter",
+        "nydus",
+        text(&made),
+    ]))?;
     let sum = nydus_rafs::Algorithm::Sha256.digest(&smoke::random());
-    let output =
-        stack.output(&name, "imported", &["/bin/sh", "-c", "sha256sum /data/random"]).with_context(|| stack.log())?;
+    let output = stack
+        .output(&name, "imported", &["/bin/sh", "-c", "sha256sum /data/random"])
+        .with_context(|| stack.log())?;
     ensure!(output.starts_with(&sum.to_string()), "wrong checksum: {output}");
     Ok(())
 }
@@ -165,14 +227,20 @@ async fn legacy_docker_archive_converts() -> Result<()> {
     }
     let fixture = Fixture::new("docker").await?;
     let tars = smoke::tars()?;
-    let diff_ids: Vec<_> =
-        tars.iter().map(|tar| format!("sha256:{}", nydus_rafs::Algorithm::Sha256.digest(tar))).collect();
+    let diff_ids: Vec<_> = tars
+        .iter()
+        .map(|tar| format!("sha256:{}", nydus_rafs::Algorithm::Sha256.digest(tar)))
+        .collect();
     let config = json!({"architecture": "amd64", "os": "linux", "config": {"Cmd": ["/bin/sh"]}, "rootfs": {"type": "layers", "diff_ids": diff_ids}});
     // Docker writes plain tars; other tools compress them under the same names.
     let names: Vec<_> = (0..tars.len()).map(|number| format!("{number}/layer.tar")).collect();
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     gzip.write_all(&tars[1])?;
-    let layers = [tars[0].clone(), gzip.finish()?, zstd::encode_all(tars[2].as_slice(), 1)?];
+    let layers = [
+        tars[0].clone(),
+        gzip.finish()?,
+        zstd::encode_all(tars[2].as_slice(), 1)?,
+    ];
     let saved = json!([{"Config": "config.json", "RepoTags": ["app:1"], "Layers": names}]);
     let path = fixture.scratch.path().join("saved.tar");
     let mut archive = tar::Builder::new(File::create(&path)?);
@@ -190,7 +258,13 @@ async fn legacy_docker_archive_converts() -> Result<()> {
     add("manifest.json", saved.to_string().as_bytes())?;
     archive.into_inner()?;
     let dir = fixture.scratch.path().join("layout/");
-    fixture.convert(&["--source-archive", text(&path), "--oci", "--target-archive", &format!("{}/", text(&dir))])?;
+    fixture.convert(&[
+        "--source-archive",
+        text(&path),
+        "--oci",
+        "--target-archive",
+        &format!("{}/", text(&dir)),
+    ])?;
     fixture.check_layout(&dir)
 }
 
@@ -205,7 +279,10 @@ async fn invalid_archives_are_reported() -> Result<()> {
     let target = fixture.scratch.path().join("never.tar");
     let fails = |source: &Path, words: &[&str]| -> Result<()> {
         let arguments = ["--source-archive", text(source), "--target-archive", text(&target)];
-        let output = format!("{:#}", fixture.convert(&arguments).err().context("the source was accepted")?);
+        let output = format!(
+            "{:#}",
+            fixture.convert(&arguments).err().context("the source was accepted")?
+        );
         for word in words {
             ensure!(output.contains(word), "`{word}` is not in: {output}");
         }

@@ -1,7 +1,8 @@
-//! Edge-case images: a converted image must match what containerd's overlayfs unpacks, and both must reject the same images.
+//! Edge-case images: a converted image must match what containerd's overlayfs unpacks, and both must reject the same
+//! images.
 //!
-//! [`cases`] lists the images and the expected verdicts. containerd runs on every case, so an outdated verdict fails the test too.
-//! `SHOAL_CONTAINERD` selects another containerd.
+//! [`cases`] lists the images and the expected verdicts. containerd runs on every case, so an outdated verdict fails
+//! the test too. `SHOAL_CONTAINERD` selects another containerd.
 
 use std::path::Path;
 use std::process::Command;
@@ -73,7 +74,9 @@ struct Fixture {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cases_match_containerd() -> Result<()> {
-    let Some(fixture) = Fixture::open("edge").await? else { return Ok(()) };
+    let Some(fixture) = Fixture::open("edge").await? else {
+        return Ok(());
+    };
     let fixture = Arc::new(fixture);
     let only = std::env::var("SHOAL_CASE").ok();
     let all = std::env::var_os("SHOAL_ALL").is_some();
@@ -82,13 +85,19 @@ async fn cases_match_containerd() -> Result<()> {
         None => all || QUICK_CASES.contains(&case.name),
     };
     let cases: Vec<Case> = cases::all().into_iter().filter(is_selected).collect();
-    ensure!(only.is_some() || cases.len() >= QUICK_CASES.len(), "QUICK_CASES names an unknown case");
+    ensure!(
+        only.is_some() || cases.len() >= QUICK_CASES.len(),
+        "QUICK_CASES names an unknown case"
+    );
     let results = futures::stream::iter(cases)
         .map(|case| {
             let fixture = Arc::clone(&fixture);
-            tokio::spawn(
-                async move { fixture.check_case(&case).await.with_context(|| format!("case `{}`", case.name)) },
-            )
+            tokio::spawn(async move {
+                fixture
+                    .check_case(&case)
+                    .await
+                    .with_context(|| format!("case `{}`", case.name))
+            })
         })
         .buffered(CONCURRENCY)
         .collect::<Vec<_>>()
@@ -100,7 +109,12 @@ async fn cases_match_containerd() -> Result<()> {
             wrong.push(format!("{error:#}"));
         }
     }
-    ensure!(wrong.is_empty(), "{} of {total} cases failed:\n{}", wrong.len(), wrong.join("\n"));
+    ensure!(
+        wrong.is_empty(),
+        "{} of {total} cases failed:\n{}",
+        wrong.len(),
+        wrong.join("\n")
+    );
     Ok(())
 }
 
@@ -111,14 +125,19 @@ fn rejected_cases_share_no_base_layer() {
         Source::Pushed(image) => Some((case.name, case.verdict, image)),
         Source::Static(_) => None,
     };
-    let (taken, refused): (Vec<_>, Vec<_>) =
-        cases::all().into_iter().filter_map(pushed).partition(|(_, verdict, _)| *verdict == Verdict::Same);
+    let (taken, refused): (Vec<_>, Vec<_>) = cases::all()
+        .into_iter()
+        .filter_map(pushed)
+        .partition(|(_, verdict, _)| *verdict == Verdict::Same);
     let mut clashes = Vec::new();
     for (name, _, image) in refused.iter().filter(|(.., image)| image.len() > 1) {
         let alike = taken.iter().filter(|(.., other)| other.lowest() == image.lowest());
         clashes.extend(alike.map(|(other, ..)| (name, other)));
     }
-    assert!(clashes.is_empty(), "rejected and accepted cases share their lowest layer: {clashes:?}");
+    assert!(
+        clashes.is_empty(),
+        "rejected and accepted cases share their lowest layer: {clashes:?}"
+    );
 }
 
 impl Fixture {
@@ -137,9 +156,21 @@ impl Fixture {
         };
         let containerd = Containerd::start(&scratch.dir("ctd")?, &options)?;
         let client = image::client(&registry.host)?;
-        let started = i64::try_from(std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs())?;
+        let started = i64::try_from(
+            std::time::SystemTime::now()
+                .duration_since(std::time::UNIX_EPOCH)?
+                .as_secs(),
+        )?;
         let key = Key::generate(&scratch.dir("key")?)?;
-        Ok(Some(Self { key, scratch, registry, unvalidated, containerd, client, started }))
+        Ok(Some(Self {
+            key,
+            scratch,
+            registry,
+            unvalidated,
+            containerd,
+            client,
+            started,
+        }))
     }
 
     async fn check_case(&self, case: &Case) -> Result<()> {
@@ -164,7 +195,9 @@ impl Fixture {
             (Verdict::Same, Ok(want), Ok(())) => {
                 self.compare(&Converted::pull(&self.client, &repo, "nydus", &dir).await?, &dir, &want)?;
                 self.compare_signed(case, &repo, &dir, &want).await?;
-                self.compare_indexed(case, &repo, &dir.join("indexed"), &want).await.context("by the cluster's index")
+                self.compare_indexed(case, &repo, &dir.join("indexed"), &want)
+                    .await
+                    .context("by the cluster's index")
             }
             (Verdict::Refused(why), Err(_), Err(error)) => {
                 let message = format!("{error:#}");
@@ -193,7 +226,14 @@ impl Fixture {
         let root = dir.join("overlay");
         std::fs::create_dir_all(&root)?;
         let ctr = || self.containerd.ctr();
-        run(ctr().args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", reference]))?;
+        run(ctr().args([
+            "images",
+            "pull",
+            "--plain-http",
+            "--snapshotter",
+            "overlayfs",
+            reference,
+        ]))?;
         let mut mount = ctr();
         mount.args(["images", "mount", "--snapshotter", "overlayfs"]);
         // A view of one layer is the layer itself; a container has an overlay above it.
@@ -207,7 +247,9 @@ impl Fixture {
     fn convert(&self, case: &Case, source: &str, repo: &str, dir: &Path) -> Result<()> {
         let mut convert = Command::new(bin("nydusify")?);
         convert.args(["--log-level", "warn", "convert", "--source", source]);
-        convert.arg("--target").arg(format!("{}/{repo}:nydus", self.registry.host));
+        convert
+            .arg("--target")
+            .arg(format!("{}/{repo}:nydus", self.registry.host));
         run(convert.arg("--work-dir").arg(dir.join("work")).args(case.arguments)).map(drop)
     }
 
@@ -253,7 +295,10 @@ impl Fixture {
             };
             anyhow::Ok((fuse, erofs))
         })?;
-        let mounts = [("nydusd", Some(&fuse.path)), ("the kernel's EROFS", erofs.as_ref().map(|erofs| &erofs.path))];
+        let mounts = [
+            ("nydusd", Some(&fuse.path)),
+            ("the kernel's EROFS", erofs.as_ref().map(|erofs| &erofs.path)),
+        ];
         for (reader, root) in mounts {
             let Some(root) = root else { continue };
             let got = tree::read(root).with_context(|| format!("reading the mount of {reader}"))?;
@@ -262,7 +307,11 @@ impl Fixture {
                     got.mtime = want.mtime;
                 }
             });
-            ensure!(lines.is_empty(), "{reader} differs from containerd:\n  {}", lines.join("\n  "));
+            ensure!(
+                lines.is_empty(),
+                "{reader} differs from containerd:\n  {}",
+                lines.join("\n  ")
+            );
         }
         Ok(())
     }

@@ -96,8 +96,9 @@ impl Model {
 
     /// Each path is touched once per layer, parents are directories, and what is removed was there before.
     fn is_valid(&self, path: &Path, op: &Op, below: &BTreeSet<PathBuf>) -> bool {
-        let parent_is_dir =
-            path.parent().is_some_and(|parent| self.table.get(parent).is_some_and(|record| record.kind == 'd'));
+        let parent_is_dir = path
+            .parent()
+            .is_some_and(|parent| self.table.get(parent).is_some_and(|record| record.kind == 'd'));
         let under = |set: &BTreeSet<PathBuf>| set.iter().any(|other| other.starts_with(path));
         let exists = self.table.contains_key(path);
         parent_is_dir
@@ -111,7 +112,11 @@ impl Model {
 
     fn apply(&mut self, path: &Path, op: &Op, last_file: &mut Option<PathBuf>) -> Result<()> {
         let parents: Vec<PathBuf> = path.ancestors().skip(1).map(Path::to_owned).collect();
-        for parent in parents.into_iter().rev().filter(|parent| !parent.as_os_str().is_empty()) {
+        for parent in parents
+            .into_iter()
+            .rev()
+            .filter(|parent| !parent.as_os_str().is_empty())
+        {
             self.write_dir_entry(&parent)?;
         }
         self.clock += 1;
@@ -119,14 +124,17 @@ impl Model {
         match op {
             Op::File { size, mode, xattr } => {
                 let step = u32::try_from(self.clock % 251)? + 1;
-                let body: Vec<u8> = (0..*size).map(|i| (i / 7).wrapping_mul(step).to_le_bytes()[0]).collect();
+                let body: Vec<u8> = (0..*size)
+                    .map(|i| (i / 7).wrapping_mul(step).to_le_bytes()[0])
+                    .collect();
                 let mut new = record('f', *mode, time);
                 new.nlink = Some(1);
                 new.size = Some(u64::from(*size));
                 new.content = Some(Algorithm::Sha256.digest(&body));
                 if *xattr {
                     let value = b"line\nline\0end".to_vec();
-                    self.tar.append_pax_extensions([("SCHILY.xattr.user.note", value.as_slice())])?;
+                    self.tar
+                        .append_pax_extensions([("SCHILY.xattr.user.note", value.as_slice())])?;
                     new.xattrs.insert(b"user.note".to_vec(), value);
                 }
                 let mut header = self.header(tar::EntryType::Regular, *mode, u64::from(*size));
@@ -140,7 +148,8 @@ impl Model {
                 let opaque = matches!(op, Op::Opaque { .. });
                 if opaque {
                     let mut header = self.header(tar::EntryType::Regular, 0o644, 0);
-                    self.tar.append_data(&mut header, path.join(".wh..wh..opq"), std::io::empty())?;
+                    self.tar
+                        .append_data(&mut header, path.join(".wh..wh..opq"), std::io::empty())?;
                 }
                 let new = record('d', *mode, time);
                 if self.table.get(path).is_some_and(|old| old.kind == 'd') && !opaque {
@@ -160,7 +169,10 @@ impl Model {
                 self.put(path, new);
             }
             Op::HardLink => {
-                let Some(target) = last_file.clone().filter(|file| !self.linked.contains(file) && *file != path) else {
+                let Some(target) = last_file
+                    .clone()
+                    .filter(|file| !self.linked.contains(file) && *file != path)
+                else {
                     return Ok(());
                 };
                 let Some(mut file) = self.table.get(&target).filter(|record| record.kind == 'f').cloned() else {
@@ -195,7 +207,8 @@ impl Model {
                 let mut name = std::ffi::OsString::from(".wh.");
                 name.push(path.file_name().unwrap_or_default());
                 let mut header = self.header(tar::EntryType::Regular, 0o644, 0);
-                self.tar.append_data(&mut header, path.with_file_name(name), std::io::empty())?;
+                self.tar
+                    .append_data(&mut header, path.with_file_name(name), std::io::empty())?;
                 self.clear(path);
             }
         }
@@ -254,7 +267,12 @@ fn record(kind: char, permissions: u32, mtime: (i64, i64)) -> Record {
 #[test]
 #[ignore = "slow: takes a minute or more"]
 fn random_layers_match_model() -> Result<()> {
-    let needs = [Need::Root, Need::Fuse, Need::ErofsFiles, Need::Program("docker-registry")];
+    let needs = [
+        Need::Root,
+        Need::Fuse,
+        Need::ErofsFiles,
+        Need::Program("docker-registry"),
+    ];
     if !met(&needs) || !met(&[Need::Program("fsck.erofs"), Need::Program("python3")]) {
         return Ok(());
     }
@@ -263,14 +281,21 @@ fn random_layers_match_model() -> Result<()> {
     let client = image::client(&registry.host)?;
     let runtime = tokio::runtime::Runtime::new()?;
     let cases = Cell::new(0);
-    let mut runner =
-        TestRunner::new(Config { cases: 40, max_shrink_iters: 60, failure_persistence: None, ..Config::default() });
+    let mut runner = TestRunner::new(Config {
+        cases: 40,
+        max_shrink_iters: 60,
+        failure_persistence: None,
+        ..Config::default()
+    });
     let outcome = runner.run(&layers(), |layers| {
         cases.set(cases.get() + 1);
         let tag = format!("case{}", cases.get());
         let check = || -> Result<()> {
             let mut model = Model::new();
-            let tars = layers.iter().map(|steps| model.layer(steps)).collect::<Result<Vec<_>>>()?;
+            let tars = layers
+                .iter()
+                .map(|steps| model.layer(steps))
+                .collect::<Result<Vec<_>>>()?;
             runtime.block_on(image::push(&client, "model", &tag, &tars, json!({})))?;
             let dir = scratch.dir(&tag)?;
             let [source, target] = ["", "-nydus"].map(|suffix| format!("{}/model:{tag}{suffix}", registry.host));

@@ -30,7 +30,12 @@ use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::{Value, json};
 
-const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::Program("docker-registry"), Need::Program("busybox")];
+const NEEDS: &[Need] = &[
+    Need::Root,
+    Need::Fuse,
+    Need::Program("docker-registry"),
+    Need::Program("busybox"),
+];
 
 struct Fixture {
     registry: Registry,
@@ -44,31 +49,47 @@ impl Fixture {
         let registry = Registry::start(&scratch.dir("registry")?)?;
         let client = image::client(&registry.host)?;
         image::push(&client, "app", "1", &smoke::layers()?, json!({"Cmd": ["/bin/sh"]})).await?;
-        Ok(Self { scratch, registry, client })
+        Ok(Self {
+            scratch,
+            registry,
+            client,
+        })
     }
 
     /// Pushes an image as `repository:tag`.
     async fn push(&self, name: &str, layers: &[image::Layer]) -> Result<()> {
         let (repository, tag) = name.split_once(':').context("a tag")?;
-        image::push(&self.client, repository, tag, layers, json!({"Cmd": ["/bin/sh"]})).await.map(drop)
+        image::push(&self.client, repository, tag, layers, json!({"Cmd": ["/bin/sh"]}))
+            .await
+            .map(drop)
     }
 
     /// Puts a plain layer on top of `repository:nydus`, as a builder does.
     async fn stack(&self, repository: &str, layer: &image::Layer) -> Result<()> {
         let put = async |kind: &str, bytes: Vec<u8>| {
             let blob = descriptor(kind, &bytes);
-            self.client.push_blob(repository, blob["digest"].as_str().context("a digest")?, bytes.into()).await?;
+            self.client
+                .push_blob(repository, blob["digest"].as_str().context("a digest")?, bytes.into())
+                .await?;
             anyhow::Ok(blob)
         };
         let mut manifest = self.document(repository, "nydus").await?;
         let mut config = self.config(repository, &manifest).await?;
-        config["rootfs"]["diff_ids"].as_array_mut().context("IDs")?.push(format!("sha256:{}", layer.diff_id).into());
-        config["history"].as_array_mut().context("a history")?.push(json!({"created_by": "on top"}));
+        config["rootfs"]["diff_ids"]
+            .as_array_mut()
+            .context("IDs")?
+            .push(format!("sha256:{}", layer.diff_id).into());
+        config["history"]
+            .as_array_mut()
+            .context("a history")?
+            .push(json!({"created_by": "on top"}));
         manifest["config"] = put("application/vnd.oci.image.config.v1+json", config.to_string().into()).await?;
         let layer = put("application/vnd.oci.image.layer.v1.tar+gzip", layer.gzip.clone()).await?;
         manifest["layers"].as_array_mut().context("layers")?.push(layer);
         let kind = manifest["mediaType"].as_str().context("a media type")?;
-        self.client.put_manifest(repository, "nydus", kind, manifest.to_string().into()).await?;
+        self.client
+            .put_manifest(repository, "nydus", kind, manifest.to_string().into())
+            .await?;
         Ok(())
     }
 
@@ -79,7 +100,9 @@ impl Fixture {
     }
 
     async fn document(&self, repo: &str, target: &str) -> Result<Value> {
-        Ok(serde_json::from_slice(&self.client.manifest(repo, target).await?.bytes)?)
+        Ok(serde_json::from_slice(
+            &self.client.manifest(repo, target).await?.bytes,
+        )?)
     }
 
     /// Converts `app:1` to `target:nydus`.
@@ -104,7 +127,11 @@ impl Fixture {
     }
 
     fn mounted(&self, image: &Converted, target: &str) -> Result<Table> {
-        let fuse = Mounted::localfs(&image.bootstrap, &image.blobs, &self.scratch.dir(&format!("{target}-mount"))?)?;
+        let fuse = Mounted::localfs(
+            &image.bootstrap,
+            &image.blobs,
+            &self.scratch.dir(&format!("{target}-mount"))?,
+        )?;
         tree::read(&fuse.path).context("reading the mount")
     }
 
@@ -123,16 +150,28 @@ impl Fixture {
 fn logged(command: &mut Command) -> Result<String> {
     let output = command.output()?;
     let log = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(output.status.success(), "{command:?} ended with {}:\n{log}", output.status);
+    ensure!(
+        output.status.success(),
+        "{command:?} ended with {}:\n{log}",
+        output.status
+    );
     Ok(log)
 }
 
 /// Fails unless `result` is an error that has all `words`.
 fn fails_with(result: Result<String>, words: &[&str]) -> Result<()> {
-    let error = format!("{:#}", result.err().with_context(|| format!("succeeded instead of saying {words:?}"))?);
+    let error = format!(
+        "{:#}",
+        result
+            .err()
+            .with_context(|| format!("succeeded instead of saying {words:?}"))?
+    );
     // The first line is the command.
     let (_, printed) = error.split_once('\n').unwrap_or_default();
-    ensure!(words.iter().all(|word| printed.contains(word)), "{words:?} are not in: {error}");
+    ensure!(
+        words.iter().all(|word| printed.contains(word)),
+        "{words:?} are not in: {error}"
+    );
     Ok(())
 }
 

@@ -19,8 +19,18 @@ use serde_json::json;
 /// Unpacks an image with containerd's overlayfs and mounts it at `at`.
 fn unpacked(containerd: &Containerd, reference: &str, at: &Path) -> Result<()> {
     std::fs::create_dir_all(at)?;
-    run(containerd.ctr().args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", reference]))?;
-    run(containerd.ctr().args(["images", "mount", "--snapshotter", "overlayfs", reference]).arg(at))?;
+    run(containerd.ctr().args([
+        "images",
+        "pull",
+        "--plain-http",
+        "--snapshotter",
+        "overlayfs",
+        reference,
+    ]))?;
+    run(containerd
+        .ctr()
+        .args(["images", "mount", "--snapshotter", "overlayfs", reference])
+        .arg(at))?;
     Ok(())
 }
 
@@ -35,7 +45,12 @@ fn ensure_equal(reader: &str, got: &Table, want: &Table) -> Result<()> {
             got.mtime = want.mtime;
         }
     });
-    ensure!(lines.is_empty(), "{reader} shows {} differences from containerd:\n{}", lines.len(), lines.join("\n"));
+    ensure!(
+        lines.is_empty(),
+        "{reader} shows {} differences from containerd:\n{}",
+        lines.len(),
+        lines.join("\n")
+    );
     Ok(())
 }
 
@@ -59,14 +74,21 @@ async fn all_readers_match_containerd() -> Result<()> {
     // overlayfs reports different link counts for merged directories.
     let directories = want.iter().filter(|(_, record)| record.kind == 'd');
     let keys = directories.flat_map(|(path, record)| {
-        let keys: &[_] = if unpacked_now(record) { &["nlink", "mtime", "mtime_nsec"] } else { &["nlink"] };
+        let keys: &[_] = if unpacked_now(record) {
+            &["nlink", "mtime", "mtime_nsec"]
+        } else {
+            &["nlink"]
+        };
         keys.iter().map(move |key| format!("{key}:/{}", path.display()))
     });
     let known = keys.collect::<Vec<_>>().join(",");
 
-    for (compressor, chunk_size) in
-        [("zstd", "0x100000"), ("lz4_block", "0x100000"), ("none", "0x100000"), ("zstd", "0x1000")]
-    {
+    for (compressor, chunk_size) in [
+        ("zstd", "0x100000"),
+        ("lz4_block", "0x100000"),
+        ("none", "0x100000"),
+        ("zstd", "0x1000"),
+    ] {
         let tag = format!("{compressor}-{chunk_size}");
         let dir = scratch.dir(&tag)?;
         let [source, target] = ["oci", &tag].map(|tag| format!("{}/smoke:{tag}", registry.host));
@@ -74,7 +96,10 @@ async fn all_readers_match_containerd() -> Result<()> {
         run(convert.args(["--compressor", compressor, "--fs-chunk-size", chunk_size]))?;
         let image = Converted::pull(&client, "smoke", &tag, &dir).await?;
 
-        run(Command::new(bin("nydus-image")?).arg("check").arg("--bootstrap").arg(&image.bootstrap))?;
+        run(Command::new(bin("nydus-image")?)
+            .arg("check")
+            .arg("--bootstrap")
+            .arg(&image.bootstrap))?;
         oracle::verify(&image.bootstrap, &image.blobs, &manifest, &known)
             .with_context(|| format!("{tag}: verify.py"))?;
         oracle::layout(&image.bootstrap).with_context(|| format!("{tag}: layout_check.py"))?;
@@ -82,7 +107,10 @@ async fn all_readers_match_containerd() -> Result<()> {
             let digest = layer["digest"].as_str().context("a layer has a digest")?;
             if layer["mediaType"] == "application/vnd.oci.image.layer.nydus.blob.v1" {
                 let sections = oracle::sections(&image.blobs.join(digest.trim_start_matches("sha256:")))?;
-                ensure!(sections.contains("image.boot") && sections.contains("rafs.blob.toc"), "{tag}: {sections}");
+                ensure!(
+                    sections.contains("image.boot") && sections.contains("rafs.blob.toc"),
+                    "{tag}: {sections}"
+                );
             }
         }
         let devices = image.devices(&dir.join("devices"))?;
@@ -106,7 +134,12 @@ async fn independent_reader_detects_corruption() -> Result<()> {
     let client = image::client(&registry.host)?;
     image::push(&client, "smoke", "oci", &smoke::layers()?, json!({})).await?;
     let [source, target] = ["oci", "nydus"].map(|tag| format!("{}/smoke:{tag}", registry.host));
-    run(&mut nydusify("convert", &source, &target, &scratch.path().join("work"))?)?;
+    run(&mut nydusify(
+        "convert",
+        &source,
+        &target,
+        &scratch.path().join("work"),
+    )?)?;
     let image = Converted::pull(&client, "smoke", "nydus", scratch.path()).await?;
     let fuse = Mounted::localfs(&image.bootstrap, &image.blobs, scratch.path())?;
     let manifest = scratch.path().join("manifest.jsonl");
@@ -115,7 +148,10 @@ async fn independent_reader_detects_corruption() -> Result<()> {
 
     let text = std::fs::read_to_string(&manifest)?;
     std::fs::write(&manifest, text.replacen("\"uid\": 0", "\"uid\": 1", 1))?;
-    ensure!(oracle::verify(&image.bootstrap, &image.blobs, &manifest, "").is_err(), "a wrong owner was not detected");
+    ensure!(
+        oracle::verify(&image.bootstrap, &image.blobs, &manifest, "").is_err(),
+        "a wrong owner was not detected"
+    );
     std::fs::write(&manifest, &text)?;
 
     // Corrupt the root inode; the superblock holds the first block of the inodes.
@@ -128,7 +164,10 @@ async fn independent_reader_detects_corruption() -> Result<()> {
         flipped[at] ^= 4;
         let path = scratch.path().join("flipped.boot");
         std::fs::write(&path, flipped)?;
-        ensure!(oracle::layout(&path).is_err(), "a flipped bit in {what} was not detected");
+        ensure!(
+            oracle::layout(&path).is_err(),
+            "a flipped bit in {what} was not detected"
+        );
     }
 
     let mut largest = std::fs::read_dir(&image.blobs)?.collect::<std::io::Result<Vec<_>>>()?;
@@ -138,8 +177,14 @@ async fn independent_reader_detects_corruption() -> Result<()> {
     let mut flipped = bytes.clone();
     flipped[1000] ^= 1;
     std::fs::write(&blob, flipped)?;
-    ensure!(oracle::verify(&image.bootstrap, &image.blobs, &manifest, "").is_err(), "a flipped bit was not detected");
+    ensure!(
+        oracle::verify(&image.bootstrap, &image.blobs, &manifest, "").is_err(),
+        "a flipped bit was not detected"
+    );
     std::fs::remove_file(&blob)?;
-    ensure!(oracle::verify(&image.bootstrap, &image.blobs, &manifest, "").is_err(), "a missing blob was not detected");
+    ensure!(
+        oracle::verify(&image.bootstrap, &image.blobs, &manifest, "").is_err(),
+        "a missing blob was not detected"
+    );
     Ok(())
 }

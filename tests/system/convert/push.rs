@@ -1,5 +1,5 @@
-//! The push of `nydusify convert` under registry restarts, rate limits, rejections, corruption, kills and proxies. No tag may appear before
-//! the image has been read back.
+//! The push of `nydusify convert` under registry restarts, rate limits, rejections, corruption, kills and proxies. No
+//! tag may appear before the image has been read back.
 
 mod disks;
 mod interruptions;
@@ -44,8 +44,15 @@ impl Fixture {
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
         let client = image::client(&registry.host)?;
-        let noise = |shift: u32| smoke::random().iter().map(|byte| byte.rotate_left(shift)).collect::<Vec<_>>();
-        let large: Vec<_> = (0..4).map(|shift| rawtar::file(format!("large/{shift}"), noise(shift))).collect();
+        let noise = |shift: u32| {
+            smoke::random()
+                .iter()
+                .map(|byte| byte.rotate_left(shift))
+                .collect::<Vec<_>>()
+        };
+        let large: Vec<_> = (0..4)
+            .map(|shift| rawtar::file(format!("large/{shift}"), noise(shift)))
+            .collect();
         let small = [rawtar::file("small", noise(5)), rawtar::file("text", "some text")];
         let layers = [Layer::of(&large)?, Layer::of(&small)?];
         image::push(&client, "source", "oci", &layers[..count], json!({})).await?;
@@ -59,8 +66,18 @@ impl Fixture {
     /// Returns a command that converts `source:oci` at one host to `target:nydus` at another.
     fn convert(&self, from: &str, to: &str) -> Result<Command> {
         let mut command = Command::new(bin("nydusify")?);
-        command.args(["convert", "--source", &format!("{from}/source:oci"), "--target", &format!("{to}/target:nydus")]);
-        command.arg("--work-dir").arg(self.work()).env_remove("DOCKER_CONFIG").env("HOME", self.scratch.path());
+        command.args([
+            "convert",
+            "--source",
+            &format!("{from}/source:oci"),
+            "--target",
+            &format!("{to}/target:nydus"),
+        ]);
+        command
+            .arg("--work-dir")
+            .arg(self.work())
+            .env_remove("DOCKER_CONFIG")
+            .env("HOME", self.scratch.path());
         Ok(command)
     }
 
@@ -69,13 +86,20 @@ impl Fixture {
         let reference = Registry::start(&self.scratch.dir("reference")?)?;
         let client = image::client(&reference.host)?;
         let converted = run_to_end(&mut self.convert(&self.registry.host, &reference.host)?).await?;
-        ensure!(converted.status.success(), "the reference conversion failed:\n{}", stderr(&converted));
+        ensure!(
+            converted.status.success(),
+            "the reference conversion failed:\n{}",
+            stderr(&converted)
+        );
         let pull = async |client: &Client, dir: &str| -> Result<_> {
             let image = Converted::pull(client, "target", "nydus", &self.scratch.dir(dir)?).await?;
             Ok(image.manifest["layers"].clone())
         };
         let found = pull(&image::client(host)?, "found").await?;
-        ensure!(found == pull(&client, "wanted").await?, "the image differs from the reference: {found}");
+        ensure!(
+            found == pull(&client, "wanted").await?,
+            "the image differs from the reference: {found}"
+        );
         Ok(())
     }
 }
@@ -107,7 +131,12 @@ impl Counter {
     }
 
     fn get(&self, name: &str) -> usize {
-        self.0.lock().expect("the lock is not poisoned").get(name).copied().unwrap_or(0)
+        self.0
+            .lock()
+            .expect("the lock is not poisoned")
+            .get(name)
+            .copied()
+            .unwrap_or(0)
     }
 }
 
@@ -144,7 +173,9 @@ async fn survives_rate_limits_and_declined_mounts() -> Result<()> {
             match (step, counter.add(step)) {
                 // The three forms of `Retry-After`: seconds, a date, and absent.
                 ("mount", 0) => wait(Some("1".into())),
-                ("send", 0) => wait(Some(httpdate::fmt_http_date(SystemTime::now() + Duration::from_secs(1)))),
+                ("send", 0) => wait(Some(httpdate::fmt_http_date(
+                    SystemTime::now() + Duration::from_secs(1),
+                ))),
                 ("manifest" | "close" | "read", 0) => wait(None),
                 ("ask", 1) => Action::Refuse(StatusCode::BAD_GATEWAY, None),
                 ("mount", _) => Action::DropQuery,
@@ -158,7 +189,10 @@ async fn survives_rate_limits_and_declined_mounts() -> Result<()> {
     // Source and target are one registry, so mounting is tried.
     let output = run_to_end(&mut fixture.convert(&scripted.host, &scripted.host)?).await?;
     ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
-    ensure!(counter.get("mount") >= 2 && counter.get("send") >= 2, "the faults were not hit: {counter:?}");
+    ensure!(
+        counter.get("mount") >= 2 && counter.get("send") >= 2,
+        "the faults were not hit: {counter:?}"
+    );
     fixture.verify(&fixture.registry.host).await
 }
 
@@ -183,7 +217,10 @@ async fn size_limit_causes_chunked_upload() -> Result<()> {
     let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
     ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
     // 12 MB and 3 MB in parts of 1 MiB.
-    ensure!(counter.get("send") > 12 && counter.get("refused") >= 3, "no blob was split: {counter:?}");
+    ensure!(
+        counter.get("send") > 12 && counter.get("refused") >= 3,
+        "no blob was split: {counter:?}"
+    );
     fixture.verify(&scripted.host).await?;
 
     let strict = ScriptedRegistry::start(&other.host, up_to(100 << 10, Counter::default())).await?;
@@ -219,11 +256,21 @@ async fn only_missing_blobs_are_uploaded() -> Result<()> {
     let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
     ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
     // Two data layers and the bootstrap layer; the config's digest is known in advance.
-    ensure!(counter.get("without length") == 3 && counter.get("ask") == 1, "blobs were not streamed: {counter:?}");
+    ensure!(
+        counter.get("without length") == 3 && counter.get("ask") == 1,
+        "blobs were not streamed: {counter:?}"
+    );
     let before = counter.get("send");
     let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
-    ensure!(output.status.success(), "the second conversion failed:\n{}", stderr(&output));
-    ensure!(counter.get("send") == before, "existing blobs were uploaded again: {counter:?}");
+    ensure!(
+        output.status.success(),
+        "the second conversion failed:\n{}",
+        stderr(&output)
+    );
+    ensure!(
+        counter.get("send") == before,
+        "existing blobs were uploaded again: {counter:?}"
+    );
     fixture.verify(&other.host).await
 }
 
@@ -243,7 +290,10 @@ async fn length_required_causes_monolithic_upload() -> Result<()> {
     let scripted = scripted.await?;
     let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
     ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
-    ensure!(refused.get("refused") == 3, "expected one streaming attempt per blob: {refused:?}");
+    ensure!(
+        refused.get("refused") == 3,
+        "expected one streaming attempt per blob: {refused:?}"
+    );
     fixture.verify(&other.host).await
 }
 
@@ -261,7 +311,11 @@ async fn failed_verification_leaves_no_tag() -> Result<()> {
     let scripted = scripted.await?;
     let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
     ensure!(!output.status.success(), "a corrupt image passed verification");
-    ensure!(stderr(&output).contains("nothing was tagged"), "unexpected error:\n{}", stderr(&output));
+    ensure!(
+        stderr(&output).contains("nothing was tagged"),
+        "unexpected error:\n{}",
+        stderr(&output)
+    );
     ensure!(!has_tag(&other.host).await?, "a corrupt image was tagged");
     Ok(())
 }
@@ -276,18 +330,33 @@ async fn proxy_follows_environment_except_loopback() -> Result<()> {
     let proxy = AuthProxy::start(&fixture.registry.host, &authority).await?;
     let far = "registry.shoal.test";
     let docker = fixture.scratch.dir("docker")?;
-    std::fs::write(docker.join("config.json"), proxy.docker_config().replace(&proxy.host, far))?;
+    std::fs::write(
+        docker.join("config.json"),
+        proxy.docker_config().replace(&proxy.host, far),
+    )?;
     let http_proxy = ConnectProxy::start(&proxy.host)?;
     let convert = |from: &str| -> Result<Command> {
         let mut command = fixture.convert(from, from)?;
-        command.env("HTTPS_PROXY", format!("http://{}", http_proxy.host)).env("SSL_CERT_FILE", authority.ca());
-        command.env("DOCKER_CONFIG", &docker).env_remove("NO_PROXY").env_remove("no_proxy");
+        command
+            .env("HTTPS_PROXY", format!("http://{}", http_proxy.host))
+            .env("SSL_CERT_FILE", authority.ca());
+        command
+            .env("DOCKER_CONFIG", &docker)
+            .env_remove("NO_PROXY")
+            .env_remove("no_proxy");
         Ok(command)
     };
     let output = run_to_end(&mut convert(far)?).await?;
-    ensure!(output.status.success(), "the conversion through the proxy failed:\n{}", stderr(&output));
     ensure!(
-        http_proxy.requested_hosts().iter().all(|request| request == &format!("{far}:443")),
+        output.status.success(),
+        "the conversion through the proxy failed:\n{}",
+        stderr(&output)
+    );
+    ensure!(
+        http_proxy
+            .requested_hosts()
+            .iter()
+            .all(|request| request == &format!("{far}:443")),
         "asked for {:?}",
         http_proxy.requested_hosts()
     );
@@ -296,10 +365,18 @@ async fn proxy_follows_environment_except_loopback() -> Result<()> {
     ensure!(before > 0, "the proxy was not asked");
     let output = run_to_end(convert(far)?.env("NO_PROXY", "shoal.test")).await?;
     ensure!(!output.status.success(), "NO_PROXY was not honoured");
-    ensure!(stderr(&output).contains(far), "the host is not named:\n{}", stderr(&output));
+    ensure!(
+        stderr(&output).contains(far),
+        "the host is not named:\n{}",
+        stderr(&output)
+    );
     std::fs::write(docker.join("config.json"), proxy.docker_config())?;
     let output = run_to_end(&mut convert(&proxy.host)?).await?;
-    ensure!(output.status.success(), "the conversion on this machine failed:\n{}", stderr(&output));
+    ensure!(
+        output.status.success(),
+        "the conversion on this machine failed:\n{}",
+        stderr(&output)
+    );
     ensure!(
         http_proxy.requested_hosts().len() == before,
         "the proxy was asked for {:?}",
@@ -330,7 +407,10 @@ async fn parts_respect_registry_minimum() -> Result<()> {
     let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
     ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
     // Without the header they would have 1 MiB.
-    ensure!(counter.get("minimum") >= 5, "12 MB were not sent in parts of 2 MiB: {counter:?}");
+    ensure!(
+        counter.get("minimum") >= 5,
+        "12 MB were not sent in parts of 2 MiB: {counter:?}"
+    );
     Ok(())
 }
 
@@ -347,12 +427,21 @@ async fn no_verify_skips_read_back() -> Result<()> {
         Action::Forward
     });
     let scripted = scripted.await?;
-    let output = run_to_end(fixture.convert(&fixture.registry.host, &scripted.host)?.arg("--no-verify")).await?;
+    let output = run_to_end(
+        fixture
+            .convert(&fixture.registry.host, &scripted.host)?
+            .arg("--no-verify"),
+    )
+    .await?;
     ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
     ensure!(counter.get("read") == 0, "blobs were read back: {counter:?}");
     let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
     ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
     ensure!(counter.get("read") >= 3, "not every layer was read back: {counter:?}");
-    ensure!(stderr(&output).contains("cpu_seconds="), "the cost is not reported:\n{}", stderr(&output));
+    ensure!(
+        stderr(&output).contains("cpu_seconds="),
+        "the cost is not reported:\n{}",
+        stderr(&output)
+    );
     Ok(())
 }

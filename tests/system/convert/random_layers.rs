@@ -1,7 +1,7 @@
 //! Random layers give the same tree whether containerd unpacks them or `nydusify` converts them.
 //!
-//! `model.rs` covers well-formed layers. Here containerd is the only reference: entries are duplicated, unordered and without parents,
-//! whiteouts have no target, hard links replace existing names, and paths lead through symbolic links.
+//! `model.rs` covers well-formed layers. Here containerd is the only reference: entries are duplicated, unordered and
+//! without parents, whiteouts have no target, hard links replace existing names, and paths lead through symbolic links.
 //!
 //! `SHOAL_CASES` is the number of images, 24 by default.
 #![expect(clippy::print_stdout, reason = "prints the number of compared images")]
@@ -67,8 +67,22 @@ fn entries() -> impl Strategy<Value = Entry> {
         2 => Just(Kind::Opaque),
     ];
     let owner = (0_u64..3, 0_u64..70_000);
-    (paths(), kind, 0_u32..0o10000, owner, 0_u32..1_000_000_000, prop::option::weighted(0.3, any::<u8>()))
-        .prop_map(|(path, kind, mode, owner, nanos, xattr)| Entry { path, kind, mode, owner, nanos, xattr })
+    (
+        paths(),
+        kind,
+        0_u32..0o10000,
+        owner,
+        0_u32..1_000_000_000,
+        prop::option::weighted(0.3, any::<u8>()),
+    )
+        .prop_map(|(path, kind, mode, owner, nanos, xattr)| Entry {
+            path,
+            kind,
+            mode,
+            owner,
+            nanos,
+            xattr,
+        })
 }
 
 /// Images of up to four layers.
@@ -83,12 +97,19 @@ struct PathKinds(BTreeMap<String, char>);
 impl PathKinds {
     /// Starts a layer: containerd rejects hard links to lower layers.
     fn begin(&mut self) {
-        self.0.values_mut().filter(|kind| **kind == 'f').for_each(|kind| *kind = 'o');
+        self.0
+            .values_mut()
+            .filter(|kind| **kind == 'f')
+            .for_each(|kind| *kind = 'o');
     }
 
     /// Records an entry. Returns false if its path leads through a non-directory, or if a hard link has no target.
     fn record(&mut self, entry: &Entry) -> bool {
-        let through = |at: &usize| self.0.get(&entry.path[..*at]).is_some_and(|kind| !matches!(kind, 'd' | 'l'));
+        let through = |at: &usize| {
+            self.0
+                .get(&entry.path[..*at])
+                .is_some_and(|kind| !matches!(kind, 'd' | 'l'))
+        };
         if entry.path.match_indices('/').any(|(at, _)| through(&at)) {
             return false;
         }
@@ -115,11 +136,16 @@ impl PathKinds {
     }
 
     fn clear(&mut self, path: &str) {
-        self.0.retain(|name, _| name != path && !name.starts_with(&format!("{path}/")));
+        self.0
+            .retain(|name, _| name != path && !name.starts_with(&format!("{path}/")));
     }
 
     fn files(&self) -> Vec<&String> {
-        self.0.iter().filter(|(_, kind)| **kind == 'f').map(|(name, _)| name).collect()
+        self.0
+            .iter()
+            .filter(|(_, kind)| **kind == 'f')
+            .map(|(name, _)| name)
+            .collect()
     }
 }
 
@@ -194,8 +220,11 @@ fn layer(number: usize, entries: &[Entry], names: &mut PathKinds) -> Result<Laye
                 empty(&mut header, tar::EntryType::Char, path)?;
             }
             Kind::Symlink(_) | Kind::HardLink(_) => {
-                let kind =
-                    if matches!(entry.kind, Kind::Symlink(_)) { tar::EntryType::Symlink } else { tar::EntryType::Link };
+                let kind = if matches!(entry.kind, Kind::Symlink(_)) {
+                    tar::EntryType::Symlink
+                } else {
+                    tar::EntryType::Link
+                };
                 header.set_link_name_literal(&target)?;
                 empty(&mut header, kind, path)?;
             }
@@ -221,9 +250,15 @@ fn random_layers_match_containerd() -> Result<()> {
     let options = Options::plain(&registry.host);
     let containerd = Containerd::start(&scratch.dir("ctd")?, &options)?;
     let (cases, unpacked) = (Cell::new(0), Cell::new(0));
-    let number = std::env::var("SHOAL_CASES").ok().map_or(Ok(24), |cases| cases.parse())?;
-    let mut runner =
-        TestRunner::new(Config { cases: number, max_shrink_iters: 80, failure_persistence: None, ..Config::default() });
+    let number = std::env::var("SHOAL_CASES")
+        .ok()
+        .map_or(Ok(24), |cases| cases.parse())?;
+    let mut runner = TestRunner::new(Config {
+        cases: number,
+        max_shrink_iters: 80,
+        failure_persistence: None,
+        ..Config::default()
+    });
     let outcome = runner.run(&images(), |layers| {
         cases.set(cases.get() + 1);
         let check = || -> Result<()> {
@@ -245,7 +280,10 @@ fn random_layers_match_containerd() -> Result<()> {
                 return Ok(());
             }
             unpacked.set(unpacked.get() + 1);
-            run(containerd.ctr().args(["images", "mount", "--snapshotter", "overlayfs", &source]).arg(&root))?;
+            run(containerd
+                .ctr()
+                .args(["images", "mount", "--snapshotter", "overlayfs", &source])
+                .arg(&root))?;
             let want = tree::read_overlay(&root);
             run(containerd.ctr().args(["images", "unmount"]).arg(&root))?;
 
@@ -255,8 +293,10 @@ fn random_layers_match_containerd() -> Result<()> {
             let image = runtime.block_on(Converted::pull(&client, "apply", &format!("{tag}-nydus"), &dir))?;
             let (want, beside) = (want?, dir.join("indexed"));
             let indexed = runtime.block_on(image::indexed::pull(&client, "apply", &tag, &beside))?;
-            for (name, image, dir) in [(version, image, dir), ("indexed", indexed.map_err(anyhow::Error::msg)?, beside)]
-            {
+            for (name, image, dir) in [
+                (version, image, dir),
+                ("indexed", indexed.map_err(anyhow::Error::msg)?, beside),
+            ] {
                 let mounted = Mounted::localfs(&image.bootstrap, &image.blobs, &dir)?;
                 let lines = tree::differences(&tree::read(&mounted.path)?, &want, |_, got, want| {
                     // containerd gives implied directories the time of unpacking.
@@ -276,6 +316,11 @@ fn random_layers_match_containerd() -> Result<()> {
     });
     outcome.map_err(|error| anyhow::anyhow!("{error}"))?;
     println!("containerd accepted {} of {} images", unpacked.get(), cases.get());
-    ensure!(unpacked.get() * 8 > cases.get(), "containerd accepted only {} of {} images", unpacked.get(), cases.get());
+    ensure!(
+        unpacked.get() * 8 > cases.get(),
+        "containerd accepted only {} of {} images",
+        unpacked.get(),
+        cases.get()
+    );
     Ok(())
 }

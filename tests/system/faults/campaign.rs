@@ -21,7 +21,17 @@ fn kills_are_invisible_on_erofs() -> Result<()> {
 #[test]
 #[ignore = "slow: takes a minute or more"]
 fn quota_of_half_the_files_holds() -> Result<()> {
-    run_campaign(&["--quota", "--only", "killed,replaced", "--pace", "30", "--seconds", "60", "--limit", "120"])
+    run_campaign(&[
+        "--quota",
+        "--only",
+        "killed,replaced",
+        "--pace",
+        "30",
+        "--seconds",
+        "60",
+        "--limit",
+        "120",
+    ])
 }
 
 #[test]

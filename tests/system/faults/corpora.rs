@@ -38,7 +38,10 @@ fn corpora_break_no_parser() -> Result<()> {
 fn every_corpus_has_parser() -> Result<()> {
     for entry in std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("corpora"))? {
         let name = entry?.file_name();
-        ensure!(name.to_str().is_some_and(|name| parsers::named(name).is_some()), "corpus {name:?} has no parser");
+        ensure!(
+            name.to_str().is_some_and(|name| parsers::named(name).is_some()),
+            "corpus {name:?} has no parser"
+        );
     }
     Ok(())
 }

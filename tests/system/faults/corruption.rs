@@ -48,10 +48,18 @@ fn largest(bootstrap: &Bootstrap<Vec<u8>>) -> Result<Largest> {
     let extents = bootstrap.extents(ino, 0..size)?.collect::<Result<Vec<_>, _>>()?;
     let blob = extents.first().context("the file has a chunk")?.blob;
     let table = bootstrap.chunks(blob)?;
-    let chunks: Vec<_> = extents.iter().flat_map(|extent| table.covering(extent.plain.clone())).collect();
+    let chunks: Vec<_> = extents
+        .iter()
+        .flat_map(|extent| table.covering(extent.plain.clone()))
+        .collect();
     let stored = chunks.first().context("the chunk is in the table")?.stored.clone();
     let blob = bootstrap.blobs()[usize::from(blob)].id.to_string();
-    Ok(Largest { path, blob, stored, chunks: chunks.iter().map(|chunk| chunk.plain.start).collect() })
+    Ok(Largest {
+        path,
+        blob,
+        stored,
+        chunks: chunks.iter().map(|chunk| chunk.plain.start).collect(),
+    })
 }
 
 /// Waits until the chunk map lists these chunks: nydusd replies to reads before it has written them.
@@ -88,10 +96,16 @@ fn corrupt_chunk_gives_eio_until_repaired() -> Result<()> {
     fs::write(&file, &bad)?;
 
     let mounted = Mounted::localfs(&bootstrap, &upstream.path("out/v6-zstd/blobs"), &scratch.dir("m")?)?;
-    ensure!(read(&mounted.path.join(&path)) == Err(Some(nix::libc::EIO)), "the flipped byte was served");
+    ensure!(
+        read(&mounted.path.join(&path)) == Err(Some(nix::libc::EIO)),
+        "the flipped byte was served"
+    );
     // `digest_validate` is false here, as in the guide; chunks are verified regardless.
     let log = mounted.process.log();
-    ensure!(log.lines().any(|line| line.contains(&blob) && line.contains("chunk")), "no line names the blob:\n{log}");
+    ensure!(
+        log.lines().any(|line| line.contains(&blob) && line.contains("chunk")),
+        "no line names the blob:\n{log}"
+    );
 
     // Files that do not use the chunk are readable.
     let mut readable = 0;
@@ -106,7 +120,10 @@ fn corrupt_chunk_gives_eio_until_repaired() -> Result<()> {
             }
         }
     }
-    ensure!(readable > 50, "only {readable} files were readable beside the damaged chunk");
+    ensure!(
+        readable > 50,
+        "only {readable} files were readable beside the damaged chunk"
+    );
 
     fs::write(&file, &good)?;
     ensure!(read(&mounted.path.join(&path)).is_ok(), "the failure was cached");
@@ -138,7 +155,10 @@ fn cache_stays_correct_after_kill() -> Result<()> {
     fs::create_dir(&blobs)?;
     {
         let mut mounted = Mounted::localfs(&bootstrap, &blobs, &dir)?;
-        ensure!(read(&mounted.path.join(&path)) == Ok(want.clone()), "the chunk map did not survive the kill");
+        ensure!(
+            read(&mounted.path.join(&path)) == Ok(want.clone()),
+            "the chunk map did not survive the kill"
+        );
         mounted.process.crash()?;
         nix::mount::umount2(&mounted.path, nix::mount::MntFlags::MNT_DETACH)?;
     }

@@ -1,7 +1,7 @@
 //! Injects each fault once under running containers, which must recover without a restart.
 //!
-//! Unlike the campaign, it runs the faults one at a time, each with an expected result: correct bytes, or an error and a log line that
-//! names the registry, the blob and the remedy.
+//! Unlike the campaign, it runs the faults one at a time, each with an expected result: correct bytes, or an error and
+//! a log line that names the registry, the blob and the remedy.
 //!
 //! It detects needless waits by their duration, which needs an idle machine, so it runs in `make test-all`.
 #![expect(clippy::print_stdout, reason = "prints the result of each fault")]
@@ -47,7 +47,10 @@ async fn registry_faults_recover_or_report() -> Result<()> {
         }
     }
     ensure!(failed.is_empty(), "{failed:?} failed");
-    ensure!(fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0, "the store received an Authorization header");
+    ensure!(
+        fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0,
+        "the store received an Authorization header"
+    );
     Ok(())
 }
 
@@ -62,16 +65,29 @@ fn dns_and_proxy_faults_recover_or_report() -> Result<()> {
     network::private_hosts(hosts.path())?;
     tokio::runtime::Runtime::new()?.block_on(async {
         let fixture = Fixture::named("dns", &image::layers()?, network::NAME).await?;
-        let registry = network::NamedRegistry { blobs: fixture.blobs().await?, fixture: &fixture };
-        let plain = Setup { read_deadline: Some(6), ..Probe::setup(&fixture) };
+        let registry = network::NamedRegistry {
+            blobs: fixture.blobs().await?,
+            fixture: &fixture,
+        };
+        let plain = Setup {
+            read_deadline: Some(6),
+            ..Probe::setup(&fixture)
+        };
         let http_proxy = ConnectProxy::start(&fixture.proxy.host.replace(network::NAME, "127.0.0.1"))?;
         let environment = vec![
             ("HTTPS_PROXY".to_owned(), format!("http://{}", http_proxy.host)),
             ("NO_PROXY".to_owned(), "elsewhere.shoal.test".to_owned()),
         ];
-        let proxied = Setup { environment, ..plain.clone() };
-        registry.proxy_faults(&http_proxy, &mut [Probe::start(&fixture, "proxied", &proxied).await?]).await?;
-        registry.dns_faults(&mut [Probe::start(&fixture, "named", &plain).await?]).await
+        let proxied = Setup {
+            environment,
+            ..plain.clone()
+        };
+        registry
+            .proxy_faults(&http_proxy, &mut [Probe::start(&fixture, "proxied", &proxied).await?])
+            .await?;
+        registry
+            .dns_faults(&mut [Probe::start(&fixture, "named", &plain).await?])
+            .await
     })
 }
 

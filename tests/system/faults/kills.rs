@@ -1,11 +1,11 @@
-//! Kills the snapshotter, nydusd, the mirror and containerd at random times in a container's life cycle. The next container must work, and
-//! nothing may leak that the same kill would not leak with overlayfs.
+//! Kills the snapshotter, nydusd, the mirror and containerd at random times in a container's life cycle. The next
+//! container must work, and nothing may leak that the same kill would not leak with overlayfs.
 //!
-//! A containerd that dies while a shim creates or deletes its container leaks that shim with any snapshotter. After a leak, the test
-//! repeats the kill at the same step with overlayfs, which must leak as much.
+//! A containerd that dies while a shim creates or deletes its container leaks that shim with any snapshotter. After a
+//! leak, the test repeats the kill at the same step with overlayfs, which must leak as much.
 //!
-//! Leaks depend on chance and on the machine's load, so this runs in `make test-all`. `SHOAL_SEED` sets the seed, which is printed, and
-//! `SHOAL_ROUNDS` the number of kills per program.
+//! Leaks depend on chance and on the machine's load, so this runs in `make test-all`. `SHOAL_SEED` sets the seed, which
+//! is printed, and `SHOAL_ROUNDS` the number of kills per program.
 #![expect(clippy::print_stdout, reason = "prints the kill times")]
 
 use std::collections::BTreeMap;
@@ -58,7 +58,11 @@ impl Step {
             return if bundle.exists() { Self::Starting } else { Self::Ending };
         };
         let state = std::fs::read_to_string(format!("/proc/{}/stat", pid.trim())).unwrap_or_default();
-        if state.is_empty() || state.contains(") Z ") { Self::Ending } else { Self::Running }
+        if state.is_empty() || state.contains(") Z ") {
+            Self::Ending
+        } else {
+            Self::Running
+        }
     }
 }
 
@@ -93,8 +97,8 @@ impl KillTime {
         }
     }
 
-    /// Returns equivalent times in a life cycle that takes `length` times as long. There are several, because a leak depends on chance and
-    /// on the position within the step.
+    /// Returns equivalent times in a life cycle that takes `length` times as long. There are several, because a leak
+    /// depends on chance and on the position within the step.
     fn equivalents(self, length: f64) -> impl Iterator<Item = Self> {
         (0..=CONTROL_RUNS).rev().map(move |part| match self {
             Self::SinceStart(after) => Self::SinceStart(after.mul_f64(length)),
@@ -144,7 +148,10 @@ fn counts(leaks: &[Leak]) -> BTreeMap<Kind, usize> {
 /// Returns the leaks of each kind whose count exceeds `allowed`.
 fn excess<'l>(leaks: &'l [Leak], allowed: &BTreeMap<Kind, usize>) -> Vec<&'l Leak> {
     let counts = counts(leaks);
-    leaks.iter().filter(|leak| counts[&leak.kind] > allowed.get(&leak.kind).copied().unwrap_or(0)).collect()
+    leaks
+        .iter()
+        .filter(|leak| counts[&leak.kind] > allowed.get(&leak.kind).copied().unwrap_or(0))
+        .collect()
 }
 
 async fn find_leaks(stack: &Stack) -> Result<Vec<Leak>> {
@@ -155,21 +162,46 @@ async fn find_leaks(stack: &Stack) -> Result<Vec<Leak>> {
     let mut leaks = Vec::new();
     let mut add = |kind: Kind, what: Vec<String>| leaks.extend(what.into_iter().map(|what| Leak { kind, what }));
     if stack.snapshotter.is_some() {
-        add(Kind::Snapshot, stack.records().await?.into_iter().map(|info| format!("record {}", info.name)).collect());
+        add(
+            Kind::Snapshot,
+            stack
+                .records()
+                .await?
+                .into_iter()
+                .map(|info| format!("record {}", info.name))
+                .collect(),
+        );
         for place in ["snap/snapshots", "snap/mnt", "snap/config/shared", "snap/cache"] {
             let found = names(&stack.dir.join(place)).into_iter();
             // Profiles are kept for the next pull.
-            add(Kind::Snapshot, found.filter(|path| !path.ends_with("/cache/profiles")).collect());
+            add(
+                Kind::Snapshot,
+                found.filter(|path| !path.ends_with("/cache/profiles")).collect(),
+            );
         }
     } else {
-        let overlayfs = stack.containerd.dir.join("root/io.containerd.snapshotter.v1.overlayfs/snapshots");
+        let overlayfs = stack
+            .containerd
+            .dir
+            .join("root/io.containerd.snapshotter.v1.overlayfs/snapshots");
         add(Kind::Snapshot, names(&overlayfs));
     }
     let own = stack.dir.join("snap/mnt");
     let mounts = mounts_below(&stack.dir).into_iter().filter(|at| *at != own);
     add(Kind::Mount, mounts.map(|at| at.display().to_string()).collect());
-    add(Kind::Shim, stack.processes(SHIM).into_iter().map(|pid| pid.to_string()).collect());
-    add(Kind::Daemon, stack.processes("nydusd").into_iter().skip(1).map(|pid| pid.to_string()).collect());
+    add(
+        Kind::Shim,
+        stack.processes(SHIM).into_iter().map(|pid| pid.to_string()).collect(),
+    );
+    add(
+        Kind::Daemon,
+        stack
+            .processes("nydusd")
+            .into_iter()
+            .skip(1)
+            .map(|pid| pid.to_string())
+            .collect(),
+    );
     Ok(leaks)
 }
 
@@ -186,7 +218,11 @@ async fn remaining_leaks(stack: &Stack) -> Result<Vec<Leak>> {
 fn kill_victim(stack: &mut Stack, victim: Victim) -> Result<()> {
     match victim {
         Victim::Snapshotter => {
-            stack.snapshotter.as_mut().context("the control has no snapshotter")?.crash()?;
+            stack
+                .snapshotter
+                .as_mut()
+                .context("the control has no snapshotter")?
+                .crash()?;
             stack.restart_snapshotter()
         }
         Victim::Nydusd => {
@@ -234,21 +270,34 @@ async fn round(
     let limit = Duration::from_secs(60);
     let killed_at = Instant::now();
     let works = async || {
-        let Err(error) = run_container(stack, image, &next).await else { return Ok(true) };
+        let Err(error) = run_container(stack, image, &next).await else {
+            return Ok(true);
+        };
         let _ = run(stack.ctr().args(["containers", "rm", &next]));
         if killed_at.elapsed() > limit {
-            bail!("{victim:?} at {time:?}: no container works any more: {error:#}\n{}", stack.log());
+            bail!(
+                "{victim:?} at {time:?}: no container works any more: {error:#}\n{}",
+                stack.log()
+            );
         }
         Ok(false)
     };
     wait::until_async("a container", works).await?;
-    ensure!(started.elapsed() < Duration::from_secs(300), "a round took {:?}", started.elapsed());
+    ensure!(
+        started.elapsed() < Duration::from_secs(300),
+        "a round took {:?}",
+        started.elapsed()
+    );
     let worked = killed_at.elapsed();
     clean_up(stack).await?;
     let leaks = remaining_leaks(stack).await?;
     println!(
         "{victim:?} killed at {time:?} on {}; the next container worked after {worked:?}; leaks: {leaks:?}",
-        if stack.snapshotter.is_some() { "Shoal" } else { "overlayfs" }
+        if stack.snapshotter.is_some() {
+            "Shoal"
+        } else {
+            "overlayfs"
+        }
     );
     for shim in leaks.iter().filter(|leak| leak.kind == Kind::Shim) {
         // It would count as a leak of the next round.
@@ -275,7 +324,12 @@ async fn kills_leak_no_more_than_overlayfs() -> Result<()> {
     let config = json!({"Cmd": ["/bin/sh"], "Env": ["PATH=/bin"]});
     image::push(&client, "lib/smoke", "oci", &smoke::layers()?, config).await?;
     let named = |tag: &str| format!("{}/lib/smoke:{tag}", registry.host);
-    run(&mut nydusify("convert", &named("oci"), &named("nydus"), &scratch.path().join("work"))?)?;
+    run(&mut nydusify(
+        "convert",
+        &named("oci"),
+        &named("nydus"),
+        &scratch.path().join("work"),
+    )?)?;
 
     let mut kill_times = KillTimes::from_env()?;
     let mut nydus = Stack::mirrored(&scratch.path().join("n"), &registry.host)?;
@@ -288,7 +342,9 @@ async fn kills_leak_no_more_than_overlayfs() -> Result<()> {
         for number in 0..2 {
             let started = Instant::now();
             let name = format!("quiet-{number}-{tag}-{}", std::process::id());
-            run_container(stack, &named(tag), &name).await.with_context(|| stack.log())?;
+            run_container(stack, &named(tag), &name)
+                .await
+                .with_context(|| stack.log())?;
             took = started.elapsed();
             stack.remove_everything()?;
             let leaks = remaining_leaks(stack).await?;
@@ -297,7 +353,10 @@ async fn kills_leak_no_more_than_overlayfs() -> Result<()> {
         durations.push(took);
     }
 
-    let mirror_used = nydus.mirror.as_ref().is_some_and(|mirror| mirror.log().contains("blob finished"));
+    let mirror_used = nydus
+        .mirror
+        .as_ref()
+        .is_some_and(|mirror| mirror.log().contains("blob finished"));
     ensure!(mirror_used, "the mirror was bypassed");
     for number in 0..rounds(3)? {
         for victim in [Victim::Snapshotter, Victim::Nydusd, Victim::Mirror, Victim::Containerd] {
@@ -312,7 +371,10 @@ async fn kills_leak_no_more_than_overlayfs() -> Result<()> {
             let mut allowed = BTreeMap::new();
             // The other processes do not exist with overlayfs, so killing them must leak nothing.
             if victim == Victim::Containerd {
-                for (again, time) in time.equivalents(durations[1].div_duration_f64(durations[0])).enumerate() {
+                for (again, time) in time
+                    .equivalents(durations[1].div_duration_f64(durations[0]))
+                    .enumerate()
+                {
                     if excess(&leaks, &allowed).is_empty() {
                         break;
                     }
@@ -325,7 +387,11 @@ async fn kills_leak_no_more_than_overlayfs() -> Result<()> {
                 }
             }
             let leaks = excess(&leaks, &allowed);
-            ensure!(leaks.is_empty(), "{victim:?} at {time:?} leaves {leaks:#?}\n{}", nydus.log());
+            ensure!(
+                leaks.is_empty(),
+                "{victim:?} at {time:?} leaves {leaks:#?}\n{}",
+                nydus.log()
+            );
         }
     }
     Ok(())

@@ -35,7 +35,9 @@ fn cold(number: usize) -> Vec<u8> {
 
 async fn fixture(purpose: &str) -> Result<Fixture> {
     let mut layers = smoke::layers()?;
-    let files: Vec<_> = (0..FILES).map(|number| rawtar::file(format!("cold/file.{number}"), cold(number))).collect();
+    let files: Vec<_> = (0..FILES)
+        .map(|number| rawtar::file(format!("cold/file.{number}"), cold(number)))
+        .collect();
     layers.push(image::Layer::of(&files)?);
     Fixture::new(purpose, &layers).await
 }
@@ -63,25 +65,39 @@ async fn start_cold_read(
 }
 
 fn is_correct(ended: &Exit, number: usize) -> bool {
-    ended.code == 0 && ended.output.starts_with(&Algorithm::Sha256.digest(&cold(number)).to_string())
+    ended.code == 0
+        && ended
+            .output
+            .starts_with(&Algorithm::Sha256.digest(&cold(number)).to_string())
 }
 
 /// Reads `/cold/file.NUMBER` in a container and compares it.
 async fn check(cri: &Cri, container: &Container, number: usize, node: &Node) -> Result<()> {
     let ended = read(cri, container, number).await?;
-    ensure!(is_correct(&ended, number), "/cold/file.{number}: {ended:?}\n{}", node.nydusd_log());
+    ensure!(
+        is_correct(&ended, number),
+        "/cold/file.{number}: {ended:?}\n{}",
+        node.nydusd_log()
+    );
     Ok(())
 }
 
 async fn idle(cri: &Cri, name: &str, fixture: &Fixture) -> Result<Container> {
-    cri.start(name, &fixture.image(), &["/bin/sh", "-c", "trap 'exit 0' TERM; while :; do sleep 0.2; done"]).await
+    cri.start(
+        name,
+        &fixture.image(),
+        &["/bin/sh", "-c", "trap 'exit 0' TERM; while :; do sleep 0.2; done"],
+    )
+    .await
 }
 
 /// Requests the first bytes of a blob from a node's mirror; returns the headers and status, and the body length.
 fn get_from_mirror(node: &Node, registry: &str, path: &str, token: Option<&str>) -> Result<(String, usize)> {
     let body = node.dir.join("asked");
     let mut curl = Command::new("curl");
-    curl.args(["-sS", "-r", "0-65535", "-o"]).arg(&body).args(["-w", "%{http_code}", "-D", "-"]);
+    curl.args(["-sS", "-r", "0-65535", "-o"])
+        .arg(&body)
+        .args(["-w", "%{http_code}", "-D", "-"]);
     curl.arg("-H").arg(format!("X-Dragonfly-Registry: https://{registry}"));
     if let Some(token) = token {
         curl.arg("-H").arg(format!("Authorization: Bearer {token}"));
@@ -98,26 +114,52 @@ async fn private_registry_serves_only_authorized_clients() -> Result<()> {
     let fixture = fixture("private").await?;
     let node = Node::start(&fixture.scratch.dir("n")?, &fixture.setup())?;
     let cri = fixture.pull(&node).await?;
-    let ended = cri.run("check", &fixture.image(), &["/bin/sh", "-c", smoke::CHECK]).await?;
-    ensure!(ended.code == 0 && ended.output.ends_with("checked\n"), "{ended:?}\n{}", node.nydusd_log());
+    let ended = cri
+        .run("check", &fixture.image(), &["/bin/sh", "-c", smoke::CHECK])
+        .await?;
+    ensure!(
+        ended.code == 0 && ended.output.ends_with("checked\n"),
+        "{ended:?}\n{}",
+        node.nydusd_log()
+    );
     let container = idle(&cri, "reader", &fixture).await?;
     check(&cri, &container, 0, &node).await?;
 
     // The bytes came through the mirror.
     let mirrored = node.mirror.metric("nydus_p2p_served_bytes_total")?;
-    ensure!(mirrored as usize >= FILE_BYTES, "only {mirrored} bytes came through the mirror\n{}", node.nydusd_log());
-    ensure!(fixture.proxy.counters.blobs.load(Ordering::Relaxed) > 0, "the store was not used");
+    ensure!(
+        mirrored as usize >= FILE_BYTES,
+        "only {mirrored} bytes came through the mirror\n{}",
+        node.nydusd_log()
+    );
+    ensure!(
+        fixture.proxy.counters.blobs.load(Ordering::Relaxed) > 0,
+        "the store was not used"
+    );
 
     // The mirror does not serve cached blobs to clients that the registry rejects.
     for digest in fixture.blobs().await? {
         let path = format!("/v2/{REPOSITORY}/blobs/{digest}");
-        let (response, bytes) =
-            get_from_mirror(&node, &fixture.proxy.host, &path, Some(&fixture.proxy.token(REPOSITORY)))?;
-        ensure!(response.ends_with("206") && bytes > 0, "an authorized client got {response}");
-        for token in [None, Some("unknown-token".to_owned()), Some(fixture.proxy.token("another/image"))] {
+        let (response, bytes) = get_from_mirror(
+            &node,
+            &fixture.proxy.host,
+            &path,
+            Some(&fixture.proxy.token(REPOSITORY)),
+        )?;
+        ensure!(
+            response.ends_with("206") && bytes > 0,
+            "an authorized client got {response}"
+        );
+        for token in [
+            None,
+            Some("unknown-token".to_owned()),
+            Some(fixture.proxy.token("another/image")),
+        ] {
             let (response, bytes) = get_from_mirror(&node, &fixture.proxy.host, &path, token.as_deref())?;
             ensure!(response.ends_with("401"), "{token:?} got {response}");
-            let challenge = response.to_ascii_lowercase().contains("www-authenticate: bearer realm=");
+            let challenge = response
+                .to_ascii_lowercase()
+                .contains("www-authenticate: bearer realm=");
             ensure!(challenge && bytes < 1024, "{token:?} got {bytes} bytes and {response}");
             let body = std::fs::read_to_string(node.dir.join("asked"))?;
             ensure!(body.contains("errors"), "{token:?} got {body:?}");
@@ -136,8 +178,14 @@ async fn private_registry_serves_only_authorized_clients() -> Result<()> {
         // Time is the subject: a token's lifetime passes.
         tokio::time::sleep(Duration::from_millis(1200)).await;
     }
-    ensure!(fixture.proxy.counters.tokens.load(Ordering::Relaxed) > before, "no token was renewed");
-    ensure!(fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0, "the store received an Authorization header");
+    ensure!(
+        fixture.proxy.counters.tokens.load(Ordering::Relaxed) > before,
+        "no token was renewed"
+    );
+    ensure!(
+        fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0,
+        "the store received an Authorization header"
+    );
     Ok(())
 }
 
@@ -147,7 +195,10 @@ async fn reads_survive_mirror_and_registry_outages() -> Result<()> {
         return Ok(());
     }
     let mut fixture = fixture("outage").await?;
-    let setup = Setup { read_deadline: Some(20), ..fixture.setup() };
+    let setup = Setup {
+        read_deadline: Some(20),
+        ..fixture.setup()
+    };
     let mut node = Node::start(&fixture.scratch.dir("n")?, &setup)?;
     let cri = fixture.pull(&node).await?;
     let container = idle(&cri, "reader", &fixture).await?;
@@ -166,7 +217,11 @@ async fn reads_survive_mirror_and_registry_outages() -> Result<()> {
     check(&cri, &second, 4, &node).await?;
     // Time is the subject: the outage outlasts the first retries.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    ensure!(!waiting.is_finished(), "a cold read did not wait for its source: {:?}", waiting.await??);
+    ensure!(
+        !waiting.is_finished(),
+        "a cold read did not wait for its source: {:?}",
+        waiting.await??
+    );
     fixture.proxy.unblock();
     let ended = waiting.await??;
     ensure!(is_correct(&ended, 8), "{ended:?}\n{}", node.nydusd_log());
@@ -180,15 +235,24 @@ async fn reads_survive_mirror_and_registry_outages() -> Result<()> {
     check(&cri, &container, 8, &node).await?;
     fixture.registry.restart()?;
     let ended = waiting.await??;
-    ensure!(is_correct(&ended, 12), "{ended:?}\n{}\n{}", node.nydusd_log(), node.mirror.log());
+    ensure!(
+        is_correct(&ended, 12),
+        "{ended:?}\n{}\n{}",
+        node.nydusd_log(),
+        node.mirror.log()
+    );
 
     // An outage beyond the deadline fails the read, and the failure is not cached.
     fixture.proxy.block();
     let ended = read(&cri, &container, 16).await?;
-    ensure!(ended.code != 0 && ended.output.contains("Input/output error"), "{ended:?}");
+    ensure!(
+        ended.code != 0 && ended.output.contains("Input/output error"),
+        "{ended:?}"
+    );
     let log = node.nydusd_log();
     ensure!(
-        log.lines().any(|line| line.contains("WARN") && line.contains(&fixture.proxy.host)),
+        log.lines()
+            .any(|line| line.contains("WARN") && line.contains(&fixture.proxy.host)),
         "no warning names the registry:\n{log}"
     );
     fixture.proxy.unblock();
@@ -205,15 +269,29 @@ async fn reads_survive_mirror_and_registry_outages() -> Result<()> {
     let waiting = start_cold_read(&cri, &third, 20, &node).await?;
     // Time is the subject: the outage outlasts the first retries.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    ensure!(!waiting.is_finished(), "a cold read did not wait for its source: {:?}", waiting.await??);
+    ensure!(
+        !waiting.is_finished(),
+        "a cold read did not wait for its source: {:?}",
+        waiting.await??
+    );
     fixture.proxy.unblock();
     node.mirror.restart()?;
     let ended = waiting.await??;
     ensure!(is_correct(&ended, 20), "{ended:?}\n{}", node.nydusd_log());
-    ensure!(!node.nydusd_pids().contains(&daemons[0]), "the killed daemon still runs");
+    ensure!(
+        !node.nydusd_pids().contains(&daemons[0]),
+        "the killed daemon still runs"
+    );
     let ended = read(&cri, &container, 22).await?;
-    ensure!(is_correct(&ended, 22), "a container did not survive nydusd: {ended:?}\n{}", node.nydusd_log());
-    ensure!(fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0, "the store received an Authorization header");
+    ensure!(
+        is_correct(&ended, 22),
+        "a container did not survive nydusd: {ended:?}\n{}",
+        node.nydusd_log()
+    );
+    ensure!(
+        fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0,
+        "the store received an Authorization header"
+    );
     Ok(())
 }
 
@@ -263,8 +341,13 @@ async fn container_survives_restarts_during_reads() -> Result<()> {
     let cri = fixture.pull(&node).await?;
 
     // One container slowly reads all files while each component goes down and comes back.
-    let script = format!("for i in $(ls /cold); do sha256sum < /cold/$i || exit 1; sleep 0.2; done; {}", smoke::CHECK);
-    let reader = cri.start("reader", &fixture.image(), &["/bin/sh", "-c", &script]).await?;
+    let script = format!(
+        "for i in $(ls /cold); do sha256sum < /cold/$i || exit 1; sleep 0.2; done; {}",
+        smoke::CHECK
+    );
+    let reader = cri
+        .start("reader", &fixture.image(), &["/bin/sh", "-c", &script])
+        .await?;
     // The length of each outage; any other must do as well.
     let pause = Duration::from_millis(700);
     tokio::time::sleep(pause).await;
@@ -281,10 +364,17 @@ async fn container_survives_restarts_during_reads() -> Result<()> {
     tokio::time::sleep(pause).await;
     fixture.proxy.unblock();
     let ended = cri.wait(&reader, wait::PATIENCE).await?;
-    ensure!(ended.code == 0 && ended.output.ends_with("checked\n"), "{ended:?}\n{}", node.nydusd_log());
+    ensure!(
+        ended.code == 0 && ended.output.ends_with("checked\n"),
+        "{ended:?}\n{}",
+        node.nydusd_log()
+    );
     for number in 0..FILES {
         let sum = Algorithm::Sha256.digest(&cold(number)).to_string();
-        ensure!(ended.output.contains(&sum), "/cold/file.{number} has wrong content: {ended:?}");
+        ensure!(
+            ended.output.contains(&sum),
+            "/cold/file.{number} has wrong content: {ended:?}"
+        );
     }
     cri.remove(reader).await?;
 
@@ -295,16 +385,27 @@ async fn container_survives_restarts_during_reads() -> Result<()> {
     ensure!(ended.code == 0 && ended.output.ends_with("checked\n"), "{ended:?}");
 
     // A second node reads from the first node's mirror, with its own tokens.
-    let setup = Setup { upstream_mirrors: vec![node.mirror_url.clone()], ..fixture.setup() };
+    let setup = Setup {
+        upstream_mirrors: vec![node.mirror_url.clone()],
+        ..fixture.setup()
+    };
     let second = Node::start(&fixture.scratch.dir("n2")?, &setup)?;
     let second_cri = fixture.pull(&second).await?;
     let container = idle(&second_cri, "second", &fixture).await?;
     for number in [12, 16, 20] {
         check(&second_cri, &container, number, &second).await?;
     }
-    let from_peer = second.mirror.metric(r#"nydus_p2p_source_bytes_total{source="mirror"}"#)?;
-    ensure!(from_peer as usize >= FILE_BYTES, "only {from_peer} bytes came from the first node");
-    ensure!(fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0, "the store received an Authorization header");
+    let from_peer = second
+        .mirror
+        .metric(r#"nydus_p2p_source_bytes_total{source="mirror"}"#)?;
+    ensure!(
+        from_peer as usize >= FILE_BYTES,
+        "only {from_peer} bytes came from the first node"
+    );
+    ensure!(
+        fixture.proxy.counters.leaked.load(Ordering::Relaxed) == 0,
+        "the store received an Authorization header"
+    );
     Ok(())
 }
 
@@ -316,7 +417,10 @@ async fn untrusted_ca_error_names_registry() -> Result<()> {
     let fixture = fixture("wrongca").await?;
     let other = Authority::generate(&fixture.scratch.dir("other")?)?;
     let mut setup = fixture.setup();
-    setup.private = setup.private.map(|private| Private { lazy_ca: other.ca(), ..private });
+    setup.private = setup.private.map(|private| Private {
+        lazy_ca: other.ca(),
+        ..private
+    });
     let node = Node::start(&fixture.scratch.dir("n")?, &setup)?;
     let cri = match fixture.pull(&node).await.map_err(|error| format!("{error:#}")) {
         // The pull does not wait for its probe, so either may end first.
@@ -332,7 +436,10 @@ async fn untrusted_ca_error_names_registry() -> Result<()> {
         let logged = log
             .lines()
             .any(|line| line.contains("WARN") && line.contains(&fixture.proxy.host) && line.contains("certificate"));
-        ensure!(logged, "{program} does not name the registry with the bad certificate:\n{log}");
+        ensure!(
+            logged,
+            "{program} does not name the registry with the bad certificate:\n{log}"
+        );
     }
     ensure!(
         fixture.proxy.counters.tokens.load(Ordering::Relaxed) == tokens,
@@ -347,10 +454,16 @@ async fn kubelet_secret_serves_and_refreshes_reads() -> Result<()> {
         return Ok(());
     }
     let fixture = fixture("kubelet").await?;
-    let mut setup = Setup { image_service: true, ..fixture.setup() };
+    let mut setup = Setup {
+        image_service: true,
+        ..fixture.setup()
+    };
     // This node has no Docker credentials.
     let empty = fixture.scratch.dir("no-login")?;
-    setup.private = setup.private.map(|private| Private { docker_config: empty, ..private });
+    setup.private = setup.private.map(|private| Private {
+        docker_config: empty,
+        ..private
+    });
     let node = Node::start(&fixture.scratch.dir("n")?, &setup)?;
     let containers = node.cri().await?;
     let images = Cri::connect(&node.dir.join("snap.sock"), &node.dir.join("pods")).await?;
@@ -359,12 +472,20 @@ async fn kubelet_secret_serves_and_refreshes_reads() -> Result<()> {
     images.pull_as(&setup.pause, USER, PASSWORD).await?;
     images.pull_as(&fixture.image(), USER, PASSWORD).await?;
     let container = idle(&containers, "reader", &fixture).await?;
-    let (manifest, unread) =
-        (containers.image_size(&fixture.image()).await?, images.image_size(&fixture.image()).await?);
+    let (manifest, unread) = (
+        containers.image_size(&fixture.image()).await?,
+        images.image_size(&fixture.image()).await?,
+    );
     check(&containers, &container, 0, &node).await?;
     let read_once = images.image_size(&fixture.image()).await?;
-    ensure!(0 < unread && unread + FILE_BYTES as u64 <= read_once, "sizes for kubelet: {unread}, then {read_once}");
-    ensure!(unread < manifest / 2, "kubelet is told {unread} of {manifest} bytes for an unread image");
+    ensure!(
+        0 < unread && unread + FILE_BYTES as u64 <= read_once,
+        "sizes for kubelet: {unread}, then {read_once}"
+    );
+    ensure!(
+        unread < manifest / 2,
+        "kubelet is told {unread} of {manifest} bytes for an unread image"
+    );
     ensure!(images.image_size(&setup.pause).await? == containers.image_size(&setup.pause).await?);
 
     // The secret expires under a running container; the error names the remedy.
@@ -374,8 +495,16 @@ async fn kubelet_secret_serves_and_refreshes_reads() -> Result<()> {
     let begin = Instant::now();
     let refused = read(&containers, &container, 8).await?;
     ensure!(refused.code != 0, "a revoked secret still reads: {refused:?}");
-    ensure!(begin.elapsed() < Duration::from_secs(30), "a refusal took {:?}", begin.elapsed());
-    ensure!(node.snapshotter.log().contains("pull the image again"), "{}", node.snapshotter.log());
+    ensure!(
+        begin.elapsed() < Duration::from_secs(30),
+        "a refusal took {:?}",
+        begin.elapsed()
+    );
+    ensure!(
+        node.snapshotter.log().contains("pull the image again"),
+        "{}",
+        node.snapshotter.log()
+    );
 
     // kubelet pulls for another pod. The old container can read again, including the file that failed.
     images.pull_as(&fixture.image(), USER, "the next one").await?;
@@ -383,7 +512,10 @@ async fn kubelet_secret_serves_and_refreshes_reads() -> Result<()> {
         check(&containers, &container, number, &node).await?;
     }
     for (name, log) in [("snapshotter", node.snapshotter.log()), ("nydusd", node.nydusd_log())] {
-        ensure!(!log.contains(PASSWORD) && !log.contains("the next one"), "{name} logs a secret");
+        ensure!(
+            !log.contains(PASSWORD) && !log.contains("the next one"),
+            "{name} logs a secret"
+        );
     }
     containers.remove(container).await
 }

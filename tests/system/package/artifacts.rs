@@ -55,7 +55,9 @@ pub(super) fn deliver(format: Format, release: Release, nodes: &[Machine]) -> Re
         Format::Deb => ("deb.sh", vec!["--fast", "--compress-type=gz", &revision]),
         Format::Tarball => ("tarball.sh", vec![]),
     };
-    run(packaging_script(script).args([programs.path(), output.path()]).args(flags))?;
+    run(packaging_script(script)
+        .args([programs.path(), output.path()])
+        .args(flags))?;
     for node in nodes {
         node.sh("rm -rf shoal_*.deb shoal-*-linux-*")?;
         for file in std::fs::read_dir(output.path())? {
@@ -71,21 +73,39 @@ fn stripped_programs() -> Result<TempDir> {
     for name in PROGRAMS {
         let built =
             std::env::var_os("SHOAL_PROGRAMS").map_or_else(|| bin(name), |dir| Ok(Path::new(&dir).join(name)))?;
-        run(Command::new("strip").arg(built).arg("-o").arg(programs.path().join(name)))?;
+        run(Command::new("strip")
+            .arg(built)
+            .arg("-o")
+            .arg(programs.path().join(name)))?;
     }
     Ok(programs)
 }
 
 fn packaging_script(name: &str) -> Command {
-    Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../systemd/package").join(name))
+    Command::new(
+        Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("../systemd/package")
+            .join(name),
+    )
 }
 
 fn change_commit(nydusd: &Path) -> Result<()> {
     let version = run(Command::new(nydusd).arg("--version"))?;
-    let commit = version.lines().find_map(|line| line.strip_prefix("Git Commit:")).unwrap_or_default().trim();
-    ensure!(commit.len() >= NEXT_COMMIT.len(), "nydusd was not built in a Git checkout: {version}");
+    let commit = version
+        .lines()
+        .find_map(|line| line.strip_prefix("Git Commit:"))
+        .unwrap_or_default()
+        .trim();
+    ensure!(
+        commit.len() >= NEXT_COMMIT.len(),
+        "nydusd was not built in a Git checkout: {version}"
+    );
     let replace = format!("s/{}/{NEXT_COMMIT}/g", &commit[..NEXT_COMMIT.len()]);
-    run(Command::new("sed").env("LC_ALL", "C").args(["-i", &replace]).arg(nydusd)).map(drop)
+    run(Command::new("sed")
+        .env("LC_ALL", "C")
+        .args(["-i", &replace])
+        .arg(nydusd))
+    .map(drop)
 }
 
 #[tokio::test]
@@ -97,10 +117,15 @@ async fn release_folder_has_all_that_is_published() -> Result<()> {
     let programs = stripped_programs()?;
     let output = tempfile::tempdir()?;
     let mut script = packaging_script("release.sh");
-    let printed = run(script.args([programs.path(), output.path()]).args(["--fast", "--compress-type=gz"]))?;
+    let printed = run(script
+        .args([programs.path(), output.path()])
+        .args(["--fast", "--compress-type=gz"]))?;
     let version = env!("CARGO_PKG_VERSION");
     let folder = output.path().join(format!("shoal-{version}"));
-    ensure!(Path::new(printed.trim()) == folder.canonicalize()? && output.path().read_dir()?.count() == 1, "{printed}");
+    ensure!(
+        Path::new(printed.trim()) == folder.canonicalize()? && output.path().read_dir()?.count() == 1,
+        "{printed}"
+    );
 
     let page = Page::read("start/release.md")?;
     let scratch = Scratch::new("release")?;
@@ -112,18 +137,26 @@ async fn release_folder_has_all_that_is_published() -> Result<()> {
     let files = folder.read_dir()?.count();
     let checked = sh(page.block("Check and unpack it", 0)?)?;
     let endings = [".deb", ".tar.gz", ".tar", ".tgz", "CHANGELOG.md", "README.md"];
-    ensure!(endings.iter().all(|ending| checked.contains(&format!("{ending}: OK"))), "{checked}");
+    ensure!(
+        endings.iter().all(|ending| checked.contains(&format!("{ending}: OK"))),
+        "{checked}"
+    );
     ensure!(files == endings.len() + 1, "a file has no checksum: {checked}");
     sh("cd shoal/share/doc/shoal; test -s docs/README.md; test -s CHANGELOG.md")?;
     sh(page.block("For Kubernetes", 0)?)?;
     page.ensure_used_except(&[])?;
     image::client(&registry.host)?.manifest("shoal", "1").await?;
     let index = sh("tar -xOf shoal-*-image-*.tar index.json")?;
-    ensure!(index.contains(&format!(r#""io.containerd.image.name":"localhost/shoal:{version}""#)), "{index}");
+    ensure!(
+        index.contains(&format!(r#""io.containerd.image.name":"localhost/shoal:{version}""#)),
+        "{index}"
+    );
 
     let chart = folder.join(format!("shoal-{version}.tgz"));
-    let rendered =
-        run(Command::new("helm").arg("template").arg(chart).arg("--set=image=registry.example.com/shoal:1"))?;
+    let rendered = run(Command::new("helm")
+        .arg("template")
+        .arg(chart)
+        .arg("--set=image=registry.example.com/shoal:1"))?;
     ensure!(rendered.contains("registry.example.com/shoal:1"), "{rendered}");
     publishes(&folder, &registry).await
 }
@@ -139,23 +172,37 @@ async fn publishes(folder: &Path, registry: &Registry) -> Result<()> {
     publish(&target)?;
 
     let manifest = image::client(&registry.host)?.manifest("team/shoal", version).await?;
-    let pinned = format!("{target}/shoal:{version}@sha256:{}", Algorithm::Sha256.digest(&manifest.bytes));
+    let pinned = format!(
+        "{target}/shoal:{version}@sha256:{}",
+        Algorithm::Sha256.digest(&manifest.bytes)
+    );
     let chart = format!("oci://{target}/charts/shoal");
     let rendered = run(Command::new("helm").args(["template", &chart, "--plain-http"]))?;
-    let images: BTreeSet<&str> = rendered.lines().filter_map(|line| line.trim().strip_prefix("image: ")).collect();
+    let images: BTreeSet<&str> = rendered
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("image: "))
+        .collect();
     ensure!(images == BTreeSet::from([format!("{pinned:?}").as_str()]), "{images:?}");
 
     let client = image::client(&registry.host)?;
     let first = client.manifest("team/charts/shoal", version).await?;
     publish(&target)?;
-    ensure!(client.manifest("team/charts/shoal", version).await?.bytes == first.bytes, "the chart was replaced");
+    ensure!(
+        client.manifest("team/charts/shoal", version).await?.bytes == first.bytes,
+        "the chart was replaced"
+    );
 
     for wrong in ["", "team", "https://registry.example.com", "registry.example.com/Team"] {
-        let error = publish(wrong).err().with_context(|| format!("REGISTRY={wrong} was accepted"))?;
+        let error = publish(wrong)
+            .err()
+            .with_context(|| format!("REGISTRY={wrong} was accepted"))?;
         ensure!(format!("{error:#}").contains("write a host and a path"), "{error:#}");
     }
     std::fs::write(folder.join("CHANGELOG.md"), "changed")?;
     let error = publish(&target).err().context("a changed folder was published")?;
-    ensure!(format!("{error:#}").contains("does not match its checksums"), "{error:#}");
+    ensure!(
+        format!("{error:#}").contains("does not match its checksums"),
+        "{error:#}"
+    );
     Ok(())
 }

@@ -15,13 +15,20 @@ const NYDUSD: &str = "cat $ROOT/logs/shared/nydusd.log";
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: builds a package and boots two machines"]
 async fn messages_match_snapshot() -> Result<()> {
-    let Some(testbed) = Testbed::boot(2).await? else { return Ok(()) };
+    let Some(testbed) = Testbed::boot(2).await? else {
+        return Ok(());
+    };
     let (node, peer) = (&testbed.nodes[0], &testbed.nodes[1]);
     let (install, p2p) = (Page::read("start/host.md")?, Page::read("guides/cluster.md")?);
-    let mut seen = Transcript { node, text: String::new() };
+    let mut seen = Transcript {
+        node,
+        text: String::new(),
+    };
 
     seen.section("start");
-    node.sh(&format!("mkdir -p {ROOT}/cache; mount -t tmpfs -o size=64m cache {ROOT}/cache"))?;
+    node.sh(&format!(
+        "mkdir -p {ROOT}/cache; mount -t tmpfs -o size=64m cache {ROOT}/cache"
+    ))?;
     deliver(Format::Deb, Release::Current, &testbed.nodes)?;
     for node in &testbed.nodes {
         node.sh(install.block("Install the package", 0)?)?;
@@ -55,13 +62,17 @@ async fn messages_match_snapshot() -> Result<()> {
 
     seen.section("mirror unreachable");
     let (second, third) = (App::start(node, 2).await?, App::start(node, 3).await?);
-    node.sh(&format!("systemctl stop nydus-p2p; truncate -s 0 {ROOT}/logs/shared/nydusd.log"))?;
+    node.sh(&format!(
+        "systemctl stop nydus-p2p; truncate -s 0 {ROOT}/logs/shared/nydusd.log"
+    ))?;
     second.read_cold().await?;
     seen.logged(NYDUSD, "WARN.*:4001")?;
 
     seen.section("registry denies access");
     let edit_registry = |edit: &str| {
-        node.sh(&format!("sed -i '{edit}' /etc/registry/tls.yml; systemctl restart registry-tls"))?;
+        node.sh(&format!(
+            "sed -i '{edit}' /etc/registry/tls.yml; systemctl restart registry-tls"
+        ))?;
         node.until("curl -sS https://registry.example.com/v2/")
     };
     edit_registry("$a auth: {htpasswd: {realm: test, path: /etc/registry/users}}")?;
@@ -117,7 +128,10 @@ impl Transcript<'_> {
     /// Adds the distinct lines, without the values that differ between runs.
     fn printed(&mut self, output: &str) -> Result<()> {
         std::fs::write(self.node.path("/srv/printed"), output)?;
-        self.text += &self.node.sh(&format!("sed -E '{}' printed | awk '!seen[$0]++'", include_str!("redact.sed")))?;
+        self.text += &self.node.sh(&format!(
+            "sed -E '{}' printed | awk '!seen[$0]++'",
+            include_str!("redact.sed")
+        ))?;
         Ok(())
     }
 }

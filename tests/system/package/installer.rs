@@ -21,7 +21,9 @@ systemd-run --unit kubelet --service-type exec /srv/kubelet -c 'sleep 1d; :' kub
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: builds a package and boots a machine"]
 async fn restarts_are_few_and_refusals_have_none() -> Result<()> {
-    let Some(testbed) = Testbed::boot(1).await? else { return Ok(()) };
+    let Some(testbed) = Testbed::boot(1).await? else {
+        return Ok(());
+    };
     let node = &testbed.nodes[0];
     replace_containerd(node, custom_binaries().last())?;
     deliver(Format::Tarball, Release::Current, &testbed.nodes)?;
@@ -51,10 +53,15 @@ async fn follows_other_versions(node: &Machine) -> Result<()> {
         replace_containerd(node, Some(containerd))?;
         node.sh("systemctl restart containerd")?;
         let cri = node.cri().await?;
-        cri.pull(&image).await.with_context(|| containerd.display().to_string())?;
+        cri.pull(&image)
+            .await
+            .with_context(|| containerd.display().to_string())?;
         cri.remove_image(&image).await?;
         let report = node.sh(&format!("{SWEEP}; shoal-node doctor || true"))?;
-        ensure!(report.contains("ok       containerd") && !report.contains("are idle"), "{containerd:?}: {report}");
+        ensure!(
+            report.contains("ok       containerd") && !report.contains("are idle"),
+            "{containerd:?}: {report}"
+        );
     }
     Ok(())
 }
@@ -63,7 +70,8 @@ fn follows_a_moved_containerd(node: &Machine) -> Result<()> {
     node.sh("mkdir v1; mv /usr/bin/containerd v1/; ln -s /srv/v1/containerd /usr/bin/; systemctl restart containerd; shoal-node install")?;
     node.sh("mv v1 v2; ln -sf /srv/v2/containerd /usr/bin/")?;
     configure(node, ":")?;
-    node.sh("grep proxy_plugins.nydus /etc/containerd/config.toml").map(drop)
+    node.sh("grep proxy_plugins.nydus /etc/containerd/config.toml")
+        .map(drop)
 }
 
 /// Restarts containerd with its first file and the output of `more`.
@@ -88,7 +96,8 @@ fn package_refuses_other_nydus(node: &Machine) -> Result<()> {
     ensure_fails(node, "shoal-*/install.sh", "another nydus snapshotter is running")?;
     node.sh("systemctl stop other.socket; echo other >/usr/local/bin/nydusd")?;
     ensure_fails(node, "shoal-*/install.sh", "nydusd is of another installation")?;
-    node.sh("grep -x other /usr/local/bin/nydusd; rm /usr/local/bin/nydusd; test ! -e /etc/nydus").map(drop)
+    node.sh("grep -x other /usr/local/bin/nydusd; rm /usr/local/bin/nydusd; test ! -e /etc/nydus")
+        .map(drop)
 }
 
 async fn refuses_other_products(node: &Machine) -> Result<()> {
@@ -106,9 +115,12 @@ async fn refuses_other_products(node: &Machine) -> Result<()> {
     node.sh(SWEEP)?;
     ensure_refused(node, "", "snapshotter.enabled=false")?;
     ensure_refused(node, "--take-over", "ctr -n k8s.io content fetch IMAGE")?;
-    node.sh(&format!("ctr -n k8s.io content fetch {image}; {SWEEP}; shoal-node install --take-over"))?;
+    node.sh(&format!(
+        "ctr -n k8s.io content fetch {image}; {SWEEP}; shoal-node install --take-over"
+    ))?;
     ensure!(node.cri().await?.run("taken", &image, &["/bin/true"]).await?.code == 0);
-    node.sh("shoal-node retire --wait; grep native /etc/containerd/config.toml").map(drop)
+    node.sh("shoal-node retire --wait; grep native /etc/containerd/config.toml")
+        .map(drop)
 }
 
 /// The base of these images exists only in overlayfs, and its own image is gone.
@@ -123,7 +135,10 @@ async fn keeps_images_on_adopted_base(node: &Machine) -> Result<()> {
     cri.pull(&first).await?;
     cri.pull(&second).await?;
     cri.remove_image(&base).await?;
-    for (step, image) in [("shoal-node retire --wait", &first), ("shoal-*/install.sh; shoal-node install", &second)] {
+    for (step, image) in [
+        ("shoal-node retire --wait", &first),
+        ("shoal-*/install.sh; shoal-node install", &second),
+    ] {
         node.sh(&format!("{SWEEP}; {step}; {SWEEP}"))?;
         let cri = node.cri().await?;
         ensure!(cri.run("kept", image, &["/bin/true"]).await.context(step)?.code == 0);
@@ -153,8 +168,10 @@ async fn waits_and_restarts_once(node: &Machine) -> Result<()> {
 }
 
 fn retries_after_fallback(node: &Machine) -> Result<()> {
-    node.sh("cp /etc/nydus/config.toml good.toml; echo broken >>/etc/nydus/config.toml
-        systemctl stop nydus-snapshotter.{socket,service}; systemctl restart containerd")?;
+    node.sh(
+        "cp /etc/nydus/config.toml good.toml; echo broken >>/etc/nydus/config.toml
+        systemctl stop nydus-snapshotter.{socket,service}; systemctl restart containerd",
+    )?;
     // The snapshotter answers again, but the installation cannot read its file yet.
     node.sh(
         "flock /run sh -ec 'cp good.toml /etc/nydus/config.toml; systemctl reset-failed; systemctl restart nydus-snapshotter
@@ -162,5 +179,6 @@ fn retries_after_fallback(node: &Machine) -> Result<()> {
     )?;
     node.until("journalctl -u shoal-fallback | grep 'trying again in 20s'")?;
     node.sh("cp good.toml /etc/nydus/config.toml")?;
-    node.until("journalctl -u shoal-fallback | grep 'containerd is configured'").map(drop)
+    node.until("journalctl -u shoal-fallback | grep 'containerd is configured'")
+        .map(drop)
 }

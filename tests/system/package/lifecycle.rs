@@ -23,7 +23,9 @@ async fn tarball_upgrades_live_and_purges_cleanly() -> Result<()> {
 }
 
 async fn lifecycle(format: Format) -> Result<()> {
-    let Some(testbed) = Testbed::boot(1).await? else { return Ok(()) };
+    let Some(testbed) = Testbed::boot(1).await? else {
+        return Ok(());
+    };
     let (node, page) = (&testbed.nodes[0], Page::read("reference/node.md")?);
     let start = Page::read("start/host.md")?;
     let (prefix, install, remove, purge) = match format {
@@ -45,7 +47,11 @@ async fn lifecycle(format: Format) -> Result<()> {
     deliver(format, Release::Current, &testbed.nodes)?;
     let printed = node.sh(install)?;
     ensure_installed(node, prefix)?;
-    let step: Vec<_> = printed.lines().filter_map(|line| line.strip_prefix("    ")).map(str::trim_end).collect();
+    let step: Vec<_> = printed
+        .lines()
+        .filter_map(|line| line.strip_prefix("    "))
+        .map(str::trim_end)
+        .collect();
     ensure!(!step.is_empty(), "the containerd step is not printed: {printed}");
     node.sh(&step.join("\n"))?;
     convert(node, 1)?;
@@ -72,7 +78,9 @@ async fn lifecycle(format: Format) -> Result<()> {
     )?;
 
     ensure!(!node.sh(install)?.contains("One step is left"));
-    node.until(&format!("nydusctl -S {ROOT}/socket/shared/api.sock info | grep {NEXT_COMMIT}"))?;
+    node.until(&format!(
+        "nydusctl -S {ROOT}/socket/shared/api.sock info | grep {NEXT_COMMIT}"
+    ))?;
     let restarted: Vec<_> = invocations()?.split_whitespace().map(|id| !old.contains(id)).collect();
     ensure!(restarted == [true, false, true], "{UNITS}: {restarted:?}");
     node.sh("sha256sum -c edited")?;
@@ -127,7 +135,9 @@ fn ensure_installed(node: &Machine, prefix: &str) -> Result<()> {
          zgrep -F 'target\\-suffix' {prefix}/share/man/man1/nydusify-convert.1.gz"
     ))?;
     for name in PROGRAMS {
-        node.sh(&format!("cd {prefix}; test -x bin/{name}; zgrep SYNOPSIS share/man/man1/{name}.1.gz"))?;
+        node.sh(&format!(
+            "cd {prefix}; test -x bin/{name}; zgrep SYNOPSIS share/man/man1/{name}.1.gz"
+        ))?;
         if name != "nydus-overlayfs" {
             node.sh(&format!(
                 "cd {prefix}/share; ls zsh/*/_{name} fish/vendor_completions.d/{name}.fish
@@ -145,6 +155,9 @@ pub(super) fn ensure_stopped(node: &Machine) -> Result<()> {
 
 pub(super) fn ensure_fails(node: &Machine, script: &str, message: &str) -> Result<()> {
     let outcome = node.sh(script);
-    ensure!(outcome.as_ref().is_err_and(|error| error.to_string().contains(message)), "{outcome:?}");
+    ensure!(
+        outcome.as_ref().is_err_and(|error| error.to_string().contains(message)),
+        "{outcome:?}"
+    );
     Ok(())
 }

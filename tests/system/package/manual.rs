@@ -11,7 +11,9 @@ use super::testbed::{APP, App, ROOT, Testbed, await_cluster, convert};
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: builds packages and boots three machines"]
 async fn manual_commands_work() -> Result<()> {
-    let Some(testbed) = Testbed::boot(3).await? else { return Ok(()) };
+    let Some(testbed) = Testbed::boot(3).await? else {
+        return Ok(());
+    };
     let (nodes, page) = (&testbed.nodes[..], Page::read("reference/node.md")?);
     let (start, upgrade) = (Page::read("start/host.md")?, Page::read("guides/upgrade.md")?);
     let remove = Page::read("guides/remove.md")?;
@@ -23,7 +25,10 @@ async fn manual_commands_work() -> Result<()> {
         node.sh(start.block("Configure containerd", 0)?)?;
     }
     nodes[2].sh(page.block("Install the tarball", 0)?)?;
-    on_all(nodes, "cd $(dirname $(command -v nydusd))/../share/doc/shoal; test -s docs/reference/commands/nydusd.md")?;
+    on_all(
+        nodes,
+        "cd $(dirname $(command -v nydusd))/../share/doc/shoal; test -s docs/reference/commands/nydusd.md",
+    )?;
     nodes[2].sh(start.block("Configure containerd", 0)?)?;
     on_all(nodes, start.block("Configure containerd", 1)?)?;
     first.sh(page.block("Kubernetes without the chart", 0)?)?;
@@ -38,7 +43,11 @@ async fn manual_commands_work() -> Result<()> {
     cluster(nodes).await?;
 
     let app = App::start(first, 1).await?;
-    prints(first, upgrade.block("Find out which release you have", 0)?, "Git Commit:")?;
+    prints(
+        first,
+        upgrade.block("Find out which release you have", 0)?,
+        "Git Commit:",
+    )?;
     deliver(Format::Deb, Release::Next, &nodes[..1])?;
     first.sh(start.block("Install the package", 0)?)?;
     let logged = first.until(upgrade.block("On a host", 0)?)?;
@@ -54,7 +63,10 @@ async fn manual_commands_work() -> Result<()> {
     on_all(nodes, "test ! -e /etc/nydus; ! command -v nydusd")?;
     let (cri, plain) = (first.cri().await?, format!("{APP}:1"));
     cri.pull(&plain).await?;
-    ensure!(cri.run("plain", &plain, &["/bin/true"]).await?.code == 0, "containerd is broken without Shoal");
+    ensure!(
+        cri.run("plain", &plain, &["/bin/true"]).await?.code == 0,
+        "containerd is broken without Shoal"
+    );
     upgrade.ensure_used_except(&[])?;
     remove.ensure_used_except(&[])?;
     // The first two need a release build and the network; `lifecycle` runs the third.
@@ -69,7 +81,9 @@ async fn readme_runs_a_lazy_container_through_the_mirror() -> Result<()> {
         skip_optional("nerdctl");
         return Ok(());
     };
-    let Some(testbed) = Testbed::boot(1).await? else { return Ok(()) };
+    let Some(testbed) = Testbed::boot(1).await? else {
+        return Ok(());
+    };
     let node = &testbed.nodes[0];
     std::fs::copy(nerdctl, node.path("/usr/local/bin/nerdctl"))?;
     deliver(Format::Deb, Release::Current, &testbed.nodes)?;
@@ -83,13 +97,22 @@ async fn readme_runs_a_lazy_container_through_the_mirror() -> Result<()> {
 
     // README's JSON is enough for a whole template.
     let text = include_str!("../../../README.md");
-    let json = text.split("```json").nth(1).and_then(|rest| rest.split("```").next()).context("README has no JSON")?;
+    let json = text
+        .split("```json")
+        .nth(1)
+        .and_then(|rest| rest.split("```").next())
+        .context("README has no JSON")?;
     std::fs::write(node.path("/etc/nydus/config.json"), json)?;
     node.sh("systemctl restart nydus-snapshotter")?;
     convert(node, 2)?;
     let before = served_bytes(node)?;
-    node.sh(&format!("nerdctl --snapshotter nydus run --rm --net host {APP}:2-nydus sh -c 'cat /noise/* >/dev/null'"))?;
-    ensure!(served_bytes(node)? > before, "with README's JSON, nydusd bypasses the mirror");
+    node.sh(&format!(
+        "nerdctl --snapshotter nydus run --rm --net host {APP}:2-nydus sh -c 'cat /noise/* >/dev/null'"
+    ))?;
+    ensure!(
+        served_bytes(node)? > before,
+        "with README's JSON, nydusd bypasses the mirror"
+    );
     Ok(())
 }
 
@@ -127,7 +150,9 @@ async fn conversion(node: &Machine) -> Result<()> {
     node.sh("systemctl stop image-fs; ! grep image-fs /proc/mounts")?;
 
     let app = App::start(node, 1).await?;
-    node.until(&format!("nydusctl -S {ROOT}/socket/shared/api.sock profile | grep /bin/"))?;
+    node.until(&format!(
+        "nydusctl -S {ROOT}/socket/shared/api.sock profile | grep /bin/"
+    ))?;
     node.sh(&task("Speed up the first start")?)?;
     node.sh(&format!("nydusify profile {APP}:1-nydus --from-node --tag 1-profiled"))?;
     let container = format!("CONTAINER=$(ctr -n k8s.io containers ls -q 'image=={APP}:1-nydus')");
@@ -155,8 +180,9 @@ fn nerdctl(node: &Machine, script: &str) -> Result<()> {
     if let Some(nerdctl) = program("nerdctl") {
         std::fs::copy(nerdctl, node.path("/usr/local/bin/nerdctl"))?;
         prints(node, script, "hello")?;
-        let output =
-            node.sh(&format!("nerdctl --snapshotter nydus run --rm --net host {APP}:1-nydus cat /data/text"))?;
+        let output = node.sh(&format!(
+            "nerdctl --snapshotter nydus run --rm --net host {APP}:1-nydus cat /data/text"
+        ))?;
         ensure!(output.contains("some text"), "{output}");
     } else {
         skip_optional("nerdctl");
@@ -196,7 +222,10 @@ async fn cluster(nodes: &[Machine]) -> Result<()> {
 
     let blobs = nodes[2].sh("nydusctl swarm blobs | grep -oE '[0-9a-f]{64}'")?;
     let digest = blobs.lines().next().context("the cache is empty")?;
-    first.sh(&format!("DIGEST={digest}\n{}", page.block("Delete a blob everywhere", 0)?))?;
+    first.sh(&format!(
+        "DIGEST={digest}\n{}",
+        page.block("Delete a blob everywhere", 0)?
+    ))?;
     for node in nodes {
         node.until(&format!("nydusctl swarm blobs > cached; ! grep {digest} cached"))?;
     }
@@ -213,7 +242,9 @@ async fn share(nodes: &[Machine], tag: u8) -> Result<()> {
         let app = App::start(node, tag).await?;
         app.read_cold().await?;
         app.remove().await?;
-        from_peers += node.mirror_metrics()?.count(r#"nydus_p2p_source_bytes_total{source="peer"}"#);
+        from_peers += node
+            .mirror_metrics()?
+            .count(r#"nydus_p2p_source_bytes_total{source="peer"}"#);
     }
     ensure!(from_peers > 0, "no node received data from a peer");
     Ok(())
@@ -237,7 +268,10 @@ fn troubleshooting(node: &Machine) -> Result<()> {
     ] {
         prints(node, &format!("ROOT={ROOT}\n{}", page.block(heading, 0)?), expected)?;
     }
-    node.sh(&format!("ROOT={ROOT}\n{}", page.block("nydusd keeps running after the snapshotter stops", 0)?))?;
+    node.sh(&format!(
+        "ROOT={ROOT}\n{}",
+        page.block("nydusd keeps running after the snapshotter stops", 0)?
+    ))?;
     node.until("! pgrep -ax 'nydusd|nydus-holder'")?;
     node.sh("systemctl start nydus-snapshotter.socket nydus-snapshotter")?;
     page.ensure_used_except(&[])
@@ -245,7 +279,10 @@ fn troubleshooting(node: &Machine) -> Result<()> {
 
 fn prints(node: &Machine, script: &str, expected: &str) -> Result<()> {
     let output = node.sh(script)?;
-    ensure!(output.contains(expected), "`{expected}` is missing from the output of\n{script}\n{output}");
+    ensure!(
+        output.contains(expected),
+        "`{expected}` is missing from the output of\n{script}\n{output}"
+    );
     Ok(())
 }
 

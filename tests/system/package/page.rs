@@ -22,9 +22,15 @@ impl Page {
                 heading = line.trim_start_matches(['#', ' ']);
             } else if let Some((indent, language)) = line.split_once("```") {
                 let body = lines.by_ref().take_while(|line| line.trim() != "```");
-                let script = body.flat_map(|line| [line.strip_prefix(indent).unwrap_or(line), "\n"]).collect();
+                let script = body
+                    .flat_map(|line| [line.strip_prefix(indent).unwrap_or(line), "\n"])
+                    .collect();
                 if language == "sh" {
-                    blocks.push(Block { heading: heading.to_owned(), script, used: Cell::new(false) });
+                    blocks.push(Block {
+                        heading: heading.to_owned(),
+                        script,
+                        used: Cell::new(false),
+                    });
                 }
             }
         }
@@ -39,10 +45,13 @@ impl Page {
         Ok(&block.script)
     }
 
-    /// Fails if a block below any other heading was never requested. `tests/k8s` does the same for those that need Kubernetes.
+    /// Fails if a block below any other heading was never requested. `tests/k8s` does the same for those that need
+    /// Kubernetes.
     pub(super) fn ensure_used_except(&self, headings: &[&str]) -> Result<()> {
         for Block { heading, script, used } in &self.0 {
-            let needs_kubernetes = ["kubectl ", "helm ", "shoal-node pod "].iter().any(|word| script.contains(word));
+            let needs_kubernetes = ["kubectl ", "helm ", "shoal-node pod "]
+                .iter()
+                .any(|word| script.contains(word));
             ensure!(
                 used.get() || needs_kubernetes || headings.contains(&heading.as_str()),
                 "no test runs this block of `{heading}`:\n{script}"

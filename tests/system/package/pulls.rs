@@ -39,7 +39,9 @@ systemd-run --unit installer --setenv=PATH=/opt/shoal/bin shoal-node pod install
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pulls_use_the_mirror_until_it_stops() -> Result<()> {
-    let Some(testbed) = Testbed::boot(1).await? else { return Ok(()) };
+    let Some(testbed) = Testbed::boot(1).await? else {
+        return Ok(());
+    };
     let node = &testbed.nodes[0];
     replace_containerd(node, custom_binaries().last())?;
     for name in ["shoal-node", "nydus-p2p"] {
@@ -51,7 +53,11 @@ async fn pulls_use_the_mirror_until_it_stops() -> Result<()> {
     let files = node.sh(FILES)?;
     node.sh("systemd-run --unit web python3 -m http.server --bind 127.0.0.1 4101")?;
     node.until("curl -fsS 127.0.0.1:4101")?;
-    ensure_fails(node, "shoal-node mirror --all --address 127.0.0.1:4101", "does not answer as the mirror")?;
+    ensure_fails(
+        node,
+        "shoal-node mirror --all --address 127.0.0.1:4101",
+        "does not answer as the mirror",
+    )?;
     ensure!(node.sh(FILES)? == files);
     node.sh("echo config_path >rejects")?;
     ensure_fails(node, "shoal-node mirror --all", "configuration was restored")?;
@@ -83,7 +89,10 @@ async fn pulls_use_the_mirror_until_it_stops() -> Result<()> {
     node.until("curl -fsS 127.0.0.1:4001")?;
     ensure_fails(node, "shoal-node mirror --all", "does not answer as the mirror")?;
     let hosts = node.sh("cat /etc/containerd/certs.d/*/hosts.toml")?;
-    ensure!(!hosts.contains(":4001"), "containerd is still sent to the other program: {hosts}");
+    ensure!(
+        !hosts.contains(":4001"),
+        "containerd is still sent to the other program: {hosts}"
+    );
     node.sh("shoal-node mirror --off")?;
     ensure!(node.sh(FILES)? == files);
     Ok(())
@@ -92,7 +101,9 @@ async fn pulls_use_the_mirror_until_it_stops() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: builds a package, and waits for systemd's watchdog"]
 async fn systemd_replaces_only_a_hung_mirror() -> Result<()> {
-    let Some(testbed) = Testbed::boot(1).await? else { return Ok(()) };
+    let Some(testbed) = Testbed::boot(1).await? else {
+        return Ok(());
+    };
     let node = &testbed.nodes[0];
     deliver(Format::Deb, Release::Current, &testbed.nodes)?;
     node.sh("apt-get install -y ./shoal_*.deb")?;
@@ -100,7 +111,10 @@ async fn systemd_replaces_only_a_hung_mirror() -> Result<()> {
     let property = |name: &str| node.sh(&format!("systemctl show --value -p {name} nydus-p2p"));
     let pid = property("MainPID")?;
     let fed = property("WatchdogTimestampMonotonic")?;
-    node.until(&format!("[ $(systemctl show --value -p WatchdogTimestampMonotonic nydus-p2p) -gt {} ]", fed.trim()))?;
+    node.until(&format!(
+        "[ $(systemctl show --value -p WatchdogTimestampMonotonic nydus-p2p) -gt {} ]",
+        fed.trim()
+    ))?;
     ensure!(property("MainPID")? == pid && property("WatchdogUSec")?.trim() == "35s");
 
     node.sh(&format!("kill -STOP {pid}"))?;
@@ -110,7 +124,10 @@ async fn systemd_replaces_only_a_hung_mirror() -> Result<()> {
 }
 
 async fn ensure_mirrored(node: &Machine, tag: u8) -> Result<()> {
-    let served = || node.mirror_metrics().map(|metrics| metrics.count("nydus_p2p_served_bytes_total"));
+    let served = || {
+        node.mirror_metrics()
+            .map(|metrics| metrics.count("nydus_p2p_served_bytes_total"))
+    };
     let before = served()?;
     node.cri().await?.pull(&format!("{APP}:{tag}")).await?;
     ensure!(served()? != before, "containerd pulls past the mirror");

@@ -11,7 +11,8 @@ use super::testbed::{APP, App, Testbed, convert, replace_containerd};
 const FILES: &str = "sha256sum /etc/containerd/config.toml /etc/kubelet.yaml";
 const STARTS: &str = "systemctl show --value -p InvocationID containerd kubelet nydus-snapshotter";
 
-/// Discards layers, and adds a kubelet that only has a health port. Either unit fails to start while its file matches `/srv/UNIT.rejects`.
+/// Discards layers, and adds a kubelet that only has a health port. Either unit fails to start while its file matches
+/// `/srv/UNIT.rejects`.
 const PREPARE: &str = r#"
 printf '[plugins.%s]\ndiscard_unpacked_layers = true\n' '"io.containerd.grpc.v1.cri".containerd' '"io.containerd.cri.v1.images"' >>/etc/containerd/config.toml
 printf 'kind: KubeletConfiguration\n' >/etc/kubelet.yaml
@@ -26,12 +27,16 @@ systemctl daemon-reload; systemctl restart containerd kubelet"#;
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: builds a package and boots a machine"]
 async fn node_returns_to_its_first_state() -> Result<()> {
-    let Some(testbed) = Testbed::boot(1).await? else { return Ok(()) };
+    let Some(testbed) = Testbed::boot(1).await? else {
+        return Ok(());
+    };
     let log = || {
         testbed.nodes[0]
             .sh("journalctl -u shoal-retire -u init.scope -n 25; journalctl -u containerd | grep -A12 panic || true")
     };
-    install_and_retire(&testbed).await.with_context(|| log().unwrap_or_default())
+    install_and_retire(&testbed)
+        .await
+        .with_context(|| log().unwrap_or_default())
 }
 
 async fn install_and_retire(testbed: &Testbed) -> Result<()> {
@@ -48,7 +53,10 @@ async fn install_and_retire(testbed: &Testbed) -> Result<()> {
     convert(node, 2)?;
 
     let diff = node.sh("shoal-node install --kubelet --dry-run")?;
-    ensure!(diff.contains("-discard_unpacked_layers = true") && diff.contains("+imageServiceEndpoint"), "{diff}");
+    ensure!(
+        diff.contains("-discard_unpacked_layers = true") && diff.contains("+imageServiceEndpoint"),
+        "{diff}"
+    );
     node.sh("shoal-node install --no-containerd")?;
     node.sh("echo 'snapshotter = .nydus' >containerd.rejects")?;
     ensure_fails(node, "shoal-node install", "configuration was restored")?;
@@ -57,7 +65,11 @@ async fn install_and_retire(testbed: &Testbed) -> Result<()> {
 
     node.sh(": >containerd.rejects; echo imageService >kubelet.rejects; systemctl stop registry-tls")?;
     kill_at(node, "install", "changed")?;
-    ensure_fails(node, "shoal-node install --kubelet", "kubelet's configuration was restored")?;
+    ensure_fails(
+        node,
+        "shoal-node install --kubelet",
+        "kubelet's configuration was restored",
+    )?;
     node.sh(": >kubelet.rejects; systemctl is-active kubelet")?;
     ensure!(!node.sh("cat /etc/kubelet.yaml")?.contains("imageService"));
     node.sh("shoal-node install --kubelet & shoal-node install --kubelet; wait $!")?;
@@ -113,11 +125,21 @@ async fn ensure_runs(node: &Machine, image: &str) -> Result<()> {
 /// The disk is this machine's, and may be too full for kubelet.
 fn ensure_healthy(node: &Machine) -> Result<()> {
     let report = node.sh("shoal-node doctor || true")?;
-    ensure!(report.lines().filter(|line| line.starts_with("ok") && !line.contains("disk")).count() == 8, "{report}");
+    ensure!(
+        report
+            .lines()
+            .filter(|line| line.starts_with("ok") && !line.contains("disk"))
+            .count()
+            == 8,
+        "{report}"
+    );
     Ok(())
 }
 
 /// Kills a run when it prints `word`.
 fn kill_at(node: &Machine, command: &str, word: &str) -> Result<()> {
-    node.sh(&format!("exec 3< <(exec shoal-node {command}); grep -m1 {word} <&3; kill -KILL $!")).map(drop)
+    node.sh(&format!(
+        "exec 3< <(exec shoal-node {command}); grep -m1 {word} <&3; kill -KILL $!"
+    ))
+    .map(drop)
 }

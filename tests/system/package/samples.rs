@@ -26,10 +26,16 @@ fn mirror_loads_sample() -> Result<()> {
 
 #[test]
 fn snapshotter_loads_sample() -> Result<()> {
-    let cli = nydus_snapshotter::cli::Cli { config: Some(top().join("config/config.toml")), ..Default::default() };
+    let cli = nydus_snapshotter::cli::Cli {
+        config: Some(top().join("config/config.toml")),
+        ..Default::default()
+    };
     let (config, warnings) = nydus_snapshotter::config::Config::load(&cli).context("config/config.toml")?;
     ensure!(warnings.is_empty(), "{warnings:?}");
-    ensure!(config.template == Path::new("/etc/nydus/config.json") && !config.estargz, "{config:?}");
+    ensure!(
+        config.template == Path::new("/etc/nydus/config.json") && !config.estargz,
+        "{config:?}"
+    );
     Ok(())
 }
 
@@ -37,7 +43,11 @@ fn snapshotter_loads_sample() -> Result<()> {
 fn nydusd_loads_samples_and_guide_config() -> Result<()> {
     let sample = std::fs::read_to_string(top().join("config/nydusd-config.json"))?;
     let by_hand = std::fs::read_to_string(top().join("config/nydusd-config.toml"))?;
-    for (name, text) in [("guide", GUIDE), ("nydusd-config.json", &sample), ("nydusd-config.toml", &by_hand)] {
+    for (name, text) in [
+        ("guide", GUIDE),
+        ("nydusd-config.json", &sample),
+        ("nydusd-config.toml", &by_hand),
+    ] {
         nydusd::config::parse(text).with_context(|| name.to_owned())?;
     }
     for (name, text) in [("guide", GUIDE), ("nydusd-config.json", &sample)] {
@@ -55,7 +65,10 @@ fn dumped(containerd: &Path, file: &Path) -> Result<toml::Table> {
 /// Returns the table below `path`.
 fn below<'a>(dump: &'a toml::Table, path: &[&str]) -> Result<&'a toml::Table> {
     path.iter().try_fold(dump, |table, key| {
-        table.get(*key).and_then(toml::Value::as_table).with_context(|| format!("containerd has no {path:?}"))
+        table
+            .get(*key)
+            .and_then(toml::Value::as_table)
+            .with_context(|| format!("containerd has no {path:?}"))
     })
 }
 
@@ -66,7 +79,10 @@ fn is_served(dump: &toml::Table) -> Result<()> {
     for (key, expected) in [
         ("snapshotter", toml::Value::from("nydus")),
         // From containerd 2.1 on, `false` would take CRI off the transfer service.
-        ("disable_snapshot_annotations", cri.contains_key("use_local_image_pull").into()),
+        (
+            "disable_snapshot_annotations",
+            cri.contains_key("use_local_image_pull").into(),
+        ),
         ("discard_unpacked_layers", false.into()),
     ] {
         ensure!(cri.get(key) == Some(&expected), "CRI's `{key}` is {:?}", cri.get(key));
@@ -74,10 +90,18 @@ fn is_served(dump: &toml::Table) -> Result<()> {
     let proxy = below(dump, &["proxy_plugins", "nydus"])?;
     ensure!(proxy.get("type") == Some(&"snapshot".into()), "{proxy:?}");
     if let Ok(transfer) = below(dump, &["plugins", "io.containerd.transfer.v1.local"]) {
-        let all = transfer.get("unpack_config").and_then(toml::Value::as_array).context("no unpack_config")?;
-        let configured: Vec<_> =
-            all.iter().map(|one| (one["platform"].as_str(), one["snapshotter"].as_str())).collect();
-        ensure!(configured == [(Some("linux"), Some("overlayfs")), (Some("linux"), Some("nydus"))], "{configured:?}");
+        let all = transfer
+            .get("unpack_config")
+            .and_then(toml::Value::as_array)
+            .context("no unpack_config")?;
+        let configured: Vec<_> = all
+            .iter()
+            .map(|one| (one["platform"].as_str(), one["snapshotter"].as_str()))
+            .collect();
+        ensure!(
+            configured == [(Some("linux"), Some("overlayfs")), (Some("linux"), Some("nydus"))],
+            "{configured:?}"
+        );
     }
     Ok(())
 }
@@ -97,21 +121,44 @@ fn containerd_accepts_sample_in_every_version() -> Result<()> {
 
         // The sample merged by hand into a file of this containerd's schema version.
         let standard = run(Command::new(&containerd).args(["config", "default"]))?;
-        let version = standard.lines().find(|line| line.starts_with("version")).context("no version")?;
+        let version = standard
+            .lines()
+            .find(|line| line.starts_with("version"))
+            .context("no version")?;
         let file = scratch.path().join("config.toml");
         std::fs::write(&file, text.replace("version = 2", version))?;
         is_served(&dumped(&containerd, &file)?).with_context(case)?;
 
         // From containerd 2.0 on, importing the sample keeps the node's other settings.
-        if below(&dumped(&containerd, &file)?, &["plugins", "io.containerd.cri.v1.images"]).is_ok() {
-            let own = standard.lines().filter(|line| !line.starts_with("imports")).collect::<Vec<_>>().join("\n");
+        if below(
+            &dumped(&containerd, &file)?,
+            &["plugins", "io.containerd.cri.v1.images"],
+        )
+        .is_ok()
+        {
+            let own = standard
+                .lines()
+                .filter(|line| !line.starts_with("imports"))
+                .collect::<Vec<_>>()
+                .join("\n");
             ensure!(own.contains("SystemdCgroup = false"), "{own}");
             let own = own.replace("SystemdCgroup = false", "SystemdCgroup = true");
             std::fs::write(&file, format!("imports = [{sample:?}]\n{own}\n"))?;
             let dump = dumped(&containerd, &file)?;
             is_served(&dump).with_context(case)?;
-            let runtimes = ["plugins", "io.containerd.cri.v1.runtime", "containerd", "runtimes", "runc", "options"];
-            ensure!(below(&dump, &runtimes)?.get("SystemdCgroup") == Some(&true.into()), "{}", case());
+            let runtimes = [
+                "plugins",
+                "io.containerd.cri.v1.runtime",
+                "containerd",
+                "runtimes",
+                "runc",
+                "options",
+            ];
+            ensure!(
+                below(&dump, &runtimes)?.get("SystemdCgroup") == Some(&true.into()),
+                "{}",
+                case()
+            );
         }
     }
     Ok(())
@@ -124,13 +171,21 @@ fn systemd_accepts_units() -> Result<()> {
     }
     let mut command = Command::new("systemd-analyze");
     command.args(["verify", "--man=no"]);
-    for unit in ["nydus-snapshotter.service", "nydus-snapshotter.socket", "nydus-p2p.service", "nydus.slice"] {
+    for unit in [
+        "nydus-snapshotter.service",
+        "nydus-snapshotter.socket",
+        "nydus-p2p.service",
+        "nydus.slice",
+    ] {
         command.arg(top().join("systemd").join(unit));
     }
     let output = command.output()?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     // The binaries are not installed on the test machine; any other message is an error.
-    let wrong: Vec<&str> = stderr.lines().filter(|line| !line.contains("is not executable")).collect();
+    let wrong: Vec<&str> = stderr
+        .lines()
+        .filter(|line| !line.contains("is not executable"))
+        .collect();
     ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
     Ok(())
 }

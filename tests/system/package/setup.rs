@@ -20,14 +20,33 @@ fn setup_removes_no_package_and_enables_no_unit() -> Result<()> {
     }
     let scratch = Scratch::new("setup")?;
     let source = scratch.dir("src")?;
-    let scripts =
-        ["Makefile", "Cargo.toml", "systemd", "tests/setup.sh", "tests/setup", "tests/system/package/setup.sh"];
-    run(Command::new("cp").current_dir(top()).args(["-r", "--parents"]).args(scripts).arg(&source))?;
+    let scripts = [
+        "Makefile",
+        "Cargo.toml",
+        "systemd",
+        "tests/setup.sh",
+        "tests/setup",
+        "tests/system/package/setup.sh",
+    ];
+    run(Command::new("cp")
+        .current_dir(top())
+        .args(["-r", "--parents"])
+        .args(scripts)
+        .arg(&source))?;
     let mirrors = run(Command::new("apt-get").args(["indextargets", "--format", "$(REPO_URI)", "Label: Debian"]))?;
 
     let mut bootstrap = Command::new("mmdebstrap");
-    bootstrap.env_remove("CARGO_TARGET_DIR").env_remove("MAKEFLAGS").env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin");
-    bootstrap.args(["--quiet", "--mode=root", "--variant=minbase", "--dpkgopt=force-unsafe-io", "--format=null"]);
+    bootstrap
+        .env_remove("CARGO_TARGET_DIR")
+        .env_remove("MAKEFLAGS")
+        .env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin");
+    bootstrap.args([
+        "--quiet",
+        "--mode=root",
+        "--variant=minbase",
+        "--dpkgopt=force-unsafe-io",
+        "--format=null",
+    ]);
     // Debian's busybox and fuse conflict with the packages that the tests need.
     bootstrap.arg("--include=make,systemd,busybox,fuse");
     bootstrap.arg(format!("--customize-hook=copy-in {} /", source.display()));
@@ -44,7 +63,10 @@ fn setup_without_apt_names_what_is_missing() -> Result<()> {
         std::os::unix::fs::symlink(program(name).context(name)?, tools.path().join(name))?;
     }
     let setup = || {
-        let output = Command::new(top().join("tests/setup.sh")).arg("build").env("PATH", tools.path()).output()?;
+        let output = Command::new(top().join("tests/setup.sh"))
+            .arg("build")
+            .env("PATH", tools.path())
+            .output()?;
         anyhow::Ok((output.status.success(), String::from_utf8(output.stderr)?))
     };
     let provide = |name| std::os::unix::fs::symlink("/bin/true", tools.path().join(name));
@@ -55,7 +77,10 @@ fn setup_without_apt_names_what_is_missing() -> Result<()> {
     provide("cargo")?;
     provide("cc")?;
     let (passed, message) = setup()?;
-    ensure!(!passed && message.contains("protoc (protobuf-compiler)") && !message.contains("gcc"), "{message}");
+    ensure!(
+        !passed && message.contains("protoc (protobuf-compiler)") && !message.contains("gcc"),
+        "{message}"
+    );
 
     provide("protoc")?;
     let (passed, message) = setup()?;

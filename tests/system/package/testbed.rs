@@ -1,4 +1,5 @@
-//! Machines on a private network with the names that the manual uses: 10.0.0.1 and up, and `registry.example.com` on the first.
+//! Machines on a private network with the names that the manual uses: 10.0.0.1 and up, and `registry.example.com` on
+//! the first.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -55,36 +56,63 @@ impl Testbed {
                 "[Unit]\nRequires=basic.target\nAfter=basic.target\nWants=dbus.socket\n",
             )?;
             let dir = scratch.dir(&number.to_string())?;
-            run(Command::new("cp").arg("-r").arg(&certificates).arg(dir.join("files/etc/registry")))?;
+            run(Command::new("cp")
+                .arg("-r")
+                .arg(&certificates)
+                .arg(dir.join("files/etc/registry")))?;
             let node = Machine::boot(&dir, Network::Private)?;
             if let Some(first) = nodes.first() {
-                let cable =
-                    format!("link add to{number} netns {} type veth peer name lan netns {}", first.pid(), node.pid());
+                let cable = format!(
+                    "link add to{number} netns {} type veth peer name lan netns {}",
+                    first.pid(),
+                    node.pid()
+                );
                 run(Command::new("ip").args(cable.split(' ')))?;
                 first.sh(&format!("ip link set to{number} master lan up"))?;
             } else {
                 node.sh("ip link add lan address 02:00:00:00:00:01 type bridge")?;
-                node.sh(&format!("DATA={}/data\n{}", storage.display(), include_str!("registry.sh")))?;
+                node.sh(&format!(
+                    "DATA={}/data\n{}",
+                    storage.display(),
+                    include_str!("registry.sh")
+                ))?;
             }
-            node.sh(&format!("ip address add 10.0.0.{number}/24 dev lan; ip link set lan up"))?;
+            node.sh(&format!(
+                "ip address add 10.0.0.{number}/24 dev lan; ip link set lan up"
+            ))?;
             node.sh(include_str!("node.sh"))?;
             node.until("curl -fsS https://registry.example.com/v2/")?;
             nodes.push(node);
         }
-        Ok(Some(Self { nodes, _scratch: scratch }))
+        Ok(Some(Self {
+            nodes,
+            _scratch: scratch,
+        }))
     }
 }
 
 async fn push_images(registry: &Registry, scratch: &Scratch) -> Result<()> {
     let client = image::client(&registry.host)?;
-    image::push(&client, "pause", "1", &[debian::pause(&scratch.dir("pause")?)?], json!({"Entrypoint": ["/pause"]}))
-        .await?;
+    image::push(
+        &client,
+        "pause",
+        "1",
+        &[debian::pause(&scratch.dir("pause")?)?],
+        json!({"Entrypoint": ["/pause"]}),
+    )
+    .await?;
     let base = smoke::layers()?;
     for tag in 1..=4 {
         let data = cold_data(tag);
         let layers = [base.clone(), vec![smoke::noise("cold", &data, data.len())?]].concat();
-        image::push(&client, "app", &tag.to_string(), &layers, json!({"Env": ["PATH=/bin"], "Cmd": ["/bin/sh"]}))
-            .await?;
+        image::push(
+            &client,
+            "app",
+            &tag.to_string(),
+            &layers,
+            json!({"Env": ["PATH=/bin"], "Cmd": ["/bin/sh"]}),
+        )
+        .await?;
     }
     Ok(())
 }
@@ -96,7 +124,10 @@ fn cold_data(tag: u8) -> Vec<u8> {
 /// Gives a node this containerd, with the programs beside it, from its next start on.
 pub(super) fn replace_containerd(node: &Machine, containerd: Option<&PathBuf>) -> Result<()> {
     if let Some(directory) = containerd.and_then(|containerd| containerd.parent()) {
-        run(Command::new("cp").args(["-rT", "--remove-destination"]).arg(directory).arg(node.path("/usr/bin")))?;
+        run(Command::new("cp")
+            .args(["-rT", "--remove-destination"])
+            .arg(directory)
+            .arg(node.path("/usr/bin")))?;
     }
     Ok(())
 }
@@ -125,7 +156,11 @@ pub(super) fn await_cluster(nodes: &[Machine]) -> Result<()> {
     for node in nodes {
         wait::until_ok("the cluster", || {
             let members = node.mirror_metrics()?.count("nydus_p2p_swarm_members");
-            ensure!(members == nodes.len() as u64, "a node counts {members} of {} members", nodes.len());
+            ensure!(
+                members == nodes.len() as u64,
+                "a node counts {members} of {} members",
+                nodes.len()
+            );
             Ok(())
         })?;
     }
@@ -143,15 +178,27 @@ impl<'n> App<'n> {
     pub(super) async fn start(node: &'n Machine, tag: u8) -> Result<Self> {
         let (cri, image) = (node.cri().await?, format!("{APP}:{tag}-nydus"));
         cri.pull(&image).await?;
-        let container = cri.start(&format!("app{tag}"), &image, &["/bin/sleep", "86400"]).await?;
+        let container = cri
+            .start(&format!("app{tag}"), &image, &["/bin/sleep", "86400"])
+            .await?;
         Ok(Self { node, container, tag })
     }
 
     /// Reads `/noise` in the container and compares it with the source.
     pub(super) async fn read_cold(&self) -> Result<()> {
         let read = ["/bin/sh", "-c", "cat /noise/* | sha256sum"];
-        let ended = self.node.cri().await?.exec(&self.container, &read, WAIT_TIMEOUT).await?;
-        ensure!(ended.output.contains(&Algorithm::Sha256.digest(&cold_data(self.tag)).to_string()), "{ended:?}");
+        let ended = self
+            .node
+            .cri()
+            .await?
+            .exec(&self.container, &read, WAIT_TIMEOUT)
+            .await?;
+        ensure!(
+            ended
+                .output
+                .contains(&Algorithm::Sha256.digest(&cold_data(self.tag)).to_string()),
+            "{ended:?}"
+        );
         Ok(())
     }
 

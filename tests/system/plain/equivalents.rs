@@ -26,12 +26,24 @@ pub(super) fn delete_blob(site: &Site, repository: &str, digest: &str) -> Result
 async fn delete_converted_data(site: &Site) -> Result<()> {
     let manifest = image::client(&site.registry.host)?.manifest("app", "nydus").await?;
     let manifest: serde_json::Value = serde_json::from_slice(&manifest.bytes)?;
-    delete_blob(site, "app", manifest["layers"][1]["digest"].as_str().context("a data layer")?)
+    delete_blob(
+        site,
+        "app",
+        manifest["layers"][1]["digest"].as_str().context("a data layer")?,
+    )
 }
 
 fn bypass_mirror(site: &Site, node: &Node) -> Result<()> {
-    let hosts = node.containerd.dir.join("certs.d").join(&site.link.host).join("hosts.toml");
-    std::fs::write(hosts, format!("server = \"http://{0}\"\n[host.\"http://{0}\"]\n", site.link.host))?;
+    let hosts = node
+        .containerd
+        .dir
+        .join("certs.d")
+        .join(&site.link.host)
+        .join("hosts.toml");
+    std::fs::write(
+        hosts,
+        format!("server = \"http://{0}\"\n[host.\"http://{0}\"]\n", site.link.host),
+    )?;
     Ok(())
 }
 
@@ -42,7 +54,9 @@ pub(super) fn start(node: &Node, image: &str) -> Result<String> {
     detach(node, image, "sleep 600")?;
     let after = tasks()?;
     let mut pids = after.lines().skip(1).filter_map(|task| task.split_whitespace().nth(1));
-    let pid = pids.find(|pid| before.split_whitespace().all(|known| known != *pid)).context("no new task")?;
+    let pid = pids
+        .find(|pid| before.split_whitespace().all(|known| known != *pid))
+        .context("no new task")?;
     Ok(format!("/proc/{pid}/root/data"))
 }
 
@@ -57,7 +71,11 @@ pub(super) fn shell() -> Result<Layer> {
 
 /// Returns the same tar under another digest and at other offsets.
 fn recompressed(layer: &Layer) -> Result<Layer> {
-    Ok(Layer { gzip: [Layer::stored(&[])?.gzip, layer.gzip.clone()].concat(), annotations: [].into(), ..layer.clone() })
+    Ok(Layer {
+        gzip: [Layer::stored(&[])?.gzip, layer.gzip.clone()].concat(),
+        annotations: [].into(),
+        ..layer.clone()
+    })
 }
 
 async fn push_labelled(site: &Site, repository: &str, layers: &[Layer], complete_after: &str) -> Result<String> {
@@ -68,12 +86,27 @@ async fn push_labelled(site: &Site, repository: &str, layers: &[Layer], complete
 
 #[tokio::test(flavor = "multi_thread")]
 async fn running_container_survives_deletion_of_its_blob() -> Result<()> {
-    let Some(mut site) = Site::new("plain-gzips")? else { return Ok(()) };
+    let Some(mut site) = Site::new("plain-gzips")? else {
+        return Ok(());
+    };
     let old = [shell()?, noise("data", 1, 9 * MIB)?];
     let new = [shell()?, recompressed(&old[1])?];
-    let forged = [shell()?, Layer { diff_id: old[1].diff_id, ..noise("data", 2, 9 * MIB)? }];
+    let forged = [
+        shell()?,
+        Layer {
+            diff_id: old[1].diff_id,
+            ..noise("data", 2, 9 * MIB)?
+        },
+    ];
     let setup = site.setup(&[KEY]);
-    let [first, node] = site.cluster([&setup, &Setup { direct: true, complete_after: 1, ..setup.clone() }])?;
+    let [first, node] = site.cluster([
+        &setup,
+        &Setup {
+            direct: true,
+            complete_after: 1,
+            ..setup.clone()
+        },
+    ])?;
     // Peers would still have the blob.
     bypass_mirror(&site, &node)?;
     let image = push_labelled(&site, "old", &old, "never").await?;
@@ -83,13 +116,21 @@ async fn running_container_survives_deletion_of_its_blob() -> Result<()> {
     let data = start(&node, &image)?;
     delete(&site, "old", &old[1])?;
 
-    pull_lazily(&node, &push_labelled(&site, "forged", &forged, "never").await?, &forged[1]).await?;
+    pull_lazily(
+        &node,
+        &push_labelled(&site, "forged", &forged, "never").await?,
+        &forged[1],
+    )
+    .await?;
     ensure!(read(&node, &data).is_err(), "another tar was served");
     pull_lazily(&node, &push_labelled(&site, "new", &new, "never").await?, &new[1]).await?;
     ensure!(read(&node, &data)? == Content::noise(1, 9 * MIB).bytes());
     let log = node.nydusd_log();
     ensure!(
-        log.lines().filter(|line| line.contains(STREAMED) && line.contains(&digest(&new[1]))).count() == 1,
+        log.lines()
+            .filter(|line| line.contains(STREAMED) && line.contains(&digest(&new[1])))
+            .count()
+            == 1,
         "{log}"
     );
     ensure!(!log.contains("complete"), "the label was ignored: {log}");
@@ -102,14 +143,21 @@ async fn running_container_survives_deletion_of_its_blob() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn base_is_merged_from_image_that_is_being_pulled() -> Result<()> {
-    let Some(site) = Site::new("plain-merge")? else { return Ok(()) };
+    let Some(site) = Site::new("plain-merge")? else {
+        return Ok(());
+    };
     let old = [shell()?, noise("data", 3, MIB)?, Layer::of(&[file("old", "1")])?];
     let new = [shell()?, recompressed(&old[1])?, Layer::of(&[file("new", "2")])?];
     let image = site.push("old", &old).await?;
     let [source, target] = ["1", "nydus"].map(|tag| format!("{}/old:{tag}", site.registry.host));
     run(nydusify("convert", &source, &target, &site.scratch.path().join("work"))?.arg("--with-referrer"))?;
-    let node =
-        Node::start(&site.scratch.dir("n")?, &Setup { direct: true, ..site.setup(&["enable_referrer_detect"]) })?;
+    let node = Node::start(
+        &site.scratch.dir("n")?,
+        &Setup {
+            direct: true,
+            ..site.setup(&["enable_referrer_detect"])
+        },
+    )?;
     pull_lazily(&node, &image, &old[2]).await?;
     old.iter().try_for_each(|layer| delete(&site, "old", layer))?;
 
@@ -117,7 +165,10 @@ async fn base_is_merged_from_image_that_is_being_pulled() -> Result<()> {
     node.cri().await?.pull(&image).await?;
     ensure!(read(&node, &start(&node, &image)?)? == Content::noise(3, MIB).bytes());
     let report = doctor(&node, Some(&image))?;
-    ensure!(report.contains("loads lazily (by layers that are lazy on this node already)"), "{report}");
+    ensure!(
+        report.contains("loads lazily (by layers that are lazy on this node already)"),
+        "{report}"
+    );
     await_log(&node, "label ignored", 1)?;
     Ok(())
 }
@@ -125,38 +176,69 @@ async fn base_is_merged_from_image_that_is_being_pulled() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: reads more than nydusd keeps in memory"]
 async fn estargz_layer_is_checked_and_read_from_equivalent_without_cache() -> Result<()> {
-    let Some(site) = Site::new("plain-uncached")? else { return Ok(()) };
+    let Some(site) = Site::new("plain-uncached")? else {
+        return Ok(());
+    };
     let data = Content::noise(4, 48 * MIB).bytes();
-    let old =
-        [estargz::layer(&smoke::tars()?[0], 4 << 20)?, estargz::layer(&tar(&[file("data", data.clone())]), 4 << 20)?];
-    let forged = [old[0].clone(), Layer { diff_id: old[1].diff_id, ..noise("data", 5, MIB)? }];
+    let old = [
+        estargz::layer(&smoke::tars()?[0], 4 << 20)?,
+        estargz::layer(&tar(&[file("data", data.clone())]), 4 << 20)?,
+    ];
+    let forged = [
+        old[0].clone(),
+        Layer {
+            diff_id: old[1].diff_id,
+            ..noise("data", 5, MIB)?
+        },
+    ];
     let new = [old[0].clone(), recompressed(&old[1])?];
-    let node = Node::start(&site.scratch.dir("n")?, &Setup { direct: true, cache_quota: Some(0), ..site.setup(&[]) })?;
+    let node = Node::start(
+        &site.scratch.dir("n")?,
+        &Setup {
+            direct: true,
+            cache_quota: Some(0),
+            ..site.setup(&[])
+        },
+    )?;
     pull_lazily(&node, &site.push("old", &old).await?, &old[1]).await?;
     delete(&site, "old", &old[1])?;
 
     let image = site.push("forged", &forged).await?;
     node.cri().await?.pull(&image).await?;
     let refusal = format!("{:#}", start(&node, &image).expect_err("nothing proves the layer"));
-    ensure!(refusal.contains("could not be checked against its diff ID yet"), "{refusal}");
+    ensure!(
+        refusal.contains("could not be checked against its diff ID yet"),
+        "{refusal}"
+    );
 
     let image = site.push("new", &new).await?;
     node.cri().await?.pull(&image).await?;
     ensure!(read(&node, &start(&node, &image)?)? == data);
-    ensure!(node.nydusd_log().matches(STREAMED).count() <= 2, "{}", node.nydusd_log());
+    ensure!(
+        node.nydusd_log().matches(STREAMED).count() <= 2,
+        "{}",
+        node.nydusd_log()
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: waits for reads to stall"]
 async fn attached_image_is_read_from_original_while_one_host_is_down() -> Result<()> {
-    let Some(site) = Site::new("plain-original")? else { return Ok(()) };
+    let Some(site) = Site::new("plain-original")? else {
+        return Ok(());
+    };
     let layers = [shell()?, noise("data", 6, 3 * MIB)?];
     let image = site.push("app", &layers).await?;
     let [source, target] = ["1", "nydus"].map(|tag| format!("{}/app:{tag}", site.registry.host));
     run(nydusify("convert", &source, &target, &site.scratch.path().join("work"))?.arg("--with-referrer"))?;
-    let mut node =
-        Node::start(&site.scratch.dir("n")?, &Setup { direct: true, ..site.setup(&["enable_referrer_detect"]) })?;
+    let mut node = Node::start(
+        &site.scratch.dir("n")?,
+        &Setup {
+            direct: true,
+            ..site.setup(&["enable_referrer_detect"])
+        },
+    )?;
     pull_lazily(&node, &image, &layers[1]).await?;
     let data = start(&node, &image)?;
 
@@ -164,7 +246,11 @@ async fn attached_image_is_read_from_original_while_one_host_is_down() -> Result
     node.mirror.crash()?;
     delete_converted_data(&site).await?;
     ensure!(read(&node, &data)? == Content::noise(6, 3 * MIB).bytes());
-    ensure!(node.nydusd_log().matches(STREAMED).count() == 1, "{}", node.nydusd_log());
+    ensure!(
+        node.nydusd_log().matches(STREAMED).count() == 1,
+        "{}",
+        node.nydusd_log()
+    );
     Ok(())
 }
 
@@ -173,15 +259,24 @@ async fn attached_image_is_read_from_original_while_one_host_is_down() -> Result
 async fn deep_read_waits_for_slow_equivalent() -> Result<()> {
     const SIZE: u64 = 24 * MIB;
     const TAIL: u64 = 4096;
-    let Some(mut site) = Site::new("plain-deep")? else { return Ok(()) };
+    let Some(mut site) = Site::new("plain-deep")? else {
+        return Ok(());
+    };
     // Too slow for the first request of a pass, too.
-    let speed = LinkSpeed { bits_per_second: 8 * MIB, ..LinkSpeed::default() };
+    let speed = LinkSpeed {
+        bits_per_second: 8 * MIB,
+        ..LinkSpeed::default()
+    };
     site.link = ThrottlingProxy::open(&site.registry.host, speed)?;
     let layers = [shell()?, noise("data", 7, SIZE)?];
     let image = site.push("app", &layers).await?;
     let [source, target] = ["1", "nydus"].map(|tag| format!("{}/app:{tag}", site.registry.host));
     run(nydusify("convert", &source, &target, &site.scratch.path().join("work"))?.arg("--with-referrer"))?;
-    let setup = Setup { direct: true, read_deadline: Some(6), ..site.setup(&["enable_referrer_detect"]) };
+    let setup = Setup {
+        direct: true,
+        read_deadline: Some(6),
+        ..site.setup(&["enable_referrer_detect"])
+    };
     let node = Node::start(&site.scratch.dir("n")?, &setup)?;
     bypass_mirror(&site, &node)?;
     pull_lazily(&node, &image, &layers[1]).await?;
@@ -191,6 +286,10 @@ async fn deep_read_waits_for_slow_equivalent() -> Result<()> {
     let mut tail = [0; TAIL as usize];
     tokio::task::block_in_place(|| data.read_exact_at(&mut tail, SIZE - TAIL)).with_context(|| node.nydusd_log())?;
     ensure!(Content::noise(7, SIZE).bytes().ends_with(&tail));
-    ensure!(node.nydusd_log().matches(STREAMED).count() == 1, "{}", node.nydusd_log());
+    ensure!(
+        node.nydusd_log().matches(STREAMED).count() == 1,
+        "{}",
+        node.nydusd_log()
+    );
     Ok(())
 }

@@ -44,7 +44,12 @@ struct Lab {
 /// Returns the major and minor version of a program.
 fn version(program: PathBuf) -> Result<(u32, u32)> {
     let line = run(Command::new(program).arg("--version"))?;
-    let mut numbers = line.split_whitespace().nth(2).unwrap_or_default().trim_start_matches('v').split('.');
+    let mut numbers = line
+        .split_whitespace()
+        .nth(2)
+        .unwrap_or_default()
+        .trim_start_matches('v')
+        .split('.');
     let mut next = || numbers.next()?.parse().ok();
     next().zip(next()).with_context(|| format!("no version in {line}"))
 }
@@ -52,11 +57,16 @@ fn version(program: PathBuf) -> Result<(u32, u32)> {
 impl Lab {
     /// None if containerd is older than `oldest`, or the machine lacks a requirement.
     async fn new(purpose: &str, oldest: (u32, u32), erofs: bool) -> Result<Option<Self>> {
-        let Some(site) = Site::new(purpose)? else { return Ok(None) };
+        let Some(site) = Site::new(purpose)? else {
+            return Ok(None);
+        };
         let containerd = custom_binaries().pop();
         let version = version(containerd.clone().unwrap_or("containerd".into()))?;
         if version < oldest {
-            skip_optional(format_args!("containerd {}.{} or newer in SHOAL_CONTAINERD", oldest.0, oldest.1));
+            skip_optional(format_args!(
+                "containerd {}.{} or newer in SHOAL_CONTAINERD",
+                oldest.0, oldest.1
+            ));
             return Ok(None);
         }
         let config = json!({"Cmd": ["/bin/sleep", "600"]});
@@ -70,7 +80,11 @@ impl Lab {
             prefetch: erofs,
             ..Setup::new(&site.link.host, format!("{}/pause:1", site.link.host))
         };
-        let mut lab = Self { node: Node::start(&site.scratch.path().join("n"), &setup)?, key, site };
+        let mut lab = Self {
+            node: Node::start(&site.scratch.path().join("n"), &setup)?,
+            key,
+            site,
+        };
         if version >= (2, 1) {
             lab.reconfigure(|text| text.replace("disable_snapshot_annotations = false", ""))?;
         }
@@ -91,10 +105,20 @@ impl Lab {
         let seed = file("data/seed", Content::noise(1, MIB).bytes()).owner(999, 998);
         let own = unterminated(&[empty(repository.clone()), dir("data").owner(999, 998), seed]);
         let whole = [&own[..], &smoke::tars()?[0]].concat();
-        let layer = if form == Form::Estargz { estargz::layer(&whole, 1 << 20)? } else { Layer::stored(&whole)? };
+        let layer = if form == Form::Estargz {
+            estargz::layer(&whole, 1 << 20)?
+        } else {
+            Layer::stored(&whole)?
+        };
         let client = image::client(&self.site.registry.host)?;
-        image::push(&client, &repository, "1", &[layer], json!({"Env": ["PATH=/bin"], "Volumes": {"/data": {}}}))
-            .await?;
+        image::push(
+            &client,
+            &repository,
+            "1",
+            &[layer],
+            json!({"Env": ["PATH=/bin"], "Volumes": {"/data": {}}}),
+        )
+        .await?;
         let name = |tag: &str| format!("{}/{repository}:{tag}", self.site.link.host);
         match form {
             Form::Ordinary | Form::Estargz => Ok(name("1")),
@@ -104,7 +128,12 @@ impl Lab {
                 self.key.index(&name("zstd")).map(|_| name("zstd"))
             }
             Form::Converted | Form::Reference => {
-                let mut convert = nydusify("convert", &name("1"), &name("nydus"), &self.site.scratch.path().join("w"))?;
+                let mut convert = nydusify(
+                    "convert",
+                    &name("1"),
+                    &name("nydus"),
+                    &self.site.scratch.path().join("w"),
+                )?;
                 run(convert.args((form == Form::Reference).then_some("--oci-ref"))).map(|_| name("nydus"))
             }
         }
@@ -114,12 +143,18 @@ impl Lab {
     async fn pulled(&self, purpose: &str, form: Form) -> Result<String> {
         let image = self.publish(purpose, form).await?;
         self.node.cri().await?.pull(&image).await?;
-        ensure!(self.has_layers(&image)? == (form == Form::Ordinary), "{image}: {}", self.node.snapshotter.log());
+        ensure!(
+            self.has_layers(&image)? == (form == Form::Ordinary),
+            "{image}: {}",
+            self.node.snapshotter.log()
+        );
         Ok(image)
     }
 
     fn has_layers(&self, image: &str) -> Result<bool> {
-        Ok(self.ctr(&["images", "check", &format!("name=={image:?}")])?.contains(" complete "))
+        Ok(self
+            .ctr(&["images", "check", &format!("name=={image:?}")])?
+            .contains(" complete "))
     }
 
     /// Fills the content store and makes no snapshot, as an import for another snapshotter does.
@@ -132,7 +167,9 @@ impl Lab {
     }
 
     async fn pod(&self, cri: &Cri, image: &str, script: &str) -> Result<String> {
-        let exit = cri.run(&format!("p{}", free_port()?), image, &["/bin/sh", "-ec", script]).await;
+        let exit = cri
+            .run(&format!("p{}", free_port()?), image, &["/bin/sh", "-ec", script])
+            .await;
         let exit = exit.with_context(|| format!("{image}: {}", self.node.snapshotter.log()))?;
         ensure!(exit.code == 0, "{image}: {}", exit.output);
         Ok(exit.output)
@@ -140,7 +177,12 @@ impl Lab {
 
     async fn read_seed(&self, cri: &Cri, image: &str) -> Result<()> {
         let expected = Algorithm::Sha256.digest(&Content::noise(1, MIB).bytes()).to_string();
-        ensure!(self.pod(cri, image, "sha256sum /data/seed").await?.starts_with(&expected), "{image}");
+        ensure!(
+            self.pod(cri, image, "sha256sum /data/seed")
+                .await?
+                .starts_with(&expected),
+            "{image}"
+        );
         Ok(())
     }
 }
@@ -148,17 +190,29 @@ impl Lab {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "tool: containerd 1.7 or newer in SHOAL_CONTAINERD"]
 async fn settings_of_overlayfs_apply() -> Result<()> {
-    let Some(mut lab) = Lab::new("options", (1, 7), false).await? else { return Ok(()) };
+    let Some(mut lab) = Lab::new("options", (1, 7), false).await? else {
+        return Ok(());
+    };
     let section = "[plugins.'io.containerd.snapshotter.v1.overlayfs']\nmount_options = ['volatile', 'nosuid']\nupperdir_label = true\n";
     lab.reconfigure(|text| text + section)?;
     let cri = lab.node.cri().await?;
     for form in [Form::Ordinary, Form::Signed, Form::Converted] {
-        let root = lab.pod(&cri, &lab.pulled("app", form).await?, "busybox grep ' / ' /proc/mounts").await?;
+        let root = lab
+            .pod(&cri, &lab.pulled("app", form).await?, "busybox grep ' / ' /proc/mounts")
+            .await?;
         ensure!(root.contains("nosuid") && root.contains("volatile"), "{form:?}: {root}");
     }
-    let info = lab.ctr(&["snapshots", "--snapshotter", "nydus", "info", &format!("sha256:{}", shell()?.diff_id)])?;
+    let info = lab.ctr(&[
+        "snapshots",
+        "--snapshotter",
+        "nydus",
+        "info",
+        &format!("sha256:{}", shell()?.diff_id),
+    ])?;
     let info: serde_json::Value = serde_json::from_str(&info)?;
-    let upper = info["Labels"]["containerd.io/snapshot/overlay.upperdir"].as_str().context("no label")?;
+    let upper = info["Labels"]["containerd.io/snapshot/overlay.upperdir"]
+        .as_str()
+        .context("no label")?;
     ensure!(fs::exists(format!("{upper}/bin/busybox"))?);
     Ok(())
 }
@@ -167,7 +221,9 @@ async fn settings_of_overlayfs_apply() -> Result<()> {
 #[ignore = "tool: containerd 1.7 or newer in SHOAL_CONTAINERD"]
 async fn handler_with_own_snapshotter_starts_earlier_and_later_images() -> Result<()> {
     const FORMS: [Form; 3] = [Form::Estargz, Form::Signed, Form::SignedZstd];
-    let Some(mut lab) = Lab::new("handler", (1, 7), false).await? else { return Ok(()) };
+    let Some(mut lab) = Lab::new("handler", (1, 7), false).await? else {
+        return Ok(());
+    };
     let mut earlier = Vec::new();
     for form in FORMS {
         earlier.push(lab.pulled("earlier", form).await?);
@@ -187,15 +243,27 @@ async fn handler_with_own_snapshotter_starts_earlier_and_later_images() -> Resul
         cri.pull(&image).await?;
         lab.read_seed(&cri, &image).await?;
     }
-    await_log(&lab.node, "has a snapshotter of its own, which needs all layers", FORMS.len())?;
+    await_log(
+        &lab.node,
+        "has a snapshotter of its own, which needs all layers",
+        FORMS.len(),
+    )?;
     lab.pulled("later", Form::Converted).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stored_layers_are_not_downloaded() -> Result<()> {
-    let Some(lab) = Lab::new("stored", (1, 6), false).await? else { return Ok(()) };
+    let Some(lab) = Lab::new("stored", (1, 6), false).await? else {
+        return Ok(());
+    };
     let cri = lab.node.cri().await?;
-    for form in [Form::Estargz, Form::Signed, Form::SignedZstd, Form::Converted, Form::Reference] {
+    for form in [
+        Form::Estargz,
+        Form::Signed,
+        Form::SignedZstd,
+        Form::Converted,
+        Form::Reference,
+    ] {
         let image = lab.publish("app", form).await?;
         lab.preload(&image)?;
         if form == Form::Reference {
@@ -213,7 +281,9 @@ async fn stored_layers_are_not_downloaded() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stored_base_of_lazy_image_is_not_downloaded() -> Result<()> {
-    let Some(lab) = Lab::new("base", (1, 6), false).await? else { return Ok(()) };
+    let Some(lab) = Lab::new("base", (1, 6), false).await? else {
+        return Ok(());
+    };
     let cri = lab.node.cri().await?;
     let layers = [shell()?, noise("base", 1, 4 * MIB)?, noise("top", 2, 9 * MIB)?];
     cri.pull(&lab.site.push("base", &layers[..2]).await?).await?;
@@ -230,7 +300,9 @@ async fn stored_base_of_lazy_image_is_not_downloaded() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stored_zstd_layer_replaces_its_chunks_in_outage() -> Result<()> {
-    let Some(lab) = Lab::new("stored-zstd", (1, 6), false).await? else { return Ok(()) };
+    let Some(lab) = Lab::new("stored-zstd", (1, 6), false).await? else {
+        return Ok(());
+    };
     let image = lab.pulled("app", Form::SignedZstd).await?;
     lab.preload(&image)?;
     lab.site.link.cut(Disconnect::Reset)?;
@@ -246,11 +318,17 @@ async fn volume_keeps_owners_in_user_namespace() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "tool: containerd 2 in SHOAL_CONTAINERD, and runc 1.2"]
 async fn volume_keeps_owners_on_erofs() -> Result<()> {
-    if met(&[Need::ErofsFiles]) { check_volumes(&[Form::Converted], true).await } else { Ok(()) }
+    if met(&[Need::ErofsFiles]) {
+        check_volumes(&[Form::Converted], true).await
+    } else {
+        Ok(())
+    }
 }
 
 async fn check_volumes(forms: &[Form], erofs: bool) -> Result<()> {
-    let Some(mut lab) = Lab::new("volume", (2, 0), erofs).await? else { return Ok(()) };
+    let Some(mut lab) = Lab::new("volume", (2, 0), erofs).await? else {
+        return Ok(());
+    };
     if version("runc".into())? < (1, 2) {
         skip_optional("runc 1.2 or newer");
         return Ok(());
@@ -259,16 +337,23 @@ async fn check_volumes(forms: &[Form], erofs: bool) -> Result<()> {
     fs::create_dir_all(&cni)?;
     fs::write(cni.join("loopback"), CNI_PLUGIN)?;
     fs::set_permissions(cni.join("loopback"), fs::Permissions::from_mode(0o755))?;
-    fs::write(cni.join("1.conf"), json!({"cniVersion": "0.4.0", "name": "none", "type": "loopback"}).to_string())?;
+    fs::write(
+        cni.join("1.conf"),
+        json!({"cniVersion": "0.4.0", "name": "none", "type": "loopback"}).to_string(),
+    )?;
     lab.reconfigure(|text| {
-        text.replace("/usr/lib/cni", &cni.to_string_lossy())
-            .replace("disable_apparmor", "netns_mounts_under_state_dir = true\ndisable_apparmor")
+        text.replace("/usr/lib/cni", &cni.to_string_lossy()).replace(
+            "disable_apparmor",
+            "netns_mounts_under_state_dir = true\ndisable_apparmor",
+        )
     })?;
     let cri = lab.node.cri().await?.with_user_namespace();
     for form in forms {
         let image = lab.pulled("db", *form).await?;
         if erofs {
-            until(&lab.node, || output(&lab.node, &image, "true").and_then(|_| is_on_erofs(&lab.node)))?;
+            until(&lab.node, || {
+                output(&lab.node, &image, "true").and_then(|_| is_on_erofs(&lab.node))
+            })?;
         }
         let script = "busybox grep -q ' /data ' /proc/mounts; busybox grep -q 200000 /proc/self/uid_map; \
                       echo > /data/new; stat -c %u:%g /data /data/seed /data/new /bin/busybox";

@@ -16,26 +16,48 @@ use crate::runtime::doctor::doctor;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn preheat_and_doctor_use_providers_and_no_secret_of_a_pod() -> Result<()> {
-    let Some(site) = Site::new("plain-providers")? else { return Ok(()) };
+    let Some(site) = Site::new("plain-providers")? else {
+        return Ok(());
+    };
     site.push("small", &[Layer::of(&[file("data", "small")])?]).await?;
     site.push("large", &[noise("data", 1, 48 * MIB)?]).await?;
     let authority = Authority::generate(&site.scratch.dir("authority")?)?;
     let cloud = AuthProxy::start(&site.registry.host, &authority).await?;
-    let private = Private { ca: authority.ca(), lazy_ca: authority.ca(), docker_config: site.scratch.dir("none")? };
-    let setup = Setup { registry: cloud.host.clone(), private: Some(private), image_service: true, ..site.setup(&[]) };
+    let private = Private {
+        ca: authority.ca(),
+        lazy_ca: authority.ca(),
+        docker_config: site.scratch.dir("none")?,
+    };
+    let setup = Setup {
+        registry: cloud.host.clone(),
+        private: Some(private),
+        image_service: true,
+        ..site.setup(&[])
+    };
     let mut node = Node::start(&site.scratch.dir("n")?, &setup)?;
     let dir = node.dir.clone();
     let preheat = |repository: &str| {
         let mut command = Command::new(bin("nydusctl")?);
-        command.current_dir(&dir).env("DOCKER_CONFIG", "none").args(["preheat", "--mirror-dir", "p2p"]);
-        command.args(["--snapshotter-config", "snapshotter.toml"]).arg(format!("{}/{repository}:1", cloud.host));
+        command
+            .current_dir(&dir)
+            .env("DOCKER_CONFIG", "none")
+            .args(["preheat", "--mirror-dir", "p2p"]);
+        command
+            .args(["--snapshotter-config", "snapshotter.toml"])
+            .arg(format!("{}/{repository}:1", cloud.host));
         anyhow::Ok(command)
     };
     let refusal = |command: &mut Command| run(command).err().map(|error| format!("{error:#}")).unwrap_or_default();
 
     let small = format!("{}/small:1", cloud.host);
-    Cri::connect(&dir.join("snap.sock"), &dir.join("pods")).await?.pull_as(&small, USER, PASSWORD).await?;
-    ensure!(refusal(&mut preheat("small")?).contains("401"), "a pod's secret was used");
+    Cri::connect(&dir.join("snap.sock"), &dir.join("pods"))
+        .await?
+        .pull_as(&small, USER, PASSWORD)
+        .await?;
+    ensure!(
+        refusal(&mut preheat("small")?).contains("401"),
+        "a pod's secret was used"
+    );
 
     let issue = |password: &str| {
         let auth = json!({&cloud.host: {"username": USER, "password": password}});
@@ -59,11 +81,17 @@ async fn preheat_and_doctor_use_providers_and_no_secret_of_a_pod() -> Result<()>
         ensure!(run(preheat("small")?.arg("--index"))?.contains("on 1 of 1 nodes"));
     }
     std::fs::write(dir.join("own"), format!("{USER}:wrong"))?;
-    ensure!(refusal(preheat("small")?.args(["--credential-file", "own"])).contains("401"), "the caller's own must win");
+    ensure!(
+        refusal(preheat("small")?.args(["--credential-file", "own"])).contains("401"),
+        "the caller's own must win"
+    );
 
     // The store holds the preheat until the password has changed.
     cloud.store_faults().set(ResponseFault::Hang);
-    let running = preheat("large")?.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let running = preheat("large")?
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()?;
     until(&node, || Ok(cloud.store_faults().mirror_hits() > 0))?;
     let tokens = cloud.counters.tokens.load(Ordering::Relaxed);
     issue("third")?;
@@ -71,12 +99,24 @@ async fn preheat_and_doctor_use_providers_and_no_secret_of_a_pod() -> Result<()>
     cloud.store_faults().set(ResponseFault::None);
     let ended = tokio::task::block_in_place(|| running.wait_with_output())?;
     ensure!(ended.status.success(), "{ended:?}\n{}", node.mirror.log());
-    ensure!(cloud.counters.tokens.load(Ordering::Relaxed) > tokens, "the new password was not used");
-    ensure!(!(node.mirror.log() + &node.snapshotter.log()).contains("third"), "the password was logged");
+    ensure!(
+        cloud.counters.tokens.load(Ordering::Relaxed) > tokens,
+        "the new password was not used"
+    );
+    ensure!(
+        !(node.mirror.log() + &node.snapshotter.log()).contains("third"),
+        "the password was logged"
+    );
 
     // A cloud's provider is slower than a mount waits.
-    std::fs::write(dir.join("providers.json"), json!({"providers": [provider("sleep 2")]}).to_string())?;
+    std::fs::write(
+        dir.join("providers.json"),
+        json!({"providers": [provider("sleep 2")]}).to_string(),
+    )?;
     let report = doctor(&node, Some(&format!("{}/large:1", cloud.host)))?;
-    ensure!(report.contains("does not load lazily") && !report.contains("pull secret,"), "{report}");
+    ensure!(
+        report.contains("does not load lazily") && !report.contains("pull secret,"),
+        "{report}"
+    );
     Ok(())
 }

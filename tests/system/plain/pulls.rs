@@ -1,4 +1,5 @@
-//! A pull through the mirror ends as it does without it. Two containerds live the same seeded history, each with a registry of its own.
+//! A pull through the mirror ends as it does without it. Two containerds live the same seeded history, each with a
+//! registry of its own.
 
 mod registry;
 mod side;
@@ -42,7 +43,13 @@ enum Mirror {
 impl Step {
     fn new(repository: Repository, tag: Tag, fault: Fault) -> Self {
         let secret = repository.is_private.then_some(PASSWORD);
-        Self { repository, tag, secret, fault, mirror: Mirror::Runs }
+        Self {
+            repository,
+            tag,
+            secret,
+            fault,
+            mirror: Mirror::Runs,
+        }
     }
 
     fn random(rng: &mut fastrand::Rng, kind: Kind) -> Self {
@@ -65,7 +72,9 @@ impl Step {
             step.secret = [Some(PASSWORD), Some(PASSWORD), Some("wrong"), None][rng.usize(..4)];
         }
         // A lent account serves a caller before it has shown its own.
-        step.secret = step.secret.filter(|secret| kind != Kind::LentAccount || *secret == PASSWORD);
+        step.secret = step
+            .secret
+            .filter(|secret| kind != Kind::LentAccount || *secret == PASSWORD);
         step.mirror = match rng.u8(..8) {
             0 => Mirror::Replaced,
             1 => Mirror::Stopped,
@@ -86,8 +95,16 @@ fn cause(message: &str) -> String {
         ("no basic auth", "401"),
         (": not found", "404"),
     ];
-    let named = words.iter().find(|(word, _)| message.contains(word)).map(|(_, cause)| (*cause).to_owned());
-    let status = || STATUSES.iter().find(|status| message.contains(&format!(" {status} "))).map(u16::to_string);
+    let named = words
+        .iter()
+        .find(|(word, _)| message.contains(word))
+        .map(|(_, cause)| (*cause).to_owned());
+    let status = || {
+        STATUSES
+            .iter()
+            .find(|status| message.contains(&format!(" {status} ")))
+            .map(u16::to_string)
+    };
     named.or_else(status).unwrap_or_else(|| message.to_owned())
 }
 
@@ -105,11 +122,19 @@ impl Pair {
             return Ok(None);
         }
         let scratch = Scratch::new("pulls")?;
-        let authorities = [Authority::generate(&scratch.dir("good")?)?, Authority::generate(&scratch.dir("bad")?)?];
+        let authorities = [
+            Authority::generate(&scratch.dir("good")?)?,
+            Authority::generate(&scratch.dir("bad")?)?,
+        ];
         let control = Side::start(&scratch.dir("a")?, kind, containerd.clone(), &authorities).await?;
         let mut shoal = Side::start(&scratch.dir("b")?, kind, containerd, &authorities).await?;
         shoal.share().await?;
-        Ok(Some(Self { control, shoal, kind, _scratch: scratch }))
+        Ok(Some(Self {
+            control,
+            shoal,
+            kind,
+            _scratch: scratch,
+        }))
     }
 
     /// Returns whether the pull with Shoal has succeeded.
@@ -129,7 +154,10 @@ impl Pair {
             (Ok(_), Err(_)) => bail!("it fails"),
             (Err(_), Ok(digest)) if is_outage || Some(digest) != current.as_ref() => {
                 ensure!(is_outage, "it has an older digest without an outage");
-                ensure!(self.shoal.stale_tags()? > stale_before, "the record's answer was not counted");
+                ensure!(
+                    self.shoal.stale_tags()? > stale_before,
+                    "the record's answer was not counted"
+                );
                 Ok(())
             }
             (Err(_), Ok(_)) => {
@@ -148,18 +176,27 @@ impl Pair {
                 // Without a redirect, a missing login ranks no higher than the mirror's own failure.
                 let is_mirrors_cause =
                     self.kind == Kind::OwnCa && step.fault == Fault::DropsMirror && cause(expected) == "401";
-                ensure!(cause(expected) == cause(found) || is_next_cause || is_mirrors_cause, "it names another cause");
+                ensure!(
+                    cause(expected) == cause(found) || is_next_cause || is_mirrors_cause,
+                    "it names another cause"
+                );
                 Ok(())
             }
         };
-        check()
-            .with_context(|| format!("{:?}, {step:?}\nwithout Shoal: {expected:?}\nwith it: {found:?}", self.kind))?;
+        check().with_context(|| {
+            format!(
+                "{:?}, {step:?}\nwithout Shoal: {expected:?}\nwith it: {found:?}",
+                self.kind
+            )
+        })?;
         Ok(found.outcome.is_ok())
     }
 }
 
 fn number(name: &str, default: u64) -> Result<u64> {
-    std::env::var(name).map_or(Ok(default), |text| text.parse().with_context(|| format!("{name} is no number")))
+    std::env::var(name).map_or(Ok(default), |text| {
+        text.parse().with_context(|| format!("{name} is no number"))
+    })
 }
 
 async fn live_histories(kinds: &[Kind], steps: u64) -> Result<()> {
@@ -168,11 +205,15 @@ async fn live_histories(kinds: &[Kind], steps: u64) -> Result<()> {
     let binaries = custom_binaries().into_iter().map(Some).collect::<Vec<_>>();
     for containerd in if binaries.is_empty() { vec![None] } else { binaries } {
         for (index, kind) in (0..).zip(kinds) {
-            let Some(mut pair) = Pair::start(*kind, containerd.clone()).await? else { return Ok(()) };
+            let Some(mut pair) = Pair::start(*kind, containerd.clone()).await? else {
+                return Ok(());
+            };
             let mut rng = fastrand::Rng::with_seed(seed * 100 + index);
             // Each repository begins with a record.
             let first = REPOSITORIES.map(|repository| Step::new(repository, Tag::Moves, Fault::None));
-            let others: Vec<_> = (0..number("SHOAL_CASES", steps)?).map(|_| Step::random(&mut rng, *kind)).collect();
+            let others: Vec<_> = (0..number("SHOAL_CASES", steps)?)
+                .map(|_| Step::random(&mut rng, *kind))
+                .collect();
             for (number, step) in first.into_iter().chain(others).enumerate() {
                 if let Err(error) = pair.play(step).await {
                     differences += &format!("step {number} of seed {seed} with {containerd:?}: {error:#}\n");
@@ -192,14 +233,26 @@ async fn short_history_ends_as_without_the_mirror() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: two hundred pulls on two containerds"]
 async fn long_histories_end_as_without_the_mirror() -> Result<()> {
-    live_histories(&[Kind::Plain, Kind::OwnCa, Kind::Proxy, Kind::Account, Kind::LentAccount], 36).await
+    live_histories(
+        &[Kind::Plain, Kind::OwnCa, Kind::Proxy, Kind::Account, Kind::LentAccount],
+        36,
+    )
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn record_answers_only_in_an_outage() -> Result<()> {
-    let Some(mut pair) = Pair::start(Kind::Plain, custom_binaries().pop()).await? else { return Ok(()) };
+    let Some(mut pair) = Pair::start(Kind::Plain, custom_binaries().pop()).await? else {
+        return Ok(());
+    };
     let step = |tag, fault| Step::new(REPOSITORIES[0], tag, fault);
-    for fault in [Fault::None, Fault::Once(Some(503)), Fault::Once(Some(429)), Fault::DropsMirror, Fault::None] {
+    for fault in [
+        Fault::None,
+        Fault::Once(Some(503)),
+        Fault::Once(Some(429)),
+        Fault::DropsMirror,
+        Fault::None,
+    ] {
         ensure!(pair.play(step(Tag::Moves, fault)).await?, "{fault:?}");
     }
     ensure!(!pair.play(step(Tag::Moves, Fault::BadCertificate)).await?);
@@ -207,14 +260,26 @@ async fn record_answers_only_in_an_outage() -> Result<()> {
     ensure!(pair.shoal.stale_tags()? == 0);
 
     for fault in [Fault::Lasting(Some(503)), Fault::Refused] {
-        ensure!(pair.play(step(Tag::Moves, fault)).await?, "no pull in the outage {fault:?}");
+        ensure!(
+            pair.play(step(Tag::Moves, fault)).await?,
+            "no pull in the outage {fault:?}"
+        );
     }
     let top = pair.shoal.top()?;
     ensure!(top.contains("last known digest in an outage (2 since"), "{top}");
 
     // The mirror has missed the last move of the tag.
-    ensure!(pair.play(Step { mirror: Mirror::Stopped, ..step(Tag::Moves, Fault::None) }).await?);
-    ensure!(!pair.play(step(Tag::Stays, Fault::Lasting(Some(503)))).await?, "an older image has replaced the node's");
+    ensure!(
+        pair.play(Step {
+            mirror: Mirror::Stopped,
+            ..step(Tag::Moves, Fault::None)
+        })
+        .await?
+    );
+    ensure!(
+        !pair.play(step(Tag::Stays, Fault::Lasting(Some(503)))).await?,
+        "an older image has replaced the node's"
+    );
 
     pair.shoal.turn_records_off()?;
     ensure!(pair.play(step(Tag::Moves, Fault::None)).await?);
@@ -225,24 +290,37 @@ async fn record_answers_only_in_an_outage() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn mirror_takes_the_proxy_and_the_lent_account() -> Result<()> {
     for kind in [Kind::Proxy, Kind::LentAccount, Kind::Account] {
-        let Some(mut pair) = Pair::start(kind, custom_binaries().pop()).await? else { return Ok(()) };
+        let Some(mut pair) = Pair::start(kind, custom_binaries().pop()).await? else {
+            return Ok(());
+        };
         for repository in REPOSITORIES.into_iter().filter(|repository| repository.is_private) {
             let mut step = Step::new(repository, Tag::Moves, Fault::None);
             step.secret = step.secret.filter(|_| !kind.has_account());
             ensure!(pair.play(step).await?, "{kind:?}");
         }
         let direct = pair.shoal.registry.blobs_of_containerd();
-        ensure!((direct == 0) == (kind != Kind::Account), "{kind:?}: containerd has read {direct} blobs itself");
+        ensure!(
+            (direct == 0) == (kind != Kind::Account),
+            "{kind:?}: containerd has read {direct} blobs itself"
+        );
         let named = pair.shoal.unshared_once_reported(kind == Kind::Account).await?;
-        ensure!(named.contains("registry.configs") == (kind == Kind::Account), "{kind:?}: {named}");
-        ensure!(!pair.shoal.logs().contains(side::PROXY_PASSWORD), "a log has the proxy's password");
+        ensure!(
+            named.contains("registry.configs") == (kind == Kind::Account),
+            "{kind:?}: {named}"
+        );
+        ensure!(
+            !pair.shoal.logs().contains(side::PROXY_PASSWORD),
+            "a log has the proxy's password"
+        );
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refusals_are_no_outage() -> Result<()> {
-    let Some(mut pair) = Pair::start(Kind::Proxy, custom_binaries().pop()).await? else { return Ok(()) };
+    let Some(mut pair) = Pair::start(Kind::Proxy, custom_binaries().pop()).await? else {
+        return Ok(());
+    };
     let repository = REPOSITORIES[0];
     ensure!(pair.play(Step::new(repository, Tag::Moves, Fault::None)).await?);
 
@@ -250,21 +328,33 @@ async fn refusals_are_no_outage() -> Result<()> {
     for status in [403, 404] {
         let step = Step::new(repository, Tag::Stays, Fault::Lasting(Some(status)));
         let found = pair.shoal.pull_reference(step, &pinned).await?.outcome;
-        ensure!(found.as_ref().is_err_and(|message| cause(message) == status.to_string()), "{status}: {found:?}");
+        ensure!(
+            found
+                .as_ref()
+                .is_err_and(|message| cause(message) == status.to_string()),
+            "{status}: {found:?}"
+        );
     }
 
     let step = Step::new(repository, Tag::Moves, Fault::None);
     ensure!(pair.shoal.pull(step).await?.outcome.is_ok());
     pair.shoal.proxy.iter().for_each(|proxy| proxy.set(State::WantsLogin));
     let found = pair.shoal.pull(step).await?.outcome;
-    ensure!(found.as_ref().is_err_and(|message| message.contains("Proxy Authentication Required")), "{found:?}");
+    ensure!(
+        found
+            .as_ref()
+            .is_err_and(|message| message.contains("Proxy Authentication Required")),
+        "{found:?}"
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: waits for a slow registry"]
 async fn slow_registry_is_no_outage() -> Result<()> {
-    let Some(mut pair) = Pair::start(Kind::Plain, custom_binaries().pop()).await? else { return Ok(()) };
+    let Some(mut pair) = Pair::start(Kind::Plain, custom_binaries().pop()).await? else {
+        return Ok(());
+    };
     for fault in [Fault::None, Fault::Slow] {
         ensure!(pair.play(Step::new(REPOSITORIES[0], Tag::Moves, fault)).await?);
     }

@@ -8,40 +8,66 @@ use super::*;
 fn set_hosts(containerd: &Containerd, registry: &str, mirror: Option<&str>) -> Result<()> {
     let mirror = mirror.map(|url| format!("[host.\"{url}\"]\ncapabilities = [\"pull\", \"resolve\"]\n"));
     let text = format!("server = \"http://{registry}\"\n{}", mirror.unwrap_or_default());
-    Ok(std::fs::write(containerd.dir.join("certs.d").join(registry).join("hosts.toml"), text)?)
+    Ok(std::fs::write(
+        containerd.dir.join("certs.d").join(registry).join("hosts.toml"),
+        text,
+    )?)
 }
 
 fn allocated(node: &Node) -> Result<u64> {
-    let du = run(std::process::Command::new("du").args(["-sB1"]).arg(node.dir.join("p2p/blobs")))?;
+    let du = run(std::process::Command::new("du")
+        .args(["-sB1"])
+        .arg(node.dir.join("p2p/blobs")))?;
     Ok(du.split_whitespace().next().context("du prints a number")?.parse()?)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn existing_image_is_pulled_while_registry_is_down() -> Result<()> {
-    let Some(mut site) = Site::new("plain-store")? else { return Ok(()) };
-    let layers = [noise("small", 1, 1000)?, noise("large", 2, 20 * MIB)?, debian::pause(&site.scratch.dir("pause")?)?];
+    let Some(mut site) = Site::new("plain-store")? else {
+        return Ok(());
+    };
+    let layers = [
+        noise("small", 1, 1000)?,
+        noise("large", 2, 20 * MIB)?,
+        debian::pause(&site.scratch.dir("pause")?)?,
+    ];
     let (image, setup) = (site.push("lib/app", &layers).await?, site.setup(&[]));
     let [mut first] = site.cluster([&setup])?;
     set_hosts(&first.containerd, &site.link.host, None)?;
     first.cri().await?.pull(&image).await?;
-    run(first.containerd.ctr().args(["-n", "k8s.io", "images", "tag", &image, &image.replace("app", "tagged")]))?;
+    run(first
+        .containerd
+        .ctr()
+        .args(["-n", "k8s.io", "images", "tag", &image, &image.replace("app", "tagged")]))?;
     first.settle()?;
-    ensure!(allocated(&first)? < 2 * MIB, "the mirror has a copy of {} bytes", allocated(&first)?);
+    ensure!(
+        allocated(&first)? < 2 * MIB,
+        "the mirror has a copy of {} bytes",
+        allocated(&first)?
+    );
 
     // A prune loses nothing for long.
     control(&first, "/cache/prune", &["-d", r#"{"to": 0}"#])?;
-    run(first.containerd.ctr().args(["-n", "k8s.io", "images", "tag", &image, &image.replace("app", "again")]))?;
+    run(first
+        .containerd
+        .ctr()
+        .args(["-n", "k8s.io", "images", "tag", &image, &image.replace("app", "again")]))?;
     first.settle()?;
 
     site.link.block();
     first.mirror.crash()?;
     first.mirror.restart()?;
     let second = site.join(&setup)?;
-    [&first, &second].iter().try_for_each(|node| node.mirror.wait_for_members(2))?;
+    [&first, &second]
+        .iter()
+        .try_for_each(|node| node.mirror.wait_for_members(2))?;
     set_hosts(&second.containerd, &site.link.host, Some(&second.mirror_url))?;
     let cri = second.cri().await?;
     cri.pull(&image).await.with_context(|| second.mirror.log())?;
-    ensure!(cri.pull(&image.replace("app", "tagged")).await.is_err(), "a name that was only tagged was shared");
+    ensure!(
+        cri.pull(&image.replace("app", "tagged")).await.is_err(),
+        "a name that was only tagged was shared"
+    );
 
     // The second mirror frees its copy, and the first forgets what containerd deletes.
     until(&second, || Ok(allocated(&second)? < 2 * MIB))?;
@@ -59,25 +85,38 @@ async fn damaged_and_private_content_is_not_served() -> Result<()> {
     use nydus_tests::node::Private;
     use nydus_tests::registry::auth_proxy::{AuthProxy, PASSWORD, USER};
 
-    let Some(mut site) = Site::new("plain-closed")? else { return Ok(()) };
+    let Some(mut site) = Site::new("plain-closed")? else {
+        return Ok(());
+    };
     let layers = [noise("sound", 3, 6 * MIB)?, noise("damaged", 4, 2 * MIB)?];
     site.push("team/app", &layers).await?;
     let authority = Authority::generate(&site.scratch.dir("authority")?)?;
     let proxy = AuthProxy::start(&site.registry.host, &authority).await?;
-    let private = Private { ca: authority.ca(), lazy_ca: authority.ca(), docker_config: site.scratch.dir("none")? };
-    let setup = Setup { registry: proxy.host.clone(), private: Some(private), ..site.setup(&[]) };
+    let private = Private {
+        ca: authority.ca(),
+        lazy_ca: authority.ca(),
+        docker_config: site.scratch.dir("none")?,
+    };
+    let setup = Setup {
+        registry: proxy.host.clone(),
+        private: Some(private),
+        ..site.setup(&[])
+    };
     let ([mut first, second], image) = (site.cluster([&setup, &setup])?, format!("{}/team/app:1", proxy.host));
     first.mirror.crash()?;
     first.cri().await?.pull_as(&image, USER, PASSWORD).await?;
     first.snapshotter.crash()?;
-    let stored =
-        run(std::process::Command::new("find").arg(&first.containerd.dir).args(["-name", &digest(&layers[1])]))?;
+    let stored = run(std::process::Command::new("find")
+        .arg(&first.containerd.dir)
+        .args(["-name", &digest(&layers[1])]))?;
     std::fs::write(stored.trim(), vec![1; layers[1].gzip.len()])?;
     first.mirror.restart()?;
     first.restart_snapshotter()?;
     await_log(&first, "does not match its digest", 1)?;
     first.settle()?;
-    [&first, &second].iter().try_for_each(|node| node.mirror.wait_for_members(2))?;
+    [&first, &second]
+        .iter()
+        .try_for_each(|node| node.mirror.wait_for_members(2))?;
 
     proxy.block();
     for path in ["manifests/1".to_owned(), format!("blobs/sha256:{}", digest(&layers[0]))] {
@@ -91,7 +130,9 @@ async fn damaged_and_private_content_is_not_served() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn outage_gives_newest_tag_and_no_lazy_image() -> Result<()> {
-    let Some(mut site) = Site::new("plain-moved")? else { return Ok(()) };
+    let Some(mut site) = Site::new("plain-moved")? else {
+        return Ok(());
+    };
     let setup = site.setup(&["enable_cluster_index"]);
     let [first, second] = site.cluster([&setup, &setup])?;
     set_hosts(&first.containerd, &site.link.host, Some(&first.mirror_url))?;
@@ -104,7 +145,17 @@ async fn outage_gives_newest_tag_and_no_lazy_image() -> Result<()> {
     second.settle()?;
 
     site.link.block();
-    first.cri().await?.pull(&image).await.with_context(|| first.mirror.log())?;
-    ensure!(has(&first, &new)?, "{}\n{}", first.snapshotter.log(), first.mirror.log());
+    first
+        .cri()
+        .await?
+        .pull(&image)
+        .await
+        .with_context(|| first.mirror.log())?;
+    ensure!(
+        has(&first, &new)?,
+        "{}\n{}",
+        first.snapshotter.log(),
+        first.mirror.log()
+    );
     Ok(())
 }

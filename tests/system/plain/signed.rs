@@ -36,7 +36,12 @@ fn key(site: &Site, name: &str) -> Result<Key> {
 /// Returns the setup of a node whose nydusd reads the registry itself.
 fn trusting(site: &Site, keys: &[&Key]) -> Setup {
     let index_keys = keys.iter().map(|key| key.public.clone()).collect();
-    Setup { index_keys, direct: true, shares_content: false, ..site.setup(&[]) }
+    Setup {
+        index_keys,
+        direct: true,
+        shares_content: false,
+        ..site.setup(&[])
+    }
 }
 
 fn lone(site: &Site, name: &str, setup: &Setup) -> Result<Node> {
@@ -56,19 +61,27 @@ fn stored_blob(site: &Site, digest: &str) -> std::path::PathBuf {
 /// Returns the digests of an artifact's blobs whose media type has `kind`.
 fn blobs<'a>(artifact: &'a Value, kind: &str) -> Vec<&'a str> {
     let layers = artifact["layers"].as_array().into_iter().flatten();
-    layers.filter(|it| it["mediaType"].to_string().contains(kind)).filter_map(|it| it["digest"].as_str()).collect()
+    layers
+        .filter(|it| it["mediaType"].to_string().contains(kind))
+        .filter_map(|it| it["digest"].as_str())
+        .collect()
 }
 
 fn damage_chunks(site: &Site, artifact: &Value) -> Result<()> {
     for blob in blobs(artifact, "chunks") {
-        std::fs::File::options().write(true).open(stored_blob(site, blob))?.write_all_at(b"damage", 5000)?;
+        std::fs::File::options()
+            .write(true)
+            .open(stored_blob(site, blob))?
+            .write_all_at(b"damage", 5000)?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn first_node_is_lazy_with_gzip_and_zstd_and_needs_no_proof() -> Result<()> {
-    let Some(site) = Site::new("signed")? else { return Ok(()) };
+    let Some(site) = Site::new("signed")? else {
+        return Ok(());
+    };
     let [old, new] = [key(&site, "old")?, key(&site, "new")?];
     let client = client(&site)?;
     // The last has one long gzip block.
@@ -80,11 +93,22 @@ async fn first_node_is_lazy_with_gzip_and_zstd_and_needs_no_proof() -> Result<()
         let image = format!("{}/app:{tag}", site.link.host);
         let before = client.manifest("app", tag).await?.digest;
         let log = new.index(&image)?;
-        ensure!(log.contains("is indexed and verified") && log.contains("of recompressed chunks"), "{log}");
+        ensure!(
+            log.contains("is indexed and verified") && log.contains("of recompressed chunks"),
+            "{log}"
+        );
         ensure!(client.manifest("app", tag).await?.digest == before);
         ensure!(blobs(&artifact(&client, "app", tag).await?.1, "chunks").len() == recompressed);
 
-        let node = lone(&site, tag, &Setup { complete_after: 1, erofs: true, ..trusting(&site, &[&old, &new]) })?;
+        let node = lone(
+            &site,
+            tag,
+            &Setup {
+                complete_after: 1,
+                erofs: true,
+                ..trusting(&site, &[&old, &new])
+            },
+        )?;
         let before = site.link.traffic();
         node.cri().await?.pull(&image).await?;
         let pulled = site.link.traffic() - before;
@@ -94,21 +118,29 @@ async fn first_node_is_lazy_with_gzip_and_zstd_and_needs_no_proof() -> Result<()
             node.snapshotter.log()
         );
         let report = doctor(&node, Some(&image))?;
-        ensure!(report.contains("loads lazily (by its signed layer indexes)"), "{report}");
+        ensure!(
+            report.contains("loads lazily (by its signed layer indexes)"),
+            "{report}"
+        );
         ensure!(output(&node, &image, smoke::CHECK)?.ends_with("checked\n"));
         ensure!(read(&node, &start(&node, &image)?.replace("/data", "/long"))? == Content::noise(2, 10 * MIB).bytes());
         if met(&[Need::ErofsFiles]) {
             until(&node, || output(&node, &image, "true").and_then(|_| is_on_erofs(&node)))?;
         }
         let log = node.snapshotter.log();
-        ensure!(!log.contains(PROVED) && !log.contains("checking a skipped layer"), "{log}");
+        ensure!(
+            !log.contains(PROVED) && !log.contains("checking a skipped layer"),
+            "{log}"
+        );
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn containers_outlast_garbage_collection_and_the_artifact() -> Result<()> {
-    let Some(site) = Site::new("signed-gc")? else { return Ok(()) };
+    let Some(site) = Site::new("signed-gc")? else {
+        return Ok(());
+    };
     let key = key(&site, "key")?;
     let client = client(&site)?;
     let layers = [shell()?, noise("data", 1, 3 * MIB)?, noise("more", 2, 3 * MIB)?];
@@ -124,7 +156,9 @@ async fn containers_outlast_garbage_collection_and_the_artifact() -> Result<()> 
     );
 
     let (_, artifact) = artifact(&client, "app", "zstd").await?;
-    blobs(&artifact, "shoal").iter().try_for_each(|blob| delete_blob(&site, "app", blob))?;
+    blobs(&artifact, "shoal")
+        .iter()
+        .try_for_each(|blob| delete_blob(&site, "app", blob))?;
     ensure!(read(&node, &data.replace("/data", "/more"))? == Content::noise(2, 3 * MIB).bytes());
     ensure!(node.nydusd_log().contains("equivalent layer"), "{}", node.nydusd_log());
     // Its bootstrap is merged from the indexes that the node has kept.
@@ -135,39 +169,66 @@ async fn containers_outlast_garbage_collection_and_the_artifact() -> Result<()> 
     let late = lone(&site, "late", &trusting(&site, &[&key]))?;
     late.cri().await?.pull(&image).await?;
     ensure!(output(&late, &image, "echo runs")? == "runs\n" && !late.snapshotter.log().contains(LAZY));
-    ensure!(late.snapshotter.log().contains("`nydusify index` restores"), "{}", late.snapshotter.log());
+    ensure!(
+        late.snapshotter.log().contains("`nydusify index` restores"),
+        "{}",
+        late.snapshotter.log()
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn next_version_costs_only_its_changes() -> Result<()> {
-    let Some(site) = Site::new("signed-next")? else { return Ok(()) };
+    let Some(site) = Site::new("signed-next")? else {
+        return Ok(());
+    };
     let key = key(&site, "key")?;
     let node = lone(&site, "n", &trusting(&site, &[&key]))?;
     let data = Content::noise(1, 12 * MIB).bytes();
     for (version, most) in [("old", 20 * MIB), ("new", 3 * MIB)] {
-        let layers = [shell()?, Layer::stored(&tar(&[file(version, version), file("data", data.clone())]))?];
+        let layers = [
+            shell()?,
+            Layer::stored(&tar(&[file(version, version), file("data", data.clone())]))?,
+        ];
         let image = site.push("app", &layers).await?;
         key.index(&image)?;
         let before = site.link.traffic();
         pull_lazily(&node, &image, &layers[1]).await?;
         ensure!(read(&node, &start(&node, &image)?)? == data);
         node.settle()?;
-        ensure!((site.link.traffic() - before).bytes < most, "{version}: {:?}", site.link.traffic() - before);
+        ensure!(
+            (site.link.traffic() - before).bytes < most,
+            "{version}: {:?}",
+            site.link.traffic() - before
+        );
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn preheat_brings_the_recompressed_chunks() -> Result<()> {
-    let Some(site) = Site::new("signed-preheat")? else { return Ok(()) };
+    let Some(site) = Site::new("signed-preheat")? else {
+        return Ok(());
+    };
     let key = key(&site, "key")?;
-    let image = site.push("app", &[shell()?, noise("data", 1, 3 * MIB)?]).await?.replace("app:1", "app:zstd");
+    let image = site
+        .push("app", &[shell()?, noise("data", 1, 3 * MIB)?])
+        .await?
+        .replace("app:1", "app:zstd");
     push_as_zstd(&client(&site)?, "app", "1").await?;
     key.index(&image)?;
-    let node = lone(&site, "n", &Setup { direct: false, ..trusting(&site, &[&key]) })?;
+    let node = lone(
+        &site,
+        "n",
+        &Setup {
+            direct: false,
+            ..trusting(&site, &[&key])
+        },
+    )?;
     let mut preheat = std::process::Command::new(nydus_tests::process::bin("nydusctl")?);
-    run(preheat.args(["preheat", &image, "--mirror-dir"]).arg(node.dir.join("p2p")))?;
+    run(preheat
+        .args(["preheat", &image, "--mirror-dir"])
+        .arg(node.dir.join("p2p")))?;
     let before = site.link.traffic();
     node.cri().await?.pull(&image).await?;
     ensure!(read(&node, &start(&node, &image)?)? == Content::noise(1, 3 * MIB).bytes());
@@ -181,7 +242,9 @@ async fn preheat_brings_the_recompressed_chunks() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn copy_without_the_artifact_outlasts_the_indexed_repository() -> Result<()> {
-    let Some(site) = Site::new("signed-promoted")? else { return Ok(()) };
+    let Some(site) = Site::new("signed-promoted")? else {
+        return Ok(());
+    };
     let key = key(&site, "key")?;
     let node = lone(&site, "n", &trusting(&site, &[&key]))?;
     let image = |repository| format!("{}/{repository}:zstd", site.link.host);
@@ -199,10 +262,15 @@ async fn copy_without_the_artifact_outlasts_the_indexed_repository() -> Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unlisted_artifact_with_damaged_chunks_gives_the_right_files() -> Result<()> {
-    let Some(site) = Site::new("signed-damaged")? else { return Ok(()) };
+    let Some(site) = Site::new("signed-damaged")? else {
+        return Ok(());
+    };
     let key = key(&site, "key")?;
     let client = client(&site)?;
-    let image = site.push("app", &[shell()?, noise("data", 1, 3 * MIB)?]).await?.replace("app:1", "app:zstd");
+    let image = site
+        .push("app", &[shell()?, noise("data", 1, 3 * MIB)?])
+        .await?
+        .replace("app:1", "app:zstd");
     push_as_zstd(&client, "app", "1").await?;
     key.index(&image)?;
     damage_chunks(&site, &artifact(&client, "app", "zstd").await?.1)?;
@@ -217,18 +285,25 @@ async fn unlisted_artifact_with_damaged_chunks_gives_the_right_files() -> Result
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_layer_is_not_downloaded_for_each_failing_read() -> Result<()> {
-    let Some(site) = Site::new("signed-broken")? else { return Ok(()) };
+    let Some(site) = Site::new("signed-broken")? else {
+        return Ok(());
+    };
     let key = key(&site, "key")?;
     let client = client(&site)?;
     let files = [("a", 1), ("b", 2), ("data", 3), ("more", 4)]
         .map(|(name, seed)| file(name, Content::noise(seed, MIB).bytes()));
-    let image = site.push("app", &[shell()?, Layer::stored(&tar(&files))?]).await?.replace("app:1", "app:zstd");
+    let image = site
+        .push("app", &[shell()?, Layer::stored(&tar(&files))?])
+        .await?
+        .replace("app:1", "app:zstd");
     push_as_zstd(&client, "app", "1").await?;
     key.index(&image)?;
     let node = lone(&site, "n", &trusting(&site, &[&key]))?;
     node.cri().await?.pull(&image).await?;
     let (_, artifact) = artifact(&client, "app", "zstd").await?;
-    blobs(&artifact, "chunks").iter().try_for_each(|blob| delete_blob(&site, "app", blob))?;
+    blobs(&artifact, "chunks")
+        .iter()
+        .try_for_each(|blob| delete_blob(&site, "app", blob))?;
     let manifest: Value = serde_json::from_slice(&client.manifest("app", "zstd").await?.bytes)?;
     let layer = blobs(&manifest, "")[1].trim_start_matches("sha256:");
     let stored = std::fs::File::options().write(true).open(stored_blob(&site, layer))?;
@@ -240,14 +315,18 @@ async fn damaged_layer_is_not_downloaded_for_each_failing_read() -> Result<()> {
     }
     // The first pass finds the chunks before the damage, and the second finds that no more will come.
     let log = node.nydusd_log();
-    let passes = log.lines().filter(|line| line.contains("reading an equivalent layer") && line.contains(layer));
+    let passes = log
+        .lines()
+        .filter(|line| line.contains("reading an equivalent layer") && line.contains(layer));
     ensure!((1..=2).contains(&passes.count()), "{log}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn chunks_that_the_registry_cannot_send_give_the_right_files() -> Result<()> {
-    let Some(site) = Site::new("signed-short")? else { return Ok(()) };
+    let Some(site) = Site::new("signed-short")? else {
+        return Ok(());
+    };
     let key = key(&site, "key")?;
     let client = client(&site)?;
     let layers = [shell()?, noise("data", 1, 3 * MIB)?, noise("more", 2, 4 * MIB)?];
@@ -256,7 +335,14 @@ async fn chunks_that_the_registry_cannot_send_give_the_right_files() -> Result<(
     key.index(&image)?;
     let mut running = Vec::new();
     for direct in [true, false] {
-        let node = lone(&site, &direct.to_string(), &Setup { direct, ..trusting(&site, &[&key]) })?;
+        let node = lone(
+            &site,
+            &direct.to_string(),
+            &Setup {
+                direct,
+                ..trusting(&site, &[&key])
+            },
+        )?;
         node.cri().await?.pull(&image).await?;
         running.push((start(&node, &image)?, node));
     }
@@ -272,7 +358,11 @@ async fn chunks_that_the_registry_cannot_send_give_the_right_files() -> Result<(
     for (data, node) in running {
         ensure!(read(&node, &data)? == Content::noise(1, 3 * MIB).bytes());
         ensure!(read(&node, &data.replace("/data", "/more"))? == Content::noise(2, 4 * MIB).bytes());
-        ensure!(node.nydusd_log().matches("reading an equivalent layer").count() >= 2, "{}", node.nydusd_log());
+        ensure!(
+            node.nydusd_log().matches("reading an equivalent layer").count() >= 2,
+            "{}",
+            node.nydusd_log()
+        );
     }
     Ok(())
 }
@@ -281,7 +371,9 @@ async fn chunks_that_the_registry_cannot_send_give_the_right_files() -> Result<(
 async fn small_files_of_a_gzip_layer_are_downloaded_once() -> Result<()> {
     const FILES: u64 = 200;
     const SIZE: u64 = 60_000;
-    let Some(site) = Site::new("signed-once")? else { return Ok(()) };
+    let Some(site) = Site::new("signed-once")? else {
+        return Ok(());
+    };
     let key = key(&site, "key")?;
     let files = Vec::from_iter((0..FILES).map(|at| file(format!("data{at}"), Content::noise(at, SIZE).bytes())));
     let layers = [shell()?, Layer::stored(&tar(&files))?];

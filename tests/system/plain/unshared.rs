@@ -9,12 +9,17 @@ use crate::runtime::doctor::doctor;
 
 fn top(node: &Node) -> Result<String> {
     let places = ["--mirror-dir", "p2p", "--root", "snap"];
-    run(Command::new(bin("nydusctl")?).current_dir(&node.dir).args(["top", "--once"]).args(places))
+    run(Command::new(bin("nydusctl")?)
+        .current_dir(&node.dir)
+        .args(["top", "--once"])
+        .args(places))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unlisted_and_bypassed_registries_are_named() -> Result<()> {
-    let Some(mut site) = Site::new("plain-unshared")? else { return Ok(()) };
+    let Some(mut site) = Site::new("plain-unshared")? else {
+        return Ok(());
+    };
     let image = site.push("app", &[Layer::of(&[file("data", "")])?]).await?;
     let setup = site.setup(&[]);
     let [first, second] = site.cluster([&setup, &setup])?;
@@ -22,14 +27,19 @@ async fn unlisted_and_bypassed_registries_are_named() -> Result<()> {
     first.cri().await?.pull(&image).await?;
     let report = doctor(&first, Some(&image))?;
     ensure!(
-        report.contains(&format!("uses the mirror for the registries of its images, and for {listed}")),
+        report.contains(&format!(
+            "uses the mirror for the registries of its images, and for {listed}"
+        )),
         "{report}"
     );
 
     let other = image.replace(listed, unlisted);
     let not_served = format!("images of {unlisted} are not shared");
     ensure!(doctor(&second, Some(&other))?.contains(&not_served));
-    ensure!(!top(&first)?.contains("not shared"), "a question has changed the status");
+    ensure!(
+        !top(&first)?.contains("not shared"),
+        "a question has changed the status"
+    );
     run(second.containerd.ctr().args(["images", "pull", "--plain-http", &other]))?;
     until(&first, || Ok(top(&first)?.contains(&not_served)))?;
 
@@ -39,7 +49,9 @@ async fn unlisted_and_bypassed_registries_are_named() -> Result<()> {
         first.mirror.listen
     );
     std::fs::write(&hosts, with_header)?;
-    until(&first, || Ok(top(&second)?.contains(&format!("images of {listed} that need the client certificate"))))?;
+    until(&first, || {
+        Ok(top(&second)?.contains(&format!("images of {listed} that need the client certificate")))
+    })?;
     ensure!(doctor(&first, None)?.contains("mirror.lend_hosts"));
 
     std::fs::write(hosts, format!("server = \"http://{listed}\"\n"))?;

@@ -22,9 +22,15 @@ async fn unread_version_outlives_its_donor_and_becomes_one() -> Result<()> {
     // It is offered after the copy.
     wait_for_donor(&node, &update.built[1], 1)?;
     node.settle()?;
-    ensure!(node.reused("new").await? == update.unchanged() && update.sent() < FILE, "{} bytes", update.sent());
+    ensure!(
+        node.reused("new").await? == update.unchanged() && update.sent() < FILE,
+        "{} bytes",
+        update.sent()
+    );
 
-    cache_files(&node, &update.built[0], "").iter().try_for_each(std::fs::remove_file)?;
+    cache_files(&node, &update.built[0], "")
+        .iter()
+        .try_for_each(std::fs::remove_file)?;
     update.registry.stop();
     node.kill().await?;
     third.check(&node.mount("third", &built.bootstrap, APP).await?)?;
@@ -40,7 +46,9 @@ async fn cache_of_an_earlier_release_becomes_a_donor() -> Result<()> {
     let node = update.node("node")?;
     update.run_old(&node).await?;
     node.kill().await?;
-    cache_files(&node, &update.built[0], "donor").iter().try_for_each(std::fs::remove_file)?;
+    cache_files(&node, &update.built[0], "donor")
+        .iter()
+        .try_for_each(std::fs::remove_file)?;
     node.mount("again", &update.built[0].bootstrap, APP).await?;
     wait_for_donor(&node, &update.built[0], 1)?;
     update.mount_new(&node).await?;
@@ -58,7 +66,9 @@ async fn faults_after_the_scan_change_no_byte() -> Result<()> {
         node.template["device"]["cache"]["skip_verification"] = json!(fault == "unverified");
         node.template["fs_prefetch"] = json!({"enable": false});
         update.run_old(&node).await?;
-        let donor = std::fs::File::options().write(true).open(&cache_files(&node, &update.built[0], "blob.data")[0])?;
+        let donor = std::fs::File::options()
+            .write(true)
+            .open(&cache_files(&node, &update.built[0], "blob.data")[0])?;
         let root = update.mount_new(&node).await?;
         update.new.check_file(&root, 0)?;
         // The kill waits for the copy in the background.
@@ -67,7 +77,10 @@ async fn faults_after_the_scan_change_no_byte() -> Result<()> {
             "corrupt" | "unverified" => (0..100).try_for_each(|at| donor.write_all_at(b"damage", at * 2 * FILE))?,
             "truncate" => donor.set_len(77 * FILE)?,
             "prune" => {
-                let prune = Prune { blobs: Some(vec![update.built[0].id()]), ..Prune::default() };
+                let prune = Prune {
+                    blobs: Some(vec![update.built[0].id()]),
+                    ..Prune::default()
+                };
                 ensure!(node.client.prune_cache(&prune).await?.freed > 0);
             }
             "delete" => std::fs::rename(node.dir.join("cache"), node.dir.join("gone"))
@@ -75,7 +88,12 @@ async fn faults_after_the_scan_change_no_byte() -> Result<()> {
             _ => node.kill().await?,
         }
         update.new.check(&root).context(fault)?;
-        let verified = node.client.verify_cache(&Verify { blobs: Some(vec![update.built[1].id()]) }).await?;
+        let verified = node
+            .client
+            .verify_cache(&Verify {
+                blobs: Some(vec![update.built[1].id()]),
+            })
+            .await?;
         ensure!(verified.values().all(|file| file.corrupt == 0), "{fault}: {verified:?}");
         ensure!(node.process.log().contains("NOT verified") == (fault == "unverified"));
     }
@@ -96,7 +114,10 @@ async fn copy_evicts_nothing_that_is_in_use() -> Result<()> {
     node.settle()?;
     ensure!(node.process.log().contains("no room to copy"), "{}", node.process.log());
     let report = node.client.full_cache().await?;
-    ensure!(report.reused_bytes > 0 && report.directories[0].evicted_bytes == 0, "{report:?}");
+    ensure!(
+        report.reused_bytes > 0 && report.directories[0].evicted_bytes == 0,
+        "{report:?}"
+    );
     update.new.check(&root)
 }
 
@@ -114,7 +135,12 @@ async fn chunks_move_where_only_one_version_fits() -> Result<()> {
         let root = update.mount_new(&node).await?;
         if case == "no-containers" {
             let containers = ["/old", "/new"].map(|mountpoint| (mountpoint.to_owned(), 0)).into();
-            node.client.change_cache(&CacheChange { containers, ..CacheChange::default() }).await?;
+            node.client
+                .change_cache(&CacheChange {
+                    containers,
+                    ..CacheChange::default()
+                })
+                .await?;
         } else {
             node.client.umount("/old").await?;
         }
@@ -123,7 +149,10 @@ async fn chunks_move_where_only_one_version_fits() -> Result<()> {
         }
         update.new.check(&root)?;
         node.settle()?;
-        ensure!(node.client.full_cache().await?.directories[0].evicted_bytes > 50 * FILE, "{case}");
+        ensure!(
+            node.client.full_cache().await?.directories[0].evicted_bytes > 50 * FILE,
+            "{case}"
+        );
         ensure!(update.sent() < 3 * FILE, "{case}: {} bytes", update.sent());
     }
     Ok(())
@@ -149,8 +178,16 @@ async fn copy_outlasts_a_prune_of_the_old_version() -> Result<()> {
     // That is before the copy begins.
     node.template["complete_after"] = json!(1);
     let root = update.mount_new(&node).await?;
-    wait::until_async("the copy", async || anyhow::Ok(is_open() || node.reused("new").await? > 0)).await?;
-    node.client.prune_cache(&Prune { unused: true, ..Prune::default() }).await?;
+    wait::until_async("the copy", async || {
+        anyhow::Ok(is_open() || node.reused("new").await? > 0)
+    })
+    .await?;
+    node.client
+        .prune_cache(&Prune {
+            unused: true,
+            ..Prune::default()
+        })
+        .await?;
     ensure!(cache_files(&node, &update.built[0], "").is_empty());
     wait_for_reuse(&node, "new", update.unchanged()).await?;
     update.new.check(&root)

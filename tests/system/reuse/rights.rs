@@ -30,11 +30,20 @@ async fn no_way_takes_chunks_of_another_repository() -> Result<()> {
     let [victim, _] = &update.built;
     // No registry has its blob.
     let thief = Version(update.old.0[..1].to_vec()).build(V6, &update.scratch.dir("thief")?)?;
-    for way in [Way::OtherRepository, Way::OtherRegistry, Way::NamedBlob, Way::ForgedBlob, Way::FalseLabel] {
+    for way in [
+        Way::OtherRepository,
+        Way::OtherRegistry,
+        Way::NamedBlob,
+        Way::ForgedBlob,
+        Way::FalseLabel,
+    ] {
         let dir = update.scratch.dir(&format!("{way:?}"))?;
         let mut command = Command::new(bin("nydusd")?);
         if let Way::FalseLabel = way {
-            command.env(nydusd::backend_source::BACKEND_SOURCE, dir.join("none.sock/api/v1/daemons/shared/backend"));
+            command.env(
+                nydusd::backend_source::BACKEND_SOURCE,
+                dir.join("none.sock/api/v1/daemons/shared/backend"),
+            );
         }
         let mut node = SharedNydusd::launch(command, &dir, &update.registry.host, None)?;
 
@@ -44,7 +53,11 @@ async fn no_way_takes_chunks_of_another_repository() -> Result<()> {
         if let Way::OtherRegistry | Way::ForgedBlob = way {
             foreign["device"]["backend"]["config"]["host"] = json!(elsewhere.host);
         }
-        let repository = if let Way::OtherRepository | Way::NamedBlob = way { OTHER } else { APP };
+        let repository = if let Way::OtherRepository | Way::NamedBlob = way {
+            OTHER
+        } else {
+            APP
+        };
         if let Way::ForgedBlob = way {
             let own = Version::new(9, 1, FILE);
             let forged = own.build(Format::Converted(&["--blob-id", &victim.id()]), &dir.join("forged"))?;

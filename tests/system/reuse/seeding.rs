@@ -13,9 +13,14 @@ struct Member {
 }
 
 fn member(update: &Update, name: &str, swarm: &str) -> Result<Member> {
-    let config = Config::stable_ports()?.default_registry(&update.registry.host).text(swarm);
+    let config = Config::stable_ports()?
+        .default_registry(&update.registry.host)
+        .text(swarm);
     let mirror = start_mirror(&update.scratch.dir(&format!("mirror-{name}"))?, config, &[])?;
-    Ok(Member { node: SharedNydusd::start(&update.scratch.dir(name)?, &update.registry.host, Some(&mirror))?, mirror })
+    Ok(Member {
+        node: SharedNydusd::start(&update.scratch.dir(name)?, &update.registry.host, Some(&mirror))?,
+        mirror,
+    })
 }
 
 fn cluster(update: &Update) -> Result<[Member; 3]> {
@@ -26,7 +31,9 @@ fn cluster(update: &Update) -> Result<[Member; 3]> {
         member(update, name, &swarm.section())
     };
     let members = [join("a")?, join("b")?, join("c")?];
-    members.iter().try_for_each(|member| member.mirror.wait_for_members(3))?;
+    members
+        .iter()
+        .try_for_each(|member| member.mirror.wait_for_members(3))?;
     Ok(members)
 }
 
@@ -39,11 +46,16 @@ impl Member {
     }
 
     fn wait_for_seeding(&self, update: &Update) -> Result<()> {
-        self.mirror.until("the seeding", || cache_files(&self.node, &update.built[1], "reused").is_empty())
+        self.mirror.until("the seeding", || {
+            cache_files(&self.node, &update.built[1], "reused").is_empty()
+        })
     }
 
     fn fetched(&self) -> Result<u64> {
-        let from = |source: &str| self.mirror.metric(&format!("nydus_p2p_source_bytes_total{{source={source:?}}}"));
+        let from = |source: &str| {
+            self.mirror
+                .metric(&format!("nydus_p2p_source_bytes_total{{source={source:?}}}"))
+        };
         Ok(from("registry")? + from("peer")?)
     }
 }
@@ -66,8 +78,16 @@ async fn seeds_once(needs_token: bool) -> Result<()> {
     second.complete_new(&update).await?;
     second.wait_for_seeding(&update)?;
     let size = update.new.size();
-    ensure!((size..size * 11 / 10).contains(&update.sent()), "the registry has sent {} of {size}", update.sent());
-    ensure!(second.fetched()? - before < size / 8, "the second node has fetched {}", second.fetched()? - before);
+    ensure!(
+        (size..size * 11 / 10).contains(&update.sent()),
+        "the registry has sent {} of {size}",
+        update.sent()
+    );
+    ensure!(
+        second.fetched()? - before < size / 8,
+        "the second node has fetched {}",
+        second.fetched()? - before
+    );
 
     // One read authorizes the node for the outage.
     fresh.node.template["fs_prefetch"] = json!({"enable": false});
@@ -95,7 +115,11 @@ async fn seeding_outlasts_a_stopped_mirror_and_a_kill() -> Result<()> {
         return Ok(());
     }
     let update = Update::new(80, FILE, [V6; 2])?;
-    let mut only = member(&update, "only", &SwarmSettings::new(update.scratch.path(), &[])?.section())?;
+    let mut only = member(
+        &update,
+        "only",
+        &SwarmSettings::new(update.scratch.path(), &[])?.section(),
+    )?;
     update.run_old(&only.node).await?;
     only.mirror.crash()?;
     only.complete_new(&update).await?;

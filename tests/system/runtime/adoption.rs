@@ -34,7 +34,11 @@ async fn adopt_on(containerd: Option<PathBuf>) -> Result<()> {
     image::push(&client, "pause", "1", &[pause], json!({"Entrypoint": ["/pause"]})).await?;
     image::push(&client, "smoke", "1", &layers, json!({"Env": ["PATH=/bin"]})).await?;
     let [pause, smoke] = ["pause", "smoke"].map(|name| format!("{}/{name}:1", registry.host));
-    let setup = Setup { cri_snapshotter: "overlayfs", containerd, ..Setup::new(&registry.host, &pause) };
+    let setup = Setup {
+        cri_snapshotter: "overlayfs",
+        containerd,
+        ..Setup::new(&registry.host, &pause)
+    };
     let mut node = Node::start(&scratch.dir("n")?, &setup)?;
     let template = fs::read_to_string(node.containerd.dir.join("config.toml"))?;
     let configure = |node: &mut Node, keys: &str| {
@@ -47,14 +51,25 @@ async fn adopt_on(containerd: Option<PathBuf>) -> Result<()> {
     let ctr = |node: &Node, words: &str| run(node.containerd.ctr().args(["-n", "k8s.io"]).args(words.split(' ')));
     let collect = |node: &Node| ctr(node, "leases create --id gc").and_then(|_| ctr(node, "leases rm --sync gc"));
     let count = |node: &Node, name| {
-        anyhow::Ok(ctr(node, &format!("snapshots --snapshotter {name} ls"))?.matches("Committed").count())
+        anyhow::Ok(
+            ctr(node, &format!("snapshots --snapshotter {name} ls"))?
+                .matches("Committed")
+                .count(),
+        )
     };
     let adopt = |node: &Node| {
-        run(Command::new(bin("shoal-node")?).arg("adopt").arg("--containerd").arg(&node.containerd.socket))
+        run(Command::new(bin("shoal-node")?)
+            .arg("adopt")
+            .arg("--containerd")
+            .arg(&node.containerd.socket))
     };
     let check = async |node: &Node| {
         let script = format!("{}; test $(stat -c %h /opaque/new) = 1", smoke::CHECK);
-        let ended = node.cri().await?.run("check", &smoke, &["/bin/sh", "-c", &script]).await?;
+        let ended = node
+            .cri()
+            .await?
+            .run("check", &smoke, &["/bin/sh", "-c", &script])
+            .await?;
         ensure!(ended.code == 0, "{ended:?}");
         Ok(())
     };
@@ -65,7 +80,10 @@ async fn adopt_on(containerd: Option<PathBuf>) -> Result<()> {
     }
     registry.process.crash()?;
     collect(&node)?;
-    ensure!(ctr(&node, "images check")?.contains("incomplete"), "the layers were not discarded");
+    ensure!(
+        ctr(&node, "images check")?.contains("incomplete"),
+        "the layers were not discarded"
+    );
     configure(&mut node, "snapshotter = \"nydus\"")?;
     ensure!(check(&node).await.is_err(), "the image runs without adoption");
 
@@ -84,7 +102,10 @@ async fn adopt_on(containerd: Option<PathBuf>) -> Result<()> {
     let blobs = ctr(&node, "content ls")?;
     for line in blobs.lines().filter(|line| line.contains("gc.ref.snapshot.overlayfs")) {
         let digest = line.split_whitespace().next().unwrap_or_default();
-        ctr(&node, &format!("content label {digest} containerd.io/gc.ref.snapshot.overlayfs="))?;
+        ctr(
+            &node,
+            &format!("content label {digest} containerd.io/gc.ref.snapshot.overlayfs="),
+        )?;
     }
     collect(&node)?;
     ensure!(count(&node, "overlayfs")? == total);
@@ -92,6 +113,9 @@ async fn adopt_on(containerd: Option<PathBuf>) -> Result<()> {
 
     node.cri().await?.remove_image(&smoke).await?;
     collect(&node)?;
-    ensure!((count(&node, "overlayfs")?, count(&node, "nydus")?) == (1, 1), "a removed image keeps its layers");
+    ensure!(
+        (count(&node, "overlayfs")?, count(&node, "nydus")?) == (1, 1),
+        "a removed image keeps its layers"
+    );
     Ok(())
 }

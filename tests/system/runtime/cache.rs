@@ -52,9 +52,21 @@ impl Images {
             if *name == "lazy" {
                 config["Labels"] = json!({"shoal.complete-after": "never"});
             }
-            image::push(&client, &format!("team/{name}"), "oci", &[&base[..], &[own]].concat(), config).await?;
+            image::push(
+                &client,
+                &format!("team/{name}"),
+                "oci",
+                &[&base[..], &[own]].concat(),
+                config,
+            )
+            .await?;
             let [source, target] = ["oci", "1"].map(|tag| format!("{}/team/{name}:{tag}", registry.host));
-            run(&mut nydusify("convert", &source, &target, &scratch.path().join("work"))?)?;
+            run(&mut nydusify(
+                "convert",
+                &source,
+                &target,
+                &scratch.path().join("work"),
+            )?)?;
         }
         Ok(Self { registry, scratch })
     }
@@ -70,9 +82,17 @@ impl Images {
     /// Pulls an image, and starts a container that has read all of `/own`.
     async fn start(&self, cri: &Cri, name: &str) -> Result<Container> {
         cri.pull(&self.name(name)).await?;
-        let container = cri.start(name, &self.name(name), &["/bin/sh", "-c", "sleep 1000"]).await?;
-        let read = cri.exec(&container, &["/bin/sh", "-c", "sha256sum /own"], wait::PATIENCE).await?;
-        ensure!(read.output.starts_with(&Algorithm::Sha256.digest(&content(name)).to_string()), "{read:?}");
+        let container = cri
+            .start(name, &self.name(name), &["/bin/sh", "-c", "sleep 1000"])
+            .await?;
+        let read = cri
+            .exec(&container, &["/bin/sh", "-c", "sha256sum /own"], wait::PATIENCE)
+            .await?;
+        ensure!(
+            read.output
+                .starts_with(&Algorithm::Sha256.digest(&content(name)).to_string()),
+            "{read:?}"
+        );
         Ok(container)
     }
 
@@ -98,7 +118,11 @@ impl Images {
 #[expect(clippy::print_stdout, reason = "the test runner shows the session of a failed test")]
 fn cache(node: &Node, words: &str) -> Result<(i32, String)> {
     let mut command = Command::new(bin("nydusctl")?);
-    command.arg("cache").args(words.split(' ')).arg("--snapshotter-config").arg(node.dir.join("snapshotter.toml"));
+    command
+        .arg("cache")
+        .args(words.split(' '))
+        .arg("--snapshotter-config")
+        .arg(node.dir.join("snapshotter.toml"));
     let output = command.arg("--mirror-config").arg(node.dir.join("p2p.toml")).output()?;
     let text = String::from_utf8([output.stdout, output.stderr].concat())?;
     if !words.contains("--raw") {
@@ -109,7 +133,10 @@ fn cache(node: &Node, words: &str) -> Result<(i32, String)> {
 
 pub(super) fn expect(node: &Node, words: &str, status: i32, parts: &[&str]) -> Result<()> {
     let (code, text) = cache(node, words)?;
-    ensure!(code == status && parts.iter().all(|part| text.contains(part)), "{words}: status {code}, {text}");
+    ensure!(
+        code == status && parts.iter().all(|part| text.contains(part)),
+        "{words}: status {code}, {text}"
+    );
     Ok(())
 }
 
@@ -122,7 +149,9 @@ pub(super) fn raw(node: &Node, words: &str) -> Result<Value> {
 fn field(listed: &Value, name: &str, key: &str) -> u64 {
     let mut images = listed["images"].as_array().into_iter().flatten();
     let image = images.find(|image| image["names"].to_string().contains(&format!("/team/{name}")));
-    image.and_then(|image| image[key].as_u64()).unwrap_or_else(|| panic!("no {key} of {name} in {listed}"))
+    image
+        .and_then(|image| image[key].as_u64())
+        .unwrap_or_else(|| panic!("no {key} of {name} in {listed}"))
 }
 
 /// Removes a container, and waits until containerd has collected its snapshot and nydusd knows it.
@@ -131,7 +160,11 @@ async fn remove(node: &Node, cri: &Cri, container: Container) -> Result<()> {
     let lease = run(node.containerd.ctr().args(["leases", "create"]))?;
     run(node.containerd.ctr().args(["leases", "rm", "--sync", lease.trim()]))?;
     wait::until("an image is unused", || {
-        anyhow::Ok(node.nydusd("/api/v1/cache")?.iter().any(|report| report.to_string().contains(r#""containers":0"#)))
+        anyhow::Ok(
+            node.nydusd("/api/v1/cache")?
+                .iter()
+                .any(|report| report.to_string().contains(r#""containers":0"#)),
+        )
     })
 }
 
@@ -144,7 +177,11 @@ async fn image_without_containers_is_evicted_first() -> Result<()> {
     for dedicated in [false, true] {
         // Room for two files and a part of the third, and for the shell, of which each daemon has a copy.
         let quota = if dedicated { 26 * MIB } else { 23 * MIB };
-        let setup = Setup { dedicated, cache_quota: Some(quota), ..images.setup() };
+        let setup = Setup {
+            dedicated,
+            cache_quota: Some(quota),
+            ..images.setup()
+        };
         let node = Node::start(&images.scratch.dir(if dedicated { "d" } else { "s" })?, &setup)?;
         let cri = node.cri().await?;
         // By age alone, `busy` would go first.
@@ -158,18 +195,28 @@ async fn image_without_containers_is_evicted_first() -> Result<()> {
         let listed = raw(&node, "ls")?;
         let own = |name| -> Result<u64> { Ok(own_file(&node, &listed, name)?.1) };
 
-        wait::until("an image is evicted", || anyhow::Ok(own("idle").unwrap_or(0) < DATA || own("busy")? < DATA))?;
-        wait::until("the quota holds", || anyhow::Ok(raw(&node, "ls")?["total"]["nydusd"].as_u64() <= Some(quota)))?;
+        wait::until("an image is evicted", || {
+            anyhow::Ok(own("idle").unwrap_or(0) < DATA || own("busy")? < DATA)
+        })?;
+        wait::until("the quota holds", || {
+            anyhow::Ok(raw(&node, "ls")?["total"]["nydusd"].as_u64() <= Some(quota))
+        })?;
         expect(&node, "ls", 0, &[])?;
         ensure!(own("busy")? >= DATA, "dedicated: {dedicated}");
 
         expect(&node, "verify", 0, &["0 corrupt"])?;
         expect(&node, "prune --unused", 0, &[])?;
-        ensure!(own("busy")? >= DATA && own("idle").unwrap_or(0) == 0, "dedicated: {dedicated}");
+        ensure!(
+            own("busy")? >= DATA && own("idle").unwrap_or(0) == 0,
+            "dedicated: {dedicated}"
+        );
         expect(&node, "prune --to 1MiB", 0, &[])?;
         let total = &raw(&node, "ls")?["total"];
         for cache in ["nydusd", "mirror"] {
-            ensure!(total[cache].as_u64().is_some_and(|bytes| bytes <= MIB), "dedicated: {dedicated}, {total}");
+            ensure!(
+                total[cache].as_u64().is_some_and(|bytes| bytes <= MIB),
+                "dedicated: {dedicated}, {total}"
+            );
         }
     }
     Ok(())
@@ -178,15 +225,23 @@ async fn image_without_containers_is_evicted_first() -> Result<()> {
 /// Returns the bytes that the node's daemons have fetched and not written.
 fn uncached_bytes(node: &Node) -> Result<u64> {
     let reports = node.nydusd("/api/v1/cache")?;
-    reports.iter().map(|report| report["directories"][0]["uncached_bytes"].as_u64().context("no count")).sum()
+    reports
+        .iter()
+        .map(|report| report["directories"][0]["uncached_bytes"].as_u64().context("no count"))
+        .sum()
 }
 
 /// Returns nydusd's file of the largest blob that only this image has, and its allocated bytes.
 fn own_file(node: &Node, listed: &Value, name: &str) -> Result<(PathBuf, u64)> {
     let images = listed["images"].as_array().context("no images")?;
-    let (own, others): (Vec<_>, Vec<_>) =
-        images.iter().partition(|image| image["names"].to_string().contains(&format!("/team/{name}")));
-    let blobs = own.iter().flat_map(|image| image["blobs"].as_array()).flatten().filter_map(Value::as_str);
+    let (own, others): (Vec<_>, Vec<_>) = images
+        .iter()
+        .partition(|image| image["names"].to_string().contains(&format!("/team/{name}")));
+    let blobs = own
+        .iter()
+        .flat_map(|image| image["blobs"].as_array())
+        .flatten()
+        .filter_map(Value::as_str);
     let blobs = blobs.filter(|blob| others.iter().all(|image| !image["blobs"].to_string().contains(blob)));
     let files = blobs.map(|blob| node.dir.join(format!("cache/{blob}.blob.data")));
     let file = files
@@ -198,7 +253,10 @@ fn own_file(node: &Node, listed: &Value, name: &str) -> Result<(PathBuf, u64)> {
 }
 
 fn damage(file: &Path) -> Result<()> {
-    Ok(std::fs::File::options().write(true).open(file)?.write_all_at(b"damage", 3 * MIB + 4096)?)
+    Ok(std::fs::File::options()
+        .write(true)
+        .open(file)?
+        .write_all_at(b"damage", 3 * MIB + 4096)?)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -222,22 +280,43 @@ async fn cache_commands_cover_both_caches() -> Result<()> {
         "docker.io/library/site:latest",
     ]))?;
 
-    wait::until("the new name is known", || anyhow::Ok(raw(&node, "ls")?.to_string().contains("library/site")))?;
-    expect(&node, "ls", 0, &[&images.name("web"), "docker.io/library/site:latest", "\nmirror "])?;
+    wait::until("the new name is known", || {
+        anyhow::Ok(raw(&node, "ls")?.to_string().contains("library/site"))
+    })?;
+    expect(
+        &node,
+        "ls",
+        0,
+        &[&images.name("web"), "docker.io/library/site:latest", "\nmirror "],
+    )?;
     let listed = raw(&node, "ls")?;
-    ensure!(["web", "job"].map(|name| field(&listed, name, "containers")) == [1, 0], "{listed}");
+    ensure!(
+        ["web", "job"].map(|name| field(&listed, name, "containers")) == [1, 0],
+        "{listed}"
+    );
     for key in ["nydusd", "mirror"] {
         let [web, job] = ["web", "job"].map(|name| field(&listed, name, key));
-        ensure!(web > DATA && job > DATA && listed["total"][key].as_u64() < Some(web + job), "{key}: {listed}");
+        ensure!(
+            web > DATA && job > DATA && listed["total"][key].as_u64() < Some(web + job),
+            "{key}: {listed}"
+        );
     }
-    ensure!(field(&listed, "web", "size") > DATA && field(&listed, "web", "last_read") > 0, "{listed}");
+    ensure!(
+        field(&listed, "web", "size") > DATA && field(&listed, "web", "last_read") > 0,
+        "{listed}"
+    );
 
     expect(&node, "verify", 0, &["nydusd: ", "mirror: "])?;
     let (file, _) = own_file(&node, &listed, "job")?;
     damage(&file)?;
-    let blob = file.file_name().and_then(|name| name.to_str()?.get(..64)).context("a blob's name")?;
+    let blob = file
+        .file_name()
+        .and_then(|name| name.to_str()?.get(..64))
+        .context("a blob's name")?;
     let found =
-        run(Command::new("find").arg(node.dir.join("p2p")).args(["-path", &format!("*{blob}*"), "-size", "+4M"]))?;
+        run(Command::new("find")
+            .arg(node.dir.join("p2p"))
+            .args(["-path", &format!("*{blob}*"), "-size", "+4M"]))?;
     damage(Path::new(found.trim()))?;
     expect(&node, "verify site", 0, &[])?;
     expect(&node, "verify job", 1, &["1 chunk corrupt", "1 piece corrupt"])?;
@@ -260,16 +339,30 @@ async fn cache_commands_cover_both_caches() -> Result<()> {
     let size = field(&listed, "web", "nydusd") + 4 * MIB;
     ensure!(raw(&node, &format!("prune --to {size}"))?["used"].as_u64() <= Some(size));
     let pruned = raw(&node, "ls")?;
-    ensure!(field(&pruned, "web", "nydusd") >= field(&listed, "web", "nydusd"), "{pruned}");
+    ensure!(
+        field(&pruned, "web", "nydusd") >= field(&listed, "web", "nydusd"),
+        "{pruned}"
+    );
     ensure!(field(&pruned, "web", "mirror") <= 4 * MIB, "{pruned}");
 
     node.snapshotter.crash()?;
-    expect(&node, "ls", 0, &["snapshotter", "is not running", "/team/web", "\nmirror "])?;
+    expect(
+        &node,
+        "ls",
+        0,
+        &["snapshotter", "is not running", "/team/web", "\nmirror "],
+    )?;
     expect(&node, "prune --unused", 0, &[])?;
     node.mirror.crash()?;
     expect(&node, "verify web", 1, &["the mirror", "is not running", "0 corrupt"])?;
     let socket = node.nydusd_sockets().remove(0);
-    let single = run(Command::new(bin("nydusctl")?).arg("--sock").arg(socket).args(["cache", "ls", "--raw"]))?;
-    ensure!(field(&serde_json::from_str(&single)?, "web", "nydusd") > DATA, "{single}");
+    let single = run(Command::new(bin("nydusctl")?)
+        .arg("--sock")
+        .arg(socket)
+        .args(["cache", "ls", "--raw"]))?;
+    ensure!(
+        field(&serde_json::from_str(&single)?, "web", "nydusd") > DATA,
+        "{single}"
+    );
     node.restart_snapshotter()
 }

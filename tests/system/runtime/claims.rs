@@ -42,12 +42,19 @@ struct Fixture {
 impl Fixture {
     /// None if the machine lacks a requirement.
     fn new(purpose: &str, experimental: &[&'static str]) -> Result<Option<Self>> {
-        Self::with(purpose, |setup| Setup { experimental: experimental.to_vec(), ..setup })
+        Self::with(purpose, |setup| Setup {
+            experimental: experimental.to_vec(),
+            ..setup
+        })
     }
 
     /// With the settings of a new installation on Kubernetes.
     fn as_installed(purpose: &str) -> Result<Option<Self>> {
-        Self::with(purpose, |setup| Setup { estargz: false, image_service: true, ..setup })
+        Self::with(purpose, |setup| Setup {
+            estargz: false,
+            image_service: true,
+            ..setup
+        })
     }
 
     fn with(purpose: &str, change: impl FnOnce(Setup) -> Setup) -> Result<Option<Self>> {
@@ -56,9 +63,18 @@ impl Fixture {
         }
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
-        let setup = Setup { direct: true, containerd: custom_binaries().pop(), ..Setup::new(&registry.host, "") };
+        let setup = Setup {
+            direct: true,
+            containerd: custom_binaries().pop(),
+            ..Setup::new(&registry.host, "")
+        };
         let node = Node::start(&scratch.dir("n")?, &change(setup))?;
-        Ok(Some(Self { node, client: image::client(&registry.host)?, registry, scratch }))
+        Ok(Some(Self {
+            node,
+            client: image::client(&registry.host)?,
+            registry,
+            scratch,
+        }))
     }
 
     fn name(&self, repository: &str) -> String {
@@ -66,7 +82,9 @@ impl Fixture {
     }
 
     async fn push(&self, repository: &str, layers: &[Layer]) -> Result<()> {
-        image::push(&self.client, repository, "1", layers, json!({"Cmd": [repository]})).await.map(drop)
+        image::push(&self.client, repository, "1", layers, json!({"Cmd": [repository]}))
+            .await
+            .map(drop)
     }
 
     /// Returns kubelet's image service: the snapshotter's, if it has one.
@@ -87,9 +105,18 @@ impl Fixture {
         self.push(&source, layers).await?;
         self.nydusify("convert", &source, repository, "--oci")?;
         let blob = async |descriptor: &Value| {
-            let (digest, size) =
-                descriptor["digest"].as_str().zip(descriptor["size"].as_u64()).context("a descriptor")?;
-            anyhow::Ok(self.client.blob(repository, digest, &BlobRequest::default()).await?.read(size).await?.to_vec())
+            let (digest, size) = descriptor["digest"]
+                .as_str()
+                .zip(descriptor["size"].as_u64())
+                .context("a descriptor")?;
+            anyhow::Ok(
+                self.client
+                    .blob(repository, digest, &BlobRequest::default())
+                    .await?
+                    .read(size)
+                    .await?
+                    .to_vec(),
+            )
         };
         let manifest: Value = serde_json::from_slice(&self.client.manifest(repository, "1").await?.bytes)?;
         let config: Value = serde_json::from_slice(&blob(&manifest["config"]).await?)?;
@@ -106,7 +133,11 @@ impl Fixture {
     }
 
     fn delete_blob(&self, repository: &str, layer: &Layer) -> Result<()> {
-        let url = format!("http://{}/v2/{repository}/blobs/{}", self.registry.host, digest(&layer.gzip));
+        let url = format!(
+            "http://{}/v2/{repository}/blobs/{}",
+            self.registry.host,
+            digest(&layer.gzip)
+        );
         run(Command::new("curl").args(["-fsS", "-X", "DELETE", &url])).map(drop)
     }
 
@@ -143,7 +174,9 @@ impl Fixture {
         let mut index: Value = serde_json::from_slice(&merged.bytes)?;
         index["manifests"][position]["digest"] = json!(digest(manifest));
         index["manifests"][position]["size"] = json!(manifest.len());
-        self.client.put_manifest(repository, "1", &merged.media_type, index.to_string().into()).await?;
+        self.client
+            .put_manifest(repository, "1", &merged.media_type, index.to_string().into())
+            .await?;
         Ok(())
     }
 
@@ -170,19 +203,29 @@ impl Fixture {
 
     fn stop(&self, root: &Path) -> Result<()> {
         run(Command::new("umount").arg("--lazy").arg(root))?;
-        self.snapshots(&["rm", &root.file_name().context("a name")?.to_string_lossy()]).map(drop)
+        self.snapshots(&["rm", &root.file_name().context("a name")?.to_string_lossy()])
+            .map(drop)
     }
 
     fn snapshots(&self, words: &[&str]) -> Result<String> {
         self.ctr(CRI, &[&["snapshots", "--snapshotter", "nydus"], words].concat())
     }
 
-    /// Fails unless containers and views on `layers` are refused with `fault`, and with the name of `culprit` before it.
+    /// Fails unless containers and views on `layers` are refused with `fault`, and with the name of `culprit` before
+    /// it.
     fn ensure_refused(&self, namespace: &str, layers: &[Layer], culprit: &str, fault: &str) -> Result<()> {
         for verb in ["prepare", "view"] {
-            let made = self.ctr(namespace, &["snapshots", "--snapshotter", "nydus", verb, "c", &chain_id(layers)]);
-            let refusal = format!("{:#}", made.err().with_context(|| format!("{verb} succeeds on {culprit}"))?);
-            let is_named = refusal.split_once(fault).is_some_and(|(subject, _)| subject.contains(&self.name(culprit)));
+            let made = self.ctr(
+                namespace,
+                &["snapshots", "--snapshotter", "nydus", verb, "c", &chain_id(layers)],
+            );
+            let refusal = format!(
+                "{:#}",
+                made.err().with_context(|| format!("{verb} succeeds on {culprit}"))?
+            );
+            let is_named = refusal
+                .split_once(fault)
+                .is_some_and(|(subject, _)| subject.contains(&self.name(culprit)));
             ensure!(is_named, "{refusal}");
         }
         Ok(())
@@ -203,7 +246,11 @@ impl Fixture {
     /// Changes what the registry sends for a blob.
     fn replace_blob(&self, registry: &str, blob: &[u8], bytes: &[u8]) -> Result<()> {
         let hex = Algorithm::Sha256.digest(blob).to_string();
-        let blobs = self.scratch.path().join(registry).join("data/docker/registry/v2/blobs/sha256");
+        let blobs = self
+            .scratch
+            .path()
+            .join(registry)
+            .join("data/docker/registry/v2/blobs/sha256");
         Ok(fs::write(blobs.join(&hex[..2]).join(&hex).join("data"), bytes)?)
     }
 
@@ -211,7 +258,10 @@ impl Fixture {
     async fn fetch_from_other_registry(&self, namespace: &str, layers: &[Layer]) -> Result<Registry> {
         let other = Registry::start(&self.scratch.dir("other")?)?;
         image::push(&image::client(&other.host)?, "copy", "1", layers, json!({})).await?;
-        self.ctr(namespace, &["content", "fetch", "--plain-http", &format!("{}/copy:1", other.host)])?;
+        self.ctr(
+            namespace,
+            &["content", "fetch", "--plain-http", &format!("{}/copy:1", other.host)],
+        )?;
         Ok(other)
     }
 
@@ -219,7 +269,11 @@ impl Fixture {
     fn raw_image(&self, text: &str) -> Result<[Layer; 2]> {
         let blob = tar(&[file("data", text)]);
         let bootstrap = self.bootstrap_of(&blob)?;
-        let raw = Layer { diff_id: Algorithm::Sha256.digest(&blob), gzip: blob, annotations: [].into() };
+        let raw = Layer {
+            diff_id: Algorithm::Sha256.digest(&blob),
+            gzip: blob,
+            annotations: [].into(),
+        };
         Ok([annotated(&raw, DATA, "true"), annotated(&bootstrap, BOOTSTRAP, "true")])
     }
 
@@ -228,7 +282,9 @@ impl Fixture {
         let dir = self.scratch.dir("raw")?;
         fs::write(dir.join("tar"), blob)?;
         let mut create = Command::new(bin("nydus-image")?);
-        run(create.current_dir(&dir).args(["create", "--type", "tar-tarfs", "--bootstrap", "boot", "-D", ".", "tar"]))?;
+        run(create
+            .current_dir(&dir)
+            .args(["create", "--type", "tar-tarfs", "--bootstrap", "boot", "-D", ".", "tar"]))?;
         Layer::of(&[file("image/image.boot", fs::read(dir.join("boot"))?)])
     }
 }
@@ -243,7 +299,10 @@ fn lazy(name: &str, text: &str) -> Result<Layer> {
 
 /// Returns an eStargz layer with other files that claims the diff ID of `honest`.
 fn posing_as(honest: &Layer) -> Result<Layer> {
-    Ok(Layer { diff_id: honest.diff_id, ..lazy("data", "wrong")? })
+    Ok(Layer {
+        diff_id: honest.diff_id,
+        ..lazy("data", "wrong")?
+    })
 }
 
 fn annotated(layer: &Layer, key: &str, value: &str) -> Layer {
@@ -257,12 +316,18 @@ fn as_data(layer: &Layer) -> Layer {
 }
 
 fn stripped(layer: &Layer) -> Layer {
-    Layer { annotations: [].into(), ..layer.clone() }
+    Layer {
+        annotations: [].into(),
+        ..layer.clone()
+    }
 }
 
 /// Returns a data layer that has the chain ID of all `layers` as its diff ID.
 fn alias_of(layers: &[Layer]) -> Result<Layer> {
-    Ok(Layer { diff_id: chain_id(layers).trim_start_matches("sha256:").parse()?, ..as_data(&plain("data", "wrong")?) })
+    Ok(Layer {
+        diff_id: chain_id(layers).trim_start_matches("sha256:").parse()?,
+        ..as_data(&plain("data", "wrong")?)
+    })
 }
 
 /// Returns the same tar in an ordinary gzip stream.
@@ -278,14 +343,18 @@ fn digest(bytes: &[u8]) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn false_estargz_layer_serves_no_other_image() -> Result<()> {
-    let Some(mut fixture) = Fixture::new("claim-estargz", &[])? else { return Ok(()) };
+    let Some(mut fixture) = Fixture::new("claim-estargz", &[])? else {
+        return Ok(());
+    };
     for (case, layers, position) in [
         ("top", vec![lazy("base", "")?, plain("data", "1")?], 1),
         ("below-unpacked", vec![plain("data", "2")?, plain("top", "")?], 0),
         ("below-lazy", vec![lazy("data", "3")?, lazy("top", "")?], 0),
     ] {
         let liar = format!("liar-{case}");
-        fixture.deploy(&liar, &[&layers[..position], &[posing_as(&layers[position])?]].concat()).await?;
+        fixture
+            .deploy(&liar, &[&layers[..position], &[posing_as(&layers[position])?]].concat())
+            .await?;
         fixture.deploy(case, &layers).await?;
         fixture.ensure_refused(CRI, &layers, &liar, "does not match its diff ID")?;
     }
@@ -294,7 +363,10 @@ async fn false_estargz_layer_serves_no_other_image() -> Result<()> {
     // The blob has the right diff ID, and only its table of contents is false.
     let setuid = |entries: &mut Vec<Value>| entries[0]["mode"] = json!(0o4755);
     let false_table = estargz::layer_with(&tar(&[file("data", "right")]), CHUNK_SIZE, setuid)?;
-    let layers = [Layer { annotations: [].into(), ..false_table.clone() }];
+    let layers = [Layer {
+        annotations: [].into(),
+        ..false_table.clone()
+    }];
     fixture.deploy("liar", &[false_table]).await?;
     fixture.deploy("app", &layers).await?;
     fixture.remove("liar").await?;
@@ -309,8 +381,13 @@ async fn false_estargz_layer_serves_no_other_image() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn honest_layers_are_checked_once_and_only_if_disputed() -> Result<()> {
-    let Some(mut fixture) = Fixture::new("claim-honest", &[])? else { return Ok(()) };
-    let mut layers = tars()?.iter().map(|tar| estargz::layer(tar, CHUNK_SIZE)).collect::<Result<Vec<_>>>()?;
+    let Some(mut fixture) = Fixture::new("claim-honest", &[])? else {
+        return Ok(());
+    };
+    let mut layers = tars()?
+        .iter()
+        .map(|tar| estargz::layer(tar, CHUNK_SIZE))
+        .collect::<Result<Vec<_>>>()?;
     let derived = [&layers[..], &[plain("data", "derived")?]].concat();
     layers.push(lazy("data", "right")?);
     fixture.deploy("first", &layers).await?;
@@ -319,13 +396,20 @@ async fn honest_layers_are_checked_once_and_only_if_disputed() -> Result<()> {
     ensure!(fixture.read(&layers)? == "right" && fixture.read(&derived)? == "derived");
     ensure!(fixture.checks() == 0);
 
-    fixture.deploy("recompressed", &layers.iter().map(recompressed).collect::<Result<Vec<_>>>()?).await?;
+    fixture
+        .deploy(
+            "recompressed",
+            &layers.iter().map(recompressed).collect::<Result<Vec<_>>>()?,
+        )
+        .await?;
     fixture.delete_blob("first", &layers[0])?;
     ensure!(fixture.read(&layers)? == "right" && fixture.checks() == 1);
     ensure!(fixture.read(&derived)? == "derived" && fixture.checks() == 2);
 
     // A later liar blocks nothing, and no check is left that needs the registry.
-    fixture.deploy("liar", &layers.iter().map(posing_as).collect::<Result<Vec<_>>>()?).await?;
+    fixture
+        .deploy("liar", &layers.iter().map(posing_as).collect::<Result<Vec<_>>>()?)
+        .await?;
     fixture.registry.process.crash()?;
     fixture.restart()?;
     ensure!(fixture.read(&layers)? == "right");
@@ -334,10 +418,15 @@ async fn honest_layers_are_checked_once_and_only_if_disputed() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn layers_are_checked_if_containerd_cannot_be_asked() -> Result<()> {
-    let Some(mut fixture) = Fixture::new("claim-blind", &[])? else { return Ok(()) };
+    let Some(mut fixture) = Fixture::new("claim-blind", &[])? else {
+        return Ok(());
+    };
     let config = fixture.node.dir.join("snapshotter.toml");
     let socket = fixture.node.dir.join("missing.sock");
-    fs::write(&config, format!("{}\n[containerd]\naddress = {socket:?}\n", fs::read_to_string(&config)?))?;
+    fs::write(
+        &config,
+        format!("{}\n[containerd]\naddress = {socket:?}\n", fs::read_to_string(&config)?),
+    )?;
     fixture.restart()?;
     let honest = [lazy("data", "right")?];
     fixture.deploy("honest", &honest).await?;
@@ -353,7 +442,9 @@ async fn layers_are_checked_if_containerd_cannot_be_asked() -> Result<()> {
     fixture.ensure_refused(CRI, &layers, "liar", "does not match its diff ID")?;
 
     let layers = [plain("data", "hidden")?];
-    fixture.deploy("emptied", &[annotated(&layers[0], DATA, "true")]).await?;
+    fixture
+        .deploy("emptied", &[annotated(&layers[0], DATA, "true")])
+        .await?;
     let refusal = format!("{:#}", fixture.read(&layers).err().context("a data layer has files")?);
     ensure!(refusal.contains("check containerd.address"), "{refusal}");
     Ok(())
@@ -361,7 +452,9 @@ async fn layers_are_checked_if_containerd_cannot_be_asked() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn false_layer_serves_no_other_namespace() -> Result<()> {
-    let Some(fixture) = Fixture::new("claim-namespace", &[])? else { return Ok(()) };
+    let Some(fixture) = Fixture::new("claim-namespace", &[])? else {
+        return Ok(());
+    };
     let layers = [lazy("data", "right")?];
     fixture.deploy("liar", &[posing_as(&layers[0])?]).await?;
     fixture.push("app", &layers).await?;
@@ -391,12 +484,17 @@ async fn false_layer_serves_no_other_namespace() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn image_of_other_namespace_disputes_nothing() -> Result<()> {
-    let Some(mut fixture) = Fixture::new("claim-elsewhere", &[])? else { return Ok(()) };
+    let Some(mut fixture) = Fixture::new("claim-elsewhere", &[])? else {
+        return Ok(());
+    };
     let layers = [lazy("data", "right")?];
     fixture.deploy("app", &layers).await?;
     ensure!(fixture.read(&layers)? == "right");
     fixture.push("recompressed", &[recompressed(&layers[0])?]).await?;
-    fixture.ctr("other", &["content", "fetch", "--plain-http", &fixture.name("recompressed")])?;
+    fixture.ctr(
+        "other",
+        &["content", "fetch", "--plain-http", &fixture.name("recompressed")],
+    )?;
     fixture.registry.process.crash()?;
     ensure!(fixture.read(&layers)? == "right" && fixture.checks() == 0);
     Ok(())
@@ -404,12 +502,21 @@ async fn image_of_other_namespace_disputes_nothing() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn image_that_cannot_be_read_is_no_agreement() -> Result<()> {
-    let Some(fixture) = Fixture::new("claim-unreadable", &[])? else { return Ok(()) };
+    let Some(fixture) = Fixture::new("claim-unreadable", &[])? else {
+        return Ok(());
+    };
     for (case, padding) in [("long", 5 << 20), ("too-long", 65 << 20)] {
         let layers = [plain("data", case)?];
         let liar = format!("liar-{case}");
         fixture.deploy(&liar, &[posing_as(&layers[0])?]).await?;
-        image::push(&fixture.client, case, "1", &layers, json!({"Padding": "x".repeat(padding)})).await?;
+        image::push(
+            &fixture.client,
+            case,
+            "1",
+            &layers,
+            json!({"Padding": "x".repeat(padding)}),
+        )
+        .await?;
         fixture.pull(case).await?;
         fixture.ensure_refused(CRI, &layers, &liar, "does not match its diff ID")?;
     }
@@ -418,9 +525,15 @@ async fn image_that_cannot_be_read_is_no_agreement() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn estargz_is_an_ordinary_image_in_a_new_installation() -> Result<()> {
-    let Some(fixture) = Fixture::as_installed("claim-off")? else { return Ok(()) };
+    let Some(fixture) = Fixture::as_installed("claim-off")? else {
+        return Ok(());
+    };
     let layers = [lazy("data", "right")?];
-    let error = fixture.deploy("liar", &[posing_as(&layers[0])?]).await.err().context("a false layer is pulled")?;
+    let error = fixture
+        .deploy("liar", &[posing_as(&layers[0])?])
+        .await
+        .err()
+        .context("a false layer is pulled")?;
     ensure!(format!("{error:#}").contains("wrong diff id"), "{error:#}");
     fixture.deploy("app", &layers).await?;
     ensure!(fixture.read(&layers)? == "right" && fixture.checks() == 0);
@@ -429,7 +542,9 @@ async fn estargz_is_an_ordinary_image_in_a_new_installation() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_repository_breaks_no_other_image() -> Result<()> {
-    let Some(fixture) = Fixture::new("claim-source", &[])? else { return Ok(()) };
+    let Some(fixture) = Fixture::new("claim-source", &[])? else {
+        return Ok(());
+    };
     let layers = [lazy("data", "right")?];
     fixture.deploy("bad", &layers).await?;
     fixture.replace_blob("registry", &layers[0].gzip, &vec![0; layers[0].gzip.len()])?;
@@ -446,7 +561,9 @@ async fn corrupt_repository_breaks_no_other_image() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn detected_image_serves_other_repositories_only_after_check() -> Result<()> {
-    let Some(fixture) = Fixture::new("claim-detect", &["enable_index_detect"])? else { return Ok(()) };
+    let Some(fixture) = Fixture::new("claim-detect", &["enable_index_detect"])? else {
+        return Ok(());
+    };
     let honest = [Layer::stored(&tars()?[0])?, plain("data", "honest")?];
     fixture.push("source", &honest).await?;
     fixture.nydusify("convert", "source", "both", "--merge-platform")?;
@@ -470,7 +587,18 @@ async fn detected_image_serves_other_repositories_only_after_check() -> Result<(
 
     // A lower layer gets its files from an index, whose diff ID is computed.
     let base = [plain("data", "base")?];
-    fixture.push("liar", &[Layer { diff_id: base[0].diff_id, ..plain("data", "wrong")? }, plain("top", "")?]).await?;
+    fixture
+        .push(
+            "liar",
+            &[
+                Layer {
+                    diff_id: base[0].diff_id,
+                    ..plain("data", "wrong")?
+                },
+                plain("top", "")?,
+            ],
+        )
+        .await?;
     fixture.add_nydus_image("liar", "other").await?;
     fixture.pull("liar").await?;
     fixture.deploy("base", &base).await?;
@@ -485,7 +613,9 @@ async fn detected_image_serves_other_repositories_only_after_check() -> Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn blob_id_opens_nothing_to_image_without_digests() -> Result<()> {
-    let Some(fixture) = Fixture::new("claim-blob", &[])? else { return Ok(()) };
+    let Some(fixture) = Fixture::new("claim-blob", &[])? else {
+        return Ok(());
+    };
     let private = fixture.raw_image("secret")?;
     fixture.deploy("private", &private).await?;
     ensure!(fixture.read(&private)? == "secret");
@@ -494,7 +624,10 @@ async fn blob_id_opens_nothing_to_image_without_digests() -> Result<()> {
 
     let other = [private[1].clone()];
     fixture.deploy("other", &other).await?;
-    let error = fixture.read(&other).err().context("it has read the blob of another repository")?;
+    let error = fixture
+        .read(&other)
+        .err()
+        .context("it has read the blob of another repository")?;
     let errno = error.downcast_ref().and_then(std::io::Error::raw_os_error);
     ensure!(errno == Some(nix::libc::EIO), "{error:#}");
     Ok(())
@@ -502,7 +635,9 @@ async fn blob_id_opens_nothing_to_image_without_digests() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn raw_tar_is_read_from_no_other_registry() -> Result<()> {
-    let Some(fixture) = Fixture::new("claim-raw-later", &[])? else { return Ok(()) };
+    let Some(fixture) = Fixture::new("claim-raw-later", &[])? else {
+        return Ok(());
+    };
     let layers = fixture.raw_image("right")?;
     fixture.deploy("app", &layers).await?;
     let _other = fixture.fetch_from_other_registry("other", &layers).await?;
@@ -516,14 +651,19 @@ async fn raw_tar_is_read_from_no_other_registry() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn raw_tar_of_two_registries_is_unpacked() -> Result<()> {
-    let Some(fixture) = Fixture::new("claim-raw-first", &[])? else { return Ok(()) };
+    let Some(fixture) = Fixture::new("claim-raw-first", &[])? else {
+        return Ok(());
+    };
     let layers = fixture.raw_image("right")?;
     fixture.deploy("first", &layers).await?;
     fixture.replace_blob("registry", &layers[0].gzip, &tar(&[file("data", "wrong")]))?;
     fixture.deploy("promoted", &layers).await?;
     fixture.ctr(CRI, &["images", "tag", &fixture.name("first"), "tagged.invalid/app:1"])?;
     let running = fixture.start(&layers)?;
-    ensure!(fs::read_to_string(running.join("data"))? == "wrong", "an image trusts its own registry");
+    ensure!(
+        fs::read_to_string(running.join("data"))? == "wrong",
+        "an image trusts its own registry"
+    );
 
     let other = Registry::start(&fixture.scratch.dir("other")?)?;
     image::push(&image::client(&other.host)?, "copy", "1", &layers, json!({})).await?;
@@ -534,23 +674,37 @@ async fn raw_tar_of_two_registries_is_unpacked() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bucket_shares_no_raw_tar_of_a_repository() -> Result<()> {
-    let Some(mut fixture) = Fixture::new("claim-raw-bucket", &[])? else { return Ok(()) };
+    let Some(mut fixture) = Fixture::new("claim-raw-bucket", &[])? else {
+        return Ok(());
+    };
     let bucket = Bucket::start("s3")?;
-    fs::write(fixture.node.dir.join("nydusd-config.json"), super::stores::template("s3", bucket.config()).to_string())?;
+    fs::write(
+        fixture.node.dir.join("nydusd-config.json"),
+        super::stores::template("s3", bucket.config()).to_string(),
+    )?;
     let config = fixture.node.dir.join("snapshotter.toml");
-    fs::write(&config, format!("{}\n[remote]\nskip_ssl_verify = true\n", fs::read_to_string(&config)?))?;
+    fs::write(
+        &config,
+        format!("{}\n[remote]\nskip_ssl_verify = true\n", fs::read_to_string(&config)?),
+    )?;
     fixture.restart()?;
     let private = fixture.raw_image("secret")?;
     fixture.deploy("private", &private).await?;
     ensure!(fixture.read(&private)? == "secret");
     fixture.deploy("other", &private[1..]).await?;
-    ensure!(fixture.read(&private[1..]).is_err_and(|error| error.is::<std::io::Error>()));
+    ensure!(
+        fixture
+            .read(&private[1..])
+            .is_err_and(|error| error.is::<std::io::Error>())
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plain_image_is_not_served_from_raw_tar() -> Result<()> {
-    let Some(fixture) = Fixture::new("claim-raw-detect", &["enable_index_detect"])? else { return Ok(()) };
+    let Some(fixture) = Fixture::new("claim-raw-detect", &["enable_index_detect"])? else {
+        return Ok(());
+    };
     let layers = [plain("data", "right")?];
     fixture.push("app", &fixture.raw_image("unverified")?).await?;
     let raw = fixture.client.manifest("app", "1").await?;
@@ -559,6 +713,12 @@ async fn plain_image_is_not_served_from_raw_tar() -> Result<()> {
     fixture.replace_in_index("app", 1, &raw.bytes).await?;
     fixture.pull("app").await?;
     ensure!(fixture.read(&layers)? == "right");
-    ensure!(fixture.node.snapshotter.log().contains("its Nydus image has no chunk digests"));
+    ensure!(
+        fixture
+            .node
+            .snapshotter
+            .log()
+            .contains("its Nydus image has no chunk digests")
+    );
     Ok(())
 }

@@ -25,7 +25,9 @@ fn is_complete(node: &Node, name: &str) -> Result<bool> {
     let listed = raw(node, "ls")?;
     let mut images = listed["images"].as_array().into_iter().flatten();
     let image = images.find(|image| image["names"].to_string().contains(&format!("/team/{name}")));
-    image.and_then(|image| image["complete"].as_bool()).with_context(|| format!("{name} in {listed}"))
+    image
+        .and_then(|image| image["complete"].as_bool())
+        .with_context(|| format!("{name} in {listed}"))
 }
 
 /// Returns the number of containers whose lower directory is an EROFS mount.
@@ -47,14 +49,20 @@ pub(super) async fn start_on_erofs(node: &Node, cri: &Cri, name: &str, image: &s
         cri.remove(container).await?;
         Ok(None)
     };
-    wait::until_async("a container on EROFS", start).await.with_context(|| node.snapshotter.log())
+    wait::until_async("a container on EROFS", start)
+        .await
+        .with_context(|| node.snapshotter.log())
 }
 
 /// Reads `/own` past the page cache.
 async fn expect_content(cri: &Cri, container: &Container, name: &str) -> Result<()> {
     let script = "dd if=/own bs=65536 iflag=direct 2>/dev/null | sha256sum";
     let read = cri.exec(container, &["/bin/sh", "-c", script], wait::PATIENCE).await?;
-    ensure!(read.output.starts_with(&Algorithm::Sha256.digest(&content(name)).to_string()), "{read:?}");
+    ensure!(
+        read.output
+            .starts_with(&Algorithm::Sha256.digest(&content(name)).to_string()),
+        "{read:?}"
+    );
     Ok(())
 }
 
@@ -65,7 +73,11 @@ async fn only_running_images_that_fit_complete() -> Result<()> {
     }
     let images = Images::push("complete", &["lazy", "idle", "web", "late"]).await?;
     // The shared layers and two images' own files do not fit.
-    let setup = Setup { complete_after: 1, cache_quota: Some(2 * DATA + DATA / 2), ..images.setup() };
+    let setup = Setup {
+        complete_after: 1,
+        cache_quota: Some(2 * DATA + DATA / 2),
+        ..images.setup()
+    };
     let node = Node::start(&images.scratch.dir("node")?, &setup)?;
     let cri = node.cri().await?;
     for name in ["lazy", "idle", "web", "late"] {
@@ -78,11 +90,17 @@ async fn only_running_images_that_fit_complete() -> Result<()> {
     expect(&node, "ls", 0, &["COMPLETE", " yes ", " no "])?;
 
     let _late = cri.start("late", &images.name("late"), SLEEP).await?;
-    wait::until("late does not fit", || node.nydusd_log().contains("do not fit into the cache without eviction"))?;
+    wait::until("late does not fit", || {
+        node.nydusd_log().contains("do not fit into the cache without eviction")
+    })?;
     for (name, expected) in [("lazy", false), ("idle", false), ("web", true), ("late", false)] {
         ensure!(is_complete(&node, name)? == expected, "{name}:\n{}", node.nydusd_log());
     }
-    ensure!(node.nydusd_log().matches("cannot complete").count() == 1, "{}", node.nydusd_log());
+    ensure!(
+        node.nydusd_log().matches("cannot complete").count() == 1,
+        "{}",
+        node.nydusd_log()
+    );
     ensure!(node.nydusd("/api/v1/cache")?[0]["directories"][0]["evicted_bytes"] == 0);
 
     drop(images.registry);
@@ -96,10 +114,18 @@ fn use_shipped_limits(node: &mut Node) -> Result<()> {
     node.mirror.edit("\"0%\"", "\"20%\"")?;
     node.mirror.restart()?;
     let template = node.dir.join("nydusd-config.json");
-    std::fs::write(&template, std::fs::read_to_string(&template)?.replace("\"0%\"", "\"20%\""))?;
+    std::fs::write(
+        &template,
+        std::fs::read_to_string(&template)?.replace("\"0%\"", "\"20%\""),
+    )?;
     node.snapshotter.crash()?;
     node.restart_snapshotter()?;
-    let probe = |verb| run(node.containerd.ctr().args(["snapshots", "--snapshotter", "nydus", verb, "probe"]));
+    let probe = |verb| {
+        run(node
+            .containerd
+            .ctr()
+            .args(["snapshots", "--snapshotter", "nydus", verb, "probe"]))
+    };
     wait::until("containerd has reconnected", || probe("prepare").is_ok())?;
     probe("rm").map(drop)
 }
@@ -114,7 +140,14 @@ async fn image_on_a_busy_disk_waits_for_kubelet_completes_and_stays() -> Result<
     // An image's own file takes 1.1 %.
     let disk = AgedDisk::mount(&dir, 730)?;
     let metrics = format!("127.0.0.1:{}", free_port()?);
-    let mut node = Node::start(&dir, &Setup { complete_after: 1, metrics: Some(metrics.clone()), ..images.setup() })?;
+    let mut node = Node::start(
+        &dir,
+        &Setup {
+            complete_after: 1,
+            metrics: Some(metrics.clone()),
+            ..images.setup()
+        },
+    )?;
     use_shipped_limits(&mut node)?;
     let cri = node.cri().await?;
     let start = async |name: &str| {
@@ -123,7 +156,10 @@ async fn image_on_a_busy_disk_waits_for_kubelet_completes_and_stays() -> Result<
     };
     let is_blocked = || {
         let text = run(Command::new("curl").args(["-fsS", &format!("http://{metrics}/v1/metrics")]))?;
-        anyhow::Ok(text.lines().any(|line| line.starts_with("nydusd_image_cannot_complete") && line.ends_with(" 1")))
+        anyhow::Ok(
+            text.lines()
+                .any(|line| line.starts_with("nydusd_image_cannot_complete") && line.ends_with(" 1")),
+        )
     };
 
     disk.leave_free(19.0)?;
@@ -131,10 +167,14 @@ async fn image_on_a_busy_disk_waits_for_kubelet_completes_and_stays() -> Result<
     wait::until("old is complete", || is_complete(&node, "old"))?;
     disk.leave_free(15.7)?;
     let web = start("web").await?;
-    wait::until("the mirror's copies have made room for web", || is_complete(&node, "web"))?;
+    wait::until("the mirror's copies have made room for web", || {
+        is_complete(&node, "web")
+    })?;
     ensure!(is_complete(&node, "old")?, "it is in use");
     cri.remove(old).await?;
-    wait::until("the idle image has given way", || is_complete(&node, "old").map(|is| !is))?;
+    wait::until("the idle image has given way", || {
+        is_complete(&node, "old").map(|is| !is)
+    })?;
 
     expect(&node, "prune --unused", 0, &[])?;
     std::fs::remove_dir_all(dir.join("p2p/blobs"))?;
@@ -145,7 +185,10 @@ async fn image_on_a_busy_disk_waits_for_kubelet_completes_and_stays() -> Result<
     node.settle()?;
     ensure!((15.0..16.0).contains(&disk.free()?), "{} % are free", disk.free()?);
     let report = doctor(&node, None)?;
-    ensure!(report.contains("late:1 cannot complete") && report.contains("set `keep_free` to 1"), "{report}");
+    ensure!(
+        report.contains("late:1 cannot complete") && report.contains("set `keep_free` to 1"),
+        "{report}"
+    );
     disk.leave_free(20.0)?;
     wait::until("late is complete", || is_complete(&node, "late"))?;
     ensure!(!is_blocked()?);
@@ -166,7 +209,12 @@ async fn image_above_half_the_cache_stays_on_fuse_and_completes_once() -> Result
         return Ok(());
     }
     let images = Images::push("once", &["web", "late"]).await?;
-    let setup = Setup { complete_after: 0, erofs: true, cache_quota: Some(2 * DATA + DATA / 2), ..images.setup() };
+    let setup = Setup {
+        complete_after: 0,
+        erofs: true,
+        cache_quota: Some(2 * DATA + DATA / 2),
+        ..images.setup()
+    };
     let node = Node::start(&images.scratch.dir("node")?, &setup)?;
     let (cri, web) = (node.cri().await?, images.name("web"));
     cri.pull(&web).await?;
@@ -177,7 +225,11 @@ async fn image_above_half_the_cache_stays_on_fuse_and_completes_once() -> Result
         ensure!(others.len() < 50 && on_erofs(&node)? == 0, "{}", node.snapshotter.log());
         others.push(cri.start(&format!("other-{}", others.len()), &web, SLEEP).await?);
     }
-    ensure!(node.snapshotter.log().matches("no EROFS mount").count() == 1, "{}", node.snapshotter.log());
+    ensure!(
+        node.snapshotter.log().matches("no EROFS mount").count() == 1,
+        "{}",
+        node.snapshotter.log()
+    );
 
     expect(&node, "prune --to 0", 0, &["freed"])?;
     cri.pull(&images.name("late")).await?;
@@ -193,7 +245,10 @@ async fn erofs_containers_need_no_nydusd_and_keep_their_files() -> Result<()> {
         return Ok(());
     }
     let images = Images::push("erofs", &["web"]).await?;
-    let setup = Setup { erofs: true, ..images.setup() };
+    let setup = Setup {
+        erofs: true,
+        ..images.setup()
+    };
     let mut node = Node::start(&images.scratch.dir("node")?, &setup)?;
     let (cri, image) = (node.cri().await?, images.name("web"));
     cri.pull(&image).await?;
@@ -207,7 +262,12 @@ async fn erofs_containers_need_no_nydusd_and_keep_their_files() -> Result<()> {
     node.snapshotter.crash()?;
     node.restart_snapshotter()?;
     wait::until("web is complete", || is_complete(&node, "web"))?;
-    let probe = |verb| run(node.containerd.ctr().args(["snapshots", "--snapshotter", "nydus", verb, "probe"]));
+    let probe = |verb| {
+        run(node
+            .containerd
+            .ctr()
+            .args(["snapshots", "--snapshotter", "nydus", verb, "probe"]))
+    };
     wait::until("containerd has reconnected", || probe("prepare").is_ok())?;
     probe("rm")?;
     let second = start_on_erofs(&node, &cri, "second", &image).await?;
@@ -223,12 +283,16 @@ async fn erofs_containers_need_no_nydusd_and_keep_their_files() -> Result<()> {
     frozen.iter().rev().try_for_each(|pid| kill(*pid, Signal::SIGCONT))?;
     read?;
 
-    let largest =
-        data_files(&node.dir.join("cache")).into_iter().max_by_key(|file| file.metadata().map_or(0, |it| it.len()));
+    let largest = data_files(&node.dir.join("cache"))
+        .into_iter()
+        .max_by_key(|file| file.metadata().map_or(0, |it| it.len()));
     // With a source, nydusd might have repaired the file before the next container asks.
     let sources = [node.mirror.pid(), images.registry.process.pid()];
     sources.iter().try_for_each(|pid| suspend(*pid))?;
-    std::fs::File::options().write(true).open(largest.context("no cache file")?)?.write_all_at(b"corrupt", 5)?;
+    std::fs::File::options()
+        .write(true)
+        .open(largest.context("no cache file")?)?
+        .write_all_at(b"corrupt", 5)?;
     let fourth = cri.start("fourth", &image, SLEEP).await;
     sources.iter().try_for_each(|pid| kill(*pid, Signal::SIGCONT))?;
     let fourth = fourth?;
@@ -239,7 +303,8 @@ async fn erofs_containers_need_no_nydusd_and_keep_their_files() -> Result<()> {
     let fifth = start_on_erofs(&node, &cri, "fifth", &image).await?;
     if std::env::var_os("SHOAL_ALL").is_some() {
         // The mount of the corrupt file lingers for a minute.
-        node.snapshotter.wait_until(|| mounts_below(&node.dir.join("snap/erofs")).len() < 2)?;
+        node.snapshotter
+            .wait_until(|| mounts_below(&node.dir.join("snap/erofs")).len() < 2)?;
     }
     expect_content(&cri, &fifth, "web").await?;
 

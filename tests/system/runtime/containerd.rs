@@ -39,9 +39,18 @@ impl Fixture {
         let registry = Registry::start(&scratch.dir("registry")?)?;
         push_oci(&registry.host, &scratch).await?;
         let [source, target] = ["oci", "nydus"].map(|tag| format!("{}/lib/smoke:{tag}", registry.host));
-        run(&mut nydusify("convert", &source, &target, &scratch.path().join("work"))?)?;
+        run(&mut nydusify(
+            "convert",
+            &source,
+            &target,
+            &scratch.path().join("work"),
+        )?)?;
         let throttle = ThrottlingProxy::open(&registry.host, LinkSpeed::default())?;
-        Ok(Self { throttle, _registry: registry, scratch })
+        Ok(Self {
+            throttle,
+            _registry: registry,
+            scratch,
+        })
     }
 
     fn image(&self, tag: &str) -> String {
@@ -66,7 +75,10 @@ async fn smoke_checks_pass_on_overlayfs() -> Result<()> {
     let scratch = Scratch::new("ovl")?;
     let registry = Registry::start(&scratch.dir("registry")?)?;
     push_oci(&registry.host, &scratch).await?;
-    let options = Options { pause: format!("{}/pause:1", registry.host), ..Options::plain(&registry.host) };
+    let options = Options {
+        pause: format!("{}/pause:1", registry.host),
+        ..Options::plain(&registry.host)
+    };
     let containerd = Containerd::start(&scratch.dir("ctd")?, &options)?;
     let cri = Cri::connect(&containerd.socket, &scratch.path().join("pods")).await?;
     let image = format!("{}/lib/smoke:oci", registry.host);
@@ -89,9 +101,14 @@ async fn converted_image_runs_lazily() -> Result<()> {
     cri.pull(&fixture.image("nydus")).await?;
     // Startup prefetch is already running through the mirror, which counts its bytes slightly later than the proxy.
     let pulled = wait::until_ok("the mirror's count", || {
-        let streamed = node.mirror.metric(r#"nydus_p2p_source_bytes_total{source="registry"}"#)?;
+        let streamed = node
+            .mirror
+            .metric(r#"nydus_p2p_source_bytes_total{source="registry"}"#)?;
         let pulled = fixture.throttle.traffic() - before;
-        ensure!(pulled.bytes - streamed < 400_000, "a pull of metadata alone took {pulled:?}, less {streamed}");
+        ensure!(
+            pulled.bytes - streamed < 400_000,
+            "a pull of metadata alone took {pulled:?}, less {streamed}"
+        );
         Ok(pulled)
     })?;
 
@@ -111,11 +128,17 @@ async fn converted_image_runs_lazily() -> Result<()> {
     let before = fixture.throttle.traffic();
     let ended = cri.run("again", &fixture.image("nydus"), &shell(script)).await?;
     ensure!(ended.code == 0, "{ended:?}");
-    ensure!(fixture.throttle.traffic() - before == Default::default(), "the second run asked the registry");
+    ensure!(
+        fixture.throttle.traffic() - before == Default::default(),
+        "the second run asked the registry"
+    );
 
     let log = node.nydusd_log();
     let mirrors: Vec<&str> = log.lines().filter(|line| line.contains("mirrors")).collect();
-    ensure!(mirrors.len() == 1 && mirrors[0].contains(&node.mirror_url), "the log names the mirrors {mirrors:?}");
+    ensure!(
+        mirrors.len() == 1 && mirrors[0].contains(&node.mirror_url),
+        "the log names the mirrors {mirrors:?}"
+    );
 
     cri.remove_image(&fixture.image("nydus")).await?;
     Ok(())
@@ -150,7 +173,10 @@ async fn container_survives_mirror_and_snapshotter_restarts() -> Result<()> {
     cri.pull(&fixture.image("nydus")).await?;
     // Reads one small file every 50 ms.
     let script = "for i in $(ls /data/small); do cat /data/small/$i > /tmp/sum || exit 1; sleep 0.05; done; echo read";
-    let script = script.replace("$(ls /data/small)", "$(ls /data/small | head -n 100 2>/dev/null || ls /data/small)");
+    let script = script.replace(
+        "$(ls /data/small)",
+        "$(ls /data/small | head -n 100 2>/dev/null || ls /data/small)",
+    );
     let container = cri.start("reader", &fixture.image("nydus"), &shell(&script)).await?;
 
     node.mirror.crash()?;
@@ -163,7 +189,11 @@ async fn container_survives_mirror_and_snapshotter_restarts() -> Result<()> {
     node.restart_snapshotter()?;
 
     let ended = cri.wait(&container, wait::PATIENCE).await?;
-    ensure!(ended.code == 0 && ended.output.ends_with("read\n"), "{ended:?}\n{}", node.nydusd_log());
+    ensure!(
+        ended.code == 0 && ended.output.ends_with("read\n"),
+        "{ended:?}\n{}",
+        node.nydusd_log()
+    );
     cri.remove(container).await?;
 
     // The restarted snapshotter starts new containers of the existing image.
@@ -201,9 +231,17 @@ async fn second_node_reads_from_upstream_mirror() -> Result<()> {
     second.settle()?;
     let traffic = fixture.throttle.traffic() - before;
     // containerd still pulls manifest, config and bootstrap layer from the registry; chunks come from the first node.
-    ensure!(traffic.bytes < 500_000, "the second node took {traffic:?} from the registry");
-    let from_first = second.mirror.metric(r#"nydus_p2p_source_bytes_total{source="mirror"}"#)?;
-    ensure!(from_first as usize >= smoke::RANDOM_BYTES, "only {from_first} bytes came from the first node");
+    ensure!(
+        traffic.bytes < 500_000,
+        "the second node took {traffic:?} from the registry"
+    );
+    let from_first = second
+        .mirror
+        .metric(r#"nydus_p2p_source_bytes_total{source="mirror"}"#)?;
+    ensure!(
+        from_first as usize >= smoke::RANDOM_BYTES,
+        "only {from_first} bytes came from the first node"
+    );
     Ok(())
 }
 

@@ -26,8 +26,19 @@ pub(crate) fn doctor(node: &Node, image: Option<&str>) -> Result<String> {
 
 /// Returns the report, and checks that the exit status agrees with it.
 fn report(mut command: Command, node: &Node, image: Option<&str>) -> Result<String> {
-    command.current_dir(&node.dir).env("DOCKER_CONFIG", node.dir.join("docker")).arg("doctor").args(image);
-    command.args(["--containerd", "ctd/c.sock", "--config", "snapshotter.toml", "--mirror-config", "p2p.toml"]);
+    command
+        .current_dir(&node.dir)
+        .env("DOCKER_CONFIG", node.dir.join("docker"))
+        .arg("doctor")
+        .args(image);
+    command.args([
+        "--containerd",
+        "ctd/c.sock",
+        "--config",
+        "snapshotter.toml",
+        "--mirror-config",
+        "p2p.toml",
+    ]);
     let output = command.output()?;
     let report = String::from_utf8([output.stdout, output.stderr].concat())?;
     ensure!(output.status.success() != report.contains("PROBLEM"), "{report}");
@@ -40,7 +51,10 @@ fn ensure_found(report: &str, part: &str, problem: &str, fix: &str) -> Result<()
     let fits = |pair: &[&str]| {
         pair[0].starts_with(&format!("PROBLEM  {part}")) && pair[0].contains(problem) && pair[1].contains(fix)
     };
-    ensure!(lines.windows(2).any(fits), "no {part} problem {problem:?} with the fix {fix:?}:\n{report}");
+    ensure!(
+        lines.windows(2).any(fits),
+        "no {part} problem {problem:?} with the fix {fix:?}:\n{report}"
+    );
     Ok(())
 }
 
@@ -54,11 +68,21 @@ fn broken_for(node: &Node, image: Option<&str>, edits: &[(&str, &str, &str)]) ->
     for (name, old, new) in edits {
         let (path, text) = (node.dir.join(name), fs::read_to_string(node.dir.join(name))?);
         ensure!(text.contains(old), "{name} has no {old:?}");
-        fs::write(&path, if old.is_empty() { format!("{text}\n{new}") } else { text.replacen(old, new, 1) })?;
+        fs::write(
+            &path,
+            if old.is_empty() {
+                format!("{text}\n{new}")
+            } else {
+                text.replacen(old, new, 1)
+            },
+        )?;
         originals.push((path, text));
     }
     let report = doctor(node, image);
-    originals.into_iter().rev().try_for_each(|(path, text)| fs::write(path, text))?;
+    originals
+        .into_iter()
+        .rev()
+        .try_for_each(|(path, text)| fs::write(path, text))?;
     report
 }
 
@@ -87,7 +111,10 @@ async fn each_problem_has_its_fix() -> Result<()> {
     node.cri().await?;
     fs::write(scratch.dir("n/docker")?.join("config.json"), "{}")?;
     let report = doctor(&node, None)?;
-    ensure!(report.lines().filter(|line| line.starts_with("ok")).count() == 9, "{report}");
+    ensure!(
+        report.lines().filter(|line| line.starts_with("ok")).count() == 9,
+        "{report}"
+    );
 
     images(&node, &registry, &scratch).await?;
     manifests(&node).await?;
@@ -102,18 +129,40 @@ async fn each_problem_has_its_fix() -> Result<()> {
     node.snapshotter.crash()?;
     let report = doctor(&node, None)?;
     ensure_found(&report, "mirror", "bypasses", "systemctl restart nydus-p2p")?;
-    ensure_found(&report, "snapshotter", "does not answer", "systemctl restart nydus-snapshotter")?;
+    ensure_found(
+        &report,
+        "snapshotter",
+        "does not answer",
+        "systemctl restart nydus-snapshotter",
+    )?;
     node.containerd.process.crash()?;
-    ensure_found(&doctor(&node, None)?, "containerd", "c.sock", "systemctl start containerd")
+    ensure_found(
+        &doctor(&node, None)?,
+        "containerd",
+        "c.sock",
+        "systemctl start containerd",
+    )
 }
 
 async fn images(node: &Node, registry: &Registry, scratch: &Scratch) -> Result<()> {
     let (client, tars) = (image::client(&registry.host)?, smoke::tars()?);
     let plain = [smoke::noise("small", b"data", 4)?];
     image::push(&client, "app", "plain", &plain, json!({})).await?;
-    image::push(&client, "app", "estargz", &[estargz::layer(&tars[tars.len() - 1], 1 << 20)?], json!({})).await?;
+    image::push(
+        &client,
+        "app",
+        "estargz",
+        &[estargz::layer(&tars[tars.len() - 1], 1 << 20)?],
+        json!({}),
+    )
+    .await?;
     let name = |tag: &str| format!("{}/app:{tag}", registry.host);
-    run(&mut nydusify("convert", &name("plain"), &name("nydus"), &scratch.path().join("work"))?)?;
+    run(&mut nydusify(
+        "convert",
+        &name("plain"),
+        &name("nydus"),
+        &scratch.path().join("work"),
+    )?)?;
     run(nydusify("convert", &name("plain"), &name("both"), &scratch.path().join("work"))?.arg("--merge-platform"))?;
     for (tag, format) in [("nydus", "(Nydus)\n"), ("estargz", "(eStargz)\n")] {
         let report = doctor(node, Some(&name(tag)))?;
@@ -124,35 +173,67 @@ async fn images(node: &Node, registry: &Registry, scratch: &Scratch) -> Result<(
         BasicAuthProxy::start(&registry.host, Some("secret")).await?,
     );
     let report = doctor(node, Some(&format!("{}/app:nydus", open.host)))?;
-    ensure!(report.contains("loads lazily") && report.contains("not through the mirror"), "{report}");
+    ensure!(
+        report.contains("loads lazily") && report.contains("not through the mirror"),
+        "{report}"
+    );
     ensure!(!report.contains("Bad Gateway"), "{report}");
     let report = doctor(node, Some(&name("plain")))?;
-    ensure!(report.contains("neither a Nydus nor") && report.contains("nydusify convert"), "{report}");
+    ensure!(
+        report.contains("neither a Nydus nor") && report.contains("nydusify convert"),
+        "{report}"
+    );
     ensure!(!report.contains("PROBLEM"), "{report}");
     for (image, problem, fix) in [
         (name("both"), "takes the original", "--merge-platform"),
         (name("absent"), "404", "the tag"),
         (format!("{}/app:nydus", private.host), "401", "docker login"),
-        (format!("{}/app:1", server(StatusCode::GONE, String::new()).await?), "410", "check the registry"),
+        (
+            format!("{}/app:1", server(StatusCode::GONE, String::new()).await?),
+            "410",
+            "check the registry",
+        ),
         ("Not An Image".to_owned(), "does not name", "name an image"),
     ] {
         ensure_found(&doctor(node, Some(&image))?, "image", problem, fix)?;
     }
     let (snapshotter, template) = ("snapshotter.toml", "nydusd-config.json");
-    let (estargz, behind) = (name("estargz"), |proxy: &BasicAuthProxy| format!("{}/app:nydus", proxy.host));
+    let (estargz, behind) = (name("estargz"), |proxy: &BasicAuthProxy| {
+        format!("{}/app:nydus", proxy.host)
+    });
     let only_tls = (template, r#""http","skip_verify":true"#, r#""https""#);
     let absent = format!("127.0.0.1:{}/app:nydus", nydus_tests::process::free_port()?);
     for (image, edit, problem, fix) in [
-        (&estargz, (snapshotter, "", "[experimental]\nenable_stargz = false"), "turned off", "enable_stargz = true"),
-        (&estargz, (snapshotter, "[daemon]", "[daemon]\nnydusimage_path = '/absent'"), "is missing", "nydusimage_path"),
-        (&estargz, (template, "\"scheme\"", "\"ca_cert_files\":[\"p2p.toml\"],\"scheme\""), "p2p.toml", "correct"),
+        (
+            &estargz,
+            (snapshotter, "", "[experimental]\nenable_stargz = false"),
+            "turned off",
+            "enable_stargz = true",
+        ),
+        (
+            &estargz,
+            (snapshotter, "[daemon]", "[daemon]\nnydusimage_path = '/absent'"),
+            "is missing",
+            "nydusimage_path",
+        ),
+        (
+            &estargz,
+            (template, "\"scheme\"", "\"ca_cert_files\":[\"p2p.toml\"],\"scheme\""),
+            "p2p.toml",
+            "correct",
+        ),
         (&absent, only_tls, "cannot read", "ca_cert_files or scheme"),
         (&behind(&private), KEYCHAIN, "401", "start a pod of it"),
     ] {
         ensure_found(&broken_for(node, Some(image), &[edit])?, "image", problem, fix)?;
     }
     open.fail(Some(Fault::Status(403)));
-    ensure_found(&doctor(node, Some(&behind(&open)))?, "image", "read errors", "docker login")
+    ensure_found(
+        &doctor(node, Some(&behind(&open)))?,
+        "image",
+        "read errors",
+        "docker login",
+    )
 }
 
 /// Images that a converter does not make.
@@ -163,12 +244,31 @@ async fn manifests(node: &Node) -> Result<()> {
     estargz["annotations"] = json!({"containerd.io/snapshot/stargz/toc.digest": plain["digest"]});
     let foreign = json!({"digest": plain["digest"], "platform": {"os": "windows", "architecture": "amd64"}});
     for (document, problem, fix) in [
-        (json!({"manifests": [foreign]}), "has no image for linux/", "this platform"),
-        (json!({"config": {}, "layers": [plain, estargz]}), "lowest layer", "nydusify convert"),
-        (json!({"config": {}, "layers": [estargz]}), "read errors", "copy the image again"),
+        (
+            json!({"manifests": [foreign]}),
+            "has no image for linux/",
+            "this platform",
+        ),
+        (
+            json!({"config": {}, "layers": [plain, estargz]}),
+            "lowest layer",
+            "nydusify convert",
+        ),
+        (
+            json!({"config": {}, "layers": [estargz]}),
+            "read errors",
+            "copy the image again",
+        ),
     ] {
-        registry.repository("app").document_as("1", "application/vnd.oci.image.manifest.v1+json", &document);
-        ensure_found(&doctor(node, Some(&format!("{}/app:1", registry.host)))?, "image", problem, fix)?;
+        registry
+            .repository("app")
+            .document_as("1", "application/vnd.oci.image.manifest.v1+json", &document);
+        ensure_found(
+            &doctor(node, Some(&format!("{}/app:1", registry.host)))?,
+            "image",
+            problem,
+            fix,
+        )?;
     }
     Ok(())
 }
@@ -179,23 +279,46 @@ async fn answers(node: &Node) -> Result<()> {
     let failing = |name: &str, cause: &str| -> Result<_> {
         let failure = |error, age| json!({"mountpoint": "/1", "cause": cause, "count": 3, "error": error, "age": age});
         let failures = json!([failure("long ago", 9000), failure("just now", 2)]);
-        answer(UnixListener::bind(node.dir.join(name))?, StatusCode::OK, failures.to_string());
+        answer(
+            UnixListener::bind(node.dir.join(name))?,
+            StatusCode::OK,
+            failures.to_string(),
+        );
         Ok(json!([{"id": name, "api_socket": node.dir.join(name), "reference": 1}]))
     };
     for (name, list, problem, fix) in [
-        ("denied.sock", failing("a", "denied")?, "3 I/O errors, the last 2 s ago: just now", "imagePullPolicy"),
-        ("missing.sock", failing("b", "missing")?, "3 I/O errors", "logs/b/nydusd.log"),
+        (
+            "denied.sock",
+            failing("a", "denied")?,
+            "3 I/O errors, the last 2 s ago: just now",
+            "imagePullPolicy",
+        ),
+        (
+            "missing.sock",
+            failing("b", "missing")?,
+            "3 I/O errors",
+            "logs/b/nydusd.log",
+        ),
         ("dead.sock", dead, "daemon dead does not answer", "logs/dead/nydusd.log"),
         ("odd.sock", json!([{}]), "missing field", "restart the snapshotter"),
     ] {
-        answer(UnixListener::bind(node.dir.join(name))?, StatusCode::OK, list.to_string());
+        answer(
+            UnixListener::bind(node.dir.join(name))?,
+            StatusCode::OK,
+            list.to_string(),
+        );
         let system = format!("[system]\nenable = true\naddress = {:?}", node.dir.join(name));
         let report = broken(node, &[("snapshotter.toml", "", &system)])?;
         ensure_found(&report, "nydusd", problem, fix)?;
         ensure!(!report.contains("long ago"), "{report}");
     }
     for (standing, problems, problem, fix) in [
-        ("ready", &["a peer has another key; copy the key"][..], "another key", "fix: copy the key"),
+        (
+            "ready",
+            &["a peer has another key; copy the key"][..],
+            "another key",
+            "fix: copy the key",
+        ),
         ("ready", &["no seed answers"], "no seed answers", "swarm.seeds"),
         ("joining", &[], "this node is joining", "nydusctl swarm status"),
     ] {
@@ -203,13 +326,22 @@ async fn answers(node: &Node) -> Result<()> {
             "standing": standing, "problems": problems, "peer": "", "address": "", "zone": "", "members": 1,
             "stored_bytes": 0, "registry_bytes": 0, "peer_bytes": 0, "sent_bytes": 0, "quarantines": 0,
         });
-        let listen = format!("metrics_listen = {:?}\n#", server(StatusCode::OK, status.to_string()).await?);
-        ensure_found(&broken(node, &[("p2p.toml", "metrics_listen", &listen)])?, "cluster", problem, fix)?;
+        let listen = format!(
+            "metrics_listen = {:?}\n#",
+            server(StatusCode::OK, status.to_string()).await?
+        );
+        ensure_found(
+            &broken(node, &[("p2p.toml", "metrics_listen", &listen)])?,
+            "cluster",
+            problem,
+            fix,
+        )?;
     }
     Ok(())
 }
 
-/// Returns the report after `script`, in a mount namespace whose system directories are empty. `fake PROGRAM SCRIPT` replaces a program.
+/// Returns the report after `script`, in a mount namespace whose system directories are empty. `fake PROGRAM SCRIPT`
+/// replaces a program.
 fn after(node: &Node, script: &str) -> Result<String> {
     let prepare = r#"for directory in /run /var/lib /etc/systemd/system; do mount -t tmpfs empty $directory; done
         mkdir /var/lib/shoal-node; journal=/var/lib/shoal-node/journal.json
@@ -230,13 +362,43 @@ fn after(node: &Node, script: &str) -> Result<String> {
 
 fn host(node: &Node) -> Result<()> {
     for (script, part, problem, fix) in [
-        ("systemd 'echo $3=disabled'", "snapshotter", "next boot", "systemctl enable nydus-snapshotter"),
-        ("systemd 'test $3 != UnitFileState'", "snapshotter", "UnitFileState", "systemctl status"),
-        ("fake containerd 'echo containerd v1.5.18'", "containerd", "1.5 is too old", "newer containerd"),
-        ("touch /etc/systemd/system/shoal-retire.service", "containerd", "being removed", "-u shoal-retire"),
+        (
+            "systemd 'echo $3=disabled'",
+            "snapshotter",
+            "next boot",
+            "systemctl enable nydus-snapshotter",
+        ),
+        (
+            "systemd 'test $3 != UnitFileState'",
+            "snapshotter",
+            "UnitFileState",
+            "systemctl status",
+        ),
+        (
+            "fake containerd 'echo containerd v1.5.18'",
+            "containerd",
+            "1.5 is too old",
+            "newer containerd",
+        ),
+        (
+            "touch /etc/systemd/system/shoal-retire.service",
+            "containerd",
+            "being removed",
+            "-u shoal-retire",
+        ),
         ("echo '{' >$journal", "containerd", "journal.json", "shoal-node install"),
-        (r#"echo '{"pending": {"kubelet": []}}' >$journal"#, "containerd", "has not finished", "repeat it"),
-        ("mount -t tmpfs empty snap", "containerd", "snap/snapshots", "systemctl restart containerd"),
+        (
+            r#"echo '{"pending": {"kubelet": []}}' >$journal"#,
+            "containerd",
+            "has not finished",
+            "repeat it",
+        ),
+        (
+            "mount -t tmpfs empty snap",
+            "containerd",
+            "snap/snapshots",
+            "systemctl restart containerd",
+        ),
     ] {
         ensure_found(&after(node, script)?, part, problem, fix)?;
     }
@@ -249,7 +411,12 @@ fn containerd(node: &mut Node) -> Result<()> {
     fs::write(&path, format!("{text}[debug]\naddress = {debug:?}\n"))?;
     node.containerd.process.stop(wait::PATIENCE)?;
     node.containerd.restart()?;
-    ensure_found(&doctor(node, None)?, "containerd", "CRI has not started", "restart containerd")?;
+    ensure_found(
+        &doctor(node, None)?,
+        "containerd",
+        "CRI has not started",
+        "restart containerd",
+    )?;
     // This socket is containerd's too, but has no gRPC.
     let report = after(node, "mount --bind ctd/debug.sock ctd/c.sock")?;
     ensure_found(&report, "containerd", "it does not answer", "journalctl -u containerd")
@@ -264,7 +431,11 @@ fn files(node: &Node, scratch: &Scratch) -> Result<()> {
     let report = broken(
         node,
         &[
-            (containerd, "disable_snapshot_annotations = false", "disable_snapshot_annotations = true"),
+            (
+                containerd,
+                "disable_snapshot_annotations = false",
+                "disable_snapshot_annotations = true",
+            ),
             (snapshotter, "version = 1", "version = 1\ncleanup_on_close = true"),
             (snapshotter, "nydusd_path = \"", "nydusd_path = \"/absent"),
             (snapshotter, "", providers),
@@ -275,7 +446,11 @@ fn files(node: &Node, scratch: &Scratch) -> Result<()> {
         ],
     )?;
     for (part, problem, fix) in [
-        ("containerd", "disable_snapshot_annotations = false", "shoal-node install"),
+        (
+            "containerd",
+            "disable_snapshot_annotations = false",
+            "shoal-node install",
+        ),
         ("snapshotter", "takes the files", "cleanup_on_close = false"),
         ("nydusd", "program is missing", "nydusd_path"),
         ("credentials", "every registry", "`host`"),
@@ -287,13 +462,25 @@ fn files(node: &Node, scratch: &Scratch) -> Result<()> {
     ] {
         ensure_found(&report, part, problem, fix)?;
     }
-    let report = broken(node, &[(containerd, "", "["), (template, "\"http\"", "\"ftp\""), ("p2p.toml", "", "[")])?;
+    let report = broken(
+        node,
+        &[
+            (containerd, "", "["),
+            (template, "\"http\"", "\"ftp\""),
+            ("p2p.toml", "", "["),
+        ],
+    )?;
     ensure_found(&report, "containerd", "rejects", "correct")?;
     ensure_found(&report, "nydusd", "ftp", template)?;
     ensure_found(&report, "mirror", "invalid", "p2p.toml")?;
     let report = broken(node, &[("p2p.toml", "/p2p\"", "/p2p.toml/cache\"")])?;
     ensure_found(&report, "disk", "cannot measure", "correct that path")?;
-    ensure_found(&broken(node, &[(snapshotter, "version = 1", "")])?, "snapshotter", "version = 1", snapshotter)
+    ensure_found(
+        &broken(node, &[(snapshotter, "version = 1", "")])?,
+        "snapshotter",
+        "version = 1",
+        snapshotter,
+    )
 }
 
 fn kubelet(node: &Node) -> Result<()> {
@@ -302,8 +489,13 @@ fn kubelet(node: &Node) -> Result<()> {
     std::os::unix::fs::symlink("/bin/sh", node.dir.join("kubelet"))?;
     let start = || {
         let mut command = Command::new(node.dir.join("kubelet"));
-        command.current_dir(&node.dir).args(["-c", "while sleep 1; do :; done", "--config=kubelet.yaml"]);
-        command.args(["--image-credential-provider-config=.", "--image-credential-provider-bin-dir=."]);
+        command
+            .current_dir(&node.dir)
+            .args(["-c", "while sleep 1; do :; done", "--config=kubelet.yaml"]);
+        command.args([
+            "--image-credential-provider-config=.",
+            "--image-credential-provider-bin-dir=.",
+        ]);
         Process::start("kubelet", command, &node.dir.join("kubelet.log"))
     };
     let mut kubelet = start()?;
@@ -334,18 +526,31 @@ async fn layers(node: &mut Node, registry: &Registry) -> Result<()> {
         image::push(&image::client(&registry.host)?, "app", snapshotter, &[layer], json!({})).await?;
         ctr(
             node,
-            &format!("images pull --plain-http --snapshotter {snapshotter} {}/app:{snapshotter}", registry.host),
+            &format!(
+                "images pull --plain-http --snapshotter {snapshotter} {}/app:{snapshotter}",
+                registry.host
+            ),
         )?;
         ctr(node, &format!("content rm sha256:{digest}"))
     };
     pull_and_discard(node, "overlayfs").await?;
-    ensure_found(&doctor(node, None)?, "containerd", "pods cannot start from", "shoal-node adopt")?;
-    run(Command::new(bin("shoal-node")?).arg("adopt").arg("--containerd").arg(&node.containerd.socket))?;
+    ensure_found(
+        &doctor(node, None)?,
+        "containerd",
+        "pods cannot start from",
+        "shoal-node adopt",
+    )?;
+    run(Command::new(bin("shoal-node")?)
+        .arg("adopt")
+        .arg("--containerd")
+        .arg(&node.containerd.socket))?;
     ensure!(!doctor(node, None)?.contains("PROBLEM"));
     pull_and_discard(node, "native").await?;
     ensure_found(&doctor(node, None)?, "containerd", "app:native", "content fetch")?;
 
-    let overlayfs = node.dir.join("ctd/root/io.containerd.snapshotter.v1.overlayfs/snapshots");
+    let overlayfs = node
+        .dir
+        .join("ctd/root/io.containerd.snapshotter.v1.overlayfs/snapshots");
     fs::rename(&overlayfs, overlayfs.with_extension("moved"))?;
     ensure_found(&doctor(node, None)?, "containerd", "is gone", "root has moved")?;
     fs::rename(overlayfs.with_extension("moved"), &overlayfs)?;
@@ -354,7 +559,10 @@ async fn layers(node: &mut Node, registry: &Registry) -> Result<()> {
     fs::remove_file(node.dir.join("snap/metadata.redb"))?;
     node.restart_snapshotter()?;
     // containerd starts with overlayfs, and its file changes afterwards.
-    let (path, text) = (node.dir.join("ctd/config.toml"), fs::read_to_string(node.dir.join("ctd/config.toml"))?);
+    let (path, text) = (
+        node.dir.join("ctd/config.toml"),
+        fs::read_to_string(node.dir.join("ctd/config.toml"))?,
+    );
     fs::write(&path, text.replacen("\"nydus\"", "\"overlayfs\"", 1))?;
     node.containerd.process.stop(wait::PATIENCE)?;
     node.containerd.restart()?;

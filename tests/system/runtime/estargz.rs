@@ -38,7 +38,13 @@ impl Fixture {
         let client = image::client(&registry.host)?;
         let throttle = ThrottlingProxy::open(&registry.host, LinkSpeed::default())?;
         let stack = Stack::start(&scratch.dir("stack")?, &throttle.host, "nydus", None)?;
-        Ok(Self { stack, throttle, client, _registry: registry, scratch })
+        Ok(Self {
+            stack,
+            throttle,
+            client,
+            _registry: registry,
+            scratch,
+        })
     }
 
     async fn push(&self, repository: &str, layers: &[Layer]) -> Result<String> {
@@ -52,11 +58,20 @@ impl Fixture {
         let at = self.scratch.dir(snapshotter)?;
         let target = at.to_string_lossy();
         let mut prepare = self.stack.ctr();
-        prepare.args(["snapshots", "--snapshotter", snapshotter, "prepare", "--target", &target, "look"]);
+        prepare.args([
+            "snapshots",
+            "--snapshotter",
+            snapshotter,
+            "prepare",
+            "--target",
+            &target,
+            "look",
+        ]);
         let mount = run(prepare.arg(chain_id(layers)))?;
         let words: Vec<&str> = mount.split_whitespace().collect();
         run(Command::new(words.first().context("a command")?).args(&words[1..]))?;
-        // Run garbage collection now instead of during the read: a view has no lease, and would appear empty afterwards.
+        // Run garbage collection now instead of during the read: a view has no lease, and would appear empty
+        // afterwards.
         run(self.stack.ctr().args(["content", "prune", "references"]))?;
         let found = tree::read_overlay(&at);
         // Lazy unmount: a process that another test is forking may hold a copy of an open descriptor.
@@ -75,8 +90,12 @@ impl Fixture {
 /// Returns the chain ID of the top layer.
 pub(super) fn chain_id(layers: &[Layer]) -> String {
     let ids = layers.iter().map(|layer| format!("sha256:{}", layer.diff_id));
-    let joined =
-        ids.reduce(|below, id| format!("sha256:{}", Algorithm::Sha256.digest(format!("{below} {id}").as_bytes())));
+    let joined = ids.reduce(|below, id| {
+        format!(
+            "sha256:{}",
+            Algorithm::Sha256.digest(format!("{below} {id}").as_bytes())
+        )
+    });
     joined.unwrap_or_default()
 }
 
@@ -106,7 +125,10 @@ async fn lazy_image_matches_unpacked() -> Result<()> {
         return Ok(());
     }
     let fixture = Fixture::new("estargz").await?;
-    let layers = tars()?.iter().map(|tar| layer(tar, CHUNK_SIZE)).collect::<Result<Vec<_>>>()?;
+    let layers = tars()?
+        .iter()
+        .map(|tar| layer(tar, CHUNK_SIZE))
+        .collect::<Result<Vec<_>>>()?;
     let image = fixture.push("lib/stargz", &layers).await?;
     let size: u64 = layers.iter().map(|layer| layer.gzip.len() as u64).sum();
 
@@ -115,17 +137,33 @@ async fn lazy_image_matches_unpacked() -> Result<()> {
     cri.pull(&image).await?;
     let pulled = (fixture.throttle.traffic() - before).bytes;
     // The pull reads the tails of three layers; some layers are smaller than that request.
-    ensure!(pulled < size / 4, "a pull took {pulled} of {size} bytes\n{}", fixture.stack.log());
-    ensure!(!fixture.stack.log().contains(UNPACKED), "a layer was unpacked:\n{}", fixture.stack.log());
+    ensure!(
+        pulled < size / 4,
+        "a pull took {pulled} of {size} bytes\n{}",
+        fixture.stack.log()
+    );
+    ensure!(
+        !fixture.stack.log().contains(UNPACKED),
+        "a layer was unpacked:\n{}",
+        fixture.stack.log()
+    );
     fixture.check(&image, "check")?;
 
     // Each layer has a bootstrap, but there is one image.
     let mut ls = Command::new(nydus_tests::process::bin("nydusctl")?);
-    let listed = run(ls.args(["cache", "ls", "--no-mirror", "--root"]).arg(fixture.stack.dir.join("snap")))?;
-    ensure!(listed.matches(&image).count() == 1 && !listed.contains("no image"), "{listed}");
+    let listed = run(ls
+        .args(["cache", "ls", "--no-mirror", "--root"])
+        .arg(fixture.stack.dir.join("snap")))?;
+    ensure!(
+        listed.matches(&image).count() == 1 && !listed.contains("no image"),
+        "{listed}"
+    );
 
     let lazy = fixture.read(&layers, "nydus")?;
-    run(fixture.stack.ctr().args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", &image]))?;
+    run(fixture
+        .stack
+        .ctr()
+        .args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", &image]))?;
     let mut unpacked = fixture.read(&layers, "overlayfs")?;
     // The TOC is not part of the image's tree.
     unpacked.remove(Path::new("stargz.index.json"));
@@ -155,9 +193,15 @@ async fn unusable_layers_are_unpacked_and_logged() -> Result<()> {
     let cri = fixture.stack.cri().await?;
     let plain = smoke::tars()?;
     let good = tars()?;
-    let all = |chunk_size| good.iter().map(|tar| layer(tar, chunk_size)).collect::<Result<Vec<_>>>();
+    let all = |chunk_size| {
+        good.iter()
+            .map(|tar| layer(tar, chunk_size))
+            .collect::<Result<Vec<_>>>()
+    };
     let mut wrong_digest = all(CHUNK_SIZE)?;
-    wrong_digest[0].annotations.insert(TOC_DIGEST.to_owned(), format!("sha256:{}", "0".repeat(64)));
+    wrong_digest[0]
+        .annotations
+        .insert(TOC_DIGEST.to_owned(), format!("sha256:{}", "0".repeat(64)));
     let mut gzip = good.iter().map(|tar| Layer::new(tar)).collect::<Result<Vec<_>>>()?;
     gzip[0].annotations.clone_from(&all(CHUNK_SIZE)?[0].annotations);
     let mut lost_name = all(CHUNK_SIZE)?;
@@ -173,7 +217,11 @@ async fn unusable_layers_are_unpacked_and_logged() -> Result<()> {
     let mut unnamed = all(CHUNK_SIZE)?;
     unnamed.iter_mut().for_each(|layer| layer.annotations.clear());
     let table: [(&str, &[Layer], Option<&str>); 6] = [
-        ("digest", &wrong_digest, Some("does not match the digest in the manifest")),
+        (
+            "digest",
+            &wrong_digest,
+            Some("does not match the digest in the manifest"),
+        ),
         ("footer", &gzip, Some("no eStargz footer")),
         ("name", &lost_name, Some("not UTF-8")),
         ("uneven", &uneven, Some("1000000 bytes")),
@@ -186,9 +234,16 @@ async fn unusable_layers_are_unpacked_and_logged() -> Result<()> {
         cri.pull(&image).await?;
         fixture.check(&image, name)?;
         let log = fixture.stack.log();
-        let lines: Vec<&str> = log.lines().filter(|line| line.contains(UNPACKED)).skip(before).collect();
+        let lines: Vec<&str> = log
+            .lines()
+            .filter(|line| line.contains(UNPACKED))
+            .skip(before)
+            .collect();
         let logged = why.is_none_or(|why| lines.first().is_some_and(|line| line.contains(why)));
-        ensure!(lines.len() == usize::from(why.is_some()) && logged, "{name}: {lines:#?}");
+        ensure!(
+            lines.len() == usize::from(why.is_some()) && logged,
+            "{name}: {lines:#?}"
+        );
         fixture.stack.remove_everything()?;
     }
     Ok(())

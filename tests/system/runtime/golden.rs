@@ -41,33 +41,118 @@ const BASE: Variant = Variant {
     registry: true,
 };
 
-const TAR: Variant = Variant { manifest: "manifest-base-tar.jsonl", tar: true, ..BASE };
+const TAR: Variant = Variant {
+    manifest: "manifest-base-tar.jsonl",
+    tar: true,
+    ..BASE
+};
 
 const VARIANTS: &[Variant] = &[
-    Variant { name: "v6-zstd", ..BASE },
-    Variant { name: "v6-lz4_block", ..BASE },
-    Variant { name: "v6-none", ..BASE },
-    Variant { name: "v6-prefetch", ..BASE },
-    Variant { name: "v6-prefetch-root", manifest: "out/v6-inline/mount.jsonl", ..BASE },
-    Variant { name: "v6-batch", ..BASE },
+    Variant {
+        name: "v6-zstd",
+        ..BASE
+    },
+    Variant {
+        name: "v6-lz4_block",
+        ..BASE
+    },
+    Variant {
+        name: "v6-none",
+        ..BASE
+    },
+    Variant {
+        name: "v6-prefetch",
+        ..BASE
+    },
+    Variant {
+        name: "v6-prefetch-root",
+        manifest: "out/v6-inline/mount.jsonl",
+        ..BASE
+    },
+    Variant {
+        name: "v6-batch",
+        ..BASE
+    },
     // The upstream builder computes the name of such a blob without the digest section.
-    Variant { name: "v6-toc", registry: false, ..BASE },
+    Variant {
+        name: "v6-toc",
+        registry: false,
+        ..BASE
+    },
     Variant { name: "v6-tar", ..TAR },
-    Variant { name: "v6-zran", registry: false, ..TAR },
-    // The upstream builder overwrites neighboring data with symlink targets of more than 511 bytes, so these are not compared.
-    Variant { name: "v6-tarfs", manifest: "manifest-tarfs.jsonl", ..TAR },
-    Variant { name: "v6-meta-only", manifest: "out/v6-meta-only/mount.jsonl", ..BASE },
-    Variant { name: "v6-empty", manifest: "out/v6-empty/mount.jsonl", registry: false, ..BASE },
-    Variant { name: "merge6", manifest: "out/merge6/mount.jsonl", ..BASE },
-    Variant { name: "v6-inline", bootstrap: "", manifest: "out/v6-inline/mount.jsonl", ..BASE },
-    Variant { name: "parent-oci", manifest: "out/parent-oci/mount.jsonl", parent: "v6-zstd", ..BASE },
-    Variant { name: "chunk-dict", manifest: "out/chunk-dict/mount.jsonl", parent: "v6-zstd", ..BASE },
-    Variant { name: "v5-zstd", ..BASE },
-    Variant { name: "v5-lz4_block", ..BASE },
-    Variant { name: "v5-aligned", ..BASE },
-    Variant { name: "v5-prefetch", ..BASE },
-    Variant { name: "v5-prefetch-blob", manifest: "out/v5-prefetch-blob/mount.jsonl", ..BASE },
-    Variant { name: "v5-inline", bootstrap: "", manifest: "out/v5-inline/mount.jsonl", ..BASE },
+    Variant {
+        name: "v6-zran",
+        registry: false,
+        ..TAR
+    },
+    // The upstream builder overwrites neighboring data with symlink targets of more than 511 bytes, so these are not
+    // compared.
+    Variant {
+        name: "v6-tarfs",
+        manifest: "manifest-tarfs.jsonl",
+        ..TAR
+    },
+    Variant {
+        name: "v6-meta-only",
+        manifest: "out/v6-meta-only/mount.jsonl",
+        ..BASE
+    },
+    Variant {
+        name: "v6-empty",
+        manifest: "out/v6-empty/mount.jsonl",
+        registry: false,
+        ..BASE
+    },
+    Variant {
+        name: "merge6",
+        manifest: "out/merge6/mount.jsonl",
+        ..BASE
+    },
+    Variant {
+        name: "v6-inline",
+        bootstrap: "",
+        manifest: "out/v6-inline/mount.jsonl",
+        ..BASE
+    },
+    Variant {
+        name: "parent-oci",
+        manifest: "out/parent-oci/mount.jsonl",
+        parent: "v6-zstd",
+        ..BASE
+    },
+    Variant {
+        name: "chunk-dict",
+        manifest: "out/chunk-dict/mount.jsonl",
+        parent: "v6-zstd",
+        ..BASE
+    },
+    Variant {
+        name: "v5-zstd",
+        ..BASE
+    },
+    Variant {
+        name: "v5-lz4_block",
+        ..BASE
+    },
+    Variant {
+        name: "v5-aligned",
+        ..BASE
+    },
+    Variant {
+        name: "v5-prefetch",
+        ..BASE
+    },
+    Variant {
+        name: "v5-prefetch-blob",
+        manifest: "out/v5-prefetch-blob/mount.jsonl",
+        ..BASE
+    },
+    Variant {
+        name: "v5-inline",
+        bootstrap: "",
+        manifest: "out/v5-inline/mount.jsonl",
+        ..BASE
+    },
 ];
 
 /// Removes the differences that the fixtures' README lists as expected.
@@ -123,7 +208,13 @@ fn ensure_matches(mounted: &Mounted, upstream: &UpstreamImages, variant: &Varian
     let got = tree::read(&mounted.path).with_context(|| variant.name)?;
     let want = upstream.manifest(variant.manifest)?;
     let lines = tree::differences(&got, &want, |path, got, want| ignore(variant, path, got, want));
-    ensure!(lines.is_empty(), "{}: {} differences:\n{}", variant.name, lines.len(), lines.join("\n"));
+    ensure!(
+        lines.is_empty(),
+        "{}: {} differences:\n{}",
+        variant.name,
+        lines.len(),
+        lines.join("\n")
+    );
     Ok(())
 }
 
@@ -175,21 +266,33 @@ fn local_chunk_table_replaces_blob_table() -> Result<()> {
     }
     let scratch = Scratch::new("brought")?;
     let upstream = UpstreamImages::unpack(&scratch.dir("in")?)?;
-    let variant = VARIANTS.iter().find(|variant| variant.name == "v6-zran").context("the variant v6-zran")?;
+    let variant = VARIANTS
+        .iter()
+        .find(|variant| variant.name == "v6-zran")
+        .context("the variant v6-zran")?;
     let (dir, blob_dir) = (scratch.dir("image")?, scratch.dir("blobs")?);
     let bootstrap = dir.join("image.boot");
     fs::copy(prepare(&upstream, variant, &blob_dir)?, &bootstrap)?;
     let blobs = Bootstrap::open(fs::read(&bootstrap)?)?.blobs().to_vec();
     let table_path = |info: &BlobInfo| dir.join(BlobTable::file_name(&info.table_object()));
     // An image can put anything at this path; opening a FIFO would block forever.
-    blobs.iter().try_for_each(|info| mkfifo(&table_path(info), Mode::S_IRUSR))?;
-    ensure_matches(&Mounted::localfs(&bootstrap, &blob_dir, &scratch.dir("piped")?)?, &upstream, variant)?;
+    blobs
+        .iter()
+        .try_for_each(|info| mkfifo(&table_path(info), Mode::S_IRUSR))?;
+    ensure_matches(
+        &Mounted::localfs(&bootstrap, &blob_dir, &scratch.dir("piped")?)?,
+        &upstream,
+        variant,
+    )?;
     for info in &blobs {
         fs::remove_file(table_path(info))?;
         let range = info.table.as_ref().context("a table")?.with_header();
         let object = blob_dir.join(info.table_object().as_str());
         let stored = fs::read(&object)?;
-        let table = BlobTable::to_file(info, &stored[usize::try_from(range.start)?..usize::try_from(range.end)?])?;
+        let table = BlobTable::to_file(
+            info,
+            &stored[usize::try_from(range.start)?..usize::try_from(range.end)?],
+        )?;
         fs::write(table_path(info), table)?;
         fs::remove_file(object)?;
     }
@@ -203,15 +306,24 @@ fn saved_chunk_table_serves_only_its_source() -> Result<()> {
     }
     let scratch = Scratch::new("saved-table")?;
     let upstream = UpstreamImages::unpack(&scratch.dir("in")?)?;
-    let variant = VARIANTS.iter().find(|variant| variant.name == "v6-zran").context("the variant v6-zran")?;
+    let variant = VARIANTS
+        .iter()
+        .find(|variant| variant.name == "v6-zran")
+        .context("the variant v6-zran")?;
     let dir = scratch.dir("image")?;
     let blob_dir = scratch.dir("blobs")?;
     let bootstrap = dir.join("image.boot");
     fs::copy(prepare(&upstream, variant, &blob_dir)?, &bootstrap)?;
     let blob = Bootstrap::open(fs::read(&bootstrap)?)?.blobs()[0].clone();
     let saved = || {
-        let mut paths = fs::read_dir(dir.join("cache")).ok()?.flatten().map(|entry| entry.path());
-        paths.find(|path| path.extension().is_some_and(|scope| scope.len() == blob.id.as_str().len()))
+        let mut paths = fs::read_dir(dir.join("cache"))
+            .ok()?
+            .flatten()
+            .map(|entry| entry.path());
+        paths.find(|path| {
+            path.extension()
+                .is_some_and(|scope| scope.len() == blob.id.as_str().len())
+        })
     };
     let mut first = Mounted::localfs(&bootstrap, &blob_dir, &dir)?;
     ensure_matches(&first, &upstream, variant)?;
@@ -268,8 +380,12 @@ async fn registry_mounts_match_manifests() -> Result<()> {
 
 /// Returns the files of the encrypted golden images, as listed in the fixtures' README.
 fn encrypted_files() -> Vec<(String, Vec<u8>)> {
-    let small =
-        (0..10).map(|number| (format!("small/f{number}"), format!("{number}\n").repeat(number + 1).into_bytes()));
+    let small = (0..10).map(|number| {
+        (
+            format!("small/f{number}"),
+            format!("{number}\n").repeat(number + 1).into_bytes(),
+        )
+    });
     let big = (0..9000_u32).map(|at| (at * 7 % 251) as u8).collect();
     let text = || b"some text\n".to_vec();
     let files = [
@@ -291,15 +407,23 @@ async fn encrypted_images_are_readable() -> Result<()> {
     let client = image::client(&registry.host)?;
     // The upstream daemon cannot read encrypted batches; Shoal can.
     for variant in ["plain", "batch"] {
-        let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/encrypted").join(variant);
+        let golden = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("fixtures/encrypted")
+            .join(variant);
         for entry in fs::read_dir(golden.join("blobs"))? {
             let bytes = fs::read(entry?.path())?;
             let digest = format!("sha256:{}", Algorithm::Sha256.digest(&bytes));
-            ensure!(!bytes.windows(9).any(|window| window == b"some text"), "{variant} is not encrypted");
+            ensure!(
+                !bytes.windows(9).any(|window| window == b"some text"),
+                "{variant} is not encrypted"
+            );
             client.push_blob("golden", &digest, bytes.into()).await?;
         }
         let backends = [
-            ("directory", serde_json::json!({"type": "localfs", "config": {"dir": golden.join("blobs")}})),
+            (
+                "directory",
+                serde_json::json!({"type": "localfs", "config": {"dir": golden.join("blobs")}}),
+            ),
             (
                 "registry",
                 serde_json::json!({"type": "registry", "config": {"scheme": "http", "host": registry.host, "repo": "golden"}}),
@@ -318,7 +442,10 @@ async fn encrypted_images_are_readable() -> Result<()> {
                     "{variant} from a {kind}: {name} has wrong content"
                 );
             }
-            ensure!(fs::read_link(mounted.path.join("link"))? == Path::new("small/f3"), "{variant}: wrong link target");
+            ensure!(
+                fs::read_link(mounted.path.join("link"))? == Path::new("small/f3"),
+                "{variant}: wrong link target"
+            );
         }
     }
     Ok(())
@@ -332,12 +459,33 @@ fn damaged_bootstraps_fail_without_panic() -> Result<()> {
     let random: Vec<u8> = image::smoke::random().into_iter().take(whole.len()).collect();
     let cut = |len: usize| whole[..len].to_vec();
     let file = scratch.path().join("bootstrap");
-    for bytes in [Vec::new(), cut(100), cut(1024), cut(4095), cut(4096), cut(whole.len() / 2), random] {
+    for bytes in [
+        Vec::new(),
+        cut(100),
+        cut(1024),
+        cut(4095),
+        cut(4096),
+        cut(whole.len() / 2),
+        random,
+    ] {
         fs::write(&file, &bytes)?;
-        let output = Command::new(bin("nydus-image")?).arg("check").arg("--bootstrap").arg(&file).output()?;
+        let output = Command::new(bin("nydus-image")?)
+            .arg("check")
+            .arg("--bootstrap")
+            .arg(&file)
+            .output()?;
         let stderr = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.code() == Some(1), "{} bytes: {} {stderr}", bytes.len(), output.status);
-        ensure!(!stderr.contains("panicked") && stderr.contains("rror"), "{} bytes: {stderr}", bytes.len());
+        ensure!(
+            output.status.code() == Some(1),
+            "{} bytes: {} {stderr}",
+            bytes.len(),
+            output.status
+        );
+        ensure!(
+            !stderr.contains("panicked") && stderr.contains("rror"),
+            "{} bytes: {stderr}",
+            bytes.len()
+        );
     }
     Ok(())
 }

@@ -55,16 +55,28 @@ impl Site {
         };
         let node = Node::start(&scratch.dir("n")?, &setup)?;
         let cri = Cri::connect(&node.dir.join("snap.sock"), &node.dir.join("pods")).await?;
-        Ok(Self { node, cri, authority, registry, scratch })
+        Ok(Self {
+            node,
+            cri,
+            authority,
+            registry,
+            scratch,
+        })
     }
 
     /// Pushes `REPOSITORY:plain`, with content of its own.
     async fn push(&self, repository: &str) -> Result<()> {
         let layer = |file: usize| Layer::of(&[rawtar::file(file.to_string(), format!("{repository} {file}"))]);
         let layers = (0..FILES).map(layer).collect::<Result<Vec<_>>>()?;
-        image::push(&image::client(&self.registry.host)?, repository, "plain", &layers, json!({"Cmd": ["x"]}))
-            .await
-            .map(drop)
+        image::push(
+            &image::client(&self.registry.host)?,
+            repository,
+            "plain",
+            &layers,
+            json!({"Cmd": ["x"]}),
+        )
+        .await
+        .map(drop)
     }
 
     fn convert(&self, host: &str, repository: &str) -> Result<Command> {
@@ -97,7 +109,14 @@ impl Site {
         let ctr = |words: &[&str]| run(self.node.containerd.ctr().args(["-n", "k8s.io"]).args(words));
         let root = self.scratch.dir(repository)?;
         ctr(&["containers", "create", "--snapshotter", "nydus", &image, repository])?;
-        let mount = ctr(&["snapshots", "--snapshotter", "nydus", "mounts", &root.to_string_lossy(), repository])?;
+        let mount = ctr(&[
+            "snapshots",
+            "--snapshotter",
+            "nydus",
+            "mounts",
+            &root.to_string_lossy(),
+            repository,
+        ])?;
         run(Command::new("sh").args(["-ec", &mount])).map(drop)
     }
 
@@ -108,7 +127,9 @@ impl Site {
     }
 
     fn mirrored(&self) -> Result<u64> {
-        self.node.mirror.metric("nydus_p2p_source_bytes_total{source=\"registry\"}")
+        self.node
+            .mirror
+            .metric("nydus_p2p_source_bytes_total{source=\"registry\"}")
     }
 }
 
@@ -118,10 +139,24 @@ async fn mounted_image_follows_a_change_and_outlasts_the_snapshotter() -> Result
         return Ok(());
     }
     let mut site = Site::start(true).await?;
-    let old = site.host(Rules { root: "/v2", ..Rules::default() }).await?;
-    let new = site.host(Rules { root: "/cache/v2", account: Some(ACCOUNT), ..Rules::default() }).await?;
+    let old = site
+        .host(Rules {
+            root: "/v2",
+            ..Rules::default()
+        })
+        .await?;
+    let new = site
+        .host(Rules {
+            root: "/cache/v2",
+            account: Some(ACCOUNT),
+            ..Rules::default()
+        })
+        .await?;
     let own = format!("[host.{:?}]\ncapabilities = ['pull']\n", site.node.mirror_url);
-    site.configure(NAME, &format!("{own}[host.{:?}]\nca = {:?}", old.url, site.authority.ca()))?;
+    site.configure(
+        NAME,
+        &format!("{own}[host.{:?}]\nca = {:?}", old.url, site.authority.ca()),
+    )?;
     site.push("app").await?;
     site.mount(NAME, "app").await?;
     let before = site.mirrored()?;
@@ -131,7 +166,9 @@ async fn mounted_image_follows_a_change_and_outlasts_the_snapshotter() -> Result
     drop(old);
     site.configure(NAME, &format!("{own}[host.'{}/cache']\nskip_verify = true", new.url))?;
     let saved = site.node.dir.join("p2p/hosts.json");
-    wait::until("the handover", || anyhow::Ok(fs::read_to_string(&saved)?.contains(new.host())))?;
+    wait::until("the handover", || {
+        anyhow::Ok(fs::read_to_string(&saved)?.contains(new.host()))
+    })?;
     site.node.snapshotter.crash()?;
     site.node.mirror.restart()?;
     site.read("app", 1)?;
@@ -151,7 +188,10 @@ async fn dockers_folder_serves_nydusify_and_reads_but_not_the_mirror() -> Result
         return Ok(());
     }
     let site = Site::start(true).await?;
-    let rules = Rules { root: "/v2", ..Rules::default() };
+    let rules = Rules {
+        root: "/v2",
+        ..Rules::default()
+    };
     // This address leads to loopback, but does not count as localhost, whose certificates are not checked.
     let authority = Authority::generate_for(&site.scratch.dir("other")?, std::net::Ipv4Addr::UNSPECIFIED)?;
     authority.issue_client()?;
@@ -163,7 +203,12 @@ async fn dockers_folder_serves_nydusify_and_reads_but_not_the_mirror() -> Result
     }
     site.push("app").await?;
     let [source, target] = [name, &site.registry.host].map(|host| format!("{host}/app:plain"));
-    let mut copy = nydusify("copy", &source, &format!("{target}-copy"), &site.scratch.path().join("work"))?;
+    let mut copy = nydusify(
+        "copy",
+        &source,
+        &format!("{target}-copy"),
+        &site.scratch.path().join("work"),
+    )?;
     let refusal = format!("{:#}", run(&mut copy).err().context("its CA is not trusted")?);
     assert!(refusal.contains("--cert-dir"), "{refusal}");
     run(copy.arg("--cert-dir").arg(&folder))?;
@@ -180,13 +225,27 @@ async fn host_gets_its_own_login() -> Result<()> {
         return Ok(());
     }
     let site = Site::start(false).await?;
-    let open = site.host(Rules { root: "/v2", ..Rules::default() }).await?;
-    let closed = site.host(Rules { root: "/v2", account: Some("b3duOnA="), ..Rules::default() }).await?;
+    let open = site
+        .host(Rules {
+            root: "/v2",
+            ..Rules::default()
+        })
+        .await?;
+    let closed = site
+        .host(Rules {
+            root: "/v2",
+            account: Some("b3duOnA="),
+            ..Rules::default()
+        })
+        .await?;
     let logins = json!({"auths": {closed.host(): {"auth": "b3duOnA="}}});
     fs::write(site.scratch.path().join("docker/config.json"), logins.to_string())?;
     site.configure(
         NAME,
-        &format!("[host.{:?}]\nskip_verify = true\n[host.{:?}]\nskip_verify = true", open.url, closed.url),
+        &format!(
+            "[host.{:?}]\nskip_verify = true\n[host.{:?}]\nskip_verify = true",
+            open.url, closed.url
+        ),
     )?;
     site.push("app").await?;
     site.mount(NAME, "app").await?;
@@ -194,7 +253,13 @@ async fn host_gets_its_own_login() -> Result<()> {
     site.read("app", 0)?;
     assert!(closed.take_contact());
 
-    let gateway = site.host(Rules { root: "/v2", redirect: Some(closed.url.clone()), ..Rules::default() }).await?;
+    let gateway = site
+        .host(Rules {
+            root: "/v2",
+            redirect: Some(closed.url.clone()),
+            ..Rules::default()
+        })
+        .await?;
     site.configure(NAME, &format!("[host.{:?}]\nskip_verify = true", gateway.url))?;
     site.push("behind").await?;
     site.mount(NAME, "behind").await?;
@@ -210,7 +275,10 @@ async fn host_with_wrong_bytes_is_passed_over() -> Result<()> {
     }
     let site = Site::start(true).await?;
     let corrupt = MockRegistry::start();
-    site.configure(NAME, &format!("[host.{:?}]\n[host.'http://{}']", corrupt.url(), site.registry.host))?;
+    site.configure(
+        NAME,
+        &format!("[host.{:?}]\n[host.'http://{}']", corrupt.url(), site.registry.host),
+    )?;
     site.push("app").await?;
     site.mount(NAME, "app").await?;
     corrupt.answer_any_digest(&vec![7; 100_000]);

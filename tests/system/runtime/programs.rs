@@ -57,7 +57,12 @@ fn layer(root: &Path) -> Result<Layer> {
         copy(&path, &root.join("bin").join(name))?;
         // `ldd` fails for a static program.
         let libraries = String::from_utf8(Command::new("ldd").arg(path).output()?.stdout)?;
-        files.extend(libraries.split_whitespace().filter(|word| word.starts_with('/')).map(str::to_owned));
+        files.extend(
+            libraries
+                .split_whitespace()
+                .filter(|word| word.starts_with('/'))
+                .map(str::to_owned),
+        );
     }
     files.extend(NODE_MODULES.map(|name| format!("/usr/share/nodejs/{name}")));
     for file in files.iter().filter(|file| Path::new(file).exists()) {
@@ -65,8 +70,14 @@ fn layer(root: &Path) -> Result<Layer> {
     }
     std::fs::write(root.join("timer.c"), include_str!("programs/timer.c"))?;
     std::fs::write(root.join("use.sh"), include_str!("programs/use.sh"))?;
-    run(Command::new("bash").args(["-ec", include_str!("programs/prepare.sh")]).current_dir(root))?;
-    let tar = Command::new("tar").args(["--format=pax", "-cC"]).arg(root).arg(".").output()?;
+    run(Command::new("bash")
+        .args(["-ec", include_str!("programs/prepare.sh")])
+        .current_dir(root))?;
+    let tar = Command::new("tar")
+        .args(["--format=pax", "-cC"])
+        .arg(root)
+        .arg(".")
+        .output()?;
     ensure!(tar.status.success(), "tar: {}", String::from_utf8_lossy(&tar.stderr));
     Layer::stored(&tar.stdout)
 }
@@ -79,13 +90,25 @@ async fn program_output_matches_overlayfs() -> Result<()> {
     let scratch = Scratch::new("programs")?;
     let registry = Registry::start(&scratch.dir("registry")?)?;
     let layers = [layer(&scratch.dir("root")?)?];
-    image::push(&image::client(&registry.host)?, "programs", "oci", &layers, json!({"Env": ["PATH=/bin"]})).await?;
+    image::push(
+        &image::client(&registry.host)?,
+        "programs",
+        "oci",
+        &layers,
+        json!({"Env": ["PATH=/bin"]}),
+    )
+    .await?;
     let name = |tag: &str| format!("{}/programs:{tag}", registry.host);
     let mut convert = nydusify("convert", &name("oci"), &name("nydus"), &scratch.path().join("work"))?;
     run(convert.args(["--compressor", "lz4_block"]))?;
 
     let printed = async |snapshotter: &'static str, tag: &str, flag_sets: &[&[&str]]| -> Result<Vec<String>> {
-        let stack = Stack::start(&scratch.dir(snapshotter)?, &registry.host, snapshotter, custom_binaries().pop())?;
+        let stack = Stack::start(
+            &scratch.dir(snapshotter)?,
+            &registry.host,
+            snapshotter,
+            custom_binaries().pop(),
+        )?;
         stack.cri().await?.pull(&name(tag)).await?;
         // Use a file, because `ctr` sometimes truncates a container's output.
         let report = scratch.dir("report")?.join("printed");
@@ -105,9 +128,17 @@ async fn program_output_matches_overlayfs() -> Result<()> {
                 "--mount",
                 &bind(&report, "/printed"),
             ]);
-            command.args(["--mount", &bind(Path::new("/proc/sys/vm/drop_caches"), "/drop_caches")]).args(*flags);
+            command
+                .args(["--mount", &bind(Path::new("/proc/sys/vm/drop_caches"), "/drop_caches")])
+                .args(*flags);
             let container = format!("programs-{snapshotter}-{}-{}", all.len(), std::process::id());
-            command.args([&name(tag), &container, "/bin/bash", "-c", "bash /use.sh > /printed 2>&1"]);
+            command.args([
+                &name(tag),
+                &container,
+                "/bin/bash",
+                "-c",
+                "bash /use.sh > /printed 2>&1",
+            ]);
             let ended = run(&mut command);
             all.push(std::fs::read_to_string(&report)?);
             ended.with_context(|| format!("{snapshotter}, {flags:?}:\n{}\n{}", all.concat(), stack.log()))?;
@@ -116,9 +147,19 @@ async fn program_output_matches_overlayfs() -> Result<()> {
     };
     let expected = printed("overlayfs", "oci", &[&[]]).await?.concat();
     ensure!(expected.ends_with("over\n"), "{expected}");
-    let mapped = ["--remap-labels", "--uidmap", "0:100000:65536", "--gidmap", "0:200000:65536"];
+    let mapped = [
+        "--remap-labels",
+        "--uidmap",
+        "0:100000:65536",
+        "--gidmap",
+        "0:200000:65536",
+    ];
     for (index, lazy) in printed("nydus", "nydus", &[&[], &mapped]).await?.iter().enumerate() {
-        if let Some((lazy, expected)) = lazy.lines().zip(expected.lines()).find(|(lazy, expected)| lazy != expected) {
+        if let Some((lazy, expected)) = lazy
+            .lines()
+            .zip(expected.lines())
+            .find(|(lazy, expected)| lazy != expected)
+        {
             bail!("container {index} printed\n  {lazy}\nand on overlayfs\n  {expected}");
         }
     }

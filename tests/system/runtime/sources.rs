@@ -46,18 +46,33 @@ impl Fixture {
     fn new(purpose: &str) -> Result<Self> {
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
-        Ok(Self { client: image::client(&registry.host)?, registry, scratch })
+        Ok(Self {
+            client: image::client(&registry.host)?,
+            registry,
+            scratch,
+        })
     }
 
     async fn push(&self, repository: &str, tag: &str, layers: &[Layer]) -> Result<()> {
         let config = json!({"Cmd": ["/bin/sh"], "Env": ["PATH=/bin"]});
-        image::push(&self.client, repository, tag, layers, config).await.map(drop)
+        image::push(&self.client, repository, tag, layers, config)
+            .await
+            .map(drop)
     }
 
     /// Creates the fixture with the nydus image `app:1`.
     async fn with_image(purpose: &str) -> Result<Self> {
         let fixture = Self::new(purpose)?;
-        fixture.push("app", "oci", &tars()?.iter().map(|tar| Layer::stored(tar)).collect::<Result<Vec<_>>>()?).await?;
+        fixture
+            .push(
+                "app",
+                "oci",
+                &tars()?
+                    .iter()
+                    .map(|tar| Layer::stored(tar))
+                    .collect::<Result<Vec<_>>>()?,
+            )
+            .await?;
         fixture.nydusify("convert", "app:oci", "app:1", &[])?;
         Ok(fixture)
     }
@@ -77,11 +92,22 @@ impl Fixture {
     /// Deletes the data blobs of `app:1` from containerd's content store.
     async fn drop_blobs(&self, node: &Node, namespace: &str) -> Result<()> {
         let manifest: Value = serde_json::from_slice(&self.client.manifest("app", "1").await?.bytes)?;
-        let (_, blobs) = manifest["layers"].as_array().and_then(|layers| layers.split_last()).context("layers")?;
+        let (_, blobs) = manifest["layers"]
+            .as_array()
+            .and_then(|layers| layers.split_last())
+            .context("layers")?;
         let digests = blobs.iter().filter_map(|blob| blob["digest"].as_str());
-        run(node.containerd.ctr().args(["-n", namespace, "content", "rm"]).args(digests))?;
+        run(node
+            .containerd
+            .ctr()
+            .args(["-n", namespace, "content", "rm"])
+            .args(digests))?;
         // Garbage collection deletes their files.
-        ctr(node, &["leases", "rm", "--sync", ctr(node, &["leases", "create"])?.trim()]).map(drop)
+        ctr(
+            node,
+            &["leases", "rm", "--sync", ctr(node, &["leases", "create"])?.trim()],
+        )
+        .map(drop)
     }
 
     async fn proxy(&self, password: Option<&str>) -> Result<BasicAuthProxy> {
@@ -90,8 +116,16 @@ impl Fixture {
 
     /// A node without a mirror, whose Docker configuration is in `docker`.
     fn setup(&self, registry: &BasicAuthProxy) -> Result<Setup> {
-        let environment = vec![("DOCKER_CONFIG".to_owned(), self.scratch.dir("docker")?.display().to_string())];
-        Ok(Setup { direct: true, environment, containerd: custom_binaries().pop(), ..Setup::new(&registry.host, "") })
+        let environment = vec![(
+            "DOCKER_CONFIG".to_owned(),
+            self.scratch.dir("docker")?.display().to_string(),
+        )];
+        Ok(Setup {
+            direct: true,
+            environment,
+            containerd: custom_binaries().pop(),
+            ..Setup::new(&registry.host, "")
+        })
     }
 
     /// Starts a node whose containerd also pulls from `other` over plain HTTP.
@@ -99,7 +133,10 @@ impl Fixture {
         let node = Node::start(&self.scratch.dir("n")?, setup)?;
         let hosts = node.containerd.dir.join("certs.d").join(&other.host);
         fs::create_dir_all(&hosts)?;
-        fs::write(hosts.join("hosts.toml"), format!("server = \"http://{0}\"\n[host.\"http://{0}\"]\n", other.host))?;
+        fs::write(
+            hosts.join("hosts.toml"),
+            format!("server = \"http://{0}\"\n[host.\"http://{0}\"]\n", other.host),
+        )?;
         Ok(node)
     }
 }
@@ -132,15 +169,32 @@ impl Container {
     fn start(node: &Node, image: &str, id: &str) -> Result<Self> {
         // runc's state is shared by every containerd of the machine.
         let (id, pid) = (format!("{id}-{}", std::process::id()), node.dir.join("container.pid"));
-        let options = ["run", "--detach", "--null-io", "--snapshotter", "nydus", "--pid-file", &pid.to_string_lossy()];
+        let options = [
+            "run",
+            "--detach",
+            "--null-io",
+            "--snapshotter",
+            "nydus",
+            "--pid-file",
+            &pid.to_string_lossy(),
+        ];
         ctr(node, &[&options[..], &[image, &id, "/bin/sleep", "600"]].concat())?;
         Ok(Self(format!("/proc/{}/root", fs::read_to_string(&pid)?.trim()).into()))
     }
 
     fn read(&self, node: &Node, number: usize) -> Result<()> {
         let read = tokio::task::block_in_place(|| fs::read(self.0.join(format!("file-{number}"))));
-        let logs = || format!("reading file {number}\n{}\n{}", node.snapshotter.log(), node.nydusd_log());
-        ensure!(read.with_context(logs)? == file(number), "file {number} has wrong content");
+        let logs = || {
+            format!(
+                "reading file {number}\n{}\n{}",
+                node.snapshotter.log(),
+                node.nydusd_log()
+            )
+        };
+        ensure!(
+            read.with_context(logs)? == file(number),
+            "file {number} has wrong content"
+        );
         Ok(())
     }
 
@@ -148,7 +202,11 @@ impl Container {
     fn read_from(&self, node: &Node, number: usize, source: &BasicAuthProxy) -> Result<()> {
         let before = source.blobs();
         self.read(node, number)?;
-        ensure!(source.blobs() > before, "file {number} did not come from {}", source.host);
+        ensure!(
+            source.blobs() > before,
+            "file {number} did not come from {}",
+            source.host
+        );
         Ok(())
     }
 }
@@ -159,21 +217,39 @@ async fn reads_fail_over_with_separate_secrets() -> Result<()> {
         return Ok(());
     }
     let fixture = Fixture::with_image("names").await?;
-    let (first, second, tagged) =
-        (fixture.proxy(Some("one")).await?, fixture.proxy(Some("two")).await?, fixture.proxy(None).await?);
-    let mut node = fixture.node(&Setup { image_service: true, ..fixture.setup(&first)? }, &second)?;
+    let (first, second, tagged) = (
+        fixture.proxy(Some("one")).await?,
+        fixture.proxy(Some("two")).await?,
+        fixture.proxy(None).await?,
+    );
+    let mut node = fixture.node(
+        &Setup {
+            image_service: true,
+            ..fixture.setup(&first)?
+        },
+        &second,
+    )?;
     let kubelet = image_service(&node).await?;
     kubelet.pull_as(&name(&first, "app:1"), USER, "one").await?;
     let container = Container::start(&node, &name(&first, "app:1"), "names")?;
-    ctr(&node, &["images", "tag", &name(&first, "app:1"), &name(&tagged, "tagged:1")])?;
+    ctr(
+        &node,
+        &["images", "tag", &name(&first, "app:1"), &name(&tagged, "tagged:1")],
+    )?;
     kubelet.pull_as(&name(&second, "app:1"), USER, "two").await?;
 
     let faults = [Fault::Status(404), Fault::Status(403), Fault::Silent, Fault::Down];
     for (number, fault) in faults.into_iter().enumerate() {
-        let (failing, healthy) = if number % 2 == 0 { (&first, &second) } else { (&second, &first) };
+        let (failing, healthy) = if number % 2 == 0 {
+            (&first, &second)
+        } else {
+            (&second, &first)
+        };
         failing.fail(Some(fault));
         healthy.fail(None);
-        container.read_from(&node, number, healthy).with_context(|| format!("{fault:?}"))?;
+        container
+            .read_from(&node, number, healthy)
+            .with_context(|| format!("{fault:?}"))?;
     }
 
     // Name and secret are persisted: they outlive the image record, containerd, the snapshotter and nydusd.
@@ -181,7 +257,9 @@ async fn reads_fail_over_with_separate_secrets() -> Result<()> {
     node.containerd.process.crash()?;
     node.snapshotter.crash()?;
     node.restart_snapshotter()?;
-    node.nydusd_pids().into_iter().try_for_each(|pid| kill(pid, Signal::SIGKILL))?;
+    node.nydusd_pids()
+        .into_iter()
+        .try_for_each(|pid| kill(pid, Signal::SIGKILL))?;
     first.fail(Some(Fault::Status(401)));
     second.fail(None);
     let read = container.read_from(&node, 4, &second);
@@ -190,7 +268,9 @@ async fn reads_fail_over_with_separate_secrets() -> Result<()> {
 
     // A successor inherits the sources without help from the snapshotter.
     node.snapshotter.crash()?;
-    node.nydusd_pids().into_iter().try_for_each(|pid| kill(pid, Signal::SIGKILL))?;
+    node.nydusd_pids()
+        .into_iter()
+        .try_for_each(|pid| kill(pid, Signal::SIGKILL))?;
     let read = container.read_from(&node, 6, &second);
     node.restart_snapshotter()?;
     read?;
@@ -202,7 +282,10 @@ async fn reads_fail_over_with_separate_secrets() -> Result<()> {
     first.fail(None);
     container.read_from(&node, 5, &first)?;
 
-    ensure!(first.foreign().is_empty() && second.foreign().is_empty(), "a secret went to the other registry");
+    ensure!(
+        first.foreign().is_empty() && second.foreign().is_empty(),
+        "a secret went to the other registry"
+    );
     ensure!(tagged.requests() == 0, "a name that was only tagged is a source");
     Ok(())
 }
@@ -215,7 +298,14 @@ async fn other_namespace_source_omits_template_credentials() -> Result<()> {
     let fixture = Fixture::with_image("namespaces").await?;
     fixture.nydusify("copy", "app:1", "production:1", &[])?;
     let (first, second) = (fixture.proxy(Some("one")).await?, fixture.proxy(Some("two")).await?);
-    let mut node = fixture.node(&Setup { dedicated: true, direct: false, ..fixture.setup(&second)? }, &first)?;
+    let mut node = fixture.node(
+        &Setup {
+            dedicated: true,
+            direct: false,
+            ..fixture.setup(&second)?
+        },
+        &first,
+    )?;
     let path = node.dir.join("nydusd-config.json");
     let mut template: Value = serde_json::from_slice(&fs::read(&path)?)?;
     template["device"]["backend"]["config"]["host"] = json!(first.host);
@@ -237,13 +327,24 @@ async fn other_namespace_source_omits_template_credentials() -> Result<()> {
     run(fetch.arg(format!("{USER}:two")).arg(name(&second, "production:1")))?;
     fixture.drop_blobs(&node, "other").await?;
     first.fail(Some(Fault::Status(404)));
-    ensure!(container.read(&node, 1).is_err(), "a private repository was read without its credential");
+    ensure!(
+        container.read(&node, 1).is_err(),
+        "a private repository was read without its credential"
+    );
 
     let login = json!({"auths": {&second.host: {"auth": second.auth()}}});
     fs::write(fixture.scratch.path().join("docker/config.json"), login.to_string())?;
     container.read_from(&node, 1, &second)?;
-    ensure!(node.mirror.metric(r#"nydus_p2p_source_bytes_total{source="registry"}"#)? > 0, "the mirror was bypassed");
-    ensure!(first.foreign().is_empty() && second.foreign().is_empty(), "a secret went to the other registry");
+    ensure!(
+        node.mirror
+            .metric(r#"nydus_p2p_source_bytes_total{source="registry"}"#)?
+            > 0,
+        "the mirror was bypassed"
+    );
+    ensure!(
+        first.foreign().is_empty() && second.foreign().is_empty(),
+        "a secret went to the other registry"
+    );
     Ok(())
 }
 
@@ -254,10 +355,15 @@ async fn shared_estargz_layers_use_every_repository() -> Result<()> {
     }
     let fixture = Fixture::new("shared-layers")?;
     let tars = tars()?;
-    let lazy = tars[..4].iter().map(|tar| estargz::layer(tar, 1 << 20)).collect::<Result<Vec<_>>>()?;
+    let lazy = tars[..4]
+        .iter()
+        .map(|tar| estargz::layer(tar, 1 << 20))
+        .collect::<Result<Vec<_>>>()?;
     fixture.push("base", "1", &lazy).await?;
     // All its lazy layers have the labels of the first pull.
-    fixture.push("derived", "1", &[&lazy[..3], &[Layer::new(&tars[4])?]].concat()).await?;
+    fixture
+        .push("derived", "1", &[&lazy[..3], &[Layer::new(&tars[4])?]].concat())
+        .await?;
     let (first, second) = (fixture.proxy(None).await?, fixture.proxy(None).await?);
     let node = fixture.node(&fixture.setup(&first)?, &second)?;
     let cri = node.cri().await?;
@@ -271,9 +377,15 @@ async fn shared_estargz_layers_use_every_repository() -> Result<()> {
     base.read_from(&node, 1, &second)?;
     node.settle()?;
     let before = second.requests();
-    ensure!(base.read(&node, 2).is_err(), "a layer was read that only the first repository has");
+    ensure!(
+        base.read(&node, 2).is_err(),
+        "a layer was read that only the first repository has"
+    );
     node.settle()?;
-    ensure!(second.requests() == before, "a repository was asked for a layer that it does not share");
+    ensure!(
+        second.requests() == before,
+        "a repository was asked for a layer that it does not share"
+    );
     Ok(())
 }
 
@@ -283,22 +395,34 @@ async fn kubelet_secret_survives_restart_before_mount() -> Result<()> {
         return Ok(());
     }
     let fixture = Fixture::new("unmounted")?;
-    let lazy = tars()?[..2].iter().map(|tar| estargz::layer(tar, 1 << 20)).collect::<Result<Vec<_>>>()?;
+    let lazy = tars()?[..2]
+        .iter()
+        .map(|tar| estargz::layer(tar, 1 << 20))
+        .collect::<Result<Vec<_>>>()?;
     fixture.push("app", "1", &lazy).await?;
     let private = fixture.proxy(Some("one")).await?;
-    let setup = Setup { image_service: true, ..fixture.setup(&private)? };
+    let setup = Setup {
+        image_service: true,
+        ..fixture.setup(&private)?
+    };
     let mut node = fixture.node(&setup, &fixture.proxy(None).await?)?;
-    image_service(&node).await?.pull_as(&name(&private, "app:1"), USER, "one").await?;
+    image_service(&node)
+        .await?
+        .pull_as(&name(&private, "app:1"), USER, "one")
+        .await?;
     node.settle()?;
     reconfigure(&mut node)?;
     Container::start(&node, &name(&private, "app:1"), "unmounted")?.read_from(&node, 0, &private)
 }
 
-/// Imports `app:1` as `image`, without its data blobs unless it is to be `whole`, and unpacks it as the transfer service of
-/// containerd 1.7 and newer does: with the annotations of the layers, and without the image's name.
+/// Imports `app:1` as `image`, without its data blobs unless it is to be `whole`, and unpacks it as the transfer
+/// service of containerd 1.7 and newer does: with the annotations of the layers, and without the image's name.
 async fn load(fixture: &Fixture, node: &Node, image: &str, whole: bool) -> Result<()> {
     ctr(node, &["images", "import", "--no-unpack", &fixture.archive()?])?;
-    ctr(node, &["images", "tag", &format!("{}/app:1", fixture.registry.host), image])?;
+    ctr(
+        node,
+        &["images", "tag", &format!("{}/app:1", fixture.registry.host), image],
+    )?;
     ctr(node, &["images", "rm", &format!("{}/app:1", fixture.registry.host)])?;
     if !whole {
         fixture.drop_blobs(node, "k8s.io").await?;
@@ -310,15 +434,25 @@ async fn load(fixture: &Fixture, node: &Node, image: &str, whole: bool) -> Resul
 
     fn request<T>(message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
-        request.metadata_mut().insert("containerd-namespace", "k8s.io".parse().expect("a header"));
+        request
+            .metadata_mut()
+            .insert("containerd-namespace", "k8s.io".parse().expect("a header"));
         request
     }
     let (mut snapshots, snapshotter) = (stack::snapshots(&node.containerd.socket), "nydus".to_owned());
     let mut parent = String::new();
-    for (layer, id) in converted.manifest["layers"].as_array().context("layers")?.iter().zip(diff_ids) {
+    for (layer, id) in converted.manifest["layers"]
+        .as_array()
+        .context("layers")?
+        .iter()
+        .zip(diff_ids)
+    {
         let chain = match parent.as_str() {
             "" => id,
-            below => format!("sha256:{}", Algorithm::Sha256.digest(format!("{below} {id}").as_bytes())),
+            below => format!(
+                "sha256:{}",
+                Algorithm::Sha256.digest(format!("{below} {id}").as_bytes())
+            ),
         };
         let mut labels: HashMap<String, String> = serde_json::from_value(layer["annotations"].clone())?;
         labels.insert("containerd.io/snapshot.ref".to_owned(), chain.clone());
@@ -336,7 +470,12 @@ async fn load(fixture: &Fixture, node: &Node, image: &str, whole: bool) -> Resul
                 let files = PathBuf::from(&prepared?.get_ref().mounts.first().context("a mount")?.source);
                 fs::copy(&converted.bootstrap, files.join("image.boot"))?;
                 snapshots
-                    .commit(request(CommitSnapshotRequest { snapshotter, name: chain.clone(), key, labels }))
+                    .commit(request(CommitSnapshotRequest {
+                        snapshotter,
+                        name: chain.clone(),
+                        key,
+                        labels,
+                    }))
                     .await?;
             }
         }
@@ -352,10 +491,16 @@ async fn loaded_image_runs_from_content_store() -> Result<()> {
     }
     let fixture = Fixture::with_image("loaded").await?;
     let registry = fixture.proxy(None).await?;
-    let (mut node, image) = (fixture.node(&fixture.setup(&registry)?, &registry)?, name(&registry, "app:1"));
+    let (mut node, image) = (
+        fixture.node(&fixture.setup(&registry)?, &registry)?,
+        name(&registry, "app:1"),
+    );
     // With renamed sockets, only a probe can tell which one serves the API.
     let config = node.containerd.dir.join("config.toml");
-    fs::write(&config, fs::read_to_string(&config)?.replace("c.sock.ttrpc", "shims.sock"))?;
+    fs::write(
+        &config,
+        fs::read_to_string(&config)?.replace("c.sock.ttrpc", "shims.sock"),
+    )?;
     node.containerd.process.crash()?;
     node.snapshotter.crash()?;
     fs::remove_file(node.dir.join("snap/metadata.redb"))?;
@@ -381,11 +526,21 @@ async fn loaded_image_without_blobs_needs_pull() -> Result<()> {
     }
     let fixture = Fixture::with_image("hollow").await?;
     let registry = fixture.proxy(None).await?;
-    let (node, image) = (fixture.node(&fixture.setup(&registry)?, &registry)?, name(&registry, "app:1"));
+    let (node, image) = (
+        fixture.node(&fixture.setup(&registry)?, &registry)?,
+        name(&registry, "app:1"),
+    );
     load(&fixture, &node, &image, false).await?;
-    let refusal =
-        format!("{:#}", Container::start(&node, &image, "refused").err().context("the image runs without blobs")?);
-    ensure!(refusal.contains("content store lacks") && refusal.contains("remove the image"), "{refusal}");
+    let refusal = format!(
+        "{:#}",
+        Container::start(&node, &image, "refused")
+            .err()
+            .context("the image runs without blobs")?
+    );
+    ensure!(
+        refusal.contains("content store lacks") && refusal.contains("remove the image"),
+        "{refusal}"
+    );
 
     node.cri().await?.pull(&image).await?;
     Container::start(&node, &image, "pulled")?.read_from(&node, 0, &registry)
@@ -398,15 +553,23 @@ async fn unannotated_import_fails_with_working_advice() -> Result<()> {
     }
     let fixture = Fixture::with_image("bare").await?;
     let registry = fixture.proxy(None).await?;
-    let (node, image) = (fixture.node(&fixture.setup(&registry)?, &registry)?, name(&registry, "app:1"));
+    let (node, image) = (
+        fixture.node(&fixture.setup(&registry)?, &registry)?,
+        name(&registry, "app:1"),
+    );
     ctr(&node, &["images", "import", "--no-unpack", &fixture.archive()?])?;
     // `ctr run` unpacks by itself, in every version.
     let imported = format!("{}/app:1", fixture.registry.host);
     let refusal = format!(
         "{:#}",
-        Container::start(&node, &imported, "bare").err().context("the image runs without annotations")?
+        Container::start(&node, &imported, "bare")
+            .err()
+            .context("the image runs without annotations")?
     );
-    ensure!(refusal.contains("without the annotations") && refusal.contains("pull it"), "{refusal}");
+    ensure!(
+        refusal.contains("without the annotations") && refusal.contains("pull it"),
+        "{refusal}"
+    );
 
     node.cri().await?.pull(&image).await?;
     // The labels name a registry, and the content store is another source.
@@ -424,7 +587,10 @@ async fn silent_containerd_socket_blocks_no_container() -> Result<()> {
     let mut node = fixture.node(&fixture.setup(&first)?, &second)?;
     let (socket, config) = (node.dir.join("link.sock"), node.dir.join("snapshotter.toml"));
     let silent = std::os::unix::net::UnixListener::bind(&socket)?;
-    fs::write(&config, format!("{}\n[containerd]\naddress = {socket:?}\n", fs::read_to_string(&config)?))?;
+    fs::write(
+        &config,
+        format!("{}\n[containerd]\naddress = {socket:?}\n", fs::read_to_string(&config)?),
+    )?;
     reconfigure(&mut node)?;
 
     let cri = node.cri().await?;
@@ -432,13 +598,17 @@ async fn silent_containerd_socket_blocks_no_container() -> Result<()> {
     cri.pull(&name(&second, "app:1")).await?;
     let container = Container::start(&node, &name(&second, "app:1"), "address")?;
     container.read_from(&node, 0, &first)?;
-    ensure!(!node.snapshotter.log().contains("sources recorded"), "the configured socket was ignored");
+    ensure!(
+        !node.snapshotter.log().contains("sources recorded"),
+        "the configured socket was ignored"
+    );
 
     drop(silent);
     fs::remove_file(&socket)?;
     std::os::unix::fs::symlink(&node.containerd.socket, &socket)?;
     let log = node.dir.join("snapshotter.log");
-    node.snapshotter.wait_until(|| fs::read_to_string(&log).is_ok_and(|log| log.contains("sources recorded")))?;
+    node.snapshotter
+        .wait_until(|| fs::read_to_string(&log).is_ok_and(|log| log.contains("sources recorded")))?;
     first.fail(Some(Fault::Status(404)));
     container.read_from(&node, 1, &second)
 }

@@ -19,7 +19,12 @@ use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
 use nydus_tests::scratch::Scratch;
 use serde_json::{Value, json};
 
-const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::Program("docker-registry"), Need::Program("cc")];
+const NEEDS: &[Need] = &[
+    Need::Root,
+    Need::Fuse,
+    Need::Program("docker-registry"),
+    Need::Program("cc"),
+];
 
 /// A registry with `app:nydus`, whose prefetch table names `/table`.
 struct Fixture {
@@ -32,15 +37,26 @@ impl Fixture {
     /// Each entry gets a separate layer, so that none is fetched as the neighbor of another.
     async fn new(scratch: Scratch, entries: Vec<Entry>) -> Result<Self> {
         let registry = Registry::start(&scratch.dir("registry")?)?;
-        let layers: Vec<Layer> =
-            entries.into_iter().map(|entry| Layer::stored(&rawtar::tar(&[entry]))).collect::<Result<_>>()?;
+        let layers: Vec<Layer> = entries
+            .into_iter()
+            .map(|entry| Layer::stored(&rawtar::tar(&[entry])))
+            .collect::<Result<_>>()?;
         image::push(&image::client(&registry.host)?, "app", "oci", &layers, json!({})).await?;
         let throttle = ThrottlingProxy::open(
             &registry.host,
-            LinkSpeed { round_trip: Duration::from_millis(100), ..LinkSpeed::default() },
+            LinkSpeed {
+                round_trip: Duration::from_millis(100),
+                ..LinkSpeed::default()
+            },
         )?;
-        let fixture = Self { throttle, registry, scratch };
-        run(fixture.nydusify("convert", "oci", "nydus")?.args(["--prefetch-dir", "/table"]))?;
+        let fixture = Self {
+            throttle,
+            registry,
+            scratch,
+        };
+        run(fixture
+            .nydusify("convert", "oci", "nydus")?
+            .args(["--prefetch-dir", "/table"]))?;
         Ok(fixture)
     }
 
@@ -53,7 +69,10 @@ impl Fixture {
     async fn mount(&self, tag: &str, name: &str, mut config: Value) -> Result<(Mounted, Cache)> {
         let dir = self.scratch.dir(name)?;
         let image = Converted::pull(&image::client(&self.registry.host)?, "app", tag, &dir).await?;
-        let cache = Cache { dir: dir.join("cache"), bootstrap: Bootstrap::open(std::fs::read(&image.bootstrap)?)? };
+        let cache = Cache {
+            dir: dir.join("cache"),
+            bootstrap: Bootstrap::open(std::fs::read(&image.bootstrap)?)?,
+        };
         config["mode"] = json!("direct");
         config["device"] = json!({
             "backend": {"type": "registry", "config": {"scheme": "http", "host": self.throttle.host, "repo": "app"}},
@@ -72,21 +91,34 @@ impl Cache {
     /// Returns whether no chunk of a file is a hole in its cache file.
     fn has(&self, path: &str) -> bool {
         let bootstrap = &self.bootstrap;
-        let ino =
-            path.split('/').fold(bootstrap.root(), |dir, name| bootstrap.lookup(dir, name.as_ref()).unwrap().unwrap());
-        bootstrap.extents(ino, 0..u64::MAX).unwrap().map(Result::unwrap).all(|extent| {
-            let name = format!("{}.blob.data", bootstrap.blobs()[usize::from(extent.blob)].id);
-            let mut first = [0; 4];
-            std::fs::File::open(self.dir.join(name)).unwrap().read_exact_at(&mut first, extent.plain.start).unwrap();
-            first != [0; 4]
-        })
+        let ino = path.split('/').fold(bootstrap.root(), |dir, name| {
+            bootstrap.lookup(dir, name.as_ref()).unwrap().unwrap()
+        });
+        bootstrap
+            .extents(ino, 0..u64::MAX)
+            .unwrap()
+            .map(Result::unwrap)
+            .all(|extent| {
+                let name = format!("{}.blob.data", bootstrap.blobs()[usize::from(extent.blob)].id);
+                let mut first = [0; 4];
+                std::fs::File::open(self.dir.join(name))
+                    .unwrap()
+                    .read_exact_at(&mut first, extent.plain.start)
+                    .unwrap();
+                first != [0; 4]
+            })
     }
 
     /// Reads the first byte of a file, and waits until the `expected` files are cached.
     fn expect_prefetch(&self, mounted: &mut Mounted, read: &str, expected: &[&str]) -> Result<()> {
-        ensure!(!expected.iter().any(|path| self.has(path)), "one of {expected:?} was fetched before {read}");
+        ensure!(
+            !expected.iter().any(|path| self.has(path)),
+            "one of {expected:?} was fetched before {read}"
+        );
         std::fs::File::open(mounted.path.join(read))?.read_exact_at(&mut [0], 0)?;
-        let waited = mounted.process.wait_until(|| expected.iter().all(|path| self.has(path)));
+        let waited = mounted
+            .process
+            .wait_until(|| expected.iter().all(|path| self.has(path)));
         waited.with_context(|| format!("waiting for {expected:?} after {read}"))
     }
 }
@@ -103,14 +135,18 @@ async fn program_prefetches_libraries_transitively() -> Result<()> {
     let scratch = Scratch::new("libraries")?;
     let link = |name: &str, needs: &[&str]| -> Result<Vec<u8>> {
         let mut cc = Command::new("cc");
-        cc.current_dir(scratch.path()).args(["-shared", "-nostdlib", "-Wl,--no-as-needed", "-o", name]);
+        cc.current_dir(scratch.path())
+            .args(["-shared", "-nostdlib", "-Wl,--no-as-needed", "-o", name]);
         run(cc.args(needs).args(["-x", "c", "/dev/null"]))?;
         Ok(std::fs::read(scratch.path().join(name))?)
     };
     let mut entries = texts(&["etc/passwd", "lib/libc.so.6", "lib/libunused.so", "lib/libb.so"]);
     entries.extend([
         file("opt/lib/libb.so", link("libb.so", &[])?),
-        file("opt/lib/liba.so.1.2", [link("liba.so.1", &["libb.so"])?, noise(1, 3 << 20)].concat()),
+        file(
+            "opt/lib/liba.so.1.2",
+            [link("liba.so.1", &["libb.so"])?, noise(1, 3 << 20)].concat(),
+        ),
         symlink("opt/lib/liba.so.1", "liba.so.1.2"),
         file("bin/app", [link("app", &["liba.so.1"])?, noise(2, 5 << 20)].concat()).mode(0o755),
         file("bin/data", noise(3, 5 << 20)).mode(0o755),
@@ -127,7 +163,11 @@ async fn program_prefetches_libraries_transitively() -> Result<()> {
     cache.expect_prefetch(&mut mounted, "bin/data", &[])?;
     cache.expect_prefetch(&mut mounted, "bin/cut", &[])?;
     cache.expect_prefetch(&mut mounted, "etc/passwd", &["lib/libc.so.6"])?;
-    cache.expect_prefetch(&mut mounted, "bin/app", &["bin/app", "opt/lib/liba.so.1.2", "opt/lib/libb.so"])?;
+    cache.expect_prefetch(
+        &mut mounted,
+        "bin/app",
+        &["bin/app", "opt/lib/liba.so.1.2", "opt/lib/libb.so"],
+    )?;
     for path in ["bin/data", "lib/libunused.so", "lib/libb.so"] {
         ensure!(!cache.has(path), "{path} was fetched");
     }
@@ -144,12 +184,24 @@ async fn module_prefetches_package_then_siblings() -> Result<()> {
     }
     let package = ["site/a/__pycache__/one.pyc", "site/a/two.py", "site/a/deep/three.py"];
     let others = ["site/b/one.py", "site/c/one.py"];
-    let unrelated = ["site/a/tests/one.py", "site/a/README", "site/a/page.js", "elsewhere/one.py"];
-    let fixture = Fixture::new(Scratch::new("modules")?, texts(&[&package[..], &others, &unrelated].concat())).await?;
+    let unrelated = [
+        "site/a/tests/one.py",
+        "site/a/README",
+        "site/a/page.js",
+        "elsewhere/one.py",
+    ];
+    let fixture = Fixture::new(
+        Scratch::new("modules")?,
+        texts(&[&package[..], &others, &unrelated].concat()),
+    )
+    .await?;
     let (mut mounted, cache) = fixture.mount("nydus", "node", json!({})).await?;
     cache.expect_prefetch(&mut mounted, package[0], &package)?;
     cache.expect_prefetch(&mut mounted, others[0], &others)?;
-    ensure!(!unrelated.iter().any(|path| cache.has(path)), "one of {unrelated:?} was fetched");
+    ensure!(
+        !unrelated.iter().any(|path| cache.has(path)),
+        "one of {unrelated:?} was fetched"
+    );
     Ok(())
 }
 
@@ -174,9 +226,14 @@ async fn headers_helpers_and_mapped_files_need_no_known_language() -> Result<()>
     cache.expect_prefetch(&mut mounted, "bin/launch", &["bin/helper-2"])?;
     cache.expect_prefetch(&mut mounted, headers[1], &headers[2..])?;
     let index = std::fs::File::open(mounted.path.join("index"))?;
-    [13 << 20, 6 << 20].into_iter().try_for_each(|at| index.read_exact_at(&mut [0], at))?;
+    [13 << 20, 6 << 20]
+        .into_iter()
+        .try_for_each(|at| index.read_exact_at(&mut [0], at))?;
     mounted.process.wait_until(|| cache.has("index"))?;
-    ensure!(!unrelated.iter().chain(&["bin/unnamed"]).any(|path| cache.has(path)), "an unrelated file was fetched");
+    ensure!(
+        !unrelated.iter().chain(&["bin/unnamed"]).any(|path| cache.has(path)),
+        "an unrelated file was fetched"
+    );
     Ok(())
 }
 
@@ -188,12 +245,23 @@ async fn profile_is_prefetched_first() -> Result<()> {
     let latest_first = ["rest", "table/file", "optimized", "learned"];
     let fixture = Fixture::new(Scratch::new("order")?, texts(&latest_first)).await?;
     let list = fixture.scratch.path().join("list");
-    std::fs::write(&list, json!({"version": "v1", "files": [{"path": "/optimized", "ranges": [[0, 4]]}]}).to_string())?;
-    run(fixture.nydusify("optimize", "nydus", "fast")?.arg("--prefetch-files").arg(list))?;
+    std::fs::write(
+        &list,
+        json!({"version": "v1", "files": [{"path": "/optimized", "ranges": [[0, 4]]}]}).to_string(),
+    )?;
+    run(fixture
+        .nydusify("optimize", "nydus", "fast")?
+        .arg("--prefetch-files")
+        .arg(list))?;
     let (mut mounted, cache) = fixture.mount("nydus", "first", json!({})).await?;
     cache.expect_prefetch(&mut mounted, "learned", &["learned"])?;
-    mounted.process.wait_until(|| has_profile(&cache.dir.join("profiles")))?;
-    std::fs::rename(cache.dir.join("profiles"), fixture.scratch.dir("next/cache")?.join("profiles"))?;
+    mounted
+        .process
+        .wait_until(|| has_profile(&cache.dir.join("profiles")))?;
+    std::fs::rename(
+        cache.dir.join("profiles"),
+        fixture.scratch.dir("next/cache")?.join("profiles"),
+    )?;
 
     let config = json!({"fs_prefetch": {"enable": true, "prefetch_all": true}});
     let (mut mounted, cache) = fixture.mount("fast", "next", config).await?;

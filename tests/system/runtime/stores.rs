@@ -29,10 +29,22 @@ impl Fixture {
         for number in 0..images {
             let own = rawtar::tar(&[rawtar::file("number", number.to_string())]);
             let config = json!({"Cmd": ["/bin/sh"], "Env": ["PATH=/bin"]});
-            image::push(&client, "app", "oci", &[Layer::stored(&shell)?, Layer::stored(&own)?], config).await?;
+            image::push(
+                &client,
+                "app",
+                "oci",
+                &[Layer::stored(&shell)?, Layer::stored(&own)?],
+                config,
+            )
+            .await?;
             let [source, target] =
                 ["oci".to_owned(), number.to_string()].map(|tag| format!("{}/app:{tag}", registry.host));
-            run(&mut nydusify("convert", &source, &target, &scratch.path().join("work"))?)?;
+            run(&mut nydusify(
+                "convert",
+                &source,
+                &target,
+                &scratch.path().join("work"),
+            )?)?;
         }
         Ok(Self { registry, scratch })
     }
@@ -45,8 +57,11 @@ impl Fixture {
     async fn run(&self, stack: &Stack, number: u32) -> Result<String> {
         let name = format!("{}/app:{number}", self.registry.host);
         stack.cri().await?.pull(&name).await?;
-        let output =
-            stack.output(&name, &format!("stores-{}", self.registry.host.replace(':', "-")), &["cat", "/number"]);
+        let output = stack.output(
+            &name,
+            &format!("stores-{}", self.registry.host.replace(':', "-")),
+            &["cat", "/number"],
+        );
         ensure!(output.with_context(|| stack.log())? == number.to_string());
         Ok(name)
     }
@@ -73,19 +88,35 @@ async fn images_run_from_a_bucket_or_else_from_their_registry() -> Result<()> {
     }
     // As upstream's converter makes it for a store: the bootstrap is the only layer, and the repository has no other.
     let mut layer = Layer::of(&[rawtar::file("image/image.boot", fs::read(bootstrap)?)])?;
-    layer.annotations.insert("containerd.io/snapshot/nydus-bootstrap".into(), "true".into());
+    layer
+        .annotations
+        .insert("containerd.io/snapshot/nydus-bootstrap".into(), "true".into());
     image::push(&client, "bare", "0", &[layer], json!({"Env": ["PATH=/bin"]})).await?;
 
     let stack = fixture.stack(&template("s3", bucket.config()), "[remote]\nskip_ssl_verify = true")?;
     let name = format!("{}/bare:0", fixture.registry.host);
     stack.cri().await?.pull(&name).await?;
-    ensure!(stack.output(&name, "stores-bare", &["cat", "/number"]).with_context(|| stack.log())? == "0");
+    ensure!(
+        stack
+            .output(&name, "stores-bare", &["cat", "/number"])
+            .with_context(|| stack.log())?
+            == "0"
+    );
     let sent = bucket.server.state().sent;
-    ensure!(sent > 0 && sent <= size + 16, "the bucket has sent {sent} bytes of {size}");
+    ensure!(
+        sent > 0 && sent <= size + 16,
+        "the bucket has sent {sent} bytes of {size}"
+    );
     fixture.run(&stack, 1).await?;
     // An eStargz layer is not in the bucket either, and is unpacked.
-    let tars = [smoke::tars()?.swap_remove(0), rawtar::tar(&[rawtar::file("number", "2")])];
-    let layers = tars.iter().map(|tar| estargz::layer(tar, 1 << 20)).collect::<Result<Vec<_>>>()?;
+    let tars = [
+        smoke::tars()?.swap_remove(0),
+        rawtar::tar(&[rawtar::file("number", "2")]),
+    ];
+    let layers = tars
+        .iter()
+        .map(|tar| estargz::layer(tar, 1 << 20))
+        .collect::<Result<Vec<_>>>()?;
     image::push(&client, "app", "2", &layers, json!({"Env": ["PATH=/bin"]})).await?;
     fixture.run(&stack, 2).await?;
     ensure!(!stack.log().contains("hidden"), "{}", stack.log());
@@ -106,12 +137,19 @@ async fn image_is_converted_into_a_real_server_and_runs_from_it() -> Result<()> 
         let mut command = nydusify("convert", &source, &target, &fixture.scratch.path().join("work"))?;
         run(command.args(["--backend-type=s3", &format!("--backend-config={table}")]))
     };
-    let error = convert(server.session(true)?).err().context("an expired token was accepted")?;
+    let error = convert(server.session(true)?)
+        .err()
+        .context("an expired token was accepted")?;
     ensure!(format!("{error:#}").contains("session_token`"), "{error:#}");
     convert(server.config())?;
     let stack = fixture.stack(&template("s3", server.session(false)?), "")?;
     stack.cri().await?.pull(&target).await?;
-    ensure!(stack.output(&target, "stores-real", &["cat", "/number"]).with_context(|| stack.log())? == "0");
+    ensure!(
+        stack
+            .output(&target, "stores-real", &["cat", "/number"])
+            .with_context(|| stack.log())?
+            == "0"
+    );
     Ok(())
 }
 
@@ -126,13 +164,25 @@ async fn fscache_configuration_runs_with_one_warning() -> Result<()> {
         "cache_type": "fscache", "cache_config": {"keep_free": "0%"},
         "prefetch_config": {"enable": true, "threads_count": 8, "merging_size": 1_048_576},
     }});
-    let stack = fixture.stack(&template, "daemon_mode = \"dedicated\"\n[daemon]\nfs_driver = \"fscache\"")?;
+    let stack = fixture.stack(
+        &template,
+        "daemon_mode = \"dedicated\"\n[daemon]\nfs_driver = \"fscache\"",
+    )?;
     fixture.run(&stack, 0).await?;
     let log = stack.log();
     // The limit of open files depends on the machine.
-    let warnings: Vec<_> = log.lines().filter(|line| line.contains("WARN") && !line.contains("nofile")).collect();
-    ensure!(matches!(warnings[..], [only] if only.contains("fscache")), "{warnings:?}");
-    ensure!(stack.dir.join("snap/logs/shared/nydusd.log").exists(), "the daemon is not shared");
+    let warnings: Vec<_> = log
+        .lines()
+        .filter(|line| line.contains("WARN") && !line.contains("nofile"))
+        .collect();
+    ensure!(
+        matches!(warnings[..], [only] if only.contains("fscache")),
+        "{warnings:?}"
+    );
+    ensure!(
+        stack.dir.join("snap/logs/shared/nydusd.log").exists(),
+        "the daemon is not shared"
+    );
     Ok(())
 }
 
@@ -148,15 +198,31 @@ async fn helper_mounts_lazy_images() -> Result<()> {
     let name = fixture.run(&stack, 0).await?;
 
     let container = format!("stores-helper-{}", std::process::id());
-    run(stack.ctr().args(["containers", "create", "--snapshotter", "nydus", &name, &container]))?;
-    let mount = run(stack.ctr().args(["snapshots", "--snapshotter", "nydus", "mounts", "/mnt", &container]))?;
-    ensure!(mount.starts_with(&format!("mount -t fuse.{} overlay", helper.display())), "{mount}");
+    run(stack
+        .ctr()
+        .args(["containers", "create", "--snapshotter", "nydus", &name, &container]))?;
+    let mount = run(stack
+        .ctr()
+        .args(["snapshots", "--snapshotter", "nydus", "mounts", "/mnt", &container]))?;
+    ensure!(
+        mount.starts_with(&format!("mount -t fuse.{} overlay", helper.display())),
+        "{mount}"
+    );
     let encoded = mount.split_once("extraoption=").context("no extraoption")?.1.trim();
     let extra: Value = serde_json::from_slice(&base64::engine::general_purpose::STANDARD.decode(encoded)?)?;
     let text = |key: &str| extra[key].as_str().unwrap_or_default();
     let config: Value = serde_json::from_str(text("config"))?;
-    ensure!(config["backend"]["registry"]["repo"] == "app" && !text("config").contains("hidden"), "{config}");
-    ensure!(text("fs_version") == "v6" && fs::metadata(text("source"))?.is_file(), "{extra}");
-    ensure!(mount.contains(&format!("upperdir={}/fs", text("snapshotdir"))), "{extra}");
+    ensure!(
+        config["backend"]["registry"]["repo"] == "app" && !text("config").contains("hidden"),
+        "{config}"
+    );
+    ensure!(
+        text("fs_version") == "v6" && fs::metadata(text("source"))?.is_file(),
+        "{extra}"
+    );
+    ensure!(
+        mount.contains(&format!("upperdir={}/fs", text("snapshotdir"))),
+        "{extra}"
+    );
     Ok(())
 }

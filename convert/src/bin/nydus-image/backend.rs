@@ -27,7 +27,10 @@ pub(crate) struct BackendFlags {
 impl BackendFlags {
     /// Returns the object store to write to, if the flags name one.
     pub(crate) fn bucket(&self) -> anyhow::Result<Option<Bucket>> {
-        self.backend_type.as_ref().map(|kind| Ok(Bucket::parse(kind, &self.text()?)?)).transpose()
+        self.backend_type
+            .as_ref()
+            .map(|kind| Ok(Bucket::parse(kind, &self.text()?)?))
+            .transpose()
     }
 
     fn text(&self) -> anyhow::Result<String> {
@@ -42,7 +45,9 @@ impl BackendFlags {
 
     /// Returns the backend, if the flags name one.
     pub(crate) fn config(&self) -> anyhow::Result<Option<Backend>> {
-        let Some(kind) = &self.backend_type else { return Ok(None) };
+        let Some(kind) = &self.backend_type else {
+            return Ok(None);
+        };
         if kind == "localfs" {
             bail!("use --blob-dir for blobs in a directory");
         }
@@ -81,9 +86,17 @@ impl BlobSource {
         } else if let Some(file) = &self.blob {
             ("localfs".to_owned(), json!({ "blob_file": file }))
         } else {
-            let beside =
-                || bootstrap.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")).into();
-            ("localfs".to_owned(), json!({ "dir": self.blob_dir.clone().unwrap_or_else(beside) }))
+            let beside = || {
+                bootstrap
+                    .parent()
+                    .filter(|dir| !dir.as_os_str().is_empty())
+                    .unwrap_or(Path::new("."))
+                    .into()
+            };
+            (
+                "localfs".to_owned(),
+                json!({ "dir": self.blob_dir.clone().unwrap_or_else(beside) }),
+            )
         };
         Ok(Backend::from_parts(&kind, table)?)
     }
@@ -92,7 +105,10 @@ impl BlobSource {
 /// Returns the backend's type and settings from a nydusd configuration in the old or new format.
 pub(crate) fn backend_of(document: &Value) -> Option<(String, Value)> {
     if let Some(backend) = document.pointer("/device/backend") {
-        return Some((backend.get("type")?.as_str()?.to_owned(), backend.get("config")?.clone()));
+        return Some((
+            backend.get("type")?.as_str()?.to_owned(),
+            backend.get("config")?.clone(),
+        ));
     }
     let backend = document.get("backend")?;
     let kind = backend.get("type")?.as_str()?;

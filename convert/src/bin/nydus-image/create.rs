@@ -36,8 +36,13 @@ enum Kind {
 impl Kind {
     /// Returns the canonical name of the type.
     fn name(self) -> String {
-        let kind = if self == Self::StargzIndex { Self::EstargztocRef } else { self };
-        kind.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
+        let kind = if self == Self::StargzIndex {
+            Self::EstargztocRef
+        } else {
+            self
+        };
+        kind.to_possible_value()
+            .map_or_else(String::new, |value| value.get_name().to_owned())
     }
 }
 
@@ -165,7 +170,11 @@ fn recipe(flags: &Create, source: Source) -> anyhow::Result<Recipe> {
     let chunk_size: ChunkSize = flags.chunk_size.as_deref().map_or(Ok(ChunkSize::DEFAULT), str::parse)?;
     let batch_size: BatchSize = flags.batch_size.parse()?;
     let mut recipe = Recipe {
-        version: if flags.fs_version == "5" { Version::V5 } else { Version::V6 },
+        version: if flags.fs_version == "5" {
+            Version::V5
+        } else {
+            Version::V6
+        },
         compressor: match flags.compressor {
             Compression::None => Compressor::None,
             Compression::Lz4Block => Compressor::Lz4Block,
@@ -187,8 +196,13 @@ fn recipe(flags: &Create, source: Source) -> anyhow::Result<Recipe> {
     let packed = matches!(source, Source::Directory(_) | Source::Tar);
     let toc = matches!(source, Source::Toc { .. });
     if !packed {
-        // The original layer determines these. As in upstream, `--compressor` and `--digester` are accepted and ignored.
-        recipe.compressor = if source == Source::RawTar { Compressor::None } else { Compressor::Gzip };
+        // The original layer determines these. As in upstream, `--compressor` and `--digester` are accepted and
+        // ignored.
+        recipe.compressor = if source == Source::RawTar {
+            Compressor::None
+        } else {
+            Compressor::Gzip
+        };
         recipe.algorithm = Algorithm::Sha256;
     }
     let conflicts = [
@@ -196,21 +210,36 @@ fn recipe(flags: &Create, source: Source) -> anyhow::Result<Recipe> {
             !packed && !toc && recipe.version == Version::V5,
             "--fs-version 5 cannot describe an original layer: version 6 can",
         ),
-        (!packed && recipe.encrypt, "--encrypt cannot be used with a --type that references the original layer"),
+        (
+            !packed && recipe.encrypt,
+            "--encrypt cannot be used with a --type that references the original layer",
+        ),
         (
             recipe.batch_size.is_some() && !packed,
             "--batch-size cannot be used with a --type that references the original layer",
         ),
-        (recipe.batch_size.is_some() && recipe.version == Version::V5, "--batch-size needs --fs-version 6"),
-        (recipe.encrypt && recipe.version == Version::V5, "--encrypt needs --fs-version 6"),
-        (recipe.batch_size.is_some_and(|size| size > recipe.chunk_size), "--batch-size is larger than --chunk-size"),
+        (
+            recipe.batch_size.is_some() && recipe.version == Version::V5,
+            "--batch-size needs --fs-version 6",
+        ),
+        (
+            recipe.encrypt && recipe.version == Version::V5,
+            "--encrypt needs --fs-version 6",
+        ),
+        (
+            recipe.batch_size.is_some_and(|size| size > recipe.chunk_size),
+            "--batch-size is larger than --chunk-size",
+        ),
         (
             (recipe.batch_size.is_some() || recipe.encrypt || source == Source::Reference)
                 && recipe.chunk_size > 8 << 20,
             "--chunk-size is limited to 0x800000 with --batch-size, --encrypt or a --type that references \
              the original layer",
         ),
-        (!flags.features.is_empty() && recipe.version == Version::V5, "--features blob-toc needs --fs-version 6"),
+        (
+            !flags.features.is_empty() && recipe.version == Version::V5,
+            "--features blob-toc needs --fs-version 6",
+        ),
         (
             flags.blob_cache_dir.is_some()
                 && (recipe.encrypt || recipe.batch_size.is_some() || recipe.version == Version::V5),
@@ -257,8 +286,17 @@ fn toc(flags: &Create) -> anyhow::Result<Source> {
     if flags.blob_id.is_none() {
         bail!("'--blob-id <id>' is missing for '--type estargztoc-ref'");
     }
-    let chunk_size = flags.chunk_size.as_deref().map(str::parse).transpose()?.map(ChunkSize::bytes);
-    Ok(Source::Toc { data_size, chunk_size, image: flags.whiteout_spec != WhiteoutSpec::None })
+    let chunk_size = flags
+        .chunk_size
+        .as_deref()
+        .map(str::parse)
+        .transpose()?
+        .map(ChunkSize::bytes);
+    Ok(Source::Toc {
+        data_size,
+        chunk_size,
+        image: flags.whiteout_spec != WhiteoutSpec::None,
+    })
 }
 
 pub(crate) fn run(flags: Create) -> anyhow::Result<()> {
@@ -274,7 +312,10 @@ pub(crate) fn run(flags: Create) -> anyhow::Result<()> {
         )
     {
         // Callers match upstream's wording of this error.
-        bail!("conversion type `{}` conflicts with `--blob-cache-dir`", flags.kind.name());
+        bail!(
+            "conversion type `{}` conflicts with `--blob-cache-dir`",
+            flags.kind.name()
+        );
     }
     let source = match flags.kind {
         Kind::Directory | Kind::DirRafs => Source::Directory(match flags.whiteout_spec {
@@ -306,9 +347,13 @@ pub(crate) fn run(flags: Create) -> anyhow::Result<()> {
     };
     let upload = match (flags.backend.bucket()?, &blob, source) {
         (None, ..) => None,
-        (Some(bucket), BlobTarget::Directory(dir), Source::Directory(_) | Source::Tar) => {
-            Some((Store { bucket, force: flags.backend_force_push }, dir.clone()))
-        }
+        (Some(bucket), BlobTarget::Directory(dir), Source::Directory(_) | Source::Tar) => Some((
+            Store {
+                bucket,
+                force: flags.backend_force_push,
+            },
+            dir.clone(),
+        )),
         _ => bail!("--backend-type uploads the blob from --blob-dir: use that flag, and a --type that ends in -rafs"),
     };
     let request = create::Request {

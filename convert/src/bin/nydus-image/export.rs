@@ -46,9 +46,15 @@ fn entry(path: &Path) -> anyhow::Result<(PathBuf, Backend)> {
     let config = entry.get("config_v2").or_else(|| entry.get("config")).unwrap_or(&entry);
     let bootstrap = config.get("metadata_path").and_then(Value::as_str);
     let bootstrap = bootstrap.with_context(|| format!("{} has no metadata_path", path.display()))?;
-    let old = || Some((config.get("backend_type")?.as_str()?.to_owned(), config.get("backend_config")?.clone()));
-    let (kind, table) =
-        backend_of(config).or_else(old).with_context(|| format!("{} names no backend", path.display()))?;
+    let old = || {
+        Some((
+            config.get("backend_type")?.as_str()?.to_owned(),
+            config.get("backend_config")?.clone(),
+        ))
+    };
+    let (kind, table) = backend_of(config)
+        .or_else(old)
+        .with_context(|| format!("{} names no backend", path.display()))?;
     Ok((bootstrap.into(), Backend::from_parts(&kind, table)?))
 }
 

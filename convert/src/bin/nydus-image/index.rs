@@ -60,7 +60,9 @@ pub(crate) enum Index {
 }
 
 fn sized_layer(text: &str) -> Result<(Digest, u64), &'static str> {
-    let parsed = text.split_once(':').and_then(|(layer, size)| layer.parse().ok().zip(size.parse().ok()));
+    let parsed = text
+        .split_once(':')
+        .and_then(|(layer, size)| layer.parse().ok().zip(size.parse().ok()));
     parsed.ok_or("give a digest of 64 hex digits and a size, separated by a colon")
 }
 
@@ -68,7 +70,11 @@ fn source(text: &str) -> Result<Source, &'static str> {
     let parse = || {
         let (layer, rest) = text.split_once(':')?;
         let (diff_id, path) = rest.split_once(':')?;
-        Some(Source { layer: layer.parse().ok()?, diff_id: diff_id.parse().ok()?, path: path.into() })
+        Some(Source {
+            layer: layer.parse().ok()?,
+            diff_id: diff_id.parse().ok()?,
+            path: path.into(),
+        })
     };
     parse().ok_or("give two digests of 64 hex digits and a path, separated by colons")
 }
@@ -81,16 +87,26 @@ fn read_paths(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
 pub(crate) fn run(command: Index, out: &mut impl Write) -> anyhow::Result<()> {
     index::limit_process(matches!(command, Index::Build { idle: true, .. }))?;
     match command {
-        Index::Build { output, compare, .. } => {
-            Ok(serde_json::to_writer(out, &index::build(io::stdin().lock(), &output, compare.as_deref())?)?)
-        }
-        Index::Merge { output, prefetch_files, sources } => {
+        Index::Build { output, compare, .. } => Ok(serde_json::to_writer(
+            out,
+            &index::build(io::stdin().lock(), &output, compare.as_deref())?,
+        )?),
+        Index::Merge {
+            output,
+            prefetch_files,
+            sources,
+        } => {
             let prefetch = prefetch_files.as_deref().map(read_paths).transpose()?;
             index::merge_with_prefetch(&sources, &prefetch.unwrap_or_default(), &output)
         }
         Index::Extract { output, digest } => index::extract(io::stdin().lock(), digest, &output),
-        Index::Check { bootstrap, chain_id, layers } => {
-            Ok(serde_json::to_writer(out, &index::check(io::stdin(), &layers, chain_id, &bootstrap)?)?)
-        }
+        Index::Check {
+            bootstrap,
+            chain_id,
+            layers,
+        } => Ok(serde_json::to_writer(
+            out,
+            &index::check(io::stdin(), &layers, chain_id, &bootstrap)?,
+        )?),
     }
 }

@@ -215,9 +215,12 @@ fn run(cli: Cli) -> anyhow::Result<()> {
     match command {
         Command::Create(flags) => create::run(*flags),
         Command::Merge(flags) => merge::run(*flags),
-        Command::Check(flags) => {
-            check::check(&flags.image.path()?, flags.verbose, &mut out, flags.output_json.as_ref())
-        }
+        Command::Check(flags) => check::check(
+            &flags.image.path()?,
+            flags.verbose,
+            &mut out,
+            flags.output_json.as_ref(),
+        ),
         Command::Inspect(flags) => inspect(flags, &mut out),
         Command::Stat(flags) => stat(flags, &mut out),
         Command::Unpack(flags) => {
@@ -255,7 +258,9 @@ fn stat(flags: Stat, out: &mut impl io::Write) -> anyhow::Result<()> {
         (None, Some(dir)) => {
             let context = || format!("reading {}", dir.display());
             let files = std::fs::read_dir(dir).with_context(context)?;
-            let paths = files.map(|entry| entry.map(|entry| entry.path())).collect::<io::Result<Vec<_>>>();
+            let paths = files
+                .map(|entry| entry.map(|entry| entry.path()))
+                .collect::<io::Result<Vec<_>>>();
             let mut paths = paths.with_context(context)?;
             paths.retain(|path| path.is_file() && path.extension().is_none());
             paths.sort();
@@ -273,7 +278,10 @@ fn stat(flags: Stat, out: &mut impl io::Write) -> anyhow::Result<()> {
 
 fn log_to(file: Option<&std::path::Path>, level: &str) -> anyhow::Result<()> {
     let filter = tracing_subscriber::EnvFilter::new(level);
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_target(false).with_ansi(false);
+    let builder = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_target(false)
+        .with_ansi(false);
     match file {
         Some(path) => {
             let file = std::fs::File::options().create(true).append(true).open(path);
@@ -292,14 +300,21 @@ fn patterns(policy: PrefetchPolicy) -> anyhow::Result<Vec<PathBuf>> {
             let patterns =
                 patterns::read(io::stdin().lock()).context("reading prefetch patterns from standard input")?;
             // Empty input prefetches everything.
-            Ok(if patterns.is_empty() { vec![PathBuf::from("/")] } else { patterns })
+            Ok(if patterns.is_empty() {
+                vec![PathBuf::from("/")]
+            } else {
+                patterns
+            })
         }
     }
 }
 
 /// Returns the file that `--chunk-dict` names.
 fn dictionary(flag: Option<String>) -> anyhow::Result<Option<PathBuf>> {
-    match flag.as_deref().map(|flag| flag.split_once('=').unwrap_or(("bootstrap", flag))) {
+    match flag
+        .as_deref()
+        .map(|flag| flag.split_once('=').unwrap_or(("bootstrap", flag)))
+    {
         None => Ok(None),
         Some(("bootstrap", path)) => Ok(Some(path.into())),
         Some((kind, _)) => bail!("invalid chunk dictionary type: {kind} (expected bootstrap=PATH)"),
@@ -321,7 +336,11 @@ mod tests {
     #[test]
     fn create_help_lists_probed_flags() {
         let mut cli = command();
-        let help = cli.find_subcommand_mut("create").expect("the command is declared above").render_help().to_string();
+        let help = cli
+            .find_subcommand_mut("create")
+            .expect("the command is declared above")
+            .render_help()
+            .to_string();
         for expected in ["--batch-size", "--encrypt", "--type", "tar-rafs"] {
             assert!(help.contains(expected), "{expected} is not in\n{help}");
         }
@@ -337,8 +356,10 @@ mod tests {
         ];
         for (flag, name) in conflicts {
             let line = format!("nydus-image create -t targz-ref {flag} --blob-cache-dir c in");
-            let error =
-                command().try_get_matches_from(line.split(' ')).expect_err("they exclude each other").to_string();
+            let error = command()
+                .try_get_matches_from(line.split(' '))
+                .expect_err("they exclude each other")
+                .to_string();
             let expected = format!("argument {name} cannot be used with '--blob-cache-dir <blob-cache-dir>'");
             assert!(error.contains(&expected), "{error}");
         }

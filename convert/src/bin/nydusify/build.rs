@@ -58,21 +58,38 @@ pub(crate) struct Build {
 }
 
 pub(crate) async fn run(flags: &Build, progress: &Progress) -> anyhow::Result<()> {
-    let from_environment =
-        || ["BOOTSTRAP", "IMAGE_NAME"].into_iter().flat_map(std::env::var).find(|name| !name.is_empty());
-    let dictionary = flags.chunk_dict.as_deref().map(|flag| flag.strip_prefix("bootstrap=").map(PathBuf::from));
+    let from_environment = || {
+        ["BOOTSTRAP", "IMAGE_NAME"]
+            .into_iter()
+            .flat_map(std::env::var)
+            .find(|name| !name.is_empty())
+    };
+    let dictionary = flags
+        .chunk_dict
+        .as_deref()
+        .map(|flag| flag.strip_prefix("bootstrap=").map(PathBuf::from));
     let request = Request {
         source_dir: flags.source_dir.clone(),
         output_dir: flags.output_dir.clone(),
-        name: flags.name.clone().or_else(from_environment).context("--name is needed")?,
+        name: flags
+            .name
+            .clone()
+            .or_else(from_environment)
+            .context("--name is needed")?,
         recipe: Recipe {
-            version: if flags.fs_version == "5" { Version::V5 } else { Version::V6 },
+            version: if flags.fs_version == "5" {
+                Version::V5
+            } else {
+                Version::V6
+            },
             compressor: flags.compressor.into(),
             chunk_size: flags.chunk_size.bytes(),
             ..Recipe::default()
         },
         parent: flags.parent_bootstrap.clone(),
-        dictionary: dictionary.map(|path| path.context("--chunk-dict: expected bootstrap=PATH")).transpose()?,
+        dictionary: dictionary
+            .map(|path| path.context("--chunk-dict: expected bootstrap=PATH"))
+            .transpose()?,
         compact: flags
             .compact
             .then(|| limits(flags.compact_config_file.as_deref()))
@@ -91,7 +108,9 @@ pub(crate) async fn run(flags: &Build, progress: &Progress) -> anyhow::Result<()
 
 /// Returns the stores for the bootstrap and for blobs.
 fn buckets(flags: &Backend) -> anyhow::Result<(Bucket, Bucket)> {
-    let settings = flags.settings()?.context("--backend-push needs --backend-config or --backend-config-file")?;
+    let settings = flags
+        .settings()?
+        .context("--backend-push needs --backend-config or --backend-config-file")?;
     let settings: Map<String, Value> = text::from_json(&settings).context("--backend-config")?;
     let below = |prefix: &str| {
         let mut settings = settings.clone();
@@ -99,19 +118,29 @@ fn buckets(flags: &Backend) -> anyhow::Result<(Bucket, Bucket)> {
             settings.insert("object_prefix".into(), prefix);
         }
         settings.retain(|key, _| key != "meta_prefix" && key != "blob_prefix");
-        Bucket::parse(flags.kind.as_deref().unwrap_or("oss"), &Value::Object(settings).to_string())
+        Bucket::parse(
+            flags.kind.as_deref().unwrap_or("oss"),
+            &Value::Object(settings).to_string(),
+        )
     };
     Ok((below("meta_prefix")?, below("blob_prefix")?))
 }
 
 /// Reads the thresholds of compaction. Upstream's files have keys in either case style, and numbers in strings.
 fn limits(file: Option<&Path>) -> anyhow::Result<Limits> {
-    let mut limits = Limits { min_used_ratio: 5, layers_to_compact: 32, ..Limits::default() };
+    let mut limits = Limits {
+        min_used_ratio: 5,
+        layers_to_compact: 32,
+        ..Limits::default()
+    };
     let Some(path) = file else { return Ok(limits) };
     let json = input::read_text(path, input::MAX_CONFIG).with_context(|| format!("reading {}", path.display()))?;
     for (key, value) in text::from_json::<Map<String, Value>>(&json)? {
         let number = || {
-            value.as_u64().or_else(|| value.as_str()?.parse().ok()).with_context(|| format!("{key} is not a number"))
+            value
+                .as_u64()
+                .or_else(|| value.as_str()?.parse().ok())
+                .with_context(|| format!("{key} is not a number"))
         };
         match key.to_ascii_lowercase().replace('_', "").as_str() {
             "minusedratio" if number()? > 99 => bail!("{key} is a percentage from 0 to 99"),

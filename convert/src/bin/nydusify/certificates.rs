@@ -13,7 +13,11 @@ static GIVEN: OnceLock<Certificates> = OnceLock::new();
 /// Reads the folder of `--cert-dir`.
 pub(crate) fn set_folder(folder: &Path) -> Result<()> {
     let found = read(folder).context("--cert-dir")?;
-    ensure!(found != Certificates::default(), "--cert-dir {} has no file named *.crt or *.cert", folder.display());
+    ensure!(
+        found != Certificates::default(),
+        "--cert-dir {} has no file named *.crt or *.cert",
+        folder.display()
+    );
     GIVEN.get_or_init(|| found);
     Ok(())
 }

@@ -39,9 +39,15 @@ pub(crate) struct Check {
 }
 
 pub(crate) async fn run(flags: &Check, progress: &Progress) -> anyhow::Result<()> {
-    let stores = Stores { source: flags.source_backend.bucket()?, target: flags.target_backend.bucket()? };
+    let stores = Stores {
+        source: flags.source_backend.bucket()?,
+        target: flags.target_backend.bucket()?,
+    };
     let target = Endpoint::registry(&flags.target, flags.insecure.target);
-    let source = flags.source.as_ref().map(|name| Endpoint::registry(name, flags.insecure.source));
+    let source = flags
+        .source
+        .as_ref()
+        .map(|name| Endpoint::registry(name, flags.insecure.source));
     let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
     let request = Request {
         place: target.target().await.context("--target")?,

@@ -48,12 +48,18 @@ pub(crate) async fn run(flags: &Chunkdict, progress: &Progress) -> anyhow::Resul
     let Command::Generate(flags) = &flags.command;
     let store = flags.backend.bucket()?;
     let target = Endpoint::registry(&flags.target, flags.insecure.target);
-    let endpoints: Vec<Endpoint> =
-        flags.sources.iter().map(|name| Endpoint::registry(name, flags.insecure.source)).collect();
+    let endpoints: Vec<Endpoint> = flags
+        .sources
+        .iter()
+        .map(|name| Endpoint::registry(name, flags.insecure.source))
+        .collect();
     let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
     let mut sources = Vec::new();
     for endpoint in &endpoints {
-        sources.push((endpoint.source(&work_dir.path).await.context("--sources")?, endpoint.name.clone()));
+        sources.push((
+            endpoint.source(&work_dir.path).await.context("--sources")?,
+            endpoint.name.clone(),
+        ));
     }
     let request = Request {
         sources,

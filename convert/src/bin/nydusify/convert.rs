@@ -30,7 +30,12 @@ pub(crate) struct Convert {
     #[arg(long, env = "SOURCE")]
     source: String,
     /// Target image
-    #[arg(long, env = "TARGET", conflicts_with = "target_suffix", required_unless_present = "target_suffix")]
+    #[arg(
+        long,
+        env = "TARGET",
+        conflicts_with = "target_suffix",
+        required_unless_present = "target_suffix"
+    )]
     target: Option<String>,
     /// Name the target like the source, with this added to the tag
     #[arg(long, env = "TARGET_SUFFIX", allow_hyphen_values = true)]
@@ -148,10 +153,21 @@ impl CacheFlags {
             bail!("{name} cannot be the build cache: name a tag other than the target's");
         }
         let insecure = self.build_cache_insecure || is_beside && target.insecure;
-        let location =
-            Endpoint { name: name.clone(), archive: None, insecure, plain_http: target.plain_http }.target().await?;
+        let location = Endpoint {
+            name: name.clone(),
+            archive: None,
+            insecure,
+            plain_http: target.plain_http,
+        }
+        .target()
+        .await?;
         let (version, max_records) = (self.build_cache_version.clone(), self.build_cache_max_records.into());
-        Ok(Some(BuildCache { name, location, version, max_records }))
+        Ok(Some(BuildCache {
+            name,
+            location,
+            version,
+            max_records,
+        }))
     }
 }
 
@@ -171,9 +187,21 @@ struct IgnoredFlags {
 impl IgnoredFlags {
     fn warn(&self) {
         let given = [
-            (self.docker_v2_format, "--docker-v2-format", "Docker media types are kept unless --oci is given"),
-            (self.nydus_image.is_some(), "--nydus-image", "nydusify does not call nydus-image"),
-            (self.push_retry_count.is_some(), "--push-retry-count", "every transfer is tried five times"),
+            (
+                self.docker_v2_format,
+                "--docker-v2-format",
+                "Docker media types are kept unless --oci is given",
+            ),
+            (
+                self.nydus_image.is_some(),
+                "--nydus-image",
+                "nydusify does not call nydus-image",
+            ),
+            (
+                self.push_retry_count.is_some(),
+                "--push-retry-count",
+                "every transfer is tried five times",
+            ),
             (
                 self.push_retry_delay.is_some(),
                 "--push-retry-delay",
@@ -187,7 +215,10 @@ impl IgnoredFlags {
 }
 
 pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<()> {
-    let store = flags.backend.bucket()?.map(|bucket| Store { bucket, force: flags.backend_force_push });
+    let store = flags.backend.bucket()?.map(|bucket| Store {
+        bucket,
+        force: flags.backend_force_push,
+    });
     let source_store = flags.source_backend.bucket()?;
     if flags.reverse && store.is_some() && source_store.is_none() {
         bail!("a plain image has no blobs for --backend-type; name the source's store with --source-backend-type");
@@ -200,7 +231,12 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
         (None, false) => Vec::new(),
     };
     flags.ignored.warn();
-    let report = flags.output_json.as_deref().map(Report::begin).transpose().context("--output-json")?;
+    let report = flags
+        .output_json
+        .as_deref()
+        .map(Report::begin)
+        .transpose()
+        .context("--output-json")?;
     let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
     let plain_http = flags.plain_http;
     let from = Endpoint {
@@ -224,12 +260,22 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
         recipe: flags.recipe()?,
         dictionary: match &flags.chunk_dict {
             None => None,
-            Some(named @ ChunkDictRef::File(_)) => Some(ChunkDict { named: named.clone(), place: None }),
+            Some(named @ ChunkDictRef::File(_)) => Some(ChunkDict {
+                named: named.clone(),
+                place: None,
+            }),
             Some(named @ ChunkDictRef::Image(name)) => {
-                let endpoint =
-                    Endpoint { name: name.clone(), archive: None, insecure: flags.chunk_dict_insecure, plain_http };
+                let endpoint = Endpoint {
+                    name: name.clone(),
+                    archive: None,
+                    insecure: flags.chunk_dict_insecure,
+                    plain_http,
+                };
                 let location = endpoint.source(&work_dir.path).await.context("--chunk-dict")?;
-                Some(ChunkDict { named: named.clone(), place: Some(location) })
+                Some(ChunkDict {
+                    named: named.clone(),
+                    place: Some(location),
+                })
             }
         },
         refer: flags.oci_ref,
@@ -241,12 +287,18 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
         verify: !flags.no_verify,
     };
     let mut metrics = Metrics::default();
-    let options = Options { cache: flags.cache.cache(&to).await.context("--build-cache")?, source_store, store };
+    let options = Options {
+        cache: flags.cache.cache(&to).await.context("--build-cache")?,
+        source_store,
+        store,
+    };
     let outcome = match flags.reverse {
         true => reverse(&request, options.source_store.as_ref(), progress, &mut metrics).await,
         false => convert::convert_with(&request, &options, progress, &mut metrics).await,
     };
-    let saved = report.map(|report| report.save(outcome.is_ok().then_some(&metrics))).transpose();
+    let saved = report
+        .map(|report| report.save(outcome.is_ok().then_some(&metrics)))
+        .transpose();
     let outcome = outcome.map_err(|error| with_auth_hint(error, &[&from, &to]));
     let digest = outcome.with_context(|| format!("converting {} to {}", request.source, request.target))?;
     saved.context("--output-json")?;
@@ -265,14 +317,27 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
 impl Convert {
     /// Validates the combination of flags and returns the chunk settings.
     fn recipe(&self) -> anyhow::Result<Recipe> {
-        let version = if self.fs_version == "5" { Version::V5 } else { Version::V6 };
+        let version = if self.fs_version == "5" {
+            Version::V5
+        } else {
+            Version::V6
+        };
         let chunk_size = self.fs_chunk_size.bytes();
         let batch_size = self.batch_size.bytes();
         let conflicts = [
             (self.oci_ref && version == Version::V5, "--oci-ref needs --fs-version 6"),
-            (self.oci_ref && batch_size.is_some(), "--batch-size cannot be used with --oci-ref"),
-            (batch_size.is_some() && version == Version::V5, "--batch-size needs --fs-version 6"),
-            (batch_size.is_some_and(|size| size > chunk_size), "--batch-size is larger than --fs-chunk-size"),
+            (
+                self.oci_ref && batch_size.is_some(),
+                "--batch-size cannot be used with --oci-ref",
+            ),
+            (
+                batch_size.is_some() && version == Version::V5,
+                "--batch-size needs --fs-version 6",
+            ),
+            (
+                batch_size.is_some_and(|size| size > chunk_size),
+                "--batch-size is larger than --fs-chunk-size",
+            ),
             (
                 (batch_size.is_some() || self.oci_ref) && chunk_size > 8 << 20,
                 "--fs-chunk-size is limited to 0x800000 with --batch-size or --oci-ref",
@@ -287,7 +352,16 @@ impl Convert {
             false => (self.compressor.into(), Algorithm::Blake3),
         };
         let (aligned, search) = (self.fs_align_chunk, Search::Cached);
-        Ok(Recipe { version, compressor, algorithm, chunk_size, aligned, batch_size, search, ..Recipe::default() })
+        Ok(Recipe {
+            version,
+            compressor,
+            algorithm,
+            chunk_size,
+            aligned,
+            batch_size,
+            search,
+            ..Recipe::default()
+        })
     }
 }
 
@@ -315,17 +389,27 @@ struct Report {
 impl Report {
     /// Creates the temporary file, so that an unwritable path fails before the conversion.
     fn begin(path: &Path) -> anyhow::Result<Self> {
-        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let dir = path
+            .parent()
+            .filter(|dir| !dir.as_os_str().is_empty())
+            .unwrap_or(Path::new("."));
         let file = NamedTempFile::new_in(dir).with_context(|| format!("creating a file in {}", dir.display()))?;
-        Ok(Self { file, path: path.to_owned() })
+        Ok(Self {
+            file,
+            path: path.to_owned(),
+        })
     }
 
     /// Writes the metrics, or `null` if the conversion failed.
     fn save(mut self, metrics: Option<&Metrics>) -> anyhow::Result<()> {
         let json = serde_json::to_vec(&metrics).context("writing the statistics")?;
-        self.file.write_all(&json).with_context(|| format!("writing {}", self.path.display()))?;
+        self.file
+            .write_all(&json)
+            .with_context(|| format!("writing {}", self.path.display()))?;
         self.file.as_file().set_permissions(Permissions::from_mode(0o644))?;
-        self.file.persist(&self.path).with_context(|| format!("writing {}", self.path.display()))?;
+        self.file
+            .persist(&self.path)
+            .with_context(|| format!("writing {}", self.path.display()))?;
         Ok(())
     }
 }
@@ -341,7 +425,9 @@ mod tests {
             #[command(flatten)]
             flags: Convert,
         }
-        <TestCli as clap::Parser>::try_parse_from(given.iter().chain(arguments)).unwrap().flags
+        <TestCli as clap::Parser>::try_parse_from(given.iter().chain(arguments))
+            .unwrap()
+            .flags
     }
 
     #[test]
@@ -355,8 +441,19 @@ mod tests {
 
     #[test]
     fn documented_command_line_parses() {
-        let flags = flags(&["--target", "registry/name:nydus", "--nydus-image", "/usr/bin/nydus-image"]);
-        assert_eq!((flags.compressor, flags.fs_chunk_size), (Compression::Zstd, ChunkSize::DEFAULT));
-        assert!(!flags.prefetch_patterns && flags.prefetch_dir.is_none(), "nothing is prefetched unless asked");
+        let flags = flags(&[
+            "--target",
+            "registry/name:nydus",
+            "--nydus-image",
+            "/usr/bin/nydus-image",
+        ]);
+        assert_eq!(
+            (flags.compressor, flags.fs_chunk_size),
+            (Compression::Zstd, ChunkSize::DEFAULT)
+        );
+        assert!(
+            !flags.prefetch_patterns && flags.prefetch_dir.is_none(),
+            "nothing is prefetched unless asked"
+        );
     }
 }

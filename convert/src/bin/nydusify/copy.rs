@@ -40,20 +40,29 @@ pub(crate) struct Copy {
 /// Parses `file:///PATH` or an image reference. An image in a file takes its name from the `other` endpoint.
 fn parse_endpoint(text: &str, other: &str, insecure: bool) -> anyhow::Result<Endpoint> {
     let (name, archive) = match text.strip_prefix("file://") {
-        Some(path) => (other.strip_prefix("file://").map_or(other, |_| "image"), Some(PathBuf::from(path))),
+        Some(path) => (
+            other.strip_prefix("file://").map_or(other, |_| "image"),
+            Some(PathBuf::from(path)),
+        ),
         None => (text, None),
     };
     let name: Reference = match name.parse() {
         Err(_) if Path::new(name).exists() => anyhow::bail!("`{name}` is a file, not an image: write `file://{name}`"),
         parsed => parsed?,
     };
-    Ok(Endpoint { name, archive, insecure, plain_http: false })
+    Ok(Endpoint {
+        name,
+        archive,
+        insecure,
+        plain_http: false,
+    })
 }
 
 pub(crate) async fn run(flags: &Copy, progress: &Progress) -> anyhow::Result<()> {
-    for (flag, given) in
-        [("--nydus-image", flags.nydus_image.is_some()), ("--push-chunk-size", flags.push_chunk_size.is_some())]
-    {
+    for (flag, given) in [
+        ("--nydus-image", flags.nydus_image.is_some()),
+        ("--push-chunk-size", flags.push_chunk_size.is_some()),
+    ] {
         if given {
             tracing::warn!(
                 "{flag} has no effect: copy builds nothing, and uses chunked uploads when the registry needs them"

@@ -30,7 +30,8 @@ pub(crate) fn set_blob_timeout(limit: Duration) {
     BLOB_TIMEOUT.get_or_init(|| limit);
 }
 
-/// Returns the registry's credential from Docker's configuration. Falls back to anonymous access, since the registry may be public.
+/// Returns the registry's credential from Docker's configuration. Falls back to anonymous access, since the registry
+/// may be public.
 pub(crate) async fn account(registry: &str) -> Credential {
     look_up(registry.to_owned()).await.unwrap_or_default()
 }
@@ -66,15 +67,24 @@ pub(crate) struct Endpoint {
 impl Endpoint {
     /// Returns an endpoint in a registry whose scheme is detected.
     pub(crate) fn registry(name: &Reference, insecure: bool) -> Self {
-        Self { name: name.clone(), archive: None, insecure, plain_http: false }
+        Self {
+            name: name.clone(),
+            archive: None,
+            insecure,
+            plain_http: false,
+        }
     }
 
     /// Opens the location for reading.
     pub(crate) async fn source(&self, work_dir: &Path) -> anyhow::Result<Location> {
-        let Some(path) = self.archive.clone() else { return self.repository().await };
+        let Some(path) = self.archive.clone() else {
+            return self.repository().await;
+        };
         let (name, work_dir) = (self.name.clone(), work_dir.to_owned());
         let opening = tokio::task::spawn_blocking(move || Layout::open(&path, &name, &work_dir));
-        Ok(Location::Layout(Arc::new(opening.await.context("the task that reads the archive failed")??)))
+        Ok(Location::Layout(Arc::new(
+            opening.await.context("the task that reads the archive failed")??,
+        )))
     }
 
     /// Opens the location for writing.
@@ -89,8 +99,14 @@ impl Endpoint {
         let credential = account(self.name.registry()).await;
         let options = ClientOptions {
             scheme: if self.plain_http { Scheme::Http } else { Scheme::Auto },
-            tls: Tls { skip_verify: self.insecure, ..Tls::default() },
-            timeouts: Timeouts { stall: Duration::from_secs(60), ..Timeouts::REGISTRY },
+            tls: Tls {
+                skip_verify: self.insecure,
+                ..Tls::default()
+            },
+            timeouts: Timeouts {
+                stall: Duration::from_secs(60),
+                ..Timeouts::REGISTRY
+            },
             proxy: Proxy::Environment,
             credential,
             pools: POOLS.with(crate::certificates::of(self.name.registry())),
@@ -100,19 +116,33 @@ impl Endpoint {
             .with_context(|| format!("creating the client for {}", self.name.registry()))?;
         let name = self.name.clone();
         // Docker Hub's login is not stored under the name of its host.
-        client.renew_with(move |host| look_up(if host == name.host() { name.registry().to_owned() } else { host }));
+        client.renew_with(move |host| {
+            look_up(if host == name.host() {
+                name.registry().to_owned()
+            } else {
+                host
+            })
+        });
         if let Some(limit) = BLOB_TIMEOUT.get() {
             client.wait_for_whole_blobs(*limit);
         }
-        Ok(Location::Repository { client, name: self.name.repository().to_owned() })
+        Ok(Location::Repository {
+            client,
+            name: self.name.repository().to_owned(),
+        })
     }
 
     /// Returns the flag that set the location: `name` or its `-archive` variant.
     pub(crate) fn flag(&self, name: &str) -> String {
-        if self.archive.is_some() { format!("{name}-archive") } else { name.to_owned() }
+        if self.archive.is_some() {
+            format!("{name}-archive")
+        } else {
+            name.to_owned()
+        }
     }
 
-    /// Describes the credential that was used, if `error` is a 401 or 403 from this registry, or says how to trust a certificate.
+    /// Describes the credential that was used, if `error` is a 401 or 403 from this registry, or says how to trust a
+    /// certificate.
     pub(crate) fn auth_hint(&self, error: &anyhow::Error) -> Option<String> {
         if self.archive.is_some() {
             return None;
@@ -123,7 +153,9 @@ impl Endpoint {
         };
         let error = error.chain().find_map(found)?;
         if let RegistryError::Http(HttpError::Untrusted { host, .. }) = &error {
-            return Some(format!("to trust {host}, name a folder with its CA as ca.crt with --cert-dir"));
+            return Some(format!(
+                "to trust {host}, name a folder with its CA as ca.crt with --cert-dir"
+            ));
         }
         if !matches!(error.status()?.as_u16(), 401 | 403) {
             return None;
@@ -133,11 +165,17 @@ impl Endpoint {
             if !refusal.url.contains(&format!("://{}/", self.name.host())) {
                 return None;
             }
-            let challenge = refusal.challenges.iter().filter_map(|value| value.to_str().ok()).find_map(|text| {
-                let (_, rest) = text.split_once("scope=\"")?;
-                rest.split('"').next()
-            });
-            scope = challenge.map(|scope| format!(" with the scope `{scope}`")).unwrap_or_default();
+            let challenge = refusal
+                .challenges
+                .iter()
+                .filter_map(|value| value.to_str().ok())
+                .find_map(|text| {
+                    let (_, rest) = text.split_once("scope=\"")?;
+                    rest.split('"').next()
+                });
+            scope = challenge
+                .map(|scope| format!(" with the scope `{scope}`"))
+                .unwrap_or_default();
         }
         let host = self.name.registry();
         if let Some(reason) = lock(&FAILED_LOOKUPS).get(host) {
@@ -166,7 +204,10 @@ impl Endpoint {
 
 /// Adds the credentials that were used to an authorization error.
 pub(crate) fn with_auth_hint(error: anyhow::Error, endpoints: &[&Endpoint]) -> anyhow::Error {
-    let mut lines: Vec<String> = endpoints.iter().filter_map(|endpoint| endpoint.auth_hint(&error)).collect();
+    let mut lines: Vec<String> = endpoints
+        .iter()
+        .filter_map(|endpoint| endpoint.auth_hint(&error))
+        .collect();
     lines.dedup();
     match lines.is_empty() {
         true => error,
@@ -184,7 +225,10 @@ impl WorkDir {
     pub(crate) fn create(path: &Path) -> anyhow::Result<Self> {
         let created = !path.exists();
         private::create_dir(path).with_context(|| format!("creating the work directory {}", path.display()))?;
-        Ok(Self { path: path.to_owned(), created })
+        Ok(Self {
+            path: path.to_owned(),
+            created,
+        })
     }
 }
 
@@ -210,7 +254,16 @@ mod tests {
     fn only_new_work_dir_is_private() {
         let shared = tempfile::tempdir().unwrap();
         std::fs::set_permissions(shared.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-        let mode = |path: &Path| WorkDir::create(path).unwrap().path.metadata().unwrap().permissions().mode() & 0o777;
+        let mode = |path: &Path| {
+            WorkDir::create(path)
+                .unwrap()
+                .path
+                .metadata()
+                .unwrap()
+                .permissions()
+                .mode()
+                & 0o777
+        };
         assert_eq!([mode(&shared.path().join("new")), mode(shared.path())], [0o700, 0o755]);
     }
 }

@@ -70,7 +70,8 @@ impl From<Compression> for Compressor {
     }
 }
 
-/// Defines the flags `--PREFIX-type`, `--PREFIX-config` and `--PREFIX-config-file`. As in upstream, all prefixes share their variables.
+/// Defines the flags `--PREFIX-type`, `--PREFIX-config` and `--PREFIX-config-file`. As in upstream, all prefixes share
+/// their variables.
 macro_rules! backend_flags {
     ($name:ident, $prefix:literal, $blobs:literal) => {
         #[derive(Debug, Args)]
@@ -110,7 +111,9 @@ backend_flags!(TargetBackend, "target-backend", "the target's blobs");
 
 fn bucket(prefix: &str, kind: Option<&str>, settings: Option<String>) -> anyhow::Result<Option<Bucket>> {
     match (kind, settings) {
-        (Some(kind), Some(json)) => Ok(Some(Bucket::parse(kind, &json).with_context(|| format!("--{prefix}-config"))?)),
+        (Some(kind), Some(json)) => Ok(Some(
+            Bucket::parse(kind, &json).with_context(|| format!("--{prefix}-config"))?,
+        )),
         (Some(_), None) => bail!("--{prefix}-type needs --{prefix}-config or --{prefix}-config-file"),
         (None, Some(_)) => {
             tracing::warn!("--{prefix}-config has no effect without --{prefix}-type");

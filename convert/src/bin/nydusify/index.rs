@@ -44,12 +44,19 @@ pub(crate) struct Index {
 pub(crate) async fn run(flags: &Index, progress: &Progress) -> anyhow::Result<()> {
     let image = &flags.image;
     let key = SigningKey::read(&flags.key).context("--key")?;
-    let endpoint = Endpoint { plain_http: flags.plain_http, ..Endpoint::registry(image, flags.insecure) };
+    let endpoint = Endpoint {
+        plain_http: flags.plain_http,
+        ..Endpoint::registry(image, flags.insecure)
+    };
     let location = endpoint.target().await?;
     let wanted = PlatformFilter::of(flags.platform.is_empty(), &flags.platform);
     let interrupted = crate::shutdown()?;
     let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
-    let tagging = if flags.always_tag { Tagging::Always } else { Tagging::IfNeeded };
+    let tagging = if flags.always_tag {
+        Tagging::Always
+    } else {
+        Tagging::IfNeeded
+    };
     let indexing = async {
         if flags.if_missing && index::is_indexed(image, &location, &wanted, &key, progress).await? {
             tracing::info!(key = key.public().id(), "{image} was indexed already");
@@ -61,18 +68,43 @@ pub(crate) async fn run(flags: &Index, progress: &Progress) -> anyhow::Result<()
         indexed = indexing => indexed,
         () = interrupted => Err(anyhow!("interrupted; run the command again")),
     };
-    let indexed =
-        indexed.map_err(|error| with_auth_hint(error, &[&endpoint])).with_context(|| format!("indexing {image}"))?;
+    let indexed = indexed
+        .map_err(|error| with_auth_hint(error, &[&endpoint]))
+        .with_context(|| format!("indexing {image}"))?;
     report(image, &key, indexed);
     Ok(())
 }
 
 pub(crate) fn report(image: &Reference, key: &SigningKey, indexed: Vec<Indexed>) {
-    for Indexed { platform, tag, digest, layers, indexes, chunks, was_there, .. } in indexed {
-        let state = if was_there { "was indexed already, and is verified" } else { "is indexed and verified" };
-        let chunks = if chunks > 0 { format!(" and {} of recompressed chunks", Size(chunks)) } else { String::new() };
+    for Indexed {
+        platform,
+        tag,
+        digest,
+        layers,
+        indexes,
+        chunks,
+        was_there,
+        ..
+    } in indexed
+    {
+        let state = if was_there {
+            "was indexed already, and is verified"
+        } else {
+            "is indexed and verified"
+        };
+        let chunks = if chunks > 0 {
+            format!(" and {} of recompressed chunks", Size(chunks))
+        } else {
+            String::new()
+        };
         let storage = format!("{} of layer indexes{chunks} to its {}", Size(indexes), Size(layers));
         let tag = Some(tag).filter(|tag| !tag.is_empty());
-        tracing::info!(platform, key = key.public().id(), digest, tag, "{image} {state}; the artifact adds {storage}");
+        tracing::info!(
+            platform,
+            key = key.public().id(),
+            digest,
+            tag,
+            "{image} {state}; the artifact adds {storage}"
+        );
     }
 }

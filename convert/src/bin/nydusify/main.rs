@@ -44,7 +44,8 @@ struct Cli {
     /// Timeout in seconds for the first byte of a blob; raise it for registries that proxy or scan blobs
     #[arg(long, env = "BLOB_TIMEOUT", default_value_t = 180, global = true, value_parser = clap::value_parser!(u64).range(1..=3600))]
     blob_timeout: u64,
-    /// Folder with CAs (*.crt) and client certificates (*.cert, *.key) for the registries; default /etc/docker/certs.d/HOST
+    /// Folder with CAs (*.crt) and client certificates (*.cert, *.key) for the registries; default
+    /// /etc/docker/certs.d/HOST
     #[arg(long, value_name = "DIR", global = true)]
     cert_dir: Option<PathBuf>,
     /// Print version
@@ -120,7 +121,11 @@ fn parse() -> Result<Cli, clap::Error> {
                 short || arg.get_long() == Some(name) || arg.get_all_aliases().is_some_and(|all| all.contains(&name))
             };
             let flag = at.get_arguments().chain(command.get_arguments()).find(named)?;
-            Some(if flag.get_action().takes_values() { Takes::Value } else { Takes::Nothing })
+            Some(if flag.get_action().takes_values() {
+                Takes::Value
+            } else {
+                Takes::Nothing
+            })
         }
         Word::Other(name) => {
             if let Some(inner) = at.find_subcommand(name) {
@@ -136,7 +141,10 @@ fn parse() -> Result<Cli, clap::Error> {
 /// Applies upstream's rules to environment variables: an empty one is unset, and a boolean may be 1 or 0.
 fn from_environment(command: clap::Command) -> clap::Command {
     let command = command.mut_args(|arg| {
-        let empty = arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
+        let empty = arg
+            .get_env()
+            .and_then(std::env::var_os)
+            .is_some_and(|value| value.is_empty());
         let arg = if empty { arg.env(Resettable::Reset) } else { arg };
         match arg.get_action() {
             ArgAction::SetTrue => arg.value_parser(BoolishValueParser::new()),
@@ -152,7 +160,10 @@ fn run(cli: Cli, progress: &Progress) -> anyhow::Result<()> {
         certificates::set_folder(folder)?;
     }
     endpoint::set_blob_timeout(Duration::from_secs(cli.blob_timeout));
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .context("starting the runtime")?;
     match cli.command {
         Command::Convert(flags) => runtime.block_on(convert::run(&flags, progress)),
         Command::Index(flags) => runtime.block_on(index::run(&flags, progress)),
@@ -173,8 +184,12 @@ fn shutdown() -> anyhow::Result<impl Future<Output = ()>> {
     let mut interrupt = signal(SignalKind::interrupt()).context("catching SIGINT")?;
     // Under nohup it must stay ignored. It is the lowest bit of that mask.
     let status = std::fs::read_to_string("/proc/self/status").context("reading /proc/self/status")?;
-    let ignored = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    let hangup = ignored.is_none_or(|mask| mask & 1 == 0).then(|| signal(SignalKind::hangup()));
+    let ignored = status
+        .lines()
+        .find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    let hangup = ignored
+        .is_none_or(|mask| mask & 1 == 0)
+        .then(|| signal(SignalKind::hangup()));
     let mut hangup = hangup.transpose().context("catching SIGHUP")?;
     Ok(async move {
         tokio::select! {
@@ -186,7 +201,11 @@ fn shutdown() -> anyhow::Result<impl Future<Output = ()>> {
 }
 
 fn log_to(cli: &Cli, progress: &Progress) -> anyhow::Result<()> {
-    let level = if cli.debug { "debug".to_owned() } else { cli.log_level.to_ascii_lowercase() };
+    let level = if cli.debug {
+        "debug".to_owned()
+    } else {
+        cli.log_level.to_ascii_lowercase()
+    };
     let level = match level.as_str() {
         "warning" => "warn",
         "fatal" | "panic" => "error",
@@ -199,12 +218,18 @@ fn log_to(cli: &Cli, progress: &Progress) -> anyhow::Result<()> {
         Some(path) => {
             let file = std::fs::File::options().create(true).append(true).open(path);
             let file = file.with_context(|| format!("opening the log file {}", path.display()))?;
-            builder.with_ansi(false).with_writer(std::sync::Mutex::new(OneLine::new(file))).init();
+            builder
+                .with_ansi(false)
+                .with_writer(std::sync::Mutex::new(OneLine::new(file)))
+                .init();
         }
         None => {
             let writer = progress.log_writer();
             let colors = io::stderr().is_terminal();
-            builder.with_ansi(colors).with_writer(move || OneLine::with_colors(writer.clone(), colors)).init();
+            builder
+                .with_ansi(colors)
+                .with_writer(move || OneLine::with_colors(writer.clone(), colors))
+                .init();
         }
     }
     if !known {

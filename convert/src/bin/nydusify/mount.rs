@@ -65,5 +65,7 @@ pub(crate) async fn run(flags: &Mount) -> anyhow::Result<()> {
         nydusd,
     };
     let mounted = mount::mount_from(&request, store.as_ref(), crate::shutdown()?).await;
-    mounted.map_err(|error| with_auth_hint(error, &[&target])).with_context(|| format!("mounting {}", flags.target))
+    mounted
+        .map_err(|error| with_auth_hint(error, &[&target]))
+        .with_context(|| format!("mounting {}", flags.target))
 }

@@ -85,21 +85,32 @@ pub(crate) struct Profile {
 }
 
 fn tag(text: &str) -> Result<String, &'static str> {
-    let is_tag = format!("image:{text}").parse::<Reference>().is_ok_and(|parsed| parsed.target() == text);
-    if is_tag { Ok(text.to_owned()) } else { Err("give only a tag, such as 1.2-nydus; the repository stays the same") }
+    let is_tag = format!("image:{text}")
+        .parse::<Reference>()
+        .is_ok_and(|parsed| parsed.target() == text);
+    if is_tag {
+        Ok(text.to_owned())
+    } else {
+        Err("give only a tag, such as 1.2-nydus; the repository stays the same")
+    }
 }
 
 fn variable(text: &str) -> Result<String, String> {
     match text.split_once('=') {
         Some(("", _)) => Err("the name is missing".into()),
         Some(_) => Ok(text.to_owned()),
-        None => std::env::var(text).map(|value| format!("{text}={value}")).map_err(|error| error.to_string()),
+        None => std::env::var(text)
+            .map(|value| format!("{text}={value}"))
+            .map_err(|error| error.to_string()),
     }
 }
 
 impl Profile {
     fn endpoint(&self, image: &Reference) -> Endpoint {
-        Endpoint { plain_http: self.plain_http, ..Endpoint::registry(image, self.insecure) }
+        Endpoint {
+            plain_http: self.plain_http,
+            ..Endpoint::registry(image, self.insecure)
+        }
     }
 
     async fn source(&self) -> anyhow::Result<Source> {
@@ -110,7 +121,9 @@ impl Profile {
             ));
         }
         if let Some(path) = &self.from_file {
-            return read_list(path).map(Source::Files).with_context(|| format!("--from-file {}", path.display()));
+            return read_list(path)
+                .map(Source::Files)
+                .with_context(|| format!("--from-file {}", path.display()));
         }
         if self.from_node {
             return ask_node(&self.image).await.map(Source::Files).context("--from-node");
@@ -146,13 +159,22 @@ fn read_list(path: &Path) -> anyhow::Result<Vec<PrefetchFile>> {
 async fn ask_node(image: &Reference) -> anyhow::Result<Vec<PrefetchFile>> {
     let program = sibling("nydusctl");
     let mut command = tokio::process::Command::new(&program);
-    let asked = command.arg("profile").arg(image.to_string()).stdin(Stdio::null()).output().await;
+    let asked = command
+        .arg("profile")
+        .arg(image.to_string())
+        .stdin(Stdio::null())
+        .output()
+        .await;
     let output = asked.with_context(|| format!("starting {}", program.display()))?;
     let complaint = String::from_utf8_lossy(&output.stderr);
     ensure!(
         output.status.success(),
         "{}; if the snapshotter has another configuration, pipe `nydusctl profile` with its flags into --from-file -",
-        complaint.lines().last().unwrap_or_default().trim_start_matches("Error: ")
+        complaint
+            .lines()
+            .last()
+            .unwrap_or_default()
+            .trim_start_matches("Error: ")
     );
     Ok(PrefetchFile::list(&output.stdout)?)
 }
@@ -164,7 +186,16 @@ async fn index_other_platforms(
     platforms: &[Platform],
     progress: &Progress,
 ) -> anyhow::Result<()> {
-    let Request { image, location, key: Some(key), work_dir, .. } = request else { return Ok(()) };
+    let Request {
+        image,
+        location,
+        key: Some(key),
+        work_dir,
+        ..
+    } = request
+    else {
+        return Ok(());
+    };
     if flags.platform.is_some() {
         for platform in platforms {
             tracing::warn!(
@@ -182,7 +213,12 @@ async fn index_other_platforms(
 pub(crate) async fn run(flags: &Profile, progress: &Progress) -> anyhow::Result<()> {
     let image = &flags.image;
     let endpoint = flags.endpoint(image);
-    let key = flags.key.as_deref().map(SigningKey::read).transpose().context("--key")?;
+    let key = flags
+        .key
+        .as_deref()
+        .map(SigningKey::read)
+        .transpose()
+        .context("--key")?;
     let source = flags.source().await?;
     let interrupted = crate::shutdown()?;
     let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
@@ -207,7 +243,9 @@ pub(crate) async fn run(flags: &Profile, progress: &Progress) -> anyhow::Result<
         () = interrupted => Err(anyhow!("interrupted; run the command again")),
     };
     let attached = attached.map_err(|error| with_auth_hint(error, &[&endpoint]));
-    let Attached { digest, chunks, bytes, .. } = attached.with_context(|| format!("attaching a profile to {image}"))?;
+    let Attached {
+        digest, chunks, bytes, ..
+    } = attached.with_context(|| format!("attaching a profile to {image}"))?;
     tracing::info!(
         digest,
         tag = flags.tag,

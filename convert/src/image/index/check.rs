@@ -1,7 +1,7 @@
 //! Compares a bootstrap that an image has brought along with the tars that it stands for.
 //!
-//! No blob of the bootstrap is read: nydusd serves only what matches its chunk digests, so those are compared with the tars' bytes.
-//! Times, link counts and the root's mode are left out, because builders differ in them.
+//! No blob of the bootstrap is read: nydusd serves only what matches its chunk digests, so those are compared with the
+//! tars' bytes. Times, link counts and the root's mode are left out, because builders differ in them.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, BufReader, Read};
@@ -21,8 +21,8 @@ use crate::tar::Archive;
 
 const BUFFER_SIZE: usize = 128 << 10;
 
-/// Reads `layers`, given by digest and size and lowest first, one after the other from `input`. Returns the first difference, unless their
-/// tars have `chain_id` and the files of `bootstrap`.
+/// Reads `layers`, given by digest and size and lowest first, one after the other from `input`. Returns the first
+/// difference, unless their tars have `chain_id` and the files of `bootstrap`.
 ///
 /// # Errors
 /// If nothing is proved either way, as when the input is not those layers.
@@ -34,7 +34,11 @@ pub fn check(
 ) -> Result<Option<String>> {
     let image = crate::image::open(bootstrap)?;
     let algorithm = image.blobs().first().map_or(Algorithm::Sha256, |blob| blob.algorithm);
-    let mut comparison = Comparison { image, algorithm, digests: Vec::new() };
+    let mut comparison = Comparison {
+        image,
+        algorithm,
+        digests: Vec::new(),
+    };
     let mut trees = Vec::new();
     let mut diff_ids = Vec::new();
     for (digest, size) in layers {
@@ -45,7 +49,12 @@ pub fn check(
         ensure!(stored.digest() == *digest, "sha256:{digest} has arrived damaged");
         let (tree, diff_id) = match parsed {
             Ok(parsed) => parsed,
-            Err(error) => return Ok(Some(format!("sha256:{digest} cannot be unpacked: {}", text::report(&*error)))),
+            Err(error) => {
+                return Ok(Some(format!(
+                    "sha256:{digest} cannot be unpacked: {}",
+                    text::report(&*error)
+                )));
+            }
         };
         trees.push(tree);
         diff_ids.push(diff_id);
@@ -54,7 +63,10 @@ pub fn check(
     if diff_ids.into_iter().reduce(chain) != Some(chain_id) {
         return Ok(Some("its tar has another digest".to_owned()));
     }
-    Ok(comparison.compare(trees).err().map(|difference| text::report(&*difference)))
+    Ok(comparison
+        .compare(trees)
+        .err()
+        .map(|difference| text::report(&*difference)))
 }
 
 struct Comparison {
@@ -79,7 +91,11 @@ impl Comparison {
             builder.apply_globals(archive.take_globals())?;
             let Some(entry) = entry else { break };
             let size = usize::try_from(entry.size)?;
-            let body = if LayerBuilder::wants_body(&entry) { bodies.next() } else { None };
+            let body = if LayerBuilder::wants_body(&entry) {
+                bodies.next()
+            } else {
+                None
+            };
             builder.add(entry, body)?;
             let Some(body) = body else { continue };
             for start in (0..size).step_by(buffer.len()) {
@@ -114,17 +130,26 @@ impl Comparison {
             }
             let Some(children) = tree.children(id) else { continue };
             let inos = self.compare_directory(ino, children).with_context(context)?;
-            waiting.extend(children.iter().zip(inos).map(|((name, id), ino)| (path.join(name), *id, ino)));
+            waiting.extend(
+                children
+                    .iter()
+                    .zip(inos)
+                    .map(|((name, id), ino)| (path.join(name), *id, ino)),
+            );
         }
         Ok(())
     }
 
-    /// A container's root takes only its owner from the image. containerd ignores the root's entry in a tar, and some builders do not.
+    /// A container's root takes only its owner from the image. containerd ignores the root's entry in a tar, and some
+    /// builders do not.
     fn compare_root(&self, layers: &[Layer]) -> Result<()> {
         let root = self.image.attr(self.image.root())?;
         let owner = (root.uid.unwrap_or(0), root.gid.unwrap_or(0));
         let mut listed = layers.iter().map(|layer| &layer.tree.node(Tree::ROOT).stat);
-        ensure!(owner == (0, 0) || listed.any(|stat| owner == (stat.uid, stat.gid)), "the owner of `/` differs");
+        ensure!(
+            owner == (0, 0) || listed.any(|stat| owner == (stat.uid, stat.gid)),
+            "the owner of `/` differs"
+        );
         Ok(())
     }
 
@@ -153,7 +178,10 @@ impl Comparison {
             }
         }
         let find = |name: &Name| {
-            let found = self.image.lookup(ino, name)?.filter(|found| listed.get(&**name) == Some(found));
+            let found = self
+                .image
+                .lookup(ino, name)?
+                .filter(|found| listed.get(&**name) == Some(found));
             found.with_context(|| format!("`{}` is missing", name.display()))
         };
         children.keys().map(find).collect()
@@ -171,7 +199,10 @@ impl Comparison {
         ensure!(xattrs.eq(&node.xattrs), "the extended attributes differ");
         match &node.kind {
             NodeKind::Regular { size, chunks } => {
-                ensure!(attr.size == *size && self.has_content(ino, *size, chunks, tables)?, "the content differs");
+                ensure!(
+                    attr.size == *size && self.has_content(ino, *size, chunks, tables)?,
+                    "the content differs"
+                );
             }
             NodeKind::Symlink(target) => ensure!(self.image.readlink(ino)? == *target, "the target differs"),
             NodeKind::CharDevice(rdev) | NodeKind::BlockDevice(rdev) => {
@@ -186,7 +217,9 @@ impl Comparison {
         let mut extents = self.image.extents(ino, 0..size)?;
         let mut end = 0;
         for wanted in chunks {
-            let Some(extent) = extents.next().transpose()? else { return Ok(false) };
+            let Some(extent) = extents.next().transpose()? else {
+                return Ok(false);
+            };
             let table = tables.get(usize::from(extent.blob));
             let Some(chunk) = table.and_then(|table| table.at(extent.chunk, extent.plain.start)) else {
                 return Ok(false);

@@ -1,10 +1,10 @@
 //! The file of an index: one zstd frame with the magic `shoalix1` and an [`Index`] as postcard.
 //!
-//! Nodes accuse each other when their [`Contents`] of a layer differ. So whatever changes those needs a new version, here and in the key
-//! of the mirror's documents.
+//! Nodes accuse each other when their [`Contents`] of a layer differ. So whatever changes those needs a new version,
+//! here and in the key of the mirror's documents.
 //!
-//! `shoalix2` is for chunks without seek points, and only in signed artifacts. A [`Holder`] follows the same index, and a chunk is one zstd
-//! frame if it is stored shorter than it is.
+//! `shoalix2` is for chunks without seek points, and only in signed artifacts. A [`Holder`] follows the same index, and
+//! a chunk is one zstd frame if it is stored shorter than it is.
 
 use std::io::{Read, Write as _};
 use std::path::Path;
@@ -111,40 +111,85 @@ impl Index {
         let (mut chunks, mut places, mut points) = (Vec::new(), Vec::new(), Vec::new());
         for chunk in &reference.chunks {
             let digest = chunk.digest.context("a chunk has no digest")?;
-            let (context, offset) =
-                if let Codec::Zran { context, offset } = chunk.codec { (context, offset) } else { (0, 0) };
+            let (context, offset) = if let Codec::Zran { context, offset } = chunk.codec {
+                (context, offset)
+            } else {
+                (0, 0)
+            };
             let stored_size = (chunk.stored.end - chunk.stored.start).try_into()?;
             chunks.push((chunk.plain_len().try_into()?, digest.0, chunk.crc32));
-            places.push(Place { stored_at: chunk.stored.start, stored_size, point: context, offset });
+            places.push(Place {
+                stored_at: chunk.stored.start,
+                stored_size,
+                point: context,
+                offset,
+            });
         }
         for point in reference.points {
-            let Container::Point(point) = Arc::unwrap_or_clone(point) else { bail!("a chunk has no seek point") };
-            let Point { stored, plain_at, plain_size, dictionary: window, byte, bits } = point;
+            let Container::Point(point) = Arc::unwrap_or_clone(point) else {
+                bail!("a chunk has no seek point")
+            };
+            let Point {
+                stored,
+                plain_at,
+                plain_size,
+                dictionary: window,
+                byte,
+                bits,
+            } = point;
             let widened = spacing.of_point(points.len()).0 - Spacing::Fixed.of_point(0).0;
             ensure!(
                 stored.end - stored.start <= u64::from(MAX_SPAN.0) + widened && plain_size <= MAX_SPAN.1,
                 LongBlocks
             );
             let (stored_at, stored_size) = (stored.start, (stored.end - stored.start).try_into()?);
-            points.push(SeekPoint { stored_at, stored_size, plain_at, plain_size, byte, bits, window });
+            points.push(SeekPoint {
+                stored_at,
+                stored_size,
+                plain_at,
+                plain_size,
+                byte,
+                bits,
+                window,
+            });
         }
         let (layer, size) = (reference.id.as_str().parse::<Digest>()?.0, reference.stored_size);
         let holder = (reference.compressor != Compressor::Gzip).then_some(Holder { digest: layer, size });
-        Ok(Self { contents: Contents { layer, size, diff_id: tar.0, steps, chunks }, places, points, holder })
+        Ok(Self {
+            contents: Contents {
+                layer,
+                size,
+                diff_id: tar.0,
+                steps,
+                chunks,
+            },
+            places,
+            points,
+            holder,
+        })
     }
 
     pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
         let bytes = input::read_stream(zstd::Decoder::new(input::open(path)?.0)?, MAX_SIZE)?;
         if let Some(rest) = bytes.strip_prefix(MAGIC_WITH_HOLDER) {
             let (index, holder) = postcard::from_bytes(rest)?;
-            return Ok(Self { holder: Some(holder), ..index });
+            return Ok(Self {
+                holder: Some(holder),
+                ..index
+            });
         }
-        Ok(postcard::from_bytes(bytes.strip_prefix(MAGIC).context("it is no index of this version")?)?)
+        Ok(postcard::from_bytes(
+            bytes.strip_prefix(MAGIC).context("it is no index of this version")?,
+        )?)
     }
 
     pub(super) fn write(&self, path: &Path) -> anyhow::Result<()> {
         let mut file = zstd::Encoder::new(super::create(path)?, 9)?;
-        file.write_all(if self.holder.is_some() { MAGIC_WITH_HOLDER } else { MAGIC })?;
+        file.write_all(if self.holder.is_some() {
+            MAGIC_WITH_HOLDER
+        } else {
+            MAGIC
+        })?;
         file.write_all(&postcard::to_allocvec(self)?)?;
         if let Some(holder) = &self.holder {
             file.write_all(&postcard::to_allocvec(holder)?)?;
@@ -162,7 +207,13 @@ impl Index {
 
     /// The other may describe the same tar in another gzip stream.
     pub(super) fn says_the_same(&self, other: &Self) -> bool {
-        let Contents { layer, size, diff_id, steps, chunks } = &self.contents;
+        let Contents {
+            layer,
+            size,
+            diff_id,
+            steps,
+            chunks,
+        } = &self.contents;
         let other = &other.contents;
         (*layer != other.layer || *size == other.size)
             && (diff_id, steps, chunks) == (&other.diff_id, &other.steps, &other.chunks)
@@ -170,20 +221,49 @@ impl Index {
 
     /// Returns the layer's tree, whose files refer to blob 0, and that blob.
     pub(super) fn unpack(self, rules: Rules) -> anyhow::Result<(Layer, Reference)> {
-        let Self { contents: Contents { layer, size, steps, chunks, .. }, places, points, holder } = self;
+        let Self {
+            contents:
+                Contents {
+                    layer,
+                    size,
+                    steps,
+                    chunks,
+                    ..
+                },
+            places,
+            points,
+            holder,
+        } = self;
         let Holder { digest: blob, size } = holder.unwrap_or(Holder { digest: layer, size });
         let (mut builder, mut bodies) = (LayerBuilder::new(rules), (0..).map(BodyId));
-        for Step { globals, entry, chunks: numbers } in steps {
+        for Step {
+            globals,
+            entry,
+            chunks: numbers,
+        } in steps
+        {
             builder.apply_globals(globals)?;
             let Some(entry) = entry else { continue };
             let body = LayerBuilder::wants_body(&entry).then(|| bodies.next()).flatten();
-            let lengths = numbers.iter().map(|number| chunks.get(*number as usize).map(|chunk| u64::from(chunk.0)));
+            let lengths = numbers
+                .iter()
+                .map(|number| chunks.get(*number as usize).map(|chunk| u64::from(chunk.0)));
             let starts = (0..body.map_or(0, |_| entry.size)).step_by(CHUNK_SIZE as usize);
             let expected = starts.map(|start| Some((entry.size - start).min(CHUNK_SIZE.into())));
-            ensure!(lengths.eq(expected), "the chunks of `{}` do not add up to its size", entry.name());
+            ensure!(
+                lengths.eq(expected),
+                "the chunks of `{}` do not add up to its size",
+                entry.name()
+            );
             builder.add(entry, body)?;
             for (body, number) in body.into_iter().cycle().zip(numbers) {
-                builder.place_chunk((body, ChunkRef { blob: 0, chunk: ChunkIndex(number) }));
+                builder.place_chunk((
+                    body,
+                    ChunkRef {
+                        blob: 0,
+                        chunk: ChunkIndex(number),
+                    },
+                ));
             }
         }
         let is_inside = |at: u64, length: u32| at.checked_add(length.into()).is_some_and(|end| end <= size);
@@ -201,7 +281,10 @@ impl Index {
                 plain,
                 stored: place.stored_at..place.stored_at + u64::from(place.stored_size),
                 codec: match holder {
-                    None => Codec::Zran { context: place.point, offset: place.offset },
+                    None => Codec::Zran {
+                        context: place.point,
+                        offset: place.offset,
+                    },
                     Some(_) if place.stored_size < length => Codec::Zstd,
                     Some(_) => Codec::Plain,
                 },
@@ -212,14 +295,33 @@ impl Index {
                 crc32,
             }
         };
-        let point = |SeekPoint { stored_at, stored_size, plain_at, plain_size, byte, bits, window }| {
+        let point = |SeekPoint {
+                         stored_at,
+                         stored_size,
+                         plain_at,
+                         plain_size,
+                         byte,
+                         bits,
+                         window,
+                     }| {
             let stored = stored_at..stored_at + u64::from(stored_size);
-            Arc::new(Container::Point(Point { stored, plain_at, plain_size, dictionary: window, byte, bits }))
+            Arc::new(Container::Point(Point {
+                stored,
+                plain_at,
+                plain_size,
+                dictionary: window,
+                byte,
+                bits,
+            }))
         };
         let reference = Reference {
             id: Digest(blob).into(),
             stored_size: size,
-            compressor: if holder.is_some() { Compressor::Zstd } else { Compressor::Gzip },
+            compressor: if holder.is_some() {
+                Compressor::Zstd
+            } else {
+                Compressor::Gzip
+            },
             algorithm: Algorithm::Sha256,
             chunks: (0..).zip(chunks.into_iter().zip(places)).map(chunk).collect(),
             points: points.into_iter().map(point).collect(),

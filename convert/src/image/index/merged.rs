@@ -30,7 +30,10 @@ pub(crate) struct Merged {
 impl Merged {
     /// Merges layers, lowest first, and writes their chunk tables into the directory `output`.
     pub(crate) fn of(sources: &[Source], output: &Path) -> anyhow::Result<Self> {
-        ensure!(u16::try_from(sources.len()).is_ok(), "at most 65,535 layers can be merged");
+        ensure!(
+            u16::try_from(sources.len()).is_ok(),
+            "at most 65,535 layers can be merged"
+        );
         let mut layers = Vec::new();
         let mut blobs = Vec::new();
         let mut canonical = Vec::new();
@@ -45,18 +48,37 @@ impl Merged {
         }
         let mut tree = overlay::merge(layers)?.tree;
         let numbers = bootstrap::number_blobs(&mut tree, &canonical, &[]);
-        let used: Option<_> = numbers.into_iter().map(|number| blobs[usize::from(number)].take()).collect();
-        Ok(Self { tree, blobs: used.context("a file refers to a layer without data")? })
+        let used: Option<_> = numbers
+            .into_iter()
+            .map(|number| blobs[usize::from(number)].take())
+            .collect();
+        Ok(Self {
+            tree,
+            blobs: used.context("a file refers to a layer without data")?,
+        })
     }
 
     fn entries(&self) -> Vec<Blob<'_>> {
-        self.blobs.iter().map(|(info, chunks)| Blob { info: info.clone(), chunks }).collect()
+        self.blobs
+            .iter()
+            .map(|(info, chunks)| Blob {
+                info: info.clone(),
+                chunks,
+            })
+            .collect()
     }
 
     /// Writes the bootstrap into the directory `output`.
     pub(crate) fn write(&self, prefetch: &[PathBuf], output: &Path) -> anyhow::Result<()> {
-        let recipe = Recipe { compressor: Compressor::Gzip, algorithm: Algorithm::Sha256, ..Recipe::default() };
-        let style = Style { merged: true, ..Style::default() };
+        let recipe = Recipe {
+            compressor: Compressor::Gzip,
+            algorithm: Algorithm::Sha256,
+            ..Recipe::default()
+        };
+        let style = Style {
+            merged: true,
+            ..Style::default()
+        };
         let mut boot = bootstrap::write(output, &self.tree, &self.entries(), recipe, prefetch, style)?;
         let path = output.join(BOOTSTRAP);
         let written = create(&path).and_then(|mut file| io::copy(&mut boot.read()?, &mut file));
@@ -77,7 +99,10 @@ impl Merged {
             let path = table_path(tables, info);
             let file = std::fs::read(&path).with_context(|| format!("reading {}", path.display()))?;
             for (chunk, placed) in chunks.iter_mut().zip(BlobTable::of_file(info, &file)?.chunks()) {
-                *chunk = Chunk { digest: chunk.digest, ..placed.clone() };
+                *chunk = Chunk {
+                    digest: chunk.digest,
+                    ..placed.clone()
+                };
             }
         }
         let mut read = |number: usize, range: Range<u64>| read(&self.blobs[number].0, range).map(Some);
@@ -92,11 +117,16 @@ fn table_path(directory: &Path, info: &BlobInfo) -> PathBuf {
 /// Returns a layer's tree and blob, and writes its chunk table.
 fn load(source: &Source, rules: Rules, output: &Path) -> anyhow::Result<(Layer, Option<LayerBlob>)> {
     let index = read(&source.path)?;
-    ensure!((index.layer(), index.diff_id()) == (source.layer, source.diff_id), "its index is that of another layer");
+    ensure!(
+        (index.layer(), index.diff_id()) == (source.layer, source.diff_id),
+        "its index is that of another layer"
+    );
     let (layer, reference) = index.unpack(rules)?;
     let mut table = Vec::new();
     let mut sealed = Sealed::reference_with(&mut table, Form::Plain, reference, Compressor::None)?;
-    let Some(info) = sealed.info().cloned() else { return Ok((layer, None)) };
+    let Some(info) = sealed.info().cloned() else {
+        return Ok((layer, None));
+    };
     let chunks = sealed.take_chunks();
     let file = BlobTable::to_file(&info, &table)?;
     drop(table);

@@ -31,7 +31,9 @@ pub(crate) struct Pass<'p> {
 pub(crate) fn needs_recompression(error: &anyhow::Error) -> Option<&'static str> {
     match error.downcast_ref() {
         Some(ReferenceError::Sparse(_)) => Some("has a sparse file; recompressing"),
-        _ => error.is::<LongBlocks>().then_some("has long gzip blocks; recompressing"),
+        _ => error
+            .is::<LongBlocks>()
+            .then_some("has long gzip blocks; recompressing"),
     }
 }
 
@@ -43,18 +45,28 @@ impl Pass<'_> {
         let compression = self.compression.unwrap_or(found);
         let layer = Filling(layer);
         let (index, chunks) = if self.recompresses || compression == LayerCompression::Zstd {
-            self.recompress(layer, compression).map(|(index, chunks)| (index, Some(chunks)))?
+            self.recompress(layer, compression)
+                .map(|(index, chunks)| (index, Some(chunks)))?
         } else {
-            let reading = Reading { compression: Some(compression), spacing: Spacing::ForSize(self.size), store: None };
+            let reading = Reading {
+                compression: Some(compression),
+                spacing: Spacing::ForSize(self.size),
+                store: None,
+            };
             (Index::of_any_layer(layer, reading)?, None)
         };
-        index.write(self.index).with_context(|| format!("writing {}", self.index.display()))?;
+        index
+            .write(self.index)
+            .with_context(|| format!("writing {}", self.index.display()))?;
         let mut written = Hashing::new(File::open(self.index)?);
         let size = io::copy(&mut written, &mut io::sink())?;
         Ok(Statement {
             layer: index.layer(),
             diff_id: index.diff_id(),
-            index: Blob { digest: written.digest(), size },
+            index: Blob {
+                digest: written.digest(),
+                size,
+            },
             chunks,
         })
     }
@@ -66,12 +78,24 @@ impl Pass<'_> {
             let start = out.len();
             out.write_all(&stored).map(|()| (codec, start..out.len()))
         };
-        let reading = Reading { compression: Some(compression), store: Some(&mut store), ..Reading::default() };
+        let reading = Reading {
+            compression: Some(compression),
+            store: Some(&mut store),
+            ..Reading::default()
+        };
         let mut index = Index::of_any_layer(layer, reading)?;
         // Two layers could have the same bytes in different chunks, and caches know one division of a blob.
-        out.write_all(&index.layer().0).and_then(|()| out.flush()).context("writing to the work directory")?;
-        let blob = Blob { digest: out.digest(), size: out.len() };
-        index.holder = Some(Holder { digest: blob.digest.0, size: blob.size });
+        out.write_all(&index.layer().0)
+            .and_then(|()| out.flush())
+            .context("writing to the work directory")?;
+        let blob = Blob {
+            digest: out.digest(),
+            size: out.len(),
+        };
+        index.holder = Some(Holder {
+            digest: blob.digest.0,
+            size: blob.size,
+        });
         Ok((index, blob))
     }
 }

@@ -15,7 +15,9 @@ fn gzip(tar: &[u8]) -> Vec<u8> {
 }
 
 fn tar() -> Vec<u8> {
-    let large: Vec<u8> = (0..3_000_000_u32).map(|at| (at.wrapping_mul(0x9e37_79b9) >> 13) as u8).collect();
+    let large: Vec<u8> = (0..3_000_000_u32)
+        .map(|at| (at.wrapping_mul(0x9e37_79b9) >> 13) as u8)
+        .collect();
     TarBuilder::of([
         item("pax_global_header", b'g').body("12 comment=\n"),
         item("d/large", b'0').body(large).record("SCHILY.xattr.user.a", "b"),
@@ -28,7 +30,11 @@ fn indexed(dir: &Path, name: &str, tar: &[u8]) -> Source {
     let (layer, path) = (gzip(tar), dir.join(name));
     let built = build(&layer[..], &path, None).unwrap();
     assert_eq!(built.refusal, None);
-    Source { layer: built.layer.parse().unwrap(), diff_id: built.diff_id.unwrap().parse().unwrap(), path }
+    Source {
+        layer: built.layer.parse().unwrap(),
+        diff_id: built.diff_id.unwrap().parse().unwrap(),
+        path,
+    }
 }
 
 #[test]
@@ -54,19 +60,40 @@ fn changed_entry_or_chunk_differs() {
         let (mut index, other) = (read(&source.path).unwrap(), dir.path().join("other"));
         lie(&mut index);
         index.write(&other).unwrap();
-        assert_eq!(build(&gzip(&tar())[..], &again, Some(&other)).unwrap().is_equal, number == 0);
+        assert_eq!(
+            build(&gzip(&tar())[..], &again, Some(&other)).unwrap().is_equal,
+            number == 0
+        );
     }
 }
 
 #[test]
 fn merge_refuses_index_of_other_layer_and_inconsistent_one() {
     let dir = tempfile::tempdir().unwrap();
-    let (source, empty) = (indexed(dir.path(), "a", &tar()), indexed(dir.path(), "b", &TarBuilder::of([])));
+    let (source, empty) = (
+        indexed(dir.path(), "a", &tar()),
+        indexed(dir.path(), "b", &TarBuilder::of([])),
+    );
     merge(&[empty.clone(), source.clone(), source.clone()], dir.path()).unwrap();
-    assert_eq!(crate::image::open(&dir.path().join(BOOTSTRAP)).unwrap().blobs().len(), 1);
+    assert_eq!(
+        crate::image::open(&dir.path().join(BOOTSTRAP)).unwrap().blobs().len(),
+        1
+    );
     let error = |source: Source| format!("{:#}", merge(&[source], dir.path()).unwrap_err());
-    assert!(error(Source { path: empty.path, ..source.clone() }).contains("another layer"));
-    assert!(error(Source { diff_id: empty.diff_id, ..source.clone() }).contains("another layer"));
+    assert!(
+        error(Source {
+            path: empty.path,
+            ..source.clone()
+        })
+        .contains("another layer")
+    );
+    assert!(
+        error(Source {
+            diff_id: empty.diff_id,
+            ..source.clone()
+        })
+        .contains("another layer")
+    );
     let mut index = read(&source.path).unwrap();
     index.contents.steps[0].entry.as_mut().unwrap().size = u64::MAX;
     index.write(&source.path).unwrap();
@@ -77,7 +104,11 @@ fn merge_refuses_index_of_other_layer_and_inconsistent_one() {
 fn unusual_layers_are_refused_with_their_digest() {
     let dir = tempfile::tempdir().unwrap();
     let whole = gzip(&tar());
-    for layer in [tar(), zstd::encode_all(&tar()[..], 1).unwrap(), whole[..whole.len() / 2].to_vec()] {
+    for layer in [
+        tar(),
+        zstd::encode_all(&tar()[..], 1).unwrap(),
+        whole[..whole.len() / 2].to_vec(),
+    ] {
         let built = build(&layer[..], &dir.path().join("index"), None).unwrap();
         assert!(built.refusal.is_some() && !dir.path().join("index").exists());
         assert_eq!(built.layer, Algorithm::Sha256.digest(&layer).to_string());
@@ -88,7 +119,9 @@ fn unusual_layers_are_refused_with_their_digest() {
 fn one_long_block_is_refused() {
     let words = (0..3_000_000_u64).flat_map(|at| (at.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32).to_le_bytes());
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-    encoder.write_all(&TarBuilder::of([item("file", b'0').body(Vec::from_iter(words))])).unwrap();
+    encoder
+        .write_all(&TarBuilder::of([item("file", b'0').body(Vec::from_iter(words))]))
+        .unwrap();
     let error = Index::of_layer(&encoder.finish().unwrap()[..]).unwrap_err();
     assert!(error.to_string().contains("too long to seek in"), "{error}");
 }
@@ -98,7 +131,14 @@ fn large_layer_has_wider_points_and_the_same_contents() {
     let bytes = Vec::from_iter((0..3_000_000_u64).flat_map(|at| at.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes()));
     let layer = gzip(&TarBuilder::of([item("file", b'0').body(bytes)]));
     let [small, large] = [layer.len() as u64, 10 << 30].map(|size| {
-        Index::of_any_layer(&layer[..], Reading { spacing: Spacing::ForSize(size), ..Reading::default() }).unwrap()
+        Index::of_any_layer(
+            &layer[..],
+            Reading {
+                spacing: Spacing::ForSize(size),
+                ..Reading::default()
+            },
+        )
+        .unwrap()
     });
     assert!(small.says_the_same(&large));
     let points = [Index::of_layer(&layer[..]).unwrap(), small, large]
@@ -121,18 +161,27 @@ fn check_finds_each_difference_from_tar() {
         (vec![file().mode(0o4755), link()], "the mode differs"),
         (vec![file().record("uid", "7"), link()], "the owner differs"),
         (vec![file().record("gid", "7"), link()], "the group differs"),
-        (vec![file().record("SCHILY.xattr.user.a", "b"), link()], "the extended attributes differ"),
+        (
+            vec![file().record("SCHILY.xattr.user.a", "b"), link()],
+            "the extended attributes differ",
+        ),
         (vec![file(), link().link("other")], "the target differs"),
         (vec![file(), item("link", b'5')], "the type differs"),
         (vec![file()], "`link` is missing"),
         (vec![file(), link(), item("more", b'0')], "`more` was added"),
     ] {
         merge(&[indexed(dir.path(), "index", &TarBuilder::of(entries))], dir.path()).unwrap();
-        let difference = check(&stored[..], &layers, diff_id, &bootstrap).unwrap().expect(expected);
+        let difference = check(&stored[..], &layers, diff_id, &bootstrap)
+            .unwrap()
+            .expect(expected);
         assert!(difference.contains(expected), "{difference}");
     }
     merge(&[indexed(dir.path(), "index", &honest)], dir.path()).unwrap();
     assert_eq!(check(&stored[..], &layers, diff_id, &bootstrap).unwrap(), None);
-    assert!(check(&stored[..], &layers, Digest([1; 32]), &bootstrap).unwrap().is_some());
+    assert!(
+        check(&stored[..], &layers, Digest([1; 32]), &bootstrap)
+            .unwrap()
+            .is_some()
+    );
     check(&stored[1..], &layers, diff_id, &bootstrap).expect_err("a damaged transfer proves nothing");
 }

@@ -64,8 +64,12 @@ fn noise(len: u32) -> Vec<u8> {
 
 /// Reads a file of the layer through its chunks.
 fn read(layer: &EstargzBuilder, raw: &RawLayer, name: &str) -> Vec<u8> {
-    let PathLookup::Node(node) = path::find(&raw.layer.tree, &path::clean(name.as_bytes())) else { panic!("{name}") };
-    let NodeKind::Regular { size, chunks } = &raw.layer.tree.node(node).kind else { panic!("{name} is no file") };
+    let PathLookup::Node(node) = path::find(&raw.layer.tree, &path::clean(name.as_bytes())) else {
+        panic!("{name}")
+    };
+    let NodeKind::Regular { size, chunks } = &raw.layer.tree.node(node).kind else {
+        panic!("{name} is no file")
+    };
     let mut bytes = Vec::new();
     for place in chunks {
         let chunk = &raw.chunks[place.chunk.0 as usize];
@@ -84,19 +88,33 @@ fn files_decode_from_toc_members() {
     layer.file("again", &big[..8192], 8192);
     layer.file("empty", b"", 8192);
     layer.file("small", b"text", 8192);
-    layer.entries.push(json!({"name": "link", "type": "hardlink", "linkName": "small", "mode": 0o600}));
+    layer
+        .entries
+        .push(json!({"name": "link", "type": "hardlink", "linkName": "small", "mode": 0o600}));
     layer
         .entries
         .push(json!({"name": "sym", "type": "symlink", "linkName": "dir/big", "modtime": "2001-09-09T01:46:40Z"}));
-    layer.entries.push(json!({"name": "dev", "type": "char", "devMajor": 1, "devMinor": 3, "mode": 0o4755,
-        "xattrs": {"user.a": "AAE="}}));
+    layer.entries.push(
+        json!({"name": "dev", "type": "char", "devMajor": 1, "devMinor": 3, "mode": 0o4755,
+        "xattrs": {"user.a": "AAE="}}),
+    );
     let toc = Toc::parse(&layer.json()).expect("a table");
     assert_eq!(toc.chunk_size(None).expect("a size"), 8192);
-    assert!(matches!(toc.chunk_size(Some(4096)), Err(EstargzError::ChunkSize { found: 8192, wanted: 4096 })));
+    assert!(matches!(
+        toc.chunk_size(Some(4096)),
+        Err(EstargzError::ChunkSize {
+            found: 8192,
+            wanted: 4096
+        })
+    ));
     let raw = layer.raw().expect("a layer");
-    for (name, expected) in
-        [("dir/big", &big[..]), ("again", &big[..8192]), ("empty", b""), ("small", b"text"), ("link", b"text")]
-    {
+    for (name, expected) in [
+        ("dir/big", &big[..]),
+        ("again", &big[..8192]),
+        ("empty", b""),
+        ("small", b"text"),
+        ("link", b"text"),
+    ] {
         assert_eq!(read(&layer, &raw, name), expected, "{name}");
     }
     // Equal chunks are deduplicated.
@@ -133,20 +151,36 @@ fn invalid_toc_entries_are_reported() {
         ("sha256 digest", "no digest", |entries| {
             drop(entries[0].as_object_mut().map(|entry| entry.remove("chunkDigest")));
         }),
-        ("sha256 digest", "another digest", |entries| entries[1]["chunkDigest"] = json!("sha512:00")),
-        ("in the middle", "an inner offset", |entries| entries[3]["innerOffset"] = json!(512)),
+        ("sha256 digest", "another digest", |entries| {
+            entries[1]["chunkDigest"] = json!("sha512:00")
+        }),
+        ("in the middle", "an inner offset", |entries| {
+            entries[3]["innerOffset"] = json!(512)
+        }),
         ("where others have", "uneven chunks", |entries| {
             entries[1]["chunkSize"] = json!(2048);
             entries[2]["chunkOffset"] = json!(6144);
         }),
         (", expected", "a gap", |entries| entries[1]["chunkOffset"] = json!(5000)),
-        ("chunks of 8192", "a chunk is missing", |entries| drop(entries.remove(2))),
-        ("chunk of no file", "a chunk without its file", |entries| drop(entries.remove(0))),
-        ("of a layer with", "beyond the end", |entries| entries[3]["offset"] = json!(1_u64 << 40)),
+        ("chunks of 8192", "a chunk is missing", |entries| {
+            drop(entries.remove(2))
+        }),
+        ("chunk of no file", "a chunk without its file", |entries| {
+            drop(entries.remove(0))
+        }),
+        ("of a layer with", "beyond the end", |entries| {
+            entries[3]["offset"] = json!(1_u64 << 40)
+        }),
         ("16 MiB", "a huge file", |entries| entries[3]["size"] = json!(u64::MAX)),
-        ("unknown type", "another kind", |entries| entries[3]["type"] = json!("door")),
-        ("RFC 3339", "no time", |entries| entries[3]["modtime"] = json!("yesterday")),
-        ("base64", "an attribute", |entries| entries[3]["xattrs"] = json!({"user.a": "?"})),
+        ("unknown type", "another kind", |entries| {
+            entries[3]["type"] = json!("door")
+        }),
+        ("RFC 3339", "no time", |entries| {
+            entries[3]["modtime"] = json!("yesterday")
+        }),
+        ("base64", "an attribute", |entries| {
+            entries[3]["xattrs"] = json!({"user.a": "?"})
+        }),
     ];
     for (expected, name, damage) in table {
         let mut layer = good();

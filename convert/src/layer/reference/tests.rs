@@ -6,7 +6,9 @@ use super::*;
 use crate::tar::builder::{TarBuilder, item};
 
 fn layer() -> Vec<u8> {
-    let big: Vec<u8> = (0..50_000_u32).map(|at| (at.wrapping_mul(0x9e37_79b9) >> 13) as u8).collect();
+    let big: Vec<u8> = (0..50_000_u32)
+        .map(|at| (at.wrapping_mul(0x9e37_79b9) >> 13) as u8)
+        .collect();
     TarBuilder::of([
         item("d", b'5').mode(0o755),
         item("d/big", b'0').body(&big),
@@ -28,9 +30,18 @@ fn chunks_decode_from_original_layer() {
     let tar = layer();
     for stream in [gzip(&tar), tar.clone()] {
         let indexed = read(&stream[..], Rules::Alone, 4096).unwrap();
-        let Reference { id, stored_size, chunks, points, .. } = indexed.reference;
+        let Reference {
+            id,
+            stored_size,
+            chunks,
+            points,
+            ..
+        } = indexed.reference;
         assert_eq!(id.digest(), Some(Algorithm::Sha256.digest(&stream)));
-        assert_eq!((stored_size, indexed.tar), (stream.len() as u64, Algorithm::Sha256.digest(&tar)));
+        assert_eq!(
+            (stored_size, indexed.tar),
+            (stream.len() as u64, Algorithm::Sha256.digest(&tar))
+        );
         // 50,000 bytes in 13 chunks, once, and the small file's.
         assert_eq!(chunks.len(), 14);
         for chunk in with_points(&chunks, &points) {
@@ -47,10 +58,16 @@ fn raw_tar_is_its_own_blob() {
     let raw = read_raw(&tar[..], Rules::Alone, 1 << 20).unwrap();
     let info = raw.info.unwrap();
     assert_eq!(info.id.digest(), Some(Algorithm::Sha256.digest(&tar)));
-    assert_eq!((info.stored_size, info.plain_size, info.chunk_count), (tar.len() as u64, tar.len() as u64, 3));
+    assert_eq!(
+        (info.stored_size, info.plain_size, info.chunk_count),
+        (tar.len() as u64, tar.len() as u64, 3)
+    );
     let small = raw.chunks.last().unwrap().stored.clone();
     assert_eq!(&tar[small.start as usize..small.end as usize], b"text");
-    assert!(matches!(read_raw(&gzip(&tar)[..], Rules::Alone, 1 << 20), Err(ReferenceError::Compressed)));
+    assert!(matches!(
+        read_raw(&gzip(&tar)[..], Rules::Alone, 1 << 20),
+        Err(ReferenceError::Compressed)
+    ));
 }
 
 #[test]
@@ -62,7 +79,13 @@ fn unreferenceable_layers_are_rejected() {
         .record("GNU.sparse.realsize", "9000")
         .body([&b"1\n0\n4\n"[..], &[0; 506], b"data"].concat())]);
     let error = read(&sparse[..], Rules::Alone, 4096).unwrap_err();
-    assert!(matches!(&error, ReferenceError::Sparse(name) if name == "holes"), "{error:?}");
+    assert!(
+        matches!(&error, ReferenceError::Sparse(name) if name == "holes"),
+        "{error:?}"
+    );
     assert!(read(&zstd::encode_all(&layer()[..], 1).unwrap()[..], Rules::Alone, 4096).is_err());
-    assert!(matches!(read(&layer()[..], Rules::Alone, 16 << 20), Err(ReferenceError::ChunkSize(_))));
+    assert!(matches!(
+        read(&layer()[..], Rules::Alone, 16 << 20),
+        Err(ReferenceError::ChunkSize(_))
+    ));
 }

@@ -1,7 +1,8 @@
-//! Writes the changes of a container as a layer: its overlay's upper directory, and whole paths as the container sees them.
+//! Writes the changes of a container as a layer: its overlay's upper directory, and whole paths as the container sees
+//! them.
 //!
-//! The container chooses these files, and other containers may change a volume meanwhile. So no symbolic link is followed: each name is
-//! looked up in an open directory.
+//! The container chooses these files, and other containers may change a volume meanwhile. So no symbolic link is
+//! followed: each name is looked up in an open directory.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
@@ -42,7 +43,11 @@ impl FromStr for PathRule {
             return Err("expected an absolute path below `/` and without `..`, such as /data or !/tmp".to_owned());
         }
         let path = path.components().collect();
-        Ok(if text.starts_with('!') { Self::Exclude(path) } else { Self::Include(path) })
+        Ok(if text.starts_with('!') {
+            Self::Exclude(path)
+        } else {
+            Self::Include(path)
+        })
     }
 }
 
@@ -70,18 +75,32 @@ pub(super) fn write(
     }
     included.sort_unstable();
     included.dedup_by(|inner, outer| inner.starts_with(outer));
-    let overlay = Some(if upper.userxattr { "user.overlay." } else { "trusted.overlay." });
+    let overlay = Some(if upper.userxattr {
+        "user.overlay."
+    } else {
+        "trusted.overlay."
+    });
     let skipped = [&included[..], &excluded].concat();
-    let mut walk = Walk { out, overlay, skipped, unmatched: excluded.clone(), links: HashMap::new() };
+    let mut walk = Walk {
+        out,
+        overlay,
+        skipped,
+        unmatched: excluded.clone(),
+        links: HashMap::new(),
+    };
     let dir = File::open(&upper.dir).with_context(|| format!("opening {}", upper.dir.display()))?;
     walk.children(&dir, Path::new("/"))?;
     (walk.overlay, walk.skipped) = (None, excluded);
     for path in included {
         let root = root.context("--with-path needs a running container: start it, or remove the flag")?;
-        walk.whole(root, path).with_context(|| format!("--with-path {}", path.display()))?;
+        walk.whole(root, path)
+            .with_context(|| format!("--with-path {}", path.display()))?;
     }
     for path in walk.unmatched {
-        tracing::warn!("--with-path '!{}' leaves nothing out: no file to commit has this path", path.display());
+        tracing::warn!(
+            "--with-path '!{}' leaves nothing out: no file to commit has this path",
+            path.display()
+        );
     }
     write::end(walk.out).context(WRITING)
 }
@@ -105,7 +124,10 @@ fn path_of(dir: &File) -> PathBuf {
 }
 
 fn open(at: &Path, flags: i32) -> io::Result<File> {
-    File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK | flags).open(at)
+    File::options()
+        .read(true)
+        .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK | flags)
+        .open(at)
 }
 
 impl<W: Write> Walk<'_, W> {
@@ -119,7 +141,11 @@ impl<W: Write> Walk<'_, W> {
             walked.push(name);
             let at = path_of(&dir).join(name);
             let metadata = fs::symlink_metadata(&at).with_context(|| format!("reading {}", walked.display()))?;
-            ensure!(!metadata.is_symlink(), "{} is a symbolic link; name what it points to", walked.display());
+            ensure!(
+                !metadata.is_symlink(),
+                "{} is a symbolic link; name what it points to",
+                walked.display()
+            );
             if walked == path {
                 return self.tree(&at, path, true);
             }
@@ -134,10 +160,13 @@ impl<W: Write> Walk<'_, W> {
         let names = fs::read_dir(path_of(dir)).and_then(|names| names.map(|it| Ok(it?.file_name())).collect());
         let mut names: Vec<OsString> = names.with_context(|| format!("listing {}", path.display()))?;
         names.sort_unstable();
-        names.iter().try_for_each(|name| self.tree(&path_of(dir).join(name), &path.join(name), false))
+        names
+            .iter()
+            .try_for_each(|name| self.tree(&path_of(dir).join(name), &path.join(name), false))
     }
 
-    /// Writes the entry `at`, which the container calls `path`, and all below it. With `replaces` it hides the image's entries.
+    /// Writes the entry `at`, which the container calls `path`, and all below it. With `replaces` it hides the image's
+    /// entries.
     fn tree(&mut self, at: &Path, path: &Path, replaces: bool) -> anyhow::Result<()> {
         if self.skipped.iter().any(|skipped| path.starts_with(skipped)) {
             self.unmatched.retain(|excluded| !path.starts_with(excluded));
@@ -174,7 +203,13 @@ impl<W: Write> Walk<'_, W> {
     }
 
     fn marker(&mut self, path: &Path) -> anyhow::Result<()> {
-        Header { name: relative(path), kind: b'0', ..Header::default() }.write(self.out).context(WRITING)
+        Header {
+            name: relative(path),
+            kind: b'0',
+            ..Header::default()
+        }
+        .write(self.out)
+        .context(WRITING)
     }
 
     /// Writes one entry, and returns whether overlayfs marks it as opaque.
@@ -187,7 +222,10 @@ impl<W: Write> Walk<'_, W> {
             uid: metadata.uid(),
             gid: metadata.gid(),
             mtime: (metadata.mtime(), u32::try_from(metadata.mtime_nsec()).unwrap_or(0)),
-            xattrs: xattrs.iter().map(|(name, value)| (name.as_bytes(), &value[..])).collect(),
+            xattrs: xattrs
+                .iter()
+                .map(|(name, value)| (name.as_bytes(), &value[..]))
+                .collect(),
             ..Header::default()
         };
         let (kind, key) = (metadata.file_type(), (metadata.dev(), metadata.ino()));
@@ -213,7 +251,10 @@ impl<W: Write> Walk<'_, W> {
             let file = open(at, 0)?;
             let is_whole =
                 file.metadata()?.is_file() && io::copy(&mut file.take(size), self.out).context(WRITING)? == size;
-            ensure!(is_whole, "it changed while it was read; stop the programs that write to it");
+            ensure!(
+                is_whole,
+                "it changed while it was read; stop the programs that write to it"
+            );
             write::pad(self.out, size).context(WRITING)?;
         }
         if metadata.nlink() > 1 && !kind.is_dir() {
@@ -253,7 +294,13 @@ mod tests {
     /// Returns the names in the tar of `dir/upper` and `dir/root`.
     fn names(dir: &Path, rules: &[&str]) -> anyhow::Result<Vec<String>> {
         let rules: Vec<PathRule> = rules.iter().map(|rule| rule.parse().unwrap()).collect();
-        let (upper, mut tar) = (Upper { dir: dir.join("upper"), userxattr: true }, Vec::new());
+        let (upper, mut tar) = (
+            Upper {
+                dir: dir.join("upper"),
+                userxattr: true,
+            },
+            Vec::new(),
+        );
         write(&upper, Some(&dir.join("root")), &rules, &mut tar)?;
         let (mut archive, mut names) = (Archive::new(&tar[..]), Vec::new());
         while let Some(entry) = archive.next_entry()? {
@@ -265,7 +312,9 @@ mod tests {
 
     fn directories(paths: &[&str]) -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
-        paths.iter().for_each(|path| fs::create_dir_all(dir.path().join(path)).unwrap());
+        paths
+            .iter()
+            .for_each(|path| fs::create_dir_all(dir.path().join(path)).unwrap());
         dir
     }
 
@@ -273,10 +322,16 @@ mod tests {
     fn links_do_not_leave_the_container() {
         let dir = directories(&["upper", "root/data", "host/secret"]);
         symlink(dir.path().join("host"), dir.path().join("root/data/link")).unwrap();
-        assert_eq!(names(dir.path(), &["/data", "/data/link"]).unwrap(), ["data", "data/.wh..wh..opq", "data/link"]);
+        assert_eq!(
+            names(dir.path(), &["/data", "/data/link"]).unwrap(),
+            ["data", "data/.wh..wh..opq", "data/link"]
+        );
         for path in ["/data/link/secret", "/data/link"] {
             let error = names(dir.path(), &[path]).unwrap_err();
-            assert!(format!("{error:#}").contains("/data/link is a symbolic link"), "{error:#}");
+            assert!(
+                format!("{error:#}").contains("/data/link is a symbolic link"),
+                "{error:#}"
+            );
         }
     }
 

@@ -1,6 +1,7 @@
 //! Finds and publishes the manifest of the artifact that one key has attached to an image.
 //!
-//! Where the referrers API lists the artifact, it needs no tag. Retention rules count tags, and would delete releases in its place.
+//! Where the referrers API lists the artifact, it needs no tag. Retention rules count tags, and would delete releases
+//! in its place.
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
@@ -57,25 +58,36 @@ impl Artifact<'_> {
             return Ok(false);
         }
         let listed = self.repository.referrers(self.subject, Some(ARTIFACT_TYPE)).await?;
-        let mut annotations = listed.manifests().iter().filter_map(|entry| entry.annotations().as_ref());
+        let mut annotations = listed
+            .manifests()
+            .iter()
+            .filter_map(|entry| entry.annotations().as_ref());
         Ok(annotations.any(|annotations| annotations.get(signed_index::KEY) == Some(&self.key.id())))
     }
 
     pub(super) async fn earlier(&self) -> anyhow::Result<Option<Earlier>> {
         let tag = self.tag();
         if let Some(tagged) = self.read(&tag).await? {
-            return Ok(Some(Earlier { bytes: tagged, is_tagged: true }));
+            return Ok(Some(Earlier {
+                bytes: tagged,
+                is_tagged: true,
+            }));
         }
         let listed = self.listed().await.unwrap_or_else(|error| {
             tracing::warn!("cannot look for an earlier artifact without a tag: {error:#}");
             Vec::new()
         });
         for digest in listed {
-            let Some(bytes) = self.read(&digest).await? else { continue };
+            let Some(bytes) = self.read(&digest).await? else {
+                continue;
+            };
             // Not every registry lists annotations.
             let has_key = |fields: Value| fields["annotations"][signed_index::KEY] == self.key.id();
             if serde_json::from_slice(&bytes).is_ok_and(has_key) {
-                return Ok(Some(Earlier { bytes, is_tagged: false }));
+                return Ok(Some(Earlier {
+                    bytes,
+                    is_tagged: false,
+                }));
             }
         }
         Ok(None)
@@ -165,7 +177,8 @@ impl Artifact<'_> {
         Ok(())
     }
 
-    /// Makes the artifact a referrer, repeatedly if needed: another client may overwrite the list of a registry without the referrers API.
+    /// Makes the artifact a referrer, repeatedly if needed: another client may overwrite the list of a registry without
+    /// the referrers API.
     async fn attach(&self, bytes: &Bytes) -> anyhow::Result<Referral> {
         let artifact = Descriptor::of(names::OCI_MANIFEST, bytes);
         for attempt in 0..MAX_ATTEMPTS {
@@ -176,12 +189,20 @@ impl Artifact<'_> {
             if attempt > 0 {
                 tokio::time::sleep(retry_delay(attempt, None)).await;
             }
-            let referral = self.destination.refer(artifact.clone(), bytes).await.context("attaching the artifact")?;
+            let referral = self
+                .destination
+                .refer(artifact.clone(), bytes)
+                .await
+                .context("attaching the artifact")?;
             if referral == Referral::Unconfirmed && self.repository.has_manifest(&artifact.digest).await? {
                 return Ok(referral);
             }
         }
-        bail!("the registry does not list {} among the newest referrers of {}", artifact.digest, self.subject)
+        bail!(
+            "the registry does not list {} among the newest referrers of {}",
+            artifact.digest,
+            self.subject
+        )
     }
 
     fn policy_advice(&self, target: &str) -> String {
@@ -199,5 +220,7 @@ impl Artifact<'_> {
 /// Harbor answers 412 for each manifest that lacks the signature which its project demands.
 fn is_refused_by_policy(error: &anyhow::Error) -> bool {
     let refusal = error.downcast_ref().and_then(LocationError::registry);
-    refusal.and_then(|refusal| refusal.status()).is_some_and(|status| status == 412)
+    refusal
+        .and_then(|refusal| refusal.status())
+        .is_some_and(|status| status == 412)
 }

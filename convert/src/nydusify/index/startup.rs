@@ -1,4 +1,5 @@
-//! Lists the files that an indexed image reads at its start. Its layers were only streamed, so the prediction reads the registry.
+//! Lists the files that an indexed image reads at its start. Its layers were only streamed, so the prediction reads the
+//! registry.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -24,17 +25,28 @@ pub(super) async fn list(merged: Merged, command: Command, blobs: &Blobs, scratc
     let file = tempfile::tempfile_in(&scratch).context("writing to the work directory")?;
     let (requests, mut requested) = mpsc::channel(1);
     let (sender, blocks) = mpsc::channel(1);
-    let mut cache = BlockCache { requests, blocks, file, offsets: HashMap::new() };
+    let mut cache = BlockCache {
+        requests,
+        blocks,
+        file,
+        offsets: HashMap::new(),
+    };
     let predicting = tokio::task::spawn_blocking(move || {
         merged.into_startup_files(&command, &scratch, |blob, range| cache.read(blob, range))
     });
     // The reads happen here, so that they end when the command is interrupted.
     while let Some((blob, range)) = requested.recv().await {
-        let block = blobs.read(&format!("sha256:{blob}"), range).await.context("predicting the startup files")?;
+        let block = blobs
+            .read(&format!("sha256:{blob}"), range)
+            .await
+            .context("predicting the startup files")?;
         sender.send(block).await.context("the predicting task failed")?;
     }
     let files = predicting.await.context("the predicting task failed")??;
-    let paths = files.iter().map(|path| path.as_os_str().as_bytes()).filter(|path| !path.contains(&b'\n'));
+    let paths = files
+        .iter()
+        .map(|path| path.as_os_str().as_bytes())
+        .filter(|path| !path.contains(&b'\n'));
     Ok(paths.flat_map(|path| [path, b"\n"].concat()).collect())
 }
 
@@ -56,7 +68,9 @@ impl BlockCache {
             let end = range.end.min(start + BLOCK);
             let offset = self.offset(blob, start)? + at % BLOCK;
             let part = &mut bytes[(at - range.start) as usize..(end - range.start) as usize];
-            self.file.read_exact_at(part, offset).context("reading the work directory")?;
+            self.file
+                .read_exact_at(part, offset)
+                .context("reading the work directory")?;
             at = end;
         }
         Ok(bytes)
@@ -68,10 +82,14 @@ impl BlockCache {
             return Ok(*offset);
         }
         let range = start..blob.stored_size.min(start + BLOCK);
-        self.requests.blocking_send((blob.id.clone(), range)).context("stopped")?;
+        self.requests
+            .blocking_send((blob.id.clone(), range))
+            .context("stopped")?;
         let block = self.blocks.blocking_recv().context("stopped")?;
         let offset = self.offsets.len() as u64 * BLOCK;
-        self.file.write_all_at(&block, offset).context("writing to the work directory")?;
+        self.file
+            .write_all_at(&block, offset)
+            .context("writing to the work directory")?;
         self.offsets.insert(key, offset);
         Ok(offset)
     }

@@ -1,6 +1,7 @@
 //! Writes an OCI layout: blobs as they arrive, `index.json` last.
 //!
-//! Blobs of a directory, and archives as a whole, are written to temporary files and renamed, so no partial file is visible.
+//! Blobs of a directory, and archives as a whole, are written to temporary files and renamed, so no partial file is
+//! visible.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -43,11 +44,19 @@ impl Writer {
                 let path = dir.join(name);
                 let file = File::open(&path).ok()?;
                 let len = file.metadata().ok()?.len();
-                Some(Span { file: Arc::new(file), path, range: 0..len })
+                Some(Span {
+                    file: Arc::new(file),
+                    path,
+                    range: 0..len,
+                })
             }
             Self::Archive(tar) => {
                 let range = tar.spans.get(name)?.clone();
-                Some(Span { file: Arc::clone(&tar.file), path: tar.path.clone(), range })
+                Some(Span {
+                    file: Arc::clone(&tar.file),
+                    path: tar.path.clone(),
+                    range,
+                })
             }
         }
     }
@@ -59,7 +68,9 @@ impl Writer {
                 let path = dir.join(name);
                 let mut temporary = NamedTempFile::new_in(path.parent().unwrap_or(dir))?;
                 fill(temporary.as_file_mut())?;
-                temporary.as_file().set_permissions(std::fs::Permissions::from_mode(0o644))?;
+                temporary
+                    .as_file()
+                    .set_permissions(std::fs::Permissions::from_mode(0o644))?;
                 temporary.persist(&path)?;
                 Ok(())
             }
@@ -70,7 +81,9 @@ impl Writer {
 
 impl Tar {
     fn add(&mut self, name: &str, size: u64, fill: &mut dyn FnMut(&mut File) -> io::Result<()>) -> io::Result<()> {
-        let Some(temporary) = &mut self.temporary else { return Err(io::ErrorKind::NotConnected.into()) };
+        let Some(temporary) = &mut self.temporary else {
+            return Err(io::ErrorKind::NotConnected.into());
+        };
         let file = temporary.as_file_mut();
         let mut header = Vec::new();
         let directory = name.ends_with('/');
@@ -95,22 +108,38 @@ impl Tar {
 impl Layout {
     /// Creates a layout: a directory if `path` is one or ends in `/`, otherwise an archive.
     pub fn create(path: &Path) -> Result<Self, LayoutError> {
-        let failed = |source| LayoutError::File { what: "writing", path: path.to_owned(), source };
+        let failed = |source| LayoutError::File {
+            what: "writing",
+            path: path.to_owned(),
+            source,
+        };
         let writer = if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
             std::fs::create_dir_all(path.join("blobs/sha256")).map_err(failed)?;
             Writer::Directory(path.to_owned())
         } else {
-            let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+            let dir = path
+                .parent()
+                .filter(|dir| !dir.as_os_str().is_empty())
+                .unwrap_or(Path::new("."));
             let temporary = NamedTempFile::new_in(dir).map_err(failed)?;
             let file = Arc::new(temporary.as_file().try_clone().map_err(failed)?);
-            let mut tar =
-                Tar { temporary: Some(temporary), file, path: path.to_owned(), spans: HashMap::new(), end: 0 };
+            let mut tar = Tar {
+                temporary: Some(temporary),
+                file,
+                path: path.to_owned(),
+                spans: HashMap::new(),
+                end: 0,
+            };
             for name in ["blobs/", "blobs/sha256/"] {
                 tar.add(name, 0, &mut |_| Ok(())).map_err(failed)?;
             }
             Writer::Archive(tar)
         };
-        Ok(Self { path: path.to_owned(), root: None, state: Mutex::new(State::Writing(writer)) })
+        Ok(Self {
+            path: path.to_owned(),
+            root: None,
+            state: Mutex::new(State::Writing(writer)),
+        })
     }
 
     fn write<T>(&self, write: impl FnOnce(&mut Writer) -> io::Result<T>) -> Result<T, LayoutError> {
@@ -118,7 +147,11 @@ impl Layout {
             State::Writing(writer) => write(writer),
             State::Directory | State::Archive(_) => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
         };
-        result.map_err(|source| LayoutError::File { what: "writing", path: self.path.clone(), source })
+        result.map_err(|source| LayoutError::File {
+            what: "writing",
+            path: self.path.clone(),
+            source,
+        })
     }
 
     /// Adds the first `size` bytes of `file` as a blob. Returns false if it already exists.
@@ -165,7 +198,8 @@ impl Layout {
         let mut root = Descriptor::of(media_type, bytes);
         self.add_bytes(&root.digest, bytes)?;
         root.annotations.insert(IMAGE_NAME.into(), name.to_string());
-        root.annotations.insert(REF_NAME.into(), name.tag().unwrap_or("latest").to_owned());
+        root.annotations
+            .insert(REF_NAME.into(), name.tag().unwrap_or("latest").to_owned());
         // Keeps the other images of a directory.
         let mut index = match self.member("index.json") {
             Ok(span) => self.document("index.json", &span)?,
@@ -178,7 +212,9 @@ impl Layout {
             Err(error) => return Err(error),
         };
         let earlier = root.annotations[IMAGE_NAME].clone();
-        index.manifests.retain(|entry| entry.annotations.get(IMAGE_NAME) != Some(&earlier));
+        index
+            .manifests
+            .retain(|entry| entry.annotations.get(IMAGE_NAME) != Some(&earlier));
         index.manifests.push(root);
         let index = serde_json::to_vec(&index).map_err(|error| self.invalid("index.json", error.to_string()))?;
         self.write(|writer| {
@@ -188,7 +224,9 @@ impl Layout {
                 && let Some(mut temporary) = tar.temporary.take()
             {
                 temporary.write_all(&[0; 1024])?;
-                temporary.as_file().set_permissions(std::fs::Permissions::from_mode(0o644))?;
+                temporary
+                    .as_file()
+                    .set_permissions(std::fs::Permissions::from_mode(0o644))?;
                 temporary.persist(&tar.path)?;
             }
             Ok(())

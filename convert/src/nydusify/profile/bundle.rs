@@ -1,7 +1,7 @@
 //! The directory of a recorded container: a tmpfs with its mounts and the runtime's state.
 //!
-//! It is a tmpfs because overlayfs takes no upper directory on another overlayfs. A shell removes it when a pipe from this process closes,
-//! and so also after a kill.
+//! It is a tmpfs because overlayfs takes no upper directory on another overlayfs. A shell removes it when a pipe from
+//! this process closes, and so also after a kill.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -28,13 +28,23 @@ impl Bundle {
     pub(super) fn create(runtime: &Path) -> anyhow::Result<Self> {
         let directory = tempfile::Builder::new().prefix("nydusify-").rand_bytes(12).tempdir();
         let directory = directory.context("creating a temporary directory")?;
-        mount(Some("tmpfs"), directory.path(), Some("tmpfs"), MsFlags::empty(), Some("mode=700"))
-            .context("mounting a tmpfs; in a container, this command needs to be privileged")?;
+        mount(
+            Some("tmpfs"),
+            directory.path(),
+            Some("tmpfs"),
+            MsFlags::empty(),
+            Some("mode=700"),
+        )
+        .context("mounting a tmpfs; in a container, this command needs to be privileged")?;
         let path = directory.keep();
         let id = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let mut command = Command::new("sh");
         command.args(["-c", REMOVAL, "sh"]).arg(&path).arg(runtime).arg(&id);
-        let remover = command.stdin(Stdio::piped()).process_group(0).spawn().context("starting sh")?;
+        let remover = command
+            .stdin(Stdio::piped())
+            .process_group(0)
+            .spawn()
+            .context("starting sh")?;
         Ok(Self { path, id, remover })
     }
 

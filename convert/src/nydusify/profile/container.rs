@@ -40,7 +40,8 @@ const CAPABILITIES: [&str; 14] = [
     "CAP_SYS_CHROOT",
 ];
 const HOSTNAME: &str = "profile";
-/// The kernel's default of `fs.nr_open`. Some programs loop over all possible descriptors, so a higher limit stalls them.
+/// The kernel's default of `fs.nr_open`. Some programs loop over all possible descriptors, so a higher limit stalls
+/// them.
 const MAX_OPEN_FILES: u64 = 1 << 20;
 
 /// How a container differs from its image's configuration.
@@ -79,8 +80,14 @@ impl FromStr for Volume {
             [source, destination, "ro"] if destination.starts_with('/') => (source, destination, true),
             _ => return Err("write it as ./models:/models or ./models:/models:ro".into()),
         };
-        let source = Path::new(source).canonicalize().map_err(|error| format!("{source}: {error}"))?;
-        Ok(Self { source, destination: destination.into(), is_read_only })
+        let source = Path::new(source)
+            .canonicalize()
+            .map_err(|error| format!("{source}: {error}"))?;
+        Ok(Self {
+            source,
+            destination: destination.into(),
+            is_read_only,
+        })
     }
 }
 
@@ -102,16 +109,34 @@ impl Container {
     /// Starts it on the files in `root`.
     pub(super) async fn start(&self, config: &Value, root: &Path, bundle: &Bundle) -> anyhow::Result<Running<'_>> {
         let (id, bundle) = (&bundle.id, &bundle.path);
-        let starting = || format!("starting {}; install it, or name another with --runtime", self.runtime.display());
-        let made = Command::new(&self.runtime).arg("spec").current_dir(bundle).output().await.with_context(starting)?;
-        ensure!(made.status.success(), "{} spec: {}", self.runtime.display(), String::from_utf8_lossy(&made.stderr));
+        let starting = || {
+            format!(
+                "starting {}; install it, or name another with --runtime",
+                self.runtime.display()
+            )
+        };
+        let made = Command::new(&self.runtime)
+            .arg("spec")
+            .current_dir(bundle)
+            .output()
+            .await
+            .with_context(starting)?;
+        ensure!(
+            made.status.success(),
+            "{} spec: {}",
+            self.runtime.display(),
+            String::from_utf8_lossy(&made.stderr)
+        );
         let path = bundle.join("config.json");
         let mut spec: Value = serde_json::from_str(&input::read_text(&path, input::MAX_CONFIG)?)?;
         spec["process"] = self.process(&config["config"], root)?;
         spec["root"] = json!({"path": root});
         spec["hostname"] = HOSTNAME.into();
         let mounts = self.mounts(&config["config"], root, bundle)?;
-        spec["mounts"].as_array_mut().context("the runtime's spec has no mounts")?.extend(mounts);
+        spec["mounts"]
+            .as_array_mut()
+            .context("the runtime's spec has no mounts")?
+            .extend(mounts);
         if !self.host_network {
             spec["linux"]["sysctl"] = network_sysctls()?;
         }
@@ -122,11 +147,21 @@ impl Container {
 
         let (reader, writer) = io::pipe()?;
         let mut command = Command::new(&self.runtime);
-        command.arg("--root").arg(bundle.join("state")).arg("run").arg(id).current_dir(bundle).process_group(0);
+        command
+            .arg("--root")
+            .arg(bundle.join("state"))
+            .arg("run")
+            .arg(id)
+            .current_dir(bundle)
+            .process_group(0);
         command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer);
         let output = pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?;
         tracing::info!(command = %spec["process"]["args"], until = self.until, "recording a start");
-        Ok(Running { container: self, runtime: command.spawn().with_context(starting)?, output })
+        Ok(Running {
+            container: self,
+            runtime: command.spawn().with_context(starting)?,
+            output,
+        })
     }
 
     fn process(&self, config: &Value, root: &Path) -> anyhow::Result<Value> {
@@ -141,8 +176,10 @@ impl Container {
         let path = format!("PATH={DEFAULT_PATH}");
         let hostname = format!("HOSTNAME={HOSTNAME}");
         let mut env = Vec::<&str>::new();
-        for variable in
-            [path.as_str(), hostname.as_str()].into_iter().chain(list("Env")).chain(self.env.iter().map(String::as_str))
+        for variable in [path.as_str(), hostname.as_str()]
+            .into_iter()
+            .chain(list("Env"))
+            .chain(self.env.iter().map(String::as_str))
         {
             env.retain(|earlier| earlier.split('=').next() != variable.split('=').next());
             // A name without a value unsets the variable.
@@ -189,8 +226,14 @@ impl Container {
         let resolver = self.host_file("/etc/resolv.conf")?;
         let files = [
             ("hostname", format!("{HOSTNAME}\n")),
-            ("hosts", format!("127.0.0.1 localhost {HOSTNAME}\n::1 localhost\n{known_hosts}")),
-            ("resolv.conf", resolver.unwrap_or_else(|| "nameserver 127.0.0.1\n".to_owned())),
+            (
+                "hosts",
+                format!("127.0.0.1 localhost {HOSTNAME}\n::1 localhost\n{known_hosts}"),
+            ),
+            (
+                "resolv.conf",
+                resolver.unwrap_or_else(|| "nameserver 127.0.0.1\n".to_owned()),
+            ),
         ];
         let mut volumes = Vec::new();
         for (name, text) in files {
@@ -198,7 +241,11 @@ impl Container {
             let writing = || format!("writing {}", source.display());
             std::fs::write(&source, text).with_context(writing)?;
             std::fs::set_permissions(&source, Permissions::from_mode(0o644)).with_context(writing)?;
-            volumes.push(Volume { source, destination: Path::new("/etc").join(name), is_read_only: false });
+            volumes.push(Volume {
+                source,
+                destination: Path::new("/etc").join(name),
+                is_read_only: false,
+            });
         }
         Ok(volumes)
     }
@@ -208,7 +255,9 @@ impl Container {
         if !self.host_network || !Path::new(path).exists() {
             return Ok(None);
         }
-        input::read_text(Path::new(path), input::MAX_LIST).map(Some).with_context(|| format!("reading {path}"))
+        input::read_text(Path::new(path), input::MAX_LIST)
+            .map(Some)
+            .with_context(|| format!("reading {path}"))
     }
 }
 
@@ -218,7 +267,10 @@ fn network_sysctls() -> anyhow::Result<Value> {
     // The kernel refuses a range with groups that the user namespace lacks.
     let has_all_groups = match std::fs::read_to_string("/proc/self/gid_map") {
         Err(error) if error.kind() == io::ErrorKind::NotFound => true,
-        map => map.context("reading /proc/self/gid_map")?.split_whitespace().eq(["0", "0", "4294967295"]),
+        map => map
+            .context("reading /proc/self/gid_map")?
+            .split_whitespace()
+            .eq(["0", "0", "4294967295"]),
     };
     if has_all_groups {
         sysctls["net.ipv4.ping_group_range"] = "0 2147483647".into();
@@ -233,22 +285,36 @@ fn user(named: &str, root: &Path) -> anyhow::Result<Value> {
     let unknown = || format!("its user {named:?} is not in its /etc/passwd and /etc/group");
     let (accounts, groups) = (lines(root, "etc/passwd")?, lines(root, "etc/group")?);
     let number = |fields: Option<&Vec<String>>, at: usize| fields?.get(at)?.parse::<u32>().ok();
-    let account = accounts.iter().find(|fields| fields[0] == user || fields.get(2).is_some_and(|id| id == user));
+    let account = accounts
+        .iter()
+        .find(|fields| fields[0] == user || fields.get(2).is_some_and(|id| id == user));
     let uid = user.parse().ok().or(number(account, 2)).with_context(unknown)?;
     let gid = match group {
         "" => number(account, 3).unwrap_or(0),
-        _ => group.parse().ok().or(number(groups.iter().find(|fields| fields[0] == group), 2)).with_context(unknown)?,
+        _ => group
+            .parse()
+            .ok()
+            .or(number(groups.iter().find(|fields| fields[0] == group), 2))
+            .with_context(unknown)?,
     };
     let has_member = |fields: &&Vec<String>| {
-        fields.get(3).zip(account).is_some_and(|(members, account)| members.split(',').any(|name| name == account[0]))
+        fields
+            .get(3)
+            .zip(account)
+            .is_some_and(|(members, account)| members.split(',').any(|name| name == account[0]))
     };
-    let others = groups.iter().filter(has_member).filter_map(|fields| number(Some(fields), 2));
+    let others = groups
+        .iter()
+        .filter(has_member)
+        .filter_map(|fields| number(Some(fields), 2));
     Ok(json!({"uid": uid, "gid": gid, "additionalGids": BTreeSet::from_iter(others.chain([gid]))}))
 }
 
 /// Looks up a path of the image. That is untrusted, so its links must not lead out of `root`.
 fn find(root: &Path, path: &str) -> anyhow::Result<Option<OwnedFd>> {
-    let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(ResolveFlag::RESOLVE_IN_ROOT);
+    let how = OpenHow::new()
+        .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
+        .resolve(ResolveFlag::RESOLVE_IN_ROOT);
     match openat2(File::open(root)?, path, how) {
         Err(nix::errno::Errno::ENOENT) => Ok(None),
         found => found.map(Some).with_context(|| format!("opening its /{path}")),
@@ -257,11 +323,16 @@ fn find(root: &Path, path: &str) -> anyhow::Result<Option<OwnedFd>> {
 
 /// Returns the fields of each line of a file.
 fn lines(root: &Path, file: &str) -> anyhow::Result<Vec<Vec<String>>> {
-    let Some(found) = find(root, file)? else { return Ok(Vec::new()) };
+    let Some(found) = find(root, file)? else {
+        return Ok(Vec::new());
+    };
     let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&found));
     let bytes = input::read(path.as_ref(), input::MAX_LIST).with_context(|| format!("reading its /{file}"))?;
     let text = String::from_utf8_lossy(&bytes);
-    Ok(text.lines().map(|line| line.split(':').map(str::to_owned).collect()).collect())
+    Ok(text
+        .lines()
+        .map(|line| line.split(':').map(str::to_owned).collect())
+        .collect())
 }
 
 impl Running<'_> {
@@ -271,14 +342,23 @@ impl Running<'_> {
         let mut recent = Vec::<u8>::new();
         let mut part = vec![0; 16 << 10];
         loop {
-            let length = self.output.read(&mut part).await.context("reading the container's output")?;
+            let length = self
+                .output
+                .read(&mut part)
+                .await
+                .context("reading the container's output")?;
             if length == 0 {
                 break;
             }
-            io::stderr().write_all(&part[..length]).context("printing the container's output")?;
+            io::stderr()
+                .write_all(&part[..length])
+                .context("printing the container's output")?;
             if let Some(text) = awaited {
                 recent.extend(&part[..length]);
-                if recent.windows(text.len().max(1)).any(|window| window == text.as_bytes()) {
+                if recent
+                    .windows(text.len().max(1))
+                    .any(|window| window == text.as_bytes())
+                {
                     return Ok(());
                 }
                 recent.drain(..recent.len().saturating_sub(text.len()));

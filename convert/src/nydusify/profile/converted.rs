@@ -1,4 +1,5 @@
-//! Reads and replaces the bootstrap layer of a Nydus image. The documents are edited as JSON, so that all their other fields stay.
+//! Reads and replaces the bootstrap layer of a Nydus image. The documents are edited as JSON, so that all their other
+//! fields stay.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,7 +21,8 @@ use crate::nydusify::readback;
 use crate::nydusify::retry::MAX_ATTEMPTS;
 use crate::oci::Descriptor;
 
-/// Registries have no compare-and-swap. Another run that has read the image index before this one wrote it has overwritten it by then.
+/// Registries have no compare-and-swap. Another run that has read the image index before this one wrote it has
+/// overwritten it by then.
 const SETTLING: Duration = Duration::from_secs(3);
 
 /// The files of a bootstrap layer, with their names.
@@ -29,7 +31,9 @@ pub(super) type Members = Vec<(String, Vec<u8>)>;
 /// Writes the bootstrap and the files beside it into `directory`.
 pub(super) async fn unpack(location: &Location, found: &FetchedManifest, directory: &Path) -> anyhow::Result<Members> {
     let layer = fetch::bootstrap_layer(found).context("it has plain layers above its bootstrap: convert it first")?;
-    let members = readback::members(location, layer).await.context("the bootstrap cannot be read")?;
+    let members = readback::members(location, layer)
+        .await
+        .context("the bootstrap cannot be read")?;
     for (name, bytes) in &members {
         if let Some(name) = name.strip_prefix("image/").filter(|name| !name.contains('/')) {
             private::write(&directory.join(name), bytes).context("writing to the work directory")?;
@@ -38,7 +42,8 @@ pub(super) async fn unpack(location: &Location, found: &FetchedManifest, directo
     Ok(members)
 }
 
-/// Pushes the image with `profile` under `tag`, and returns its digest. `top` is the manifest `found`, or an index that lists it.
+/// Pushes the image with `profile` under `tag`, and returns its digest. `top` is the manifest `found`, or an index that
+/// lists it.
 pub(super) async fn replace(
     request: &Request,
     (top, tag): (&Document, &str),
@@ -63,19 +68,31 @@ pub(super) async fn replace(
     }
     let replaced = |current: &Document| match current.is_index() {
         true => with_entry(&current.bytes, &old, &new),
-        false => Ok([&old.digest, &new.digest].contains(&&current.digest).then(|| bytes.clone())),
+        false => Ok([&old.digest, &new.digest]
+            .contains(&&current.digest)
+            .then(|| bytes.clone())),
     };
-    let nested =
-        || format!("its image index is nested: name the image by the digest {}, and a tag with --tag", old.digest);
+    let nested = || {
+        format!(
+            "its image index is nested: name the image by the digest {}, and a tag with --tag",
+            old.digest
+        )
+    };
     let wanted = replaced(top)?.with_context(nested)?;
     if Some(tag) != request.image.tag() {
         destination.put(tag, &top.media_type, &wanted).await?;
         return Ok(Descriptor::of("", &wanted).digest);
     }
-    // A recording takes minutes, in which a pipeline may have pushed the next version, or the profile of another platform.
+    // A recording takes minutes, in which a pipeline may have pushed the next version, or the profile of another
+    // platform.
     for _ in 0..MAX_ATTEMPTS {
         let current = fetch::document(&request.location, tag).await?;
-        let moved = || format!("its tag has moved to {} meanwhile: run the command again", current.digest);
+        let moved = || {
+            format!(
+                "its tag has moved to {} meanwhile: run the command again",
+                current.digest
+            )
+        };
         let wanted = replaced(&current)?.with_context(moved)?;
         if wanted == current.bytes {
             return Ok(current.digest);
@@ -99,10 +116,15 @@ async fn push_parts(
     work_dir: &Path,
 ) -> anyhow::Result<Bytes> {
     let work_dir = work_dir.to_owned();
-    let pack =
-        move || bundle::pack_in(&work_dir, members.into_iter().map(|(name, it)| Member::new(name, it)).collect());
-    let bundle =
-        tokio::task::spawn_blocking(pack).await.context("the task that packs the bootstrap layer failed")??;
+    let pack = move || {
+        bundle::pack_in(
+            &work_dir,
+            members.into_iter().map(|(name, it)| Member::new(name, it)).collect(),
+        )
+    };
+    let bundle = tokio::task::spawn_blocking(pack)
+        .await
+        .context("the task that packs the bootstrap layer failed")??;
     let size = bundle.out.metadata().context("measuring the bootstrap layer")?.len();
     let layer = Descriptor::new("", &format!("sha256:{}", bundle.digest), size);
     destination.push(&layer.digest, size, &bundle.out).await?;
@@ -127,12 +149,17 @@ async fn push_parts(
 /// Returns an index that lists `new` in place of `old`; `None` if it lists neither.
 fn with_entry(bytes: &Bytes, old: &Descriptor, new: &Descriptor) -> anyhow::Result<Option<Bytes>> {
     let mut index: Value = serde_json::from_slice(bytes)?;
-    let Some(entries) = index["manifests"].as_array_mut() else { return Ok(None) };
+    let Some(entries) = index["manifests"].as_array_mut() else {
+        return Ok(None);
+    };
     let lists = |wanted: &Descriptor| entries.iter().any(|entry| entry["digest"] == wanted.digest);
     if old == new || !lists(old) {
         return Ok(lists(new).then(|| bytes.clone()));
     }
-    entries.iter_mut().filter(|entry| entry["digest"] == old.digest).for_each(|entry| point_at(entry, new));
+    entries
+        .iter_mut()
+        .filter(|entry| entry["digest"] == old.digest)
+        .for_each(|entry| point_at(entry, new));
     Ok(Some(index.to_string().into()))
 }
 
@@ -140,6 +167,9 @@ fn point_at(descriptor: &mut Value, content: &Descriptor) {
     if let Some(fields) = descriptor.as_object_mut() {
         // The old content may be embedded.
         fields.remove("data");
-        fields.extend([("digest".into(), content.digest.as_str().into()), ("size".into(), content.size.into())]);
+        fields.extend([
+            ("digest".into(), content.digest.as_str().into()),
+            ("size".into(), content.size.into()),
+        ]);
     }
 }

@@ -45,18 +45,24 @@ pub struct Recording {
 }
 
 impl Recording {
-    /// Returns the files that a start reads. `directory` has the image's bootstrap, and `config` is the image's configuration.
+    /// Returns the files that a start reads. `directory` has the image's bootstrap, and `config` is the image's
+    /// configuration.
     pub(super) async fn run(
         &self,
         location: &Location,
         directory: &Path,
         config: &Value,
     ) -> anyhow::Result<Vec<PrefetchFile>> {
-        ensure!(nix::unistd::geteuid().is_root(), "a container can be recorded only by root: run this with sudo");
+        ensure!(
+            nix::unistd::geteuid().is_root(),
+            "a container can be recorded only by root: run this with sudo"
+        );
         let bundle = Bundle::create(&self.container.runtime)?;
         let (lower, socket) = (bundle.directory("lower")?, bundle.path.join("api.sock"));
         let nydusd = self.serve(location, directory, &lower, &socket).await?;
-        let files = self.record(&bundle, &lower, &Client::unix(socket).with_timeout(TIMEOUT), config).await;
+        let files = self
+            .record(&bundle, &lower, &Client::unix(socket).with_timeout(TIMEOUT), config)
+            .await;
         // The container goes before its files.
         drop((bundle, nydusd));
         files
@@ -82,7 +88,10 @@ impl Recording {
                 bail!("the container has not become ready within {} minutes", MAX_DURATION.as_secs() / 60)
             }
         }
-        let list = api.get("/api/v1/profile").await.context("asking nydusd for the profile")?;
+        let list = api
+            .get("/api/v1/profile")
+            .await
+            .context("asking nydusd for the profile")?;
         Ok(PrefetchFile::list(list.as_bytes())?)
     }
 
@@ -103,23 +112,56 @@ impl Recording {
         };
         let cache = json!({"type": "blobcache", "config": {"work_dir": directory.join("cache")}});
         let settings = json!({"device": {"backend": backend, "cache": cache}, "mode": "direct", "enable_xattr": true});
-        let (config, log) = (socket.with_file_name("nydusd.json"), socket.with_file_name("nydusd.log"));
+        let (config, log) = (
+            socket.with_file_name("nydusd.json"),
+            socket.with_file_name("nydusd.log"),
+        );
         private::write(&config, settings.to_string()).with_context(|| format!("writing {}", config.display()))?;
         let mut launch = Launch::new(&self.nydusd, mountpoint);
         launch.image(&directory.join(BOOTSTRAP), &config);
-        launch.command().env_remove("NYDUSD_NO_PROFILES").env_remove("NYDUSD_FAILOVER").kill_on_drop(true);
-        let service = Service { socket, log: &log, log_rotation: 0, start_timeout: TIMEOUT };
-        launch.detached(&service, async {}).await.with_context(|| format!("starting {}", self.nydusd.display()))
+        launch
+            .command()
+            .env_remove("NYDUSD_NO_PROFILES")
+            .env_remove("NYDUSD_FAILOVER")
+            .kill_on_drop(true);
+        let service = Service {
+            socket,
+            log: &log,
+            log_rotation: 0,
+            start_timeout: TIMEOUT,
+        };
+        launch
+            .detached(&service, async {})
+            .await
+            .with_context(|| format!("starting {}", self.nydusd.display()))
     }
 }
 
 /// Mounts a writable view of `lower`.
 fn overlay(lower: &Path, bundle: &Bundle) -> anyhow::Result<PathBuf> {
-    let (upper, work, root) = (bundle.directory("upper")?, bundle.directory("work")?, bundle.directory("root")?);
-    let copied = lower.metadata().and_then(|lower| std::fs::set_permissions(&upper, lower.permissions()));
+    let (upper, work, root) = (
+        bundle.directory("upper")?,
+        bundle.directory("work")?,
+        bundle.directory("root")?,
+    );
+    let copied = lower
+        .metadata()
+        .and_then(|lower| std::fs::set_permissions(&upper, lower.permissions()));
     copied.context("copying the mode of the root directory")?;
-    let options = format!("lowerdir={},upperdir={},workdir={}", lower.display(), upper.display(), work.display());
-    mount(Some("overlay"), &root, Some("overlay"), MsFlags::empty(), Some(&*options)).context("mounting overlayfs")?;
+    let options = format!(
+        "lowerdir={},upperdir={},workdir={}",
+        lower.display(),
+        upper.display(),
+        work.display()
+    );
+    mount(
+        Some("overlay"),
+        &root,
+        Some("overlay"),
+        MsFlags::empty(),
+        Some(&*options),
+    )
+    .context("mounting overlayfs")?;
     Ok(root)
 }
 
@@ -127,9 +169,16 @@ async fn until_idle(api: &Client, pause: Duration) -> anyhow::Result<()> {
     let (mut read, mut since) = (Value::Null, Instant::now());
     while since.elapsed() < pause {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let metrics = api.get("/api/v1/metrics").await.context("asking nydusd for its metrics")?;
+        let metrics = api
+            .get("/api/v1/metrics")
+            .await
+            .context("asking nydusd for its metrics")?;
         let now = serde_json::from_str::<Value>(&metrics)?["data_read"].take();
-        let is_waiting = !api.get("/api/v1/metrics/inflight").await.context("asking nydusd for its reads")?.is_empty();
+        let is_waiting = !api
+            .get("/api/v1/metrics/inflight")
+            .await
+            .context("asking nydusd for its reads")?
+            .is_empty();
         if now != read || is_waiting {
             (read, since) = (now, Instant::now());
         }

@@ -65,7 +65,9 @@ impl Strategy {
             Obstacle::RangeRefused if length > GHCR_MAXIMUM => Some(Self::Parts(GHCR_MAXIMUM)),
             _ if self == Self::Monolithic => None,
             Obstacle::RangeRefused | Obstacle::PatchRefused => Some(Self::Monolithic),
-            Obstacle::BrokenAgain => below(self.limit()).filter(|size| *size >= STORE_MINIMUM).map(Self::Parts),
+            Obstacle::BrokenAgain => below(self.limit())
+                .filter(|size| *size >= STORE_MINIMUM)
+                .map(Self::Parts),
         }
     }
 }

@@ -26,12 +26,27 @@ impl Command {
     /// Reads the command from an OCI or Docker image configuration; `None` if there is none.
     pub fn of(config: &Value) -> Option<Self> {
         let config = config.get("config")?;
-        let list =
-            |key: &str| config.get(key).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
+        let list = |key: &str| {
+            config
+                .get(key)
+                .and_then(Value::as_array)
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_str)
+        };
         let words: Vec<String> = list("Entrypoint").chain(list("Cmd")).map(str::to_owned).collect();
         let variable = |name: &str| list("Env").find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
-        let paths = |value: &str| value.split(':').filter(|path| path.starts_with('/')).map(PathBuf::from).collect();
-        let locale = ["LC_ALL", "LC_CTYPE", "LANG"].into_iter().find_map(variable).filter(|name| !name.is_empty());
+        let paths = |value: &str| {
+            value
+                .split(':')
+                .filter(|path| path.starts_with('/'))
+                .map(PathBuf::from)
+                .collect()
+        };
+        let locale = ["LC_ALL", "LC_CTYPE", "LANG"]
+            .into_iter()
+            .find_map(variable)
+            .filter(|name| !name.is_empty());
         let directory = config.get("WorkingDir").and_then(Value::as_str).unwrap_or_default();
         (!words.is_empty()).then(|| Self {
             words,
@@ -58,9 +73,16 @@ mod tests {
         let command = Command::of(&config).unwrap();
         assert_eq!(command.words, ["/entry.sh", "server", "--port=1"]);
         assert_eq!(command.path, [PathBuf::from("/opt/bin"), "/bin".into()]);
-        assert_eq!((command.directory, command.locale), ("/app".into(), Some("C.UTF-8".into())));
+        assert_eq!(
+            (command.directory, command.locale),
+            ("/app".into(), Some("C.UTF-8".into()))
+        );
         assert_eq!(command.python_path, [PathBuf::from("/app/lib")]);
-        for none in [json!({}), json!({"config": null}), json!({"config": {"Cmd": null, "Env": 7}})] {
+        for none in [
+            json!({}),
+            json!({"config": null}),
+            json!({"config": {"Cmd": null, "Env": 7}}),
+        ] {
             assert_eq!(Command::of(&none), None, "{none}");
         }
     }

@@ -30,7 +30,12 @@ const MAX_ENTRIES: usize = 256;
 
 impl<'t> Files<'t> {
     pub(super) fn new(tree: &'t Tree, contents: &'t mut dyn Contents) -> Self {
-        Self { tree, contents, directories: RefCell::default(), scripts: HashMap::new() }
+        Self {
+            tree,
+            contents,
+            directories: RefCell::default(),
+            scripts: HashMap::new(),
+        }
     }
 
     /// Resolves a path through all symbolic links, and returns its node and real path.
@@ -59,13 +64,17 @@ impl<'t> Files<'t> {
         if let Some(known) = self.directories.borrow().get(path) {
             return known.clone();
         }
-        let found = self.resolve(path).filter(|(id, _)| self.tree.children(*id).is_some()).map(Rc::new);
+        let found = self
+            .resolve(path)
+            .filter(|(id, _)| self.tree.children(*id).is_some())
+            .map(Rc::new);
         self.directories.borrow_mut().insert(path.to_owned(), found.clone());
         found
     }
 
     pub(super) fn is_file(&self, path: &Path) -> bool {
-        self.find(path).is_some_and(|(id, _)| matches!(self.tree.node(id).kind, NodeKind::Regular { .. }))
+        self.find(path)
+            .is_some_and(|(id, _)| matches!(self.tree.node(id).kind, NodeKind::Regular { .. }))
     }
 
     pub(super) fn is_directory(&self, path: &Path) -> bool {
@@ -74,7 +83,9 @@ impl<'t> Files<'t> {
 
     /// Lists up to [`MAX_ENTRIES`] paths in a directory whose names start with `prefix`.
     pub(super) fn list_prefixed(&self, path: &Path, prefix: &str) -> Vec<PathBuf> {
-        let Some((children, real)) = self.find(path).and_then(|(id, real)| Some((self.tree.children(id)?, real)))
+        let Some((children, real)) = self
+            .find(path)
+            .and_then(|(id, real)| Some((self.tree.children(id)?, real)))
         else {
             return Vec::new();
         };
@@ -117,8 +128,14 @@ impl<'t> Files<'t> {
         if !self.is_directory(&directory) {
             return vec![Reference::File("/usr/lib/locale/locale-archive".into())];
         }
-        let gconv = self.linker_directories().into_iter().map(|path| path.join("gconv/gconv-modules.cache"));
+        let gconv = self
+            .linker_directories()
+            .into_iter()
+            .map(|path| path.join("gconv/gconv-modules.cache"));
         let messages = Reference::Directory(directory.join("LC_MESSAGES"));
-        [Reference::Directory(directory), messages].into_iter().chain(gconv.map(Reference::File)).collect()
+        [Reference::Directory(directory), messages]
+            .into_iter()
+            .chain(gconv.map(Reference::File))
+            .collect()
     }
 }

@@ -20,16 +20,25 @@ pub(super) fn imports(text: &[u8], directory: &Path) -> Vec<Reference> {
     for before in ["require(", "from ", "import ", "import("] {
         for (at, _) in text.match_indices(before).take(MAX_REFERENCES) {
             let rest = &text[at + before.len()..];
-            let Some(quote) = rest.chars().next().filter(|quote| matches!(quote, '"' | '\'')) else { continue };
-            if let Some((name, _)) =
-                rest[1..].split_once(quote).filter(|(name, _)| name.len() < 256 && !name.contains('\n'))
+            let Some(quote) = rest.chars().next().filter(|quote| matches!(quote, '"' | '\'')) else {
+                continue;
+            };
+            if let Some((name, _)) = rest[1..]
+                .split_once(quote)
+                .filter(|(name, _)| name.len() < 256 && !name.contains('\n'))
             {
                 found.push((at, name.to_owned()));
             }
         }
     }
     found.sort();
-    found.into_iter().map(|(_, name)| Reference::Script { name, from: directory.to_owned() }).collect()
+    found
+        .into_iter()
+        .map(|(_, name)| Reference::Script {
+            name,
+            from: directory.to_owned(),
+        })
+        .collect()
 }
 
 /// Returns the files that are read to import `name` from the directory `from`.
@@ -61,22 +70,32 @@ fn look_up(files: &mut Files<'_>, path: &Path) -> Vec<Reference> {
         path.push(extension);
         PathBuf::from(path)
     };
-    let known = ["", ".js", ".json", ".cjs", ".mjs", ".node"].into_iter().map(with).find(|path| files.is_file(path));
+    let known = ["", ".js", ".json", ".cjs", ".mjs", ".node"]
+        .into_iter()
+        .map(with)
+        .find(|path| files.is_file(path));
     if let Some(path) = known {
         return vec![Reference::File(path)];
     }
     let package = path.join("package.json");
     let text = files.text(&package, MAX_PACKAGE_JSON);
     let manifest: Option<Value> = text.as_ref().and_then(|text| serde_json::from_slice(text).ok());
-    let main = manifest.as_ref().and_then(|package| main(package.get("exports")).or(package.get("main")?.as_str()));
+    let main = manifest
+        .as_ref()
+        .and_then(|package| main(package.get("exports")).or(package.get("main")?.as_str()));
     let main = main.map(|main| path.join(main)).into_iter();
     let candidates = main.flat_map(|main| {
         let mut script = main.clone().into_os_string();
         script.push(".js");
         [main.clone(), script.into(), main.join("index.js")]
     });
-    let script = candidates.chain([path.join("index.js")]).find(|path| files.is_file(path));
-    text.map(|_| Reference::File(package)).into_iter().chain(script.map(Reference::File)).collect()
+    let script = candidates
+        .chain([path.join("index.js")])
+        .find(|path| files.is_file(path));
+    text.map(|_| Reference::File(package))
+        .into_iter()
+        .chain(script.map(Reference::File))
+        .collect()
 }
 
 /// Returns the script that `exports` gives for the package itself.

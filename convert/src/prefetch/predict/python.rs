@@ -68,7 +68,11 @@ impl Python {
         let mut roots = first.to_vec();
         for prefix in paths.into_iter().rev().filter_map(|path| path.parent()?.parent()) {
             let library = prefix.join(format!("lib/python3.{minor}"));
-            roots.extend([library.clone(), library.join("lib-dynload"), library.join("site-packages")]);
+            roots.extend([
+                library.clone(),
+                library.join("lib-dynload"),
+                library.join("site-packages"),
+            ]);
         }
         roots.push(format!("/usr/local/lib/python3.{minor}/dist-packages").into());
         roots.push("/usr/lib/python3/dist-packages".into());
@@ -79,7 +83,11 @@ impl Python {
 
     /// Returns the modules that the interpreter imports before the program.
     pub(super) fn first(&self) -> Vec<Reference> {
-        let module = |name: &&str| Reference::Module { name: (*name).to_owned(), level: 0, from: PathBuf::from("/") };
+        let module = |name: &&str| Reference::Module {
+            name: (*name).to_owned(),
+            level: 0,
+            from: PathBuf::from("/"),
+        };
         STARTUP_MODULES.iter().map(module).collect()
     }
 
@@ -93,7 +101,11 @@ impl Python {
         let relative = from.ancestors().nth(level.saturating_sub(1));
         let own = from.ancestors().find(|path| !files.is_file(&path.join("__init__.py")));
         let roots: Vec<PathBuf> = match level {
-            0 => own.into_iter().map(Path::to_owned).chain(self.roots.iter().cloned()).collect(),
+            0 => own
+                .into_iter()
+                .map(Path::to_owned)
+                .chain(self.roots.iter().cloned())
+                .collect(),
             _ => relative.into_iter().map(Path::to_owned).collect(),
         };
         let Some(mut directory) = roots.into_iter().find(|root| self.has(files, root, first)) else {
@@ -123,11 +135,18 @@ impl Python {
         let tag = format!("{name}.cpython-3{}", self.minor);
         let is_extension = |path: &PathBuf| {
             let file = path.file_name().and_then(|file| file.to_str()).unwrap_or_default();
-            let known = file.strip_prefix(name).is_some_and(|rest| matches!(rest, ".so" | ".abi3.so"));
+            let known = file
+                .strip_prefix(name)
+                .is_some_and(|rest| matches!(rest, ".so" | ".abi3.so"));
             known || file.starts_with(&tag) && file.ends_with(".so")
         };
         let candidates = files.list_prefixed(directory, &format!("{name}."));
-        candidates.into_iter().find(is_extension).map(Reference::File).into_iter().collect()
+        candidates
+            .into_iter()
+            .find(is_extension)
+            .map(Reference::File)
+            .into_iter()
+            .collect()
     }
 
     /// Returns the files of a source module. The source is not read if its bytecode is valid.
@@ -147,12 +166,23 @@ impl Python {
 /// Returns whether bytecode matches its source by mtime and size, or is marked as unchecked.
 fn is_valid(files: &mut Files<'_>, compiled: &Path, source: &Path) -> bool {
     let number = |bytes: &[u8], at: usize| {
-        bytes.get(at..).and_then(|bytes| bytes.first_chunk()).copied().map(u32::from_le_bytes)
+        bytes
+            .get(at..)
+            .and_then(|bytes| bytes.first_chunk())
+            .copied()
+            .map(u32::from_le_bytes)
     };
-    let header = files.find(compiled).and_then(|(id, _)| files.contents.read(id, 0..16)).unwrap_or_default();
-    let Some((id, _)) = files.find(source) else { return false };
+    let header = files
+        .find(compiled)
+        .and_then(|(id, _)| files.contents.read(id, 0..16))
+        .unwrap_or_default();
+    let Some((id, _)) = files.find(source) else {
+        return false;
+    };
     let node = files.tree.node(id);
-    let NodeKind::Regular { size, .. } = node.kind else { return false };
+    let NodeKind::Regular { size, .. } = node.kind else {
+        return false;
+    };
     match number(&header, 4) {
         // Python compares the low 32 bits.
         Some(0) => (number(&header, 8), number(&header, 12)) == (Some(node.stat.mtime as u32), Some(size as u32)),
@@ -167,7 +197,11 @@ pub(super) fn imports(text: &[u8], directory: &Path) -> Vec<Reference> {
     let module = |name: &str| {
         let plain = name.trim_start_matches('.');
         let (name, level) = (plain.to_owned(), name.len() - plain.len());
-        Reference::Module { name, level, from: directory.to_owned() }
+        Reference::Module {
+            name,
+            level,
+            from: directory.to_owned(),
+        }
     };
     let mut references = Vec::new();
     let mut lines = text.lines();
@@ -179,7 +213,9 @@ pub(super) fn imports(text: &[u8], directory: &Path) -> Vec<Reference> {
         if let Some(names) = statement.strip_prefix("import ") {
             let names = names.split(',').filter_map(|name| name.split_whitespace().next());
             references.extend(names.filter(|name| is_name(name)).map(module));
-        } else if let Some((from, names)) = statement.strip_prefix("from ").and_then(|rest| rest.split_once(" import "))
+        } else if let Some((from, names)) = statement
+            .strip_prefix("from ")
+            .and_then(|rest| rest.split_once(" import "))
         {
             let from = from.trim();
             if !is_name(from) {
@@ -195,7 +231,9 @@ pub(super) fn imports(text: &[u8], directory: &Path) -> Vec<Reference> {
             }
             references.push(module(from));
             let dot = if from.ends_with('.') { "" } else { "." };
-            let names = names.split(['(', ')', ',']).filter_map(|name| name.split_whitespace().next());
+            let names = names
+                .split(['(', ')', ','])
+                .filter_map(|name| name.split_whitespace().next());
             // Each may be a module of that package, too.
             let names = names.filter(|name| is_name(name)).take(MAX_REFERENCES);
             references.extend(names.map(|name| module(&format!("{from}{dot}{name}"))));
@@ -206,7 +244,9 @@ pub(super) fn imports(text: &[u8], directory: &Path) -> Vec<Reference> {
 
 fn is_name(text: &str) -> bool {
     !text.is_empty()
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.') || byte >= 128)
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.') || byte >= 128)
 }
 
 #[cfg(test)]
@@ -223,8 +263,20 @@ mod tests {
                 other => panic!("{other:?}"),
             })
             .collect();
-        let expected = [("os", 0), ("sys", 0), ("", 1), ("a", 1), ("b", 1), ("up.x", 2), ("up.x.y", 2), ("fast", 0)];
+        let expected = [
+            ("os", 0),
+            ("sys", 0),
+            ("", 1),
+            ("a", 1),
+            ("b", 1),
+            ("up.x", 2),
+            ("up.x.y", 2),
+            ("fast", 0),
+        ];
         assert_eq!(names, expected.map(|(name, level)| (name.to_owned(), level)));
-        assert_eq!((version("python3.11"), version("python3"), version("python3.x")), (Some(11), None, None));
+        assert_eq!(
+            (version("python3.11"), version("python3"), version("python3.x")),
+            (Some(11), None, None)
+        );
     }
 }

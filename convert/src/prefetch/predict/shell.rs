@@ -10,8 +10,9 @@ const MAX_COMMAND_LEN: usize = 64 << 10;
 const MAX_EXPANDED_LEN: usize = 2 << 20;
 
 /// Shell builtins, for which no file is read.
-const BUILTINS: [&str; 12] =
-    ["echo", "printf", "test", "[", "[[", "true", "false", "kill", "pwd", "time", "read", "type"];
+const BUILTINS: [&str; 12] = [
+    "echo", "printf", "test", "[", "[[", "true", "false", "kill", "pwd", "time", "read", "type",
+];
 
 /// Programs and shell keywords that are followed by another command.
 const PREFIXES: [&str; 26] = [
@@ -45,13 +46,19 @@ const PREFIXES: [&str; 26] = [
 
 /// Returns the interpreter of a `#!` script and its first argument.
 pub(super) fn interpreter(text: &[u8]) -> Vec<Reference> {
-    let line = text.split(|byte| *byte == b'\n').next().and_then(|line| line.strip_prefix(b"#!"));
+    let line = text
+        .split(|byte| *byte == b'\n')
+        .next()
+        .and_then(|line| line.strip_prefix(b"#!"));
     let line = String::from_utf8_lossy(line.unwrap_or_default()).into_owned();
-    let words = line.split_whitespace().filter(|word| !word.starts_with('-') && !word.contains('='));
+    let words = line
+        .split_whitespace()
+        .filter(|word| !word.starts_with('-') && !word.contains('='));
     words.take(2).map(|word| Reference::Program(word.into())).collect()
 }
 
-/// Returns the references of a script, tracking constant variables and `cd`. `container` is set for the container's own command.
+/// Returns the references of a script, tracking constant variables and `cd`. `container` is set for the container's own
+/// command.
 pub(super) fn commands(text: &[u8], directory: &Path, container: bool) -> Vec<Reference> {
     let text = String::from_utf8_lossy(text);
     let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
@@ -59,15 +66,20 @@ pub(super) fn commands(text: &[u8], directory: &Path, container: bool) -> Vec<Re
     let mut references = Vec::new();
     let mut left = MAX_EXPANDED_LEN;
     for command in lines.flat_map(|line| {
-        line.replace("$(", "(").split([';', '|', '&', '(', ')', '`']).map(str::to_owned).collect::<Vec<_>>()
+        line.replace("$(", "(")
+            .split([';', '|', '&', '(', ')', '`'])
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
     }) {
         let command = expand(command.trim(), &variables);
         left = match left.checked_sub(command.len() + 1) {
             Some(left) if references.len() < MAX_REFERENCES => left,
             _ => break,
         };
-        let words: Vec<String> =
-            command.split_whitespace().map(|word| word.trim_matches(['"', '\'']).to_owned()).collect();
+        let words: Vec<String> = command
+            .split_whitespace()
+            .map(|word| word.trim_matches(['"', '\'']).to_owned())
+            .collect();
         match (command.split_once('='), words.as_slice()) {
             (Some((name, value)), _) if is_variable(name) && (words.len() == 1 || value.starts_with(['"', '\''])) => {
                 variables.insert(name.to_owned(), value.trim_matches(['"', '\'']).to_owned());
@@ -94,7 +106,9 @@ fn expand(text: &str, variables: &HashMap<String, String>) -> String {
     expanded.extend(parts.next());
     for part in parts {
         let braced = part.strip_prefix('{').and_then(|rest| rest.split_once('}'));
-        let end = part.find(|next: char| !next.is_ascii_alphanumeric() && next != '_').unwrap_or(part.len());
+        let end = part
+            .find(|next: char| !next.is_ascii_alphanumeric() && next != '_')
+            .unwrap_or(part.len());
         let (name, rest) = braced.unwrap_or_else(|| part.split_at(end));
         match variables.get(name) {
             Some(value) => expanded.extend([value, rest]),
@@ -107,7 +121,8 @@ fn expand(text: &str, variables: &HashMap<String, String>) -> String {
     expanded
 }
 
-/// Returns the references of one command. The arguments of a container's command may be another command, as with an entry point.
+/// Returns the references of one command. The arguments of a container's command may be another command, as with an
+/// entry point.
 pub(super) fn simple_command(words: &[String], directory: &Path, container: bool) -> Vec<Reference> {
     let mut references = Vec::new();
     let mut expects_program = true;
@@ -124,7 +139,11 @@ pub(super) fn simple_command(words: &[String], directory: &Path, container: bool
             continue;
         }
         if before == "-m" {
-            references.push(Reference::Module { name: word.clone(), level: 0, from: directory.to_owned() });
+            references.push(Reference::Module {
+                name: word.clone(),
+                level: 0,
+                from: directory.to_owned(),
+            });
             references.push(Reference::Module {
                 name: format!("{word}.__main__"),
                 level: 0,
@@ -142,7 +161,11 @@ pub(super) fn simple_command(words: &[String], directory: &Path, container: bool
                 references.push(Reference::File(directory.join(word)));
             } else if let Some((module, _)) = word.split_once(':').filter(|_| container) {
                 // `gunicorn package.module:application`
-                references.push(Reference::Module { name: module.into(), level: 0, from: directory.to_owned() });
+                references.push(Reference::Module {
+                    name: module.into(),
+                    level: 0,
+                    from: directory.to_owned(),
+                });
             } else if container && !word.contains('/') {
                 references.push(Reference::Program(PathBuf::from(word)));
             }
@@ -164,10 +187,17 @@ mod tests {
     fn scripts_reference_programs_and_files() {
         let script = b"#!/bin/bash -e\n# comment: rm -rf /\nset -e\n. /etc/profile\nif [ -n \"$X\" ]; then gosu app server /app/a.conf & fi\nexec python3 /app/main.py \"$@\"\n";
         assert_eq!(interpreter(script), [program("/bin/bash")]);
-        assert_eq!(interpreter(b"#!/usr/bin/env -S A=1 node\n"), [program("/usr/bin/env"), program("node")]);
+        assert_eq!(
+            interpreter(b"#!/usr/bin/env -S A=1 node\n"),
+            [program("/usr/bin/env"), program("node")]
+        );
         let found = commands(script, Path::new("/"), false);
-        for expected in [program("gosu"), program("server"), program("python3"), Reference::File("/app/main.py".into())]
-        {
+        for expected in [
+            program("gosu"),
+            program("server"),
+            program("python3"),
+            Reference::File("/app/main.py".into()),
+        ] {
             assert!(found.contains(&expected), "{expected:?} in {found:?}");
         }
         for other in ["rm", "[", "$@"] {
@@ -192,7 +222,11 @@ mod tests {
         let words = |text: &str| -> Vec<String> { text.split(' ').map(str::to_owned).collect() };
         let found = simple_command(&words("/entry.sh postgres -c x=1"), Path::new("/"), true);
         assert_eq!(found[..2], [program("/entry.sh"), program("postgres")]);
-        let shell = [vec!["sh".to_owned(), "-c".to_owned()], vec!["exec java -jar app.jar".to_owned()]].concat();
+        let shell = [
+            vec!["sh".to_owned(), "-c".to_owned()],
+            vec!["exec java -jar app.jar".to_owned()],
+        ]
+        .concat();
         let found = simple_command(&shell, Path::new("/srv"), true);
         assert!(
             found.contains(&program("java")) && found.contains(&Reference::File("/srv/app.jar".into())),

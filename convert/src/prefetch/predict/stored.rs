@@ -23,7 +23,15 @@ pub(crate) fn from_blobs<'m>(
 ) -> anyhow::Result<Vec<PathBuf>> {
     let chunk_size = u64::from(chunk_size);
     let decoder = (0, Decoder::default());
-    let mut contents = StoredContents { tree, blobs, read, chunk_size, last: None, decoder, error: None };
+    let mut contents = StoredContents {
+        tree,
+        blobs,
+        read,
+        chunk_size,
+        last: None,
+        decoder,
+        error: None,
+    };
     let predicted = predict(tree, command, &mut contents);
     if let Some(error) = contents.error {
         return Err(error.context("predicting the startup files"));
@@ -49,11 +57,17 @@ impl StoredContents<'_> {
     fn chunk(&mut self, reference: ChunkRef) -> Option<&[u8]> {
         if self.last.as_ref().is_none_or(|(last, _)| *last != reference) {
             let number = usize::from(reference.blob);
-            let chunk = self.blobs.get(number)?.chunks.get(usize::try_from(reference.chunk.0).ok()?)?;
+            let chunk = self
+                .blobs
+                .get(number)?
+                .chunks
+                .get(usize::try_from(reference.chunk.0).ok()?)?;
             if chunk.index != reference.chunk || self.error.is_some() {
                 return None;
             }
-            let stored = (self.read)(number, chunk.stored.clone()).map_err(|error| self.error = Some(error)).ok()??;
+            let stored = (self.read)(number, chunk.stored.clone())
+                .map_err(|error| self.error = Some(error))
+                .ok()??;
             if self.decoder.0 != reference.blob {
                 self.decoder = (reference.blob, Decoder::default());
             }
@@ -65,7 +79,9 @@ impl StoredContents<'_> {
 
 impl Contents for StoredContents<'_> {
     fn read(&mut self, file: NodeId, range: Range<u64>) -> Option<Vec<u8>> {
-        let NodeKind::Regular { size, chunks } = &self.tree.node(file).kind else { return None };
+        let NodeKind::Regular { size, chunks } = &self.tree.node(file).kind else {
+            return None;
+        };
         let range = range.start..range.end.min(*size);
         let mut bytes = Vec::new();
         let mut at = range.start;
@@ -74,7 +90,9 @@ impl Contents for StoredContents<'_> {
             let chunk_size = self.chunk_size;
             let plain = self.chunk(*chunks.get(number)?)?;
             let from = usize::try_from(at % chunk_size).ok()?;
-            let to = usize::try_from(range.end - number as u64 * chunk_size).ok()?.min(plain.len());
+            let to = usize::try_from(range.end - number as u64 * chunk_size)
+                .ok()?
+                .min(plain.len());
             bytes.extend_from_slice(plain.get(from..to).filter(|part| !part.is_empty())?);
             at = range.start + bytes.len() as u64;
         }

@@ -15,15 +15,23 @@ impl Contents for HashMap<NodeId, Vec<u8>> {
     fn read(&mut self, file: NodeId, range: Range<u64>) -> Option<Vec<u8>> {
         let content = self.get(&file)?;
         let end = usize::try_from(range.end).unwrap().min(content.len());
-        content.get(usize::try_from(range.start).unwrap()..end).map(<[u8]>::to_vec)
+        content
+            .get(usize::try_from(range.start).unwrap()..end)
+            .map(<[u8]>::to_vec)
     }
 }
 
 impl Image {
     fn new(files: &[(&str, &[u8])], links: &[(&str, &str)]) -> Self {
-        let mut image = Self { tree: Tree::new(Stat::default()), contents: HashMap::new() };
+        let mut image = Self {
+            tree: Tree::new(Stat::default()),
+            contents: HashMap::new(),
+        };
         for (path, content) in files {
-            let kind = NodeKind::Regular { size: content.len() as u64, chunks: Default::default() };
+            let kind = NodeKind::Regular {
+                size: content.len() as u64,
+                chunks: Default::default(),
+            };
             let id = image.add(path, kind);
             image.contents.insert(id, content.to_vec());
         }
@@ -35,7 +43,10 @@ impl Image {
 
     fn add(&mut self, path: &str, kind: NodeKind) -> NodeId {
         let node = |kind| Node {
-            stat: Stat { permissions: 0o755, ..Stat::default() },
+            stat: Stat {
+                permissions: 0o755,
+                ..Stat::default()
+            },
             xattrs: Default::default(),
             kind,
             implied: false,
@@ -54,7 +65,9 @@ impl Image {
     }
 
     fn enter(&mut self, directory: NodeId, name: &str, id: NodeId) {
-        let NodeKind::Directory(children) = &mut self.tree.node_mut(directory).kind else { panic!("{name}") };
+        let NodeKind::Directory(children) = &mut self.tree.node_mut(directory).kind else {
+            panic!("{name}")
+        };
         children.insert(OsString::from(name).into(), id);
     }
 
@@ -66,7 +79,10 @@ impl Image {
             ..Command::default()
         };
         let files = predict(&self.tree, &command, &mut self.contents);
-        files.into_iter().map(|path| path.into_os_string().into_string().unwrap()).collect()
+        files
+            .into_iter()
+            .map(|path| path.into_os_string().into_string().unwrap())
+            .collect()
     }
 }
 
@@ -81,12 +97,18 @@ fn script_leads_to_interpreter_and_modules() {
             ("/app/start.sh", b"#!/bin/sh\nexec python3 main.py\n"),
             ("/bin/dash", STATIC),
             ("/usr/bin/python3.11", STATIC),
-            ("/app/main.py", b"import json\nfrom own.part import thing\nimport os, missing\n"),
+            (
+                "/app/main.py",
+                b"import json\nfrom own.part import thing\nimport os, missing\n",
+            ),
             ("/app/own/__init__.py", b""),
             ("/app/own/part.py", b"from . import other\n"),
             ("/app/own/other.py", b"import main\n"),
             ("/app/own/unused.py", b"import json\n"),
-            (&format!("{lib}/json/__init__.py"), b"from .decoder import JSONDecoder\n"),
+            (
+                &format!("{lib}/json/__init__.py"),
+                b"from .decoder import JSONDecoder\n",
+            ),
             (&format!("{lib}/json/decoder.py"), b"import json\n"),
             (&format!("{lib}/os.py"), b"import json\n"),
             (&format!("{lib}/encodings/__init__.py"), b"x"),
@@ -110,8 +132,15 @@ fn script_leads_to_interpreter_and_modules() {
 
 #[test]
 fn valid_bytecode_replaces_source() {
-    let bytecode =
-        |size: u32| [&[0, 0, 0, 0][..], &0u32.to_le_bytes(), &0u32.to_le_bytes(), &size.to_le_bytes()].concat();
+    let bytecode = |size: u32| {
+        [
+            &[0, 0, 0, 0][..],
+            &0u32.to_le_bytes(),
+            &0u32.to_le_bytes(),
+            &size.to_le_bytes(),
+        ]
+        .concat()
+    };
     let (valid, stale) = (bytecode(11), bytecode(12));
     let mut image = Image::new(
         &[
@@ -160,9 +189,13 @@ fn node_program_leads_to_packages() {
 
 #[test]
 fn endless_references_are_bounded() {
-    let names: Vec<(String, String)> =
-        (0..3000u32).map(|n| (format!("/app/m{n}.py"), format!("import m{}, m{}", n + 1, n / 2))).collect();
-    let mut files: Vec<(&str, &[u8])> = names.iter().map(|(path, text)| (path.as_str(), text.as_bytes())).collect();
+    let names: Vec<(String, String)> = (0..3000u32)
+        .map(|n| (format!("/app/m{n}.py"), format!("import m{}, m{}", n + 1, n / 2)))
+        .collect();
+    let mut files: Vec<(&str, &[u8])> = names
+        .iter()
+        .map(|(path, text)| (path.as_str(), text.as_bytes()))
+        .collect();
     files.push(("/bin/python3.9", STATIC));
     let mut image = Image::new(&files, &[("/app/loop", "loop")]);
     assert_eq!(image.start(&["python3.9", "m0.py", "loop"]).len(), MAX_FILES);
@@ -179,13 +212,23 @@ fn hostile_scripts_have_bounded_cost() {
     );
     let variable = Reference::Program("x".into());
     assert!(
-        shell::commands(script.as_bytes(), Path::new("/"), false).iter().filter(|found| **found == variable).count()
+        shell::commands(script.as_bytes(), Path::new("/"), false)
+            .iter()
+            .filter(|found| **found == variable)
+            .count()
             < 100
     );
     assert!(python::imports(module.as_bytes(), Path::new("/")).len() <= 2 * MAX_REFERENCES);
     let mut image = Image::new(
-        &[("/bin/python3.9", STATIC), ("/app/main.py", module.as_bytes()), ("/app/start.sh", script.as_bytes())],
+        &[
+            ("/bin/python3.9", STATIC),
+            ("/app/main.py", module.as_bytes()),
+            ("/app/start.sh", script.as_bytes()),
+        ],
         &[],
     );
-    assert_eq!(image.start(&["python3.9", "main.py", "start.sh"]), ["/bin/python3.9", "/app/main.py", "/app/start.sh"]);
+    assert_eq!(
+        image.start(&["python3.9", "main.py", "start.sh"]),
+        ["/bin/python3.9", "/app/main.py", "/app/start.sh"]
+    );
 }

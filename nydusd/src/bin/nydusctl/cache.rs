@@ -100,7 +100,11 @@ struct Outcome {
 }
 
 pub(super) async fn run(
-    Options { places, work_dir, command }: Options,
+    Options {
+        places,
+        work_dir,
+        command,
+    }: Options,
     sock: Option<PathBuf>,
     raw: bool,
 ) -> anyhow::Result<()> {
@@ -111,11 +115,18 @@ pub(super) async fn run(
         survey.add_host_mounts(&work_dir).await;
     }
     let is_about_mirror = matches!(command, Command::Pin { .. } | Command::Unpin { .. });
-    for note in survey.notes.iter().filter(|note| !is_about_mirror || note.severity != Severity::Remark) {
+    for note in survey
+        .notes
+        .iter()
+        .filter(|note| !is_about_mirror || note.severity != Severity::Remark)
+    {
         terminal::note(&format!("Note: {}", note.text));
     }
     if survey.caches.is_empty() && survey.images.is_empty() && survey.answered == 0 {
-        ensure!(!survey.lacks(Severity::Unchecked), "no cache can be read: see the notes");
+        ensure!(
+            !survey.lacks(Severity::Unchecked),
+            "no cache can be read: see the notes"
+        );
         bail!("no cache found: name its place with --sock, --root or --mirror-dir");
     }
     let mirror = places
@@ -123,9 +134,18 @@ pub(super) async fn run(
         .as_deref()
         .map(Mirror::at)
         .context("only the mirror pins; omit --no-mirror, or give --mirror-dir");
-    let Outcome { text, mut json, failure } = match command {
+    let Outcome {
+        text,
+        mut json,
+        failure,
+    } = match command {
         Command::Ls => ls::run(&survey),
-        Command::Pin { image, ttl, filter, login } => keep::pin(&survey, mirror?, &image, &filter, ttl, &login).await?,
+        Command::Pin {
+            image,
+            ttl,
+            filter,
+            login,
+        } => keep::pin(&survey, mirror?, &image, &filter, ttl, &login).await?,
         Command::Unpin { image } => keep::unpin(&survey, mirror?, &image).await?,
         Command::Rm { image } => keep::remove(&survey, mirror.ok(), &image).await?,
         Command::Verify { image } => {
@@ -151,11 +171,16 @@ pub(super) async fn run(
     }
 }
 
-/// Returns enough of a blob's ID to tell it from others. The names that a mirror makes up share a mark of up to 24 digits.
+/// Returns enough of a blob's ID to tell it from others. The names that a mirror makes up share a mark of up to 24
+/// digits.
 fn short_id(id: &str) -> String {
     /// "shoal" in hex.
     const MARK: &str = "73686f616c";
-    if id.starts_with(MARK) { format!("{id:.36}") } else { format!("{id:.12}") }
+    if id.starts_with(MARK) {
+        format!("{id:.36}")
+    } else {
+        format!("{id:.12}")
+    }
 }
 
 #[cfg(test)]
@@ -166,7 +191,10 @@ mod tests {
 
     #[test]
     fn files_of_sources_have_distinct_short_ids() {
-        let names = [*b"shoal:gitsha11111111111111111111", *b"shoal:gitsha22222222222222222222"];
+        let names = [
+            *b"shoal:gitsha11111111111111111111",
+            *b"shoal:gitsha22222222222222222222",
+        ];
         let [one, other] = names.map(|name| short_id(&Digest(name).to_string()));
         assert_ne!(one, other);
         assert_eq!(short_id(&"ab".repeat(32)), "abababababab");

@@ -41,12 +41,16 @@ impl Filter {
         (self.include.is_empty() || matches(&self.include)) && !matches(&self.exclude)
     }
 
-    /// Warns of each pattern that matches none of `files`. That is no error, because one list of patterns may serve many models.
+    /// Warns of each pattern that matches none of `files`. That is no error, because one list of patterns may serve
+    /// many models.
     fn warn_of_unmatched(&self, files: &[File]) {
         for (flag, patterns) in [("--include", &self.include), ("--exclude", &self.exclude)] {
             for pattern in patterns {
                 if !files.iter().any(|file| pattern.matches(&file.path)) {
-                    progress::say(&format!("warning: {flag} '{pattern}' matches no file; {}", advice(pattern, files)));
+                    progress::say(&format!(
+                        "warning: {flag} '{pattern}' matches no file; {}",
+                        advice(pattern, files)
+                    ));
                 }
             }
         }
@@ -89,7 +93,10 @@ impl Filter {
 
 /// Names the likely mistake in a pattern that matches nothing.
 fn advice(pattern: &Pattern, files: &[File]) -> String {
-    let any_case = MatchOptions { case_sensitive: false, ..MatchOptions::new() };
+    let any_case = MatchOptions {
+        case_sensitive: false,
+        ..MatchOptions::new()
+    };
     if let Some(file) = files.iter().find(|file| pattern.matches_with(&file.path, any_case)) {
         return format!("its case differs from that of {:?}", file.path);
     }
@@ -105,12 +112,20 @@ fn describe(files: &[File]) -> String {
     shown.sort_by_key(|file| std::cmp::Reverse(file.size));
     shown.truncate(MAX_ROWS);
     shown.sort_by_key(|file| &file.path);
-    let mut rows = Vec::from_iter(shown.iter().map(|file| [format!("  {}", Size(file.size)), file.path.clone()]));
+    let mut rows = Vec::from_iter(
+        shown
+            .iter()
+            .map(|file| [format!("  {}", Size(file.size)), file.path.clone()]),
+    );
     if files.len() > shown.len() {
         rows.push([String::new(), format!("and {} smaller ones", files.len() - shown.len())]);
     }
     let total = Size(files.iter().map(|file| file.size).sum());
-    format!("chosen: {}, {total}\n{}", count(files.len() as u64, "file"), table(&rows, ..1))
+    format!(
+        "chosen: {}, {total}\n{}",
+        count(files.len() as u64, "file"),
+        table(&rows, ..1)
+    )
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! `nydusctl get`: downloads a file or a directory through the mirror.
 //!
-//! The mirror holds back the end of a whole file unless it matches its hash. A file that came in several responses is hashed here.
+//! The mirror holds back the end of a whole file unless it matches its hash. A file that came in several responses is
+//! hashed here.
 
 mod staging;
 
@@ -52,7 +53,10 @@ pub(super) struct Options {
 
 fn digest(text: &str) -> Result<Digest, &'static str> {
     let text = text.to_ascii_lowercase();
-    text.strip_prefix("sha256:").unwrap_or(&text).parse().map_err(|_| "give sha256: and 64 hex digits")
+    text.strip_prefix("sha256:")
+        .unwrap_or(&text)
+        .parse()
+        .map_err(|_| "give sha256: and 64 hex digits")
 }
 
 struct Download<'a> {
@@ -66,7 +70,14 @@ struct Download<'a> {
 }
 
 pub(super) async fn run(
-    Options { url, output, digest, filter, login, place }: Options,
+    Options {
+        url,
+        output,
+        digest,
+        filter,
+        login,
+        place,
+    }: Options,
     raw: bool,
 ) -> anyhow::Result<()> {
     let mirror = login.log_in(place.mirror()?, &url).await?;
@@ -77,7 +88,11 @@ pub(super) async fn run(
         .map_err(anyhow::Error::msg)?;
     // A mirror of an earlier release passes any title on.
     if listing.url.starts_with("oci://") {
-        listing.files.iter().try_for_each(|file| check_title(&file.path)).map_err(anyhow::Error::msg)?;
+        listing
+            .files
+            .iter()
+            .try_for_each(|file| check_title(&file.path))
+            .map_err(anyhow::Error::msg)?;
     }
     let stated = listing.files.first().and_then(|file| file.sha256.clone());
     let mismatch =
@@ -89,7 +104,11 @@ pub(super) async fn run(
             listing.url
         );
         stated.iter().try_for_each(|stated| {
-            if *stated == wanted.to_string() { Ok(()) } else { bail!(mismatch(stated, wanted)) }
+            if *stated == wanted.to_string() {
+                Ok(())
+            } else {
+                bail!(mismatch(stated, wanted))
+            }
         })?;
     }
     let staging = Staging::open(output, &listing)?;
@@ -99,13 +118,34 @@ pub(super) async fn run(
         .iter()
         .filter_map(|file| Some(fs::metadata(staging.path(&file.path)).ok()?.len().min(file.size)))
         .sum::<u64>();
-    let url = if listing.url.starts_with("http") { url } else { listing.url.clone() };
-    let download = Download { mirror: &mirror, url, staging: &staging, present: present.into(), received: 0.into() };
-    let (total, before) =
-        (listing.files.iter().map(|file| file.size).sum(), download.status().await.unwrap_or_default());
-    let get = async |file: &File| download.file(file).await.with_context(|| format!("could not get {:?}", file.path));
+    let url = if listing.url.starts_with("http") {
+        url
+    } else {
+        listing.url.clone()
+    };
+    let download = Download {
+        mirror: &mirror,
+        url,
+        staging: &staging,
+        present: present.into(),
+        received: 0.into(),
+    };
+    let (total, before) = (
+        listing.files.iter().map(|file| file.size).sum(),
+        download.status().await.unwrap_or_default(),
+    );
+    let get = async |file: &File| {
+        download
+            .file(file)
+            .await
+            .with_context(|| format!("could not get {:?}", file.path))
+    };
     let (small, large): (Vec<&File>, Vec<&File>) = listing.files.iter().partition(|file| file.size <= SMALL);
-    let all = |files, at_once| futures::stream::iter(files).map(Ok).try_for_each_concurrent(at_once, &get);
+    let all = |files, at_once| {
+        futures::stream::iter(files)
+            .map(Ok)
+            .try_for_each_concurrent(at_once, &get)
+    };
     let files = futures::future::try_join(all(small, SMALL_CONCURRENCY), all(large, CONCURRENCY));
     let fetched = tokio::select! {
         fetched = files => fetched,
@@ -122,8 +162,11 @@ pub(super) async fn run(
             bail!(mismatch(&found.to_string(), wanted));
         }
     }
-    let (from_peers, received, files) =
-        (download.share(before).await, download.received.get(), listing.files.len() as u64);
+    let (from_peers, received, files) = (
+        download.share(before).await,
+        download.received.get(),
+        listing.files.len() as u64,
+    );
     let (target, took) = (staging.finish(&listing)?, begun.elapsed());
     terminal::output(&if raw {
         terminal::json(&json!({
@@ -131,8 +174,14 @@ pub(super) async fn run(
             "seconds": took.as_secs_f64(), "percent_from_peers": from_peers,
         }))
     } else {
-        let resumed = if present > 0 { format!(", resumed at {}", Size(present)) } else { String::new() };
-        let peers = from_peers.map(|share| format!(", {share} % from peers")).unwrap_or_default();
+        let resumed = if present > 0 {
+            format!(", resumed at {}", Size(present))
+        } else {
+            String::new()
+        };
+        let peers = from_peers
+            .map(|share| format!(", {share} % from peers"))
+            .unwrap_or_default();
         let (path, speed) = (escape(&target.to_string_lossy()), speed(received, took));
         format!(
             "{path}: {}, {} in {:.1} s{resumed}, {speed}{peers}",
@@ -146,14 +195,20 @@ pub(super) async fn run(
 impl Download<'_> {
     /// None while the mirror does not answer, which the download reports.
     async fn status(&self) -> Option<Status> {
-        self.mirror.call("/files/status", &Named { url: self.url.clone() }).await.ok()
+        self.mirror
+            .call("/files/status", &Named { url: self.url.clone() })
+            .await
+            .ok()
     }
 
     /// Returns the percentage that peers have sent since `before`; the rest is from the origin, or was cached.
     async fn share(&self, before: Status) -> Option<u64> {
         let now = self.status().await?;
         let from_peers = now.from_peers.saturating_sub(before.from_peers);
-        Some(percent(from_peers, from_peers + now.from_origin.saturating_sub(before.from_origin) + before.cached))
+        Some(percent(
+            from_peers,
+            from_peers + now.from_origin.saturating_sub(before.from_origin) + before.cached,
+        ))
     }
 
     async fn show(&self, total: u64, before: Status) -> std::convert::Infallible {
@@ -189,7 +244,10 @@ impl Download<'_> {
             }
             match file.sha256.as_ref().filter(|_| from > 0) {
                 Some(stated) if sha256(&path)?.to_string() != *stated => {
-                    ensure!(tries.next().is_some(), "its bytes do not match sha256:{stated}; see the log of nydus-p2p");
+                    ensure!(
+                        tries.next().is_some(),
+                        "its bytes do not match sha256:{stated}; see the log of nydus-p2p"
+                    );
                     starts_over = true;
                 }
                 _ => return Ok(()),
@@ -201,7 +259,10 @@ impl Download<'_> {
         if from == file.size {
             return Ok(());
         }
-        let response = self.mirror.get("/files/content", &[("url", &self.url), ("object", &file.object)], from).await?;
+        let response = self
+            .mirror
+            .get("/files/content", &[("url", &self.url), ("object", &file.object)], from)
+            .await?;
         let mut body = response.into_body();
         while let Some(bytes) = mirror::next(&mut body).await? {
             out.write_all(&bytes)
@@ -210,7 +271,11 @@ impl Download<'_> {
                 .iter()
                 .for_each(|bytes_so_far| bytes_so_far.set(bytes_so_far.get() + bytes.len() as u64));
         }
-        ensure!(out.metadata()?.len() == file.size, "the mirror has sent another length than {} bytes", file.size);
+        ensure!(
+            out.metadata()?.len() == file.size,
+            "the mirror has sent another length than {} bytes",
+            file.size
+        );
         Ok(())
     }
 }

@@ -22,9 +22,21 @@ pub(super) struct Options {
     place: Place,
 }
 
-pub(super) async fn run(Options { url, filter, login, place }: Options, raw: bool) -> anyhow::Result<()> {
+pub(super) async fn run(
+    Options {
+        url,
+        filter,
+        login,
+        place,
+    }: Options,
+    raw: bool,
+) -> anyhow::Result<()> {
     let Made { image, .. } = make(&place.mirror()?.with(login.credential(&url)?), url, &filter).await?;
-    terminal::output(&if raw { terminal::json(&json!(image)) } else { terminal::escape(&image.reference) })
+    terminal::output(&if raw {
+        terminal::json(&json!(image))
+    } else {
+        terminal::escape(&image.reference)
+    })
 }
 
 pub(super) struct Made {
@@ -34,7 +46,9 @@ pub(super) struct Made {
 }
 
 pub(super) async fn make(mirror: &Mirror, url: String, filter: &Filter) -> anyhow::Result<Made> {
-    let named = Named { url: filter.apply(mirror, url).await? };
+    let named = Named {
+        url: filter.apply(mirror, url).await?,
+    };
     let mut fits_twice = true;
     // A Nydus image has no such list, and the next request reports any other failure.
     if let Ok(WithOmissions::<Listing> { value, omissions }) = mirror.call("/files/list", &named).await
@@ -42,7 +56,10 @@ pub(super) async fn make(mirror: &Mirror, url: String, filter: &Filter) -> anyho
     {
         fits_twice = false;
         // An earlier mirror names no remedy.
-        let remedy = omissions.room_remedy.as_deref().unwrap_or("raise its `quota`, or free some space");
+        let remedy = omissions
+            .room_remedy
+            .as_deref()
+            .unwrap_or("raise its `quota`, or free some space");
         progress::say(&format!(
             "warning: the files have {}, and the mirror has room for {}, beside its pins and nydusd's copy. They may be \
              downloaded again for each mount; {remedy}",

@@ -93,7 +93,9 @@ impl Cli {
     /// Returns `--sock`, which the commands for one nydusd require.
     fn socket(&self) -> Result<&Path, clap::Error> {
         let missing = "the following required arguments were not provided:\n  --sock <PATH>";
-        self.sock.as_deref().ok_or_else(|| Cli::command().error(ErrorKind::MissingRequiredArgument, missing))
+        self.sock
+            .as_deref()
+            .ok_or_else(|| Cli::command().error(ErrorKind::MissingRequiredArgument, missing))
     }
 }
 
@@ -114,7 +116,9 @@ async fn main() -> ExitCode {
 
 /// In the chart's installer, the daemons and their files are the node's. This must precede any other thread.
 fn enter_namespace() -> anyhow::Result<()> {
-    let Some(path) = std::env::var_os(NAMESPACE_VARIABLE).filter(|path| !path.is_empty()) else { return Ok(()) };
+    let Some(path) = std::env::var_os(NAMESPACE_VARIABLE).filter(|path| !path.is_empty()) else {
+        return Ok(());
+    };
     let context = || format!("cannot enter {}, which {NAMESPACE_VARIABLE} names", path.display());
     setns(File::open(&path).with_context(context)?, CloneFlags::CLONE_NEWNS).with_context(context)
 }
@@ -152,7 +156,13 @@ fn print(text: &str) -> anyhow::Result<()> {
 }
 
 async fn mountpoints(client: &Client) -> anyhow::Result<Vec<String>> {
-    let all: Vec<String> = client.info().await?.backend_collection.unwrap_or_default().into_keys().collect();
+    let all: Vec<String> = client
+        .info()
+        .await?
+        .backend_collection
+        .unwrap_or_default()
+        .into_keys()
+        .collect();
     if all.is_empty() {
         bail!("nothing is mounted in this daemon");
     }
@@ -165,7 +175,10 @@ async fn select_mountpoint(client: &Client, id: Option<String>) -> anyhow::Resul
         Some(id) => Ok(id),
         None => match mountpoints(client).await?.as_slice() {
             [only] => Ok(only.clone()),
-            several => bail!("several images are mounted: choose one with --id ({})", several.join(", ")),
+            several => bail!(
+                "several images are mounted: choose one with --id ({})",
+                several.join(", ")
+            ),
         },
     }
 }
@@ -202,7 +215,13 @@ mod tests {
     fn prune_needs_exactly_one_goal() {
         let parses =
             |rest: &str| Cli::try_parse_from(format!("nydusctl cache prune {rest}").split_whitespace()).is_ok();
-        assert_eq!(["nginx", "--unused --raw", "--to 1.5GiB --sock /s"].map(parses), [true; 3]);
-        assert_eq!(["", "nginx --unused", "--unused --to 0", "--to 20%"].map(parses), [false; 4]);
+        assert_eq!(
+            ["nginx", "--unused --raw", "--to 1.5GiB --sock /s"].map(parses),
+            [true; 3]
+        );
+        assert_eq!(
+            ["", "nginx --unused", "--unused --to 0", "--to 20%"].map(parses),
+            [false; 4]
+        );
     }
 }

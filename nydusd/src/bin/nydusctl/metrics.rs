@@ -39,7 +39,11 @@ pub(super) async fn run(client: &Client, Options { category, interval, id }: Opt
         (_, None, None) => mountpoints(client).await?,
     };
     for id in &ids {
-        let heading = if ids.len() > 1 && !raw { format!("== {id}\n") } else { String::new() };
+        let heading = if ids.len() > 1 && !raw {
+            format!("== {id}\n")
+        } else {
+            String::new()
+        };
         let text = match category {
             Category::Backend => render(&client.backend_metrics(Some(id)).await?, raw, backend),
             Category::Cache => render(&cache_metrics(client, id).await?, raw, cache),
@@ -52,7 +56,11 @@ pub(super) async fn run(client: &Client, Options { category, interval, id }: Opt
 }
 
 fn render<T: Serialize>(metrics: &T, raw: bool, table: fn(&T) -> String) -> serde_json::Result<String> {
-    if raw { serde_json::to_string(metrics) } else { Ok(table(metrics)) }
+    if raw {
+        serde_json::to_string(metrics)
+    } else {
+        Ok(table(metrics))
+    }
 }
 
 /// Upstream identifies a cache only by the configuration's id; Shoal also accepts the mountpoint.
@@ -60,7 +68,10 @@ async fn cache_metrics(client: &Client, mountpoint: &str) -> Result<CacheMetrics
     match client.cache_metrics(Some(mountpoint)).await {
         Err(ClientError::Refused { .. }) => {
             let mounts = client.info().await?.backend_collection.unwrap_or_default();
-            let id = mounts.get(mountpoint).and_then(|mount| mount.config["id"].as_str()).map(str::to_owned);
+            let id = mounts
+                .get(mountpoint)
+                .and_then(|mount| mount.config["id"].as_str())
+                .map(str::to_owned);
             client.cache_metrics(id.as_deref()).await
         }
         other => other,
@@ -77,7 +88,9 @@ async fn watch(client: &Client, id: Option<String>, every: Duration) -> anyhow::
         let requests = now.read_count.saturating_sub(last.read_count);
         let errors = now.read_errors.saturating_sub(last.read_errors);
         let rate = bytes / 1024 / every.as_secs().max(1);
-        print(&format!("Backend Read Bandwidth: {rate} KB/S   Requests: {requests}   Errors: {errors}"))?;
+        print(&format!(
+            "Backend Read Bandwidth: {rate} KB/S   Requests: {requests}   Errors: {errors}"
+        ))?;
         last = now;
     }
 }
@@ -87,7 +100,11 @@ fn backend(metrics: &BackendMetrics) -> String {
     let mut out = String::new();
     let _ = writeln!(out, "Backend Type:       {}", metrics.backend_type);
     let megabytes = metrics.read_amount_total / 1024 / 1024;
-    let _ = writeln!(out, "Read Amount:        {} Bytes ({megabytes} MB)", metrics.read_amount_total);
+    let _ = writeln!(
+        out,
+        "Read Amount:        {} Bytes ({megabytes} MB)",
+        metrics.read_amount_total
+    );
     let _ = writeln!(out, "Read Count:         {}", metrics.read_count);
     let _ = writeln!(out, "Read Errors:        {}\n", metrics.read_errors);
     let counts = &metrics.read_count_block_size_dist;
@@ -110,7 +127,8 @@ fn prefetch(metrics: &PrefetchMetrics) -> String {
         ("Prefetched, Unused:", metrics.unused_chunks, metrics.unused_bytes),
         ("Fetched on Demand:", metrics.missed_chunks, metrics.missed_bytes),
     ];
-    rows.map(|(name, chunks, bytes)| format!("{name:<28}{chunks} chunks, {} KB", bytes / 1024)).join("\n")
+    rows.map(|(name, chunks, bytes)| format!("{name:<28}{chunks} chunks, {} KB", bytes / 1024))
+        .join("\n")
 }
 
 fn cache(metrics: &CacheMetrics) -> String {
@@ -153,10 +171,17 @@ fn filesystem(metrics: &FsMetrics) -> String {
     row(&mut out, "Read Latency:", PERIODS);
     row(&mut out, "Reads Count:", metrics.read_latency_dist);
     let _ = writeln!(out, "\nRead Errors: {}", metrics.fop_errors[4]);
-    let _ =
-        writeln!(out, "Read Data: {}Bytes ({}MB)\n\nFOP Counters:", metrics.data_read, metrics.data_read / 1024 / 1024);
-    let counters: Vec<String> =
-        OPERATIONS.iter().zip(metrics.fop_hits).map(|(name, hits)| format!("{name}({hits})")).collect();
+    let _ = writeln!(
+        out,
+        "Read Data: {}Bytes ({}MB)\n\nFOP Counters:",
+        metrics.data_read,
+        metrics.data_read / 1024 / 1024
+    );
+    let counters: Vec<String> = OPERATIONS
+        .iter()
+        .zip(metrics.fop_hits)
+        .map(|(name, hits)| format!("{name}({hits})"))
+        .collect();
     let _ = write!(out, "{}", counters.join(" "));
     out
 }

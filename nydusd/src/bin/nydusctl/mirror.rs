@@ -58,7 +58,11 @@ pub(super) struct Place {
 
 impl Place {
     pub(super) fn mirror(self) -> anyhow::Result<Mirror> {
-        Ok(Mirror::at(&self.mirror_dir.map_or_else(|| places::mirror_dir(self.mirror_config), Ok)?))
+        Ok(Mirror::at(
+            &self
+                .mirror_dir
+                .map_or_else(|| places::mirror_dir(self.mirror_config), Ok)?,
+        ))
     }
 }
 
@@ -70,7 +74,10 @@ pub(super) struct Login {
 }
 
 fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
+    std::env::var(name)
+        .ok()
+        .map(|value| value.trim().to_owned())
+        .filter(|value| !value.is_empty())
 }
 
 impl Login {
@@ -84,7 +91,10 @@ impl Login {
                 }
                 line => Ok(line.split_once(':').map_or_else(
                     || Credential::Bearer(line.to_owned()),
-                    |(user, password)| Credential::Basic { user: user.into(), password: password.into() },
+                    |(user, password)| Credential::Basic {
+                        user: user.into(),
+                        password: password.into(),
+                    },
                 )),
             };
         }
@@ -104,7 +114,8 @@ impl Login {
         .unwrap_or_default())
     }
 
-    /// Returns the mirror with the credential for a URL. For S3 that may be the command's own role, whose key is renewed.
+    /// Returns the mirror with the credential for a URL. For S3 that may be the command's own role, whose key is
+    /// renewed.
     pub(super) async fn log_in(&self, mirror: Mirror, url: &str) -> anyhow::Result<Mirror> {
         let mut mirror = mirror.with(self.credential(url)?);
         if !url.starts_with("s3://") || mirror.credential != Credential::Anonymous {
@@ -138,13 +149,20 @@ impl Login {
 
 /// Prints what a result leaves out, and returns the result.
 pub(super) fn warn_of<T>(WithOmissions { value, omissions }: WithOmissions<T>) -> T {
-    omissions.warnings.iter().for_each(|warning| progress::say(&format!("warning: {}", escape(warning))));
+    omissions
+        .warnings
+        .iter()
+        .for_each(|warning| progress::say(&format!("warning: {}", escape(warning))));
     value
 }
 
 /// Takes a name without a scheme for that of an image.
 pub(super) fn url_of(name: &str) -> Result<String, std::convert::Infallible> {
-    Ok(if name.contains("://") { name.to_owned() } else { format!("oci://{name}") })
+    Ok(if name.contains("://") {
+        name.to_owned()
+    } else {
+        format!("oci://{name}")
+    })
 }
 
 /// Reads a duration such as `90m` or `1d12h`, and returns its end in seconds since 1970.
@@ -158,7 +176,9 @@ pub(super) fn end_of(ttl: &str) -> Result<u64, String> {
         Some(u64::from(number.trim().parse::<u32>().ok()?) * unit)
     };
     let total: Option<u64> = ttl.trim().split_inclusive(char::is_alphabetic).map(seconds).sum();
-    let total = total.filter(|total| *total > 0).ok_or("give a time such as 90s, 30m, 24h or 7d")?;
+    let total = total
+        .filter(|total| *total > 0)
+        .ok_or("give a time such as 90s, 30m, 24h or 7d")?;
     Ok(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() + total)
 }
 
@@ -238,18 +258,29 @@ impl Mirror {
     }
 
     async fn try_listing(&self, url: &str) -> Result<(), Failure> {
-        self.call::<IgnoredAny>("/files/list", &Named { url: url.to_owned() }).await.map(drop)
+        self.call::<IgnoredAny>("/files/list", &Named { url: url.to_owned() })
+            .await
+            .map(drop)
     }
 
-    /// Repeats an attempt that was refused with a new key of the role: once, and whenever the key has expired meanwhile.
+    /// Repeats an attempt that was refused with a new key of the role: once, and whenever the key has expired
+    /// meanwhile.
     async fn renewing<T>(&self, attempt: &mut impl AsyncFnMut() -> Result<T, Failure>) -> Result<T, Failure> {
         let mut is_first = true;
         loop {
             let used = self.role.as_ref().zip(self.role_key().await?);
             let outcome = attempt().await;
-            let (Err(Failure::Refused { .. }), Some((role, key))) = (&outcome, used) else { return outcome };
+            let (Err(Failure::Refused { .. }), Some((role, key))) = (&outcome, used) else {
+                return outcome;
+            };
             let may_repeat = std::mem::take(&mut is_first) || key.has_expired();
-            if !may_repeat || role.replace(&key).await.map_err(|error| Failure::Role(error.into()))?.is_none() {
+            if !may_repeat
+                || role
+                    .replace(&key)
+                    .await
+                    .map_err(|error| Failure::Role(error.into()))?
+                    .is_none()
+            {
                 return outcome;
             }
         }
@@ -282,7 +313,9 @@ impl Mirror {
         let mut waited = Duration::ZERO;
         loop {
             let outcome = self.renewing(&mut attempt).await;
-            let Err(Failure::Refused { text, .. }) = &outcome else { return outcome };
+            let Err(Failure::Refused { text, .. }) = &outcome else {
+                return outcome;
+            };
             let Some(RetryAfter(wait)) = RetryAfter::find(text).filter(|_| waited < LIMIT_PATIENCE) else {
                 return outcome;
             };
@@ -304,8 +337,14 @@ impl Mirror {
 
     fn describe(&self, error: Error) -> Failure {
         match error {
-            Error::Connect(source) => Failure::Connect { socket: self.socket.clone(), source },
-            Error::Malformed(_) => Failure::Refused { status: StatusCode::BAD_REQUEST, text: error.to_string() },
+            Error::Connect(source) => Failure::Connect {
+                socket: self.socket.clone(),
+                source,
+            },
+            Error::Malformed(_) => Failure::Refused {
+                status: StatusCode::BAD_REQUEST,
+                text: error.to_string(),
+            },
             Error::Timeout(_) | Error::Broken(_) => broken(error),
             Error::Refused { status, body } => {
                 let text = match serde_json::from_slice::<Line<()>>(&body) {
@@ -328,7 +367,11 @@ impl Mirror {
     ) -> Result<Response<Incoming>, Failure> {
         self.patiently(async || {
             let request = Request::get(nydusd::api::client::with_query(path, query));
-            let request = if from > 0 { request.header("range", format!("bytes={from}-")) } else { request };
+            let request = if from > 0 {
+                request.header("range", format!("bytes={from}-"))
+            } else {
+                request
+            };
             self.send(request, Body::default()).await
         })
         .await
@@ -367,7 +410,8 @@ impl Mirror {
         request: &impl Serialize,
         mut show: impl FnMut(Line<T>),
     ) -> Result<T, Failure> {
-        self.patiently(async || Self::read_lines(self.post(path, request).await?.into_body(), &mut show).await).await
+        self.patiently(async || Self::read_lines(self.post(path, request).await?.into_body(), &mut show).await)
+            .await
     }
 
     async fn read_lines<T: DeserializeOwned>(mut body: Incoming, mut show: impl FnMut(Line<T>)) -> Result<T, Failure> {
@@ -377,7 +421,12 @@ impl Mirror {
                 match serde_json::from_slice(buffer.drain(..=end).as_slice()).map_err(broken)? {
                     line @ (Line::Progress { .. } | Line::Update(_)) => show(line),
                     Line::Result(result) => return Ok(result),
-                    Line::Error(text) => return Err(Failure::Refused { status: StatusCode::OK, text }),
+                    Line::Error(text) => {
+                        return Err(Failure::Refused {
+                            status: StatusCode::OK,
+                            text,
+                        });
+                    }
                 }
             }
             buffer.extend_from_slice(&next(&mut body).await?.ok_or_else(|| broken("no result"))?);
@@ -385,7 +434,8 @@ impl Mirror {
     }
 }
 
-/// Returns once the mirror answers nothing at all. A request itself may take any time, for a slow source or a large upload.
+/// Returns once the mirror answers nothing at all. A request itself may take any time, for a slow source or a large
+/// upload.
 async fn hang_of(client: &Client) -> Error {
     loop {
         tokio::time::sleep(PROBE_INTERVAL).await;
@@ -397,7 +447,11 @@ async fn hang_of(client: &Client) -> Error {
 
 /// Returns the next bytes of a body, or none at its end.
 pub(super) async fn next(body: &mut Incoming) -> Result<Option<Bytes>, Failure> {
-    let frame = tokio::time::timeout(SILENCE, body.frame()).await.map_err(broken)?.transpose().map_err(broken)?;
+    let frame = tokio::time::timeout(SILENCE, body.frame())
+        .await
+        .map_err(broken)?
+        .transpose()
+        .map_err(broken)?;
     Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
 }
 
@@ -414,14 +468,24 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let _listener = std::os::unix::net::UnixListener::bind(dir.path().join(SOCKET)).unwrap();
         let mirror = Mirror::at(dir.path());
-        let error = tokio::time::timeout(SILENCE, mirror.get("/any", &[], 0)).await.unwrap().unwrap_err();
+        let error = tokio::time::timeout(SILENCE, mirror.get("/any", &[], 0))
+            .await
+            .unwrap()
+            .unwrap_err();
         assert!(error.to_string().contains("no answer within 30s"), "{error}");
     }
 
     #[test]
     fn times_have_units() {
-        let left = |ttl| end_of(ttl).ok().map(|end| (end - UNIX_EPOCH.elapsed().unwrap().as_secs() + 30) / 60);
-        assert_eq!(["120s", "1d 12h", "2w"].map(left), [Some(2), Some(36 * 60), Some(14 * 24 * 60)]);
+        let left = |ttl| {
+            end_of(ttl)
+                .ok()
+                .map(|end| (end - UNIX_EPOCH.elapsed().unwrap().as_secs() + 30) / 60)
+        };
+        assert_eq!(
+            ["120s", "1d 12h", "2w"].map(left),
+            [Some(2), Some(36 * 60), Some(14 * 24 * 60)]
+        );
         assert_eq!(["", "24", "0s", "h", "1é", "-1h", "1.5h"].map(left), [None; 7]);
     }
 }

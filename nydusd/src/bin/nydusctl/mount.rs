@@ -49,7 +49,18 @@ pub(super) struct Options {
 }
 
 pub(super) async fn run(client: impl FnOnce() -> Client, options: Options, raw: bool) -> anyhow::Result<()> {
-    let Options { url, dir, filter, config, work_dir, login, source, mountpoint, kind, place } = options;
+    let Options {
+        url,
+        dir,
+        filter,
+        config,
+        work_dir,
+        login,
+        source,
+        mountpoint,
+        kind,
+        place,
+    } = options;
     if let Some((url, dir)) = url.zip(dir) {
         let image = host::mount(place.mirror()?, &login, url, &filter, &dir, config, &work_dir).await?;
         let text = terminal::escape(&format!("{} is mounted at {}", image.url, dir.display()));
@@ -59,6 +70,14 @@ pub(super) async fn run(client: impl FnOnce() -> Client, options: Options, raw: 
     let [source, mountpoint, kind] = [source, mountpoint, kind].map(Option::unwrap_or_default);
     let text = input::read_text(&config, input::MAX_CONFIG)
         .with_context(|| format!("could not read configuration {}", config.display()))?;
-    let request = MountRequest { fs_type: kind, source, config: text, prefetch_files: None };
-    client.mount(&mountpoint, &request).await.with_context(|| format!("could not mount at {mountpoint}"))
+    let request = MountRequest {
+        fs_type: kind,
+        source,
+        config: text,
+        prefetch_files: None,
+    };
+    client
+        .mount(&mountpoint, &request)
+        .await
+        .with_context(|| format!("could not mount at {mountpoint}"))
 }

@@ -43,7 +43,8 @@ pub(super) struct Options {
     /// Platform to take from a multi-platform image, such as linux/arm64 [default: this node's]
     #[arg(long)]
     platform: Option<String>,
-    /// Build the layer indexes of an unconverted image, for lazy starts [default: if the snapshotter has enable_cluster_index]
+    /// Build the layer indexes of an unconverted image, for lazy starts [default: if the snapshotter has
+    /// enable_cluster_index]
     #[arg(long)]
     index: bool,
     #[command(flatten)]
@@ -64,12 +65,24 @@ fn nodes(text: &str) -> Result<Nodes, &'static str> {
     if text.eq_ignore_ascii_case("all") {
         return Ok(Nodes(None));
     }
-    text.parse().map(|number| Nodes(Some(number))).map_err(|_| "give a number from 1, or `all`")
+    text.parse()
+        .map(|number| Nodes(Some(number)))
+        .map_err(|_| "give a number from 1, or `all`")
 }
 
 pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
-    let Options { url, nodes: Nodes(nodes), names, zone, platform, index, filter, login, place, snapshotter_config } =
-        options;
+    let Options {
+        url,
+        nodes: Nodes(nodes),
+        names,
+        zone,
+        platform,
+        index,
+        filter,
+        login,
+        place,
+        snapshotter_config,
+    } = options;
     let indexes = index || places::indexes_plain_images(snapshotter_config)?;
     let image = image_of_manifest_url(&url).map(|name| format!("oci://{name}"));
     let mirror = login.log_in(place.mirror()?, image.as_ref().unwrap_or(&url)).await?;
@@ -80,24 +93,41 @@ pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
             screen.show(&report);
         }
     };
-    let preheat = Preheat { url, nodes, zone, platform };
+    let preheat = Preheat {
+        url,
+        nodes,
+        zone,
+        platform,
+    };
     let outcome = if names.is_empty() {
         mirror.watch("/preheat", &preheat, show).await
     } else {
-        mirror.watch("/preheat/nodes", &PreheatNodes { preheat, names }, show).await
+        mirror
+            .watch("/preheat/nodes", &PreheatNodes { preheat, names }, show)
+            .await
     };
     let report: Report = match outcome {
         Err(broken @ Failure::Broken(_)) => bail!("{broken}, and repeat the command to continue"),
         outcome => outcome?,
     };
     drop(screen);
-    terminal::output(&if raw { terminal::json(&serde_json::to_value(&report)?) } else { describe(&report) })?;
-    let indexed = if indexes { index::build_all(&mirror, &report).await } else { Ok(()) };
+    terminal::output(&if raw {
+        terminal::json(&serde_json::to_value(&report)?)
+    } else {
+        describe(&report)
+    })?;
+    let indexed = if indexes {
+        index::build_all(&mirror, &report).await
+    } else {
+        Ok(())
+    };
     if report.complete() >= report.wanted {
         return indexed;
     }
     let failures = report.nodes.iter().filter(|node| node.state != State::Complete);
-    let mut causes: Vec<String> = failures.map(|node| format!("{}: {}", title(node), state(&node.state))).collect();
+    let mut causes: Vec<String> = failures
+        .map(|node| format!("{}: {}", title(node), state(&node.state)))
+        .collect();
     if causes.len() > 10 {
         let more = causes.split_off(10).len();
         causes.push(format!("and {more} more"));
@@ -105,7 +135,13 @@ pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
     let asked = report.nodes.iter().filter(|node| node.counts).count();
     causes.extend((asked < report.wanted).then(|| format!("there are only {}", terminal::count(asked as u64, "node"))));
     causes.extend(indexed.err().map(|error| format!("{error:#}")));
-    bail!("only {} of {} nodes hold {}: {}", report.complete(), report.wanted, report.url, causes.join("; "))
+    bail!(
+        "only {} of {} nodes hold {}: {}",
+        report.complete(),
+        report.wanted,
+        report.url,
+        causes.join("; ")
+    )
 }
 
 fn title(node: &NodeReport) -> String {
@@ -127,15 +163,35 @@ fn state(state: &State) -> &str {
 /// The nodes that need attention come first, then the slowest.
 fn describe(report: &Report) -> String {
     let mut nodes: Vec<&NodeReport> = report.nodes.iter().collect();
-    nodes.sort_by_key(|node| (node.state == State::Complete, node.state == State::Running, &node.address));
+    nodes.sort_by_key(|node| {
+        (
+            node.state == State::Complete,
+            node.state == State::Running,
+            &node.address,
+        )
+    });
     let row = |node: &&NodeReport| {
-        let share = if node.state == State::Complete { 100 } else { percent(node.done, report.size) };
+        let share = if node.state == State::Complete {
+            100
+        } else {
+            percent(node.done, report.size)
+        };
         let role = if node.counts { "" } else { " (reads for the others)" };
-        [title(node), Size(node.done).to_string(), format!("{share} %"), format!("{}{role}", state(&node.state))]
+        [
+            title(node),
+            Size(node.done).to_string(),
+            format!("{share} %"),
+            format!("{}{role}", state(&node.state)),
+        ]
     };
     let (url, size) = (terminal::escape(&report.url), Size(report.size));
     let rows: Vec<_> = nodes.iter().map(row).collect();
-    format!("{url}: {size}, on {} of {} nodes\n{}", report.complete(), report.wanted, terminal::table(&rows, 1..3))
+    format!(
+        "{url}: {size}, on {} of {} nodes\n{}",
+        report.complete(),
+        report.wanted,
+        terminal::table(&rows, 1..3)
+    )
 }
 
 /// Shows reports on standard error: in place on a terminal, and else now and then.
@@ -147,7 +203,11 @@ struct Screen {
 
 impl Screen {
     fn new() -> Self {
-        Self { is_terminal: io::stderr().is_terminal(), last: Instant::now(), lines: 0 }
+        Self {
+            is_terminal: io::stderr().is_terminal(),
+            last: Instant::now(),
+            lines: 0,
+        }
     }
 
     fn show(&mut self, report: &Report) {

@@ -38,8 +38,11 @@ async fn of_image(name: &str, mut places: Places) -> anyhow::Result<Value> {
     let survey = Survey::take(&places).await;
     survey.print_notes();
     let not_run = || format!("{name} has no startup profile on this node: run a container of it until that is ready");
-    let (socket, mountpoint) =
-        survey.named(name)?.into_iter().find_map(|image| image.mount.as_ref()).with_context(not_run)?;
+    let (socket, mountpoint) = survey
+        .named(name)?
+        .into_iter()
+        .find_map(|image| image.mount.as_ref())
+        .with_context(not_run)?;
     let files = Client::new(socket).profile(Some(mountpoint)).await?;
     ensure!(files["files"] != json!([]), not_run());
     Ok(files)

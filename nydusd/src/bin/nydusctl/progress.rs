@@ -18,7 +18,12 @@ pub(super) struct Meter {
 
 impl Meter {
     pub(super) fn new(verb: &'static str) -> Self {
-        Self { verb, is_terminal: io::stderr().is_terminal(), last: (Instant::now(), None), is_shown: false }
+        Self {
+            verb,
+            is_terminal: io::stderr().is_terminal(),
+            last: (Instant::now(), None),
+            is_shown: false,
+        }
     }
 
     pub(super) fn is_due(&self) -> bool {
@@ -32,10 +37,21 @@ impl Meter {
             return;
         }
         let speed = speed(done.saturating_sub(before), self.last.0.elapsed());
-        let peers = from_peers.map(|share| format!(", {share} % from peers")).unwrap_or_default();
-        let line =
-            format!("{} {} of {} ({} %), {speed}{peers}", self.verb, Size(done), Size(total), percent(done, total));
-        write(&if self.is_terminal { format!("\r{line}\x1b[K") } else { line + "\n" });
+        let peers = from_peers
+            .map(|share| format!(", {share} % from peers"))
+            .unwrap_or_default();
+        let line = format!(
+            "{} {} of {} ({} %), {speed}{peers}",
+            self.verb,
+            Size(done),
+            Size(total),
+            percent(done, total)
+        );
+        write(&if self.is_terminal {
+            format!("\r{line}\x1b[K")
+        } else {
+            line + "\n"
+        });
         (self.last, self.is_shown) = ((Instant::now(), Some(done)), true);
     }
 }
@@ -55,7 +71,10 @@ pub(super) fn write(text: &str) {
 
 /// Writes a line that stays, in place of a meter's.
 pub(super) fn say(line: &str) {
-    write(&format!("{}{line}\n", if io::stderr().is_terminal() { "\r\x1b[K" } else { "" }));
+    write(&format!(
+        "{}{line}\n",
+        if io::stderr().is_terminal() { "\r\x1b[K" } else { "" }
+    ));
 }
 
 pub(super) fn percent(part: u64, whole: u64) -> u64 {
@@ -70,6 +89,11 @@ pub(super) fn speed(bytes: u64, time: Duration) -> String {
 pub(super) fn fit_terminal(text: &str) -> Vec<String> {
     let size = terminal_size::terminal_size().map(|(width, height)| (usize::from(width.0), usize::from(height.0)));
     let (width, height) = size.unwrap_or((80, 24));
-    let cut = |line: &str| line.chars().take(width.saturating_sub(1)).chain("\x1b[K\n".chars()).collect();
+    let cut = |line: &str| {
+        line.chars()
+            .take(width.saturating_sub(1))
+            .chain("\x1b[K\n".chars())
+            .collect()
+    };
     text.lines().take(height.saturating_sub(1)).map(cut).collect()
 }

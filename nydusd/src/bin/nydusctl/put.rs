@@ -42,33 +42,77 @@ pub(super) struct Options {
     place: Place,
 }
 
-pub(super) async fn run(Options { path, ttl, replicas, place }: Options, raw: bool) -> anyhow::Result<()> {
+pub(super) async fn run(
+    Options {
+        path,
+        ttl,
+        replicas,
+        place,
+    }: Options,
+    raw: bool,
+) -> anyhow::Result<()> {
     let (mirror, mut found) = (place.mirror()?, Vec::new());
-    let real = path.canonicalize().with_context(|| format!("could not read {}", path.display()))?;
-    let name = path.file_name().or(real.file_name()).and_then(|name| name.to_str()).unwrap_or("files").to_owned();
+    let real = path
+        .canonicalize()
+        .with_context(|| format!("could not read {}", path.display()))?;
+    let name = path
+        .file_name()
+        .or(real.file_name())
+        .and_then(|name| name.to_str())
+        .unwrap_or("files")
+        .to_owned();
     let is_file = !real.is_dir();
-    walk(&path, if is_file { name.clone() } else { String::new() }, &mut Vec::new(), &mut found)?;
+    walk(
+        &path,
+        if is_file { name.clone() } else { String::new() },
+        &mut Vec::new(),
+        &mut found,
+    )?;
     let (total, mut done, mut meter) = (found.iter().map(|(file, _)| file.size).sum(), 0, Meter::new("hashed"));
     for (file, path) in found.iter_mut().filter(|(file, _)| file.size > 0) {
         let hashed = crate::get::hash(path, |bytes| {
             done += bytes;
             meter.show(done, total, None);
         });
-        file.sha256 = Some(hashed.with_context(|| format!("could not read {}", path.display()))?.to_string());
+        file.sha256 = Some(
+            hashed
+                .with_context(|| format!("could not read {}", path.display()))?
+                .to_string(),
+        );
     }
     drop(meter);
-    let by_hash =
-        found.iter().filter_map(|(file, path)| Some((file.sha256.clone()?, (path.clone(), file.size)))).collect();
-    let (files, expires) =
-        (found.into_iter().map(|(file, _)| file).collect(), mirror::end_of(&ttl).map_err(anyhow::Error::msg)?);
-    let (put, mut retries, held) = (Put { name, is_file, files, expires, replicas }, Retries::new(), Cell::new(None));
+    let by_hash = found
+        .iter()
+        .filter_map(|(file, path)| Some((file.sha256.clone()?, (path.clone(), file.size))))
+        .collect();
+    let (files, expires) = (
+        found.into_iter().map(|(file, _)| file).collect(),
+        mirror::end_of(&ttl).map_err(anyhow::Error::msg)?,
+    );
+    let (put, mut retries, held) = (
+        Put {
+            name,
+            is_file,
+            files,
+            expires,
+            replicas,
+        },
+        Retries::new(),
+        Cell::new(None),
+    );
     let item = loop {
         match attempt(&mirror, &put, &by_hash, &held).await {
             Ok(item) => break item,
             Err(error) => match (held.get(), error.downcast_ref()) {
                 (None, _) => return Err(error),
                 // The mirror has restarted between two requests.
-                (Some(held), Some(Failure::Refused { status: StatusCode::NOT_FOUND, text })) => {
+                (
+                    Some(held),
+                    Some(Failure::Refused {
+                        status: StatusCode::NOT_FOUND,
+                        text,
+                    }),
+                ) => {
                     retries.after(Failure::Broken(text.clone()).into(), held).await?;
                 }
                 (Some(held), _) => retries.after(error, held).await?,
@@ -89,21 +133,35 @@ fn walk(
 ) -> anyhow::Result<()> {
     let (unreadable, shown) = (|| format!("could not read {}", path.display()), path.display());
     let metadata = path.metadata().with_context(unreadable)?;
-    ensure!(found.len() < MAX_FILES, "there are more than {MAX_FILES} files; upload an archive of them");
+    ensure!(
+        found.len() < MAX_FILES,
+        "there are more than {MAX_FILES} files; upload an archive of them"
+    );
     if metadata.is_file() {
-        let file =
-            File { path: name, size: metadata.len(), executable: metadata.mode() & 0o100 != 0, ..File::default() };
+        let file = File {
+            path: name,
+            size: metadata.len(),
+            executable: metadata.mode() & 0o100 != 0,
+            ..File::default()
+        };
         found.push((file, path.to_owned()));
         return Ok(());
     }
-    ensure!(metadata.is_dir(), "{shown} is neither a file nor a directory; leave it out");
+    ensure!(
+        metadata.is_dir(),
+        "{shown} is neither a file nor a directory; leave it out"
+    );
     ensure!(
         !above.contains(&(metadata.dev(), metadata.ino())),
         "{shown} is a link to a directory above it; leave it out"
     );
     let (prefix, before) = (if name.is_empty() { name } else { name + "/" }, found.len());
     above.push((metadata.dev(), metadata.ino()));
-    for entry in path.read_dir().and_then(Iterator::collect::<Result<Vec<_>, _>>).with_context(unreadable)? {
+    for entry in path
+        .read_dir()
+        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
+        .with_context(unreadable)?
+    {
         let Ok(child) = entry.file_name().into_string() else {
             bail!("the name of {} is not UTF-8; rename it", entry.path().display())
         };
@@ -111,7 +169,13 @@ fn walk(
     }
     above.pop();
     if found.len() == before && !prefix.is_empty() {
-        found.push((File { path: prefix, ..File::default() }, path.to_owned()));
+        found.push((
+            File {
+                path: prefix,
+                ..File::default()
+            },
+            path.to_owned(),
+        ));
     }
     Ok(())
 }
@@ -124,22 +188,36 @@ async fn attempt(
     held: &Cell<Option<u64>>,
 ) -> anyhow::Result<Item> {
     let Upload { id, missing } = mirror.call("/puts", put).await?;
-    let missing = missing.iter().filter_map(|(sha256, offset)| Some((sha256, *offset, by_hash.get(sha256)?)));
+    let missing = missing
+        .iter()
+        .filter_map(|(sha256, offset)| Some((sha256, *offset, by_hash.get(sha256)?)));
     let total: u64 = by_hash.values().map(|(_, size)| size).sum();
     let sent = Arc::new(AtomicU64::new(
-        total - missing.clone().map(|(_, offset, (_, size))| size.saturating_sub(offset)).sum::<u64>(),
+        total
+            - missing
+                .clone()
+                .map(|(_, offset, (_, size))| size.saturating_sub(offset))
+                .sum::<u64>(),
     ));
     held.set(Some(sent.load(Ordering::Relaxed)));
     let uploads = futures::stream::iter(missing).map(Ok).try_for_each_concurrent(
         CONCURRENCY,
         async |(sha256, offset, (path, size))| {
-            let ((file, now), size, sent) =
-                (input::open(path).with_context(|| format!("could not read {}", path.display()))?, *size, sent.clone());
-            ensure!(now == size, "{} has changed meanwhile; upload it when it is complete", path.display());
+            let ((file, now), size, sent) = (
+                input::open(path).with_context(|| format!("could not read {}", path.display()))?,
+                *size,
+                sent.clone(),
+            );
+            ensure!(
+                now == size,
+                "{} has changed meanwhile; upload it when it is complete",
+                path.display()
+            );
             let parts = futures::stream::iter((offset..size).step_by(PART as usize)).map(move |at| {
                 let mut part = vec![0; PART.min(size - at) as usize];
                 sent.fetch_add(part.len() as u64, Ordering::Relaxed);
-                file.read_exact_at(&mut part, at).map(|()| Frame::data(Bytes::from(part)))
+                file.read_exact_at(&mut part, at)
+                    .map(|()| Frame::data(Bytes::from(part)))
             });
             mirror
                 .send(

@@ -17,6 +17,12 @@ enum Kind {
     LogLevel,
 }
 
-pub(super) async fn run(client: &Client, Options { kind: Kind::LogLevel, value }: Options) -> anyhow::Result<()> {
+pub(super) async fn run(
+    client: &Client,
+    Options {
+        kind: Kind::LogLevel,
+        value,
+    }: Options,
+) -> anyhow::Result<()> {
     Ok(client.set_log_level(&value).await?)
 }

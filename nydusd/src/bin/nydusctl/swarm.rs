@@ -45,7 +45,10 @@ pub(super) async fn run(Options { address, command }: &Options, raw: bool) -> an
         Command::Status => "/swarm/status",
         Command::Peers => "/swarm/peers",
         Command::Blobs => "/swarm/blobs",
-        Command::Forget { digest, socket: Some(socket) } => return forget(digest, socket).await,
+        Command::Forget {
+            digest,
+            socket: Some(socket),
+        } => return forget(digest, socket).await,
         Command::Forget { digest, socket: None } => {
             return forget(digest, &crate::cache::places::mirror_dir(None)?.join("control.sock")).await;
         }
@@ -104,18 +107,26 @@ async fn ask(client: &Client, request: Builder) -> anyhow::Result<Bytes> {
 }
 
 fn status(diagnosis: Option<&Diagnosis>) -> String {
-    let Some(Diagnosis { status, problems }) = diagnosis else { return "The node is starting.".into() };
+    let Some(Diagnosis { status, problems }) = diagnosis else {
+        return "The node is starting.".into();
+    };
     let mut out = String::new();
     let _ = writeln!(out, "Peer:                   {}", status.peer);
     let _ = writeln!(out, "Address:                {}", status.address);
-    let _ = writeln!(out, "Zone:                   {}", if status.zone.is_empty() { "-" } else { &status.zone });
+    let _ = writeln!(
+        out,
+        "Zone:                   {}",
+        if status.zone.is_empty() { "-" } else { &status.zone }
+    );
     let _ = writeln!(out, "Standing:               {}", status.standing);
     let _ = writeln!(out, "Members ready:          {}", status.members);
     let _ = writeln!(out, "Stored:                 {}", megabytes(status.stored_bytes));
     let _ = writeln!(out, "From registries:        {}", megabytes(status.registry_bytes));
     let _ = writeln!(out, "From members:           {}", megabytes(status.peer_bytes));
     let _ = writeln!(out, "To members:             {}", megabytes(status.sent_bytes));
-    let ratio = status.egress_ratio.map_or_else(|| "-".into(), |ratio| format!("{ratio:.3}"));
+    let ratio = status
+        .egress_ratio
+        .map_or_else(|| "-".into(), |ratio| format!("{ratio:.3}"));
     let _ = writeln!(out, "Registry's part:        {ratio}");
     let _ = write!(out, "Quarantines:            {}", status.quarantines);
     for problem in problems {
@@ -127,10 +138,15 @@ fn status(diagnosis: Option<&Diagnosis>) -> String {
 fn peers(peers: &[Peer]) -> String {
     let mut out = format!("{:<54} {:<24} {:<9} {:>5} ZONE", "PEER", "ADDRESS", "STANDING", "BOOT");
     for peer in peers {
-        let (own, zone) =
-            (if peer.own { " (this node)" } else { "" }, if peer.zone.is_empty() { "-" } else { &peer.zone });
-        let _ =
-            write!(out, "\n{:<54} {:<24} {:<9} {:>5} {zone}{own}", peer.peer, peer.address, peer.standing, peer.boot);
+        let (own, zone) = (
+            if peer.own { " (this node)" } else { "" },
+            if peer.zone.is_empty() { "-" } else { &peer.zone },
+        );
+        let _ = write!(
+            out,
+            "\n{:<54} {:<24} {:<9} {:>5} {zone}{own}",
+            peer.peer, peer.address, peer.standing, peer.boot
+        );
     }
     out
 }
@@ -139,7 +155,12 @@ fn blobs(blobs: &[Blob]) -> String {
     let mut out = format!("{:<71} {:>12} {:>12} VERIFIED", "DIGEST", "STORED", "SIZE");
     for blob in blobs {
         let (stored, size) = (megabytes(blob.stored_bytes), megabytes(blob.size));
-        let _ = write!(out, "\n{:<71} {stored:>12} {size:>12} {}", blob.digest, if blob.proved { "yes" } else { "no" });
+        let _ = write!(
+            out,
+            "\n{:<71} {stored:>12} {size:>12} {}",
+            blob.digest,
+            if blob.proved { "yes" } else { "no" }
+        );
     }
     out
 }

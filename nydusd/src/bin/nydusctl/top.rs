@@ -60,7 +60,13 @@ async fn ask(mirror: &Mirror) -> anyhow::Result<(Cluster, Unshared)> {
 
 /// Whether the mirror is of an earlier release.
 fn is_unknown_route(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(mirror::Failure::Refused { status: StatusCode::NOT_FOUND, .. }))
+    matches!(
+        error.downcast_ref(),
+        Some(mirror::Failure::Refused {
+            status: StatusCode::NOT_FOUND,
+            ..
+        })
+    )
 }
 
 async fn get<T: DeserializeOwned>(mirror: &Mirror, path: &str) -> anyhow::Result<T> {
@@ -78,7 +84,13 @@ async fn sample(places: &Places, mirror: Option<&Mirror>) -> Sample {
     let (images, mut notes) = survey.into_images();
     let cluster = cluster.and_then(|cluster| cluster.inspect_err(|error| notes.insert(0, error.to_string())).ok());
     let (cluster, unshared) = cluster.unzip();
-    Sample { cluster, unshared: unshared.unwrap_or_default(), images, failures, notes }
+    Sample {
+        cluster,
+        unshared: unshared.unwrap_or_default(),
+        images,
+        failures,
+        notes,
+    }
 }
 
 pub(super) async fn run(Options { once, places }: Options, sock: Option<PathBuf>, raw: bool) -> anyhow::Result<()> {
@@ -87,14 +99,24 @@ pub(super) async fn run(Options { once, places }: Options, sock: Option<PathBuf>
     let mut now = sample(&places, mirror.as_ref()).await;
     if once || raw || !io::stdout().is_terminal() {
         let images = now.images.iter().map(|(image, cached)| {
-            let Image { names, size, complete, containers, .. } = image;
+            let Image {
+                names,
+                size,
+                complete,
+                containers,
+                ..
+            } = image;
             json!({"names": names, "size": size, "cached": cached, "complete": complete, "containers": containers})
         });
         let images: Vec<_> = images.collect();
         let all = json!({
             "cluster": now.cluster, "unshared": now.unshared, "images": images, "failures": now.failures, "notes": now.notes,
         });
-        terminal::output(&if raw { terminal::json(&all) } else { draw(&now, None, usize::MAX) })?;
+        terminal::output(&if raw {
+            terminal::json(&all)
+        } else {
+            draw(&now, None, usize::MAX)
+        })?;
         anyhow::ensure!(now.notes.is_empty(), "the result is incomplete: see the notes");
         return Ok(());
     }
@@ -121,20 +143,39 @@ fn section<const N: usize>(
     let mut rows: Vec<_> = [head.map(String::from)].into_iter().chain(rows).collect();
     let more = (rows.len() - 1).saturating_sub(most);
     rows.truncate(most.saturating_add(1));
-    let more = if more > 0 { format!("\n({more} more: see --once)") } else { String::new() };
-    if rows.len() > 1 { format!("\n\n{}{more}", table(&rows, numbers)) } else { String::new() }
+    let more = if more > 0 {
+        format!("\n({more} more: see --once)")
+    } else {
+        String::new()
+    };
+    if rows.len() > 1 {
+        format!("\n\n{}{more}", table(&rows, numbers))
+    } else {
+        String::new()
+    }
 }
 
 fn draw(sample: &Sample, earlier: Option<&Cluster>, most: usize) -> String {
-    let Sample { cluster, unshared, images, failures, notes } = sample;
-    let unshared = unshared.explain(has_chart()).into_iter().map(|(what, fix)| [what, fix.to_owned()]);
+    let Sample {
+        cluster,
+        unshared,
+        images,
+        failures,
+        notes,
+    } = sample;
+    let unshared = unshared
+        .explain(has_chart())
+        .into_iter()
+        .map(|(what, fix)| [what, fix.to_owned()]);
     let unshared = section(["NOT COUNTED ABOVE", "FIX"], unshared, 0..0, most);
     let notes: String = notes.iter().map(|note| format!("Note: {}\n", escape(note))).collect();
     let unknown = |known: Option<String>| known.unwrap_or_else(|| "-".into());
     let images = images.iter().map(|(image, cached)| {
         let complete = image.complete.map(|is| if is { "yes" } else { "no" }.to_owned());
-        let (size, containers) =
-            (image.size.map(|size| Size(size).to_string()), image.containers.map(|it| it.to_string()));
+        let (size, containers) = (
+            image.size.map(|size| Size(size).to_string()),
+            image.containers.map(|it| it.to_string()),
+        );
         [
             unknown(size),
             Size(*cached).to_string(),
@@ -143,57 +184,132 @@ fn draw(sample: &Sample, earlier: Option<&Cluster>, most: usize) -> String {
             unknown(image.names.first().cloned()),
         ]
     });
-    let images = section(["SIZE", "NYDUSD", "CONTAINERS", "COMPLETE", "IMAGE ON THIS NODE"], images, 0..3, most);
-    let cluster =
-        cluster.as_ref().map(|cluster| draw_cluster(cluster, earlier, !failures.is_empty(), most)).unwrap_or_default();
-    let failures = failures
-        .iter()
-        .map(|it| [it.count.to_string(), format!("{} s ago", it.age), it.cause.clone(), it.error.clone()]);
-    let failures = section(["FAILED READS", "LAST", "CAUSE", "ERROR ON THIS NODE"], failures, 0..2, most);
-    format!("{notes}{cluster}{unshared}{failures}{images}").trim_matches('\n').to_owned()
+    let images = section(
+        ["SIZE", "NYDUSD", "CONTAINERS", "COMPLETE", "IMAGE ON THIS NODE"],
+        images,
+        0..3,
+        most,
+    );
+    let cluster = cluster
+        .as_ref()
+        .map(|cluster| draw_cluster(cluster, earlier, !failures.is_empty(), most))
+        .unwrap_or_default();
+    let failures = failures.iter().map(|it| {
+        [
+            it.count.to_string(),
+            format!("{} s ago", it.age),
+            it.cause.clone(),
+            it.error.clone(),
+        ]
+    });
+    let failures = section(
+        ["FAILED READS", "LAST", "CAUSE", "ERROR ON THIS NODE"],
+        failures,
+        0..2,
+        most,
+    );
+    format!("{notes}{cluster}{unshared}{failures}{images}")
+        .trim_matches('\n')
+        .to_owned()
 }
 
 fn draw_cluster(cluster: &Cluster, earlier: Option<&Cluster>, reads_fail: bool, most: usize) -> String {
-    let Cluster { nodes, problems, traffic: Traffic { served, cache, peers, origin, .. }, saved, .. } = cluster;
+    let Cluster {
+        nodes,
+        problems,
+        traffic:
+            Traffic {
+                served,
+                cache,
+                peers,
+                origin,
+                ..
+            },
+        saved,
+        ..
+    } = cluster;
     let name = |node: usize| nodes.get(node).map(|node| node.name.clone()).unwrap_or_default();
-    let up = nodes.iter().filter(|node| matches!(node.state, NodeState::Ready | NodeState::Older)).count();
+    let up = nodes
+        .iter()
+        .filter(|node| matches!(node.state, NodeState::Ready | NodeState::Older))
+        .count();
     let verdict = match problems.len() {
         0 if reads_fail => "Reads fail".into(),
         0 => "Healthy".into(),
         number => count(number as u64, "problem"),
     };
-    let unasked = if cluster.unasked > 0 { format!(", {} more not asked", cluster.unasked) } else { String::new() };
-    let (share, [served, cache, peers, origin, saved]) =
-        (percent(*saved, *served), [served, cache, peers, origin, saved].map(|bytes| Size(*bytes)));
+    let unasked = if cluster.unasked > 0 {
+        format!(", {} more not asked", cluster.unasked)
+    } else {
+        String::new()
+    };
+    let (share, [served, cache, peers, origin, saved]) = (
+        percent(*saved, *served),
+        [served, cache, peers, origin, saved].map(|bytes| Size(*bytes)),
+    );
     let head = format!(
         "{verdict}: {up} of {} up{unasked}\nServed {served}, saved {saved} ({share} %)\nFrom cache {cache}, peers {peers}, origin {origin}",
         count(nodes.len() as u64, "node")
     );
-    let problems = problems.iter().map(|problem| [name(problem.node), problem.text.clone()]);
+    let problems = problems
+        .iter()
+        .map(|problem| [name(problem.node), problem.text.clone()]);
     let transfers = cluster.transfers.iter().map(|it| {
-        let held = if it.size > 0 { format!("{} %", percent(it.held, it.size)) } else { "-".into() };
-        let (from, priority) =
-            (if it.reads_origin { "origin" } else { "peers" }, if it.is_prefetch { "prefetch" } else { "demand" });
-        [name(it.node), held, from.into(), priority.into(), it.name.clone().unwrap_or_default()]
+        let held = if it.size > 0 {
+            format!("{} %", percent(it.held, it.size))
+        } else {
+            "-".into()
+        };
+        let (from, priority) = (
+            if it.reads_origin { "origin" } else { "peers" },
+            if it.is_prefetch { "prefetch" } else { "demand" },
+        );
+        [
+            name(it.node),
+            held,
+            from.into(),
+            priority.into(),
+            it.name.clone().unwrap_or_default(),
+        ]
     });
     let items = cluster.items.iter().map(|item| {
         let whole = item.held.iter().filter(|(_, bytes)| *bytes >= item.size).count();
-        let here = item.held.iter().find(|(node, _)| *node == 0).map_or(0, |(_, bytes)| percent(*bytes, item.size));
+        let here = item
+            .held
+            .iter()
+            .find(|(node, _)| *node == 0)
+            .map_or(0, |(_, bytes)| percent(*bytes, item.size));
         let (size, partly) = (Size(item.size).to_string(), item.held.len() - whole);
-        [size, whole.to_string(), partly.to_string(), format!("{here} %"), item.name.clone().unwrap_or_default()]
+        [
+            size,
+            whole.to_string(),
+            partly.to_string(),
+            format!("{here} %"),
+            item.name.clone().unwrap_or_default(),
+        ]
     });
     let received = |node: &Node| node.traffic.peers.saturating_add(node.traffic.origin);
     let rate = |node: &Node| {
-        let before = earlier?.nodes.iter().find(|it| it.address == node.address && it.state == NodeState::Ready)?;
+        let before = earlier?
+            .nodes
+            .iter()
+            .find(|it| it.address == node.address && it.state == NodeState::Ready)?;
         Some(speed(
             received(node).saturating_sub(received(before)),
             Duration::from_millis(cluster.time.saturating_sub(earlier?.time)),
         ))
     };
     let rows = nodes.iter().map(|node| {
-        let Traffic { peers, origin, sent, .. } = node.traffic;
-        let figure =
-            |bytes| if node.state == NodeState::Ready || node.room > 0 { Size(bytes).to_string() } else { "-".into() };
+        let Traffic {
+            peers, origin, sent, ..
+        } = node.traffic;
+        let figure = |bytes| {
+            if node.state == NodeState::Ready || node.room > 0 {
+                Size(bytes).to_string()
+            } else {
+                "-".into()
+            }
+        };
         let [stored, peers, origin, sent] = [node.stored, peers, origin, sent].map(figure);
         let state = format!("{:?}", node.state).to_lowercase();
         [
@@ -211,8 +327,18 @@ fn draw_cluster(cluster: &Cluster, earlier: Option<&Cluster>, reads_fail: bool, 
         head,
         section(["NODE", "PROBLEM"], problems, 0..0, most),
         section(["NODE", "HELD", "FROM", "PRIORITY", "TRANSFER"], transfers, 1..2, most),
-        section(["SIZE", "WHOLE ON", "IN PART", "HERE", "IMAGE, MODEL OR FILE"], items, 0..4, most),
-        section(["NODE", "STATE", "CACHE", "RECEIVING", "PEERS", "ORIGIN", "SENT", "ZONE"], rows, 2..7, most),
+        section(
+            ["SIZE", "WHOLE ON", "IN PART", "HERE", "IMAGE, MODEL OR FILE"],
+            items,
+            0..4,
+            most,
+        ),
+        section(
+            ["NODE", "STATE", "CACHE", "RECEIVING", "PEERS", "ORIGIN", "SENT", "ZONE"],
+            rows,
+            2..7,
+            most,
+        ),
     ]
     .concat()
 }

@@ -21,7 +21,10 @@ pub(super) struct Options {
 
 /// Records a trace and returns a table of wait times or, with `raw`, the daemon's response.
 pub(super) async fn run(client: &Client, options: &Options, raw: bool) -> anyhow::Result<String> {
-    client.record_trace(true).await.context("cannot start a trace in this nydusd")?;
+    client
+        .record_trace(true)
+        .await
+        .context("cannot start a trace in this nydusd")?;
     let interrupted = tokio::signal::ctrl_c();
     match options.seconds {
         Some(seconds) => tokio::select! {
@@ -36,7 +39,11 @@ pub(super) async fn run(client: &Client, options: &Options, raw: bool) -> anyhow
         std::fs::write(path, serde_json::to_vec(&report)?)
             .with_context(|| format!("could not write {}", path.display()))?;
     }
-    if raw { Ok(report.to_string()) } else { table(&report["otherData"]) }
+    if raw {
+        Ok(report.to_string())
+    } else {
+        table(&report["otherData"])
+    }
 }
 
 fn table(totals: &Value) -> anyhow::Result<String> {
@@ -45,11 +52,18 @@ fn table(totals: &Value) -> anyhow::Result<String> {
     };
     let all = totals["waited"].as_f64().unwrap_or(0.0);
     let mut out = format!("{reads} reads waited, {:.2} s in all", all / 1e3);
-    let mut parts: Vec<(&str, f64)> =
-        parts.iter().map(|(name, time)| (name.as_str(), time.as_f64().unwrap_or(0.0))).collect();
+    let mut parts: Vec<(&str, f64)> = parts
+        .iter()
+        .map(|(name, time)| (name.as_str(), time.as_f64().unwrap_or(0.0)))
+        .collect();
     parts.sort_by(|a, b| b.1.total_cmp(&a.1));
     for (name, time) in parts.into_iter().filter(|(_, time)| *time > 0.0) {
-        write!(out, "\n  {name:<11} {:>7.2} s {:>4.0} %", time / 1e3, 100.0 * time / all.max(f64::MIN_POSITIVE))?;
+        write!(
+            out,
+            "\n  {name:<11} {:>7.2} s {:>4.0} %",
+            time / 1e3,
+            100.0 * time / all.max(f64::MIN_POSITIVE)
+        )?;
     }
     if let Some(lost @ 1..) = totals["lost"].as_u64() {
         write!(out, "\n{lost} events were dropped: record for a shorter time")?;

@@ -22,12 +22,17 @@ pub(super) struct Options {
 
 pub(super) async fn run(
     client: impl FnOnce() -> Client,
-    Options { dir, work_dir, mountpoint }: Options,
+    Options {
+        dir,
+        work_dir,
+        mountpoint,
+    }: Options,
 ) -> anyhow::Result<()> {
     match mountpoint {
-        Some(mountpoint) => {
-            client().umount(&mountpoint).await.with_context(|| format!("could not unmount {mountpoint}"))
-        }
+        Some(mountpoint) => client()
+            .umount(&mountpoint)
+            .await
+            .with_context(|| format!("could not unmount {mountpoint}")),
         None => host::umount(&dir.unwrap_or_default(), &work_dir).await,
     }
 }

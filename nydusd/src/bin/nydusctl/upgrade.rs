@@ -15,10 +15,17 @@ pub(super) struct Options {
 
 /// Replaces the daemon, and returns once the new program serves.
 pub(super) async fn run(client: &Client, Options { program }: Options) -> anyhow::Result<()> {
-    let program = program.canonicalize().with_context(|| format!("could not use {}", program.display()))?;
+    let program = program
+        .canonicalize()
+        .with_context(|| format!("could not use {}", program.display()))?;
     let holder = HolderClient::of(client.socket());
-    holder.status().context("cannot upgrade under running containers: this nydusd has no holder")?;
+    holder
+        .status()
+        .context("cannot upgrade under running containers: this nydusd has no holder")?;
     tokio::task::spawn_blocking(move || holder.upgrade(&program)).await??;
     let version = client.info().await?.version;
-    super::print(&format!("nydusd upgraded to {} ({})", version.package_ver, version.git_commit))
+    super::print(&format!(
+        "nydusd upgraded to {} ({})",
+        version.package_ver, version.git_commit
+    ))
 }

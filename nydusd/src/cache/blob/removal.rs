@@ -1,7 +1,8 @@
 //! Takes chunks out of a cache file while it is read and written.
 //!
-//! The order is: the chunk becomes absent, unless it is pinned; its records are erased and synced; its hole is punched. A crash at any
-//! point leaves no record of a hole. Writers wait meanwhile, so the bytes between the remaining chunks are known to be unused.
+//! The order is: the chunk becomes absent, unless it is pinned; its records are erased and synced; its hole is punched.
+//! A crash at any point leaves no record of a hole. Writers wait meanwhile, so the bytes between the remaining chunks
+//! are known to be unused.
 
 use std::collections::HashSet;
 use std::io;
@@ -26,7 +27,8 @@ pub(crate) struct Verified {
 }
 
 impl BlobCache {
-    /// Evicts the unpinned ones of `chunks`, and `unlisted` bytes of chunks that no layout has. Returns the freed bytes.
+    /// Evicts the unpinned ones of `chunks`, and `unlisted` bytes of chunks that no layout has. Returns the freed
+    /// bytes.
     pub(in crate::cache) fn evict(
         &self,
         chunks: &[(Arc<Layout>, usize)],
@@ -36,13 +38,16 @@ impl BlobCache {
         // A foreign change must not be taken for this one.
         self.is_intact();
         let (freed, is_idle) = self.exclusively(|layouts| {
-            let Some(file) = self.file().filter(|file| !file.is_exported()) else { return Ok((0, false)) };
+            let Some(file) = self.file().filter(|file| !file.is_exported()) else {
+                return Ok((0, false));
+            };
             // Readers fetch them again from now on, while the map may take long to sync.
             let evicted = self.shared.history.evict_with(&self.blob, || {
                 let evicted = chunks.iter().filter(|(layout, at)| self.claims.evict(layout.slot(*at)));
                 evicted.map(|(layout, at)| layout.chunk(*at).plain.clone()).collect()
             });
-            self.punch(&file, layouts, evicted, unlisted, donations).map(|freed| (freed, layouts.is_empty()))
+            self.punch(&file, layouts, evicted, unlisted, donations)
+                .map(|freed| (freed, layouts.is_empty()))
         })?;
         if is_idle {
             self.seal();
@@ -60,8 +65,12 @@ impl BlobCache {
         donations: &Donations,
     ) -> io::Result<u64> {
         let (before, mut gone) = (file.allocated()?, ranges::merge(absent));
-        let slots = layouts.iter().flat_map(|layout| layout.chunks().iter().zip(layout.slots()));
-        let listed = slots.filter(|(_, slot)| slot.state() != ChunkState::Absent).map(|(chunk, _)| chunk.plain.clone());
+        let slots = layouts
+            .iter()
+            .flat_map(|layout| layout.chunks().iter().zip(layout.slots()));
+        let listed = slots
+            .filter(|(_, slot)| slot.state() != ChunkState::Absent)
+            .map(|(chunk, _)| chunk.plain.clone());
         let mut kept = ranges::merge(listed.collect());
         if let Some(map) = file.map() {
             let mut records: Vec<Record> = map.records()?.into_values().collect();
@@ -79,14 +88,27 @@ impl BlobCache {
             let live: HashSet<u64> = records.iter().map(|record| record.at).collect();
             map.retain(|record| live.contains(&record.at))?;
             map.compact(live.len() as u64)?;
-            kept = ranges::merge(kept.into_iter().chain(records.into_iter().map(|record| record.plain)).collect());
+            kept = ranges::merge(
+                kept.into_iter()
+                    .chain(records.into_iter().map(|record| record.plain))
+                    .collect(),
+            );
         }
         let gone = ranges::merge(gone);
         self.shared.history.note_eviction(&self.blob, &gone);
-        let starts = [0].into_iter().chain(kept.iter().map(|plain| plain.end.next_multiple_of(BLOCK)));
-        let ends = kept.iter().map(|plain| plain.start / BLOCK * BLOCK).chain([file.len()?.next_multiple_of(BLOCK)]);
+        let starts = [0]
+            .into_iter()
+            .chain(kept.iter().map(|plain| plain.end.next_multiple_of(BLOCK)));
+        let ends = kept
+            .iter()
+            .map(|plain| plain.start / BLOCK * BLOCK)
+            .chain([file.len()?.next_multiple_of(BLOCK)]);
         // Bytes without a record, as a crash leaves them, go with the unlisted ones.
-        for hole in starts.zip(ends).map(|(start, end)| start..end).filter(|hole| !hole.is_empty()) {
+        for hole in starts
+            .zip(ends)
+            .map(|(start, end)| start..end)
+            .filter(|hole| !hole.is_empty())
+        {
             if unlisted > 0 || ranges::overlaps(&gone, &hole) {
                 file.punch(hole)?;
             }
@@ -100,7 +122,9 @@ impl BlobCache {
         self.is_intact();
         let mut verified = Verified::default();
         let Some(file) = self.file() else { return Ok(verified) };
-        let map = file.map().ok_or_else(|| io::Error::other("its chunk map cannot be opened"))?;
+        let map = file
+            .map()
+            .ok_or_else(|| io::Error::other("its chunk map cannot be opened"))?;
         let mut suspects = self.exclusively(|_| map.records())?;
         // The disk is to be checked, not the page cache.
         file.drop_pages();
@@ -118,7 +142,12 @@ impl BlobCache {
             // Some may just have been evicted.
             let is_corrupt =
                 |record: &Record| suspects.contains_key(&record.plain.start) && file.holds(record) == Some(false);
-            let corrupt: Vec<_> = map.records()?.into_values().filter(is_corrupt).map(|record| record.plain).collect();
+            let corrupt: Vec<_> = map
+                .records()?
+                .into_values()
+                .filter(is_corrupt)
+                .map(|record| record.plain)
+                .collect();
             verified.corrupt = corrupt.len() as u64;
             let lose =
                 |chunk: &nydus_rafs::Chunk| ranges::overlaps(&corrupt, &chunk.plain).then_some(ChunkState::Absent);
@@ -126,7 +155,8 @@ impl BlobCache {
             if file.is_exported() {
                 Ok(true)
             } else {
-                self.punch(&file, layouts, corrupt, 0, &Donations::default()).map(|_| false)
+                self.punch(&file, layouts, corrupt, 0, &Donations::default())
+                    .map(|_| false)
             }
         })?;
         if is_exported {
@@ -158,7 +188,8 @@ impl BlobCache {
         Ok(())
     }
 
-    /// Closes a data file that was deleted, which frees its space; returns whether it was. The next write creates a new one.
+    /// Closes a data file that was deleted, which frees its space; returns whether it was. The next write creates a new
+    /// one.
     pub(in crate::cache) fn release_if_deleted(&self) -> bool {
         let Some(file) = self.file() else { return false };
         if !file.is_deleted() {

@@ -1,7 +1,7 @@
 //! File reads.
 //!
-//! The thread that took the request copies cached bytes into the reply, and fetches missing ones if it is allowed to wait. A fetch
-//! completes even if its reader is gone.
+//! The thread that took the request copies cached bytes into the reply, and fetches missing ones if it is allowed to
+//! wait. A fetch completes even if its reader is gone.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -20,8 +20,8 @@ use crate::reader::BlobReader;
 type Run<'a> = (&'a BlobReader, Range<u64>);
 
 impl Filesystem {
-    /// Fills `buffer` and returns the number of bytes. Before it blocks, it calls `may_wait` with the image's deadline and whether all
-    /// bytes are on the local disk, and returns `None` if that is denied.
+    /// Fills `buffer` and returns the number of bytes. Before it blocks, it calls `may_wait` with the image's deadline
+    /// and whether all bytes are on the local disk, and returns `None` if that is denied.
     pub(in crate::fuse) fn read_into(
         &self,
         read: &Read,
@@ -30,7 +30,11 @@ impl Filesystem {
     ) -> Option<Result<usize, FsError>> {
         let (table, began) = (self.namespace.table(), Instant::now());
         let Some(Node::Image(_, instance, ino)) = table.node(read.node) else {
-            return Some(Err(if table.is_lost(read.node) { FsError::lost() } else { FsError::Unmounted }));
+            return Some(Err(if table.is_lost(read.node) {
+                FsError::lost()
+            } else {
+                FsError::Unmounted
+            }));
         };
         let result = self.copy(&instance, ino, read.range(), buffer, may_wait).transpose()?;
         instance.counters().call(Op::Read, ino, result.is_ok(), began.elapsed());
@@ -39,7 +43,9 @@ impl Filesystem {
             Ok(bytes) => instance.counters().read(ino, *bytes as u64, began.elapsed()),
             Err(error) => {
                 let (mountpoint, offset, size) = (instance.mountpoint(), read.offset, read.size);
-                instance.events().push_failure(mountpoint, error.cause(), error.to_string());
+                instance
+                    .events()
+                    .push_failure(mountpoint, error.cause(), error.to_string());
                 if error.is_logged() {
                     tracing::debug!(mountpoint, ino = ino.0, offset, size, %error, "read failed");
                 } else {
@@ -53,18 +59,26 @@ impl Filesystem {
     /// Returns whether a read can complete, or fail, without the backend. Never blocks.
     pub(in crate::fuse) fn is_local(&self, read: &Read) -> bool {
         let table = self.namespace.table();
-        let Some(Node::Image(_, instance, ino)) = table.node(read.node) else { return true };
-        instance.loaded().is_some_and(|loaded| runs(&loaded, ino, read.range()).map_or(true, |runs| are_local(&runs)))
+        let Some(Node::Image(_, instance, ino)) = table.node(read.node) else {
+            return true;
+        };
+        instance
+            .loaded()
+            .is_some_and(|loaded| runs(&loaded, ino, read.range()).map_or(true, |runs| are_local(&runs)))
     }
 
     /// Returns when the recovery of a lost blob that a read needs last advanced. Never blocks.
     pub(in crate::fuse) fn recovery_progress(&self, read: &Read) -> Option<Instant> {
         let table = self.namespace.table();
-        let Some(Node::Image(_, instance, ino)) = table.node(read.node) else { return None };
+        let Some(Node::Image(_, instance, ino)) = table.node(read.node) else {
+            return None;
+        };
         let loaded = instance.loaded()?;
         // The read itself reports a failure.
         let runs = runs(&loaded, ino, read.range()).ok()?;
-        runs.iter().filter_map(|(blob, _)| blob.fetcher.recovery_progress()).max()
+        runs.iter()
+            .filter_map(|(blob, _)| blob.fetcher.recovery_progress())
+            .max()
     }
 
     fn copy(
@@ -85,7 +99,10 @@ impl Filesystem {
             let part = buffer.get_mut(filled..end).ok_or(FsError::Range)?;
             if !blob.try_read(part, plain.start) {
                 let deadline = instance.description().config.request_deadline();
-                if may_wait.take().is_some_and(|may_wait| !may_wait(deadline, are_local(&runs))) {
+                if may_wait
+                    .take()
+                    .is_some_and(|may_wait| !may_wait(deadline, are_local(&runs)))
+                {
                     return Ok(None);
                 }
                 if !blob.is_local(plain) {
@@ -112,7 +129,10 @@ fn runs(loaded: &Loaded, ino: Ino, range: Range<u64>) -> Result<Vec<Run<'_>>, Fs
     }
     for extent in loaded.bootstrap.extents(ino, at..end)? {
         let extent = extent?;
-        let blob = loaded.blobs.get(usize::from(extent.blob)).filter(|_| extent.file.start == at);
+        let blob = loaded
+            .blobs
+            .get(usize::from(extent.blob))
+            .filter(|_| extent.file.start == at);
         let blob: &BlobReader = blob.ok_or(FsError::Gap { ino: ino.0, from: at })?;
         at = extent.file.end;
         match runs.last_mut() {
@@ -122,5 +142,9 @@ fn runs(loaded: &Loaded, ino: Ino, range: Range<u64>) -> Result<Vec<Run<'_>>, Fs
             _ => runs.push((blob, extent.plain)),
         }
     }
-    if at < end { Err(FsError::Gap { ino: ino.0, from: at }) } else { Ok(runs) }
+    if at < end {
+        Err(FsError::Gap { ino: ino.0, from: at })
+    } else {
+        Ok(runs)
+    }
 }

@@ -8,8 +8,13 @@ use crate::fuse::inodes::{NodeId, ROOT, USERNS};
 use crate::fuse::namespace::ImageRef;
 
 pub(super) fn stat_of(instance: ImageRef<'_>, node: NodeId, attr: &Attr) -> stat64 {
-    let (uid, gid) = (attr.uid.unwrap_or(instance.owner().0), attr.gid.unwrap_or(instance.owner().1));
-    let (uid, gid) = instance.owners.map_or((uid, gid), |owners| (owners.user(uid), owners.group(gid)));
+    let (uid, gid) = (
+        attr.uid.unwrap_or(instance.owner().0),
+        attr.gid.unwrap_or(instance.owner().1),
+    );
+    let (uid, gid) = instance
+        .owners
+        .map_or((uid, gid), |owners| (owners.user(uid), owners.group(gid)));
     // An image stores only mtime. It also stands for atime and ctime, much as in an unpacked layer.
     let seconds = attr.mtime.cast_unsigned();
     abi::Attr {
@@ -36,11 +41,16 @@ pub(super) fn stat_of(instance: ImageRef<'_>, node: NodeId, attr: &Attr) -> stat
 /// Returns the sectors that a file takes on ext4 and XFS: whole blocks, and none for an inline symlink.
 fn blocks(attr: &Attr) -> u64 {
     const INLINE_LINK: u64 = 60;
-    if attr.kind == Kind::Symlink && attr.size < INLINE_LINK { 0 } else { attr.size.div_ceil(4096) * 8 }
+    if attr.kind == Kind::Symlink && attr.size < INLINE_LINK {
+        0
+    } else {
+        attr.size.div_ceil(4096) * 8
+    }
 }
 
 pub(super) fn pseudo_stat(number: u64) -> stat64 {
-    // The root hides the mode of the snapshotter's `mnt/`. Containers never traverse it: overlayfs holds the images' roots directly.
+    // The root hides the mode of the snapshotter's `mnt/`. Containers never traverse it: overlayfs holds the images'
+    // roots directly.
     let private = number == USERNS.0 || number == ROOT.0 && std::env::var_os(BACKEND_SOURCE).is_some();
     let permissions = if private { 0o700 } else { 0o755 };
     abi::Attr {

@@ -1,4 +1,5 @@
-//! The serialized tree, from which a successor restores the same node ids. The JSON keys are part of the failover layout.
+//! The serialized tree, from which a successor restores the same node ids. The JSON keys are part of the failover
+//! layout.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
@@ -103,21 +104,40 @@ impl Saved {
             mount: pseudo.mount.map(|mount| mount.0),
         };
         let image = |(mount, instance): (&MountIndex, &Arc<Instance>)| {
-            Ok(Image { mount: mount.0, saved_spec: instance.saved_spec()?, progress: instance.progress() })
+            Ok(Image {
+                mount: mount.0,
+                saved_spec: instance.saved_spec()?,
+                progress: instance.progress(),
+            })
         };
         let lost = table.lost.values().cloned().map(Ok);
-        let view =
-            |(mount, view): (&MountIndex, &View)| SavedView { mount: mount.0, of: view.of.0, name: text(&view.name) };
+        let view = |(mount, view): (&MountIndex, &View)| SavedView {
+            mount: mount.0,
+            of: view.of.0,
+            name: text(&view.name),
+        };
         Ok(Self {
             mode,
             next_node: table.next_node,
             next_mount: table.next_mount,
             directories: table.nodes.iter().map(directory).collect(),
-            images: table.mounts.iter().map(image).chain(lost).collect::<serde_json::Result<_>>()?,
+            images: table
+                .mounts
+                .iter()
+                .map(image)
+                .chain(lost)
+                .collect::<serde_json::Result<_>>()?,
             views: table.views.iter().map(view).collect(),
-            identities: table.identities.iter().map(|(mount, identity)| (mount.0, *identity)).collect(),
+            identities: table
+                .identities
+                .iter()
+                .map(|(mount, identity)| (mount.0, *identity))
+                .collect(),
             handles: table.handles,
-            pending_invalidations: pending.iter().map(|changed| (changed.parent.0, text(&changed.name))).collect(),
+            pending_invalidations: pending
+                .iter()
+                .map(|changed| (changed.parent.0, text(&changed.name)))
+                .collect(),
             values,
             certificates,
             responses,
@@ -150,22 +170,36 @@ impl Saved {
         }
         let view = |saved: SavedView| {
             let (_, owners) = Owners::of_name(OsStr::new(&saved.name))?;
-            let view = View { of: MountIndex(saved.of), owners: Arc::new(owners), name: saved.name.into() };
+            let view = View {
+                of: MountIndex(saved.of),
+                owners: Arc::new(owners),
+                name: saved.name.into(),
+            };
             Some((MountIndex(saved.mount), view))
         };
-        let lost = self.images.into_iter().filter(|image| !mounts.contains_key(&image.mount()));
+        let lost = self
+            .images
+            .into_iter()
+            .filter(|image| !mounts.contains_key(&image.mount()));
         let table = Table {
             nodes,
             lost: lost.map(|image| (image.mount(), image)).collect(),
             mounts,
             views: self.views.into_iter().filter_map(view).collect(),
-            identities: self.identities.into_iter().map(|(mount, identity)| (MountIndex(mount), identity)).collect(),
+            identities: self
+                .identities
+                .into_iter()
+                .map(|(mount, identity)| (MountIndex(mount), identity))
+                .collect(),
             handles: self.handles,
             next_node: self.next_node,
             next_mount: self.next_mount,
         };
         let pending = self.pending_invalidations.into_iter();
-        let pending = pending.map(|(parent, name)| Changed { parent: NodeId(parent), name: name.into() });
+        let pending = pending.map(|(parent, name)| Changed {
+            parent: NodeId(parent),
+            name: name.into(),
+        });
         *namespace.pending_invalidations() = pending.collect();
         *write_lock(&namespace.0.table) = Arc::new(table);
     }

@@ -47,8 +47,12 @@ impl Shared {
         while self.wait_for_reads() {
             std::thread::sleep(CHECK_INTERVAL);
             let dying = self.dying();
-            lock(&self.waiting).0.follow_recoveries(|read| self.filesystem.recovery_progress(read), Instant::now());
-            let steps = lock(&self.waiting).0.review(&dying, |read| self.filesystem.is_local(read), Instant::now());
+            lock(&self.waiting)
+                .0
+                .follow_recoveries(|read| self.filesystem.recovery_progress(read), Instant::now());
+            let steps = lock(&self.waiting)
+                .0
+                .review(&dying, |read| self.filesystem.is_local(read), Instant::now());
             let ends: Vec<End> = steps.into_iter().filter_map(|step| self.execute(step)).collect();
             let [expired, shed] = [End::Expired, End::Shed].map(|why| ends.iter().filter(|end| **end == why).count());
             if expired + shed > 0 && logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {
@@ -70,7 +74,9 @@ impl Shared {
         let mut threads = HashMap::new();
         overdue.retain(|read| *threads.entry(read.thread).or_insert_with(|| sleeps_dying(read.thread)));
         let signalled = signalled.iter().map(|read| (read.unique, is_dying(read.thread)));
-        signalled.chain(overdue.iter().map(|read| (read.unique, Some(true)))).collect()
+        signalled
+            .chain(overdue.iter().map(|read| (read.unique, Some(true))))
+            .collect()
     }
 
     /// Sleeps while no read waits; returns whether the connection is still open.
@@ -78,14 +84,19 @@ impl Shared {
         let mut state = lock(&self.waiting);
         if !state.0.prune(Instant::now()) && !*self.ended.borrow() {
             state.1 = Watcher::Asleep;
-            drop(ignore_poison(self.watcher.wait_while(state, |state| state.1 == Watcher::Asleep)));
+            drop(ignore_poison(
+                self.watcher.wait_while(state, |state| state.1 == Watcher::Asleep),
+            ));
         }
         !*self.ended.borrow()
     }
 
     fn execute(self: &Arc<Self>, step: Step) -> Option<End> {
         let answer = |read: Read, end| {
-            self.reply(read.unique, Err(if end == End::Interrupted { INTERRUPTED } else { FAILED }));
+            self.reply(
+                read.unique,
+                Err(if end == End::Interrupted { INTERRUPTED } else { FAILED }),
+            );
             Some(end)
         };
         match step {

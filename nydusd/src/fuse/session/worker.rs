@@ -1,7 +1,8 @@
 //! The FUSE threads.
 //!
-//! They block on the device, and the kernel wakes one per request. The pool grows when the last idle thread takes a request; surplus
-//! threads exit when they become idle. Each reads into a slot of shared memory, and takes a new slot when its read is parked.
+//! They block on the device, and the kernel wakes one per request. The pool grows when the last idle thread takes a
+//! request; surplus threads exit when they become idle. Each reads into a slot of shared memory, and takes a new slot
+//! when its read is parked.
 
 use std::io::{self, IoSlice};
 use std::os::fd::AsRawFd;
@@ -31,7 +32,8 @@ use crate::sys::shared::REQUEST;
 
 const MAX_THREADS: usize = 1024;
 
-/// Idle threads kept beyond the configured number, to avoid churn under changing load. Each may hold 1 MiB of reply buffer.
+/// Idle threads kept beyond the configured number, to avoid churn under changing load. Each may hold 1 MiB of reply
+/// buffer.
 const SPARE_THREADS: usize = 4;
 
 /// After a load that needed this many threads, the heap is trimmed.
@@ -72,8 +74,11 @@ impl Shared {
             self.needs_trim.store(true, Ordering::Relaxed);
         }
         if threads < MAX_THREADS {
-            let start =
-                |worker: Worker| thread::Builder::new().name("fuse_server".to_owned()).spawn(move || worker.run());
+            let start = |worker: Worker| {
+                thread::Builder::new()
+                    .name("fuse_server".to_owned())
+                    .spawn(move || worker.run())
+            };
             match Worker::new(self.clone()).and_then(start) {
                 Ok(_) => return,
                 Err(error) => tracing::warn!(threads, %error, "cannot start another FUSE thread"),
@@ -107,7 +112,12 @@ impl Worker {
         if let Err(error) = reply.pin_written() {
             tracing::debug!(%error, "cannot lock the reply buffer in memory");
         }
-        Ok(Self { server: Server::new(shared.filesystem.clone()), shared, rest, reply })
+        Ok(Self {
+            server: Server::new(shared.filesystem.clone()),
+            shared,
+            rest,
+            reply,
+        })
     }
 
     fn run(mut self) {
@@ -167,7 +177,12 @@ impl Worker {
                 self.read(&read, None, false);
                 self.shared.release(&slot, read.unique);
             }
-            Job::Inherited(Unanswered { shared_slot, mut request, interrupted, poisoned }) => {
+            Job::Inherited(Unanswered {
+                shared_slot,
+                mut request,
+                interrupted,
+                poisoned,
+            }) => {
                 let Some(header) = header(&*request) else { return };
                 let slot = self.shared.slots.add(Some(shared_slot));
                 slot.begin(header.unique, header.opcode, header.nodeid);
@@ -192,10 +207,13 @@ impl Worker {
 
     /// Handles a request of `len` bytes, whose start is in `request`.
     fn answer(&mut self, slot: &Arc<Slot>, request: &mut [u8; REQUEST], len: usize, inherited: bool) -> Outcome {
-        let Some(header) = header(&request[..len.min(REQUEST)]) else { return Outcome::Answered };
+        let Some(header) = header(&request[..len.min(REQUEST)]) else {
+            return Outcome::Answered;
+        };
         if header.opcode == Opcode::Interrupt as u32 {
             if interrupted_by(request).is_some_and(|unique| !self.shared.slots.interrupt(unique)) {
-                // Either the request was answered, and the kernel ignores this, or its thread has not registered it yet.
+                // Either the request was answered, and the kernel ignores this, or its thread has not registered it
+                // yet.
                 self.shared.reply(header.unique | INTERRUPT_BIT, Err(AGAIN));
             }
         } else if len > REQUEST {
@@ -230,7 +248,9 @@ impl Worker {
             }
             waits
         };
-        let result = catch_unwind(AssertUnwindSafe(|| shared.filesystem.read_into(read, &mut self.reply, may_wait)));
+        let result = catch_unwind(AssertUnwindSafe(|| {
+            shared.filesystem.read_into(read, &mut self.reply, may_wait)
+        }));
         let result = match result {
             Ok(None) if admission == Some(Admission::Parked) => return Outcome::Parked,
             Ok(Some(result)) => result.map_err(|error| error.errno()),
@@ -263,7 +283,11 @@ impl Worker {
             // The kernel rejects the reply if the reader was killed.
             Ok(Err(error)) => tracing::debug!(?error, opcode = header.opcode, "kernel rejected a FUSE reply"),
             Err(_) => {
-                tracing::error!(opcode = header.opcode, node = header.nodeid, "FUSE request handler panicked");
+                tracing::error!(
+                    opcode = header.opcode,
+                    node = header.nodeid,
+                    "FUSE request handler panicked"
+                );
                 self.shared.reply(header.unique, Err(FAILED));
             }
         }
@@ -288,7 +312,9 @@ fn header(request: &[u8]) -> Option<InHeader> {
 
 /// Parses `struct fuse_read_in`, which begins with handle, offset and size.
 fn as_read(header: &InHeader, request: &[u8]) -> Option<Read> {
-    let body = request.get(size_of::<InHeader>()..).filter(|_| header.opcode == Opcode::Read as u32)?;
+    let body = request
+        .get(size_of::<InHeader>()..)
+        .filter(|_| header.opcode == Opcode::Read as u32)?;
     Some(Read {
         unique: header.unique,
         node: NodeId(header.nodeid),

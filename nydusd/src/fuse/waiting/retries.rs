@@ -1,7 +1,7 @@
 //! Tracks recently failed reads, to bound the kernel's retries.
 //!
-//! A page fault whose read fails is retried once, and raises SIGBUS only if no signal is pending in between. Otherwise it starts over, so a
-//! program with a timer would retry endlessly.
+//! A page fault whose read fails is retried once, and raises SIGBUS only if no signal is pending in between. Otherwise
+//! it starts over, so a program with a timer would retry endlessly.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -63,7 +63,11 @@ impl Retries {
         now: Instant,
     ) {
         for chunk in read.offset >> CHUNK_BITS..=read.range().end.saturating_sub(1) >> CHUNK_BITS {
-            let first = Series { first_request, last_failure: now, refuses: false };
+            let first = Series {
+                first_request,
+                last_failure: now,
+                refuses: false,
+            };
             let series = self.0.entry((read.node, chunk)).or_insert(first);
             series.last_failure = now;
             series.refuses |= signalled && first_request < arrived;

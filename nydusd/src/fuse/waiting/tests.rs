@@ -15,13 +15,24 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        Self { waiting: Waiting::default(), slots: Slots::default(), now: Instant::now(), uniques: 0 }
+        Self {
+            waiting: Waiting::default(),
+            slots: Slots::default(),
+            now: Instant::now(),
+            uniques: 0,
+        }
     }
 
     fn enter(&mut self, image: u16, file: u64, local: bool) -> (Read, Admission) {
         self.uniques += 2;
         let node = NodeId::new(MountIndex(image), Ino(file));
-        let read = Read { unique: self.uniques, node, offset: 0, size: 4096, thread: 7 };
+        let read = Read {
+            unique: self.uniques,
+            node,
+            offset: 0,
+            size: 4096,
+            thread: 7,
+        };
         let slot = self.slots.add(None);
         slot.begin(read.unique, 15, node.0);
         (read, self.waiting.enter(read, &slot, DEADLINE, local, self.now))
@@ -30,13 +41,21 @@ impl Fixture {
     /// Enters reads; returns those that got a thread.
     fn flood(&mut self, image: u16, files: impl Iterator<Item = u64>) -> Vec<Read> {
         let entered = files.map(|file| self.enter(image, file, false));
-        entered.filter(|(_, admission)| *admission == Admission::Fetch).map(|(read, _)| read).collect()
+        entered
+            .filter(|(_, admission)| *admission == Admission::Fetch)
+            .map(|(read, _)| read)
+            .collect()
     }
 
     /// Advances the clock; returns the reads that fail.
     fn after(&mut self, time: Duration, dying: Option<bool>) -> Vec<(u64, End)> {
         self.now += time;
-        let dying = self.waiting.signalled().iter().map(|read| (read.unique, dying)).collect();
+        let dying = self
+            .waiting
+            .signalled()
+            .iter()
+            .map(|read| (read.unique, dying))
+            .collect();
         let steps = self.waiting.review(&dying, |_| false, self.now).into_iter();
         let ended = steps.filter_map(|step| match step {
             Step::Answer(read, end) | Step::Drop(Waiter { read, .. }, end) => Some((read.unique, end)),
@@ -68,7 +87,10 @@ fn parked_reads_expire_only_without_progress() {
         assert_eq!(next.read.unique, 2 * (MAX_PER_FILE + at + 1) as u64);
     }
     let ended = fixture.after(DEADLINE + GRACE, None);
-    assert!(ended.len() == MAX_PER_FILE + 7 && ended.iter().all(|(_, end)| *end == End::Expired), "{ended:?}");
+    assert!(
+        ended.len() == MAX_PER_FILE + 7 && ended.iter().all(|(_, end)| *end == End::Expired),
+        "{ended:?}"
+    );
 }
 
 #[test]
@@ -78,11 +100,17 @@ fn signal_ends_dying_or_invisible_reader() {
     assert_eq!(fixture.after(INVISIBLE_READER_TIMEOUT, Some(true)), []);
     fixture.slots.interrupt(read.unique);
     assert_eq!(fixture.after(INVISIBLE_READER_TIMEOUT * 10, Some(false)), []);
-    assert_eq!(fixture.after(Duration::ZERO, Some(true)), [(read.unique, End::Interrupted)]);
+    assert_eq!(
+        fixture.after(Duration::ZERO, Some(true)),
+        [(read.unique, End::Interrupted)]
+    );
     let (read, _) = fixture.enter(1, 2, false);
     fixture.slots.interrupt(read.unique);
     assert_eq!(fixture.after(Duration::ZERO, None), []);
-    assert_eq!(fixture.after(INVISIBLE_READER_TIMEOUT, None), [(read.unique, End::Interrupted)]);
+    assert_eq!(
+        fixture.after(INVISIBLE_READER_TIMEOUT, None),
+        [(read.unique, End::Interrupted)]
+    );
 }
 
 #[test]
@@ -97,7 +125,11 @@ fn signalled_reader_third_request_is_refused() {
         }
         assert_eq!(fixture.enter(1, 1, false).1, third);
         fixture.after(Duration::from_secs(1), None);
-        assert_eq!(fixture.enter(1, 1, false).1, Admission::Fetch, "the failure is forgotten");
+        assert_eq!(
+            fixture.enter(1, 1, false).1,
+            Admission::Fetch,
+            "the failure is forgotten"
+        );
     }
 }
 
@@ -120,7 +152,10 @@ fn surplus_read_ahead_is_shed() {
     fixture.flood(1, std::iter::repeat_n(1, MAX_PER_FILE + MAX_PARKED + 2));
     let mut ended = fixture.after(Duration::ZERO, None);
     ended.sort_unstable_by_key(|(unique, _)| *unique);
-    assert_eq!(ended, [(fixture.uniques - 4, End::Shed), (fixture.uniques - 2, End::Shed)]);
+    assert_eq!(
+        ended,
+        [(fixture.uniques - 4, End::Shed), (fixture.uniques - 2, End::Shed)]
+    );
 }
 
 #[test]
@@ -135,10 +170,15 @@ fn reads_wait_while_recovery_advances_and_stay_killable() {
     for _ in 0..5 {
         ended.extend(fixture.after(DEADLINE, None));
         let now = fixture.now;
-        fixture.waiting.follow_recoveries(|read| (read.node == failed.node).then_some(now), now);
+        fixture
+            .waiting
+            .follow_recoveries(|read| (read.node == failed.node).then_some(now), now);
     }
     assert_eq!(ended, [(unrelated.unique, End::Expired)]);
     fixture.slots.interrupt(retries[0].unique);
-    assert_eq!(fixture.after(Duration::ZERO, Some(true)), [(retries[0].unique, End::Interrupted)]);
+    assert_eq!(
+        fixture.after(Duration::ZERO, Some(true)),
+        [(retries[0].unique, End::Interrupted)]
+    );
     assert_eq!(fixture.after(DEADLINE + GRACE, None).len(), MAX_PER_FILE);
 }

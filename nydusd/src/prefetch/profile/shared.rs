@@ -1,6 +1,7 @@
 //! Exchanges profiles with the cluster, through the mirror.
 //!
-//! The cluster's profile is kept in a file of its own, so that no other caller of a mirror can displace what this node has recorded.
+//! The cluster's profile is kept in a file of its own, so that no other caller of a mirror can displace what this node
+//! has recorded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +31,10 @@ pub(crate) struct SharedProfile {
 
 impl SharedProfile {
     pub(crate) fn of(image: &Image) -> Option<Self> {
-        Some(Self { route: image.route.clone(), blob: image.blobs.first()?.id().clone() })
+        Some(Self {
+            route: image.route.clone(),
+            blob: image.blobs.first()?.id().clone(),
+        })
     }
 
     /// Returns `None` unless there is a mirror that shares profiles.
@@ -46,7 +50,9 @@ impl SharedProfile {
 
     /// Adds a run, unless the cluster knows its chunks. Between nodes, the last writer wins.
     pub(crate) async fn add(&self, run: Run) {
-        let Some(runs) = self.runs().await.and_then(|runs| with_run(runs, run)) else { return };
+        let Some(runs) = self.runs().await.and_then(|runs| with_run(runs, run)) else {
+            return;
+        };
         let outcome = tokio::time::timeout(TIMEOUT, self.route.share_profile(&self.blob, encode(&runs).into())).await;
         tracing::debug!(?outcome, "startup profile sent to the mirror");
     }
@@ -54,15 +60,24 @@ impl SharedProfile {
 
 /// Saves the cluster's profile; returns whether it has chunks that were in none here.
 pub(crate) async fn learn(image: &Arc<Image>) -> bool {
-    let Some((profiles, shared)) = image.profiles().zip(SharedProfile::of(image)) else { return false };
-    let Some(runs) = shared.runs().await.filter(|runs| !runs.is_empty()) else { return false };
+    let Some((profiles, shared)) = image.profiles().zip(SharedProfile::of(image)) else {
+        return false;
+    };
+    let Some(runs) = shared.runs().await.filter(|runs| !runs.is_empty()) else {
+        return false;
+    };
     let repository = image.route.place();
-    blocking(move || save(&profiles, &repository, &runs)).await.unwrap_or(false)
+    blocking(move || save(&profiles, &repository, &runs))
+        .await
+        .unwrap_or(false)
 }
 
 fn save(profiles: &Profiles, repository: &str, runs: &[Run]) -> bool {
     let known = profiles.ranks(repository);
     let is_news = runs.iter().flatten().any(|chunk| !known.contains_key(chunk));
     let write = || profiles.write(&name(repository), runs);
-    is_news && write().inspect_err(|error| tracing::debug!(%error, "cannot save the cluster's startup profile")).is_ok()
+    is_news
+        && write()
+            .inspect_err(|error| tracing::debug!(%error, "cannot save the cluster's startup profile"))
+            .is_ok()
 }

@@ -42,7 +42,10 @@ pub(crate) struct RelatedFetcher {
 
 impl RelatedFetcher {
     pub(crate) fn new(forecast: Arc<Forecast>, spent: u64) -> Self {
-        Self { forecast, spent: AtomicU64::new(spent) }
+        Self {
+            forecast,
+            spent: AtomicU64::new(spent),
+        }
     }
 
     pub(crate) fn spent(&self) -> u64 {
@@ -53,18 +56,33 @@ impl RelatedFetcher {
     pub(crate) async fn fetch(&self, ranges: &[BlobRange], relation: Relation) -> Result<(), ReadError> {
         self.forecast.follow_files(true);
         let is_needed = relation <= Relation::Code || self.forecast.is_poor();
-        let priority = if is_needed { FetchPriority::Needed } else { FetchPriority::Likely }(relation as u8);
+        let priority = if is_needed {
+            FetchPriority::Needed
+        } else {
+            FetchPriority::Likely
+        }(relation as u8);
         let mut wanted = Vec::new();
         for BlobRange { blob, plain } in ranges {
             let cached = blob.cached().await?;
-            wanted.extend(cached.absent(cached.layout.covering(plain)).map(|at| (blob.clone(), at)));
+            wanted.extend(
+                cached
+                    .absent(cached.layout.covering(plain))
+                    .map(|at| (blob.clone(), at)),
+            );
         }
         let (offered, wanted) = reuse::split(wanted).await;
         let mut room = wanted.first().map_or(0, |(blob, _)| blob.context.dir.max_ahead());
         let fits = |request: &ChunkRequest| room.checked_sub(request.stored).inspect(|left| room = *left).is_some();
-        let requests =
-            coalesce(merge(&wanted, GAP)).into_iter().take_while(fits).map(|request| self.send(request, priority));
-        join(requests.collect::<FuturesUnordered<_>>().try_collect(), reuse::copy(&offered, priority)).await.0
+        let requests = coalesce(merge(&wanted, GAP))
+            .into_iter()
+            .take_while(fits)
+            .map(|request| self.send(request, priority));
+        join(
+            requests.collect::<FuturesUnordered<_>>().try_collect(),
+            reuse::copy(&offered, priority),
+        )
+        .await
+        .0
     }
 
     async fn send(
@@ -73,7 +91,9 @@ impl RelatedFetcher {
         priority: FetchPriority,
     ) -> Result<(), ReadError> {
         let permit = blob.queue.admit(priority, stored).await;
-        let Some(cached) = blob.try_cached().filter(|_| !blob.fetches_whole()) else { return Ok(()) };
+        let Some(cached) = blob.try_cached().filter(|_| !blob.fetches_whole()) else {
+            return Ok(());
+        };
         let missing = cached.span_len(chunks.clone().filter(|&at| cached.is_missing(at)));
         if self.spent.fetch_add(missing, Relaxed) + missing > BUDGET * blob.worth() {
             return Ok(());
@@ -90,7 +110,11 @@ impl Drop for RelatedFetcher {
 
 /// Returns bytes that are cached or in flight, without counting as a read.
 pub(crate) async fn peek(BlobRange { blob, plain }: &BlobRange) -> Option<Vec<u8>> {
-    let cached = blob.cached().await.ok().filter(|cached| cached.layout.outside(plain).is_none())?;
+    let cached = blob
+        .cached()
+        .await
+        .ok()
+        .filter(|cached| cached.layout.outside(plain).is_none())?;
     let (pin, mut fetched) = (cached.pin(plain), ChunkBytes::new());
     for at in pin.chunks() {
         match cached.claim(at, &DemandSignal::default()) {

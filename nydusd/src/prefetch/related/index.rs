@@ -15,8 +15,13 @@ const MAX_LINKS: usize = 4;
 /// Directories that a start rarely imports from.
 const UNIMPORTED: [&str; 6] = ["test", "tests", "__tests__", "doc", "docs", "examples"];
 /// Files that every dynamically linked program reads, in any directory.
-const C_RUNTIME: [&str; 5] =
-    ["ld.so.cache", "gconv-modules.cache", "libc.so.6", "ld-musl-x86_64.so.1", "ld-musl-aarch64.so.1"];
+const C_RUNTIME: [&str; 5] = [
+    "ld.so.cache",
+    "gconv-modules.cache",
+    "libc.so.6",
+    "ld-musl-x86_64.so.1",
+    "ld-musl-aarch64.so.1",
+];
 
 /// A language whose programs load many small files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -90,7 +95,11 @@ impl Index {
                     Kind::Symlink if is_library || is_bin => {
                         let target = bootstrap.readlink(entry.ino)?;
                         if let Some(target) = Path::new(&target).file_name().filter(|target| *target != name) {
-                            let links = if is_library { &mut index.links } else { &mut index.program_links };
+                            let links = if is_library {
+                                &mut index.links
+                            } else {
+                                &mut index.program_links
+                            };
                             links.entry(name.into()).or_insert_with(|| target.to_owned());
                         }
                     }
@@ -118,7 +127,10 @@ impl Index {
             }
         }
         // Compiled modules were found after their sources, but are the ones that are read.
-        let compiled = index.modules.iter_mut().filter(|((_, language), _)| !matches!(language, Language::Other(_)));
+        let compiled = index
+            .modules
+            .iter_mut()
+            .filter(|((_, language), _)| !matches!(language, Language::Other(_)));
         compiled.for_each(|(_, modules)| modules.reverse());
         Ok(index)
     }
@@ -136,13 +148,22 @@ impl Index {
         let names = std::iter::successors(Some(name), |name| self.links.get(*name).map(OsString::as_os_str));
         let found = names.take(MAX_LINKS + 1).find_map(|name| self.libraries.get(name))?;
         let directory = needed_by.and_then(|file| self.library_directories.get(&file));
-        found.iter().find(|file| self.library_directories.get(file) == directory).or(found.first()).copied()
+        found
+            .iter()
+            .find(|file| self.library_directories.get(file) == directory)
+            .or(found.first())
+            .copied()
     }
 
     /// Finds a program by its file name, or that of a link to it.
     pub(super) fn program(&self, name: &OsStr) -> Option<Ino> {
-        let names = std::iter::successors(Some(name), |name| self.program_links.get(*name).map(OsString::as_os_str));
-        names.take(MAX_LINKS + 1).find_map(|name| self.programs.get(name)).copied()
+        let names = std::iter::successors(Some(name), |name| {
+            self.program_links.get(*name).map(OsString::as_os_str)
+        });
+        names
+            .take(MAX_LINKS + 1)
+            .find_map(|name| self.programs.get(name))
+            .copied()
     }
 
     pub(super) fn c_runtime(&self) -> impl Iterator<Item = Ino> {
@@ -168,6 +189,10 @@ impl Index {
             todo.extend(self.subdirectories.get(&next).into_iter().flatten());
             Some(next)
         });
-        directories.take(MAX_DIRECTORIES).filter_map(move |next| self.modules.get(&(next, language))).flatten().copied()
+        directories
+            .take(MAX_DIRECTORIES)
+            .filter_map(move |next| self.modules.get(&(next, language)))
+            .flatten()
+            .copied()
     }
 }

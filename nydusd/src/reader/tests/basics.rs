@@ -29,11 +29,17 @@ fn reads_match_and_fetch_once() {
 fn route_serves_misses() {
     use nydus_registry::memory::{Fault, Memory};
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample, memory) =
-        (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small(), Memory::new());
+    let (fixture, sample, memory) = (
+        Fixture::new(dir.path(), exact(), Fake::default()),
+        Sample::small(),
+        Memory::new(),
+    );
     memory.insert(sample.info.id.clone(), sample.stored.clone());
     memory.inject([Fault::WrongByte(3), Fault::None, Fault::Fail]);
-    let blob = fixture.store.blob(&sample.info, sample.table(), memory.clone().into()).unwrap();
+    let blob = fixture
+        .store
+        .blob(&sample.info, sample.table(), memory.clone().into())
+        .unwrap();
     sample.check(&blob, 0..10);
     let counters = Arc::new(crate::fetch::Counters::default());
     let again = fixture
@@ -45,7 +51,13 @@ fn route_serves_misses() {
     sample.check(&again, 0..sample.len());
     sample.check(&blob, 0..sample.len());
     // Each image has its own counters.
-    assert_eq!((blob.counters().demand_requests.get(), blob.counters().corrupt_chunks.get()), (2, 1));
+    assert_eq!(
+        (
+            blob.counters().demand_requests.get(),
+            blob.counters().corrupt_chunks.get()
+        ),
+        (2, 1)
+    );
     assert_eq!((counters.failed_reads.get(), counters.corrupt_chunks.get()), (1, 0));
 }
 
@@ -58,9 +70,23 @@ fn released_interface_fills_cache_file() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let blob = fixture.open(&sample);
-    let options = PrefetchOptions { threads: 1, merging_size: 0, bandwidth_rate: 0 };
-    fixture.runtime().block_on(prefetch(vec![Hint { blob: blob.clone(), plain: 0..1 }], options, Default::default()));
-    fixture.runtime().block_on(blob.fill(4096..4097, Urgency::Prefetch)).unwrap();
+    let options = PrefetchOptions {
+        threads: 1,
+        merging_size: 0,
+        bandwidth_rate: 0,
+    };
+    fixture.runtime().block_on(prefetch(
+        vec![Hint {
+            blob: blob.clone(),
+            plain: 0..1,
+        }],
+        options,
+        Default::default(),
+    ));
+    fixture
+        .runtime()
+        .block_on(blob.fill(4096..4097, Urgency::Prefetch))
+        .unwrap();
     assert!(blob.progress() == Some((8, 2)) && blob.ready(0..4097) && !blob.ready(8192..8193));
     blob.ensure(0..sample.len()).unwrap();
     assert_eq!(blob.read_at(&mut [0; 10], 0).unwrap(), 10);
@@ -87,13 +113,19 @@ fn padding_is_zeros_and_gaps_fail() {
     assert!(!blob.try_read(&mut [0], 9000));
     let end = sample.len();
     assert!(matches!(blob.get(end - 1..end + 1), Err(ReadError::Outside { .. })));
-    assert!(matches!(fixture.runtime().block_on(blob.read(&mut [0; 2], u64::MAX)), Err(ReadError::Outside { .. })));
+    assert!(matches!(
+        fixture.runtime().block_on(blob.read(&mut [0; 2], u64::MAX)),
+        Err(ReadError::Outside { .. })
+    ));
 }
 
 #[test]
 fn concurrent_readers_share_fetch() {
     let dir = tempfile::tempdir().unwrap();
-    let fake = Fake { gate: Some(Semaphore::new(0)), ..Fake::default() };
+    let fake = Fake {
+        gate: Some(Semaphore::new(0)),
+        ..Fake::default()
+    };
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), fake), Sample::small());
     let blob = fixture.open(&sample);
     std::thread::scope(|scope| {
@@ -126,7 +158,14 @@ fn corrupt_chunk_is_refetched_without_mirrors() {
         let blob = fixture.open(&sample);
         *fixture.fake.faults.lock().unwrap() = vec![fault];
         sample.check(&blob, 8192..8200);
-        let asked: Vec<_> = fixture.fake.requests.lock().unwrap().iter().map(|request| request.avoid).collect();
+        let asked: Vec<_> = fixture
+            .fake
+            .requests
+            .lock()
+            .unwrap()
+            .iter()
+            .map(|request| request.avoid)
+            .collect();
         assert_eq!(asked, [Avoid::Nothing, Avoid::Mirrors]);
         assert_eq!(blob.counters().corrupt_chunks.get(), 1);
     }
@@ -135,14 +174,31 @@ fn corrupt_chunk_is_refetched_without_mirrors() {
 #[test]
 fn corrupt_chunk_fails_alone_and_recovers() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) =
-        (Fixture::new(dir.path(), Options { amplify: 1 << 20, ..exact() }, Fake::default()), Sample::small());
+    let (fixture, sample) = (
+        Fixture::new(
+            dir.path(),
+            Options {
+                amplify: 1 << 20,
+                ..exact()
+            },
+            Fake::default(),
+        ),
+        Sample::small(),
+    );
     let blob = fixture.open(&sample);
     let mut bad = sample.stored.to_vec();
     bad[sample.chunks[4].stored.start as usize + 3] ^= 1;
-    fixture.fake.blobs.lock().unwrap().insert(sample.info.id.clone(), bad.into());
+    fixture
+        .fake
+        .blobs
+        .lock()
+        .unwrap()
+        .insert(sample.info.id.clone(), bad.into());
     let error = blob.get(0..sample.len()).unwrap_err();
-    assert!(matches!(&error, ReadError::Corrupt { chunk, .. } if chunk.0 == 4), "{error}");
+    assert!(
+        matches!(&error, ReadError::Corrupt { chunk, .. } if chunk.0 == 4),
+        "{error}"
+    );
     assert!(error.to_string().contains(sample.info.id.as_str()), "{error}");
     sample.check(&blob, 0..sample.chunks[4].plain.start);
     sample.check(&blob, sample.chunks[5].plain.start..sample.len());
@@ -155,18 +211,29 @@ fn deadlines_are_per_image() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     fixture.serve(&sample);
-    let short = Options { deadline: Duration::from_millis(50), ..exact() };
+    let short = Options {
+        deadline: Duration::from_millis(50),
+        ..exact()
+    };
     let short = fixture.store.image(short, Arc::default());
-    let short = short.blob_from(&sample.info, sample.table().into(), fixture.fake.clone()).unwrap();
+    let short = short
+        .blob_from(&sample.info, sample.table().into(), fixture.fake.clone())
+        .unwrap();
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Hang];
     let error = short.get(0..1).unwrap_err();
-    assert!(matches!(error, ReadError::Deadline { after, .. } if after == Duration::from_millis(50)), "{error}");
+    assert!(
+        matches!(error, ReadError::Deadline { after, .. } if after == Duration::from_millis(50)),
+        "{error}"
+    );
 }
 
 #[test]
 fn read_after_timeout_succeeds() {
     let dir = tempfile::tempdir().unwrap();
-    let options = Options { deadline: Duration::from_millis(50), ..exact() };
+    let options = Options {
+        deadline: Duration::from_millis(50),
+        ..exact()
+    };
     let (fixture, sample) = (Fixture::new(dir.path(), options, Fake::default()), Sample::small());
     let blob = fixture.open(&sample);
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Hang];
@@ -184,7 +251,10 @@ fn cancelled_read_releases_claim_and_pin() {
         let blob = blob.clone();
         async move { blob.read(&mut [0], 0).await }
     });
-    wait::until("the first read is sent", || fixture.fake.inflight.load(Ordering::SeqCst) == 1).unwrap();
+    wait::until("the first read is sent", || {
+        fixture.fake.inflight.load(Ordering::SeqCst) == 1
+    })
+    .unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| sample.check(&blob, 0..10));
         wait::until("the second read joins", || blob.counters().joined.get() == 1).unwrap();
@@ -207,7 +277,10 @@ fn lazy_table_is_retried() {
         let (table, blob) = (table.clone(), id.clone());
         Box::pin(async move {
             match n {
-                0 => Err(ReadError::TableSource { blob, source: Box::new(SourceError::Config("down".into())) }),
+                0 => Err(ReadError::TableSource {
+                    blob,
+                    source: Box::new(SourceError::Config("down".into())),
+                }),
                 _ => Ok(table),
             }
         })
@@ -228,7 +301,10 @@ fn inconsistent_tables_are_refused() {
     let refused = |change: &dyn Fn(&mut Vec<Chunk>)| {
         let mut chunks = sample.chunks.clone();
         change(&mut chunks);
-        matches!(fixture.try_open(&sample, ChunkTable::new(chunks)), Err(CacheError::Table { .. }))
+        matches!(
+            fixture.try_open(&sample, ChunkTable::new(chunks)),
+            Err(CacheError::Table { .. })
+        )
     };
     assert!(refused(&|chunks| chunks[1].plain = 4095..4100));
     assert!(refused(&|chunks| chunks[1].plain = 4096..4096 + (1 << 40)));
@@ -239,7 +315,10 @@ fn inconsistent_tables_are_refused() {
         twin.digest = chunks[1].digest;
         chunks.push(twin);
     }));
-    assert!(!refused(&|chunks| chunks.push(chunks[0].clone())), "one chunk listed twice is one chunk");
+    assert!(
+        !refused(&|chunks| chunks.push(chunks[0].clone())),
+        "one chunk listed twice is one chunk"
+    );
 }
 
 #[test]
@@ -265,9 +344,20 @@ fn removal_spares_open_blobs() {
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let blob = fixture.open(&sample);
     sample.check(&blob, 0..sample.len());
-    fixture.store.context.dir.save_table(blob.id(), blob.fetcher.source.scope(), b"table").unwrap();
-    std::fs::write(dir.path().join(format!("{}.blob.data.chunk_map", blob.id())), "upstream's").unwrap();
-    let [usage] = &crate::cache::usage(dir.path()).unwrap()[..] else { panic!("one blob expected") };
+    fixture
+        .store
+        .context
+        .dir
+        .save_table(blob.id(), blob.fetcher.source.scope(), b"table")
+        .unwrap();
+    std::fs::write(
+        dir.path().join(format!("{}.blob.data.chunk_map", blob.id())),
+        "upstream's",
+    )
+    .unwrap();
+    let [usage] = &crate::cache::usage(dir.path()).unwrap()[..] else {
+        panic!("one blob expected")
+    };
     assert_eq!((usage.blob.as_str(), usage.files.len()), (sample.info.id.as_str(), 4));
     assert!(usage.bytes > 0);
     assert!(!usage.remove().unwrap() && usage.files.iter().all(|file| file.exists()));

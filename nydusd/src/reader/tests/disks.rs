@@ -17,7 +17,10 @@ impl Tmpfs {
     /// Skips the test if mounting is not allowed.
     pub(super) fn new(options: &str) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
-        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", options, "shoal-test"]).arg(dir.path()).status();
+        let mounted = Command::new("mount")
+            .args(["-t", "tmpfs", "-o", options, "shoal-test"])
+            .arg(dir.path())
+            .status();
         if mounted.is_ok_and(|status| status.success()) {
             return Some(Self(dir));
         }
@@ -30,7 +33,11 @@ impl Tmpfs {
     }
 
     fn remount(&self, options: &str) {
-        let done = Command::new("mount").arg("-o").arg(format!("remount,{options}")).arg(self.0.path()).status();
+        let done = Command::new("mount")
+            .arg("-o")
+            .arg(format!("remount,{options}"))
+            .arg(self.0.path())
+            .status();
         assert!(done.unwrap().success());
     }
 }
@@ -125,8 +132,16 @@ fn foreign_writes_are_detected() {
             },
             1,
         ),
-        ("a flipped bit", |file, sample| file.write_all_at(b"?", sample.chunks[4].plain.start + 7).unwrap(), 1),
-        ("another blob", |file, _| file.write_all_at(&Sample::new(12, &[100_000; 20]).plain, 0).unwrap(), 20),
+        (
+            "a flipped bit",
+            |file, sample| file.write_all_at(b"?", sample.chunks[4].plain.start + 7).unwrap(),
+            1,
+        ),
+        (
+            "another blob",
+            |file, _| file.write_all_at(&Sample::new(12, &[100_000; 20]).plain, 0).unwrap(),
+            20,
+        ),
         (
             "cut and grown",
             |file, sample| {
@@ -141,7 +156,11 @@ fn foreign_writes_are_detected() {
             let dir = tempfile::tempdir().unwrap();
             let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
             let blob = fixture.open(&sample);
-            let known = if found_by_a_writer { 0..sample.chunks[18].plain.end } else { 0..sample.len() };
+            let known = if found_by_a_writer {
+                0..sample.chunks[18].plain.end
+            } else {
+                0..sample.len()
+            };
             sample.check(&blob, known);
             let path = dir.path().join(&blob.file_names()[0]);
             damage(&std::fs::OpenOptions::new().write(true).open(&path).unwrap(), &sample);
@@ -171,10 +190,14 @@ fn zeroed_blocks_are_not_served() {
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
     let blob = fixture.open(&sample);
     sample.check(&blob, 0..sample.len());
-    let file = std::fs::OpenOptions::new().write(true).open(dir.path().join(&blob.file_names()[0])).unwrap();
+    let file = std::fs::OpenOptions::new()
+        .write(true)
+        .open(dir.path().join(&blob.file_names()[0]))
+        .unwrap();
     let time = file.metadata().unwrap().modified().unwrap();
     // The modification time does not reveal it.
-    file.write_all_at(&[0; 8192], sample.chunks[3].plain.start + 4096).unwrap();
+    file.write_all_at(&[0; 8192], sample.chunks[3].plain.start + 4096)
+        .unwrap();
     file.set_modified(time).unwrap();
     for at in (0..sample.len()).step_by(4096) {
         sample.check(&blob, at..(at + 4096).min(sample.len()));
@@ -195,14 +218,19 @@ fn only_wrong_path_fails_open() {
     let fixture = Fixture::new(&disk.path().join("missing"), exact(), Fake::default());
     sample.check(&fixture.open(&sample), 0..sample.len());
     let file = tempfile::NamedTempFile::new().unwrap();
-    let error = Store::open(file.path().join("below"), fixture.runtime().handle().clone()).unwrap_err().to_string();
+    let error = Store::open(file.path().join("below"), fixture.runtime().handle().clone())
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("work_dir") && error.contains("below"), "{error}");
 }
 
 #[test]
 fn directories_at_cache_paths_are_bypassed() {
     let sample = Sample::small();
-    for name in [format!("{}.blob.data", sample.info.id), format!("{}.chunk_map", sample.info.id)] {
+    for name in [
+        format!("{}.blob.data", sample.info.id),
+        format!("{}.chunk_map", sample.info.id),
+    ] {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join(name)).unwrap();
         let fixture = Fixture::new(dir.path(), exact(), Fake::default());

@@ -22,18 +22,29 @@ pub(super) struct Mounts(Arc<Mutex<HashMap<BlobId, (bool, Availability)>>>);
 
 impl Images for Mounts {
     fn blobs(&self) -> HashMap<BlobId, bool> {
-        self.0.lock().unwrap().iter().map(|(blob, (in_use, _))| (blob.clone(), *in_use)).collect()
+        self.0
+            .lock()
+            .unwrap()
+            .iter()
+            .map(|(blob, (in_use, _))| (blob.clone(), *in_use))
+            .collect()
     }
 
     fn check(&self, blobs: Vec<BlobId>) -> HashMap<BlobId, Availability> {
         let mounts = self.0.lock().unwrap();
-        blobs.into_iter().map(|blob| (blob.clone(), mounts[&blob].1.clone())).collect()
+        blobs
+            .into_iter()
+            .map(|blob| (blob.clone(), mounts[&blob].1.clone()))
+            .collect()
     }
 }
 
 impl Mounts {
     pub(super) fn with(self, sample: &Sample, in_use: bool) -> Self {
-        self.0.lock().unwrap().insert(sample.info.id.clone(), (in_use, Availability::default()));
+        self.0
+            .lock()
+            .unwrap()
+            .insert(sample.info.id.clone(), (in_use, Availability::default()));
         self
     }
 
@@ -53,7 +64,8 @@ impl Fixture {
     }
 
     pub(super) fn limit(&self, limits: Limits, mounts: &Mounts) {
-        // An eviction syncs the chunk map, which takes seconds on a busy disk. Writers would leave their chunks uncached.
+        // An eviction syncs the chunk map, which takes seconds on a busy disk. Writers would leave their chunks
+        // uncached.
         self.dir().set_credit_timeout(wait::PATIENCE);
         self.dir().set_limits(limits);
         self.dir().enforce_limits(mounts.clone()).unwrap();
@@ -68,18 +80,27 @@ impl Fixture {
 }
 
 fn read(sample: &Sample, blob: &BlobReader, chunks: Range<usize>) {
-    sample.chunks[chunks].iter().for_each(|chunk| sample.check(blob, chunk.plain.clone()));
+    sample.chunks[chunks]
+        .iter()
+        .for_each(|chunk| sample.check(blob, chunk.plain.clone()));
     // The resolution of read times is 64 ms.
     std::thread::sleep(Duration::from_millis(65));
 }
 
 pub(super) fn quota(bytes: u64) -> Limits {
-    Limits { quota: Some(bytes), ..Limits::NONE }
+    Limits {
+        quota: Some(bytes),
+        ..Limits::NONE
+    }
 }
 
 /// Counts as `du` does.
 pub(super) fn allocated(path: &Path) -> u64 {
-    let below = std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| allocated(&entry.path()));
+    let below = std::fs::read_dir(path)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| allocated(&entry.path()));
     path.metadata().map_or(0, |file| file.blocks() * 512) + below.sum::<u64>()
 }
 
@@ -88,7 +109,10 @@ fn sample(seed: u64, chunks: usize) -> Sample {
 }
 
 fn ready(blob: &BlobReader) -> Vec<usize> {
-    blob.view().all().filter(|&at| blob.view().state(at) == ChunkState::Ready).collect()
+    blob.view()
+        .all()
+        .filter(|&at| blob.view().state(at) == ChunkState::Ready)
+        .collect()
 }
 
 fn start() -> (tempfile::TempDir, Fixture) {
@@ -132,7 +156,11 @@ fn unused_go_first_then_oldest() {
     shrink(&fixture, &mounts, 14);
     assert!(ready(&blob).len() == 12 && ready(&other).len() <= 2);
     shrink(&fixture, &mounts, 6);
-    assert!(ready(&blob).starts_with(&[0, 1, 2, 3]) && ready(&other).is_empty(), "{:?}", ready(&blob));
+    assert!(
+        ready(&blob).starts_with(&[0, 1, 2, 3]) && ready(&other).is_empty(),
+        "{:?}",
+        ready(&blob)
+    );
 }
 
 #[test]
@@ -142,7 +170,9 @@ fn mirrored_chunks_go_first_among_oldest() {
     read(&sample, &blob, 0..8);
     read(&sample, &blob, 8..16);
     let mirrored = sample.chunks[4].stored.start..sample.info.stored_size;
-    let mounts = Mounts::default().with(&sample, true).answer(&sample, |answer| answer.mirrored.push(mirrored));
+    let mounts = Mounts::default()
+        .with(&sample, true)
+        .answer(&sample, |answer| answer.mirrored.push(mirrored));
     shrink(&fixture, &mounts, 12);
     assert_eq!(ready(&blob), [0, 1, 2, 3, 8, 9, 10, 11, 12, 13, 14, 15]);
 }
@@ -150,7 +180,10 @@ fn mirrored_chunks_go_first_among_oldest() {
 #[test]
 fn chunks_without_source_stay() {
     let ((_dir, fixture), stranded, other) = (start(), sample(1, 8), sample(2, 8));
-    let mounts = Mounts::default().with(&stranded, true).with(&other, true).failing(&stranded);
+    let mounts = Mounts::default()
+        .with(&stranded, true)
+        .with(&other, true)
+        .failing(&stranded);
     let (old, new) = (fixture.fill(&stranded), fixture.fill(&other));
     fixture.limit(quota(4 * CHUNK), &mounts);
     fixture.settle();
@@ -187,9 +220,14 @@ fn quota_zero_caches_nothing() {
     let fixture = Fixture::new(dir.path(), exact(), Fake::default());
     fixture.limit(quota(0), &Mounts::default().with(&new, true));
     let blob = fixture.open(&new);
-    (0..new.len()).step_by(4096).for_each(|at| new.check(&blob, at..at + 4096));
+    (0..new.len())
+        .step_by(4096)
+        .for_each(|at| new.check(&blob, at..at + 4096));
     assert_eq!(fixture.requests(), 4, "small reads of a chunk share its fetch");
-    wait::until("the directory is empty", || std::fs::read_dir(dir.path()).unwrap().count() == 0).unwrap();
+    wait::until("the directory is empty", || {
+        std::fs::read_dir(dir.path()).unwrap().count() == 0
+    })
+    .unwrap();
 }
 
 #[test]
@@ -204,11 +242,18 @@ fn closed_files_lose_their_last_chunks() {
     let fixture = Fixture::new(dir.path(), exact(), Fake::default());
     shrink(&fixture, &Mounts::default(), 14);
     let blobs = [fixture.open(&old), fixture.open(&new)];
-    assert_eq!((ready(&blobs[0]), ready(&blobs[1]).len()), (vec![0, 1, 2, 3], 10), "the seal holds too");
+    assert_eq!(
+        (ready(&blobs[0]), ready(&blobs[1]).len()),
+        (vec![0, 1, 2, 3], 10),
+        "the seal holds too"
+    );
     old.check(&blobs[0], 0..old.len());
     drop(blobs);
     fixture.limit(quota(0), &Mounts::default());
-    wait::until("the files are gone", || !dir.path().join(format!("{}.blob.data", old.info.id)).exists()).unwrap();
+    wait::until("the files are gone", || {
+        !dir.path().join(format!("{}.blob.data", old.info.id)).exists()
+    })
+    .unwrap();
     assert!(source.exists());
 }
 
@@ -217,12 +262,20 @@ fn unaligned_chunks_free_their_blocks() {
     let (dir, fixture) = start();
     // As in RAFS v5.
     let mut sample = Sample::new(3, &[1000; 600]);
-    sample.plain = sample.chunks.iter().flat_map(|chunk| sample.plain(chunk.plain.clone()).to_vec()).collect();
-    (0..).zip(&mut sample.chunks).for_each(|(at, chunk)| chunk.plain = at * 1000..at * 1000 + 1000);
+    sample.plain = sample
+        .chunks
+        .iter()
+        .flat_map(|chunk| sample.plain(chunk.plain.clone()).to_vec())
+        .collect();
+    (0..)
+        .zip(&mut sample.chunks)
+        .for_each(|(at, chunk)| chunk.plain = at * 1000..at * 1000 + 1000);
     let blob = fixture.fill(&sample);
     shrink(&fixture, &Mounts::default().with(&sample, true), 4);
     assert!(ready(&blob).len() > 150 && allocated(dir.path()) > 2 * CHUNK);
-    ready(&blob).into_iter().for_each(|at| sample.check(&blob, sample.chunks[at].plain.clone()));
+    ready(&blob)
+        .into_iter()
+        .for_each(|at| sample.check(&blob, sample.chunks[at].plain.clone()));
     assert_eq!(fixture.requests(), 600, "the neighbours of a hole are intact");
 }
 
@@ -231,7 +284,10 @@ fn files_of_upstream_get_no_holes() {
     let ((dir, fixture), sample) = (start(), sample(1, 8));
     let blob = fixture.fill(&sample);
     let data = dir.path().join(&blob.file_names()[0]);
-    let (upstream, its_map) = (std::fs::File::open(&data).unwrap(), data.with_extension("data.chunk_map"));
+    let (upstream, its_map) = (
+        std::fs::File::open(&data).unwrap(),
+        data.with_extension("data.chunk_map"),
+    );
     std::fs::write(&its_map, "bitmap").unwrap();
     shrink(&fixture, &Mounts::default().with(&sample, true), 6);
     let mut bytes = vec![0; sample.plain.len()];
@@ -246,16 +302,31 @@ fn shares_give_way_to_other_programs() {
     let Some(disk) = Tmpfs::new("size=32000k") else { return };
     let fixture = Fixture::new(&disk.path().join("cache"), exact(), Fake::default());
     let (used, unused, stranded) = (sample(1, 40), sample(2, 10), sample(3, 20));
-    let mounts = Mounts::default().with(&used, true).with(&unused, false).with(&stranded, true).failing(&stranded);
+    let mounts = Mounts::default()
+        .with(&used, true)
+        .with(&unused, false)
+        .with(&stranded, true)
+        .failing(&stranded);
     fixture.limit(Limits::new(None, None, "16%".parse().ok()).unwrap(), &mounts);
     let blobs = [fixture.fill(&stranded), fixture.fill(&used), fixture.fill(&unused)];
     let counts = || blobs.each_ref().map(|blob| ready(blob).len());
-    let free = || Disk::of(&disk.path()).map(|disk| disk.available * 100 / disk.size).unwrap();
+    let free = || {
+        Disk::of(&disk.path())
+            .map(|disk| disk.available * 100 / disk.size)
+            .unwrap()
+    };
     let leave = |percent: u64| {
         let Disk { size, available } = Disk::of(&disk.path()).unwrap();
-        let mut filler = std::fs::File::options().create(true).append(true).open(disk.path().join("filler")).unwrap();
-        std::io::Write::write_all(&mut filler, &vec![1; (available - size * percent / 100) as usize / 4096 * 4096])
+        let mut filler = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(disk.path().join("filler"))
             .unwrap();
+        std::io::Write::write_all(
+            &mut filler,
+            &vec![1; (available - size * percent / 100) as usize / 4096 * 4096],
+        )
+        .unwrap();
     };
     leave(17);
     wait::until("unused data is gone", || counts()[2] == 0).unwrap();
@@ -273,7 +344,11 @@ fn shares_give_way_to_other_programs() {
     leave(0);
     wait::until("the disk is not full", || free() >= 1).unwrap();
     fixture.settle();
-    assert!((12..20).contains(&counts()[0]), "no more is lost than needed: {:?}", counts());
+    assert!(
+        (12..20).contains(&counts()[0]),
+        "no more is lost than needed: {:?}",
+        counts()
+    );
     wait::until("only the working minimum is left", || {
         leave(0);
         counts()[0] <= 10
@@ -304,8 +379,10 @@ fn deleted_directory_is_released_and_recreated() {
     let blob = fixture.fill(&sample);
     std::fs::remove_dir_all(&dir).unwrap();
     let is_ours = |fd: std::fs::DirEntry| std::fs::read_link(fd.path()).is_ok_and(|file| file.starts_with(&dir));
-    wait::until("the files are closed", || !std::fs::read_dir("/proc/self/fd").unwrap().flatten().any(is_ours))
-        .unwrap();
+    wait::until("the files are closed", || {
+        !std::fs::read_dir("/proc/self/fd").unwrap().flatten().any(is_ours)
+    })
+    .unwrap();
     assert!(!dir.exists(), "an idle daemon creates nothing");
     read(&sample, &blob, 0..8);
     assert!(ready(&blob).len() == 8 && allocated(&dir) > 8 * CHUNK);
@@ -318,9 +395,17 @@ fn daemons_share_quota_and_order() {
     idle.limit(quota(24 * CHUNK), &Mounts::default().with(&unused, false));
     let old = idle.fill(&unused);
     busy.limit(quota(24 * CHUNK), &Mounts::default().with(&used, true));
-    let statuses = || std::fs::read_dir(dir.path().join("daemons")).unwrap().flatten().map(|it| it.path());
+    let statuses = || {
+        std::fs::read_dir(dir.path().join("daemons"))
+            .unwrap()
+            .flatten()
+            .map(|it| it.path())
+    };
     let has_summary = |status| std::fs::read_to_string(status).unwrap().contains("\"evictable\":[");
-    wait::until("they know each other", || statuses().filter(|it| has_summary(it.clone())).count() == 2).unwrap();
+    wait::until("they know each other", || {
+        statuses().filter(|it| has_summary(it.clone())).count() == 2
+    })
+    .unwrap();
     let new = busy.open(&used);
     wait::until("the image in use is cached", || {
         for chunk in &used.chunks {
@@ -338,9 +423,18 @@ fn bulk_prefetch_ends_before_evicting_itself() {
     let ((_dir, fixture), sample) = (start(), sample(1, 40));
     fixture.limit(quota(20 * CHUNK), &Mounts::default().with(&sample, false));
     let blob = fixture.open(&sample);
-    let all = BlobRange { blob: blob.fetcher.clone(), plain: 0..sample.len() };
-    let config = Prefetch { threads: 1, batch_size: 0, ..Prefetch::OFF };
-    fixture.runtime().block_on(bulk::run(vec![all], config, CancellationToken::new()));
+    let all = BlobRange {
+        blob: blob.fetcher.clone(),
+        plain: 0..sample.len(),
+    };
+    let config = Prefetch {
+        threads: 1,
+        batch_size: 0,
+        ..Prefetch::OFF
+    };
+    fixture
+        .runtime()
+        .block_on(bulk::run(vec![all], config, CancellationToken::new()));
     assert!((8..20).contains(&ready(&blob).len()), "{:?}", ready(&blob));
     assert_eq!(fixture.dir().history().evicted.get(), 0);
 }
@@ -360,8 +454,15 @@ fn verify_removes_silent_corruption() {
         file.set_modified(time).unwrap();
     }
     let found = || {
-        let results = fixture.dir().verify(|_| true).unwrap().into_values().map(|(_, result)| result.unwrap());
-        results.map(|result| (result.chunks, result.corrupt)).collect::<Vec<_>>()
+        let results = fixture
+            .dir()
+            .verify(|_| true)
+            .unwrap()
+            .into_values()
+            .map(|(_, result)| result.unwrap());
+        results
+            .map(|result| (result.chunks, result.corrupt))
+            .collect::<Vec<_>>()
     };
     assert_eq!(found(), [(4, 1), (4, 1)]);
     assert_eq!(found(), [(3, 0), (3, 0)]);
@@ -373,7 +474,15 @@ fn verify_removes_silent_corruption() {
 #[test]
 fn readahead_stays_within_small_cache() {
     let (dir, sample) = (tempfile::tempdir().unwrap(), sample(1, 120));
-    let fixture = Fixture::new(dir.path(), Options { readahead: 32, amplify: 1 << 20, ..exact() }, Fake::default());
+    let fixture = Fixture::new(
+        dir.path(),
+        Options {
+            readahead: 32,
+            amplify: 1 << 20,
+            ..exact()
+        },
+        Fake::default(),
+    );
     fixture.limit(quota(16 * CHUNK), &Mounts::default().with(&sample, true));
     let blob = fixture.open(&sample);
     for chunk in &sample.chunks {
@@ -381,7 +490,11 @@ fn readahead_stays_within_small_cache() {
         // The reader is slower than its source.
         fixture.settle();
     }
-    assert!(fixture.dir().history().refetched.get() <= 12 * CHUNK, "{:?}", fixture.dir().history());
+    assert!(
+        fixture.dir().history().refetched.get() <= 12 * CHUNK,
+        "{:?}",
+        fixture.dir().history()
+    );
     assert!(blob.counters().prefetch_chunks.get() > 0);
 }
 
@@ -392,17 +505,31 @@ fn lowered_quota_is_divided_among_daemons() {
         let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), sample(seed, 10));
         (fixture.fill(&sample), Mounts::default().with(&sample, true), fixture)
     });
-    daemons.iter().rev().for_each(|(_, mounts, fixture)| fixture.limit(quota(16 * CHUNK), mounts));
+    daemons
+        .iter()
+        .rev()
+        .for_each(|(_, mounts, fixture)| fixture.limit(quota(16 * CHUNK), mounts));
     wait::until("the quota holds", || allocated(dir.path()) <= 16 * CHUNK).unwrap();
     jobs::settle(|| Ok(daemons.iter().map(|(.., fixture)| fixture.jobs()).collect())).unwrap();
     let counts = daemons.each_ref().map(|(blob, ..)| ready(blob).len());
-    assert!(counts[0] < 10 && counts[2] == 10, "the oldest go, in whichever image: {counts:?}");
+    assert!(
+        counts[0] < 10 && counts[2] == 10,
+        "the oldest go, in whichever image: {counts:?}"
+    );
 }
 
 #[test]
 fn quota_zero_merges_small_requests() {
     let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::new(1, &[500; 600]));
-    let fixture = Fixture::new(dir.path(), Options { readahead: 8, amplify: 16 << 10, ..exact() }, Fake::default());
+    let fixture = Fixture::new(
+        dir.path(),
+        Options {
+            readahead: 8,
+            amplify: 16 << 10,
+            ..exact()
+        },
+        Fake::default(),
+    );
     fixture.limit(quota(0), &Mounts::default().with(&sample, true));
     let blob = fixture.open(&sample);
     for chunk in &sample.chunks {

@@ -82,14 +82,22 @@ impl Source for Fake {
     ) -> BoxFuture<'r, Result<Served, SourceError>> {
         Box::pin(async move {
             self.priorities.lock().unwrap().push(priority.clone());
-            self.requests.lock().unwrap().push(Request { stored: stored.clone(), urgency, avoid });
+            self.requests.lock().unwrap().push(Request {
+                stored: stored.clone(),
+                urgency,
+                avoid,
+            });
             self.inflight.fetch_add(1, Ordering::SeqCst);
             if let Some(gate) = &self.gate {
                 gate.acquire().await.unwrap().forget();
             }
             let fault = {
                 let mut faults = self.faults.lock().unwrap();
-                if faults.is_empty() { Fault::None } else { faults.remove(0) }
+                if faults.is_empty() {
+                    Fault::None
+                } else {
+                    faults.remove(0)
+                }
             };
             let bytes = self.blobs.lock().unwrap()[blob].clone();
             let given = bytes.slice(usize::try_from(stored.start).unwrap()..usize::try_from(stored.end).unwrap());
@@ -121,7 +129,12 @@ impl Source for Fake {
             progress(&bytes[..bytes.len() / 2]);
             progress(&bytes);
             let ignores_ranges = self.ignores_ranges;
-            Ok(Served { bytes, source: "fake".into(), from_mirror: avoid == Avoid::Nothing, ignores_ranges })
+            Ok(Served {
+                bytes,
+                source: "fake".into(),
+                from_mirror: avoid == Avoid::Nothing,
+                ignores_ranges,
+            })
         })
     }
 }

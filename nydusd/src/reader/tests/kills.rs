@@ -24,7 +24,11 @@ fn filled(dir: &Path, sample: &Sample) -> (Fixture, Arc<BlobReader>) {
 fn reopened(dir: &Path, sample: &Sample) -> (usize, u64, u64) {
     let (fixture, blob) = filled(dir, sample);
     let counters = blob.counters();
-    let result = (fixture.requests(), counters.checked_chunks.get(), counters.stale_chunks.get());
+    let result = (
+        fixture.requests(),
+        counters.checked_chunks.get(),
+        counters.stale_chunks.get(),
+    );
     fixture.kill(vec![blob]);
     result
 }
@@ -61,7 +65,11 @@ fn kill_costs_one_verification() {
     sample.check(&blob, 0..sample.len());
     assert_eq!((fixture.requests(), blob.counters().checked_chunks.get()), (0, 8));
     fixture.end(vec![blob]);
-    assert_eq!(reopened(dir.path(), &sample), (0, 0, 0), "checked chunks are sealed by the next clean exit");
+    assert_eq!(
+        reopened(dir.path(), &sample),
+        (0, 0, 0),
+        "checked chunks are sealed by the next clean exit"
+    );
 }
 
 #[test]
@@ -70,7 +78,12 @@ fn seal_excludes_unverified_chunks() {
     let (fixture, blob) = filled(dir.path(), &sample);
     fixture.kill(vec![blob]);
     let (data, _) = files(dir.path(), &sample);
-    File::options().write(true).open(&data).unwrap().write_all_at(b"!", sample.chunks[6].plain.start).unwrap();
+    File::options()
+        .write(true)
+        .open(&data)
+        .unwrap()
+        .write_all_at(b"!", sample.chunks[6].plain.start)
+        .unwrap();
     let fixture = Fixture::new(dir.path(), exact(), Fake::default());
     let blob = fixture.open(&sample);
     sample.check(&blob, 0..10);
@@ -82,7 +95,11 @@ fn seal_excludes_unverified_chunks() {
 fn modification_breaks_seal() {
     type Damage = fn(&File, &Sample);
     let damages: [(&str, Damage, usize); 5] = [
-        ("a flipped bit", |file, sample| file.write_all_at(b"?", sample.chunks[4].plain.start + 7).unwrap(), 1),
+        (
+            "a flipped bit",
+            |file, sample| file.write_all_at(b"?", sample.chunks[4].plain.start + 7).unwrap(),
+            1,
+        ),
         (
             "a hole",
             |file, _| {
@@ -100,7 +117,11 @@ fn modification_breaks_seal() {
             },
             8,
         ),
-        ("shorter", |file, sample| file.set_len(sample.chunks[7].plain.start).unwrap(), 1),
+        (
+            "shorter",
+            |file, sample| file.set_len(sample.chunks[7].plain.start).unwrap(),
+            1,
+        ),
         ("longer", |file, sample| file.set_len(sample.len() + 4096).unwrap(), 0),
     ];
     for (what, damage, fetched) in damages {
@@ -127,15 +148,22 @@ fn chunk_map_is_compacted() {
 
 #[test]
 fn files_of_other_blob_are_rejected() {
-    let (dir, one, two) =
-        (tempfile::tempdir().unwrap(), Sample::small(), Sample::new(8, &[4096, 100, 5000, 1, 70_000, 4096]));
+    let (dir, one, two) = (
+        tempfile::tempdir().unwrap(),
+        Sample::small(),
+        Sample::new(8, &[4096, 100, 5000, 1, 70_000, 4096]),
+    );
     for sample in [&one, &two] {
         let (fixture, blob) = filled(dir.path(), sample);
         fixture.end(vec![blob]);
     }
     let ((data, map), (other_data, other_map)) = (files(dir.path(), &one), files(dir.path(), &two));
     std::fs::rename(&other_map, &map).unwrap();
-    assert_eq!(reopened(dir.path(), &one), (8, 0, 0), "records of another blob are invalid");
+    assert_eq!(
+        reopened(dir.path(), &one),
+        (8, 0, 0),
+        "records of another blob are invalid"
+    );
     std::fs::rename(&other_data, &data).unwrap();
     assert_eq!(reopened(dir.path(), &one), (8, 8, 8));
 }
@@ -146,7 +174,10 @@ fn damaged_map_costs_only_fetches() {
     let (fixture, blob) = filled(dir.path(), &sample);
     fixture.end(vec![blob]);
     let (data, map) = files(dir.path(), &sample);
-    let (bytes, time) = (std::fs::read(&map).unwrap(), std::fs::metadata(&data).unwrap().modified().unwrap());
+    let (bytes, time) = (
+        std::fs::read(&map).unwrap(),
+        std::fs::metadata(&data).unwrap().modified().unwrap(),
+    );
     for at in (0..bytes.len()).step_by(5) {
         for cut in [false, true] {
             let mut bad = bytes.clone();
@@ -156,7 +187,12 @@ fn damaged_map_costs_only_fetches() {
                 bad[at] ^= 0x10;
             }
             std::fs::write(&map, bad).unwrap();
-            File::options().write(true).open(&data).unwrap().set_modified(time).unwrap();
+            File::options()
+                .write(true)
+                .open(&data)
+                .unwrap()
+                .set_modified(time)
+                .unwrap();
             let (fetched, ..) = reopened(dir.path(), &sample);
             assert!(fetched <= 3);
         }
@@ -176,7 +212,10 @@ fn mixed_file_versions_read_correctly() {
     let mut sealed_rounds = 0;
     for seed in 0..25 {
         let mut rng = Rng::new(seed);
-        let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::new(seed, &[3000, 4096, 10, 20_000, 8192, 77]));
+        let (dir, sample) = (
+            tempfile::tempdir().unwrap(),
+            Sample::new(seed, &[3000, 4096, 10, 20_000, 8192, 77]),
+        );
         let (data, map) = files(dir.path(), &sample);
         let mut states: Vec<DiskState> = Vec::new();
         for _ in 0..6 {
@@ -204,7 +243,10 @@ fn mixed_file_versions_read_correctly() {
                 fixture.kill(vec![blob]);
             }
             if !states.is_empty() && rng.below(3) > 0 {
-                let (one, two) = (rng.below(states.len() as u64) as usize, rng.below(states.len() as u64) as usize);
+                let (one, two) = (
+                    rng.below(states.len() as u64) as usize,
+                    rng.below(states.len() as u64) as usize,
+                );
                 std::fs::write(&map, &states[two].map).unwrap();
                 let file = File::options().write(true).open(&data).unwrap();
                 file.set_len(0).unwrap();

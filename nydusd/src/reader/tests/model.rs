@@ -21,8 +21,12 @@ fn campaign(seed: u64, options: Options, dir: &Path) {
     }
     *fixture.fake.faults.lock().unwrap() = faults;
     // Two images with overlapping chunk tables.
-    let blobs =
-        [fixture.open(&sample), fixture.try_open(&sample, ChunkTable::new(sample.chunks[10..].to_vec())).unwrap()];
+    let blobs = [
+        fixture.open(&sample),
+        fixture
+            .try_open(&sample, ChunkTable::new(sample.chunks[10..].to_vec()))
+            .unwrap(),
+    ];
     let begin = [0, sample.chunks[10].plain.start];
     std::thread::scope(|scope| {
         for thread in 0..6 {
@@ -66,11 +70,20 @@ fn random_faults_give_no_wrong_byte() {
 fn random_faults_with_readahead() {
     for seed in 100..112 {
         let dir = tempfile::tempdir().unwrap();
-        campaign(seed, Options { readahead: 4, amplify: 64 << 10, ..exact() }, dir.path());
+        campaign(
+            seed,
+            Options {
+                readahead: 4,
+                amplify: 64 << 10,
+                ..exact()
+            },
+            dir.path(),
+        );
     }
 }
 
-/// Readers of two images run beside the evictor, prunes, checks, deleted files and changes of the quota, over several processes.
+/// Readers of two images run beside the evictor, prunes, checks, deleted files and changes of the quota, over several
+/// processes.
 #[test]
 fn random_evictions_give_no_wrong_byte() {
     for seed in 200..206 {
@@ -78,10 +91,21 @@ fn random_evictions_give_no_wrong_byte() {
         let sizes: Vec<usize> = (0..40).map(|_| 1 + rng.below(30_000) as usize).collect();
         let mut sample = Sample::new(seed, &sizes);
         // Without digests a hole is not recognized when it is read.
-        sample.chunks.iter_mut().filter(|_| seed % 2 == 0).for_each(|chunk| chunk.digest = None);
+        sample
+            .chunks
+            .iter_mut()
+            .filter(|_| seed % 2 == 0)
+            .for_each(|chunk| chunk.digest = None);
         let mut evicted = 0;
         for _ in 0..3 {
-            let fixture = Fixture::new(dir.path(), Options { readahead: 2, ..exact() }, Fake::default());
+            let fixture = Fixture::new(
+                dir.path(),
+                Options {
+                    readahead: 2,
+                    ..exact()
+                },
+                Fake::default(),
+            );
             let mounts = Mounts::default().with(&sample, true);
             fixture.limit(quota(sample.len() / 2), &mounts);
             let later = ChunkTable::new(sample.chunks[10..].to_vec());
@@ -100,7 +124,8 @@ fn random_evictions_give_no_wrong_byte() {
                 };
                 let readers: Vec<_> = (0..4).map(reader).collect();
                 while !readers.iter().all(std::thread::ScopedJoinHandle::is_finished) {
-                    // Nothing is evicted from a deleted file or under a tiny quota, and the readers may end before either has passed.
+                    // Nothing is evicted from a deleted file or under a tiny quota, and the readers may end before
+                    // either has passed.
                     let has_evicted = fixture.dir().history().evicted.get() > sample.len() / 4;
                     match rng.below(12) {
                         0 if has_evicted => drop(std::fs::remove_file(dir.path().join(&blobs[0].file_names()[0]))),
@@ -108,7 +133,11 @@ fn random_evictions_give_no_wrong_byte() {
                         2 => blobs[0].view().seal(),
                         3 => {
                             let results = fixture.dir().verify(|_| true).unwrap();
-                            assert!(results.into_values().all(|(_, found)| found.is_ok_and(|it| it.corrupt == 0)));
+                            assert!(
+                                results
+                                    .into_values()
+                                    .all(|(_, found)| found.is_ok_and(|it| it.corrupt == 0))
+                            );
                         }
                         _ => drop(fixture.dir().prune(|_, _| true, rng.below(sample.len() / 2)).unwrap()),
                     }
@@ -117,7 +146,11 @@ fn random_evictions_give_no_wrong_byte() {
             fixture.limit(quota(sample.len() / 2), &mounts);
             wait::until("the quota holds", || allocated(dir.path()) <= sample.len() / 2).unwrap();
             evicted += fixture.dir().history().evicted.get();
-            if rng.below(2) == 0 { fixture.end(blobs.into()) } else { fixture.kill(blobs.into()) }
+            if rng.below(2) == 0 {
+                fixture.end(blobs.into())
+            } else {
+                fixture.kill(blobs.into())
+            }
         }
         assert!(evicted > 0);
     }

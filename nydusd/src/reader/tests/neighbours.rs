@@ -28,7 +28,10 @@ fn taken(sizes: &[usize], worth: u64, misses: &[usize]) -> Vec<Option<(usize, us
     let fixture = Fixture::new(dir.path(), exact(), Fake::default());
     let (blob, neighbours) = (layout(&fixture, sizes), Neighbours::default());
     let ends = |chunks: Vec<usize>| (chunks[0], chunks[chunks.len() - 1]);
-    misses.iter().map(|at| neighbours.choose(blob.view(), *at, worth).map(ends)).collect()
+    misses
+        .iter()
+        .map(|at| neighbours.choose(blob.view(), *at, worth).map(ends))
+        .collect()
 }
 
 fn library(chunks: usize) -> Vec<usize> {
@@ -40,7 +43,16 @@ fn radius_doubles_within_one_file() {
     let sizes = [library(10), library(200), library(10)].concat();
     assert_eq!(
         taken(&sizes, WORTH, &[100, 105, 95, 125, 158, 195, 12]),
-        [(96, 104), (97, 113), (79, 111), (93, 157), (126, 190), (163, 209), (10, 16)].map(Some)
+        [
+            (96, 104),
+            (97, 113),
+            (79, 111),
+            (93, 157),
+            (126, 190),
+            (163, 209),
+            (10, 16)
+        ]
+        .map(Some)
     );
 }
 
@@ -64,7 +76,10 @@ fn slow_link_and_headers_take_nothing() {
 fn random_reads_take_nothing_until_two_are_close() {
     let misses = Vec::from_iter((1..=20).map(|jump| 100 * jump).chain([1503, 50]));
     let taken = taken(&library(2100), WORTH, &misses);
-    assert!(taken[..8].iter().all(Option::is_some) && taken[8..20].iter().all(Option::is_none), "{taken:?}");
+    assert!(
+        taken[..8].iter().all(Option::is_some) && taken[8..20].iter().all(Option::is_none),
+        "{taken:?}"
+    );
     assert_eq!(taken[20..], [Some((1499, 1507)), Some((46, 54))]);
 }
 
@@ -73,7 +88,14 @@ fn backward_reader_finds_its_chunks_only_on_a_wide_link_with_prefetch() {
     let sample = Sample::new(3, &[MIB / 16; 12]);
     for (is_wide, may_guess) in [(false, true), (true, false), (true, true)] {
         let dir = tempfile::tempdir().unwrap();
-        let fixture = Fixture::new(dir.path(), Options { amplify: 1 << 20, ..exact() }, Fake::default());
+        let fixture = Fixture::new(
+            dir.path(),
+            Options {
+                amplify: 1 << 20,
+                ..exact()
+            },
+            Fake::default(),
+        );
         let blob = fixture.open(&sample);
         if is_wide {
             blob.fetcher.queue.assume_product(WORTH);
@@ -82,7 +104,11 @@ fn backward_reader_finds_its_chunks_only_on_a_wide_link_with_prefetch() {
             fixture.store.prefetcher.forecast.allow_guesses();
         }
         sample.check(&blob, sample.chunks[10].plain.clone());
-        let first = if is_wide && may_guess { 0 } else { sample.chunks[10].plain.start };
+        let first = if is_wide && may_guess {
+            0
+        } else {
+            sample.chunks[10].plain.start
+        };
         fixture.settle();
         assert!(blob.is_ready(first..sample.len()));
         assert_eq!(blob.is_ready(sample.chunks[9].plain.clone()), is_wide && may_guess);
@@ -98,7 +124,13 @@ fn scattered_profile_does_not_cost_a_request_for_each_chunk() {
     let wanted = Vec::from_iter((0..100).map(|step| (blob.fetcher.clone(), 2 * (step * 37 % 100))));
     assert_eq!(startup::plan(&wanted, u64::MAX).len(), 100);
     blob.fetcher.queue.assume_product(4 * WORTH);
-    fixture.runtime().block_on(startup::stream(&wanted, &fixture.store.prefetcher.forecast, 0));
-    assert!(wanted.iter().all(|(_, at)| blob.is_ready(sample.chunks[*at].plain.clone())));
+    fixture
+        .runtime()
+        .block_on(startup::stream(&wanted, &fixture.store.prefetcher.forecast, 0));
+    assert!(
+        wanted
+            .iter()
+            .all(|(_, at)| blob.is_ready(sample.chunks[*at].plain.clone()))
+    );
     assert!(fixture.requests() < 20, "{}", fixture.requests());
 }

@@ -16,13 +16,27 @@ pub(super) fn large() -> Sample {
 
 pub(super) fn of(fixture: &Fixture, urgency: Urgency) -> Vec<Range<u64>> {
     let requests = fixture.fake.requests.lock().unwrap();
-    requests.iter().filter(|request| request.urgency == urgency).map(|request| request.stored.clone()).collect()
+    requests
+        .iter()
+        .filter(|request| request.urgency == urgency)
+        .map(|request| request.stored.clone())
+        .collect()
 }
 
 #[test]
 fn only_sequential_reads_trigger_readahead() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), Options { readahead: 8, ..exact() }, Fake::default()), large());
+    let (fixture, sample) = (
+        Fixture::new(
+            dir.path(),
+            Options {
+                readahead: 8,
+                ..exact()
+            },
+            Fake::default(),
+        ),
+        large(),
+    );
     let blob = fixture.open(&sample);
     for at in [3, 20, 11] {
         sample.check(&blob, sample.chunks[at].plain.clone());
@@ -43,7 +57,14 @@ fn only_sequential_reads_trigger_readahead() {
 #[test]
 fn short_sequence_limits_readahead() {
     let dir = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(dir.path(), Options { readahead: 8, ..exact() }, Fake::default());
+    let fixture = Fixture::new(
+        dir.path(),
+        Options {
+            readahead: 8,
+            ..exact()
+        },
+        Fake::default(),
+    );
     let sample = Sample::new(5, &[1 << 20; 10]);
     let blob = fixture.open(&sample);
     (0..2).for_each(|at| sample.check(&blob, sample.chunks[at].plain.clone()));
@@ -55,18 +76,37 @@ fn short_sequence_limits_readahead() {
 #[test]
 fn demand_precedes_neighbours() {
     let dir = tempfile::tempdir().unwrap();
-    let fake = Fake { gate: Some(Semaphore::new(1)), ..Fake::default() };
-    let (fixture, sample) = (Fixture::new(dir.path(), Options { amplify: 300_000, ..exact() }, fake), large());
+    let fake = Fake {
+        gate: Some(Semaphore::new(1)),
+        ..Fake::default()
+    };
+    let (fixture, sample) = (
+        Fixture::new(
+            dir.path(),
+            Options {
+                amplify: 300_000,
+                ..exact()
+            },
+            fake,
+        ),
+        large(),
+    );
     let blob = fixture.open(&sample);
     // The gate admits one request, which is enough for the read.
-    sample.check(&blob, sample.chunks[2].plain.start + 5..sample.chunks[2].plain.start + 10);
+    sample.check(
+        &blob,
+        sample.chunks[2].plain.start + 5..sample.chunks[2].plain.start + 10,
+    );
     wait::until("neighbours are requested", || fixture.requests() > 1).unwrap();
     assert!(!blob.is_ready(sample.chunks[3].plain.clone()));
     fixture.fake.gate.as_ref().unwrap().add_permits(100);
     fixture.settle();
     assert!(blob.is_ready(sample.chunks[3].plain.clone()));
     assert_eq!(of(&fixture, Urgency::Demand), [sample.chunks[2].stored.clone()]);
-    let ahead: u64 = of(&fixture, Urgency::Prefetch).iter().map(|range| range.end - range.start).sum();
+    let ahead: u64 = of(&fixture, Urgency::Prefetch)
+        .iter()
+        .map(|range| range.end - range.start)
+        .sum();
     assert!(ahead <= 300_000);
 }
 
@@ -91,12 +131,26 @@ fn reader_takes_over_hung_prefetch() {
 #[test]
 fn joining_raises_prefetch_priority() {
     let dir = tempfile::tempdir().unwrap();
-    let fake = Fake { gate: Some(Semaphore::new(0)), ..Fake::default() };
+    let fake = Fake {
+        gate: Some(Semaphore::new(0)),
+        ..Fake::default()
+    };
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), fake), large());
     let (blob, _runtime) = (fixture.open(&sample), fixture.runtime().enter());
     let mut prefetches = [0, 5].map(|at| Box::pin(blob.prefetch(at..at + 1)));
-    prefetches.iter_mut().for_each(|prefetch| assert!(prefetch.now_or_never().is_none()));
-    let are_high = || fixture.fake.priorities.lock().unwrap().iter().map(Priority::is_high).collect::<Vec<_>>();
+    prefetches
+        .iter_mut()
+        .for_each(|prefetch| assert!(prefetch.now_or_never().is_none()));
+    let are_high = || {
+        fixture
+            .fake
+            .priorities
+            .lock()
+            .unwrap()
+            .iter()
+            .map(Priority::is_high)
+            .collect::<Vec<_>>()
+    };
     assert_eq!(are_high(), [false, false]);
     assert!(blob.read(&mut [0; 10], 0).now_or_never().is_none());
     assert_eq!(are_high(), [true, false]);
@@ -111,9 +165,16 @@ fn bulk_is_ordered_and_bounded() {
         blob: blob.fetcher.clone(),
         plain: sample.chunks[chunks.start].plain.start..sample.chunks[chunks.end - 1].plain.end,
     };
-    let options = Prefetch { threads: 1, batch_size: 1, bandwidth_limit: 1 << 30, ..Prefetch::OFF };
+    let options = Prefetch {
+        threads: 1,
+        batch_size: 1,
+        bandwidth_limit: 1 << 30,
+        ..Prefetch::OFF
+    };
     let hints = vec![hint(20..30), hint(0..5), hint(18..22)];
-    fixture.runtime().block_on(bulk::run(hints, options, CancellationToken::new()));
+    fixture
+        .runtime()
+        .block_on(bulk::run(hints, options, CancellationToken::new()));
     let asked = of(&fixture, Urgency::Prefetch);
     assert!(asked.iter().all(|range| range.end - range.start <= 128 << 10));
     let all: Vec<u64> = asked.iter().map(|range| range.start).collect();
@@ -122,7 +183,10 @@ fn bulk_is_ordered_and_bounded() {
     assert!(blob.is_ready(sample.chunks[18].plain.start..sample.len()));
     assert!(!blob.is_ready(sample.chunks[10].plain.clone()));
     assert_eq!(blob.counters().prefetch_chunks.get(), 17);
-    assert_eq!((blob.counters().reads.get(), blob.counters().demand_requests.get()), (0, 0));
+    assert_eq!(
+        (blob.counters().reads.get(), blob.counters().demand_requests.get()),
+        (0, 0)
+    );
     assert!(blob.counters().prefetch_ended.get() >= blob.counters().prefetch_began.get());
 }
 
@@ -147,10 +211,19 @@ fn bulk_stops_on_cancel_or_failures() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
     let blob = fixture.open(&sample);
-    let hints = vec![BlobRange { blob: blob.fetcher.clone(), plain: 0..sample.len() }];
-    let options = Prefetch { threads: 2, batch_size: 0, ..Prefetch::OFF };
+    let hints = vec![BlobRange {
+        blob: blob.fetcher.clone(),
+        plain: 0..sample.len(),
+    }];
+    let options = Prefetch {
+        threads: 2,
+        batch_size: 0,
+        ..Prefetch::OFF
+    };
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Fail; 1000];
-    fixture.runtime().block_on(bulk::run(hints.clone(), options, CancellationToken::new()));
+    fixture
+        .runtime()
+        .block_on(bulk::run(hints.clone(), options, CancellationToken::new()));
     assert!(fixture.requests() < 12, "{}", fixture.requests());
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Hang; 1000];
     let stop = CancellationToken::new();
@@ -166,11 +239,17 @@ fn bulk_stops_on_cancel_or_failures() {
 #[test]
 fn ignored_ranges_fetch_whole_blob() {
     let dir = tempfile::tempdir().unwrap();
-    let fake = Fake { ignores_ranges: true, ..Fake::default() };
+    let fake = Fake {
+        ignores_ranges: true,
+        ..Fake::default()
+    };
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), fake), large());
     let blob = fixture.open(&sample);
     sample.check(&blob, sample.chunks[9].plain.clone());
     fixture.settle();
     assert!(blob.is_ready(0..sample.len()));
-    assert!(of(&fixture, Urgency::Prefetch).len() <= 2, "before and after the chunk that was there already");
+    assert!(
+        of(&fixture, Urgency::Prefetch).len() <= 2,
+        "before and after the chunk that was there already"
+    );
 }

@@ -24,8 +24,12 @@ fn contradicting(sample: &Sample) -> Sample {
 fn images_share_equal_chunks() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
-    let first = fixture.try_open(&sample, ChunkTable::new(sample.chunks[..5].to_vec())).unwrap();
-    let second = fixture.try_open(&sample, ChunkTable::new(sample.chunks[3..].to_vec())).unwrap();
+    let first = fixture
+        .try_open(&sample, ChunkTable::new(sample.chunks[..5].to_vec()))
+        .unwrap();
+    let second = fixture
+        .try_open(&sample, ChunkTable::new(sample.chunks[3..].to_vec()))
+        .unwrap();
     sample.check(&first, 0..sample.chunks[4].plain.end);
     assert!(second.is_ready(sample.chunks[3].plain.start..sample.chunks[4].plain.end));
     assert!(!second.is_ready(sample.chunks[5].plain.clone()));
@@ -60,9 +64,16 @@ fn conflicting_records_are_replaced() {
         for image in [&sample, &other, &sample, &other] {
             let fixture = Fixture::new(dir.path(), exact(), Fake::default());
             let blob = fixture.open(image);
-            assert!(!blob.is_ready(image.chunks[2].plain.clone()), "the other image's chunk is not this one's");
+            assert!(
+                !blob.is_ready(image.chunks[2].plain.clone()),
+                "the other image's chunk is not this one's"
+            );
             image.check(&blob, 0..image.len());
-            if killed { fixture.kill(vec![blob]) } else { fixture.end(vec![blob]) }
+            if killed {
+                fixture.kill(vec![blob])
+            } else {
+                fixture.end(vec![blob])
+            }
         }
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);
     }
@@ -74,7 +85,9 @@ fn conflicting_records_are_replaced_while_open() {
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
     let other = contradicting(&sample);
     // Keeps the cache open, without the conflicting chunk.
-    let bystander = fixture.try_open(&sample, ChunkTable::new(sample.chunks[..1].to_vec())).unwrap();
+    let bystander = fixture
+        .try_open(&sample, ChunkTable::new(sample.chunks[..1].to_vec()))
+        .unwrap();
     for image in [&sample, &other, &sample, &other] {
         let blob = fixture.open(image);
         image.check(&blob, 0..image.len());
@@ -96,9 +109,18 @@ fn raw(byte: u8) -> Sample {
 
 /// Reads and compares all of an image from `repository`. Returns its reader, and the number of requests.
 fn read_from(fixture: &Fixture, repository: &'static str, sample: &Sample) -> (Arc<BlobReader>, usize) {
-    let fake = Arc::new(Fake { repository, ..Fake::default() });
-    fake.blobs.lock().unwrap().insert(sample.info.id.clone(), sample.stored.clone());
-    let blob = fixture.store.blob_from(&sample.info, sample.table().into(), fake.clone()).unwrap();
+    let fake = Arc::new(Fake {
+        repository,
+        ..Fake::default()
+    });
+    fake.blobs
+        .lock()
+        .unwrap()
+        .insert(sample.info.id.clone(), sample.stored.clone());
+    let blob = fixture
+        .store
+        .blob_from(&sample.info, sample.table().into(), fake.clone())
+        .unwrap();
     sample.check(&blob, 0..sample.len());
     let requests = fake.requests.lock().unwrap().len();
     (blob, requests)
@@ -108,7 +130,10 @@ fn read_from(fixture: &Fixture, repository: &'static str, sample: &Sample) -> (A
 fn repositories_share_only_chunks_with_digests() {
     let dir = tempfile::tempdir().unwrap();
     let fixture = Fixture::new(dir.path(), exact(), Fake::default());
-    let _open = [read_from(&fixture, "one", &raw(1)), read_from(&fixture, "one", &Sample::small())];
+    let _open = [
+        read_from(&fixture, "one", &raw(1)),
+        read_from(&fixture, "one", &Sample::small()),
+    ];
     assert_eq!(read_from(&fixture, "two", &raw(2)).1, 1);
     assert_eq!(read_from(&fixture, "one", &raw(1)).1, 0);
     assert_eq!(read_from(&fixture, "two", &Sample::small()).1, 0);
@@ -139,8 +164,10 @@ fn chunk_in_memory_serves_no_other_image() {
 fn second_process_gets_separate_copy() {
     let dir = tempfile::tempdir().unwrap();
     let sample = Sample::small();
-    let (a, b) =
-        (Fixture::new(dir.path(), exact(), Fake::default()), Fixture::new(dir.path(), exact(), Fake::default()));
+    let (a, b) = (
+        Fixture::new(dir.path(), exact(), Fake::default()),
+        Fixture::new(dir.path(), exact(), Fake::default()),
+    );
     let (one, two) = (a.open(&sample), b.open(&sample));
     sample.check(&one, 0..sample.len());
     sample.check(&two, 0..sample.len());
@@ -153,8 +180,14 @@ fn second_process_gets_separate_copy() {
     sample.check(&three, 0..sample.len());
     assert_eq!(c.requests(), 0);
     b.end(vec![two]);
-    let left: Vec<_> = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-    assert!(!left.iter().any(|name| name.to_string_lossy().ends_with(".1")), "{left:?}");
+    let left: Vec<_> = std::fs::read_dir(dir.path())
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name())
+        .collect();
+    assert!(
+        !left.iter().any(|name| name.to_string_lossy().ends_with(".1")),
+        "{left:?}"
+    );
 }
 
 #[test]

@@ -17,7 +17,10 @@ fn chunks(blob: &BlobReader, at: impl IntoIterator<Item = usize>) -> Vec<ChunkRe
 }
 
 fn gated() -> Fake {
-    Fake { gate: Some(Semaphore::new(0)), ..Fake::default() }
+    Fake {
+        gate: Some(Semaphore::new(0)),
+        ..Fake::default()
+    }
 }
 
 /// Polls a future until it can make no more progress.
@@ -37,15 +40,34 @@ fn startup_is_ordered_and_counted() {
         0,
     ));
     let span = |at: Range<usize>| sample.chunks[at.start].stored.start..sample.chunks[at.end - 1].stored.end;
-    assert_eq!(of(&fixture, Urgency::Prefetch), [span(20..21), span(2..5), span(25..26)]);
+    assert_eq!(
+        of(&fixture, Urgency::Prefetch),
+        [span(20..21), span(2..5), span(25..26)]
+    );
     let ready = |at: &usize| blob.is_ready(sample.chunks[*at].plain.clone());
     assert_eq!((0..30).filter(ready).collect::<Vec<_>>(), [2, 3, 4, 20, 25]);
 
     for at in [20, 25, 20, 9] {
-        assert!(fixture.store.prefetcher.forecast.first_unexpected_miss().now_or_never().is_none());
+        assert!(
+            fixture
+                .store
+                .prefetcher
+                .forecast
+                .first_unexpected_miss()
+                .now_or_never()
+                .is_none()
+        );
         sample.check(&blob, sample.chunks[at].plain.clone());
     }
-    assert!(fixture.store.prefetcher.forecast.first_unexpected_miss().now_or_never().is_some());
+    assert!(
+        fixture
+            .store
+            .prefetcher
+            .forecast
+            .first_unexpected_miss()
+            .now_or_never()
+            .is_some()
+    );
     let bytes = |at: &[usize]| at.iter().map(|at| blob.view().span_len([*at])).sum::<u64>();
     let sums = PrefetchMetrics::of([&blob.fetcher]);
     assert_eq!([sums.hit_chunks, sums.unused_chunks, sums.missed_chunks], [2, 3, 1]);
@@ -58,7 +80,10 @@ fn startup_is_ordered_and_counted() {
 #[test]
 fn waiting_reader_throttles_prefetch() {
     let dir = tempfile::tempdir().unwrap();
-    let options = Options { amplify: 1 << 20, ..exact() };
+    let options = Options {
+        amplify: 1 << 20,
+        ..exact()
+    };
     let (fixture, sample) = (Fixture::new(dir.path(), options, gated()), large());
     let blob = fixture.open(&sample);
     let mut buf = [0; 10];
@@ -66,7 +91,12 @@ fn waiting_reader_throttles_prefetch() {
     advance(&fixture, &mut reader);
     let mut all = Box::pin(blob.prefetch(0..30));
     advance(&fixture, &mut all);
-    let asked = || of(&fixture, Urgency::Prefetch).iter().map(|range| range.end - range.start).sum::<u64>();
+    let asked = || {
+        of(&fixture, Urgency::Prefetch)
+            .iter()
+            .map(|range| range.end - range.start)
+            .sum::<u64>()
+    };
     assert!((1..=1 << 20).contains(&asked()), "{}", asked());
     fixture.fake.gate.as_ref().unwrap().add_permits(100);
     fixture.runtime().block_on(all).unwrap();
@@ -76,7 +106,10 @@ fn waiting_reader_throttles_prefetch() {
 #[test]
 fn startup_follows_overtaking_reader() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), gated()), Sample::new(5, &[1 << 20; 13]));
+    let (fixture, sample) = (
+        Fixture::new(dir.path(), exact(), gated()),
+        Sample::new(5, &[1 << 20; 13]),
+    );
     let (blob, forecast) = (fixture.open(&sample), &fixture.store.prefetcher.forecast);
     let wanted = chunks(&blob, 0..12);
     let mut stream = Box::pin(startup::stream(&wanted, forecast, 0));
@@ -86,7 +119,12 @@ fn startup_follows_overtaking_reader() {
     fixture.fake.gate.as_ref().unwrap().add_permits(100);
     fixture.runtime().block_on(stream);
     let asked = of(&fixture, Urgency::Prefetch);
-    let place = |at: usize| asked.iter().position(|range| range.contains(&sample.chunks[at].stored.start)).unwrap();
+    let place = |at: usize| {
+        asked
+            .iter()
+            .position(|range| range.contains(&sample.chunks[at].stored.start))
+            .unwrap()
+    };
     assert!(place(0) < place(10) && place(11) < place(8), "{asked:?}");
 }
 
@@ -95,9 +133,19 @@ fn whole_pieces_limit_concurrency() {
     let sample = Sample::new(5, &[[100, 900_000, 900_000, 900_000, 900_000]; 6].concat());
     for (whole_pieces, at_once) in [(true, 4), (false, 6)] {
         let dir = tempfile::tempdir().unwrap();
-        let fixture = Fixture::new(dir.path(), exact(), Fake { whole_pieces, ..gated() });
+        let fixture = Fixture::new(
+            dir.path(),
+            exact(),
+            Fake {
+                whole_pieces,
+                ..gated()
+            },
+        );
         let wanted = chunks(&fixture.open(&sample), (0..30).step_by(5));
-        advance(&fixture, &mut Box::pin(startup::stream(&wanted, &fixture.store.prefetcher.forecast, 0)));
+        advance(
+            &fixture,
+            &mut Box::pin(startup::stream(&wanted, &fixture.store.prefetcher.forecast, 0)),
+        );
         assert_eq!(fixture.requests(), at_once);
     }
 }
@@ -105,13 +153,25 @@ fn whole_pieces_limit_concurrency() {
 #[test]
 fn chunks_are_served_as_they_arrive() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) =
-        (Fixture::new(dir.path(), Options { amplify: 1 << 20, ..exact() }, Fake::default()), large());
+    let (fixture, sample) = (
+        Fixture::new(
+            dir.path(),
+            Options {
+                amplify: 1 << 20,
+                ..exact()
+            },
+            Fake::default(),
+        ),
+        large(),
+    );
     let blob = fixture.open(&sample);
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Stall];
     let ahead = blob.clone();
     fixture.runtime().spawn(async move { ahead.prefetch(0..5).await });
-    wait::until("the first chunks are cached", || blob.is_ready(0..sample.chunks[3].plain.end)).unwrap();
+    wait::until("the first chunks are cached", || {
+        blob.is_ready(0..sample.chunks[3].plain.end)
+    })
+    .unwrap();
     sample.check(&blob, sample.chunks[3].plain.clone());
     assert!(!blob.is_ready(sample.chunks[4].plain.clone()));
     assert_eq!(fixture.requests(), 1);
@@ -121,9 +181,21 @@ fn chunks_are_served_as_they_arrive() {
 fn failed_attempt_is_never_served() {
     for has_digests in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        let (fixture, mut sample) =
-            (Fixture::new(dir.path(), Options { amplify: 4 << 20, ..exact() }, Fake::default()), large());
-        sample.chunks.iter_mut().for_each(|chunk| chunk.digest = chunk.digest.filter(|_| has_digests));
+        let (fixture, mut sample) = (
+            Fixture::new(
+                dir.path(),
+                Options {
+                    amplify: 4 << 20,
+                    ..exact()
+                },
+                Fake::default(),
+            ),
+            large(),
+        );
+        sample
+            .chunks
+            .iter_mut()
+            .for_each(|chunk| chunk.digest = chunk.digest.filter(|_| has_digests));
         let blob = fixture.open(&sample);
         *fixture.fake.faults.lock().unwrap() = vec![Fault::WrongAttempt];
         sample.check(&blob, 0..sample.len());
@@ -134,11 +206,17 @@ fn failed_attempt_is_never_served() {
 #[test]
 fn startup_cap_counts_gaps() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) =
-        (Fixture::new(dir.path(), exact(), Fake::default()), Sample::new(3, &[[10, 16_000]; 200].concat()));
+    let (fixture, sample) = (
+        Fixture::new(dir.path(), exact(), Fake::default()),
+        Sample::new(3, &[[10, 16_000]; 200].concat()),
+    );
     let blob = fixture.open(&sample);
-    let bytes =
-        |cap| startup::plan(&chunks(&blob, (0..400).step_by(2)), cap).iter().map(|request| request.stored).sum::<u64>();
+    let bytes = |cap| {
+        startup::plan(&chunks(&blob, (0..400).step_by(2)), cap)
+            .iter()
+            .map(|request| request.stored)
+            .sum::<u64>()
+    };
     assert!(bytes(u64::MAX) > 1 << 20);
     assert!((1..=1 << 20).contains(&bytes(1 << 20)));
 }
@@ -149,12 +227,29 @@ fn related_files_respect_budget() {
     let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
     let (blob, budget) = (fixture.open(&sample), BUDGET * crate::fetch::MIN_WORTH);
     let fetcher = RelatedFetcher::new(fixture.store.prefetcher.forecast.clone(), budget - (1 << 20));
-    let range = |plain| BlobRange { blob: blob.fetcher.clone(), plain };
-    fixture.runtime().block_on(fetcher.fetch(&[range(0..sample.len())], Relation::Code)).unwrap();
-    let asked: u64 = of(&fixture, Urgency::Prefetch).iter().map(|range| range.end - range.start).sum();
+    let range = |plain| BlobRange {
+        blob: blob.fetcher.clone(),
+        plain,
+    };
+    fixture
+        .runtime()
+        .block_on(fetcher.fetch(&[range(0..sample.len())], Relation::Code))
+        .unwrap();
+    let asked: u64 = of(&fixture, Urgency::Prefetch)
+        .iter()
+        .map(|range| range.end - range.start)
+        .sum();
     assert!((1..=1 << 20).contains(&asked) && fetcher.spent() >= budget, "{asked}");
-    assert_eq!(fixture.runtime().block_on(peek(&range(5..50))).unwrap(), sample.plain(5..50));
-    assert_eq!(fixture.runtime().block_on(peek(&range(sample.chunks[29].plain.clone()))), None);
+    assert_eq!(
+        fixture.runtime().block_on(peek(&range(5..50))).unwrap(),
+        sample.plain(5..50)
+    );
+    assert_eq!(
+        fixture
+            .runtime()
+            .block_on(peek(&range(sample.chunks[29].plain.clone()))),
+        None
+    );
     assert_eq!(PrefetchMetrics::of([&blob.fetcher]).hit_chunks, 0);
 }
 
@@ -164,7 +259,10 @@ fn short_chunk_ends_file() {
     let fixture = Fixture::new(dir.path(), exact(), Fake::default());
     let blob = fixture.open(&Sample::new(3, &[8192, 8192, 100, 8192, 512]));
     let rest = |at, max| rest_of_file(blob.view(), at, max);
-    assert_eq!([0, 2, 4].map(|at| rest(at, u64::MAX)), [blob.view().span_len([1]) + blob.view().span_len([2]), 0, 0]);
+    assert_eq!(
+        [0, 2, 4].map(|at| rest(at, u64::MAX)),
+        [blob.view().span_len([1]) + blob.view().span_len([2]), 0, 0]
+    );
     assert_eq!(rest(0, 1), blob.view().span_len([1]));
 }
 
@@ -176,10 +274,15 @@ fn large_file_is_fetched_once_and_no_further() {
     sizes[60] = 1000;
     let sample = Sample::new(3, &sizes);
     let blob = fixture.open(&sample);
-    sample.chunks[..60].iter().for_each(|chunk| sample.check(&blob, chunk.plain.clone()));
+    sample.chunks[..60]
+        .iter()
+        .for_each(|chunk| sample.check(&blob, chunk.plain.clone()));
     fixture.settle();
     assert!(blob.is_ready(sample.chunks[60].plain.clone()));
     let requests = fixture.fake.requests.lock().unwrap();
-    let fetched: u64 = requests.iter().map(|request| request.stored.end - request.stored.start).sum();
+    let fetched: u64 = requests
+        .iter()
+        .map(|request| request.stored.end - request.stored.start)
+        .sum();
     assert_eq!(fetched, sample.chunks[60].stored.end);
 }

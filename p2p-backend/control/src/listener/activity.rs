@@ -1,6 +1,7 @@
 //! What a connection is doing, and when it times out.
 //!
-//! hyper's own timeout for headers covers neither the detection of the protocol nor HTTP/2, and is also its timeout for idle connections.
+//! hyper's own timeout for headers covers neither the detection of the protocol nor HTTP/2, and is also its timeout for
+//! idle connections.
 
 use std::net::IpAddr;
 use std::os::fd::RawFd;
@@ -61,7 +62,11 @@ impl Activity {
             first_read: None,
             socket: None,
         };
-        Self { from, displaced: CancellationToken::new(), state: Mutex::new(state) }
+        Self {
+            from,
+            displaced: CancellationToken::new(),
+            state: Mutex::new(state),
+        }
     }
 
     /// Returns the number of requests that were open already.
@@ -89,10 +94,13 @@ impl Activity {
         lock(&self.state).socket = socket;
     }
 
-    /// Whether the caller has sent bytes that this process has not read yet. On a busy node that can last longer than any grace.
+    /// Whether the caller has sent bytes that this process has not read yet. On a busy node that can last longer than
+    /// any grace.
     pub(super) fn has_unread(&self) -> bool {
         let flags = MsgFlags::MSG_PEEK | MsgFlags::MSG_DONTWAIT;
-        lock(&self.state).socket.is_some_and(|socket| recv(socket, &mut [0], flags) == Ok(1))
+        lock(&self.state)
+            .socket
+            .is_some_and(|socket| recv(socket, &mut [0], flags) == Ok(1))
     }
 
     pub(super) fn note_read(&self) {
@@ -121,7 +129,11 @@ impl Activity {
         /// A silent tunnel may be waiting for the registry.
         const TUNNEL_GRACE: Duration = Duration::from_secs(3);
         let state = lock(&self.state);
-        let grace = if state.phase == Phase::Tunnel { TUNNEL_GRACE } else { GRACE };
+        let grace = if state.phase == Phase::Tunnel {
+            TUNNEL_GRACE
+        } else {
+            GRACE
+        };
         let since = state.first_read.map_or(state.since, |read| read.max(state.since));
         (!state.is_busy()).then(|| since + grace)
     }

@@ -1,7 +1,7 @@
 //! Refuses the requests of a web page whose name has been rebound to loopback.
 //!
-//! A browser sends the page's name and the port that it connects to. Port forwards, Services and reverse proxies send an address,
-//! `localhost` or another port.
+//! A browser sends the page's name and the port that it connects to. Port forwards, Services and reverse proxies send
+//! an address, `localhost` or another port.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -29,7 +29,11 @@ impl AllowedHosts {
         if !listener.ip().to_canonical().is_loopback() || is_proxied(request) {
             return Ok(());
         }
-        let headers = request.headers().get_all(HOST).iter().map(|host| String::from_utf8_lossy(host.as_bytes()));
+        let headers = request
+            .headers()
+            .get_all(HOST)
+            .iter()
+            .map(|host| String::from_utf8_lossy(host.as_bytes()));
         let authority = request.uri().authority().map(|authority| authority.as_str().into());
         for host in headers.chain(authority) {
             let (name, port) = match host.rsplit_once(':') {
@@ -62,7 +66,10 @@ mod tests {
 
     #[test]
     fn only_foreign_name_with_own_port_is_refused() {
-        let hosts = AllowedHosts { key: "key", names: vec!["Mirror.lan".into()] };
+        let hosts = AllowedHosts {
+            key: "key",
+            names: vec!["Mirror.lan".into()],
+        };
         for (listener, target, host, is_admitted) in [
             ("127.0.0.1:4001", "/", "page.example:4001", false),
             ("127.0.0.1:4001", "//page.example/", "page.example.:04001", false),
@@ -79,11 +86,20 @@ mod tests {
             ("127.0.0.1:4001", "/", "mirror.LAN.:4001", true),
             ("127.0.0.1:4001", "/", "front.example", true),
             ("127.0.0.1:4001", "/", "front.example:8080", true),
-            ("127.0.0.1:4001", "http://registry.example:4001/v2/", "registry.example:4001", true),
+            (
+                "127.0.0.1:4001",
+                "http://registry.example:4001/v2/",
+                "registry.example:4001",
+                true,
+            ),
             ("0.0.0.0:4001", "/", "shoal.svc:4001", true),
         ] {
             let request = Request::get(target).header(HOST, host).body(()).unwrap();
-            assert_eq!(hosts.check(&request, listener.parse().unwrap()).is_ok(), is_admitted, "{host} at {listener}");
+            assert_eq!(
+                hosts.check(&request, listener.parse().unwrap()).is_ok(),
+                is_admitted,
+                "{host} at {listener}"
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
 //! A limit on connections that is fair between addresses.
 //!
-//! One address may use all slots while no other needs them. At the limit a new connection displaces an idle one, or else the newest of
-//! an address that would still have as many as its own.
+//! One address may use all slots while no other needs them. At the limit a new connection displaces an idle one, or
+//! else the newest of an address that would still have as many as its own.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};
@@ -15,7 +15,8 @@ use tokio::time::Instant;
 
 use super::activity::Activity;
 
-/// Connections wait for a slot until none has become free for this long. They are refused then, so that their callers go elsewhere.
+/// Connections wait for a slot until none has become free for this long. They are refused then, so that their callers
+/// go elsewhere.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 const WAIT_POLL: Duration = Duration::from_millis(5);
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
@@ -78,7 +79,11 @@ pub(super) struct OpenRequest {
 impl Slots {
     /// `key` names the listener in the log.
     pub fn new(key: &'static str, share: Share) -> Arc<Self> {
-        Arc::new(Self { key, limit: share.count() as usize, table: Mutex::default() })
+        Arc::new(Self {
+            key,
+            limit: share.count() as usize,
+            table: Mutex::default(),
+        })
     }
 
     /// Returns a slot that never counts as idle, for a handshake with a timeout of its own.
@@ -113,14 +118,22 @@ impl Slots {
         table.next += 1;
         table.exhausted = None;
         table.taken.insert(number, activity.clone());
-        Some(Slot { slots: self.clone(), number, activity: activity.clone() })
+        Some(Slot {
+            slots: self.clone(),
+            number,
+            activity: activity.clone(),
+        })
     }
 
     /// Like [`Slots::for_connection`], but waits while slots are becoming free.
     pub(super) async fn wait_for(self: &Arc<Self>, from: IpAddr) -> Option<Slot> {
         loop {
             let slot = self.for_connection(from);
-            if slot.is_some() || lock(&self.table).exhausted.is_some_and(|since| since.elapsed() >= MAX_WAIT) {
+            if slot.is_some()
+                || lock(&self.table)
+                    .exhausted
+                    .is_some_and(|since| since.elapsed() >= MAX_WAIT)
+            {
                 return slot;
             }
             tokio::time::sleep(WAIT_POLL).await;
@@ -145,7 +158,11 @@ impl Table {
         let candidates = self.taken.iter().filter_map(|(number, activity)| {
             let theirs = counts[&activity.from];
             let idle_since = activity.idle_since().filter(|since| *since <= now);
-            let gives_way = if idle_since.is_some() { theirs >= own } else { theirs > own + 1 };
+            let gives_way = if idle_since.is_some() {
+                theirs >= own
+            } else {
+                theirs > own + 1
+            };
             gives_way.then_some((idle_since.is_some(), theirs, Reverse(idle_since), *number))
         });
         // A look at a socket is a system call, so only the best candidates get one.
@@ -170,7 +187,10 @@ impl Slot {
     /// Each further request that HTTP/2 has open on one connection needs a slot of its own.
     pub(super) fn begin_request(&self) -> Option<OpenRequest> {
         let others = self.activity.begin_request();
-        let mut request = OpenRequest { activity: self.activity.clone(), further_slot: None };
+        let mut request = OpenRequest {
+            activity: self.activity.clone(),
+            further_slot: None,
+        };
         if others > 0 {
             request.further_slot = Some(self.slots.take(&self.activity)?);
         }

@@ -31,16 +31,31 @@ fn is_displaced(slot: &Slot) -> bool {
 
 /// Sends `text` on a new connection. The task returns how long the server has kept it.
 async fn connect(text: &str) -> (DuplexStream, JoinHandle<Duration>) {
-    let router = Router::new().route("/large", get(async || vec![0; LARGE])).route("/late", get(|| sleep(SILENCE / 2)));
-    let hosts = AllowedHosts { key: "test", names: Vec::new() };
-    let routes = Arc::new(Routes { router, hosts, address: (pod(0), 80).into() });
+    let router = Router::new()
+        .route("/large", get(async || vec![0; LARGE]))
+        .route("/late", get(|| sleep(SILENCE / 2)));
+    let hosts = AllowedHosts {
+        key: "test",
+        names: Vec::new(),
+    };
+    let routes = Arc::new(Routes {
+        router,
+        hosts,
+        address: (pod(0), 80).into(),
+    });
     let slot = slots(1).for_connection(pod(1)).unwrap();
     let (mut caller, stream) = tokio::io::duplex(BUFFER);
-    let stream = Watched { stream, activity: slot.activity.clone() };
+    let stream = Watched {
+        stream,
+        activity: slot.activity.clone(),
+    };
     let connection = Connection::new(slot, false, SILENCE);
     let begun = Instant::now();
-    let serving =
-        tokio::spawn(routes.serve(stream, connection, CancellationToken::new()).map(move |()| begun.elapsed()));
+    let serving = tokio::spawn(
+        routes
+            .serve(stream, connection, CancellationToken::new())
+            .map(move |()| begun.elapsed()),
+    );
     caller.write_all(text.as_bytes()).await.unwrap();
     (caller, serving)
 }
@@ -95,7 +110,10 @@ async fn idle_connection_gives_way_before_busy_one() {
     let slots = slots(3);
     let held = [(); 3].map(|()| slots.for_connection(pod(1)).unwrap());
     let _requests = [held[0].begin_request(), held[2].begin_request()];
-    assert!(slots.for_connection(pod(1)).is_none(), "a new connection has time for its request");
+    assert!(
+        slots.for_connection(pod(1)).is_none(),
+        "a new connection has time for its request"
+    );
     sleep(SECOND).await;
     assert!(slots.for_connection(pod(2)).is_some());
     assert_eq!(held.each_ref().map(is_displaced), [false, true, false]);
@@ -104,11 +122,20 @@ async fn idle_connection_gives_way_before_busy_one() {
 #[tokio::test(start_paused = true)]
 async fn addresses_get_equal_parts() {
     let slots = slots(6);
-    let take_all = |number| (0..10).filter_map(|_| slots.for_handshake(pod(number))).collect::<Vec<_>>();
+    let take_all = |number| {
+        (0..10)
+            .filter_map(|_| slots.for_handshake(pod(number)))
+            .collect::<Vec<_>>()
+    };
     let held = [1, 2, 3].map(take_all);
     assert_eq!(held.each_ref().map(Vec::len), [6, 3, 2]);
     for held in &held {
-        assert!(held.iter().enumerate().all(|(age, slot)| is_displaced(slot) == (age >= 2)), "the oldest two stay");
+        assert!(
+            held.iter()
+                .enumerate()
+                .all(|(age, slot)| is_displaced(slot) == (age >= 2)),
+            "the oldest two stay"
+        );
     }
     assert!(take_all(1).is_empty());
 }
@@ -130,7 +157,10 @@ async fn connection_with_unread_request_is_not_idle() {
     let slot = slots.for_connection(pod(1)).unwrap();
     let (mut caller, stream) = tokio::net::UnixStream::pair().unwrap();
     slot.activity.set_socket(Some(stream.as_raw_fd()));
-    let mut stream = Watched { stream, activity: slot.activity.clone() };
+    let mut stream = Watched {
+        stream,
+        activity: slot.activity.clone(),
+    };
     caller.write_all(b"G").await.unwrap();
     sleep(SECOND).await;
     assert!(slots.for_connection(pod(1)).is_none());

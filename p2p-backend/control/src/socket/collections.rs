@@ -133,7 +133,9 @@ pub fn check_paths<'a>(paths: impl IntoIterator<Item = &'a str>) -> Result<(), S
     for path in paths {
         let is_name = |name: &str| !matches!(name, "" | "." | "..") && name.len() <= 255 && !name.contains('\0');
         if path.len() > 4000 || !path.strip_suffix('/').unwrap_or(path).split('/').all(is_name) {
-            return Err(format!("{path:?} is not a relative path of names up to 255 bytes, without `.` and `..`"));
+            return Err(format!(
+                "{path:?} is not a relative path of names up to 255 bytes, without `.` and `..`"
+            ));
         }
         parents.extend(path.match_indices('/').map(|(at, _)| &path[..at]));
         if !files.insert(path) {
@@ -143,10 +145,14 @@ pub fn check_paths<'a>(paths: impl IntoIterator<Item = &'a str>) -> Result<(), S
             return Err(format!("there are more than {MAX_FILES} files; take a part of them"));
         }
     }
-    files.intersection(&parents).next().map_or(Ok(()), |path| Err(format!("{path:?} is both a file and a directory")))
+    files
+        .intersection(&parents)
+        .next()
+        .map_or(Ok(()), |path| Err(format!("{path:?} is both a file and a directory")))
 }
 
-/// Whether no program takes a path, which is not encoded, for another one: some take `\` for a slash, or cut a name at `;`.
+/// Whether no program takes a path, which is not encoded, for another one: some take `\` for a slash, or cut a name at
+/// `;`.
 pub fn is_unambiguous(path: &[u8]) -> bool {
     let is_step = |name: &[u8]| matches!(name.split(|byte| *byte == b';').next(), Some(b"." | b".."));
     let is_odd = |byte: &u8| byte.is_ascii_control() || *byte == b'\\';
@@ -158,7 +164,9 @@ pub fn check_title(title: &str) -> Result<(), String> {
     if is_unambiguous(title.as_bytes()) {
         return Ok(());
     }
-    Err(format!("the name {title:?} has `.`, `..`, a backslash or a control character; push the file under another"))
+    Err(format!(
+        "the name {title:?} has `.`, `..`, a backslash or a control character; push the file under another"
+    ))
 }
 
 /// The bytes of a listing that this node has, by where they came from since the mirror's start.

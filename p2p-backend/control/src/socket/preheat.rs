@@ -1,5 +1,5 @@
-//! The JSON of `POST /preheat` on the mirror's control socket: a [`Preheat`], answered by [`Line`](super::collections::Line)s of [`Report`]s.
-//! `POST /preheat/nodes` takes a [`PreheatNodes`].
+//! The JSON of `POST /preheat` on the mirror's control socket: a [`Preheat`], answered by
+//! [`Line`](super::collections::Line)s of [`Report`]s. `POST /preheat/nodes` takes a [`PreheatNodes`].
 
 use serde::{Deserialize, Serialize};
 
@@ -44,7 +44,10 @@ pub struct Report {
 impl Report {
     /// Returns the number of wanted nodes that hold all of it.
     pub fn complete(&self) -> usize {
-        self.nodes.iter().filter(|node| node.counts && node.state == State::Complete).count()
+        self.nodes
+            .iter()
+            .filter(|node| node.counts && node.state == State::Complete)
+            .count()
     }
 }
 
@@ -71,7 +74,8 @@ pub enum State {
     Failed(String),
 }
 
-/// Returns the name of the image for `http[s]://REGISTRY/v2/REPOSITORY/manifests/TAG|DIGEST`, the form of Dragonfly's preheat jobs.
+/// Returns the name of the image for `http[s]://REGISTRY/v2/REPOSITORY/manifests/TAG|DIGEST`, the form of Dragonfly's
+/// preheat jobs.
 pub fn image_of_manifest_url(url: &str) -> Option<String> {
     let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"))?;
     let (registry, path) = rest.split(['?', '#']).next()?.split_once('/')?;

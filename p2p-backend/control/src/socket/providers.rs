@@ -1,6 +1,7 @@
 //! How the mirror asks kubelet's credential providers, which only root on the node can run.
 //!
-//! The program that runs them calls the mirror, and not the other way round, so no caller of the control socket is ever given a password.
+//! The program that runs them calls the mirror, and not the other way round, so no caller of the control socket is ever
+//! given a password.
 //!
 //! | request | body | response |
 //! | --- | --- | --- |

@@ -14,7 +14,11 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 /// What the chart puts into the mirror's pod, into its other pods, and onto a node.
-const CHART_FILES: [&str; 3] = ["/etc/shoal/mirror.json", "/etc/shoal/node.json", "/etc/nydus/chart.json"];
+const CHART_FILES: [&str; 3] = [
+    "/etc/shoal/mirror.json",
+    "/etc/shoal/node.json",
+    "/etc/nydus/chart.json",
+];
 
 /// The last manifest that containerd has downloaded from a repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,7 +57,8 @@ pub struct Unshared {
 }
 
 impl Unshared {
-    /// Returns a sentence and its fix for each reason that applies. With `has_chart`, the fixes are values of the chart.
+    /// Returns a sentence and its fix for each reason that applies. With `has_chart`, the fixes are values of the
+    /// chart.
     pub fn explain(&self, has_chart: bool) -> Vec<(String, &'static str)> {
         let (list, route) = if has_chart {
             (
@@ -72,7 +77,10 @@ impl Unshared {
             reasons.push((format!("images of {} are not shared", names(&self.unlisted)), list));
         }
         if !self.bypassed.is_empty() {
-            reasons.push((format!("ordinary images of {} are not shared", names(&self.bypassed)), route));
+            reasons.push((
+                format!("ordinary images of {} are not shared", names(&self.bypassed)),
+                route,
+            ));
         }
         let lend = if has_chart {
             "set the chart's value `mirror.lendHosts`, if all programs of a node may read with these"
@@ -88,10 +96,17 @@ impl Unshared {
                 "ordinary images of {} are not shared, because hosts.toml has `rewrite`",
                 names(&self.rewritten)
             );
-            reasons.push((what, "name the site's cache by an endpoint with a path, and remove `rewrite`"));
+            reasons.push((
+                what,
+                "name the site's cache by an endpoint with a path, and remove `rewrite`",
+            ));
         }
         let passes = [
-            (&self.with_account, "with the logins in containerd's registry.configs", lend),
+            (
+                &self.with_account,
+                "with the logins in containerd's registry.configs",
+                lend,
+            ),
             (
                 &self.with_login,
                 "because the client had no login for it, as nerdctl and ctr never have",
@@ -104,11 +119,17 @@ impl Unshared {
             ),
         ];
         for (registries, why, fix) in passes.into_iter().filter(|(registries, ..)| !registries.is_empty()) {
-            reasons.push((format!("recent pulls from {} went past the mirror, {why}", names(registries)), fix));
+            reasons.push((
+                format!("recent pulls from {} went past the mirror, {why}", names(registries)),
+                fix,
+            ));
         }
         for (registry, cause) in &self.failed {
             let what = format!("recent pulls from {registry} went past the mirror, which failed: {cause}");
-            reasons.push((what, "if that lasts, check the mirror's route, proxy and CAs; its log has more"));
+            reasons.push((
+                what,
+                "if that lasts, check the mirror's route, proxy and CAs; its log has more",
+            ));
         }
         reasons
     }

@@ -1,7 +1,7 @@
 //! How the mirror asks the node before it answers containerd with the last known digest of a tag.
 //!
-//! The snapshotter or the chart's installer objects if containerd has a newer digest, or if the registry answers to root with
-//! containerd's hosts and proxy. It polls as for [`providers`](super::providers).
+//! The snapshotter or the chart's installer objects if containerd has a newer digest, or if the registry answers to
+//! root with containerd's hosts and proxy. It polls as for [`providers`](super::providers).
 //!
 //! | request | body | response |
 //! | --- | --- | --- |

@@ -145,8 +145,24 @@ pub struct Store {
 impl Store {
     /// Returns the settings that it shares with a registry.
     pub(crate) fn connection(&self) -> Registry {
-        let Self { skip_verify, ca_cert_files, timeout, connect_timeout, proxy, mirrors, .. } = self.clone();
-        Registry { skip_verify, ca_cert_files, timeout, connect_timeout, proxy, mirrors, ..Registry::default() }
+        let Self {
+            skip_verify,
+            ca_cert_files,
+            timeout,
+            connect_timeout,
+            proxy,
+            mirrors,
+            ..
+        } = self.clone();
+        Registry {
+            skip_verify,
+            ca_cert_files,
+            timeout,
+            connect_timeout,
+            proxy,
+            mirrors,
+            ..Registry::default()
+        }
     }
 }
 
@@ -164,9 +180,19 @@ impl fmt::Debug for Store {
 impl LocalMirrors for Backend {
     fn set_header(&mut self, name: &str, value: &str) -> bool {
         let Self::Registry(registry) = self else { return false };
-        let local = registry.mirrors.iter_mut().filter(|mirror| mirror.url().is_ok_and(|url| is_loopback(&url)));
-        let local =
-            local.filter(|mirror| mirror.headers.get(name).is_none_or(|own| own != nydus_control::offload::OFF));
-        local.map(|mirror| mirror.headers.insert(name.to_owned(), value.to_owned())).count() > 0
+        let local = registry
+            .mirrors
+            .iter_mut()
+            .filter(|mirror| mirror.url().is_ok_and(|url| is_loopback(&url)));
+        let local = local.filter(|mirror| {
+            mirror
+                .headers
+                .get(name)
+                .is_none_or(|own| own != nydus_control::offload::OFF)
+        });
+        local
+            .map(|mirror| mirror.headers.insert(name.to_owned(), value.to_owned()))
+            .count()
+            > 0
     }
 }

@@ -1,4 +1,5 @@
-//! The table of hosts that all routes of this process use. Like the proxy variables, it belongs to the process's surroundings.
+//! The table of hosts that all routes of this process use. Like the proxy variables, it belongs to the process's
+//! surroundings.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -28,10 +29,16 @@ struct Followed {
 
 /// Has the routes of this process use the table at `path`, once that exists.
 pub fn follow(path: PathBuf) {
-    *lock(&FOLLOWED) = Some(Followed { path, stamp: (0, 0, 0), checked: None, hosts: None });
+    *lock(&FOLLOWED) = Some(Followed {
+        path,
+        stamp: (0, 0, 0),
+        checked: None,
+        hosts: None,
+    });
 }
 
-/// Returns the current table, for one `stat` while it is unchanged. The last one stays if the file is deleted or damaged.
+/// Returns the current table, for one `stat` while it is unchanged. The last one stays if the file is deleted or
+/// damaged.
 pub fn of_node() -> Option<Arc<Hosts>> {
     not_older_than(Duration::ZERO)
 }

@@ -27,7 +27,8 @@ struct Verifier {
     authorities: Arc<RootCertStore>,
 }
 
-/// webpki's error for a CA certificate used as a server certificate; it is raised after the validity period was checked.
+/// webpki's error for a CA certificate used as a server certificate; it is raised after the validity period was
+/// checked.
 const CA_AS_END_ENTITY: &str = "CaUsedAsEndEntity";
 
 impl Verifier {
@@ -55,7 +56,12 @@ pub(super) fn read(pem: &[u8], into: &mut RootCertStore) -> Result<(), String> {
 /// Returns a TLS client configuration that trusts the system's CAs and `own`.
 pub(super) fn config(own: RootCertStore, skip_verify: bool) -> Result<ClientConfig, Error> {
     let provider = Arc::clone(&super::curves::PROVIDER);
-    let authorities = Authorities { own, skip_verify, provider: Arc::clone(&provider), loaded: OnceLock::new() };
+    let authorities = Authorities {
+        own,
+        skip_verify,
+        provider: Arc::clone(&provider),
+        loaded: OnceLock::new(),
+    };
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous()
@@ -105,7 +111,10 @@ impl ServerCertVerifier for Authorities {
             return Ok(ServerCertVerified::assertion());
         }
         let loaded = self.loaded()?;
-        match loaded.verifier.verify_server_cert(end_entity, intermediates, name, ocsp_response, now) {
+        match loaded
+            .verifier
+            .verify_server_cert(end_entity, intermediates, name, ocsp_response, now)
+        {
             // Many guides for small registries create self-signed certificates with the CA flag.
             Err(Error::InvalidCertificate(CertificateError::Other(why)))
                 if why.to_string() == CA_AS_END_ENTITY && loaded.is_trusted_root(end_entity) =>
@@ -131,7 +140,9 @@ impl ServerCertVerifier for Authorities {
         if self.skip_verify {
             return Ok(HandshakeSignatureValid::assertion());
         }
-        self.loaded()?.verifier.verify_tls12_signature(message, certificate, signature)
+        self.loaded()?
+            .verifier
+            .verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -143,7 +154,9 @@ impl ServerCertVerifier for Authorities {
         if self.skip_verify {
             return Ok(HandshakeSignatureValid::assertion());
         }
-        self.loaded()?.verifier.verify_tls13_signature(message, certificate, signature)
+        self.loaded()?
+            .verifier
+            .verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -37,9 +37,14 @@ impl Body {
         self.stall = self.stall.saturating_mul(factor);
     }
 
-    /// Returns the next bytes, or `None` at the end. Cancel-safe. A body shorter than its declared length is [`HttpError::Broken`].
+    /// Returns the next bytes, or `None` at the end. Cancel-safe. A body shorter than its declared length is
+    /// [`HttpError::Broken`].
     pub async fn next(&mut self) -> Result<Option<Bytes>, HttpError> {
-        if self.peeked.is_empty() { self.receive().await } else { Ok(Some(std::mem::take(&mut self.peeked).into())) }
+        if self.peeked.is_empty() {
+            self.receive().await
+        } else {
+            Ok(Some(std::mem::take(&mut self.peeked).into()))
+        }
     }
 
     /// Returns the rest of the body if that has at most `limit` bytes. [`Body::next`] still returns all of them.
@@ -48,7 +53,10 @@ impl Body {
         let end = tokio::time::Instant::now() + MESSAGE_TIMEOUT;
         while self.peeked.len() <= limit {
             let received = tokio::time::timeout_at(end, self.receive()).await;
-            match received.map_err(|_| HttpError::Stalled { host: self.host.clone(), limit: MESSAGE_TIMEOUT })?? {
+            match received.map_err(|_| HttpError::Stalled {
+                host: self.host.clone(),
+                limit: MESSAGE_TIMEOUT,
+            })?? {
                 Some(bytes) => self.peeked.extend_from_slice(&bytes),
                 None => return Ok(Some(&self.peeked)),
             }
@@ -66,17 +74,25 @@ impl Body {
         let wait = self.lane.as_ref().map(|lane| lane.wait(self.stall));
         let Ok(outcome) = tokio::time::timeout(self.stall, self.response.chunk()).await else {
             drop(wait);
-            return Err(HttpError::Stalled { host: self.host.clone(), limit: self.stall });
+            return Err(HttpError::Stalled {
+                host: self.host.clone(),
+                limit: self.stall,
+            });
         };
         if let Some(wait) = wait {
             wait.complete();
         }
-        outcome.map_err(|error| HttpError::Broken { host: self.host.clone(), reason: root_cause(&error) })
+        outcome.map_err(|error| HttpError::Broken {
+            host: self.host.clone(),
+            reason: root_cause(&error),
+        })
     }
 
     /// Like [`Body::beginning`], for a token or an error message. One that takes too long is empty and incomplete.
     pub(crate) async fn message(self, limit: usize) -> (Bytes, bool) {
-        tokio::time::timeout(MESSAGE_TIMEOUT, self.beginning(limit)).await.unwrap_or((Bytes::new(), false))
+        tokio::time::timeout(MESSAGE_TIMEOUT, self.beginning(limit))
+            .await
+            .unwrap_or((Bytes::new(), false))
     }
 
     /// Returns up to `limit` bytes, and whether the body is complete. An error ends the read early.
@@ -109,8 +125,20 @@ mod tests {
             std::io::Result::Ok(text)
         });
         let response = http::Response::new(reqwest::Body::wrap_stream(drips)).into();
-        let mut body = Body { host: String::new(), stall: 2 * pause, response, lane: None, peeked: Vec::new() };
-        assert!(matches!(body.peek(100).await, Err(HttpError::Stalled { limit: MESSAGE_TIMEOUT, .. })));
+        let mut body = Body {
+            host: String::new(),
+            stall: 2 * pause,
+            response,
+            lane: None,
+            peeked: Vec::new(),
+        };
+        assert!(matches!(
+            body.peek(100).await,
+            Err(HttpError::Stalled {
+                limit: MESSAGE_TIMEOUT,
+                ..
+            })
+        ));
         assert_eq!(body.message(100).await, (Bytes::new(), false));
     }
 }

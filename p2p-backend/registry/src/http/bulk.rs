@@ -1,5 +1,5 @@
-//! Marks the requests of a bulk transfer. Each gets a connection to itself: object stores limit the rate of a connection, and over HTTP/2
-//! all requests would share one, with those that a start waits for.
+//! Marks the requests of a bulk transfer. Each gets a connection to itself: object stores limit the rate of a
+//! connection, and over HTTP/2 all requests would share one, with those that a start waits for.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +23,10 @@ pub struct Bulk {
 impl Bulk {
     /// Returns one whose sender has no window to narrow, so that a refused request goes before those that have.
     pub fn fixed() -> Self {
-        Self { is_fixed: true, ..Self::default() }
+        Self {
+            is_fixed: true,
+            ..Self::default()
+        }
     }
 
     pub(super) fn is_fixed(&self) -> bool {

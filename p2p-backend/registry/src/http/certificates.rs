@@ -34,9 +34,13 @@ pub enum CertificateFile {
 }
 
 impl CertificateFile {
-    /// Lists a folder in Docker's layout: `*.crt` are CAs, and each `*.cert` is a client's, with its key in itself or in `*.key`.
+    /// Lists a folder in Docker's layout: `*.crt` are CAs, and each `*.cert` is a client's, with its key in itself or
+    /// in `*.key`.
     pub fn list(folder: &Path) -> io::Result<Vec<Self>> {
-        let mut paths = folder.read_dir()?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+        let mut paths = folder
+            .read_dir()?
+            .map(|entry| Ok(entry?.path()))
+            .collect::<io::Result<Vec<_>>>()?;
         paths.sort();
         let classify = |path: PathBuf| match path.extension()?.to_str()? {
             "crt" => Some(Self::Authority(path)),
@@ -46,7 +50,11 @@ impl CertificateFile {
             }
             _ => None,
         };
-        Ok(paths.into_iter().filter(|path| !path.is_dir()).filter_map(classify).collect())
+        Ok(paths
+            .into_iter()
+            .filter(|path| !path.is_dir())
+            .filter_map(classify)
+            .collect())
     }
 
     /// Returns the one or two paths.
@@ -61,9 +69,14 @@ impl CertificateFile {
 impl Certificates {
     /// Reads and checks a file.
     pub fn add(&mut self, file: &CertificateFile) -> Result<(), HttpError> {
-        let unusable = |path: &Path, reason: String| HttpError::Certificates { path: path.to_owned(), reason };
+        let unusable = |path: &Path, reason: String| HttpError::Certificates {
+            path: path.to_owned(),
+            reason,
+        };
         let read = |path: &Path| match input::read(path, input::MAX_LIST) {
-            Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned()),
+            Ok(bytes) => Ok(String::from_utf8_lossy(&bytes)
+                .trim_start_matches('\u{feff}')
+                .to_owned()),
             Err(error) => Err(unusable(path, error.to_string())),
         };
         match file {
@@ -72,7 +85,11 @@ impl Certificates {
                 self.authorities.extend(found.iter().map(hex::encode));
             }
             CertificateFile::Client([path, key]) => {
-                let pem = if path == key { read(path)? } else { format!("{}\n{}", read(path)?, read(key)?) };
+                let pem = if path == key {
+                    read(path)?
+                } else {
+                    format!("{}\n{}", read(path)?, read(key)?)
+                };
                 client(&pem).map_err(|reason| unusable(path, reason))?;
                 self.clients.push(pem);
             }
@@ -81,25 +98,43 @@ impl Certificates {
     }
 
     pub(super) fn roots(&self) -> Result<Vec<CertificateDer<'static>>, String> {
-        let decode = |text| hex::decode(text).map(CertificateDer::from).map_err(|error| error.to_string());
+        let decode = |text| {
+            hex::decode(text)
+                .map(CertificateDer::from)
+                .map_err(|error| error.to_string())
+        };
         self.authorities.iter().map(decode).collect()
     }
 
     pub(super) fn resolver(&self) -> Result<Arc<dyn ResolvesClientCert>, String> {
-        Ok(Arc::new(Clients(self.clients.iter().map(|pem| client(pem)).collect::<Result<_, _>>()?)))
+        Ok(Arc::new(Clients(
+            self.clients.iter().map(|pem| client(pem)).collect::<Result<_, _>>()?,
+        )))
     }
 }
 
 impl fmt::Debug for Certificates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} CAs, {} client certificates", self.authorities.len(), self.clients.len())
+        write!(
+            f,
+            "{} CAs, {} client certificates",
+            self.authorities.len(),
+            self.clients.len()
+        )
     }
 }
 
 /// Like Go, passes over the blocks that are malformed.
 fn chain(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    let found: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes()).take(pem.len()).flatten().collect();
-    if found.is_empty() { Err("there is no PEM certificate in it".to_owned()) } else { Ok(found) }
+    let found: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes())
+        .take(pem.len())
+        .flatten()
+        .collect();
+    if found.is_empty() {
+        Err("there is no PEM certificate in it".to_owned())
+    } else {
+        Ok(found)
+    }
 }
 
 fn client(pem: &str) -> Result<Arc<CertifiedKey>, String> {
@@ -113,13 +148,21 @@ fn client(pem: &str) -> Result<Arc<CertifiedKey>, String> {
 struct Clients(Vec<Arc<CertifiedKey>>);
 
 impl ResolvesClientCert for Clients {
-    /// Chooses the first that the server may accept. A certificate has its issuer's name in the encoding in which the server lists it.
+    /// Chooses the first that the server may accept. A certificate has its issuer's name in the encoding in which the
+    /// server lists it.
     fn resolve(&self, issuers: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         let names_issuer = |certificate: &CertificateDer<'_>| {
-            issuers.iter().any(|issuer| certificate.windows(issuer.len().max(1)).any(|part| part == *issuer))
+            issuers
+                .iter()
+                .any(|issuer| certificate.windows(issuer.len().max(1)).any(|part| part == *issuer))
         };
-        let mut usable = self.0.iter().filter(|client| client.key.choose_scheme(schemes).is_some());
-        usable.find(|client| issuers.is_empty() || client.cert.iter().any(names_issuer)).cloned()
+        let mut usable = self
+            .0
+            .iter()
+            .filter(|client| client.key.choose_scheme(schemes).is_some());
+        usable
+            .find(|client| issuers.is_empty() || client.cert.iter().any(names_issuer))
+            .cloned()
     }
 
     fn has_certs(&self) -> bool {

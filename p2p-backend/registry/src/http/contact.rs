@@ -23,8 +23,12 @@ impl Contact {
 
     /// Opens a TCP connection to it, and closes that again. Without a request so far, there is nothing to fail.
     pub async fn connect(&self) -> std::io::Result<()> {
-        let Some((http, url)) = lock(&self.0).clone() else { return Ok(()) };
-        http.connect(http.0.environment.proxy_for(&url).unwrap_or(&url)).await.map(drop)
+        let Some((http, url)) = lock(&self.0).clone() else {
+            return Ok(());
+        };
+        http.connect(http.0.environment.proxy_for(&url).unwrap_or(&url))
+            .await
+            .map(drop)
     }
 }
 

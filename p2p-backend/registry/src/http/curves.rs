@@ -17,11 +17,46 @@ const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
 
 /// A scheme of TLS 1.3 means its first algorithm. In TLS 1.2 it names only the hash, so a key on any curve may use it.
 static ALGORITHMS: [(SignatureScheme, Ecdsa); 5] = [
-    (SCHEME, Ecdsa { curve: Curve::P521, hash: &SHA512, id: ECDSA_SHA512 }),
-    (SCHEME, Ecdsa { curve: Curve::P384, hash: &SHA512, id: ECDSA_SHA512 }),
-    (SCHEME, Ecdsa { curve: Curve::P256, hash: &SHA512, id: ECDSA_SHA512 }),
-    (SignatureScheme::ECDSA_NISTP384_SHA384, Ecdsa { curve: Curve::P521, hash: &SHA384, id: ECDSA_SHA384 }),
-    (SignatureScheme::ECDSA_NISTP256_SHA256, Ecdsa { curve: Curve::P521, hash: &SHA256, id: ECDSA_SHA256 }),
+    (
+        SCHEME,
+        Ecdsa {
+            curve: Curve::P521,
+            hash: &SHA512,
+            id: ECDSA_SHA512,
+        },
+    ),
+    (
+        SCHEME,
+        Ecdsa {
+            curve: Curve::P384,
+            hash: &SHA512,
+            id: ECDSA_SHA512,
+        },
+    ),
+    (
+        SCHEME,
+        Ecdsa {
+            curve: Curve::P256,
+            hash: &SHA512,
+            id: ECDSA_SHA512,
+        },
+    ),
+    (
+        SignatureScheme::ECDSA_NISTP384_SHA384,
+        Ecdsa {
+            curve: Curve::P521,
+            hash: &SHA384,
+            id: ECDSA_SHA384,
+        },
+    ),
+    (
+        SignatureScheme::ECDSA_NISTP256_SHA256,
+        Ecdsa {
+            curve: Curve::P521,
+            hash: &SHA256,
+            id: ECDSA_SHA256,
+        },
+    ),
 ];
 
 /// ring's algorithms, and after them these.
@@ -74,7 +109,9 @@ impl Curve {
 
 impl SignatureVerificationAlgorithm for Ecdsa {
     fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
-        self.curve.verify(key, digest::digest(self.hash, message).as_ref(), signature).map_err(|_| InvalidSignature)
+        self.curve
+            .verify(key, digest::digest(self.hash, message).as_ref(), signature)
+            .map_err(|_| InvalidSignature)
     }
 
     fn public_key_alg_id(&self) -> AlgorithmIdentifier {
@@ -94,7 +131,9 @@ impl SignatureVerificationAlgorithm for Ecdsa {
 pub(super) fn signing_key(key: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
     match rustls::crypto::ring::sign::any_supported_type(key) {
         Ok(key) => Some(key),
-        Err(_) => Some(Arc::new(P521Key(p521::SecretKey::from_der(key.secret_der()).ok()?.into()))),
+        Err(_) => Some(Arc::new(P521Key(
+            p521::SecretKey::from_der(key.secret_der()).ok()?.into(),
+        ))),
     }
 }
 
@@ -103,7 +142,11 @@ struct P521Key(p521::ecdsa::SigningKey);
 
 impl SigningKey for P521Key {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        if offered.contains(&SCHEME) { Some(Box::new(self.clone())) } else { None }
+        if offered.contains(&SCHEME) {
+            Some(Box::new(self.clone()))
+        } else {
+            None
+        }
     }
 
     fn algorithm(&self) -> SignatureAlgorithm {
@@ -113,8 +156,10 @@ impl SigningKey for P521Key {
 
 impl Signer for P521Key {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
-        let signature: p521::ecdsa::DerSignature =
-            self.0.try_sign(message).map_err(|error| Error::General(error.to_string()))?;
+        let signature: p521::ecdsa::DerSignature = self
+            .0
+            .try_sign(message)
+            .map_err(|error| Error::General(error.to_string()))?;
         Ok(signature.as_bytes().to_vec())
     }
 
@@ -130,11 +175,16 @@ struct P521Group;
 impl SupportedKxGroup for P521Group {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
         let mut bytes = p521::FieldBytes::default();
-        SystemRandom::new().fill(&mut bytes).map_err(|_| Error::FailedToGetRandomBytes)?;
+        SystemRandom::new()
+            .fill(&mut bytes)
+            .map_err(|_| Error::FailedToGetRandomBytes)?;
         // This leaves 521 bits, of whose values one in 2^262 is no key.
         bytes[0] &= 1;
         let secret = p521::SecretKey::from_bytes(&bytes).map_err(|_| Error::FailedToGetRandomBytes)?;
-        Ok(Box::new(P521Exchange { public: secret.public_key().to_sec1_point(false), secret }))
+        Ok(Box::new(P521Exchange {
+            public: secret.public_key().to_sec1_point(false),
+            secret,
+        }))
     }
 
     fn name(&self) -> NamedGroup {

@@ -1,4 +1,5 @@
-//! Selects proxies from the environment as Go's `net/http` does: a node has one `NO_PROXY` for containerd and for these programs.
+//! Selects proxies from the environment as Go's `net/http` does: a node has one `NO_PROXY` for containerd and for these
+//! programs.
 //!
 //! Unlike in Go, `ALL_PROXY` replaces a missing variable, and names under `localhost` are loopback.
 
@@ -20,10 +21,16 @@ impl ProxyVariables {
     /// Takes those that Go reads from the content of `/proc/PID/environ`.
     pub fn of_environ(environ: &[u8]) -> Self {
         let is_read = |name: &str| ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"].contains(&&*name.to_uppercase());
-        let pairs = environ.split(|byte| *byte == 0).filter_map(|pair| str::from_utf8(pair).ok()?.split_once('='));
+        let pairs = environ
+            .split(|byte| *byte == 0)
+            .filter_map(|pair| str::from_utf8(pair).ok()?.split_once('='));
         let pairs = pairs.filter(|(name, _)| is_read(name));
         let found = Self(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect());
-        if found.environment().has_proxy() { found } else { Self::default() }
+        if found.environment().has_proxy() {
+            found
+        } else {
+            Self::default()
+        }
     }
 
     /// Whether they name a proxy for this URL.
@@ -34,7 +41,8 @@ impl ProxyVariables {
     /// Whether this process, having inherited them, takes the same way to `url` as their owner.
     pub fn is_in_force_for(&self, url: &str) -> bool {
         let ours = Environment::of_process().inheriting(self);
-        url.parse().is_ok_and(|url| ours.proxy_for(&url) == self.environment().proxy_for(&url))
+        url.parse()
+            .is_ok_and(|url| ours.proxy_for(&url) == self.environment().proxy_for(&url))
     }
 
     /// Whether they name a kind of proxy that cannot be inherited, such as SOCKS.
@@ -110,14 +118,24 @@ impl Environment {
         Self {
             http: proxy("HTTP_PROXY").or_else(|| proxy("ALL_PROXY")),
             https: proxy("HTTPS_PROXY").or_else(|| proxy("ALL_PROXY")),
-            exemptions: value("NO_PROXY").unwrap_or_default().split(',').filter_map(Exemption::parse).collect(),
+            exemptions: value("NO_PROXY")
+                .unwrap_or_default()
+                .split(',')
+                .filter_map(Exemption::parse)
+                .collect(),
         }
     }
 
     /// Returns the proxy of a request. Its URL may hold a password.
     pub(super) fn proxy_for(&self, url: &Url) -> Option<&Url> {
-        let proxy = if url.scheme() == "https" { &self.https } else { &self.http };
-        proxy.as_ref().filter(|_| !is_loopback(url) && !self.exemptions.iter().any(|exemption| exemption.covers(url)))
+        let proxy = if url.scheme() == "https" {
+            &self.https
+        } else {
+            &self.http
+        };
+        proxy
+            .as_ref()
+            .filter(|_| !is_loopback(url) && !self.exemptions.iter().any(|exemption| exemption.covers(url)))
     }
 }
 
@@ -126,7 +144,11 @@ fn is_http(proxy: &Url) -> bool {
 }
 
 fn proxy_url(text: &str) -> Option<Url> {
-    let url = if text.contains("://") { Url::parse(text) } else { Url::parse(&format!("http://{text}")) };
+    let url = if text.contains("://") {
+        Url::parse(text)
+    } else {
+        Url::parse(&format!("http://{text}"))
+    };
     url.ok().filter(Url::has_host)
 }
 
@@ -134,13 +156,22 @@ impl Exemption {
     fn parse(entry: &str) -> Option<Self> {
         let entry = entry.trim().to_lowercase();
         if entry == "*" {
-            return Some(Self { hosts: Hosts::All, port: None });
+            return Some(Self {
+                hosts: Hosts::All,
+                port: None,
+            });
         } else if let Ok(network) = entry.parse() {
-            return Some(Self { hosts: Hosts::Network(network), port: None });
+            return Some(Self {
+                hosts: Hosts::Network(network),
+                port: None,
+            });
         }
         let (host, port) = match entry.rsplit_once(':') {
             Some((host, port)) if !host.contains(':') => (host, port),
-            _ => entry.strip_prefix('[').and_then(|rest| rest.split_once("]:")).unwrap_or((&entry, "")),
+            _ => entry
+                .strip_prefix('[')
+                .and_then(|rest| rest.split_once("]:"))
+                .unwrap_or((&entry, "")),
         };
         let ascii = |name: &str| match Host::parse(name) {
             Ok(Host::Domain(name)) => Some(name),
@@ -153,7 +184,10 @@ impl Exemption {
         } else {
             Hosts::Domain(ascii(host)?)
         };
-        Some(Self { hosts, port: (!port.is_empty()).then(|| port.to_owned()) })
+        Some(Self {
+            hosts,
+            port: (!port.is_empty()).then(|| port.to_owned()),
+        })
     }
 
     fn covers(&self, url: &Url) -> bool {
@@ -175,9 +209,15 @@ mod tests {
     use super::*;
 
     fn proxy(variables: &[(&str, &str)], url: &str) -> Option<String> {
-        let variable =
-            |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned());
-        Environment::read(variable).proxy_for(&url.parse().unwrap()).map(Url::to_string)
+        let variable = |name: &str| {
+            variables
+                .iter()
+                .find(|(key, _)| *key == name)
+                .map(|(_, value)| (*value).to_owned())
+        };
+        Environment::read(variable)
+            .proxy_for(&url.parse().unwrap())
+            .map(Url::to_string)
     }
 
     #[test]
@@ -217,7 +257,11 @@ mod tests {
             ("2001:db8::/32", "https://[2001:db8::1]", true),
             ("", "https://[::ffff:127.0.0.1]", true),
         ] {
-            let variables = [("HTTP_PROXY", "proxy"), ("HTTPS_PROXY", "proxy"), ("NO_PROXY", no_proxy)];
+            let variables = [
+                ("HTTP_PROXY", "proxy"),
+                ("HTTPS_PROXY", "proxy"),
+                ("NO_PROXY", no_proxy),
+            ];
             assert_eq!(proxy(&variables, url).is_none(), is_direct, "{url} with `{no_proxy}`");
         }
     }
@@ -227,21 +271,39 @@ mod tests {
         let theirs = ProxyVariables::of_environ(b"PATH=/bin\0https_proxy=http://u:secret@theirs\0NO_PROXY=near.test\0");
         let host = |own: Option<(&str, &str)>, url: &str| {
             let own = Environment::read(|name| own.filter(|own| own.0 == name).map(|own| own.1.to_owned()));
-            own.inheriting(&theirs).proxy_for(&url.parse().unwrap()).map(|proxy| proxy.host().unwrap().to_string())
+            own.inheriting(&theirs)
+                .proxy_for(&url.parse().unwrap())
+                .map(|proxy| proxy.host().unwrap().to_string())
         };
         assert_eq!(host(None, "https://far.test").unwrap(), "theirs");
         assert_eq!(host(None, "https://near.test"), None);
         assert_eq!(host(Some(("NO_PROXY", "far.test")), "https://far.test"), None);
-        assert_eq!(host(Some(("HTTPS_PROXY", "ours")), "https://near.test").unwrap(), "ours");
+        assert_eq!(
+            host(Some(("HTTPS_PROXY", "ours")), "https://near.test").unwrap(),
+            "ours"
+        );
         assert!(!format!("{theirs:?}").contains("secret"));
-        assert_eq!(ProxyVariables::of_environ(b"NO_PROXY=near.test\0ALL_PROXY=x\0"), ProxyVariables::default());
+        assert_eq!(
+            ProxyVariables::of_environ(b"NO_PROXY=near.test\0ALL_PROXY=x\0"),
+            ProxyVariables::default()
+        );
     }
 
     #[test]
     fn empty_variable_falls_back_to_lowercase() {
-        let variables = [("HTTPS_PROXY", ""), ("https_proxy", "one:3128"), ("ALL_PROXY", "https://other")];
+        let variables = [
+            ("HTTPS_PROXY", ""),
+            ("https_proxy", "one:3128"),
+            ("ALL_PROXY", "https://other"),
+        ];
         assert_eq!(proxy(&variables, "https://a.test").unwrap(), "http://one:3128/");
         assert_eq!(proxy(&variables, "http://a.test").unwrap(), "https://other/");
-        assert_eq!(proxy(&[variables[1], ("NO_PROXY", ""), ("no_proxy", "a.test")], "https://a.test"), None);
+        assert_eq!(
+            proxy(
+                &[variables[1], ("NO_PROXY", ""), ("no_proxy", "a.test")],
+                "https://a.test"
+            ),
+            None
+        );
     }
 }

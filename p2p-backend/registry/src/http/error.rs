@@ -108,7 +108,10 @@ impl fmt::Debug for HttpError {
 }
 
 fn through(proxy: &Option<String>) -> String {
-    proxy.as_ref().map(|proxy| format!(" through the proxy {proxy}")).unwrap_or_default()
+    proxy
+        .as_ref()
+        .map(|proxy| format!(" through the proxy {proxy}"))
+        .unwrap_or_default()
 }
 
 /// Returns the cause of a connect error.
@@ -142,7 +145,10 @@ pub(super) fn is_unacknowledged(error: &(dyn std::error::Error + 'static)) -> bo
     std::iter::successors(Some(error), |error| error.source())
         .filter_map(|error| error.downcast_ref::<std::io::Error>())
         .any(|error| {
-            matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)
+            matches!(
+                error.kind(),
+                ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable
+            )
         })
 }
 
@@ -160,7 +166,9 @@ fn tls<'e>(error: &'e (dyn std::error::Error + 'static)) -> Option<&'e rustls::E
     while let Some(error) = next {
         // `io::Error::source` skips the wrapped error.
         let inner = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
-        let tls = error.downcast_ref::<rustls::Error>().or(inner.and_then(|inner| inner.downcast_ref()));
+        let tls = error
+            .downcast_ref::<rustls::Error>()
+            .or(inner.and_then(|inner| inner.downcast_ref()));
         if tls.is_some() {
             return tls;
         }

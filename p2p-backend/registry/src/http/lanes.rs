@@ -76,7 +76,13 @@ impl Lanes {
             // Created under the lock: it takes milliseconds, once, and concurrent callers would only create duplicates.
             empty => Arc::clone(empty.insert(Arc::new(make()?))),
         };
-        Ok(Lane { all: Arc::clone(self), kind, client, is_unshared: false, is_new: false })
+        Ok(Lane {
+            all: Arc::clone(self),
+            kind,
+            client,
+            is_unshared: false,
+            is_new: false,
+        })
     }
 
     /// Whether a server has recently left a new connection of a bulk transfer waiting.
@@ -91,7 +97,9 @@ impl Lanes {
         make: impl FnOnce() -> Result<reqwest::Client, E>,
     ) -> Result<Lane, E> {
         let mut all = lock(&self.unshared);
-        let free = all.iter().find(|(own, client)| *own == kind && Arc::strong_count(client) == 1);
+        let free = all
+            .iter()
+            .find(|(own, client)| *own == kind && Arc::strong_count(client) == 1);
         let is_new = free.is_none();
         let client = match free {
             Some((_, free)) => Arc::clone(free),
@@ -101,7 +109,13 @@ impl Lanes {
                 new
             }
         };
-        Ok(Lane { all: Arc::clone(self), kind, client, is_unshared: true, is_new })
+        Ok(Lane {
+            all: Arc::clone(self),
+            kind,
+            client,
+            is_unshared: true,
+            is_new,
+        })
     }
 
     fn retire(&self, kind: Kind, client: &Arc<reqwest::Client>) {
@@ -141,7 +155,8 @@ impl Lane {
         lock(&self.all.unshared).retain(|(_, other)| !Arc::ptr_eq(other, &self.client));
     }
 
-    /// After an unshared pool has got no connection, closes the idle ones of the shared pool: the server may limit their number.
+    /// After an unshared pool has got no connection, closes the idle ones of the shared pool: the server may limit
+    /// their number.
     pub(super) fn make_room(&self) {
         if self.is_unshared {
             self.discard();
@@ -151,7 +166,11 @@ impl Lane {
 
     /// Starts a wait with the timeout `limit`.
     pub(super) fn wait(&self, limit: Duration) -> Wait<'_> {
-        Wait { lane: self, since: Some(Instant::now()), retire_after: limit.min(LONG_WAIT) }
+        Wait {
+            lane: self,
+            since: Some(Instant::now()),
+            retire_after: limit.min(LONG_WAIT),
+        }
     }
 }
 
@@ -172,7 +191,9 @@ impl Wait<'_> {
 
 impl Drop for Wait<'_> {
     fn drop(&mut self) {
-        let Some(waited) = self.since.map(|since| since.elapsed()) else { return };
+        let Some(waited) = self.since.map(|since| since.elapsed()) else {
+            return;
+        };
         if waited >= self.retire_after {
             self.lane.retire();
         }
@@ -221,16 +242,25 @@ mod tests {
         let cancelled = first.wait(limit);
         tokio::time::sleep(Duration::from_secs(1)).await;
         drop(cancelled);
-        assert!(Arc::ptr_eq(&first.client, &get().client), "a response and an early cancel keep the pool");
+        assert!(
+            Arc::ptr_eq(&first.client, &get().client),
+            "a response and an early cancel keep the pool"
+        );
         let (one, other) = (first.wait(limit), first.wait(limit));
         tokio::time::sleep(LONG_WAIT).await;
         drop(one);
         let second = get();
         assert!(!Arc::ptr_eq(&first.client, &second.client), "a reader that waited long");
         drop(other);
-        assert!(Arc::ptr_eq(&second.client, &get().client), "a wait on the old pool does not retire the new one");
+        assert!(
+            Arc::ptr_eq(&second.client, &get().client),
+            "a wait on the old pool does not retire the new one"
+        );
         first.retire();
-        assert!(Arc::ptr_eq(&second.client, &get().client), "nor does retiring the old pool");
+        assert!(
+            Arc::ptr_eq(&second.client, &get().client),
+            "nor does retiring the old pool"
+        );
         second.retire();
         assert!(!Arc::ptr_eq(&second.client, &get().client));
     }

@@ -29,7 +29,10 @@ struct Fallback {
 /// Gives all clients of this process a second resolver, unless they have one.
 #[doc(hidden)]
 pub fn add_fallback_resolver(resolve: impl Fn(String) -> BoxFuture<'static, Found> + Send + Sync + 'static) {
-    FALLBACK.get_or_init(|| Fallback { resolve: Box::new(resolve), preferred_until: Mutex::default() });
+    FALLBACK.get_or_init(|| Fallback {
+        resolve: Box::new(resolve),
+        preferred_until: Mutex::default(),
+    });
 }
 
 pub(super) async fn look_up(name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
@@ -56,9 +59,16 @@ impl Fallback {
                 tracing::warn!(name, "DNS does not answer; using the fallback name servers");
                 *lock(&self.preferred_until) = Some(Instant::now() + DEMOTION);
             }
-            Ok(found.into_iter().map(|address| SocketAddr::new(address, port)).collect())
+            Ok(found
+                .into_iter()
+                .map(|address| SocketAddr::new(address, port))
+                .collect())
         };
-        if is_preferred { first_success(own, system).await } else { first_success(system, own).await }
+        if is_preferred {
+            first_success(own, system).await
+        } else {
+            first_success(system, own).await
+        }
     }
 }
 
@@ -95,14 +105,25 @@ mod tests {
     async fn fallback_serves_only_while_the_system_fails() {
         let [by_system, by_fallback] = [1, 2].map(|last| SocketAddr::from(([10, 0, 0, last], 1)));
         let resolve = move |name: String| {
-            ready(if name == "outside" { Ok(vec![by_fallback.ip()]) } else { Err(io::Error::other("second")) }).boxed()
+            ready(if name == "outside" {
+                Ok(vec![by_fallback.ip()])
+            } else {
+                Err(io::Error::other("second"))
+            })
+            .boxed()
         };
-        let fallback = Fallback { resolve: Box::new(resolve), preferred_until: Mutex::default() };
+        let fallback = Fallback {
+            resolve: Box::new(resolve),
+            preferred_until: Mutex::default(),
+        };
         let working = || ready(Ok(vec![by_system]));
         let failing = || ready(Err(io::Error::other("first")));
 
         assert_eq!(fallback.beside(failing(), "outside", 1).await.unwrap(), [by_fallback]);
-        assert_eq!(fallback.beside(failing(), "inside", 1).await.unwrap_err().to_string(), "first");
+        assert_eq!(
+            fallback.beside(failing(), "inside", 1).await.unwrap_err().to_string(),
+            "first"
+        );
         assert_eq!(fallback.beside(working(), "outside", 1).await.unwrap(), [by_system]);
 
         let began = Instant::now();

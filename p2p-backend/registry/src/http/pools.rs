@@ -31,29 +31,40 @@ impl Pools {
     /// Returns pools that refuse all but HTTPS to public addresses, and so whatever would go through a proxy.
     #[doc(hidden)]
     pub fn public_only() -> Self {
-        Self { is_public_only: true, ..Self::default() }
+        Self {
+            is_public_only: true,
+            ..Self::default()
+        }
     }
 
     /// Returns a handle whose pools also use these certificates.
     #[doc(hidden)]
     #[must_use]
     pub fn with(&self, certificates: Certificates) -> Self {
-        Self { certificates: Arc::new(certificates), ..self.clone() }
+        Self {
+            certificates: Arc::new(certificates),
+            ..self.clone()
+        }
     }
 
     /// Returns a handle whose pools use this proxy, unless the process has its own.
     #[must_use]
     pub(crate) fn inheriting(&self, proxy: ProxyVariables) -> Self {
-        Self { inherited: Arc::new(proxy), ..self.clone() }
+        Self {
+            inherited: Arc::new(proxy),
+            ..self.clone()
+        }
     }
 
-    /// Returns the pool with these options, creating it if none is in use. Reads certificate files, but opens no connection. Fails for an
-    /// unreadable or empty certificate file, or an invalid proxy URL.
+    /// Returns the pool with these options, creating it if none is in use. Reads certificate files, but opens no
+    /// connection. Fails for an unreadable or empty certificate file, or an invalid proxy URL.
     pub fn get(&self, options: HttpOptions) -> Result<Http, HttpError> {
         let mut contents = Vec::new();
         for path in &options.tls.ca_cert_files {
-            let unread =
-                |error: std::io::Error| HttpError::Certificates { path: path.clone(), reason: error.to_string() };
+            let unread = |error: std::io::Error| HttpError::Certificates {
+                path: path.clone(),
+                reason: error.to_string(),
+            };
             contents.push(input::read_named(path, input::MAX_LIST).map_err(unread)?);
         }
         let key = (options, contents, self.certificates.clone(), self.inherited.clone());
@@ -77,7 +88,11 @@ mod tests {
     #[test]
     fn equal_options_share_pool() {
         let pools = Pools::default();
-        let options = |proxy: Proxy| HttpOptions { timeouts: Timeouts::MIRROR, proxy, ..HttpOptions::default() };
+        let options = |proxy: Proxy| HttpOptions {
+            timeouts: Timeouts::MIRROR,
+            proxy,
+            ..HttpOptions::default()
+        };
         let get = |proxy: Proxy| pools.get(options(proxy)).unwrap();
         let first = get(Proxy::Direct);
         assert!(Arc::ptr_eq(&first.0, &get(Proxy::Direct).0));
@@ -85,8 +100,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("ca.pem");
         let with_file = || {
-            let tls = Tls { ca_cert_files: vec![path.clone()], ..Tls::default() };
-            pools.get(HttpOptions { tls, ..options(Proxy::Direct) })
+            let tls = Tls {
+                ca_cert_files: vec![path.clone()],
+                ..Tls::default()
+            };
+            pools.get(HttpOptions {
+                tls,
+                ..options(Proxy::Direct)
+            })
         };
         assert!(matches!(with_file(), Err(HttpError::Certificates { .. })));
         std::fs::write(&path, "no certificate").unwrap();

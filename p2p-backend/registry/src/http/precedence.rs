@@ -1,7 +1,7 @@
 //! Lets other requests go before those of bulk transfers, at a server that limits how many are open.
 //!
-//! A bulk transfer takes every place as soon as it is free. So after a refusal no bulk request begins, and the refused one is repeated
-//! when one has ended.
+//! A bulk transfer takes every place as soon as it is free. So after a refusal no bulk request begins, and the refused
+//! one is repeated when one has ended.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -54,7 +54,9 @@ impl Precedence {
         let mut waiting = None;
         let mut repeats = 0;
         loop {
-            let again = (may_repeat && repeats < MAX_REPEATS).then(|| request.try_clone()).flatten();
+            let again = (may_repeat && repeats < MAX_REPEATS)
+                .then(|| request.try_clone())
+                .flatten();
             let open = bulk.is_some().then(|| Open::new(&host));
             let mut others = host.open.subscribe();
             let mut response = send(request).await?;
@@ -62,7 +64,9 @@ impl Precedence {
                 open.is_served = true;
                 response.extensions_mut().insert(Arc::new(open));
             }
-            let Some(again) = again.filter(|_| is_overload(response.status())) else { return Ok(response) };
+            let Some(again) = again.filter(|_| is_overload(response.status())) else {
+                return Ok(response);
+            };
             if *others.borrow() == 0 && !others.borrow().has_changed() {
                 return Ok(response);
             }
@@ -88,7 +92,10 @@ impl Open {
             *open += 1;
             false
         });
-        Self { host: host.clone(), is_served: false }
+        Self {
+            host: host.clone(),
+            is_served: false,
+        }
     }
 }
 
@@ -114,10 +121,24 @@ mod tests {
     async fn refused_request_gets_the_next_free_place() {
         let precedence = Precedence::default();
         let status = Cell::new(429);
-        let answer =
-            |_| std::future::ready(Ok(http::Response::builder().status(status.get()).body("").unwrap().into()));
-        let get = || precedence.send(Request::new(http::Method::GET, "http://origin.test/".parse().unwrap()), answer);
-        assert_eq!(get().now_or_never().unwrap().unwrap().status(), 429, "no bulk request is the cause");
+        let answer = |_| {
+            std::future::ready(Ok(http::Response::builder()
+                .status(status.get())
+                .body("")
+                .unwrap()
+                .into()))
+        };
+        let get = || {
+            precedence.send(
+                Request::new(http::Method::GET, "http://origin.test/".parse().unwrap()),
+                answer,
+            )
+        };
+        assert_eq!(
+            get().now_or_never().unwrap().unwrap().status(),
+            429,
+            "no bulk request is the cause"
+        );
 
         let bulk = Bulk::default();
         status.set(206);

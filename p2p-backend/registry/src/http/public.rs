@@ -1,7 +1,7 @@
 //! The rule for hosts that an untrusted caller names: HTTPS, directly, and only at public addresses.
 //!
-//! The resolver applies it to the addresses that a connection then uses, so a name cannot change in between. A proxy would resolve the name
-//! itself, so none is used.
+//! The resolver applies it to the addresses that a connection then uses, so a name cannot change in between. A proxy
+//! would resolve the name itself, so none is used.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -25,9 +25,12 @@ pub(super) fn is_public(address: IpAddr) -> bool {
     let embedded = |high: u16, low: u16| is_public(Ipv4Addr::from(u32::from(high) << 16 | u32::from(low)).into());
     match address {
         IpAddr::V4(v4) => {
-            // This network, carrier-grade NAT, protocol assignments, benchmarks, and multicast with all above it (RFC 6890).
-            let is_special =
-                matches!(v4.octets(), [0 | 224.., ..] | [100, 64..128, ..] | [192, 0, 0, _] | [198, 18 | 19, ..]);
+            // This network, carrier-grade NAT, protocol assignments, benchmarks, and multicast with all above it (RFC
+            // 6890).
+            let is_special = matches!(
+                v4.octets(),
+                [0 | 224.., ..] | [100, 64..128, ..] | [192, 0, 0, _] | [198, 18 | 19, ..]
+            );
             !(is_special || v4.is_loopback() || v4.is_private() || v4.is_link_local())
         }
         IpAddr::V6(v6) => match v6.segments() {
@@ -55,10 +58,18 @@ mod tests {
         for host in inner.split_whitespace() {
             assert!(!passes(format!("https://{host}")), "{host}");
         }
-        for host in
-            ["r.example:5000", "203.0.113.7", "172.32.0.1", "100.128.0.1", "[2001:db8::1]", "[64:ff9b::cb00:7107]"]
-        {
-            assert!(passes(format!("https://{host}")) && !passes(format!("http://{host}")), "{host}");
+        for host in [
+            "r.example:5000",
+            "203.0.113.7",
+            "172.32.0.1",
+            "100.128.0.1",
+            "[2001:db8::1]",
+            "[64:ff9b::cb00:7107]",
+        ] {
+            assert!(
+                passes(format!("https://{host}")) && !passes(format!("http://{host}")),
+                "{host}"
+            );
         }
     }
 }

@@ -1,8 +1,8 @@
 //! DNS resolution and the order in which addresses are tried.
 //!
-//! The system resolver is called for every connection, so DNS changes are followed. The first of several addresses may be dead: the HTTP
-//! library tries those of one family in turn within the connect timeout, and starts the other family in parallel after 300 ms. This module
-//! rotates the addresses, so that each connection starts with another one.
+//! The system resolver is called for every connection, so DNS changes are followed. The first of several addresses may
+//! be dead: the HTTP library tries those of one family in turn within the connect timeout, and starts the other family
+//! in parallel after 300 ms. This module rotates the addresses, so that each connection starts with another one.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -53,7 +53,9 @@ pub(super) fn is_this_machine(address: IpAddr) -> bool {
 
 /// The same for a URL, without DNS.
 pub(super) fn names_this_machine(url: &Url) -> bool {
-    let address = url.host_str().and_then(|host| host.trim_matches(['[', ']']).parse().ok());
+    let address = url
+        .host_str()
+        .and_then(|host| host.trim_matches(['[', ']']).parse().ok());
     super::is_loopback(url) || address.is_some_and(is_this_machine)
 }
 
@@ -62,7 +64,10 @@ fn is_link_local(address: IpAddr) -> bool {
         IpAddr::V4(v4) => v4.is_link_local(),
         IpAddr::V6(v6) => {
             v6.is_unicast_link_local()
-                || v6.to_ipv4_mapped().or_else(|| v6.to_ipv4()).is_some_and(|v4| v4.is_link_local())
+                || v6
+                    .to_ipv4_mapped()
+                    .or_else(|| v6.to_ipv4())
+                    .is_some_and(|v4| v4.is_link_local())
         }
     }
 }
@@ -78,14 +83,22 @@ pub(super) struct Resolver {
 
 impl Resolver {
     pub(super) fn new(reach: Reach, is_public_only: bool, is_remote_only: bool) -> Self {
-        Self { turn: Arc::default(), reach, is_public_only, is_remote_only }
+        Self {
+            turn: Arc::default(),
+            reach,
+            is_public_only,
+            is_remote_only,
+        }
     }
 }
 
 impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
-        let (turn, reach, is_public_only) =
-            (self.turn.fetch_add(1, Ordering::Relaxed), self.reach, self.is_public_only);
+        let (turn, reach, is_public_only) = (
+            self.turn.fetch_add(1, Ordering::Relaxed),
+            self.reach,
+            self.is_public_only,
+        );
         let is_remote_only = self.is_remote_only;
         Box::pin(async move {
             let all: Vec<SocketAddr> = look_up(name.as_str(), 0).await?;
@@ -108,8 +121,9 @@ impl Resolve for Resolver {
 /// Rotates the addresses of each family. The first family stays first: the other one is tried after 300 ms anyway.
 fn rotated(addresses: Vec<SocketAddr>, turn: usize) -> Vec<SocketAddr> {
     let first_is_v4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
-    let (mut first, mut second): (Vec<_>, Vec<_>) =
-        addresses.into_iter().partition(|address| address.is_ipv4() == first_is_v4);
+    let (mut first, mut second): (Vec<_>, Vec<_>) = addresses
+        .into_iter()
+        .partition(|address| address.is_ipv4() == first_is_v4);
     for family in [&mut first, &mut second] {
         if !family.is_empty() {
             let by = turn % family.len();

@@ -26,7 +26,8 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
 impl Http {
-    /// Connects to the host of `url`: through the environment's proxy with `CONNECT` and `headers`, or directly if those are `None`.
+    /// Connects to the host of `url`: through the environment's proxy with `CONNECT` and `headers`, or directly if
+    /// those are `None`.
     #[doc(hidden)]
     pub async fn tunnel(&self, url: &Url, headers: Option<HeaderMap>) -> Result<Box<dyn Stream>, HttpError> {
         if self.0.is_public_only || !self.0.options.reach.covers_url(url) {
@@ -45,12 +46,20 @@ impl Http {
             Ok(Err(error)) => (error.to_string(), false),
             Err(_) => (format!("no connection within {} s", limit.as_secs_f32()), true),
         };
-        Err(HttpError::Connect { host: authority(url), proxy: name, reason, slow })
+        Err(HttpError::Connect {
+            host: authority(url),
+            proxy: name,
+            reason,
+            slow,
+        })
     }
 
     pub(super) async fn connect(&self, url: &Url) -> io::Result<TcpStream> {
         let found = super::lookup::look_up(host(url), url.port_or_known_default().unwrap_or_default()).await?;
-        let allowed: Vec<_> = found.into_iter().filter(|address| self.0.options.reach.covers(address.ip())).collect();
+        let allowed: Vec<_> = found
+            .into_iter()
+            .filter(|address| self.0.options.reach.covers(address.ip()))
+            .collect();
         let stream = TcpStream::connect(&*allowed).await?;
         stream.set_nodelay(true)?;
         Ok(stream)
@@ -63,13 +72,21 @@ impl Http {
                 let mut tls = self.0.proxy_tls.clone();
                 tls.alpn_protocols.clear();
                 let name = ServerName::try_from(host(proxy).to_owned())?;
-                Box::new(TlsConnector::from(Arc::new(tls)).connect(name, self.connect(proxy).await?).await?)
+                Box::new(
+                    TlsConnector::from(Arc::new(tls))
+                        .connect(name, self.connect(proxy).await?)
+                        .await?,
+                )
             }
             scheme => return Err(format!("{scheme} proxies are not supported").into()),
         };
         let target: Uri = url.as_str().parse()?;
         // The matcher decodes the proxy's user and password.
-        let intercept = Matcher::builder().all(proxy.as_str()).build().intercept(&target).ok_or("invalid proxy URL")?;
+        let intercept = Matcher::builder()
+            .all(proxy.as_str())
+            .build()
+            .intercept(&target)
+            .ok_or("invalid proxy URL")?;
         let mut stream = Some(TokioIo::new(stream));
         let connector = tower::service_fn(move |_| {
             std::future::ready(stream.take().ok_or_else(|| io::Error::other("connected twice")))

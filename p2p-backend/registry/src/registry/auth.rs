@@ -1,7 +1,7 @@
 //! Parses `WWW-Authenticate` challenges.
 //!
-//! One header may hold several challenges, and one response several headers. Values may be quoted or not, and a comma separates both
-//! parameters and challenges, so a word is a new scheme only if no `=` follows it.
+//! One header may hold several challenges, and one response several headers. Values may be quoted or not, and a comma
+//! separates both parameters and challenges, so a word is a new scheme only if no `=` follows it.
 
 use http::HeaderMap;
 use http::header::WWW_AUTHENTICATE;
@@ -24,7 +24,12 @@ pub enum Challenge {
 
 /// Returns the supported challenges of a response, in order.
 pub fn challenges(headers: &HeaderMap) -> Vec<Challenge> {
-    headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok()).flat_map(parse).collect()
+    headers
+        .get_all(WWW_AUTHENTICATE)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(parse)
+        .collect()
 }
 
 /// Returns the supported challenges of one header, in order.
@@ -57,16 +62,26 @@ fn parse(text: &str) -> Vec<Challenge> {
             _ => found.push((word.to_ascii_lowercase(), Vec::new())),
         }
     }
-    found.into_iter().filter_map(|(scheme, parameters)| challenge(&scheme, parameters)).collect()
+    found
+        .into_iter()
+        .filter_map(|(scheme, parameters)| challenge(&scheme, parameters))
+        .collect()
 }
 
 fn challenge(scheme: &str, parameters: Vec<(String, String)>) -> Option<Challenge> {
     let take = |wanted: &str| {
-        parameters.iter().find(|(name, value)| name == wanted && !value.is_empty()).map(|(_, value)| value.clone())
+        parameters
+            .iter()
+            .find(|(name, value)| name == wanted && !value.is_empty())
+            .map(|(_, value)| value.clone())
     };
     match scheme {
         "basic" => Some(Challenge::Basic),
-        "bearer" => Some(Challenge::Bearer { realm: take("realm")?, service: take("service"), scope: take("scope") }),
+        "bearer" => Some(Challenge::Bearer {
+            realm: take("realm")?,
+            service: take("service"),
+            scope: take("scope"),
+        }),
         _ => None,
     }
 }
@@ -115,7 +130,11 @@ mod tests {
 
     #[test]
     fn challenge_variants_parse() {
-        let full = bearer("https://a.example/token?x=1", Some("r"), Some("repository:a/b:pull,push"));
+        let full = bearer(
+            "https://a.example/token?x=1",
+            Some("r"),
+            Some("repository:a/b:pull,push"),
+        );
         for (text, expected) in [
             (
                 r#"Bearer realm="https://a.example/token?x=1",service="r",scope="repository:a/b:pull,push""#,
@@ -125,7 +144,10 @@ mod tests {
                 r#"bearer  REALM = "https://a.example/token?x=1" , service=r , scope="repository:a/b:pull,push""#,
                 vec![full.clone()],
             ),
-            ("Bearer realm=https://a.example/t,service=r", vec![bearer("https://a.example/t", Some("r"), None)]),
+            (
+                "Bearer realm=https://a.example/t,service=r",
+                vec![bearer("https://a.example/t", Some("r"), None)],
+            ),
             (
                 r#"Basic realm="x, y", Bearer realm="https://t",service="s""#,
                 vec![Challenge::Basic, bearer("https://t", Some("s"), None)],
@@ -134,7 +156,10 @@ mod tests {
             (r#"Bearer service="without realm""#, vec![]),
             (r#"Bearer realm="a\"b""#, vec![bearer("a\"b", None, None)]),
             ("", vec![]),
-            (r#"Bearer realm="unterminated"#, vec![bearer("unterminated", None, None)]),
+            (
+                r#"Bearer realm="unterminated"#,
+                vec![bearer("unterminated", None, None)],
+            ),
         ] {
             assert_eq!(parse(text), expected, "{text}");
         }

@@ -1,11 +1,12 @@
 //! Blob sizes, and streams of exactly the requested range.
 //!
-//! Registries often redirect a blob request to an object store, with a URL that is valid for some minutes. The target is cached per blob
-//! and requested directly until it expires or fails. It was issued for one credential, so one caller's target is never used for another.
+//! Registries often redirect a blob request to an object store, with a URL that is valid for some minutes. The target
+//! is cached per blob and requested directly until it expires or fails. It was issued for one credential, so one
+//! caller's target is never used for another.
 //!
-//! A host may ignore `Range` and send the whole blob with 200. The stream then skips to the range and stops after it: nothing is buffered,
-//! but all earlier bytes are downloaded. [`BlobStream::ignores_ranges`] reports this, so that a caller with many ranges can read the blob
-//! once instead.
+//! A host may ignore `Range` and send the whole blob with 200. The stream then skips to the range and stops after it:
+//! nothing is buffered, but all earlier bytes are downloaded. [`BlobStream::ignores_ranges`] reports this, so that a
+//! caller with many ranges can read the blob once instead.
 
 use std::ops::Range;
 use std::sync::Mutex;
@@ -43,7 +44,10 @@ pub struct BlobRequest {
 impl BlobRequest {
     /// Requests `range` with the client's credential.
     pub fn range(range: Range<u64>) -> Self {
-        Self { range: Some(range), ..Self::default() }
+        Self {
+            range: Some(range),
+            ..Self::default()
+        }
     }
 }
 
@@ -132,7 +136,11 @@ impl BlobStream {
                 return match (self.left, self.want) {
                     (Some(left), Some(want)) => {
                         let have = want - left;
-                        Err(RegistryError::Short { url: self.url.clone(), want, have })
+                        Err(RegistryError::Short {
+                            url: self.url.clone(),
+                            want,
+                            have,
+                        })
                     }
                     _ => {
                         self.left = Some(0);
@@ -165,11 +173,18 @@ impl BlobStream {
         // The declared length is untrusted, so the initial allocation is capped.
         let expected = self.want.unwrap_or(0).min(4 << 20) as usize;
         if Bulk::current().is_some() {
-            self.read_into(Buffer::with_capacity(expected), Buffer::extend_from_slice, limit, progress)
-                .await
-                .map(Bytes::from_owner)
+            self.read_into(
+                Buffer::with_capacity(expected),
+                Buffer::extend_from_slice,
+                limit,
+                progress,
+            )
+            .await
+            .map(Bytes::from_owner)
         } else {
-            self.read_into(Vec::with_capacity(expected), Vec::extend_from_slice, limit, progress).await.map(Bytes::from)
+            self.read_into(Vec::with_capacity(expected), Vec::extend_from_slice, limit, progress)
+                .await
+                .map(Bytes::from)
         }
     }
 
@@ -196,7 +211,8 @@ impl BlobStream {
 }
 
 impl Client {
-    /// Returns the size of a blob: from HEAD, or from a GET of the first byte if HEAD is refused, misses the blob or has no length.
+    /// Returns the size of a blob: from HEAD, or from a GET of the first byte if HEAD is refused, misses the blob or
+    /// has no length.
     pub async fn blob_size(&self, repository: &str, digest: &str) -> Result<u64, RegistryError> {
         match self.try_head(repository, digest).await {
             Ok(Some(size)) => return Ok(size),
@@ -215,10 +231,14 @@ impl Client {
         } else {
             "without telling the size of the blob"
         };
-        stream.total().ok_or_else(|| RegistryError::Form { url: stream.url.clone(), reason: reason.to_owned() })
+        stream.total().ok_or_else(|| RegistryError::Form {
+            url: stream.url.clone(),
+            reason: reason.to_owned(),
+        })
     }
 
-    /// Returns whether the registry stores a blob, so that a push may skip it: from HEAD, or from a GET of the first byte if HEAD is refused.
+    /// Returns whether the registry stores a blob, so that a push may skip it: from HEAD, or from a GET of the first
+    /// byte if HEAD is refused.
     pub async fn has_blob(&self, repository: &str, digest: &str) -> Result<bool, RegistryError> {
         let mut asked = self.try_head(repository, digest).await.map(drop);
         if asked.as_ref().is_err_and(is_head_unsupported) {
@@ -249,8 +269,14 @@ impl Client {
 
     /// The same for a caller that goes on with GET if HEAD [is unsupported](is_head_unsupported).
     async fn try_head(&self, repository: &str, digest: &str) -> Result<Option<u64>, RegistryError> {
-        let call = self.blob_call(Method::HEAD, repository, digest, &BlobRequest::default()).await?;
-        self.stated_size(&Call { is_tentative: true, ..call }).await
+        let call = self
+            .blob_call(Method::HEAD, repository, digest, &BlobRequest::default())
+            .await?;
+        self.stated_size(&Call {
+            is_tentative: true,
+            ..call
+        })
+        .await
     }
 
     async fn stated_size(&self, call: &Call<'_>) -> Result<Option<u64>, RegistryError> {
@@ -259,7 +285,10 @@ impl Client {
         let response = self.expect(&call.method, response, &[StatusCode::OK]).await?;
         if head::is_page(response.headers()) {
             let url = loggable(response.url());
-            return Err(RegistryError::Form { url, reason: "with a web page where a blob was asked for".to_owned() });
+            return Err(RegistryError::Form {
+                url,
+                reason: "with a web page where a blob was asked for".to_owned(),
+            });
         }
         Ok(head::length(response.headers()))
     }
@@ -283,7 +312,8 @@ impl Client {
         digest: &str,
         question: HeaderName,
     ) -> Result<Option<HeaderValue>, RegistryError> {
-        self.ask_mirror_about(repository, digest, question, HeaderValue::from_static("?")).await
+        self.ask_mirror_about(repository, digest, question, HeaderValue::from_static("?"))
+            .await
     }
 
     /// The same with a value in that header.
@@ -294,11 +324,17 @@ impl Client {
         question: HeaderName,
         value: HeaderValue,
     ) -> Result<Option<HeaderValue>, RegistryError> {
-        let mut call = self.blob_call(Method::HEAD, repository, digest, &BlobRequest::default()).await?;
+        let mut call = self
+            .blob_call(Method::HEAD, repository, digest, &BlobRequest::default())
+            .await?;
         call.own_headers.insert(&question, value.clone());
         let response = self.call(&call).await?;
         let response = self.expect(&call.method, response, &[StatusCode::OK]).await?;
-        Ok(response.headers().get(question).filter(|answer| **answer != value).cloned())
+        Ok(response
+            .headers()
+            .get(question)
+            .filter(|answer| **answer != value)
+            .cloned())
     }
 
     /// Checks that the registry has a blob and accepts the credential, without a cached redirect target.
@@ -309,7 +345,10 @@ impl Client {
             outcome => return outcome.map(drop),
         }
         let request = BlobRequest::range(0..1);
-        let call = Call { revalidate: true, ..self.blob_call(Method::GET, repository, digest, &request).await? };
+        let call = Call {
+            revalidate: true,
+            ..self.blob_call(Method::GET, repository, digest, &request).await?
+        };
         self.stream(self.fetch(&call).await?, &request).map(drop)
     }
 
@@ -334,7 +373,13 @@ impl Client {
     pub async fn fetch(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
         let key = target_key(call);
         if let Some(target) = self.0.targets.get(&key).filter(|_| !call.revalidate) {
-            match self.call(&Call { url: target.clone(), ..call.clone() }).await {
+            match self
+                .call(&Call {
+                    url: target.clone(),
+                    ..call.clone()
+                })
+                .await
+            {
                 Ok(response) if response.status().is_success() => return Ok(response),
                 // These statuses concern the blob; the target is still valid.
                 Ok(response) if matches!(response.status().as_u16(), 416 | 429) => {
@@ -355,7 +400,8 @@ impl Client {
         if redirected && response.status().is_success() {
             self.0.targets.keep(key, response.url().clone());
         }
-        self.expect(&call.method, response, &[StatusCode::OK, StatusCode::PARTIAL_CONTENT]).await
+        self.expect(&call.method, response, &[StatusCode::OK, StatusCode::PARTIAL_CONTENT])
+            .await
     }
 
     /// Reads the bytes `range` of a blob.
@@ -364,7 +410,10 @@ impl Client {
         if length == 0 {
             return Ok(Bytes::new());
         }
-        self.blob(repository, digest, &BlobRequest::range(range)).await?.read(length).await
+        self.blob(repository, digest, &BlobRequest::range(range))
+            .await?
+            .read(length)
+            .await
     }
 
     /// The same with another first-byte timeout.
@@ -377,7 +426,10 @@ impl Client {
     ) -> Result<Bytes, RegistryError> {
         let length = range.end - range.start;
         let request = BlobRequest::range(range);
-        let call = Call { patience: Some(limit), ..self.blob_call(Method::GET, repository, digest, &request).await? };
+        let call = Call {
+            patience: Some(limit),
+            ..self.blob_call(Method::GET, repository, digest, &request).await?
+        };
         self.stream(self.fetch(&call).await?, &request)?.read(length).await
     }
 
@@ -391,7 +443,11 @@ impl Client {
     ) -> Result<Bytes, RegistryError> {
         let mut bytes = BytesMut::new();
         for start in range.clone().step_by(usize::try_from(step).unwrap_or(usize::MAX)) {
-            bytes.extend_from_slice(&self.blob_range(repository, digest, start..range.end.min(start + step)).await?);
+            bytes.extend_from_slice(
+                &self
+                    .blob_range(repository, digest, start..range.end.min(start + step))
+                    .await?,
+            );
         }
         Ok(bytes.freeze())
     }
@@ -405,14 +461,18 @@ impl Client {
     ) -> Result<Call<'c>, RegistryError> {
         let url = match self.objects() {
             Some(objects) => objects.url(digest.strip_prefix("sha256:").unwrap_or(digest)),
-            None => self.url(&format!("v2/{}/blobs/{}", name(repository)?, name(digest)?)).await?,
+            None => {
+                self.url(&format!("v2/{}/blobs/{}", name(repository)?, name(digest)?))
+                    .await?
+            }
         };
         let mut call = Call::new(method, url, repository, self.access());
         if request.range.is_none() && call.method == Method::GET {
             call.patience = Some(Duration::from_secs(self.0.whole_blob_timeout.load(Ordering::Relaxed)));
         }
         call.headers = request.headers.clone();
-        call.headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+        call.headers
+            .insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         if let Some(given) = &request.authorization {
             call.who = AuthIdentity::Caller(Some(given.clone()));
         }
@@ -420,16 +480,26 @@ impl Client {
             let last = range.end.checked_sub(1).filter(|last| *last >= range.start);
             let last = last.ok_or_else(|| RegistryError::Name(format!("bytes {range:?}")))?;
             let value = HeaderValue::try_from(format!("bytes={}-{last}", range.start));
-            call.headers.insert(RANGE, value.expect("digits and signs are a header"));
+            call.headers
+                .insert(RANGE, value.expect("digits and signs are a header"));
         }
         Ok(call)
     }
 
     fn stream(&self, response: Response, request: &BlobRequest) -> Result<BlobStream, RegistryError> {
         let url = loggable(response.url());
-        let body =
-            head::plan_body(response.status(), response.headers(), response.content_length(), request.range.as_ref());
-        let BodyPlan { skip, left, total, ignores_ranges } = match body {
+        let body = head::plan_body(
+            response.status(),
+            response.headers(),
+            response.content_length(),
+            request.range.as_ref(),
+        );
+        let BodyPlan {
+            skip,
+            left,
+            total,
+            ignores_ranges,
+        } = match body {
             Ok(plan) => plan,
             Err(BodyError::Form(reason)) => return Err(RegistryError::Form { url, reason }),
             Err(BodyError::Short { want, have }) => return Err(RegistryError::Short { url, want, have }),
@@ -448,7 +518,8 @@ impl Client {
     }
 }
 
-/// Returns whether an error may only mean that HEAD is unsupported: object stores refuse it with a signature for GET, and other hosts lack it.
+/// Returns whether an error may only mean that HEAD is unsupported: object stores refuse it with a signature for GET,
+/// and other hosts lack it.
 fn is_head_unsupported(error: &RegistryError) -> bool {
     matches!(error, RegistryError::Refused(refusal) if matches!(refusal.status.as_u16(), 400 | 401 | 403 | 405 | 406 | 501))
 }

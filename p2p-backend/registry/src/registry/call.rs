@@ -1,10 +1,11 @@
 //! Authenticated requests.
 //!
-//! A request uses the scheme that last worked for its repository; after a 401 the challenge is answered and the request repeated, at most
-//! twice. A request on behalf of a caller is sent as it is, and its 401 is returned to the caller.
+//! A request uses the scheme that last worked for its repository; after a 401 the challenge is answered and the request
+//! repeated, at most twice. A request on behalf of a caller is sent as it is, and its 401 is returned to the caller.
 //!
-//! Only the client's own scheme, host and port get its credential and headers ([`Client::request`]), and only their challenges are passed on
-//! ([`Client::refusal`]). Any other host has its own [`Login`]. So a URL from a response is safe to call, wherever it leads.
+//! Only the client's own scheme, host and port get its credential and headers ([`Client::request`]), and only their
+//! challenges are passed on ([`Client::refusal`]). Any other host has its own [`Login`]. So a URL from a response is
+//! safe to call, wherever it leads.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -39,7 +40,10 @@ impl Access {
             Self::Pull => vec![format!("repository:{repository}:pull")],
             Self::Push => vec![format!("repository:{repository}:pull,push")],
             Self::Mount(from) => {
-                vec![format!("repository:{repository}:pull,push"), format!("repository:{from}:pull")]
+                vec![
+                    format!("repository:{repository}:pull,push"),
+                    format!("repository:{from}:pull"),
+                ]
             }
         }
     }
@@ -63,8 +67,8 @@ pub struct Call<'c> {
     pub patience: Option<Duration>,
     /// Bypasses the cached redirect target.
     pub revalidate: bool,
-    /// A refusal says nothing about the credential, and the caller follows it with GET: public.ecr.aws answers the HEAD request for a
-    /// blob with 401 although the token is good.
+    /// A refusal says nothing about the credential, and the caller follows it with GET: public.ecr.aws answers the HEAD
+    /// request for a blob with 401 although the token is good.
     pub is_tentative: bool,
 }
 
@@ -157,7 +161,11 @@ impl Client {
         for last in [false, false, true] {
             // A mirror may accept the mark without a token; if it does not, the token is requested again.
             let has_mark = !without && login.is_own() && self.mark().is_some();
-            let proof = if bare { Ok(Authorization::None) } else { self.proof(login, call, has_mark).await };
+            let proof = if bare {
+                Ok(Authorization::None)
+            } else {
+                self.proof(login, call, has_mark).await
+            };
             let proof = match proof {
                 Err(error @ RegistryError::Token { .. }) if has_mark && error.is_transient() => {
                     without = true;
@@ -213,7 +221,11 @@ impl Client {
     /// Returns the header with which a request would be sent now; none before a challenge for its repository.
     #[doc(hidden)]
     pub async fn authorization(&self, call: &Call<'_>) -> Result<Option<HeaderValue>, RegistryError> {
-        Ok(self.proof(&self.login_at(&call.url), call, false).await?.header().cloned())
+        Ok(self
+            .proof(&self.login_at(&call.url), call, false)
+            .await?
+            .header()
+            .cloned())
     }
 
     /// Whether `url` has the scheme, host and port of this client.
@@ -221,8 +233,8 @@ impl Client {
         self.0.base.get().is_some_and(|base| base.origin() == url.origin())
     }
 
-    /// Builds every request to a registry or to a URL that it names. `proof` is from the [`Login`] at that URL. Another origin gets
-    /// nothing that identifies the client or its caller at the registry.
+    /// Builds every request to a registry or to a URL that it names. `proof` is from the [`Login`] at that URL. Another
+    /// origin gets nothing that identifies the client or its caller at the registry.
     pub(super) fn request(&self, call: &Call<'_>, proof: Option<&HeaderValue>) -> Request {
         let mut request = Request::new(call.method.clone(), call.url.clone());
         *request.body_mut() = call.body.clone().map(Into::into);
@@ -267,7 +279,8 @@ impl Client {
         }
     }
 
-    /// Returns the authorization for a request; `is_optional` is passed to [`Identity::token`](super::token::Identity::token).
+    /// Returns the authorization for a request; `is_optional` is passed to
+    /// [`Identity::token`](super::token::Identity::token).
     pub(super) async fn proof(
         &self,
         login: &Login<'_>,
@@ -282,10 +295,15 @@ impl Client {
         if let Some(value) = login.identity().static_bearer() {
             return Ok(Authorization::Static(value));
         }
-        let wanted = lock(login.schemes()).get(&(call.repository.to_owned(), call.access.clone())).cloned();
+        let wanted = lock(login.schemes())
+            .get(&(call.repository.to_owned(), call.access.clone()))
+            .cloned();
         match wanted {
             None => Ok(Authorization::None),
-            Some(AuthScheme::Basic) => Ok(login.identity().basic().map_or(Authorization::None, Authorization::Basic)),
+            Some(AuthScheme::Basic) => Ok(login
+                .identity()
+                .basic()
+                .map_or(Authorization::None, Authorization::Basic)),
             Some(AuthScheme::Token(key, named)) => {
                 // Only if both hosts are on loopback may the token service be there.
                 let challenger = self.0.base.get().filter(|base| !is_loopback(base)).unwrap_or(&call.url);
@@ -310,15 +328,29 @@ impl Client {
         let status = response.status();
         let headers = response.headers();
         // The mirror relays these, and its caller sends its password to the token service that they name.
-        let challenges =
-            headers.get_all(WWW_AUTHENTICATE).iter().filter(|_| self.is_own(response.url())).cloned().collect();
+        let challenges = headers
+            .get_all(WWW_AUTHENTICATE)
+            .iter()
+            .filter(|_| self.is_own(response.url()))
+            .cloned()
+            .collect();
         let retry_after = retry_after(headers, SystemTime::now());
-        let by_mirror = headers.get("x-dragonfly-error-type").is_some_and(|value| value == "proxy");
+        let by_mirror = headers
+            .get("x-dragonfly-error-type")
+            .is_some_and(|value| value == "proxy");
         let (body, _) = match *method {
             Method::HEAD => (Bytes::new(), true),
             _ => self.http().body(response).message(MAX_ERROR_BODY).await,
         };
-        let mut refusal = Refusal { method: method.clone(), url, status, retry_after, challenges, by_mirror, body };
+        let mut refusal = Refusal {
+            method: method.clone(),
+            url,
+            status,
+            retry_after,
+            challenges,
+            by_mirror,
+            body,
+        };
         if self.objects().is_some() {
             crate::store::summarize(&mut refusal);
         }
@@ -332,7 +364,11 @@ impl Client {
         response: Response,
         wanted: &[StatusCode],
     ) -> Result<Response, RegistryError> {
-        if wanted.contains(&response.status()) { Ok(response) } else { Err(self.refusal(method, response).await) }
+        if wanted.contains(&response.status()) {
+            Ok(response)
+        } else {
+            Err(self.refusal(method, response).await)
+        }
     }
 }
 
@@ -340,13 +376,22 @@ impl Client {
 fn choose(login: &Login<'_>, headers: &HeaderMap, call: &Call<'_>) -> Option<AuthScheme> {
     let offered = challenges(headers);
     // A gateway may lead to a repository of another name.
-    let repository = repository_in(&call.url).filter(|_| !login.is_own()).unwrap_or(call.repository);
+    let repository = repository_in(&call.url)
+        .filter(|_| !login.is_own())
+        .unwrap_or(call.repository);
     let bearer = offered.iter().find_map(|challenge| match challenge {
         Challenge::Bearer { realm, service, scope } => {
             let realm = call.url.join(realm).ok()?;
-            let own = if repository.is_empty() { Vec::new() } else { call.access.scopes(repository) };
-            let mut scopes: Vec<String> =
-                scope.iter().flat_map(|text| text.split_ascii_whitespace()).map(str::to_owned).collect();
+            let own = if repository.is_empty() {
+                Vec::new()
+            } else {
+                call.access.scopes(repository)
+            };
+            let mut scopes: Vec<String> = scope
+                .iter()
+                .flat_map(|text| text.split_ascii_whitespace())
+                .map(str::to_owned)
+                .collect();
             // The registry's scope suffices for a pull, but may not cover the next steps of a push.
             if scopes.is_empty() || call.access != Access::Pull {
                 let less = format!("repository:{repository}:");
@@ -355,7 +400,12 @@ fn choose(login: &Login<'_>, headers: &HeaderMap, call: &Call<'_>) -> Option<Aut
             }
             scopes.sort_unstable();
             scopes.dedup();
-            let key = TokenKey { realm, service: service.clone(), scopes, from_tls: call.url.scheme() == "https" };
+            let key = TokenKey {
+                realm,
+                service: service.clone(),
+                scopes,
+                from_tls: call.url.scheme() == "https",
+            };
             Some(AuthScheme::Token(key, headers.get(CHALLENGER).cloned()))
         }
         Challenge::Basic => None,
@@ -368,6 +418,9 @@ fn choose(login: &Login<'_>, headers: &HeaderMap, call: &Call<'_>) -> Option<Aut
 
 fn repository_in(url: &Url) -> Option<&str> {
     let path = url.path().strip_prefix("/v2/")?;
-    let end = ["/blobs/", "/manifests/", "/referrers/", "/tags/"].iter().filter_map(|kind| path.rfind(kind)).max()?;
+    let end = ["/blobs/", "/manifests/", "/referrers/", "/tags/"]
+        .iter()
+        .filter_map(|kind| path.rfind(kind))
+        .max()?;
     Some(&path[..end])
 }

@@ -24,7 +24,9 @@ pub(super) struct Endpoint {
 impl Endpoint {
     pub(super) fn url(&self, base: &Url, path: &str) -> Result<Url, RegistryError> {
         let mut url = join(base, path)?;
-        let Some(rest) = url.path().strip_prefix("/v2/") else { return Ok(url) };
+        let Some(rest) = url.path().strip_prefix("/v2/") else {
+            return Ok(url);
+        };
         if let Some(root) = &self.root {
             // A cache with a project in its path answers the version check only at the top.
             let top = root.split_once("/v2/").filter(|_| rest.is_empty());
@@ -53,7 +55,9 @@ struct TokenHost {
 impl TokenHosts {
     /// Whether a token service is on a host that the operator has configured without TLS.
     pub(super) fn is_plain(&self, realm: &Url) -> bool {
-        lock(&self.0).iter().any(|known| known.is_plain && known.host == authority(realm))
+        lock(&self.0)
+            .iter()
+            .any(|known| known.is_plain && known.host == authority(realm))
     }
 
     /// Adds the headers of the host that a token service belongs to, and returns its pool.
@@ -87,7 +91,10 @@ impl Client {
             None => {}
         }
         options.tls.skip_verify |= host.skip_verify;
-        options.pools = options.pools.with(host.certificates.clone()).inheriting(host.proxy.clone());
+        options.pools = options
+            .pools
+            .with(host.certificates.clone())
+            .inheriting(host.proxy.clone());
         for (name, value) in &host.headers {
             let (Ok(name), Ok(mut value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) else {
                 return Err(HttpError::Client(format!("the header {name:?} of hosts.toml cannot be sent")).into());
@@ -122,8 +129,15 @@ impl Client {
     #[must_use]
     pub fn below(self, url: &Url) -> Self {
         let path = url.path().trim_end_matches('/');
-        let root = if path.split('/').any(|part| part == "v2") { path.to_owned() } else { format!("{path}/v2") };
-        self.at(Endpoint { root: Some(root), ..Endpoint::default() })
+        let root = if path.split('/').any(|part| part == "v2") {
+            path.to_owned()
+        } else {
+            format!("{path}/v2")
+        };
+        self.at(Endpoint {
+            root: Some(root),
+            ..Endpoint::default()
+        })
     }
 
     pub(super) fn at(mut self, endpoint: Endpoint) -> Self {
@@ -149,7 +163,12 @@ mod tests {
 
     #[tokio::test]
     async fn configured_path_stands_for_v2() {
-        for (path, root) in [("", "/v2"), ("/v2/", "/v2"), ("/cache/", "/cache/v2"), ("/v2/hub", "/v2/hub")] {
+        for (path, root) in [
+            ("", "/v2"),
+            ("/v2/", "/v2"),
+            ("/cache/", "/cache/v2"),
+            ("/v2/hub", "/v2/hub"),
+        ] {
             let client = Client::new("h.test", ClientOptions::default()).unwrap();
             let client = client.below(&format!("https://h.test{path}").parse().unwrap());
             let url = client.url("v2/app/tags/list?n=1").await.unwrap();
@@ -159,8 +178,14 @@ mod tests {
 
     #[tokio::test]
     async fn only_another_server_is_told_the_registry() {
-        for (root, query) in [("https://registry-1.docker.io:443/v2", None), ("http://h.test", Some("ns=docker.io"))] {
-            let host = Host { root: Some(root.into()), ..Host::default() };
+        for (root, query) in [
+            ("https://registry-1.docker.io:443/v2", None),
+            ("http://h.test", Some("ns=docker.io")),
+        ] {
+            let host = Host {
+                root: Some(root.into()),
+                ..Host::default()
+            };
             let client = Client::for_host("index.docker.io", &host, ClientOptions::default()).unwrap();
             assert_eq!(client.url("v2/app/manifests/1").await.unwrap().query(), query);
         }

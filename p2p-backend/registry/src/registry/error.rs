@@ -8,7 +8,8 @@ use http::{HeaderValue, Method, StatusCode};
 
 use crate::http::HttpError;
 
-/// Begins the reason of a [`RegistryError::Form`] for an answer above its limit; the released enum cannot gain a variant.
+/// Begins the reason of a [`RegistryError::Form`] for an answer above its limit; the released enum cannot gain a
+/// variant.
 const TOO_LARGE: &str = "with more than the limit of";
 
 /// A response with an unexpected status.
@@ -48,9 +49,9 @@ impl fmt::Display for Refusal {
             message: String,
         }
         match serde_json::from_slice::<Errors>(&self.body) {
-            Ok(Errors { errors }) => {
-                errors.iter().try_for_each(|Explanation { code, message }| write!(f, " ({code}: {message})"))
-            }
+            Ok(Errors { errors }) => errors
+                .iter()
+                .try_for_each(|Explanation { code, message }| write!(f, " ({code}: {message})")),
             Err(_) => {
                 // Shows one line of plain text, but no markup.
                 let text = String::from_utf8_lossy(&self.body);
@@ -133,9 +134,13 @@ pub enum RegistryError {
 }
 
 impl RegistryError {
-    /// Returns the error for a response of more than `limit` bytes. It is not transient: the next one would be as large.
+    /// Returns the error for a response of more than `limit` bytes. It is not transient: the next one would be as
+    /// large.
     pub(super) fn too_large(url: &str, what: &str, limit: u64) -> Self {
-        Self::Form { url: url.to_owned(), reason: format!("{TOO_LARGE} {limit} bytes for {what}") }
+        Self::Form {
+            url: url.to_owned(),
+            reason: format!("{TOO_LARGE} {limit} bytes for {what}"),
+        }
     }
 
     /// Returns the status of the registry's or token service's response, if any.
@@ -165,7 +170,10 @@ impl RegistryError {
             Self::Http(_) | Self::Short { .. } | Self::Form { .. } | Self::Digest { .. } => true,
             Self::Refused(refusal) => {
                 refusal.status.is_server_error()
-                    || matches!(refusal.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT)
+                    || matches!(
+                        refusal.status,
+                        StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT
+                    )
             }
             Self::Token { source, .. } => source.is_transient(),
             Self::Name(_) | Self::WouldLeak { .. } | Self::Redirect { .. } | Self::Source(_) => false,

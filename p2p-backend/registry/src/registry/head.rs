@@ -11,7 +11,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 /// Set by a mirror that reads the requested bytes before the rest of their pieces.
 pub const EXACT_RANGES: &str = "x-shoal-exact-ranges";
-/// Dragonfly's priority of a request to a mirror, from 1 to 6. Upstream's nydusd sends 3 for prefetch and 6 for a reader.
+/// Dragonfly's priority of a request to a mirror, from 1 to 6. Upstream's nydusd sends 3 for prefetch and 6 for a
+/// reader.
 #[doc(hidden)]
 pub const PRIORITY: &str = "x-dragonfly-priority";
 /// Makes a mirror fetch the range of a HEAD request as it would for GET, which raises a prefetch of the same bytes.
@@ -23,8 +24,8 @@ pub const CONFIRM: &str = "x-shoal-confirm";
 /// Makes a mirror answer HEAD with the ranges on its disk, in a header of the same name ([`format_ranges`]).
 #[doc(hidden)]
 pub const CACHED: &str = "x-shoal-cached";
-/// In a HEAD request, has a mirror see to it that some node of its cluster holds these ranges ([`format_ranges`]). It answers with
-/// [`SEED_PENDING`] in the same header for as long as the caller should ask again.
+/// In a HEAD request, has a mirror see to it that some node of its cluster holds these ranges ([`format_ranges`]). It
+/// answers with [`SEED_PENDING`] in the same header for as long as the caller should ask again.
 #[doc(hidden)]
 pub const SEED: &str = "x-shoal-seed";
 #[doc(hidden)]
@@ -42,7 +43,11 @@ pub fn format_ranges(mut ranges: Vec<Range<u64>>) -> String {
     ranges.sort_by_key(|range| std::cmp::Reverse(range.end - range.start));
     ranges.truncate(MAX_RANGES);
     ranges.sort_by_key(|range| range.start);
-    ranges.iter().map(|range| format!("{}-{}", range.start, range.end - 1)).collect::<Vec<_>>().join(",")
+    ranges
+        .iter()
+        .map(|range| format!("{}-{}", range.start, range.end - 1))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// Reads what [`format_ranges`] writes; none if it is malformed, or the ranges are out of order.
@@ -52,7 +57,11 @@ pub fn parse_ranges(text: &str) -> Option<Vec<Range<u64>>> {
         let (first, last) = text.split_once('-')?;
         Some(first.parse().ok()?..last.parse::<u64>().ok()?.checked_add(1)?).filter(|range| !range.is_empty())
     };
-    let ranges: Vec<_> = text.split_terminator(',').take(MAX_RANGES).map(range).collect::<Option<_>>()?;
+    let ranges: Vec<_> = text
+        .split_terminator(',')
+        .take(MAX_RANGES)
+        .map(range)
+        .collect::<Option<_>>()?;
     ranges.is_sorted_by(|one, next| one.end <= next.start).then_some(ranges)
 }
 
@@ -89,7 +98,12 @@ pub(super) fn plan_body(
     }
     let Some(requested) = requested else {
         return if status == StatusCode::OK {
-            Ok(BodyPlan { skip: 0, left: length, total: length, ignores_ranges: false })
+            Ok(BodyPlan {
+                skip: 0,
+                left: length,
+                total: length,
+                ignores_ranges: false,
+            })
         } else {
             form("with a part of the blob where all of it was asked for")
         };
@@ -97,32 +111,58 @@ pub(super) fn plan_body(
     let want = requested.end - requested.start;
     if status == StatusCode::OK {
         if let Some(length) = length.filter(|length| *length < requested.end) {
-            return Err(BodyError::Short { want, have: length.saturating_sub(requested.start) });
+            return Err(BodyError::Short {
+                want,
+                have: length.saturating_sub(requested.start),
+            });
         }
         let ignores_ranges = requested.start != 0 || length != Some(want);
-        return Ok(BodyPlan { skip: requested.start, left: Some(want), total: length, ignores_ranges });
+        return Ok(BodyPlan {
+            skip: requested.start,
+            left: Some(want),
+            total: length,
+            ignores_ranges,
+        });
     }
     if !headers.contains_key(CONTENT_RANGE) {
         // The range is unknown; a matching length is the only hint, and digests verify the rest.
         return if length == Some(want) {
-            Ok(BodyPlan { skip: 0, left: Some(want), total: None, ignores_ranges: false })
+            Ok(BodyPlan {
+                skip: 0,
+                left: Some(want),
+                total: None,
+                ignores_ranges: false,
+            })
         } else {
             form("with 206 but without `Content-Range`")
         };
     }
     let Some((given, total)) = content_range(headers) else {
-        return Err(BodyError::Form(format!("with `Content-Range: {}`", text(headers, CONTENT_RANGE).escape_debug())));
+        return Err(BodyError::Form(format!(
+            "with `Content-Range: {}`",
+            text(headers, CONTENT_RANGE).escape_debug()
+        )));
     };
     if given.start > requested.start || given.end <= requested.start {
-        return Err(BodyError::Form(format!("with bytes {given:?} where {requested:?} were asked for")));
+        return Err(BodyError::Form(format!(
+            "with bytes {given:?} where {requested:?} were asked for"
+        )));
     }
     if given.end < requested.end {
-        return Err(BodyError::Short { want, have: given.end - requested.start });
+        return Err(BodyError::Short {
+            want,
+            have: given.end - requested.start,
+        });
     }
     if length.is_some_and(|length| length != given.end - given.start) {
         return form("with a `Content-Length` that contradicts its `Content-Range`");
     }
-    Ok(BodyPlan { skip: requested.start - given.start, left: Some(want), total, ignores_ranges: false })
+    Ok(BodyPlan {
+        skip: requested.start - given.start,
+        left: Some(want),
+        total,
+        ignores_ranges: false,
+    })
 }
 
 /// Returns why a body cannot be a blob: it is encoded, a web page or multipart.
@@ -130,7 +170,10 @@ pub fn no_blob(headers: &HeaderMap) -> Option<String> {
     let encoding = text(headers, CONTENT_ENCODING);
     let kind = text(headers, CONTENT_TYPE).to_ascii_lowercase();
     if !encoding.is_empty() && !encoding.eq_ignore_ascii_case("identity") {
-        Some(format!("with a body in the encoding `{}`, though none was accepted", encoding.escape_debug()))
+        Some(format!(
+            "with a body in the encoding `{}`, though none was accepted",
+            encoding.escape_debug()
+        ))
     } else if is_page(headers) {
         Some("with a web page instead of the blob: is a login page or proxy in between?".to_owned())
     } else if kind.starts_with("multipart/") {
@@ -155,7 +198,10 @@ pub fn is_page_type(kind: &str) -> bool {
 /// Parses `Content-Length`, the only source of the size in a HEAD response.
 pub fn length(headers: &HeaderMap) -> Option<u64> {
     let digits = text(headers, CONTENT_LENGTH);
-    digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())?
+    digits
+        .bytes()
+        .all(|byte| byte.is_ascii_digit())
+        .then(|| digits.parse().ok())?
 }
 
 /// Parses `Content-Range: bytes first-last/total` into the range, and the total unless that is `*`.
@@ -175,7 +221,11 @@ pub fn content_range(headers: &HeaderMap) -> Option<(Range<u64>, Option<u64>)> {
 }
 
 fn text(headers: &HeaderMap, name: HeaderName) -> &str {
-    headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok()).unwrap_or("").trim()
+    headers
+        .get(name)
+        .and_then(|value: &HeaderValue| value.to_str().ok())
+        .unwrap_or("")
+        .trim()
 }
 
 /// Parses `Retry-After`, which is a number of seconds or a date.
@@ -186,14 +236,22 @@ pub fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
         Ok(seconds) => Some(Duration::from_secs(seconds.min(86_400))),
         Err(_) => {
             let date = httpdate::parse_http_date(text).ok()?;
-            Some(date.duration_since(now).unwrap_or_default().min(Duration::from_secs(86_400)))
+            Some(
+                date.duration_since(now)
+                    .unwrap_or_default()
+                    .min(Duration::from_secs(86_400)),
+            )
         }
     }
 }
 
 /// Returns the query of the link to the next page.
 pub fn next_query(headers: &HeaderMap) -> Option<String> {
-    let links = headers.get_all(LINK).iter().filter_map(|value| value.to_str().ok()).flat_map(|value| value.split('<'));
+    let links = headers
+        .get_all(LINK)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|value| value.split('<'));
     let mut links = links.filter_map(|link| link.split_once('>'));
     let (url, _) = links.find(|(_, parameters)| parameters.replace(['"', ' '], "").contains("rel=next"))?;
     Some(url.split_once('?')?.1.to_owned())
@@ -207,13 +265,21 @@ mod tests {
 
     fn headers(pairs: &[(&str, &str)]) -> HeaderMap {
         let pair = |&(name, value): &(&str, &str)| {
-            (HeaderName::try_from(name).unwrap(), HeaderValue::try_from(value).unwrap())
+            (
+                HeaderName::try_from(name).unwrap(),
+                HeaderValue::try_from(value).unwrap(),
+            )
         };
         pairs.iter().map(pair).collect()
     }
 
     fn plan(skip: u64, left: u64, total: Option<u64>, ignores_ranges: bool) -> Result<BodyPlan, BodyError> {
-        Ok(BodyPlan { skip, left: Some(left), total, ignores_ranges })
+        Ok(BodyPlan {
+            skip,
+            left: Some(left),
+            total,
+            ignores_ranges,
+        })
     }
 
     #[test]
@@ -226,16 +292,44 @@ mod tests {
             (ok, headers(&[]), Some(100), 10..20, plan(10, 10, Some(100), true)),
             (ok, headers(&[]), None, 10..20, plan(10, 10, None, true)),
             (ok, headers(&[]), Some(100), 0..100, plan(0, 100, Some(100), false)),
-            (ok, headers(&[]), Some(15), 10..20, Err(BodyError::Short { want: 10, have: 5 })),
+            (
+                ok,
+                headers(&[]),
+                Some(15),
+                10..20,
+                Err(BodyError::Short { want: 10, have: 5 }),
+            ),
             // Exact, wider, narrower and unstated ranges.
-            (partial, range("bytes 10-19/100"), Some(10), 10..20, plan(0, 10, Some(100), false)),
+            (
+                partial,
+                range("bytes 10-19/100"),
+                Some(10),
+                10..20,
+                plan(0, 10, Some(100), false),
+            ),
             (partial, range("bytes 10-19/*"), None, 10..20, plan(0, 10, None, false)),
-            (partial, range("bytes 0-99/100"), Some(100), 10..20, plan(10, 10, Some(100), false)),
-            (partial, range("bytes 10-14/15"), Some(5), 10..20, Err(BodyError::Short { want: 10, have: 5 })),
+            (
+                partial,
+                range("bytes 0-99/100"),
+                Some(100),
+                10..20,
+                plan(10, 10, Some(100), false),
+            ),
+            (
+                partial,
+                range("bytes 10-14/15"),
+                Some(5),
+                10..20,
+                Err(BodyError::Short { want: 10, have: 5 }),
+            ),
             (partial, headers(&[]), Some(10), 10..20, plan(0, 10, None, false)),
         ];
         for (status, headers, length, requested, expected) in table {
-            assert_eq!(plan_body(status, &headers, length, Some(&requested)), expected, "{headers:?}");
+            assert_eq!(
+                plan_body(status, &headers, length, Some(&requested)),
+                expected,
+                "{headers:?}"
+            );
         }
         for (status, pairs, length) in [
             (partial, &[("content-range", "bytes 11-20/100")][..], Some(10)),
@@ -247,7 +341,11 @@ mod tests {
             (partial, &[("content-range", "bytes 10-19/100")], Some(11)),
             (partial, &[], None),
             (partial, &[], Some(11)),
-            (partial, &[("content-type", "multipart/byteranges; boundary=x")], Some(10)),
+            (
+                partial,
+                &[("content-type", "multipart/byteranges; boundary=x")],
+                Some(10),
+            ),
             (ok, &[("content-type", "Text/HTML; charset=utf-8")], Some(100)),
             (ok, &[("content-encoding", "gzip")], Some(100)),
         ] {
@@ -263,13 +361,19 @@ mod tests {
         let many = (0..1000).map(|at| at * 2000..at * 2001 + 1).collect();
         let longest = parse_ranges(&format_ranges(many)).unwrap();
         assert_eq!((longest.len(), longest[0].start), (MAX_RANGES, 744 * 2000));
-        assert_eq!(["1", "5-4", "4-9,0-1", "0-18446744073709551615"].map(parse_ranges), [None, None, None, None]);
+        assert_eq!(
+            ["1", "5-4", "4-9,0-1", "0-18446744073709551615"].map(parse_ranges),
+            [None, None, None, None]
+        );
     }
 
     #[test]
     fn only_query_of_next_link_is_taken() {
         let link = r#"<https://h/p?cursor=0>; rel="prev", <https://other/q?a=1,2&cursor=x%3D>; rel="next""#;
-        assert_eq!(next_query(&HeaderMap::from_iter([(LINK, link.parse().unwrap())])).unwrap(), "a=1,2&cursor=x%3D");
+        assert_eq!(
+            next_query(&HeaderMap::from_iter([(LINK, link.parse().unwrap())])).unwrap(),
+            "a=1,2&cursor=x%3D"
+        );
     }
 
     #[test]

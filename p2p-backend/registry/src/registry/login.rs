@@ -1,7 +1,7 @@
 //! Whose credential answers a challenge, and its renewal.
 //!
-//! A host that the registry leads to may ask for a login of its own. It has a separate identity, which is anonymous unless the program
-//! has a lookup that knows that host.
+//! A host that the registry leads to may ask for a login of its own. It has a separate identity, which is anonymous
+//! unless the program has a lookup that knows that host.
 
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
@@ -74,13 +74,17 @@ impl Login<'_> {
 }
 
 impl Client {
-    /// Has `lookup` name the current credential of any `host[:port]` that denies a request. Only the first call has an effect.
+    /// Has `lookup` name the current credential of any `host[:port]` that denies a request. Only the first call has an
+    /// effect.
     #[doc(hidden)]
     pub fn renew_with<F>(&self, lookup: impl Fn(String) -> F + Send + Sync + 'static)
     where
         F: Future<Output = Option<Credential>> + Send + 'static,
     {
-        self.0.logins.lookup.get_or_init(|| Box::new(move |host| Box::pin(lookup(host))));
+        self.0
+            .logins
+            .lookup
+            .get_or_init(|| Box::new(move |host| Box::pin(lookup(host))));
     }
 
     /// Returns the host to which this one has redirected last, if that has denied the request.
@@ -104,18 +108,27 @@ impl Client {
         Login::Other(Arc::clone(host))
     }
 
-    /// Returns whether there is a newer credential than that of a request which was `sent` then. Concurrent requests share one lookup.
+    /// Returns whether there is a newer credential than that of a request which was `sent` then. Concurrent requests
+    /// share one lookup.
     pub(super) async fn renew(&self, login: &Login<'_>, sent: Instant) -> bool {
-        let Some(lookup) = self.0.logins.lookup.get() else { return false };
+        let Some(lookup) = self.0.logins.lookup.get() else {
+            return false;
+        };
         let is_safe = |url: &Url| url.scheme() == "https" || is_loopback(url) || self.0.scheme == Scheme::Http;
         let (url, renewal) = match login {
             Login::Own(_) => (self.0.base.get(), &self.0.logins.renewal),
             Login::Other(host) => (Some(&host.url), &host.renewal),
         };
-        let Some(url) = url.filter(|url| is_safe(url)) else { return false };
+        let Some(url) = url.filter(|url| is_safe(url)) else {
+            return false;
+        };
         let mut renewal = renewal.lock().await;
         if renewal.asked.is_none_or(|asked| asked < sent) {
-            let host = if login.is_own() { self.0.host.clone() } else { authority(url) };
+            let host = if login.is_own() {
+                self.0.host.clone()
+            } else {
+                authority(url)
+            };
             if let Some(credential) = lookup(host).await.filter(|found| !login.identity().is(found)) {
                 login.identity().replace(credential);
                 renewal.changed = Some(Instant::now());

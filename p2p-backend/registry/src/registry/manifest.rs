@@ -36,7 +36,11 @@ impl Manifest {
     pub fn of(stated: &str, bytes: Bytes) -> Option<Self> {
         let media_type = media_type(stated, &bytes)?;
         let digest = format!("sha256:{}", hex::encode(digest(&SHA256, &bytes)));
-        Some(Self { bytes, media_type, digest })
+        Some(Self {
+            bytes,
+            media_type,
+            digest,
+        })
     }
 
     /// Returns whether this is an index or manifest list.
@@ -58,13 +62,23 @@ impl Client {
         let response = self.follow(&call, response).await?;
         let response = self.expect(&call.method, response, &[StatusCode::OK]).await?;
         let url = loggable(response.url());
-        let stated =
-            response.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or("").to_owned();
+        let stated = response
+            .headers()
+            .get(CONTENT_TYPE)
+            .and_then(|value| value.to_str().ok())
+            .unwrap_or("")
+            .to_owned();
         let bytes = self.document(&url, response).await?;
         let digest = checked_digest(&url, target, &bytes)?;
-        let media_type = media_type(&stated, &bytes)
-            .ok_or_else(|| RegistryError::Form { url, reason: "with a body that contains no manifest".to_owned() })?;
-        Ok(Manifest { bytes, media_type, digest })
+        let media_type = media_type(&stated, &bytes).ok_or_else(|| RegistryError::Form {
+            url,
+            reason: "with a body that contains no manifest".to_owned(),
+        })?;
+        Ok(Manifest {
+            bytes,
+            media_type,
+            digest,
+        })
     }
 
     /// Checks whether a manifest exists; returns its digest if the response has one.
@@ -76,7 +90,10 @@ impl Client {
             return Ok(None);
         }
         let response = self.expect(&call.method, response, &[StatusCode::OK]).await?;
-        let digest = response.headers().get("docker-content-digest").and_then(|value| value.to_str().ok());
+        let digest = response
+            .headers()
+            .get("docker-content-digest")
+            .and_then(|value| value.to_str().ok());
         Ok(Some(digest.map(str::to_owned)))
     }
 
@@ -97,8 +114,10 @@ impl Client {
         let response = self.expect(&call.method, response, &[StatusCode::OK]).await?;
         let url = loggable(response.url());
         let bytes = self.document(&url, response).await?;
-        let list: List = serde_json::from_slice(&bytes)
-            .map_err(|error| RegistryError::Form { url, reason: format!("with an invalid tag list: {error}") })?;
+        let list: List = serde_json::from_slice(&bytes).map_err(|error| RegistryError::Form {
+            url,
+            reason: format!("with an invalid tag list: {error}"),
+        })?;
         Ok(list.tags.is_some_and(|tags| !tags.is_empty()))
     }
 
@@ -111,7 +130,9 @@ impl Client {
         digest: &str,
         artifact_type: Option<&str>,
     ) -> Result<ImageIndex, RegistryError> {
-        let mut url = self.url(&format!("v2/{}/referrers/{}", name(repository)?, name(digest)?)).await?;
+        let mut url = self
+            .url(&format!("v2/{}/referrers/{}", name(repository)?, name(digest)?))
+            .await?;
         if let Some(kind) = artifact_type {
             url.query_pairs_mut().append_pair("artifactType", kind);
         }
@@ -126,7 +147,10 @@ impl Client {
             let is_sound =
                 |(page, next): &Page| all.len() < MAX_REFERRERS && (next.is_none() || !page.manifests().is_empty());
             let reason = format!("with a broken page, or more than {MAX_REFERRERS} referrers");
-            let page = page.filter(is_sound).ok_or_else(|| RegistryError::Form { url: loggable(&url), reason })?;
+            let page = page.filter(is_sound).ok_or_else(|| RegistryError::Form {
+                url: loggable(&url),
+                reason,
+            })?;
             all.extend_from_slice(page.0.manifests());
             next = page.1;
         }
@@ -145,14 +169,19 @@ impl Client {
 
     /// Returns whether the registry itself lists the referrers of `digest`, so that they need no tag.
     pub async fn has_referrers_api(&self, repository: &str, digest: &str) -> Result<bool, RegistryError> {
-        let url = self.url(&format!("v2/{}/referrers/{}", name(repository)?, name(digest)?)).await?;
+        let url = self
+            .url(&format!("v2/{}/referrers/{}", name(repository)?, name(digest)?))
+            .await?;
         Ok(self.referrers_page(repository, url).await?.is_some())
     }
 
     /// None if the registry lacks the referrers API.
     async fn referrers_page(&self, repository: &str, url: url::Url) -> Result<Option<Page>, RegistryError> {
         let mut call = Call::new(Method::GET, url, repository, self.access());
-        call.headers.insert(ACCEPT, HeaderValue::from_static("application/vnd.oci.image.index.v1+json"));
+        call.headers.insert(
+            ACCEPT,
+            HeaderValue::from_static("application/vnd.oci.image.index.v1+json"),
+        );
         let response = self.call(&call).await?;
         let response = self.follow(&call, response).await?;
         match response.status().as_u16() {
@@ -182,7 +211,9 @@ impl Client {
         repository: &'c str,
         target: &str,
     ) -> Result<Call<'c>, RegistryError> {
-        let url = self.url(&format!("v2/{}/manifests/{}", name(repository)?, name(target)?)).await?;
+        let url = self
+            .url(&format!("v2/{}/manifests/{}", name(repository)?, name(target)?))
+            .await?;
         let mut call = Call::new(method, url, repository, self.access());
         call.headers.insert(ACCEPT, HeaderValue::from_static(ACCEPTED));
         Ok(call)
@@ -190,7 +221,10 @@ impl Client {
 
     async fn document(&self, url: &str, response: reqwest::Response) -> Result<Bytes, RegistryError> {
         let too_large = || RegistryError::too_large(url, "a document", MAX_MANIFEST as u64);
-        if response.content_length().is_some_and(|length| length > MAX_MANIFEST as u64) {
+        if response
+            .content_length()
+            .is_some_and(|length| length > MAX_MANIFEST as u64)
+        {
             return Err(too_large());
         }
         let mut body = self.http().body(response);
@@ -216,7 +250,11 @@ fn checked_digest(url: &str, target: &str, bytes: &[u8]) -> Result<String, Regis
     if want.eq_ignore_ascii_case(&have) {
         Ok(target.to_owned())
     } else {
-        Err(RegistryError::Digest { url: url.to_owned(), want: target.to_owned(), have })
+        Err(RegistryError::Digest {
+            url: url.to_owned(),
+            want: target.to_owned(),
+            have,
+        })
     }
 }
 
@@ -255,15 +293,31 @@ mod tests {
         let oci = "application/vnd.oci.image.manifest.v1+json";
         for (stated, body, expected) in [
             (oci, "{}", Some(oci)),
-            ("application/vnd.oci.image.manifest.v1+json; charset=utf-8", "{}", Some(oci)),
-            ("application/json", r#"{"mediaType":"application/vnd.oci.image.manifest.v1+json"}"#, Some(oci)),
+            (
+                "application/vnd.oci.image.manifest.v1+json; charset=utf-8",
+                "{}",
+                Some(oci),
+            ),
+            (
+                "application/json",
+                r#"{"mediaType":"application/vnd.oci.image.manifest.v1+json"}"#,
+                Some(oci),
+            ),
             ("", r#"{"layers":[]}"#, Some(oci)),
-            ("text/plain", r#"{"manifests":[]}"#, Some("application/vnd.oci.image.index.v1+json")),
+            (
+                "text/plain",
+                r#"{"manifests":[]}"#,
+                Some("application/vnd.oci.image.index.v1+json"),
+            ),
             ("application/json", "{}", None),
             ("text/html", "<html>", None),
             (oci, "<html>", None),
         ] {
-            assert_eq!(media_type(stated, body.as_bytes()).as_deref(), expected, "{stated} {body}");
+            assert_eq!(
+                media_type(stated, body.as_bytes()).as_deref(),
+                expected,
+                "{stated} {body}"
+            );
         }
     }
 
@@ -271,6 +325,9 @@ mod tests {
     fn digest_mismatch_is_rejected() {
         let digest = checked_digest("u", "latest", b"x").unwrap();
         assert_eq!(checked_digest("u", &digest, b"x").unwrap(), digest);
-        assert!(matches!(checked_digest("u", &digest, b"y"), Err(RegistryError::Digest { .. })));
+        assert!(matches!(
+            checked_digest("u", &digest, b"y"),
+            Err(RegistryError::Digest { .. })
+        ));
     }
 }

@@ -1,12 +1,12 @@
 //! Blob and manifest uploads.
 //!
-//! An upload is a session: POST opens it, its URL comes in `Location` (absolute or relative, with a query that must be kept, and new after
-//! every step), PATCH adds bytes, and PUT with the digest closes it.
+//! An upload is a session: POST opens it, its URL comes in `Location` (absolute or relative, with a query that must be
+//! kept, and new after every step), PATCH adds bytes, and PUT with the digest closes it.
 //!
-//! After a broken connection, a GET of that URL returns how many bytes arrived ([`Upload::resume`]), and the upload continues from there.
-//! Not every registry supports that: CNCF distribution 2.8 drops a session whose size differs from the one in its URL, and a restart loses
-//! all sessions. The upload then starts over. Either way the caller retries, since it owns the data; [`RegistryError::is_transient`] says
-//! whether to.
+//! After a broken connection, a GET of that URL returns how many bytes arrived ([`Upload::resume`]), and the upload
+//! continues from there. Not every registry supports that: CNCF distribution 2.8 drops a session whose size differs
+//! from the one in its URL, and a restart loses all sessions. The upload then starts over. Either way the caller
+//! retries, since it owns the data; [`RegistryError::is_transient`] says whether to.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -25,7 +25,12 @@ use crate::http::{Http, loggable};
 /// After the last byte the registry may still hash and store the blob.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The statuses with which registries close an upload.
-const CLOSED: [StatusCode; 4] = [StatusCode::CREATED, StatusCode::NO_CONTENT, StatusCode::ACCEPTED, StatusCode::OK];
+const CLOSED: [StatusCode; 4] = [
+    StatusCode::CREATED,
+    StatusCode::NO_CONTENT,
+    StatusCode::ACCEPTED,
+    StatusCode::OK,
+];
 
 /// The result of a cross-repository blob mount.
 #[derive(Debug)]
@@ -53,13 +58,20 @@ impl Client {
     /// Mounts a blob of the repository `from` into `repository`. If the registry declines, returns [`Mounted::Upload`].
     pub async fn mount_blob(&self, repository: &str, digest: &str, from: &str) -> Result<Mounted, RegistryError> {
         let mut url = self.uploads(repository).await?;
-        url.query_pairs_mut().append_pair("mount", digest).append_pair("from", name(from)?);
+        url.query_pairs_mut()
+            .append_pair("mount", digest)
+            .append_pair("from", name(from)?);
         let access = Access::Mount(from.to_owned());
         match self.open(url, repository, access.clone()).await {
             Ok(response) if response.status() == StatusCode::CREATED => Ok(Mounted::Done),
             Ok(response) => Ok(Mounted::Upload(self.session(repository, access, &response)?)),
             // No access to `from`, or mounts are unsupported; an upload may still work.
-            Err(error) if matches!(error.status().map(|status| status.as_u16()), Some(400 | 401 | 403 | 404 | 405)) => {
+            Err(error)
+                if matches!(
+                    error.status().map(|status| status.as_u16()),
+                    Some(400 | 401 | 403 | 404 | 405)
+                ) =>
+            {
                 Ok(Mounted::Upload(self.start_upload(repository).await?))
             }
             Err(error) => Err(error),
@@ -73,7 +85,8 @@ impl Client {
         self.session(repository, Access::Push, &response)
     }
 
-    /// Uploads a blob from memory, unless it exists. Restarts a lost session once, and uses PATCH if a PUT may have no body.
+    /// Uploads a blob from memory, unless it exists. Restarts a lost session once, and uses PATCH if a PUT may have no
+    /// body.
     pub async fn push_blob(&self, repository: &str, digest: &str, bytes: Bytes) -> Result<(), RegistryError> {
         if self.has_blob(repository, digest).await? {
             return Ok(());
@@ -103,7 +116,9 @@ impl Client {
         whole.cancel().await;
         let mut upload = self.start_upload(repository).await?;
         let length = bytes.len() as u64;
-        upload.stream(Some(length), futures::stream::iter([std::io::Result::Ok(bytes)])).await?;
+        upload
+            .stream(Some(length), futures::stream::iter([std::io::Result::Ok(bytes)]))
+            .await?;
         upload.finish(digest, Bytes::new()).await
     }
 
@@ -129,7 +144,11 @@ impl Client {
         media_type: &str,
         bytes: Bytes,
     ) -> Result<bool, RegistryError> {
-        Ok(self.put(repository, digest, media_type, bytes).await?.headers().contains_key("oci-subject"))
+        Ok(self
+            .put(repository, digest, media_type, bytes)
+            .await?
+            .headers()
+            .contains_key("oci-subject"))
     }
 
     async fn put(
@@ -139,12 +158,15 @@ impl Client {
         media_type: &str,
         bytes: Bytes,
     ) -> Result<Response, RegistryError> {
-        let url = self.url(&format!("v2/{}/manifests/{}", name(repository)?, name(target)?)).await?;
+        let url = self
+            .url(&format!("v2/{}/manifests/{}", name(repository)?, name(target)?))
+            .await?;
         let mut call = Call::new(Method::PUT, url, repository, Access::Push);
         let kind = HeaderValue::try_from(media_type).map_err(|_| RegistryError::Name(media_type.to_owned()))?;
         call.headers.insert(CONTENT_TYPE, kind);
         call.body = Some(bytes);
-        self.exchange(&call, &[StatusCode::CREATED, StatusCode::OK, StatusCode::ACCEPTED]).await
+        self.exchange(&call, &[StatusCode::CREATED, StatusCode::OK, StatusCode::ACCEPTED])
+            .await
     }
 
     /// Sends a request that can be repeated, and returns its final response if that has one of the `wanted` statuses.
@@ -163,7 +185,10 @@ impl Client {
         // A login page answers 200, and has stored nothing.
         if call.method == Method::PUT && response.status() == StatusCode::OK && *response.url() != call.url {
             let reason = "an upload to a page that does not confirm it: is a login page in between?";
-            return Err(RegistryError::Redirect { url: loggable(&call.url), reason });
+            return Err(RegistryError::Redirect {
+                url: loggable(&call.url),
+                reason,
+            });
         }
         self.expect(&call.method, response, wanted).await
     }
@@ -182,19 +207,35 @@ impl Client {
     fn session(&self, repository: &str, access: Access, response: &Response) -> Result<Upload, RegistryError> {
         let location = next_location(response)?;
         let min_part = response.headers().get("oci-chunk-min-length");
-        let min_part = min_part.and_then(|min_part| min_part.to_str().ok()?.trim().parse().ok()).unwrap_or(0);
-        Ok(Upload { client: self.clone(), repository: repository.to_owned(), access, location, sent: 0, min_part })
+        let min_part = min_part
+            .and_then(|min_part| min_part.to_str().ok()?.trim().parse().ok())
+            .unwrap_or(0);
+        Ok(Upload {
+            client: self.clone(),
+            repository: repository.to_owned(),
+            access,
+            location,
+            sent: 0,
+            min_part,
+        })
     }
 }
 
 /// Returns whether the PUT that failed with `error` may succeed without a body.
 fn may_refuse_body(error: &RegistryError) -> bool {
-    matches!(error.status().map(|status| status.as_u16()), Some(400 | 405 | 413 | 415 | 416 | 501))
+    matches!(
+        error.status().map(|status| status.as_u16()),
+        Some(400 | 405 | 413 | 415 | 416 | 501)
+    )
 }
 
 /// Returns whether a new session may succeed after `error`.
 pub(crate) fn is_lost_session(error: &RegistryError) -> bool {
-    error.is_transient() || matches!(error.status().map(|status| status.as_u16()), Some(401 | 404 | 410 | 416))
+    error.is_transient()
+        || matches!(
+            error.status().map(|status| status.as_u16()),
+            Some(401 | 404 | 410 | 416)
+        )
 }
 
 impl Upload {
@@ -208,16 +249,27 @@ impl Upload {
         self.min_part
     }
 
-    /// Queries how many bytes arrived before an interruption, so that the rest can be sent as a [`Self::part`]. After an error that is not
-    /// transient, the session is lost.
+    /// Queries how many bytes arrived before an interruption, so that the rest can be sent as a [`Self::part`]. After
+    /// an error that is not transient, the session is lost.
     pub async fn resume(&mut self) -> Result<u64, RegistryError> {
-        let call = Call::new(Method::GET, self.location.clone(), &self.repository, self.access.clone());
+        let call = Call::new(
+            Method::GET,
+            self.location.clone(),
+            &self.repository,
+            self.access.clone(),
+        );
         let known = [StatusCode::NO_CONTENT, StatusCode::OK, StatusCode::ACCEPTED];
         let response = self.client.exchange(&call, &known).await?;
-        let range = response.headers().get(RANGE).and_then(|range| range.to_str().ok()).and_then(received_bytes);
+        let range = response
+            .headers()
+            .get(RANGE)
+            .and_then(|range| range.to_str().ok())
+            .and_then(received_bytes);
         let reason = || "an upload status request without a valid `Range`".to_owned();
-        let received_bytes =
-            range.ok_or_else(|| RegistryError::Form { url: loggable(response.url()), reason: reason() })?;
+        let received_bytes = range.ok_or_else(|| RegistryError::Form {
+            url: loggable(response.url()),
+            reason: reason(),
+        })?;
         if response.headers().contains_key(LOCATION) {
             self.location = next_location(&response)?;
         }
@@ -238,8 +290,8 @@ impl Upload {
 
     /// Sends a stream of bytes; only a stall times out, not a long transfer.
     ///
-    /// `length` is sent as `Content-Length` if known; otherwise the body is chunked. After an error, [`Self::resume`] returns how much
-    /// arrived.
+    /// `length` is sent as `Content-Length` if known; otherwise the body is chunked. After an error, [`Self::resume`]
+    /// returns how much arrived.
     pub async fn stream<S, E>(&mut self, length: Option<u64>, bytes: S) -> Result<(), RegistryError>
     where
         S: Stream<Item = Result<Bytes, E>> + Send + 'static,
@@ -285,7 +337,10 @@ impl Upload {
     pub async fn finish(&self, digest: &str, rest: Bytes) -> Result<(), RegistryError> {
         /// A large body goes in slices, so that it reports progress.
         const SLICE: usize = 256 << 10;
-        let call = Call { body: Some(rest.clone()), ..self.last_step(digest, rest.len() as u64) };
+        let call = Call {
+            body: Some(rest.clone()),
+            ..self.last_step(digest, rest.len() as u64)
+        };
         if rest.len() <= SLICE {
             return self.client.exchange(&call, &CLOSED).await.map(drop);
         }
@@ -294,7 +349,8 @@ impl Upload {
         self.client.conclude(&call, response, &CLOSED).await.map(drop)
     }
 
-    /// Like [`Self::finish`], with a stream of `length` bytes. As the only step, it is the protocol's monolithic upload.
+    /// Like [`Self::finish`], with a stream of `length` bytes. As the only step, it is the protocol's monolithic
+    /// upload.
     pub async fn finish_with<S, E>(&self, digest: &str, length: u64, bytes: S) -> Result<(), RegistryError>
     where
         S: Stream<Item = Result<Bytes, E>> + Send + 'static,
@@ -306,7 +362,12 @@ impl Upload {
 
     /// Cancels the upload, so that the registry can free it at once.
     pub async fn cancel(self) {
-        let call = Call::new(Method::DELETE, self.location.clone(), &self.repository, self.access.clone());
+        let call = Call::new(
+            Method::DELETE,
+            self.location.clone(),
+            &self.repository,
+            self.access.clone(),
+        );
         if let Err(error) = self.client.exchange(&call, &CLOSED).await {
             tracing::debug!(%error, "an upload could not be cancelled; the registry will time it out");
         }
@@ -314,8 +375,10 @@ impl Upload {
 
     fn step(&self, method: Method, length: Option<u64>) -> Call<'_> {
         let mut call = Call::new(method, self.location.clone(), &self.repository, self.access.clone());
-        call.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-        call.headers.extend(length.map(|length| (CONTENT_LENGTH, HeaderValue::from(length))));
+        call.headers
+            .insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+        call.headers
+            .extend(length.map(|length| (CONTENT_LENGTH, HeaderValue::from(length))));
         call
     }
 
@@ -337,11 +400,13 @@ impl Upload {
         // The client reports an error of the stream as a connection error, so it is recorded separately.
         let failed = Arc::new(OnceLock::new());
         let failing = Arc::clone(&failed);
-        let bytes = bytes.inspect_ok(move |piece| watched.add(piece.len())).map_err(move |error| {
-            let error = error.into();
-            failing.get_or_init(|| error.to_string());
-            error
-        });
+        let bytes = bytes
+            .inspect_ok(move |piece| watched.add(piece.len()))
+            .map_err(move |error| {
+                let error = error.into();
+                failing.get_or_init(|| error.to_string());
+                error
+            });
         let client = &self.client;
         let mut request = client.request(call, client.authorization(call).await?.as_ref());
         *request.body_mut() = Some(reqwest::Body::wrap_stream(bytes));
@@ -400,10 +465,19 @@ fn received_bytes(range: &str) -> Option<u64> {
 }
 
 fn next_location(response: &Response) -> Result<Url, RegistryError> {
-    let wrong = |reason| RegistryError::Redirect { url: loggable(response.url()), reason };
-    let location = response.headers().get(LOCATION).ok_or_else(|| wrong("an upload without a `Location`"))?;
+    let wrong = |reason| RegistryError::Redirect {
+        url: loggable(response.url()),
+        reason,
+    };
+    let location = response
+        .headers()
+        .get(LOCATION)
+        .ok_or_else(|| wrong("an upload without a `Location`"))?;
     let location = location.to_str().map_err(|_| wrong("an upload to an invalid URL"))?;
-    response.url().join(location).map_err(|_| wrong("an upload to an invalid URL"))
+    response
+        .url()
+        .join(location)
+        .map_err(|_| wrong("an upload to an invalid URL"))
 }
 
 #[cfg(test)]

@@ -24,7 +24,10 @@ impl Client {
                 return Ok(response);
             }
             let next = self.next_hop(&response)?;
-            let hop = Call { url: next, ..call.clone() };
+            let hop = Call {
+                url: next,
+                ..call.clone()
+            };
             let sending = Box::pin(self.call(&hop));
             response = if self.is_own(&hop.url) {
                 sending.await?
@@ -42,22 +45,28 @@ impl Client {
     }
 
     fn next_hop(&self, response: &Response) -> Result<Url, RegistryError> {
-        let wrong = |reason| RegistryError::Redirect { url: loggable(response.url()), reason };
+        let wrong = |reason| RegistryError::Redirect {
+            url: loggable(response.url()),
+            reason,
+        };
         let mut next = location(response)?;
         if let Some(scheme) = &self.0.blob_url_scheme {
-            next.set_scheme(scheme).map_err(|()| wrong("to where `blob_url_scheme` cannot be used"))?;
+            next.set_scheme(scheme)
+                .map_err(|()| wrong("to where `blob_url_scheme` cannot be used"))?;
         }
         if let Some(host) = &self.0.blob_redirected_host {
             let other = base_url(next.scheme(), host)?;
-            next.set_host(other.host_str()).map_err(|_| wrong("to where `blob_redirected_host` cannot be used"))?;
-            next.set_port(other.port()).map_err(|()| wrong("to where `blob_redirected_host` cannot be used"))?;
+            next.set_host(other.host_str())
+                .map_err(|_| wrong("to where `blob_redirected_host` cannot be used"))?;
+            next.set_port(other.port())
+                .map_err(|()| wrong("to where `blob_redirected_host` cannot be used"))?;
         }
         Ok(next)
     }
 }
 
-/// Sends a request to a token service that `challenger` has named, and follows its redirects. Another origin gets none of its headers.
-/// A form may hold the password, so its redirect to another origin is the final response.
+/// Sends a request to a token service that `challenger` has named, and follows its redirects. Another origin gets none
+/// of its headers. A form may hold the password, so its redirect to another origin is the final response.
 pub(super) async fn ask_token_service(
     http: &Http,
     traffic: &Traffic,
@@ -94,8 +103,14 @@ pub(super) async fn ask_token_service(
 }
 
 fn location(response: &Response) -> Result<Url, RegistryError> {
-    let wrong = |reason| RegistryError::Redirect { url: loggable(response.url()), reason };
-    let location = response.headers().get(LOCATION).ok_or_else(|| wrong("without a `Location`"))?;
+    let wrong = |reason| RegistryError::Redirect {
+        url: loggable(response.url()),
+        reason,
+    };
+    let location = response
+        .headers()
+        .get(LOCATION)
+        .ok_or_else(|| wrong("without a `Location`"))?;
     let location = std::str::from_utf8(location.as_bytes()).map_err(|_| wrong("to a `Location` that is not UTF-8"))?;
     let next = response.url().join(location).map_err(|_| wrong("to an invalid URL"))?;
     if !matches!(next.scheme(), "http" | "https") || next.host().is_none() {
@@ -105,7 +120,10 @@ fn location(response: &Response) -> Result<Url, RegistryError> {
 }
 
 fn too_many_hops(url: &Url) -> RegistryError {
-    RegistryError::Redirect { url: loggable(url), reason: "in a loop, or too often" }
+    RegistryError::Redirect {
+        url: loggable(url),
+        reason: "in a loop, or too often",
+    }
 }
 
 /// Whether `status` asks for the same request at another URL. 303 asks for a GET, which cannot stand for a write.

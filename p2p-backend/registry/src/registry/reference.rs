@@ -1,8 +1,8 @@
 //! Image references, parsed as Docker parses them.
 //!
-//! `busybox` is `docker.io/library/busybox:latest`, and `docker.io` is reached at `registry-1.docker.io`. The grammar is that of
-//! github.com/distribution/reference, parsed without its regular expression: compiling that would add 30 ms to every conversion, mount and
-//! pull.
+//! `busybox` is `docker.io/library/busybox:latest`, and `docker.io` is reached at `registry-1.docker.io`. The grammar
+//! is that of github.com/distribution/reference, parsed without its regular expression: compiling that would add 30 ms
+//! to every conversion, mount and pull.
 
 use std::fmt;
 use std::net::Ipv6Addr;
@@ -63,7 +63,11 @@ impl Reference {
     #[must_use]
     #[deprecated = "parse a reference that has the digest"]
     pub fn with_digest(&self, digest: &str) -> Self {
-        Self { tag: None, digest: Some(digest.to_owned()), ..self.clone() }
+        Self {
+            tag: None,
+            digest: Some(digest.to_owned()),
+            ..self.clone()
+        }
     }
 }
 
@@ -85,7 +89,10 @@ impl FromStr for Reference {
                 text: format!("…@{}", rest.rsplit('@').next().unwrap_or_default()),
                 reason: "it may not hold an account: use `docker login`",
             },
-            _ => InvalidReference { text: text.to_owned(), reason },
+            _ => InvalidReference {
+                text: text.to_owned(),
+                reason,
+            },
         })
     }
 }
@@ -107,18 +114,31 @@ fn read(text: &str) -> Result<Reference, &'static str> {
         Some((registry, repository)) if is_registry(registry) => (registry, repository),
         _ => ("docker.io", name),
     };
-    let registry = if registry == "index.docker.io" { "docker.io" } else { registry };
+    let registry = if registry == "index.docker.io" {
+        "docker.io"
+    } else {
+        registry
+    };
     if !repository.split('/').all(is_component) {
         return Err("a repository has lower-case letters and digits, and `.`, `_`, `__` or `-` between them");
     }
     let official = registry == "docker.io" && !repository.contains('/');
-    let repository = if official { format!("library/{repository}") } else { repository.to_owned() };
+    let repository = if official {
+        format!("library/{repository}")
+    } else {
+        repository.to_owned()
+    };
     if repository.len() > MAX_REPOSITORY_LEN {
         return Err("a repository has 255 characters at most");
     }
     let latest = (tag.is_none() && digest.is_none()).then_some("latest");
     let (tag, digest) = (tag.or(latest).map(str::to_owned), digest.map(str::to_owned));
-    Ok(Reference { registry: registry.to_owned(), repository, tag, digest })
+    Ok(Reference {
+        registry: registry.to_owned(),
+        repository,
+        tag,
+        digest,
+    })
 }
 
 /// Returns whether the part before the first slash is a registry, and not a Docker Hub namespace.
@@ -159,7 +179,8 @@ fn is_digest(text: &str) -> bool {
         _ => None,
     };
     let digits = |hex: &str| hex.bytes().all(|c| c.is_ascii_hexdigit());
-    text.split_once(':').is_some_and(|(kind, hex)| length(kind) == Some(hex.len()) && digits(hex))
+    text.split_once(':')
+        .is_some_and(|(kind, hex)| length(kind) == Some(hex.len()) && digits(hex))
 }
 
 impl fmt::Display for Reference {
@@ -205,7 +226,11 @@ mod tests {
         (prop::collection::vec(word(), 1..4), port, end, digest).prop_map(|(words, port, end, digest)| {
             let (first, rest) = words.split_first().expect("one at least");
             let rest: String = rest.iter().map(|word| format!("/{word}")).collect();
-            let port = if rest.is_empty() || first.contains('_') { "" } else { port };
+            let port = if rest.is_empty() || first.contains('_') {
+                ""
+            } else {
+                port
+            };
             format!("{first}{port}{rest}{end}{digest}")
         })
     }
@@ -225,8 +250,14 @@ mod tests {
 
     #[test]
     fn error_hides_userinfo() {
-        let error = "me:hunter2@x@r.example/a:1".parse::<Reference>().expect_err("an account").to_string();
-        assert!(error.starts_with("`…@r.example/a:1`") && error.contains("docker login"), "{error}");
+        let error = "me:hunter2@x@r.example/a:1"
+            .parse::<Reference>()
+            .expect_err("an account")
+            .to_string();
+        assert!(
+            error.starts_with("`…@r.example/a:1`") && error.contains("docker login"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -234,22 +265,52 @@ mod tests {
         let hex = "a".repeat(64);
         let digest = format!("sha256:{hex}");
         for (text, whole, host, target) in [
-            ("busybox", "docker.io/library/busybox:latest", "registry-1.docker.io", "latest"),
-            ("index.docker.io/me/app:1", "docker.io/me/app:1", "registry-1.docker.io", "1"),
+            (
+                "busybox",
+                "docker.io/library/busybox:latest",
+                "registry-1.docker.io",
+                "latest",
+            ),
+            (
+                "index.docker.io/me/app:1",
+                "docker.io/me/app:1",
+                "registry-1.docker.io",
+                "1",
+            ),
             ("localhost/app", "localhost/app:latest", "localhost", "latest"),
-            ("127.0.0.1:5000/a/b/c:x", "127.0.0.1:5000/a/b/c:x", "127.0.0.1:5000", "x"),
+            (
+                "127.0.0.1:5000/a/b/c:x",
+                "127.0.0.1:5000/a/b/c:x",
+                "127.0.0.1:5000",
+                "x",
+            ),
             ("[::1]:5000/a", "[::1]:5000/a:latest", "[::1]:5000", "latest"),
             ("Host/a", "Host/a:latest", "Host", "latest"),
-            (&format!("r.example/a:x@{digest}"), &format!("r.example/a:x@{digest}"), "r.example", &digest),
+            (
+                &format!("r.example/a:x@{digest}"),
+                &format!("r.example/a:x@{digest}"),
+                "r.example",
+                &digest,
+            ),
         ] {
             let reference: Reference = text.parse().unwrap();
-            assert_eq!((reference.to_string().as_str(), reference.host(), reference.target()), (whole, host, target));
+            assert_eq!(
+                (reference.to_string().as_str(), reference.host(), reference.target()),
+                (whole, host, target)
+            );
         }
     }
 
     #[test]
     fn invalid_reference_is_quoted_in_error() {
-        for text in ["", "r.example/UPPER case", "a b", "r.example/a@sha256:12", "[::g]:1/a", "a/"] {
+        for text in [
+            "",
+            "r.example/UPPER case",
+            "a b",
+            "r.example/a@sha256:12",
+            "[::g]:1/a",
+            "a/",
+        ] {
             let error = text.parse::<Reference>().unwrap_err().to_string();
             assert!(error.contains(text), "{error}");
         }

@@ -35,11 +35,12 @@ const MIN_LIFETIME: Duration = Duration::from_secs(1);
 const MAX_LIFETIME: Duration = Duration::from_secs(86_400);
 /// A token is renewed this long before it expires, or a quarter of its lifetime if that is shorter.
 const MARGIN: Duration = Duration::from_secs(20);
-/// Identifies the caller to a mirror: a hash of the credential. When no token is available, the mirror still knows what the registry
-/// allowed this credential to read.
+/// Identifies the caller to a mirror: a hash of the credential. When no token is available, the mirror still knows what
+/// the registry allowed this credential to read.
 #[doc(hidden)]
 pub const MARK: HeaderName = HeaderName::from_static("x-shoal-caller");
-/// A mirror names the host whose challenge it relays, and its caller repeats that with each token. The host may have changed by then.
+/// A mirror names the host whose challenge it relays, and its caller repeats that with each token. The host may have
+/// changed by then.
 #[doc(hidden)]
 pub const CHALLENGER: HeaderName = HeaderName::from_static("x-shoal-challenger");
 /// Tokens are a few kilobytes; some with many groups are larger.
@@ -103,17 +104,28 @@ impl Identity {
             traffic,
             tls_only,
             hosts: TokenHosts::default(),
-            state: Mutex::new(State { credential, ..State::default() }),
+            state: Mutex::new(State {
+                credential,
+                ..State::default()
+            }),
         }
     }
 
     /// Returns an identity with the same connections, and without the credential and tokens.
     pub(super) fn anonymous(&self) -> Self {
-        Self::new(self.http.clone(), Credential::Anonymous, Arc::clone(&self.traffic), self.tls_only)
+        Self::new(
+            self.http.clone(),
+            Credential::Anonymous,
+            Arc::clone(&self.traffic),
+            self.tls_only,
+        )
     }
 
     pub(super) fn replace(&self, credential: Credential) {
-        *lock(&self.state) = State { credential, ..State::default() };
+        *lock(&self.state) = State {
+            credential,
+            ..State::default()
+        };
     }
 
     pub(super) fn is(&self, credential: &Credential) -> bool {
@@ -139,9 +151,11 @@ impl Identity {
     /// Returns the configured access token, until it is refused.
     pub(super) fn static_bearer(&self) -> Option<HeaderValue> {
         match &*lock(&self.state) {
-            State { credential: Credential::Bearer(token), static_refused: false, .. } => {
-                secret(&format!("Bearer {}", token.trim())).ok()
-            }
+            State {
+                credential: Credential::Bearer(token),
+                static_refused: false,
+                ..
+            } => secret(&format!("Bearer {}", token.trim())).ok(),
             _ => None,
         }
     }
@@ -174,8 +188,8 @@ impl Identity {
         state.dropped.is_some_and(|dropped| dropped >= sent)
     }
 
-    /// Returns a token for `key`, from the cache or from the token service. With `is_optional`, a cached failure is returned without a
-    /// new request.
+    /// Returns a token for `key`, from the cache or from the token service. With `is_optional`, a cached failure is
+    /// returned without a new request.
     pub(super) async fn token(
         &self,
         key: &TokenKey,
@@ -197,7 +211,10 @@ impl Identity {
         match step(Step::Token, self.fetch(key, challenger)).await {
             Ok(token) => {
                 let text = token.text.clone();
-                *held = Held { token: Some(token), failed: None };
+                *held = Held {
+                    token: Some(token),
+                    failed: None,
+                };
                 Ok(text)
             }
             // The early renewal failed, but the token is still valid.
@@ -206,8 +223,14 @@ impl Identity {
                 Ok(held.token.as_ref().map(|token| token.text.clone()).unwrap_or_default())
             }
             Err(error) => {
-                let error = RegistryError::Token { realm: loggable(&key.realm), source: Box::new(error) };
-                *held = Held { token: None, failed: Some((Instant::now(), error.clone())) };
+                let error = RegistryError::Token {
+                    realm: loggable(&key.realm),
+                    source: Box::new(error),
+                };
+                *held = Held {
+                    token: None,
+                    failed: Some((Instant::now(), error.clone())),
+                };
                 Err(error)
             }
         }
@@ -221,7 +244,9 @@ impl Identity {
         let shows = matches!(credential, Credential::Basic { .. } | Credential::Identity(_));
         let needs_tls = key.from_tls || (self.tls_only && !self.hosts.is_plain(&key.realm));
         if shows && needs_tls && key.realm.scheme() != "https" && !is_loopback(&key.realm) {
-            return Err(RegistryError::WouldLeak { to: loggable(&key.realm) });
+            return Err(RegistryError::WouldLeak {
+                to: loggable(&key.realm),
+            });
         }
         if let Credential::Identity(_) = credential {
             return self.post(key, challenger, &credential).await;
@@ -240,12 +265,18 @@ impl Identity {
             Err(error) => error,
         };
         // Services without POST fail in many ways: 404, 405, 401, 400, 500, a web page, a closed connection.
-        let unreachable = matches!(error, RegistryError::Http(HttpError::Connect { .. } | HttpError::Silent { .. }));
+        let unreachable = matches!(
+            error,
+            RegistryError::Http(HttpError::Connect { .. } | HttpError::Silent { .. })
+        );
         if unreachable || error.status() == Some(StatusCode::TOO_MANY_REQUESTS) {
             return Err(error);
         }
         let token = self.get(key, challenger, &credential).await?;
-        if error.status().is_some_and(|status| status.is_client_error() || status.is_redirection()) {
+        if error
+            .status()
+            .is_some_and(|status| status.is_client_error() || status.is_redirection())
+        {
             lock(&self.state).get_only.insert(key.realm.clone());
         }
         Ok(token)
@@ -255,7 +286,10 @@ impl Identity {
         let form = form(key, credential);
         let mut request = Request::new(Method::POST, key.realm.clone());
         let headers = request.headers_mut();
-        headers.insert(http::header::CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
+        headers.insert(
+            http::header::CONTENT_TYPE,
+            HeaderValue::from_static("application/x-www-form-urlencoded"),
+        );
         headers.insert(ACCEPT, HeaderValue::from_static("application/json"));
         // Some services look only at the header, and would give an anonymous token for the form alone.
         if let Some(basic) = credential.basic_header() {
@@ -283,7 +317,9 @@ impl Identity {
             }
         }
         let mut request = Request::new(Method::GET, url);
-        request.headers_mut().insert(ACCEPT, HeaderValue::from_static("application/json"));
+        request
+            .headers_mut()
+            .insert(ACCEPT, HeaderValue::from_static("application/json"));
         if let Some(basic) = credential.basic_header() {
             request.headers_mut().insert(AUTHORIZATION, secret(&basic)?);
         }
@@ -307,7 +343,10 @@ impl Identity {
                 body: body.slice(..body.len().min(super::MAX_ERROR_BODY)),
             })));
         }
-        let form = |reason: &str| RegistryError::Form { url: url.clone(), reason: reason.to_owned() };
+        let form = |reason: &str| RegistryError::Form {
+            url: url.clone(),
+            reason: reason.to_owned(),
+        };
         if !whole && body.len() >= MAX_RESPONSE {
             return Err(RegistryError::too_large(&url, "a token", MAX_RESPONSE as u64));
         }
@@ -330,10 +369,13 @@ fn form(key: &TokenKey, credential: &Credential) -> String {
     }
     match credential {
         Credential::Basic { user, password } => {
-            form.append_pair("grant_type", "password").append_pair("username", user).append_pair("password", password);
+            form.append_pair("grant_type", "password")
+                .append_pair("username", user)
+                .append_pair("password", password);
         }
         Credential::Identity(token) => {
-            form.append_pair("grant_type", "refresh_token").append_pair("refresh_token", token);
+            form.append_pair("grant_type", "refresh_token")
+                .append_pair("refresh_token", token);
         }
         Credential::Anonymous | Credential::Bearer(_) => {}
     }
@@ -356,7 +398,12 @@ fn parse(body: &[u8], now: Instant) -> Option<Token> {
         Some(seconds) if seconds >= 1.0 => Duration::from_secs_f64(seconds.min(MAX_LIFETIME.as_secs_f64())),
         _ => DEFAULT_LIFETIME,
     };
-    Some(Token { text, since: now, renew: now + (life - MARGIN.min(life / 4)), end: now + life })
+    Some(Token {
+        text,
+        since: now,
+        renew: now + (life - MARGIN.min(life / 4)),
+        end: now + life,
+    })
 }
 
 #[cfg(test)]
@@ -367,9 +414,15 @@ mod tests {
     fn token_response_variants_parse() {
         let now = Instant::now();
         for (body, expected) in [
-            (r#"{"token":"t","expires_in":300,"issued_at":"1999-01-01T00:00:00Z"}"#, Some(("t", 280, 300))),
+            (
+                r#"{"token":"t","expires_in":300,"issued_at":"1999-01-01T00:00:00Z"}"#,
+                Some(("t", 280, 300)),
+            ),
             (r#"{"access_token":"a"}"#, Some(("a", 45, 60))),
-            (r#"{"token":"","access_token":"a","expires_in":"40"}"#, Some(("a", 30, 40))),
+            (
+                r#"{"token":"","access_token":"a","expires_in":"40"}"#,
+                Some(("a", 30, 40)),
+            ),
             (r#"{"token":"t","expires_in":0}"#, Some(("t", 45, 60))),
             (r#"{"token":"t","expires_in":-5}"#, Some(("t", 45, 60))),
             (r#"{"token":"t","expires_in":1e300}"#, Some(("t", 86_380, 86_400))),
@@ -377,9 +430,13 @@ mod tests {
             ("<html>", None),
         ] {
             let token = parse(body.as_bytes(), now);
-            let found = token
-                .as_ref()
-                .map(|token| (token.text.as_str(), (token.renew - now).as_secs(), (token.end - now).as_secs()));
+            let found = token.as_ref().map(|token| {
+                (
+                    token.text.as_str(),
+                    (token.renew - now).as_secs(),
+                    (token.end - now).as_secs(),
+                )
+            });
             assert_eq!(found, expected, "{body}");
         }
     }

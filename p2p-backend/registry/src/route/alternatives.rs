@@ -1,10 +1,12 @@
 //! Other locations of a route's blobs: other repositories of the same image, or a local directory.
 //!
-//! They are looked up only when a read fails, stalls or is corrupt, so a healthy route pays nothing. After a failure the next location is tried at
-//! once. A stalled attempt continues while the next one starts, because its location may be the only one with the blob. All attempts share
-//! the read's deadline, and later reads start with the location that succeeded.
+//! They are looked up only when a read fails, stalls or is corrupt, so a healthy route pays nothing. After a failure
+//! the next location is tried at once. A stalled attempt continues while the next one starts, because its location may
+//! be the only one with the blob. All attempts share the read's deadline, and later reads start with the location that
+//! succeeded.
 //!
-//! A route that is told of local copies ([`Route::prefer_local`]) looks them up before its next read, and starts with them.
+//! A route that is told of local copies ([`Route::prefer_local`]) looks them up before its next read, and starts with
+//! them.
 //!
 //! Each location is a separate route, with its own mirrors, health and credential.
 
@@ -75,7 +77,9 @@ pub struct EquivalentSource {
 
 impl std::fmt::Debug for EquivalentSource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("EquivalentSource").field("layer", &self.layer).finish_non_exhaustive()
+        f.debug_struct("EquivalentSource")
+            .field("layer", &self.layer)
+            .finish_non_exhaustive()
     }
 }
 
@@ -83,15 +87,23 @@ impl EquivalentSource {
     /// Returns the route to its location, and to no other.
     pub async fn route(&self) -> Result<Route, SourceError> {
         let options = &self.listed_by.0.options;
-        self.location.route(options, Instant::now() + options.deadline).await.cloned()
+        self.location
+            .route(options, Instant::now() + options.deadline)
+            .await
+            .cloned()
     }
 }
 
 impl Alternative {
-    /// Describes a location that holds `blobs`, or all blobs for `None`. `credentials` is called before the first read from it, and after
-    /// each refusal.
+    /// Describes a location that holds `blobs`, or all blobs for `None`. `credentials` is called before the first read
+    /// from it, and after each refusal.
     pub fn new(config: Config, blobs: Option<Vec<BlobId>>, credentials: Option<CredentialSource>) -> Self {
-        Self { config, blobs, credentials, equivalents: Vec::new() }
+        Self {
+            config,
+            blobs,
+            credentials,
+            equivalents: Vec::new(),
+        }
     }
 
     /// Adds the equivalent layers that the location holds.
@@ -149,20 +161,35 @@ impl PartialEq for Place {
 
 impl Alternatives {
     pub(super) fn new(lookup: Lookup) -> Self {
-        Self { lookup, last_lookup: tokio::sync::Mutex::default(), known: Mutex::default(), local: Mutex::default() }
+        Self {
+            lookup,
+            last_lookup: tokio::sync::Mutex::default(),
+            known: Mutex::default(),
+            local: Mutex::default(),
+        }
     }
 
     /// Returns whether the reads of `blob` start with a local directory. The first call arranges that.
     pub(super) async fn start_locally(&self, blob: &BlobId) -> bool {
-        let Some(local) = lock(&self.local).clone() else { return false };
+        let Some(local) = lock(&self.local).clone() else {
+            return false;
+        };
         let find = || async {
             if tokio::time::timeout(STALL_TIMEOUT, self.look_up(blob)).await.is_err() {
                 tracing::warn!("the local blobs of an image were not listed in time; reading them from its backend");
             }
             let Known { others, served, .. } = &mut *lock(&self.known);
             let mut found = Vec::new();
-            for (other, blobs) in others.iter().filter(|(other, _)| matches!(other.config, Config::LocalFs(_))) {
-                served.extend(blobs.iter().flatten().map(|blob| (blob.clone(), Place::Other(other.clone()))));
+            for (other, blobs) in others
+                .iter()
+                .filter(|(other, _)| matches!(other.config, Config::LocalFs(_)))
+            {
+                served.extend(
+                    blobs
+                        .iter()
+                        .flatten()
+                        .map(|blob| (blob.clone(), Place::Other(other.clone()))),
+                );
                 found.extend(blobs.iter().flatten().cloned());
             }
             found
@@ -174,15 +201,18 @@ impl Alternatives {
     fn next(&self, blob: &BlobId, avoid: Avoid, started: &[Place]) -> Option<Place> {
         let known = lock(&self.known);
         let preferred = known.served.get(blob).unwrap_or(&known.latest);
-        let holders = known.others.iter().filter(|(_, blobs)| blobs.as_ref().is_none_or(|blobs| blobs.contains(blob)));
+        let holders = known
+            .others
+            .iter()
+            .filter(|(_, blobs)| blobs.as_ref().is_none_or(|blobs| blobs.contains(blob)));
         let places = std::iter::once(Place::Own).chain(holders.map(|(other, _)| Place::Other(other.clone())));
         // After corrupt data, the location that sent it comes last.
         let comes_later = |place: &Place| (place == preferred) == (avoid == Avoid::Mirrors);
         places.filter(|place| !started.contains(place)).min_by_key(comes_later)
     }
 
-    /// Records that `place` has served `blob`; returns whether the preferred location changed. A read that only followed the preference
-    /// does not change it: another may have found that location corrupt meanwhile.
+    /// Records that `place` has served `blob`; returns whether the preferred location changed. A read that only
+    /// followed the preference does not change it: another may have found that location corrupt meanwhile.
     fn note_served(&self, blob: &BlobId, place: Place, was_preferred: bool) -> bool {
         let mut known = lock(&self.known);
         let moved = !was_preferred && *known.served.get(blob).unwrap_or(&known.latest) != place;
@@ -197,8 +227,15 @@ impl Alternatives {
 
     /// Updates the list; concurrent reads share one lookup. The old list stays if it fails.
     async fn look_up(&self, blob: &BlobId) {
-        let has_equivalent = lock(&self.known).equivalents.iter().any(|(_, layer)| layer.stands_for(blob));
-        let interval = if has_equivalent { EQUIVALENT_LOOKUP_INTERVAL } else { LOOKUP_INTERVAL };
+        let has_equivalent = lock(&self.known)
+            .equivalents
+            .iter()
+            .any(|(_, layer)| layer.stands_for(blob));
+        let interval = if has_equivalent {
+            EQUIVALENT_LOOKUP_INTERVAL
+        } else {
+            LOOKUP_INTERVAL
+        };
         let started = Instant::now();
         let mut last_lookup = self.last_lookup.lock().await;
         match *last_lookup {
@@ -212,13 +249,26 @@ impl Alternatives {
                 *last_lookup = Some(began);
                 let mut known = lock(&self.known);
                 let mut layers = Vec::new();
-                let others = found.into_iter().map(|Alternative { config, blobs, credentials, equivalents }| {
-                    let kept = known.others.iter().find(|(other, _)| other.config == config);
-                    let fresh = || Arc::new(Other { config, credentials, route: OnceCell::new() });
-                    let other = kept.map_or_else(fresh, |(other, _)| other.clone());
-                    layers.extend(equivalents.into_iter().map(|layer| (other.clone(), layer)));
-                    (other, blobs)
-                });
+                let others = found.into_iter().map(
+                    |Alternative {
+                         config,
+                         blobs,
+                         credentials,
+                         equivalents,
+                     }| {
+                        let kept = known.others.iter().find(|(other, _)| other.config == config);
+                        let fresh = || {
+                            Arc::new(Other {
+                                config,
+                                credentials,
+                                route: OnceCell::new(),
+                            })
+                        };
+                        let other = kept.map_or_else(fresh, |(other, _)| other.clone());
+                        layers.extend(equivalents.into_iter().map(|layer| (other.clone(), layer)));
+                        (other, blobs)
+                    },
+                );
                 known.others = others.collect();
                 known.equivalents = layers;
             }
@@ -243,7 +293,14 @@ impl Other {
                 }
                 None => None,
             };
-            Route::open(&self.config, RouteOptions { credential, renewal: self.credentials.clone(), ..options.clone() })
+            Route::open(
+                &self.config,
+                RouteOptions {
+                    credential,
+                    renewal: self.credentials.clone(),
+                    ..options.clone()
+                },
+            )
         };
         let opened = self.route.get_or_try_init(open).await;
         opened.inspect_err(|error| tracing::warn!(%error, "skipping another source of the image"))
@@ -262,7 +319,9 @@ impl Route {
     /// Returns the equivalents of `blob` as of the last lookup, which every failed or stalled read makes.
     #[doc(hidden)]
     pub fn equivalents(&self, blob: &BlobId) -> Vec<EquivalentSource> {
-        let Some(alternatives) = &self.0.alternatives else { return Vec::new() };
+        let Some(alternatives) = &self.0.alternatives else {
+            return Vec::new();
+        };
         let known = lock(&alternatives.known);
         let fitting = known.equivalents.iter().filter(|(_, layer)| layer.stands_for(blob));
         let sources = fitting.map(|(location, layer)| EquivalentSource {
@@ -277,7 +336,9 @@ impl Route {
     /// Looks up the alternatives that hold `blob`.
     #[doc(hidden)]
     pub async fn other_routes(&self, blob: &BlobId, deadline: Instant) -> Vec<Self> {
-        let Some(alternatives) = &self.0.alternatives else { return Vec::new() };
+        let Some(alternatives) = &self.0.alternatives else {
+            return Vec::new();
+        };
         // The known ones are still worth trying.
         let _late = timeout_at(deadline, alternatives.look_up(blob)).await;
         let (mut seen, mut routes) = (vec![Place::Own], Vec::new());
@@ -288,8 +349,9 @@ impl Route {
         routes
     }
 
-    /// Tries the configured backend and its alternatives until one succeeds. Returns the configured backend's error if that was tried; the
-    /// others are logged. Bytes that `is_valid` rejects are returned only if no location has better ones.
+    /// Tries the configured backend and its alternatives until one succeeds. Returns the configured backend's error if
+    /// that was tried; the others are logged. Bytes that `is_valid` rejects are returned only if no location has better
+    /// ones.
     pub(super) async fn request_any(
         &self,
         blob: &BlobId,
@@ -320,9 +382,10 @@ impl Route {
                     Place::Other(other) => other.route(&self.0.options, deadline).await,
                 };
                 let outcome = match route {
-                    Ok(route) => {
-                        route.request_own(blob, request, urgency, deadline).await.map(|reply| (reply, route.clone()))
-                    }
+                    Ok(route) => route
+                        .request_own(blob, request, urgency, deadline)
+                        .await
+                        .map(|reply| (reply, route.clone())),
                     Err(error) => Err(error),
                 };
                 (place, outcome)
@@ -393,7 +456,10 @@ mod tests {
     use crate::config::LocalFs;
 
     fn directory(path: &std::path::Path) -> Config {
-        Config::LocalFs(LocalFs { dir: path.to_str().unwrap().to_owned(), ..LocalFs::default() })
+        Config::LocalFs(LocalFs {
+            dir: path.to_str().unwrap().to_owned(),
+            ..LocalFs::default()
+        })
     }
 
     fn route(own: &Config, listed: &Arc<Mutex<Vec<Alternative>>>, lookups: &Arc<Mutex<u32>>) -> Route {
@@ -403,7 +469,14 @@ mod tests {
                 *lock(&lookups) += 1;
                 std::future::ready(Ok(lock(&listed).clone()))
             });
-        Route::open(own, RouteOptions { renewal: Some(source), ..RouteOptions::default() }).unwrap()
+        Route::open(
+            own,
+            RouteOptions {
+                renewal: Some(source),
+                ..RouteOptions::default()
+            },
+        )
+        .unwrap()
     }
 
     #[tokio::test]
@@ -421,10 +494,24 @@ mod tests {
         assert_eq!(*lock(&lookups), 0);
 
         read(&there).await.unwrap_err();
-        lock(&listed).push(Alternative::new(directory(other.path()), Some(vec![there.clone()]), None));
+        lock(&listed).push(Alternative::new(
+            directory(other.path()),
+            Some(vec![there.clone()]),
+            None,
+        ));
         assert_eq!(read(&there).await.unwrap(), "alt", "a failure is not cached");
         assert_eq!(route.size(&there).await.unwrap(), 3);
-        assert_eq!(route.stream(&there, Urgency::Demand).await.unwrap().next().await.unwrap().unwrap(), "alt");
+        assert_eq!(
+            route
+                .stream(&there, Urgency::Demand)
+                .await
+                .unwrap()
+                .next()
+                .await
+                .unwrap()
+                .unwrap(),
+            "alt"
+        );
         assert_eq!(read(&here).await.unwrap(), "own");
         assert_eq!(*lock(&lookups), 2);
 
@@ -441,7 +528,11 @@ mod tests {
             }
             dir
         });
-        let listed = vec![Alternative::new(directory(local.path()), Some(vec!["listed".parse().unwrap()]), None)];
+        let listed = vec![Alternative::new(
+            directory(local.path()),
+            Some(vec!["listed".parse().unwrap()]),
+            None,
+        )];
         let route = route(&directory(own.path()), &Arc::new(Mutex::new(listed)), &Arc::default());
         route.prefer_local();
         let read = async |blob: &str| route.read(&blob.parse().unwrap(), 0..3, Urgency::Demand).await.unwrap();
@@ -459,12 +550,20 @@ mod tests {
             std::fs::write(dir.path().join("b"), text).unwrap();
             dir
         });
-        let listed = others.iter().map(|dir| Alternative::new(directory(dir.path()), None, None)).collect();
+        let listed = others
+            .iter()
+            .map(|dir| Alternative::new(directory(dir.path()), None, None))
+            .collect();
         let route = route(&directory(own.path()), &Arc::new(Mutex::new(listed)), &Arc::default());
         let priority = Urgency::Demand.into();
-        let served = route.read_again(&blob, 0..3, Urgency::Demand, &priority, &|bytes| bytes == b"yes").await;
+        let served = route
+            .read_again(&blob, 0..3, Urgency::Demand, &priority, &|bytes| bytes == b"yes")
+            .await;
         assert_eq!(served.unwrap().bytes, "yes");
-        route.read_again(&blob, 0..3, Urgency::Demand, &priority, &|_| false).await.unwrap();
+        route
+            .read_again(&blob, 0..3, Urgency::Demand, &priority, &|_| false)
+            .await
+            .unwrap();
         assert_eq!(route.read(&blob, 0..3, Urgency::Demand).await.unwrap(), "yes");
     }
 
@@ -475,7 +574,13 @@ mod tests {
         std::fs::write(other.path().join("b"), "alt").unwrap();
         let listed = Arc::new(Mutex::new(vec![Alternative::new(directory(other.path()), None, None)]));
         let route = route(&directory(own.path()), &listed, &Arc::default());
-        let read = async |avoid| route.read_from(&blob, 0..3, Urgency::Demand, avoid).await.unwrap().bytes;
+        let read = async |avoid| {
+            route
+                .read_from(&blob, 0..3, Urgency::Demand, avoid)
+                .await
+                .unwrap()
+                .bytes
+        };
         assert_eq!(read(Avoid::Nothing).await, "alt");
         std::fs::write(own.path().join("b"), "own").unwrap();
         assert_eq!(read(Avoid::Nothing).await, "alt");

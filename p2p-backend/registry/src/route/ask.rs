@@ -1,6 +1,7 @@
 //! Asks the sources of a route (its mirrors, proxy and registry hosts) whether they have a blob.
 //!
-//! Unlike a read of the blob, such a question is not retried, and its failure does not by itself mark a source as unhealthy.
+//! Unlike a read of the blob, such a question is not retried, and its failure does not by itself mark a source as
+//! unhealthy.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use crate::registry::head::CONFIRM;
 
 /// A caller with little time asks the next source too when one has not answered for this long.
 pub(super) const HEDGE: Duration = Duration::from_millis(500);
-/// Passed as `patience`, this asks the sources strictly one after another: the next is asked only when the one before it has failed.
+/// Passed as `patience`, this asks the sources strictly one after another: the next is asked only when the one before
+/// it has failed.
 pub(super) const IN_TURN: Duration = Duration::MAX;
 
 /// What a source must do to show that it has a blob.
@@ -29,15 +31,16 @@ pub(super) enum Proof {
     Offer,
     /// The source sends the byte at this offset.
     Byte(u64),
-    /// The origin confirms at this moment that it has the blob. A mirror's cached copy does not count, so a mirror has to ask its own upstream.
+    /// The origin confirms at this moment that it has the blob. A mirror's cached copy does not count, so a mirror has
+    /// to ask its own upstream.
     Origin,
 }
 
 impl Sources {
     /// Returns whether one of `sources` gives `proof` of `blob`.
     ///
-    /// Each source is asked when the one before it has failed, or has been silent for `patience`. `on_error` sees each error, and may
-    /// end the search.
+    /// Each source is asked when the one before it has failed, or has been silent for `patience`. `on_error` sees each
+    /// error, and may end the search.
     pub(super) async fn ask(
         &self,
         sources: Vec<Arc<Source>>,
@@ -57,7 +60,9 @@ impl Sources {
             });
         }
         let on_failure = |failure: Option<(Arc<Source>, RegistryError)>| {
-            let Some((source, error)) = failure else { return ControlFlow::Continue(()) };
+            let Some((source, error)) = failure else {
+                return ControlFlow::Continue(());
+            };
             tracing::debug!(source = %source.name(), %blob, ?proof, %error, "a source does not confirm a blob");
             on_error(&source, error)
         };
@@ -66,12 +71,15 @@ impl Sources {
 }
 
 impl Source {
-    /// Asks this source for `proof` of `blob`. Returns `Ok(false)` if a mirror answers without stating that it has asked its upstream.
+    /// Asks this source for `proof` of `blob`. Returns `Ok(false)` if a mirror answers without stating that it has
+    /// asked its upstream.
     async fn prove(&self, repository: &str, blob: &BlobId, proof: Proof) -> Result<bool, RegistryError> {
         let request = match proof {
-            // A mirror is only asked for the size, because a read of one byte would make it fetch a whole piece of 1 MiB.
+            // A mirror is only asked for the size, because a read of one byte would make it fetch a whole piece of 1
+            // MiB.
             Proof::Offer if self.is_mirror() => SourceRequest::Size,
-            // A registry is asked for one byte, because only a read follows the redirect to its storage and so shows that the storage serves the blob.
+            // A registry is asked for one byte, because only a read follows the redirect to its storage and so shows
+            // that the storage serves the blob.
             Proof::Offer => SourceRequest::byte(0),
             Proof::Byte(at) => SourceRequest::byte(at),
             Proof::Origin => return self.revalidate(repository, &format!("sha256:{blob}")).await,
@@ -81,19 +89,24 @@ impl Source {
     }
 
     async fn revalidate(&self, repository: &str, digest: &str) -> Result<bool, RegistryError> {
-        // A proxy cannot answer a TLS request from its cache, because it only tunnels the connection. So that answer is the origin's.
+        // A proxy cannot answer a TLS request from its cache, because it only tunnels the connection. So that answer is
+        // the origin's.
         let reaches_origin = self.kind == Kind::Origin || (self.kind == Kind::Proxy && self.client.uses_tls().await?);
         if reaches_origin {
-            self.ask(|client| async move { client.revalidate_blob(repository, digest).await }).await?;
+            self.ask(|client| async move { client.revalidate_blob(repository, digest).await })
+                .await?;
             return Ok(true);
         }
-        let answer = self.client.ask_mirror(repository, digest, HeaderName::from_static(CONFIRM)).await?;
+        let answer = self
+            .client
+            .ask_mirror(repository, digest, HeaderName::from_static(CONFIRM))
+            .await?;
         Ok(answer.is_some())
     }
 }
 
-/// Returns whether any of `attempts` succeeds. They start in order: the next one whenever one fails, or none has ended for `patience`.
-/// Slow attempts keep running meanwhile. `on_failure` sees each error, and may end the search.
+/// Returns whether any of `attempts` succeeds. They start in order: the next one whenever one fails, or none has ended
+/// for `patience`. Slow attempts keep running meanwhile. `on_failure` sees each error, and may end the search.
 pub(super) async fn any_succeeds<E>(
     attempts: Vec<impl Future<Output = Result<(), E>>>,
     patience: Duration,
@@ -103,7 +116,9 @@ pub(super) async fn any_succeeds<E>(
     let mut running = FuturesUnordered::new();
     loop {
         running.extend(waiting.next());
-        let Ok(ended) = timeout(patience, running.next()).await else { continue };
+        let Ok(ended) = timeout(patience, running.next()).await else {
+            continue;
+        };
         match ended {
             Some(Ok(())) => return true,
             Some(Err(error)) => {

@@ -1,8 +1,9 @@
 //! Distinguishes a damaged blob from a registry that is down or slow.
 //!
-//! The HTTP status does not tell: a blob that is cut short or unreadable in the storage gives a 416, a 500, a broken body or no answer.
-//! So the registry is also asked for an equivalent layer, which has the same files. If it sends that layer but not the blob, the blob is damaged.
-//! These requests do not count as reads, and do not change the health of a source.
+//! The HTTP status does not tell: a blob that is cut short or unreadable in the storage gives a 416, a 500, a broken
+//! body or no answer. So the registry is also asked for an equivalent layer, which has the same files. If it sends that
+//! layer but not the blob, the blob is damaged. These requests do not count as reads, and do not change the health of a
+//! source.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -16,7 +17,8 @@ use super::{Avoid, EquivalentSource, Route};
 
 const BYTE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns whether `blob` is damaged: no location sends its byte at offset `at`, although the route's own registry sends an equivalent layer.
+/// Returns whether `blob` is damaged: no location sends its byte at offset `at`, although the route's own registry
+/// sends an equivalent layer.
 pub async fn is_damaged(route: &Route, blob: &BlobId, at: u64) -> bool {
     if route.registry().is_none() || sends(route, blob, at).await {
         return false;
@@ -31,7 +33,8 @@ pub async fn is_damaged(route: &Route, blob: &BlobId, at: u64) -> bool {
 async fn read_equivalent(source: &EquivalentSource) -> Result<(), ()> {
     let route = source.route().await.map_err(log)?;
     let layer = source.layer.blob.parse().map_err(log)?;
-    // The byte that is read below might come from a mirror's cache, so the registry itself must first confirm that it has the layer.
+    // The byte that is read below might come from a mirror's cache, so the registry itself must first confirm that it
+    // has the layer.
     route.confirm(&layer).await.map_err(log)?;
     succeed_if(sends(&route, &layer, 0).await)
 }
@@ -49,10 +52,15 @@ async fn sends(route: &Route, blob: &BlobId, at: u64) -> bool {
 
 async fn read_byte(route: &Route, blob: &BlobId, at: u64) -> Result<(), ()> {
     let sources = route.registry().ok_or(())?;
-    // `Avoid::Mirrors` puts the registry before the mirrors, because a mirror would fetch a whole piece of 1 MiB for this one byte.
+    // `Avoid::Mirrors` puts the registry before the mirrors, because a mirror would fetch a whole piece of 1 MiB for
+    // this one byte.
     let mut chosen = sources.choose(Avoid::Mirrors);
     chosen.retain(|source| !source.is_paused());
-    succeed_if(sources.ask(chosen, blob, Proof::Byte(at), HEDGE, |_, _| ControlFlow::Continue(())).await)
+    succeed_if(
+        sources
+            .ask(chosen, blob, Proof::Byte(at), HEDGE, |_, _| ControlFlow::Continue(()))
+            .await,
+    )
 }
 
 async fn any_works(reads: Vec<impl Future<Output = Result<(), ()>>>) -> bool {

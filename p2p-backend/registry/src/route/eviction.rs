@@ -1,4 +1,5 @@
-//! Answers two questions that nydusd's cache asks before it evicts a blob: can it be fetched again, and which of its bytes does the mirror have?
+//! Answers two questions that nydusd's cache asks before it evicts a blob: can it be fetched again, and which of its
+//! bytes does the mirror have?
 //!
 //! Neither question counts as a read of the blob, and a failure does not mark a mirror or registry as unhealthy.
 
@@ -24,7 +25,8 @@ const MIRRORED_TIMEOUT: Duration = Duration::from_secs(1);
 impl Route {
     /// Succeeds if an origin of `blob` has just been seen to have it and to accept the credential. Takes at most 3 s.
     ///
-    /// A mirror's answer counts only if it states that it has asked its own upstream, because the mirror may evict its cached copy too.
+    /// A mirror's answer counts only if it states that it has asked its own upstream, because the mirror may evict its
+    /// cached copy too.
     #[doc(hidden)]
     pub async fn confirm(&self, blob: &BlobId) -> Result<(), SourceError> {
         let deadline = Instant::now() + CONFIRM_TIMEOUT;
@@ -34,7 +36,11 @@ impl Route {
             }
             let routes = self.other_routes(blob, deadline).await;
             let attempts: Vec<_> = routes.iter().map(|route| route.confirm_own(blob, deadline)).collect();
-            if any_succeeds(attempts, HEDGE, |_| ControlFlow::Continue(())).await { Ok(()) } else { Err(None) }
+            if any_succeeds(attempts, HEDGE, |_| ControlFlow::Continue(())).await {
+                Ok(())
+            } else {
+                Err(None)
+            }
         };
         let mut error = None;
         let keep_own_error = |failure: Option<SourceError>| {
@@ -42,7 +48,8 @@ impl Route {
             ControlFlow::Continue(())
         };
         let attempts = any_succeeds(vec![attempt(true), attempt(false)], HEDGE, keep_own_error);
-        // The attempts end at `deadline` by themselves. Waiting a little longer lets them return their errors, which say more than a timeout.
+        // The attempts end at `deadline` by themselves. Waiting a little longer lets them return their errors, which
+        // say more than a timeout.
         if timeout_at(deadline + HEDGE / 10, attempts).await == Ok(true) {
             return Ok(());
         }
@@ -63,18 +70,25 @@ impl Route {
         Err(failure.into_error(self.backend_kind(), self.place(), blob.clone(), CONFIRM_TIMEOUT))
     }
 
-    /// Returns the sorted byte ranges of `blob` that the first healthy mirror has on its disk. The list is empty if it does not answer within 1 s.
+    /// Returns the sorted byte ranges of `blob` that the first healthy mirror has on its disk. The list is empty if it
+    /// does not answer within 1 s.
     #[doc(hidden)]
     pub async fn mirrored(&self, blob: &BlobId) -> Vec<Range<u64>> {
-        let Backend::Remote(sources) = &self.0.backend else { return Vec::new() };
+        let Backend::Remote(sources) = &self.0.backend else {
+            return Vec::new();
+        };
         let is_healthy_mirror = |source: &Arc<Source>| source.is_mirror() && source.down_since().is_none();
         let Some(mirror) = sources.choose(Avoid::Nothing).into_iter().find(is_healthy_mirror) else {
             return Vec::new();
         };
         let digest = format!("sha256:{blob}");
-        let asked = mirror.client.ask_mirror(&sources.repository, &digest, HeaderName::from_static(CACHED));
+        let asked = mirror
+            .client
+            .ask_mirror(&sources.repository, &digest, HeaderName::from_static(CACHED));
         match timeout(MIRRORED_TIMEOUT, asked).await {
-            Ok(Ok(answer)) => answer.and_then(|ranges| parse_ranges(ranges.to_str().ok()?)).unwrap_or_default(),
+            Ok(Ok(answer)) => answer
+                .and_then(|ranges| parse_ranges(ranges.to_str().ok()?))
+                .unwrap_or_default(),
             failure => {
                 tracing::debug!(source = %mirror.name, %blob, ?failure, "the mirror did not list its ranges");
                 Vec::new()
@@ -87,7 +101,8 @@ impl Sources {
     async fn confirm(&self, blob: &BlobId, deadline: Instant) -> Result<(), Failure> {
         let credentials = self.credentials_seen();
         let round = || async {
-            // `Avoid::Mirrors` puts the registry before the mirrors, because a mirror would only pass the question on to the registry.
+            // `Avoid::Mirrors` puts the registry before the mirrors, because a mirror would only pass the question on
+            // to the registry.
             let mut sources = self.choose(Avoid::Mirrors);
             sources.retain(|source| !source.is_paused());
             let mut errors = Vec::new();
@@ -99,12 +114,14 @@ impl Sources {
                 return Ok(());
             }
             let failures =
-                errors.into_iter().map(|error| match (&error, error.status().map(|status| status.as_u16())) {
-                    (RegistryError::Token { .. }, Some(400..=499)) | (_, Some(401 | 403)) => Failure::Denied(error),
-                    _ if crate::store::is_denial(&error) => Failure::Denied(error),
-                    (_, Some(404 | 410)) => Failure::Missing(error),
-                    _ => Failure::Unavailable(error),
-                });
+                errors
+                    .into_iter()
+                    .map(|error| match (&error, error.status().map(|status| status.as_u16())) {
+                        (RegistryError::Token { .. }, Some(400..=499)) | (_, Some(401 | 403)) => Failure::Denied(error),
+                        _ if crate::store::is_denial(&error) => Failure::Denied(error),
+                        (_, Some(404 | 410)) => Failure::Missing(error),
+                        _ => Failure::Unavailable(error),
+                    });
             let rank = |failure: &Failure| match failure {
                 Failure::Denied(_) => 0,
                 Failure::Missing(_) => 1,
@@ -130,12 +147,22 @@ mod tests {
     async fn confirm_asks_the_alternatives_too() {
         let [own, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let config = |dir: &tempfile::TempDir| {
-            Config::LocalFs(LocalFs { dir: dir.path().to_str().unwrap().to_owned(), ..LocalFs::default() })
+            Config::LocalFs(LocalFs {
+                dir: dir.path().to_str().unwrap().to_owned(),
+                ..LocalFs::default()
+            })
         };
         let listed = vec![Alternative::new(config(&other), None, None)];
         let renewal = CredentialSource::new(|| async { Ok(Credential::Anonymous) })
             .with_alternatives(move || std::future::ready(Ok(listed.clone())));
-        let route = Route::open(&config(&own), RouteOptions { renewal: Some(renewal), ..Default::default() }).unwrap();
+        let route = Route::open(
+            &config(&own),
+            RouteOptions {
+                renewal: Some(renewal),
+                ..Default::default()
+            },
+        )
+        .unwrap();
         let blob: BlobId = "b".parse().unwrap();
         let confirm = || {
             let (route, blob) = (route.clone(), blob.clone());

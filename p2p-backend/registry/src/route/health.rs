@@ -51,8 +51,19 @@ struct Down {
 
 impl Health {
     pub(super) fn new(limit: u32, interval: Duration) -> Self {
-        let interval = if interval.is_zero() { Duration::from_secs(5) } else { interval };
-        Self { limit: limit.max(1), interval, failures: 0, down: None, relapses: 0, pause: None }
+        let interval = if interval.is_zero() {
+            Duration::from_secs(5)
+        } else {
+            interval
+        };
+        Self {
+            limit: limit.max(1),
+            interval,
+            failures: 0,
+            down: None,
+            relapses: 0,
+            pause: None,
+        }
     }
 
     /// Records a success; returns whether the source was down.

@@ -1,7 +1,8 @@
 //! Distinguishes a missing blob from one that the registry hides because the password has expired.
 //!
-//! Given an expired password, some registries issue an anonymous token, and then answer requests with that token with 404. But a 404 may also
-//! be true. So other credentials are only tried, and one replaces the credential in use only if it can read the blob.
+//! Given an expired password, some registries issue an anonymous token, and then answer requests with that token
+//! with 404. But a 404 may also be true. So other credentials are only tried, and one replaces the credential in use
+//! only if it can read the blob.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -18,7 +19,8 @@ use super::sources::Sources;
 use crate::credentials::Credential;
 use crate::registry::RegistryError;
 
-/// After a search has found no credential that reads a blob, the blob counts as missing for this long, and no new search begins.
+/// After a search has found no credential that reads a blob, the blob counts as missing for this long, and no new
+/// search begins.
 const PAUSE: Duration = Duration::from_secs(10);
 /// The pause between two lookups of credentials for the same blob.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -26,12 +28,14 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Until then it keeps its start time, so that later reads of the blob do not wait out [`Candidates::patience`] again.
 const FORGOTTEN: Duration = Duration::from_secs(30);
 
-/// The credentials to try when a registry answers 404 for a blob, in case it only hides the blob from the current credential.
+/// The credentials to try when a registry answers 404 for a blob, in case it only hides the blob from the current
+/// credential.
 #[derive(Debug, Default)]
 pub struct Candidates {
     /// The credentials, with the most promising one first.
     pub credentials: Vec<Credential>,
-    /// The time for which to keep looking, because a slow, failing or lagging credential program may yet issue a better one.
+    /// The time for which to keep looking, because a slow, failing or lagging credential program may yet issue a better
+    /// one.
     pub patience: Duration,
 }
 
@@ -54,7 +58,8 @@ impl Source {
 
 impl Sources {
     /// Looks for a credential with which one of `hosts` serves `blob`, and switches to it.
-    /// Returns whether the credential has been replaced since `credentials_seen` returned `seen`, in which case the request is worth repeating.
+    /// Returns whether the credential has been replaced since `credentials_seen` returned `seen`, in which case the
+    /// request is worth repeating.
     pub(super) async fn uncover(&self, blob: &BlobId, hosts: &[Arc<str>], seen: u64, deadline: Instant) -> bool {
         let search = async {
             let mut useless = Vec::new();
@@ -68,7 +73,8 @@ impl Sources {
         self.credentials_seen() != seen
     }
 
-    /// Tries the other credentials on `blob` once, unless a concurrent read of it has just done so. Returns `Continue` if the search is to go on.
+    /// Tries the other credentials on `blob` once, unless a concurrent read of it has just done so. Returns `Continue`
+    /// if the search is to go on.
     async fn try_candidates(
         &self,
         blob: &BlobId,
@@ -99,13 +105,25 @@ impl Sources {
             useless.push(candidate);
         }
         let has_given_up = began.elapsed() >= patience;
-        missing.insert(blob.clone(), Search { began, tried: Instant::now(), has_given_up });
-        if has_given_up { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        missing.insert(
+            blob.clone(),
+            Search {
+                began,
+                tried: Instant::now(),
+                has_given_up,
+            },
+        );
+        if has_given_up {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     }
 
     async fn reads_with(&self, credential: &Credential, blob: &BlobId, hosts: &[Arc<str>]) -> bool {
         let mut sources = self.open_with(credential);
         sources.retain(|source| source.last && hosts.contains(source.name()));
-        self.ask(sources, blob, Proof::Offer, IN_TURN, |_, _| ControlFlow::Continue(())).await
+        self.ask(sources, blob, Proof::Offer, IN_TURN, |_, _| ControlFlow::Continue(()))
+            .await
     }
 }

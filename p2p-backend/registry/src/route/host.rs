@@ -1,8 +1,8 @@
 //! Finds the credential that one of a registry's hosts accepts.
 //!
-//! containerd's clients differ. CRI shows each host the image's credential, or else the account that it has for that host. nerdctl
-//! shows each host its own login. A lazy read does not know which client has pulled, so it tries all, and another server than the
-//! registry sees the image's credential last.
+//! containerd's clients differ. CRI shows each host the image's credential, or else the account that it has for that
+//! host. nerdctl shows each host its own login. A lazy read does not know which client has pulled, so it tries all, and
+//! another server than the registry sees the image's credential last.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -70,7 +70,8 @@ impl HostAccess {
         }
     }
 
-    /// Sends `request` with `client`, and after a denial with each other credential. The client keeps the one that is accepted.
+    /// Sends `request` with `client`, and after a denial with each other credential. The client keeps the one that is
+    /// accepted.
     pub(super) async fn send<T, F: Future<Output = Result<T, RegistryError>>>(
         &self,
         client: &Client,
@@ -113,7 +114,8 @@ impl HostAccess {
         Err(denial)
     }
 
-    /// Some hosts hide private content from an anonymous token. One that has not challenged gets no credential in any case.
+    /// Some hosts hide private content from an anonymous token. One that has not challenged gets no credential in any
+    /// case.
     fn is_denial(&self, client: &Client, error: &RegistryError) -> bool {
         let is_hidden = error.status() == Some(http::StatusCode::NOT_FOUND) && client.was_challenged();
         (self.is_foreign || self.configured.is_some())

@@ -43,7 +43,9 @@ pub(super) struct Lineup {
 impl Setup {
     /// The error names the key that is wrong.
     pub(super) fn open(&self, table: Option<&Hosts>, credential: &Credential) -> Result<Lineup, String> {
-        let Self { config, route, common, .. } = self;
+        let Self {
+            config, route, common, ..
+        } = self;
         // An image that a mirror itself makes has no other source.
         let maker = self.mirror_at(&config.host);
         let scheme = match config.scheme.as_str() {
@@ -70,7 +72,9 @@ impl Setup {
             (None, None) => {
                 self.alone(Client::new(&config.host, options.clone()).map_err(|error| format!("`host`: {error}"))?)
             }
-            (None, Some(table)) => self.open_hosts(table, &options).map_err(|error| format!("`host`: {error}"))?,
+            (None, Some(table)) => self
+                .open_hosts(table, &options)
+                .map_err(|error| format!("`host`: {error}"))?,
         };
 
         let mut all = Vec::new();
@@ -79,11 +83,18 @@ impl Setup {
             if maker.is_some_and(|maker| maker != mirror) {
                 continue;
             }
-            let options =
-                ClientOptions { timeouts, tls: config.tls(), pools: route.pools.clone(), ..ClientOptions::default() };
+            let options = ClientOptions {
+                timeouts,
+                tls: config.tls(),
+                pools: route.pools.clone(),
+                ..ClientOptions::default()
+            };
             let source = open_mirror(mirror, config, &origin, options, common);
             let source = source.map_err(|error| format!("`mirrors[{index}]`: {error}"))?;
-            all.push(Arc::new(Source { last: maker.is_some() || hosts.is_empty(), ..source }));
+            all.push(Arc::new(Source {
+                last: maker.is_some() || hosts.is_empty(),
+                ..source
+            }));
         }
         if !config.proxy.url.is_empty() {
             let source = open_proxy(config, &origin, ClientOptions { timeouts, ..options }, common);
@@ -96,11 +107,17 @@ impl Setup {
     }
 
     pub(super) fn mirror_at(&self, host: &str) -> Option<&Mirror> {
-        self.config.mirrors.iter().find(|mirror| mirror.url().is_ok_and(|url| is_same_host(&url, host)))
+        self.config
+            .mirrors
+            .iter()
+            .find(|mirror| mirror.url().is_ok_and(|url| is_same_host(&url, host)))
     }
 
     fn alone(&self, origin: Client) -> Lineup {
-        Lineup { all: vec![self.origin(origin.clone(), None)], origin }
+        Lineup {
+            all: vec![self.origin(origin.clone(), None)],
+            origin,
+        }
     }
 
     fn open_hosts(&self, table: &Hosts, options: &ClientOptions) -> Result<Lineup, RegistryError> {
@@ -119,9 +136,14 @@ impl Setup {
             [own] if !own.is_foreign_to(registry) => all[0].client.clone(),
             // A mirror relays the challenge of any host.
             _ => {
-                let mut any = Host { proxy: table.proxy.clone(), ..Host::default() };
-                any.certificates.authorities =
-                    hosts.iter().flat_map(|host| host.certificates.authorities.clone()).collect();
+                let mut any = Host {
+                    proxy: table.proxy.clone(),
+                    ..Host::default()
+                };
+                any.certificates.authorities = hosts
+                    .iter()
+                    .flat_map(|host| host.certificates.authorities.clone())
+                    .collect();
                 let origin = Client::for_host(registry, &any, options.clone())?;
                 all.iter().for_each(|source| origin.ask_for_tokens_like(&source.client));
                 origin
@@ -156,7 +178,11 @@ fn open_mirror(
     common: &Arc<Common>,
 ) -> Result<Source, String> {
     let url = mirror.url().map_err(|error| format!("`host`: {error}"))?;
-    options.scheme = if url.scheme() == "https" { Scheme::Https } else { Scheme::Http };
+    options.scheme = if url.scheme() == "https" {
+        Scheme::Https
+    } else {
+        Scheme::Http
+    };
     options.headers = headers(&mirror.headers).map_err(|name| format!("`headers`: `{name}` cannot be sent"))?;
     if !options.headers.contains_key("x-dragonfly-registry") && origin.objects().is_none() {
         let scheme = if config.scheme == "http" { "http" } else { "https" };
@@ -168,7 +194,10 @@ fn open_mirror(
     let authority = authority(&url);
     let client = match origin.objects() {
         Some(objects) => Client::of_store(objects.through(url.clone()), options),
-        None => origin.mirror(&authority, options).map(|client| client.below(&url)).inspect(Client::enable_mark),
+        None => origin
+            .mirror(&authority, options)
+            .map(|client| client.below(&url))
+            .inspect(Client::enable_mark),
     };
     let client = client.map_err(|error| error.to_string())?;
     Ok(Source {
@@ -178,7 +207,10 @@ fn open_mirror(
         ping: Some(ping),
         last: false,
         pause: Duration::from_secs(mirror.health_check_pause_elapsed),
-        health: Mutex::new(Health::new(mirror.failure_limit, Duration::from_secs(mirror.health_check_interval))),
+        health: Mutex::new(Health::new(
+            mirror.failure_limit,
+            Duration::from_secs(mirror.health_check_interval),
+        )),
         probing: Mutex::new(false),
         logged_refusal: AtomicBool::new(false),
         exact_ranges: AtomicBool::new(false),
@@ -193,18 +225,33 @@ fn open_proxy(
     options: ClientOptions,
     common: &Arc<Common>,
 ) -> Result<Source, String> {
-    let ProxyConfig { url, ping_url, fallback, check_interval, check_pause_elapsed, use_http, .. } = &config.proxy;
+    let ProxyConfig {
+        url,
+        ping_url,
+        fallback,
+        check_interval,
+        check_pause_elapsed,
+        use_http,
+        ..
+    } = &config.proxy;
     let parsed = parse_url(url).map_err(|error| format!("`url`: {error}"))?;
     let ping = match ping_url.as_str() {
         "" => None,
         text => Some(parse_url(text).map_err(|error| format!("`ping_url`: {error}"))?),
     };
     let scheme = if *use_http { Scheme::Http } else { options.scheme };
-    let options = ClientOptions { proxy: Proxy::Url(parsed.to_string()), scheme, ..options };
+    let options = ClientOptions {
+        proxy: Proxy::Url(parsed.to_string()),
+        scheme,
+        ..options
+    };
     let client = match origin.objects().cloned() {
         Some(mut objects) => {
             if *use_http {
-                objects.root.set_scheme("http").map_err(|()| "`use_http` cannot be applied".to_owned())?;
+                objects
+                    .root
+                    .set_scheme("http")
+                    .map_err(|()| "`use_http` cannot be applied".to_owned())?;
             }
             Client::of_store(objects, options)
         }

@@ -1,4 +1,5 @@
-//! Reads manifests and referrers of a route's repository, from the first source that answers. It changes the health of no source.
+//! Reads manifests and referrers of a route's repository, from the first source that answers. It changes the health of
+//! no source.
 
 use std::time::Duration;
 
@@ -18,14 +19,19 @@ impl Route {
     #[doc(hidden)]
     pub async fn manifest(&self, target: &str) -> Result<Option<Manifest>, RegistryError> {
         let is_tag = !target.contains(':');
-        self.first_answer(is_tag, |client, repository| async move { client.manifest(&repository, target).await }).await
+        self.first_answer(is_tag, |client, repository| async move {
+            client.manifest(&repository, target).await
+        })
+        .await
     }
 
     /// Returns the manifests that refer to `digest`, likewise.
     #[doc(hidden)]
     pub async fn referrers(&self, digest: &str) -> Result<Option<ImageIndex>, RegistryError> {
-        self.first_answer(true, |client, repository| async move { client.referrers(&repository, digest, None).await })
-            .await
+        self.first_answer(true, |client, repository| async move {
+            client.referrers(&repository, digest, None).await
+        })
+        .await
     }
 
     /// Returns the artifacts with signed layer indexes of `digest`; `None` if no host lists any.
@@ -52,14 +58,16 @@ impl Route {
 
     /// Asks the sources in turn for something that a signature proves, so that any host may answer.
     ///
-    /// A site's mirror may have an image without what is attached to it. containerd then goes on to the next host, and so does this.
-    /// With `is_list`, such a mirror's answer is an empty list, which the node's mirror passes on.
+    /// A site's mirror may have an image without what is attached to it. containerd then goes on to the next host, and
+    /// so does this. With `is_list`, such a mirror's answer is an empty list, which the node's mirror passes on.
     async fn search<T, F: Future<Output = Result<Option<T>, RegistryError>>>(
         &self,
         is_list: bool,
         ask: impl Fn(Client, String) -> F,
     ) -> Result<Option<T>, RegistryError> {
-        let Some(sources) = self.registry() else { return Ok(None) };
+        let Some(sources) = self.registry() else {
+            return Ok(None);
+        };
         let mut outcome = Ok(None);
         let mut has_asked_host = false;
         let has_site_mirror = sources.all().iter().filter(|source| !source.is_mirror()).count() > 1;
@@ -91,7 +99,9 @@ impl Route {
         needs_trust: bool,
         ask: impl Fn(Client, String) -> F,
     ) -> Result<Option<T>, RegistryError> {
-        let Some(sources) = self.registry() else { return Ok(None) };
+        let Some(sources) = self.registry() else {
+            return Ok(None);
+        };
         let mut outcome = Ok(None);
         let mut has_host_failed = false;
         for source in sources.choose(Avoid::Nothing) {

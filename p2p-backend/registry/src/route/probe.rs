@@ -50,29 +50,38 @@ impl Route {
     /// `on_failure` is called for each registry host that has definitely failed, without waiting for the other hosts.
     #[doc(hidden)]
     pub async fn probe(&self, blob: &BlobId, on_failure: &(dyn Fn() + Sync)) -> Readability {
-        let Backend::Remote(sources) = &self.0.backend else { return Readability::Unknown };
+        let Backend::Remote(sources) = &self.0.backend else {
+            return Readability::Unknown;
+        };
         let began = Instant::now();
         let deadline = began + self.0.options.deadline;
         loop {
             let credentials = sources.credentials_seen();
-            let Refusals { failures, hiding, login_at } =
-                match timeout_at(deadline, sources.refusals(blob, on_failure)).await {
-                    Ok(Ok(refusals)) => refusals,
-                    Ok(Err(other)) => return other,
-                    Err(_) => return Readability::Unknown,
-                };
-            let Some(failure) = failures.into_iter().min_by_key(|failure| !matches!(failure, Failure::Denied(_)))
+            let Refusals {
+                failures,
+                hiding,
+                login_at,
+            } = match timeout_at(deadline, sources.refusals(blob, on_failure)).await {
+                Ok(Ok(refusals)) => refusals,
+                Ok(Err(other)) => return other,
+                Err(_) => return Readability::Unknown,
+            };
+            let Some(failure) = failures
+                .into_iter()
+                .min_by_key(|failure| !matches!(failure, Failure::Denied(_)))
             else {
                 return Readability::Unknown;
             };
-            // The image's credential is not sent after a redirect, so a newer one cannot help if the redirect's target demands the login.
+            // The image's credential is not sent after a redirect, so a newer one cannot help if the redirect's target
+            // demands the login.
             let may_renew = matches!(failure, Failure::Denied(_)) && login_at.is_none();
             if (may_renew && sources.has_newer_credential(credentials, deadline).await)
                 || sources.uncover(blob, &hiding, credentials, deadline).await
             {
                 continue;
             }
-            // The deadline may have cut short the search for a newer credential, which could still succeed. So the blob is not declared unreadable.
+            // The deadline may have cut short the search for a newer credential, which could still succeed. So the blob
+            // is not declared unreadable.
             if Instant::now() >= deadline {
                 return Readability::Unknown;
             }
@@ -85,7 +94,8 @@ impl Route {
 impl Sources {
     /// Asks all mirrors and hosts for `blob`, and returns the failures of the hosts.
     ///
-    /// Returns `Err` with the probe's final result as soon as a source has the blob (`Readable`), or fails in a way that may pass (`Unknown`).
+    /// Returns `Err` with the probe's final result as soon as a source has the blob (`Readable`), or fails in a way
+    /// that may pass (`Unknown`).
     async fn refusals(&self, blob: &BlobId, on_failure: &(dyn Fn() + Sync)) -> Result<Refusals, Readability> {
         let mirrors_failed = Notify::new();
         let mirrors = async { self.probe_mirrors(blob).await.inspect(|()| mirrors_failed.notify_one()) };
@@ -98,7 +108,10 @@ impl Sources {
 
     async fn probe_mirrors(&self, blob: &BlobId) -> Result<(), Readability> {
         self.probe_each(blob, false, |_, error| {
-            is_unreachable(&error) || error.status().is_some_and(|status| status != StatusCode::TOO_MANY_REQUESTS)
+            is_unreachable(&error)
+                || error
+                    .status()
+                    .is_some_and(|status| status != StatusCode::TOO_MANY_REQUESTS)
         })
         .await
     }
@@ -113,8 +126,9 @@ impl Sources {
             match source.classify(&error, Urgency::Demand) {
                 RetryAction::Stop(failure) => found.failures.push(failure(error)),
                 _ if is_unreachable(&error) => found.failures.push(Failure::Unavailable(error)),
-                // After an earlier host has definitely failed, a connect timeout does not make the result `Unknown`. A network without
-                // Internet access drops the packets for the public registry, which would otherwise hide the failure of the local host.
+                // After an earlier host has definitely failed, a connect timeout does not make the result `Unknown`. A
+                // network without Internet access drops the packets for the public registry, which would otherwise hide
+                // the failure of the local host.
                 _ if !found.failures.is_empty() && matches!(error, RegistryError::Http(HttpError::Connect { .. })) => {}
                 RetryAction::Retry | RetryAction::RetryBriefly => return false,
             }
@@ -125,8 +139,8 @@ impl Sources {
         Ok(found)
     }
 
-    /// Asks the registry's hosts in turn if `are_hosts`, or else the mirrors. Returns `Ok` if all fail and `is_definite` accepts each error.
-    /// Otherwise `Err` has the probe's final result.
+    /// Asks the registry's hosts in turn if `are_hosts`, or else the mirrors. Returns `Ok` if all fail and
+    /// `is_definite` accepts each error. Otherwise `Err` has the probe's final result.
     async fn probe_each(
         &self,
         blob: &BlobId,

@@ -11,7 +11,8 @@ use crate::registry::head::MAX_PROFILE;
 use crate::registry::{Access, Call, RegistryError, name};
 
 impl Route {
-    /// Returns the shared profile, which is empty if there is none yet. `None` without a mirror; other mirrors than Shoal's refuse.
+    /// Returns the shared profile, which is empty if there is none yet. `None` without a mirror; other mirrors than
+    /// Shoal's refuse.
     #[doc(hidden)]
     pub async fn shared_profile(&self, blob: &BlobId) -> Result<Option<Bytes>, RegistryError> {
         self.exchange_profile(blob, None).await
@@ -24,13 +25,29 @@ impl Route {
     }
 
     async fn exchange_profile(&self, blob: &BlobId, body: Option<Bytes>) -> Result<Option<Bytes>, RegistryError> {
-        let Some(sources) = self.registry() else { return Ok(None) };
-        let mut healthy = sources.choose(Avoid::Nothing).into_iter().filter(|source| source.down_since().is_none());
-        let Some(mirror) = healthy.find(|source| source.kind == super::source::Kind::Mirror) else { return Ok(None) };
+        let Some(sources) = self.registry() else {
+            return Ok(None);
+        };
+        let mut healthy = sources
+            .choose(Avoid::Nothing)
+            .into_iter()
+            .filter(|source| source.down_since().is_none());
+        let Some(mirror) = healthy.find(|source| source.kind == super::source::Kind::Mirror) else {
+            return Ok(None);
+        };
         let (client, method) = (&mirror.client, if body.is_some() { Method::PUT } else { Method::GET });
-        let path = format!("v2/{}/profiles/sha256:{}", name(&sources.repository)?, name(blob.as_str())?);
-        let call = Call { body, ..Call::new(method, client.url(&path).await?, &sources.repository, Access::Pull) };
-        let response = client.expect(&call.method, client.call(&call).await?, &[StatusCode::OK]).await?;
+        let path = format!(
+            "v2/{}/profiles/sha256:{}",
+            name(&sources.repository)?,
+            name(blob.as_str())?
+        );
+        let call = Call {
+            body,
+            ..Call::new(method, client.url(&path).await?, &sources.repository, Access::Pull)
+        };
+        let response = client
+            .expect(&call.method, client.call(&call).await?, &[StatusCode::OK])
+            .await?;
         let (profile, is_whole) = client.http().body(response).beginning(MAX_PROFILE).await;
         Ok(is_whole.then_some(profile))
     }

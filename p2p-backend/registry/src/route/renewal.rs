@@ -44,7 +44,11 @@ impl CredentialSource {
     where
         F: Future<Output = CredentialResult> + Send + 'static,
     {
-        Self { get: Arc::new(move || get().boxed()), lookup: None, candidates: None }
+        Self {
+            get: Arc::new(move || get().boxed()),
+            lookup: None,
+            candidates: None,
+        }
     }
 
     /// Adds a function that lists other locations of the repository's blobs, called when a read fails or stalls.
@@ -53,17 +57,24 @@ impl CredentialSource {
     where
         F: Future<Output = Result<Vec<Alternative>, String>> + Send + 'static,
     {
-        Self { lookup: Some(Arc::new(move || list().boxed())), ..self }
+        Self {
+            lookup: Some(Arc::new(move || list().boxed())),
+            ..self
+        }
     }
 
-    /// Adds a function that lists credentials to try on a missing blob. Its call does not mean that the one in use was refused.
+    /// Adds a function that lists credentials to try on a missing blob. Its call does not mean that the one in use was
+    /// refused.
     #[doc(hidden)]
     #[must_use]
     pub fn with_candidates<F>(self, list: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<Candidates, String>> + Send + 'static,
     {
-        Self { candidates: Some(Arc::new(move || list().boxed())), ..self }
+        Self {
+            candidates: Some(Arc::new(move || list().boxed())),
+            ..self
+        }
     }
 
     pub(super) fn current(&self) -> BoxFuture<'static, CredentialResult> {
@@ -83,14 +94,21 @@ pub(super) struct Renewal {
 
 impl Renewal {
     pub(super) fn new(source: CredentialSource) -> Self {
-        Self { source, last_lookup: tokio::sync::Mutex::default() }
+        Self {
+            source,
+            last_lookup: tokio::sync::Mutex::default(),
+        }
     }
 }
 
 impl Sources {
     /// Returns the credentials to try on a missing blob.
     pub(super) async fn candidates(&self) -> Candidates {
-        let Some(list) = self.renewal.as_ref().and_then(|renewal| renewal.source.candidates.as_ref()) else {
+        let Some(list) = self
+            .renewal
+            .as_ref()
+            .and_then(|renewal| renewal.source.candidates.as_ref())
+        else {
             return Candidates::default();
         };
         list().await.unwrap_or_else(|why| {
@@ -104,11 +122,16 @@ impl Sources {
         self.replaced.load(Ordering::Acquire)
     }
 
-    /// Returns whether the credential has changed since [`Sources::credentials_seen`] returned `seen`, renewing it if possible.
+    /// Returns whether the credential has changed since [`Sources::credentials_seen`] returned `seen`, renewing it if
+    /// possible.
     pub(super) async fn has_newer_credential(&self, seen: u64, deadline: Instant) -> bool {
         let started = Instant::now();
-        let Some(renewal) = &self.renewal else { return self.credentials_seen() != seen };
-        let Ok(mut last_lookup) = timeout_at(deadline, renewal.last_lookup.lock()).await else { return false };
+        let Some(renewal) = &self.renewal else {
+            return self.credentials_seen() != seen;
+        };
+        let Ok(mut last_lookup) = timeout_at(deadline, renewal.last_lookup.lock()).await else {
+            return false;
+        };
         if self.credentials_seen() != seen {
             return true;
         }
@@ -116,7 +139,10 @@ impl Sources {
             if last >= started {
                 return false;
             }
-            if timeout_at(deadline, tokio::time::sleep_until(last + INTERVAL)).await.is_err() {
+            if timeout_at(deadline, tokio::time::sleep_until(last + INTERVAL))
+                .await
+                .is_err()
+            {
                 return false;
             }
         }

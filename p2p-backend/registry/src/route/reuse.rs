@@ -1,7 +1,9 @@
-//! These requests serve nydusd's cache, which copies chunks from one version of an image to another instead of fetching them.
+//! These requests serve nydusd's cache, which copies chunks from one version of an image to another instead of fetching
+//! them.
 //!
-//! The cache asks which repository a blob belongs to, and has the mirrors fetch the ranges that it has copied, so that other nodes find them
-//! in the cluster (*seeding*). A failure of either request does not mark a mirror or registry as unhealthy.
+//! The cache asks which repository a blob belongs to, and has the mirrors fetch the ranges that it has copied, so that
+//! other nodes find them in the cluster (*seeding*). A failure of either request does not mark a mirror or registry as
+//! unhealthy.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -21,9 +23,11 @@ use crate::registry::head::{MAX_RANGES, SEED, SEED_PENDING, format_ranges};
 
 /// The longest wait for one source to confirm a blob, and for a new credential.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The mirror is polled until it has fetched the ranges to seed. The pause between two polls doubles from the start of this range to its end.
+/// The mirror is polled until it has fetched the ranges to seed. The pause between two polls doubles from the start of
+/// this range to its end.
 const SEED_PAUSE: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(60);
-/// Ranges to seed that are less than this many bytes apart are merged. A mirror fetches whole pieces of this size, so it would fetch the gap anyway.
+/// Ranges to seed that are less than this many bytes apart are merged. A mirror fetches whole pieces of this size, so
+/// it would fetch the gap anyway.
 const MIN_GAP: u64 = 1 << 20;
 
 impl Route {
@@ -33,7 +37,11 @@ impl Route {
     #[doc(hidden)]
     pub fn repository(&self) -> Option<String> {
         let sources = self.registry()?;
-        let name = if sources.is_made_by_mirror() { without_commit(&sources.repository) } else { &sources.repository };
+        let name = if sources.is_made_by_mirror() {
+            without_commit(&sources.repository)
+        } else {
+            &sources.repository
+        };
         Some(format!("{} {name}", sources.host))
     }
 
@@ -48,9 +56,15 @@ impl Route {
         }
         let chosen = sources.choose(Avoid::Nothing);
         let limit = chosen.iter().map(|_| TIMEOUT).sum();
-        // A concurrent read may get the blob from the repository meanwhile. That answers the question, so no further source is asked after an error.
-        let unless_served =
-            |_: &Arc<Source>, _| if has_served() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
+        // A concurrent read may get the blob from the repository meanwhile. That answers the question, so no further
+        // source is asked after an error.
+        let unless_served = |_: &Arc<Source>, _| {
+            if has_served() {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
+        };
         match timeout(limit, sources.ask(chosen, blob, Proof::Offer, TIMEOUT, unless_served)).await {
             Ok(true) => sources.note_served(blob),
             Ok(false) => {}
@@ -59,7 +73,8 @@ impl Route {
         has_served()
     }
 
-    /// Asks the first mirror to fetch the byte ranges `stored` of `blob` into its cluster. Returns when the cluster has them or never will.
+    /// Asks the first mirror to fetch the byte ranges `stored` of `blob` into its cluster. Returns when the cluster has
+    /// them or never will.
     ///
     /// Failures other than a 404 are retried without limit.
     #[doc(hidden)]
@@ -77,7 +92,9 @@ impl Route {
                         match error.status() {
                             Some(StatusCode::NOT_FOUND) => return,
                             Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
-                                sources.has_newer_credential(credentials, Instant::now() + TIMEOUT).await;
+                                sources
+                                    .has_newer_credential(credentials, Instant::now() + TIMEOUT)
+                                    .await;
                             }
                             _ => {}
                         }
@@ -93,11 +110,15 @@ impl Route {
 /// Asks the first mirror to fetch `ranges`, and returns whether it is still fetching.
 /// Each call also gives the mirror a current registry token, which it needs if the fetch outlasts the previous one.
 async fn is_seeding(sources: &Sources, blob: &BlobId, ranges: &[Range<u64>]) -> Result<bool, RegistryError> {
-    let Some(mirror) = sources.all().into_iter().find(|source| source.kind == Kind::Mirror) else { return Ok(false) };
+    let Some(mirror) = sources.all().into_iter().find(|source| source.kind == Kind::Mirror) else {
+        return Ok(false);
+    };
     let ranges = HeaderValue::try_from(format_ranges(ranges.to_vec())).expect("numbers are visible ASCII");
     let digest = format!("sha256:{blob}");
-    let answer =
-        mirror.client.ask_mirror_about(&sources.repository, &digest, HeaderName::from_static(SEED), ranges).await?;
+    let answer = mirror
+        .client
+        .ask_mirror_about(&sources.repository, &digest, HeaderName::from_static(SEED), ranges)
+        .await?;
     Ok(answer.is_some_and(|state| state == SEED_PENDING))
 }
 
@@ -114,7 +135,8 @@ fn coarsen(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     ranges
 }
 
-/// Removes the commit from a repository name of the form `hf/HUB/[KIND/]ORG/NAME[/COMMIT]`, which a mirror gives to a model's image.
+/// Removes the commit from a repository name of the form `hf/HUB/[KIND/]ORG/NAME[/COMMIT]`, which a mirror gives to a
+/// model's image.
 fn without_commit(repository: &str) -> &str {
     let commit = match repository.split('/').collect::<Vec<_>>()[..] {
         ["hf", _, "datasets" | "spaces" | "kernels", _, _] => return repository,
@@ -135,11 +157,18 @@ mod tests {
     async fn only_commits_of_one_model_share_a_repository() {
         let name = |host: &str, repo: &str| {
             let config = json!({"type": "registry", "config": {"host": host, "repo": repo, "mirrors": [{"host": "http://127.0.0.1:1"}]}});
-            Route::open(&serde_json::from_value(config).unwrap(), RouteOptions::default()).unwrap().repository()
+            Route::open(&serde_json::from_value(config).unwrap(), RouteOptions::default())
+                .unwrap()
+                .repository()
         };
         for (host, one, other, is_same) in [
             ("127.0.0.1:1", "hf/hub/org/a/1", "hf/hub/org/a", true),
-            ("127.0.0.1:1", "hf/hub/datasets/org/a/1", "hf/hub/datasets/org/a/2", true),
+            (
+                "127.0.0.1:1",
+                "hf/hub/datasets/org/a/1",
+                "hf/hub/datasets/org/a/2",
+                true,
+            ),
             ("127.0.0.1:1", "hf/hub/org/a", "hf/hub/org/b", false),
             ("127.0.0.1:1", "hf/hub/datasets/org/a", "hf/hub/datasets/org/b", false),
             ("127.0.0.1:1", "model/registry/org/a/1", "model/registry/org/a/2", false),
@@ -151,6 +180,9 @@ mod tests {
 
     #[test]
     fn ranges_keep_only_gaps_of_whole_pieces() {
-        assert_eq!(coarsen(vec![MIN_GAP + 9..MIN_GAP + 10, 5..9, 0..1, 6..7]), [0..9, MIN_GAP + 9..MIN_GAP + 10]);
+        assert_eq!(
+            coarsen(vec![MIN_GAP + 9..MIN_GAP + 10, 5..9, 0..1, 6..7]),
+            [0..9, MIN_GAP + 9..MIN_GAP + 10]
+        );
     }
 }

@@ -38,7 +38,10 @@ impl Route {
         mut deadline: Instant,
     ) -> Result<Reply, SourceError> {
         let began = Instant::now();
-        if sources.down_since().is_some_and(|since| began.duration_since(since) >= self.0.options.outage) {
+        if sources
+            .down_since()
+            .is_some_and(|since| began.duration_since(since) >= self.0.options.outage)
+        {
             deadline = deadline.min(began + self.0.options.outage_wait);
         }
         let outcome = tokio::select! {
@@ -53,8 +56,8 @@ impl Route {
         })
     }
 
-    /// A host that scans or fetches a blob first outlasts each attempt of the rounds, which are short because a connection may be dead.
-    /// So one request waits beside them until the deadline.
+    /// A host that scans or fetches a blob first outlasts each attempt of the rounds, which are short because a
+    /// connection may be dead. So one request waits beside them until the deadline.
     async fn wait_for_late_host(
         &self,
         sources: &Sources,
@@ -62,14 +65,22 @@ impl Route {
         request: &SourceRequest<'_>,
         deadline: Instant,
     ) -> Option<Reply> {
-        let SourceRequest::Bytes { range, .. } = request else { return None };
+        let SourceRequest::Bytes { range, .. } = request else {
+            return None;
+        };
         let source = sources.late.subscribe().wait_for(Option::is_some).await.ok()?.clone()?;
         // A host that has recovered answers the rounds first.
         tokio::time::sleep(source.client.http().timeouts().first_byte / LATE_DELAY_DIVISOR).await;
         let digest = format!("sha256:{blob}");
         let limit = deadline.saturating_duration_since(Instant::now());
-        let read = source.client.blob_range_within(&sources.repository, &digest, range.clone(), limit).boxed().await;
-        let bytes = read.inspect_err(|error| tracing::debug!(%blob, %error, "no late answer either")).ok()?;
+        let read = source
+            .client
+            .blob_range_within(&sources.repository, &digest, range.clone(), limit)
+            .boxed()
+            .await;
+        let bytes = read
+            .inspect_err(|error| tracing::debug!(%blob, %error, "no late answer either"))
+            .ok()?;
         sources.note_round(true);
         self.0.options.counters.arrived(request.length(), false);
         Some((SourceResponse::Bytes(bytes, false), Arc::clone(source.name()), false))
@@ -107,7 +118,10 @@ impl Route {
                 let limit = deadline.saturating_duration_since(now) / if is_last { 1 } else { 2 };
                 let (outcome, queued) = attempt(&source, &sources.repository, blob, request, limit).await;
                 deadline += queued;
-                self.0.options.counters.attempt(request.length(), now.elapsed(), matches!(outcome, Ok(Ok(_))));
+                self.0
+                    .options
+                    .counters
+                    .attempt(request.length(), now.elapsed(), matches!(outcome, Ok(Ok(_))));
                 let error = match outcome {
                     Ok(Ok(answer)) => {
                         source.succeeded();
@@ -120,8 +134,12 @@ impl Route {
                     Err(_) => {
                         source.failed(FailureCost::Timeout);
                         last = last.or(Some(
-                            HttpError::Silent { host: source.name().to_string(), proxy: None, limit: now.elapsed() }
-                                .into(),
+                            HttpError::Silent {
+                                host: source.name().to_string(),
+                                proxy: None,
+                                limit: now.elapsed(),
+                            }
+                            .into(),
                         ));
                         if is_last || limit.is_zero() {
                             return Err(Failure::Deadline(last));
@@ -166,7 +184,9 @@ impl Route {
                 may_drop_token = false;
                 continue;
             }
-            let refusal = refusals.into_iter().min_by_key(|failure| !matches!(failure, Failure::Denied(_)));
+            let refusal = refusals
+                .into_iter()
+                .min_by_key(|failure| !matches!(failure, Failure::Denied(_)));
             if matches!(refusal, Some(Failure::Denied(_))) && sources.has_newer_credential(credentials, deadline).await
             {
                 continue;
@@ -204,7 +224,8 @@ impl Route {
     }
 }
 
-/// Tries one source for at most `limit`. Also returns the time excluded from the limit, in which a mirror could queue the request.
+/// Tries one source for at most `limit`. Also returns the time excluded from the limit, in which a mirror could queue
+/// the request.
 async fn attempt(
     source: &Source,
     repository: &str,

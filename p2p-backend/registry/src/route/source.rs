@@ -1,4 +1,5 @@
-//! A source is one mirror, proxy, registry host or object store. This module sends its requests, classifies its errors and checks its health.
+//! A source is one mirror, proxy, registry host or object store. This module sends its requests, classifies its errors
+//! and checks its health.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,11 +27,12 @@ use crate::store;
 
 /// A source that answers 429 without a `Retry-After` header is not asked for this long.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
-/// A source is paused for at most this long, whatever its `Retry-After` says, because a rate limit may be lifted early or the credential may change.
+/// A source is paused for at most this long, whatever its `Retry-After` says, because a rate limit may be lifted early
+/// or the credential may change.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 
-/// Some hosts limit the length of a response, so a range that arrives short is read again in steps of the length that did arrive.
-/// A response below this length is an error instead, because hardly any host has so low a limit.
+/// Some hosts limit the length of a response, so a range that arrives short is read again in steps of the length that
+/// did arrive. A response below this length is an error instead, because hardly any host has so low a limit.
 const MIN_STEP: u64 = 16 << 10;
 
 /// A request to a source.
@@ -50,7 +52,12 @@ pub(super) enum SourceRequest<'p> {
 
 impl SourceRequest<'_> {
     pub(super) fn byte(at: u64) -> Self {
-        Self::Bytes { range: at..at + 1, priority: Priority::high(), avoid: Avoid::Nothing, progress: &|_| {} }
+        Self::Bytes {
+            range: at..at + 1,
+            priority: Priority::high(),
+            avoid: Avoid::Nothing,
+            progress: &|_| {},
+        }
     }
 
     pub(super) fn avoid(&self) -> Avoid {
@@ -60,7 +67,8 @@ impl SourceRequest<'_> {
         }
     }
 
-    /// Returns the range and priority of a request for bytes whose priority is still low, which a mirror may keep in its queue. Otherwise `None`.
+    /// Returns the range and priority of a request for bytes whose priority is still low, which a mirror may keep in
+    /// its queue. Otherwise `None`.
     pub(super) fn deferrable(&self) -> Option<(&Range<u64>, &Priority)> {
         match self {
             Self::Bytes { range, priority, .. } if !priority.is_high() => Some((range, priority)),
@@ -71,9 +79,17 @@ impl SourceRequest<'_> {
     /// Returns the same request with another progress callback.
     pub(super) fn with_progress<'p>(&self, progress: Progress<'p>) -> SourceRequest<'p> {
         match *self {
-            Self::Bytes { ref range, ref priority, avoid, .. } => {
-                SourceRequest::Bytes { range: range.clone(), priority: priority.clone(), avoid, progress }
-            }
+            Self::Bytes {
+                ref range,
+                ref priority,
+                avoid,
+                ..
+            } => SourceRequest::Bytes {
+                range: range.clone(),
+                priority: priority.clone(),
+                avoid,
+                progress,
+            },
             Self::Size => SourceRequest::Size,
             Self::Whole { urgency } => SourceRequest::Whole { urgency },
         }
@@ -126,19 +142,20 @@ pub(super) struct Source {
     pub(super) name: Arc<str>,
     pub(super) client: Client,
     pub(super) ping: Option<Url>,
-    /// Whether this source's refusals are final, as those of the registry's hosts are, or of a mirror or proxy with nothing behind it.
-    /// A read ends when all such sources have refused it.
+    /// Whether this source's refusals are final, as those of the registry's hosts are, or of a mirror or proxy with
+    /// nothing behind it. A read ends when all such sources have refused it.
     pub(super) last: bool,
     pub(super) pause: Duration,
     pub(super) health: Mutex<Health>,
     pub(super) probing: Mutex<bool>,
     /// Whether this mirror's refusal of the repository was logged.
     pub(super) logged_refusal: AtomicBool,
-    /// Whether this mirror's last response declared that it fetches a requested range first, and the rest of the 1 MiB piece afterwards.
-    /// A small read then does not have to wait for a whole piece.
+    /// Whether this mirror's last response declared that it fetches a requested range first, and the rest of the 1 MiB
+    /// piece afterwards. A small read then does not have to wait for a whole piece.
     pub(super) exact_ranges: AtomicBool,
     pub(super) common: Arc<Common>,
-    /// The credentials to try at this source, if it is one of the registry hosts that the node's containerd configuration lists.
+    /// The credentials to try at this source, if it is one of the registry hosts that the node's containerd
+    /// configuration lists.
     pub(super) host: Option<HostAccess>,
 }
 
@@ -165,7 +182,8 @@ impl Source {
         lock(&self.health).paused(Instant::now()).is_some()
     }
 
-    /// Runs `request` with this source's client. For a host from containerd's configuration, it finds the credential that the host accepts.
+    /// Runs `request` with this source's client. For a host from containerd's configuration, it finds the credential
+    /// that the host accepts.
     pub(super) async fn ask<T, F: Future<Output = Result<T, RegistryError>>>(
         &self,
         request: impl Fn(Client) -> F,
@@ -177,7 +195,8 @@ impl Source {
     }
 
     /// Sends `request` for `blob` to this source once.
-    /// The future is boxed, because a caller that spawns a read would otherwise exceed the compiler's recursion limit for proving it `Send`.
+    /// The future is boxed, because a caller that spawns a read would otherwise exceed the compiler's recursion limit
+    /// for proving it `Send`.
     pub(super) fn send<'a>(
         &'a self,
         repository: &'a str,
@@ -202,18 +221,37 @@ impl Source {
                 if self.is_mirror() {
                     blob_request.headers = hints(*urgency, Avoid::Nothing);
                 }
-                client.blob(repository, &digest, &blob_request).await.map(Box::new).map(SourceResponse::Whole)
+                client
+                    .blob(repository, &digest, &blob_request)
+                    .await
+                    .map(Box::new)
+                    .map(SourceResponse::Whole)
             }
-            SourceRequest::Bytes { range, priority, avoid, progress } => {
+            SourceRequest::Bytes {
+                range,
+                priority,
+                avoid,
+                progress,
+            } => {
                 let mut blob_request = BlobRequest::range(range.clone());
-                let urgency = if priority.is_high() { Urgency::Demand } else { Urgency::Prefetch };
+                let urgency = if priority.is_high() {
+                    Urgency::Demand
+                } else {
+                    Urgency::Prefetch
+                };
                 if self.is_mirror() {
                     blob_request.headers = hints(urgency, *avoid);
                 }
                 let mut stream = match client.blob(repository, &digest, &blob_request).await {
-                    Err(short @ RegistryError::Short { have: step @ MIN_STEP.., .. }) if self.last => {
-                        // The host may limit the length of its responses, so the range is read in steps of the length that it has sent.
-                        // If that fails too, the blob itself is too short, and the first error is reported.
+                    Err(
+                        short @ RegistryError::Short {
+                            have: step @ MIN_STEP..,
+                            ..
+                        },
+                    ) if self.last => {
+                        // The host may limit the length of its responses, so the range is read in steps of the length
+                        // that it has sent. If that fails too, the blob itself is too short, and the first error is
+                        // reported.
                         let bytes =
                             Box::pin(client.blob_range_in_steps(repository, &digest, range.clone(), step)).await;
                         return Ok(SourceResponse::Bytes(bytes.map_err(|_| short)?, false));
@@ -225,19 +263,29 @@ impl Source {
                 }
                 self.exact_ranges.store(stream.exact_ranges, Ordering::Relaxed);
                 let ignores_ranges = stream.ignores_ranges();
-                let bytes = step(Step::Transfer, stream.read_with_progress(range.end - range.start, *progress)).await?;
+                let bytes = step(
+                    Step::Transfer,
+                    stream.read_with_progress(range.end - range.start, *progress),
+                )
+                .await?;
                 Ok(SourceResponse::Bytes(bytes, ignores_ranges))
             }
         }
     }
 
-    /// Tells a mirror, with a separate HEAD request, that a reader now waits for `range`, which was requested as a prefetch.
-    /// The prefetch request stays open, because replacing it would lose the bytes in flight.
+    /// Tells a mirror, with a separate HEAD request, that a reader now waits for `range`, which was requested as a
+    /// prefetch. The prefetch request stays open, because replacing it would lose the bytes in flight.
     pub(super) async fn raise(&self, repository: &str, blob: &BlobId, range: Range<u64>) {
-        let mut blob_request =
-            BlobRequest { headers: hints(Urgency::Demand, Avoid::Nothing), ..BlobRequest::range(range) };
+        let mut blob_request = BlobRequest {
+            headers: hints(Urgency::Demand, Avoid::Nothing),
+            ..BlobRequest::range(range)
+        };
         blob_request.headers.insert(AWAITED, HeaderValue::from_static("1"));
-        if let Err(error) = self.client.head_range(repository, &format!("sha256:{blob}"), &blob_request).await {
+        if let Err(error) = self
+            .client
+            .head_range(repository, &format!("sha256:{blob}"), &blob_request)
+            .await
+        {
             tracing::debug!(source = %self.name, %blob, %error, "could not raise the priority of a prefetch");
         }
     }
@@ -251,7 +299,11 @@ impl Source {
 
     pub(super) fn failed(self: &Arc<Self>, cost: FailureCost) {
         if lock(&self.health).failed(cost, Instant::now()) {
-            let then = if self.last { "reads wait for it" } else { "reads skip it" };
+            let then = if self.last {
+                "reads wait for it"
+            } else {
+                "reads skip it"
+            };
             tracing::warn!(source = %self.name, "blob source unreachable; {then} until it recovers");
             self.probe();
         }
@@ -267,14 +319,18 @@ impl Source {
             RegistryError::Http(HttpError::Connect { slow: true, .. }) => self.failed(FailureCost::Timeout),
             RegistryError::Http(_) => self.failed(FailureCost::Quick),
             _ if store::is_slow_down(error) => {}
-            // Only the 5xx of a final source, such as the registry, counts against its health. A mirror's usually concerns its upstream,
-            // and asking that mirror again costs little, because it answers at once and the next source is tried anyway.
+            // Only the 5xx of a final source, such as the registry, counts against its health. A mirror's usually
+            // concerns its upstream, and asking that mirror again costs little, because it answers at once and the next
+            // source is tried anyway.
             _ if self.last && status.is_some_and(|status| status.is_server_error()) => self.failed(FailureCost::Quick),
             _ => {}
         }
         if status == Some(StatusCode::TOO_MANY_REQUESTS) {
             let wait = error.retry_after().unwrap_or(DEFAULT_PAUSE).min(MAX_PAUSE);
-            lock(&self.health).pause(Pause { until: Instant::now() + wait, response: error.clone() });
+            lock(&self.health).pause(Pause {
+                until: Instant::now() + wait,
+                response: error.clone(),
+            });
             if self.is_mirror() && urgency == Urgency::Prefetch {
                 // The mirror is shedding load; bypassing it would only move the load to the registry.
                 return RetryAction::Stop(Failure::Unavailable);
@@ -307,8 +363,8 @@ impl Source {
             (RegistryError::Refused(refusal), Some(502)) => {
                 refusal.by_mirror && String::from_utf8_lossy(&refusal.body).contains("\"UNSUPPORTED\"")
             }
-            // For a bucket, a 404 may mean that the mirror has no `[[source]]` entry for it, which deserves the warning.
-            // If the object is missing instead, the object store reports that when it is asked next.
+            // For a bucket, a 404 may mean that the mirror has no `[[source]]` entry for it, which deserves the
+            // warning. If the object is missing instead, the object store reports that when it is asked next.
             (_, Some(404)) => self.client.objects().is_some(),
             _ => false,
         };
@@ -353,11 +409,13 @@ impl Source {
     }
 }
 
-/// Checks a source's health periodically until it has recovered, its route has had no reads for a while, or it is dropped.
-/// The task holds a strong reference only during a check, so that it does not keep the source alive.
+/// Checks a source's health periodically until it has recovered, its route has had no reads for a while, or it is
+/// dropped. The task holds a strong reference only during a check, so that it does not keep the source alive.
 async fn probe(source: Weak<Source>) {
     loop {
-        let Some(wait) = source.upgrade().map(|source| lock(&source.health).probe_after()) else { return };
+        let Some(wait) = source.upgrade().map(|source| lock(&source.health).probe_after()) else {
+            return;
+        };
         tokio::time::sleep(wait).await;
         let Some(source) = source.upgrade() else { return };
         let idle = lock(&source.common.used).elapsed() > source.pause;
@@ -367,7 +425,8 @@ async fn probe(source: Weak<Source>) {
             return;
         }
         if source.is_healthy().await {
-            // `probing` is cleared before the source counts as healthy, so that a request that fails right afterwards can start a new probe task.
+            // `probing` is cleared before the source counts as healthy, so that a request that fails right afterwards
+            // can start a new probe task.
             *lock(&source.probing) = false;
             lock(&source.health).revived();
             tracing::info!(source = %source.name, "blob source passed its health check");
@@ -377,11 +436,13 @@ async fn probe(source: Weak<Source>) {
     }
 }
 
-/// Returns the headers that tell a mirror, Shoal's or Dragonfly's, how urgent a read is and whether it may use peers. Other servers ignore them.
+/// Returns the headers that tell a mirror, Shoal's or Dragonfly's, how urgent a read is and whether it may use peers.
+/// Other servers ignore them.
 fn hints(urgency: Urgency, avoid: Avoid) -> HeaderMap {
     let mut map = HeaderMap::new();
     map.insert("x-dragonfly-prefetch", HeaderValue::from_static("true"));
-    // This reader verifies every chunk against its digest, so the mirror may send pieces for which it has only a peer's signed hash.
+    // This reader verifies every chunk against its digest, so the mirror may send pieces for which it has only a peer's
+    // signed hash.
     map.insert("x-shoal-verifies", HeaderValue::from_static("1"));
     let priority = match urgency {
         Urgency::Prefetch => "3",
@@ -397,7 +458,8 @@ fn hints(urgency: Urgency, avoid: Avoid) -> HeaderMap {
         }
         Avoid::Mirrors => {
             map.insert(http::header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-            // A read avoids mirrors after it got corrupt bytes. This header makes Shoal's mirror drop its pieces and read them from the registry.
+            // A read avoids mirrors after it got corrupt bytes. This header makes Shoal's mirror drop its pieces and
+            // read them from the registry.
             map.insert("x-shoal-no-peer", HeaderValue::from_static("1"));
         }
     }

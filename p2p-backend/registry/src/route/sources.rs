@@ -60,30 +60,48 @@ impl Sources {
         };
         for (key, value) in [("host", &config.host), ("repo", &config.repo)] {
             if value.is_empty() && objects.is_none() {
-                return Err(refuse(format!("backend `registry` needs `{key}`: a snapshotter fills it in per image")));
+                return Err(refuse(format!(
+                    "backend `registry` needs `{key}`: a snapshotter fills it in per image"
+                )));
             }
         }
         if !config.mirrors.is_empty() && !config.proxy.url.is_empty() {
-            return Err(refuse(format!("backend `{kind}` has both `mirrors` and `proxy`: remove one of them")));
+            return Err(refuse(format!(
+                "backend `{kind}` has both `mirrors` and `proxy`: remove one of them"
+            )));
         }
 
         let credential = match route.credential.clone() {
             Some(credential) => credential,
             None => configured_credential(config).map_err(|error| wrong("auth", &error))?,
         };
-        let common = Arc::new(Common { used: Mutex::new(Instant::now()), revived: Notify::new() });
-        let setup = Setup { config: config.clone(), objects: objects.clone(), route: route.clone(), common };
+        let common = Arc::new(Common {
+            used: Mutex::new(Instant::now()),
+            revived: Notify::new(),
+        });
+        let setup = Setup {
+            config: config.clone(),
+            objects: objects.clone(),
+            route: route.clone(),
+            common,
+        };
         let table = hosts::of_node();
-        let lineup =
-            setup.open(table.as_deref(), &credential).map_err(|why| refuse(format!("backend `{kind}`: {why}")))?;
+        let lineup = setup
+            .open(table.as_deref(), &credential)
+            .map_err(|why| refuse(format!("backend `{kind}`: {why}")))?;
         let Lineup { all, origin } = &lineup;
         let (place, host) = match &objects {
             Some(objects) => (objects.place.clone(), origin.host().to_owned()),
-            None => {
-                (format!("{}{}, repository {}", crate::error::REGISTRY, config.host, config.repo), config.host.clone())
-            }
+            None => (
+                format!("{}{}, repository {}", crate::error::REGISTRY, config.host, config.repo),
+                config.host.clone(),
+            ),
         };
-        let in_force: Vec<&str> = all.iter().filter(|source| source.is_mirror()).map(|source| &*source.name).collect();
+        let in_force: Vec<&str> = all
+            .iter()
+            .filter(|source| source.is_mirror())
+            .map(|source| &*source.name)
+            .collect();
         if in_force.is_empty() {
             tracing::debug!(registry = %host, repo = %config.repo, "blobs come from the registry itself");
         } else {
@@ -98,7 +116,11 @@ impl Sources {
             host,
             repository: config.repo.clone(),
             setup,
-            current: Mutex::new(Current { lineup, table, credential }),
+            current: Mutex::new(Current {
+                lineup,
+                table,
+                credential,
+            }),
             renewal,
             missing: Missing::default(),
             served: Mutex::default(),
@@ -137,16 +159,22 @@ impl Sources {
     /// Opens the sources once more with another credential, which no read uses.
     pub(super) fn open_with(&self, credential: &Credential) -> Vec<Arc<Source>> {
         let table = lock(&self.current).table.clone();
-        self.setup.open(table.as_deref(), credential).map(|lineup| lineup.all).unwrap_or_else(|why| {
-            tracing::warn!(place = %self.place, why, "cannot try another credential; correct hosts.toml");
-            Vec::new()
-        })
+        self.setup
+            .open(table.as_deref(), credential)
+            .map(|lineup| lineup.all)
+            .unwrap_or_else(|why| {
+                tracing::warn!(place = %self.place, why, "cannot try another credential; correct hosts.toml");
+                Vec::new()
+            })
     }
 
     /// Has a host that has sent corrupt data asked after the others.
     pub(super) fn put_last(&self, name: &Arc<str>) {
         tracing::warn!(place = %self.place, source = %name, "corrupt data; trying the registry's other hosts");
-        lock(&self.current).lineup.all.sort_by_key(|source| !source.is_mirror() && Arc::ptr_eq(&source.name, name));
+        lock(&self.current)
+            .lineup
+            .all
+            .sort_by_key(|source| !source.is_mirror() && Arc::ptr_eq(&source.name, name));
     }
 
     pub(super) fn set_credential(&self, credential: Credential) {
@@ -186,10 +214,15 @@ impl Sources {
     /// Records whether a round succeeded.
     pub(super) fn note_round(&self, answered: bool) {
         let mut unanswered = lock(&self.unanswered);
-        *unanswered = if answered { None } else { unanswered.or_else(|| Some(Instant::now())) };
+        *unanswered = if answered {
+            None
+        } else {
+            unanswered.or_else(|| Some(Instant::now()))
+        };
     }
 
-    /// Returns since when all reads have failed. A mirror may be healthy meanwhile, yet have nothing to serve without the registry.
+    /// Returns since when all reads have failed. A mirror may be healthy meanwhile, yet have nothing to serve without
+    /// the registry.
     pub(super) fn down_since(&self) -> Option<Instant> {
         *lock(&self.unanswered)
     }
@@ -198,7 +231,10 @@ impl Sources {
     pub(super) fn choose(&self, avoid: Avoid) -> Vec<Arc<Source>> {
         let now = Instant::now();
         let all = self.all();
-        let open: Vec<_> = all.iter().filter(|source| lock(&source.health).paused(now).is_none()).collect();
+        let open: Vec<_> = all
+            .iter()
+            .filter(|source| lock(&source.health).paused(now).is_none())
+            .collect();
         let healthy = open.iter().filter(|source| source.down_since().is_none());
         let mut chosen: Vec<Arc<Source>> = healthy.map(|source| Arc::clone(source)).collect();
         if chosen.is_empty() {
@@ -223,7 +259,9 @@ impl Sources {
         let mut shortest: Option<(Instant, RegistryError)> = None;
         for source in self.all() {
             let health = lock(&source.health);
-            let Some(pause) = health.paused(now) else { return (Duration::ZERO, None) };
+            let Some(pause) = health.paused(now) else {
+                return (Duration::ZERO, None);
+            };
             if shortest.as_ref().is_none_or(|(until, _)| pause.until < *until) {
                 shortest = Some((pause.until, pause.response.clone()));
             }
@@ -239,5 +277,9 @@ fn configured_credential(config: &Registry) -> Result<Credential, crate::credent
     let token = config.registry_token.as_deref().unwrap_or("").trim();
     let basic = Credential::from_auth(config.auth.as_deref().unwrap_or(""))?;
     // The password wins over a token: it can get new tokens, while the token would only save the first request.
-    Ok(if token.is_empty() || basic != Credential::Anonymous { basic } else { Credential::Bearer(token.to_owned()) })
+    Ok(if token.is_empty() || basic != Credential::Anonymous {
+        basic
+    } else {
+        Credential::Bearer(token.to_owned())
+    })
 }

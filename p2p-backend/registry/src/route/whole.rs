@@ -29,7 +29,10 @@ enum From {
 
 impl fmt::Debug for WholeBlob {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WholeBlob").field("blob", &self.blob).field("source", &self.source).finish_non_exhaustive()
+        f.debug_struct("WholeBlob")
+            .field("blob", &self.blob)
+            .field("source", &self.source)
+            .finish_non_exhaustive()
     }
 }
 
@@ -41,12 +44,24 @@ impl WholeBlob {
         source: Arc<str>,
         from_mirror: bool,
     ) -> Self {
-        Self { route, blob, source, from_mirror, from: From::Stream(stream) }
+        Self {
+            route,
+            blob,
+            source,
+            from_mirror,
+            from: From::Stream(stream),
+        }
     }
 
     pub(super) fn in_pieces(route: Route, blob: BlobId, size: u64, urgency: Urgency) -> Self {
         let source = route.place().into();
-        Self { route, blob, source, from_mirror: false, from: From::Pieces { at: 0, size, urgency } }
+        Self {
+            route,
+            blob,
+            source,
+            from_mirror: false,
+            from: From::Pieces { at: 0, size, urgency },
+        }
     }
 
     /// Returns the source's name, for messages.
@@ -77,7 +92,12 @@ impl WholeBlob {
                 }
                 Err(source) => {
                     let (advice, source) = (error::advice(&source), Box::new(source));
-                    Err(SourceError::Unavailable { place: self.route.place(), blob: self.blob.clone(), source, advice })
+                    Err(SourceError::Unavailable {
+                        place: self.route.place(),
+                        blob: self.blob.clone(),
+                        source,
+                        advice,
+                    })
                 }
             },
             From::Pieces { at, size, .. } if *at >= *size => Ok(None),

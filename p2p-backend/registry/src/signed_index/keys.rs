@@ -31,8 +31,10 @@ pub enum KeyError {
 
 /// A key that was pasted from YAML may be indented.
 fn read_pem(path: &Path) -> Result<String, KeyError> {
-    let text =
-        input::read_text(path, input::MAX_CONFIG).map_err(|error| KeyError::Read { path: path.into(), error })?;
+    let text = input::read_text(path, input::MAX_CONFIG).map_err(|error| KeyError::Read {
+        path: path.into(),
+        error,
+    })?;
     Ok(text.split(['\n', '\r']).flat_map(|line| [line.trim(), "\n"]).collect())
 }
 
@@ -47,9 +49,11 @@ impl PublicKey {
             return Err(KeyError::Secret(path.into()));
         }
         let blocks = SubjectPublicKeyInfoDer::pem_slice_iter(text.as_bytes());
-        let keys: Option<Vec<Self>> =
-            blocks.map(|der| Some(Self(der.ok()?.strip_prefix(PUBLIC_PREFIX)?.try_into().ok()?))).collect();
-        keys.filter(|keys| !keys.is_empty()).ok_or_else(|| KeyError::NotPublic(path.into()))
+        let keys: Option<Vec<Self>> = blocks
+            .map(|der| Some(Self(der.ok()?.strip_prefix(PUBLIC_PREFIX)?.try_into().ok()?)))
+            .collect();
+        keys.filter(|keys| !keys.is_empty())
+            .ok_or_else(|| KeyError::NotPublic(path.into()))
     }
 
     /// Returns the first 16 digits of the sha256 of its DER.
@@ -59,7 +63,9 @@ impl PublicKey {
 
     pub(super) fn has_signed(&self, message: &str, signature: &str) -> bool {
         let key = UnparsedPublicKey::new(&ED25519, self.0);
-        STANDARD.decode(signature).is_ok_and(|signature| key.verify(message.as_bytes(), &signature).is_ok())
+        STANDARD
+            .decode(signature)
+            .is_ok_and(|signature| key.verify(message.as_bytes(), &signature).is_ok())
     }
 }
 
@@ -77,7 +83,13 @@ impl SigningKey {
     }
 
     pub fn public(&self) -> PublicKey {
-        PublicKey(self.0.public_key().as_ref().try_into().expect("an Ed25519 key has 32 bytes"))
+        PublicKey(
+            self.0
+                .public_key()
+                .as_ref()
+                .try_into()
+                .expect("an Ed25519 key has 32 bytes"),
+        )
     }
 
     pub(super) fn sign(&self, message: &str) -> String {
@@ -100,13 +112,28 @@ pub(super) mod tests {
             std::fs::write(&file, text).unwrap();
             PublicKey::read_all(file.path()).map_err(|error| error.to_string())
         };
-        let pem =
-            |der: &[u8]| format!("-----BEGIN PUBLIC KEY-----\n{}\n-----END PUBLIC KEY-----", STANDARD.encode(der));
+        let pem = |der: &[u8]| {
+            format!(
+                "-----BEGIN PUBLIC KEY-----\n{}\n-----END PUBLIC KEY-----",
+                STANDARD.encode(der)
+            )
+        };
         let keys = [key(1).public(), key(2).public()];
         let [one, two] = keys.map(|key| pem(&[PUBLIC_PREFIX, &key.0].concat()));
-        assert_eq!(read(format!("\u{feff}{one}\n# the next\n{two}").replace('\n', " \r\n  ")), Ok(keys.into()));
-        assert!(read(one.replace("PUBLIC", "PRIVATE")).unwrap_err().contains("must not be on a node"));
-        for wrong in [String::new(), format!("{one}\n{}", pem(&[0x30; 91])), one[..60].to_owned()] {
+        assert_eq!(
+            read(format!("\u{feff}{one}\n# the next\n{two}").replace('\n', " \r\n  ")),
+            Ok(keys.into())
+        );
+        assert!(
+            read(one.replace("PUBLIC", "PRIVATE"))
+                .unwrap_err()
+                .contains("must not be on a node")
+        );
+        for wrong in [
+            String::new(),
+            format!("{one}\n{}", pem(&[0x30; 91])),
+            one[..60].to_owned(),
+        ] {
             assert!(read(wrong).unwrap_err().contains("no public Ed25519 key"));
         }
     }

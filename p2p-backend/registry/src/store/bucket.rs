@@ -121,12 +121,24 @@ impl Bucket {
             (Backend::S3(store) | Backend::Oss(store), Some(objects)) => {
                 let connection = store.connection();
                 let timeouts = connection.lowered(crate::http::Timeouts::REGISTRY);
-                let options = ClientOptions { tls: connection.tls(), timeouts, ..ClientOptions::default() };
+                let options = ClientOptions {
+                    tls: connection.tls(),
+                    timeouts,
+                    ..ClientOptions::default()
+                };
                 let client = Client::of_store(objects.clone(), options).map_err(|error| invalid(error.to_string()))?;
                 let retries = store.retry_limit.filter(|limit| *limit > 0).unwrap_or(RETRIES);
-                Place::Remote(Box::new(Remote { client, objects, retries }))
+                Place::Remote(Box::new(Remote {
+                    client,
+                    objects,
+                    retries,
+                }))
             }
-            _ => return Err(invalid("it cannot be written to: use `s3`, `oss` or `localfs`".to_owned())),
+            _ => {
+                return Err(invalid(
+                    "it cannot be written to: use `s3`, `oss` or `localfs`".to_owned(),
+                ));
+            }
         };
         Ok(Self { backend, place })
     }
@@ -158,9 +170,16 @@ impl Bucket {
             Place::Directory(dir) => match input::open(&dir.join(name)) {
                 Ok((_, size)) => Ok(Some(size)),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-                Err(cause) => Err(StoreError::File { action: "read", path: dir.join(name), cause }),
+                Err(cause) => Err(StoreError::File {
+                    action: "read",
+                    path: dir.join(name),
+                    cause,
+                }),
             },
-            Place::Remote(remote) => remote.size(name).await.map_err(|error| remote.failed("read", name, error)),
+            Place::Remote(remote) => remote
+                .size(name)
+                .await
+                .map_err(|error| remote.failed("read", name, error)),
         }
     }
 
@@ -169,7 +188,9 @@ impl Bucket {
         match self.checked(name)? {
             Place::Directory(dir) => read_range(&dir.join(name), range).await,
             Place::Remote(remote) => {
-                let read = remote.retried(|| remote.client.blob_range("", name, range.clone())).await;
+                let read = remote
+                    .retried(|| remote.client.blob_range("", name, range.clone()))
+                    .await;
                 read.map_err(|error| remote.failed("read", name, error))
             }
         }
@@ -182,19 +203,30 @@ impl Bucket {
             let (bucket, name, start) = (bucket.clone(), name.clone(), index * PIECE);
             async move { bucket.read(&name, start..size.min(start.saturating_add(PIECE))).await }
         };
-        futures::stream::iter(0..size.div_ceil(PIECE)).map(read).buffered(PARALLEL)
+        futures::stream::iter(0..size.div_ceil(PIECE))
+            .map(read)
+            .buffered(PARALLEL)
     }
 
-    /// Stores a file as an object, which appears whole or not at all. `progress` gets the size of each part that has been stored.
+    /// Stores a file as an object, which appears whole or not at all. `progress` gets the size of each part that has
+    /// been stored.
     pub async fn put(&self, name: &str, file: &Path, progress: &(dyn Fn(u64) + Sync)) -> Result<(), StoreError> {
-        let unread = |cause| StoreError::File { action: "read", path: file.to_owned(), cause };
+        let unread = |cause| StoreError::File {
+            action: "read",
+            path: file.to_owned(),
+            cause,
+        };
         let (opened, size) = input::open(file).map_err(unread)?;
         match self.checked(name)? {
             Place::Directory(dir) => {
                 let path = dir.join(name);
                 let target = path.clone();
                 let copied = blocking(move || copy(opened, &target)).await;
-                copied.map(|()| progress(size)).map_err(|cause| StoreError::File { action: "write", path, cause })
+                copied.map(|()| progress(size)).map_err(|cause| StoreError::File {
+                    action: "write",
+                    path,
+                    cause,
+                })
             }
             Place::Remote(remote) => remote.upload(name, file, size, progress).await,
         }
@@ -202,7 +234,9 @@ impl Bucket {
 
     fn checked(&self, name: &str) -> Result<&Place, StoreError> {
         if name.split('/').any(|part| matches!(part, "" | "." | "..")) {
-            return Err(StoreError::Config(format!("`{name}` is not the name of an object: use a relative path")));
+            return Err(StoreError::Config(format!(
+                "`{name}` is not the name of an object: use a relative path"
+            )));
         }
         Ok(&self.place)
     }
@@ -236,7 +270,12 @@ impl Remote {
     }
 
     pub(super) fn failed(&self, action: &'static str, name: &str, cause: RegistryError) -> StoreError {
-        StoreError::Request { action, name: name.to_owned(), place: self.objects.place.clone(), cause: Box::new(cause) }
+        StoreError::Request {
+            action,
+            name: name.to_owned(),
+            place: self.objects.place.clone(),
+            cause: Box::new(cause),
+        }
     }
 }
 
@@ -249,22 +288,34 @@ pub(super) async fn read_range(path: &Path, range: Range<u64>) -> Result<Bytes, 
     let read = blocking(move || {
         let (file, size) = input::open(&owned)?;
         if range.end > size {
-            return Err(io::Error::other(format!("it has {size} bytes, but bytes {range:?} were requested")));
+            return Err(io::Error::other(format!(
+                "it has {size} bytes, but bytes {range:?} were requested"
+            )));
         }
         let mut bytes = vec![0; usize::try_from(range.end.saturating_sub(range.start)).map_err(io::Error::other)?];
         file.read_exact_at(&mut bytes, range.start).map(|()| bytes.into())
     });
-    read.await.map_err(|cause| StoreError::File { action: "read", path: path.to_owned(), cause })
+    read.await.map_err(|cause| StoreError::File {
+        action: "read",
+        path: path.to_owned(),
+        cause,
+    })
 }
 
 fn copy(mut from: File, to: &Path) -> io::Result<()> {
     static COPIES: AtomicU64 = AtomicU64::new(0);
     let dir = to.parent().unwrap_or(Path::new("."));
     std::fs::create_dir_all(dir)?;
-    let partial = dir.join(format!(".partial-{}-{}", std::process::id(), COPIES.fetch_add(1, Ordering::Relaxed)));
+    let partial = dir.join(format!(
+        ".partial-{}-{}",
+        std::process::id(),
+        COPIES.fetch_add(1, Ordering::Relaxed)
+    ));
     let mut file = File::create_new(&partial)?;
     let written = io::copy(&mut from, &mut file).and_then(|_| file.sync_all());
     // The error of the copy is the one to report.
-    written.and_then(|()| std::fs::rename(&partial, to)).inspect_err(|_| drop(std::fs::remove_file(&partial)))?;
+    written
+        .and_then(|()| std::fs::rename(&partial, to))
+        .inspect_err(|_| drop(std::fs::remove_file(&partial)))?;
     File::open(dir)?.sync_all()
 }

@@ -22,8 +22,11 @@ const CONTAINER: &str = "http://169.254.170.2";
 /// The agents of ECS and of EKS Pod Identity, which get a token in plain text.
 const AGENTS: [&str; 3] = ["169.254.170.2", "169.254.170.23", "[fd00:ec2::23]"];
 /// Short, because a machine outside of EC2 waits this long before its first anonymous request.
-const INSTANCE_TIMEOUTS: Timeouts =
-    Timeouts { connect: Duration::from_secs(1), first_byte: Duration::from_secs(2), stall: Duration::from_secs(2) };
+const INSTANCE_TIMEOUTS: Timeouts = Timeouts {
+    connect: Duration::from_secs(1),
+    first_byte: Duration::from_secs(2),
+    stall: Duration::from_secs(2),
+};
 const MAX_ANSWER: usize = 64 << 10;
 
 type Found = Result<Option<AccessKey>, RegistryError>;
@@ -38,15 +41,25 @@ pub(super) struct Chain {
 impl Chain {
     pub(super) fn of_process(region: &str) -> Self {
         let all = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        Self::new(all.filter(|(name, _)| name.starts_with("AWS_") || name == "HOME").collect(), region)
+        Self::new(
+            all.filter(|(name, _)| name.starts_with("AWS_") || name == "HOME")
+                .collect(),
+            region,
+        )
     }
 
     pub(super) fn new(variables: HashMap<String, String>, region: &str) -> Self {
-        Self { variables, region: region.to_owned() }
+        Self {
+            variables,
+            region: region.to_owned(),
+        }
     }
 
     fn variable(&self, name: &str) -> Option<&str> {
-        self.variables.get(name).map(|value| value.trim()).filter(|value| !value.is_empty())
+        self.variables
+            .get(name)
+            .map(|value| value.trim())
+            .filter(|value| !value.is_empty())
     }
 
     /// Returns the key and the name of its provider. With `had_key`, an unreachable instance role is an error.
@@ -72,11 +85,16 @@ impl Chain {
     async fn profile(&self) -> Found {
         let named = self.variable("AWS_PROFILE");
         let name = named.unwrap_or("default");
-        let in_config = if name == "default" { name.to_owned() } else { format!("profile {name}") };
+        let in_config = if name == "default" {
+            name.to_owned()
+        } else {
+            format!("profile {name}")
+        };
         let mut settings = HashMap::new();
-        for (variable, file, section) in
-            [("AWS_CONFIG_FILE", "config", &*in_config), ("AWS_SHARED_CREDENTIALS_FILE", "credentials", name)]
-        {
+        for (variable, file, section) in [
+            ("AWS_CONFIG_FILE", "config", &*in_config),
+            ("AWS_SHARED_CREDENTIALS_FILE", "credentials", name),
+        ] {
             let given = self.variable(variable).map(str::to_owned);
             let usual = self.variable("HOME").map(|home| format!("{home}/.aws/{file}"));
             let Some(path) = given.clone().or(usual) else { continue };
@@ -116,17 +134,28 @@ impl Chain {
 
     async fn web_identity(&self, role: &str, token_file: &str) -> Result<AccessKey, RegistryError> {
         let region = self.variable("AWS_REGION").unwrap_or(&self.region);
-        let usual = format!("https://sts.{region}.amazonaws.com{}", if region.starts_with("cn-") { ".cn" } else { "" });
-        let given = self.variable("AWS_ENDPOINT_URL_STS").or(self.variable("AWS_ENDPOINT_URL"));
+        let usual = format!(
+            "https://sts.{region}.amazonaws.com{}",
+            if region.starts_with("cn-") { ".cn" } else { "" }
+        );
+        let given = self
+            .variable("AWS_ENDPOINT_URL_STS")
+            .or(self.variable("AWS_ENDPOINT_URL"));
         let mut request = Request::new(Method::POST, url("AWS_ENDPOINT_URL_STS", given.unwrap_or(&usual))?);
         let form = url::form_urlencoded::Serializer::new(String::new())
             .append_pair("Action", "AssumeRoleWithWebIdentity")
             .append_pair("Version", "2011-06-15")
             .append_pair("RoleArn", role)
-            .append_pair("RoleSessionName", self.variable("AWS_ROLE_SESSION_NAME").unwrap_or("shoal"))
+            .append_pair(
+                "RoleSessionName",
+                self.variable("AWS_ROLE_SESSION_NAME").unwrap_or("shoal"),
+            )
             .append_pair("WebIdentityToken", &read_token(token_file)?)
             .finish();
-        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
+        request.headers_mut().insert(
+            CONTENT_TYPE,
+            HeaderValue::from_static("application/x-www-form-urlencoded"),
+        );
         *request.body_mut() = Some(form.into());
         let at = request.url().clone();
         let answer = ask(request, HttpOptions::default()).await;
@@ -143,44 +172,81 @@ impl Chain {
             (None, None) => return Ok(None),
         };
         if at.scheme() == "http" && !is_loopback(&at) && !AGENTS.contains(&at.host_str().unwrap_or_default()) {
-            return Err(unusable(format!("{FULL} is neither https nor on this machine: use https")));
+            return Err(unusable(format!(
+                "{FULL} is neither https nor on this machine: use https"
+            )));
         }
         let token = match self.variable("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE") {
             Some(file) => Some(read_token(file)?),
             None => self.variable("AWS_CONTAINER_AUTHORIZATION_TOKEN").map(str::to_owned),
         };
         let request = request(Method::GET, at.clone(), AUTHORIZATION, token.as_deref())?;
-        let answer = ask(request, HttpOptions { proxy: Proxy::Direct, ..HttpOptions::default() }).await;
-        answer.and_then(|json| role_key(&at, &json)).map(Some).map_err(|error| failed("the container role", error))
+        let answer = ask(
+            request,
+            HttpOptions {
+                proxy: Proxy::Direct,
+                ..HttpOptions::default()
+            },
+        )
+        .await;
+        answer
+            .and_then(|json| role_key(&at, &json))
+            .map(Some)
+            .map_err(|error| failed("the container role", error))
     }
 
     async fn instance(&self, had_key: bool) -> Found {
         const ENDPOINT: &str = "AWS_EC2_METADATA_SERVICE_ENDPOINT";
-        if self.variable("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        if self
+            .variable("AWS_EC2_METADATA_DISABLED")
+            .is_some_and(|value| value.eq_ignore_ascii_case("true"))
+        {
             return Ok(None);
         }
         let root = self.variable(ENDPOINT).unwrap_or(INSTANCE).trim_end_matches('/');
         let send = async |method, path: &str, header, value: Option<&str>| {
-            let request =
-                request(method, url(ENDPOINT, &format!("{root}{path}"))?, HeaderName::from_static(header), value);
-            let options = HttpOptions { proxy: Proxy::Direct, timeouts: INSTANCE_TIMEOUTS, ..HttpOptions::default() };
+            let request = request(
+                method,
+                url(ENDPOINT, &format!("{root}{path}"))?,
+                HeaderName::from_static(header),
+                value,
+            );
+            let options = HttpOptions {
+                proxy: Proxy::Direct,
+                timeouts: INSTANCE_TIMEOUTS,
+                ..HttpOptions::default()
+            };
             ask(request?, options).await
         };
         let roles = "/latest/meta-data/iam/security-credentials/";
         let (at, mut has_role) = (url(ENDPOINT, &format!("{root}{roles}"))?, had_key);
         let key = async {
-            let session = send(Method::PUT, "/latest/api/token", "x-aws-ec2-metadata-token-ttl-seconds", Some("60"));
+            let session = send(
+                Method::PUT,
+                "/latest/api/token",
+                "x-aws-ec2-metadata-token-ttl-seconds",
+                Some("60"),
+            );
             let session = match session.await {
                 Ok(token) => Some(token),
                 // Version 1 of the service has no sessions.
-                Err(error) if error.status().is_some_and(|status| matches!(status.as_u16(), 403..=405)) => None,
+                Err(error)
+                    if error
+                        .status()
+                        .is_some_and(|status| matches!(status.as_u16(), 403..=405)) =>
+                {
+                    None
+                }
                 Err(error) => return Err(error),
             };
             let session = session.as_deref().map(str::trim);
             let listed = send(Method::GET, roles, "x-aws-ec2-metadata-token", session).await?;
             has_role = true;
             let path = format!("{roles}{}", listed.lines().next().unwrap_or_default().trim());
-            role_key(&at, &send(Method::GET, &path, "x-aws-ec2-metadata-token", session).await?)
+            role_key(
+                &at,
+                &send(Method::GET, &path, "x-aws-ec2-metadata-token", session).await?,
+            )
         };
         match key.await {
             Ok(key) => Ok(Some(key)),
@@ -200,7 +266,10 @@ fn unusable(why: impl std::fmt::Display) -> RegistryError {
 }
 
 fn failed(provider: &str, error: RegistryError) -> RegistryError {
-    RegistryError::Token { realm: provider.to_owned(), source: Box::new(error) }
+    RegistryError::Token {
+        realm: provider.to_owned(),
+        source: Box::new(error),
+    }
 }
 
 fn url(variable: &str, text: &str) -> Result<Url, RegistryError> {
@@ -210,7 +279,8 @@ fn url(variable: &str, text: &str) -> Result<Url, RegistryError> {
 /// Reads a token for each lookup, because its file is rotated.
 fn read_token(path: &str) -> Result<String, RegistryError> {
     let text = input::read_text(Path::new(path), input::MAX_CONFIG);
-    text.map(|text| text.trim().to_owned()).map_err(|error| unusable(format!("cannot read the token {path}: {error}")))
+    text.map(|text| text.trim().to_owned())
+        .map_err(|error| unusable(format!("cannot read the token {path}: {error}")))
 }
 
 /// Returns the key whose id, secret and token have these `names`.
@@ -218,7 +288,10 @@ fn key_of<'v>(place: &str, names: [&str; 3], value: impl Fn(&str) -> Option<&'v 
     match names.map(value) {
         [Some(id), Some(secret), token] => Ok(Some(AccessKey::new(id, secret, token.unwrap_or_default()))),
         [None, None, _] => Ok(None),
-        _ => Err(unusable(format!("{place} has only one of {} and {}: set both", names[0], names[1]))),
+        _ => Err(unusable(format!(
+            "{place} has only one of {} and {}: set both",
+            names[0], names[1]
+        ))),
     }
 }
 
@@ -227,14 +300,25 @@ fn section_of(text: &str, name: &str) -> Vec<(String, String)> {
     let mut is_inside = false;
     let setting = |line: &str| {
         if let Some(header) = line.trim().strip_prefix('[') {
-            let words = header.split(']').next().unwrap_or_default().split_whitespace().collect::<Vec<_>>();
+            let words = header
+                .split(']')
+                .next()
+                .unwrap_or_default()
+                .split_whitespace()
+                .collect::<Vec<_>>();
             is_inside = words.join(" ") == name || (name == "default" && words == ["profile", "default"]);
         }
         let (key, value) = line.split_once('=').filter(|_| is_inside)?;
         // No value that is used here has a space, and a comment may follow it.
-        Some((key.trim().to_ascii_lowercase(), value.split_whitespace().next()?.to_owned()))
+        Some((
+            key.trim().to_ascii_lowercase(),
+            value.split_whitespace().next()?.to_owned(),
+        ))
     };
-    text.lines().filter(|line| !line.trim_start().starts_with(['#', ';'])).filter_map(setting).collect()
+    text.lines()
+        .filter(|line| !line.trim_start().starts_with(['#', ';']))
+        .filter_map(setting)
+        .collect()
 }
 
 fn request(method: Method, url: Url, header: HeaderName, value: Option<&str>) -> Result<Request, RegistryError> {
@@ -255,13 +339,23 @@ async fn ask(request: Request, options: HttpOptions) -> Result<String, RegistryE
     let status = response.status();
     let (body, is_whole) = http.body(response).beginning(MAX_ANSWER).await;
     if !status.is_success() {
-        let mut refusal =
-            Refusal { method, url, status, retry_after: None, challenges: Vec::new(), by_mirror: false, body };
+        let mut refusal = Refusal {
+            method,
+            url,
+            status,
+            retry_after: None,
+            challenges: Vec::new(),
+            by_mirror: false,
+            body,
+        };
         refusal::summarize(&mut refusal);
         return Err(RegistryError::Refused(Box::new(refusal)));
     }
     let text = String::from_utf8(body.into()).ok().filter(|_| is_whole);
-    text.ok_or_else(|| RegistryError::Form { url, reason: "with an incomplete or oversized body".to_owned() })
+    text.ok_or_else(|| RegistryError::Form {
+        url,
+        reason: "with an incomplete or oversized body".to_owned(),
+    })
 }
 
 fn role_key(url: &Url, json: &str) -> Result<AccessKey, RegistryError> {
@@ -270,10 +364,19 @@ fn role_key(url: &Url, json: &str) -> Result<AccessKey, RegistryError> {
 }
 
 fn temporary_key(url: &Url, token: &str, field: impl Fn(&str) -> Option<String>) -> Result<AccessKey, RegistryError> {
-    let without = |name: &str| RegistryError::Form { url: loggable(url), reason: format!("without a valid `{name}`") };
+    let without = |name: &str| RegistryError::Form {
+        url: loggable(url),
+        reason: format!("without a valid `{name}`"),
+    };
     let required = |name: &str| field(name).filter(|text| !text.is_empty()).ok_or_else(|| without(name));
-    let key =
-        AccessKey::new(&required("AccessKeyId")?, &required("SecretAccessKey")?, &field(token).unwrap_or_default());
+    let key = AccessKey::new(
+        &required("AccessKeyId")?,
+        &required("SecretAccessKey")?,
+        &field(token).unwrap_or_default(),
+    );
     let expires = field("Expiration").map(|time| humantime::parse_rfc3339(&time.trim().replace("+00:00", "Z")));
-    Ok(AccessKey { expires: expires.transpose().map_err(|_| without("Expiration"))?, ..key })
+    Ok(AccessKey {
+        expires: expires.transpose().map_err(|_| without("Expiration"))?,
+        ..key
+    })
 }

@@ -1,7 +1,7 @@
 //! Keeps the access key of the credential chain, and renews it.
 //!
-//! Renewal begins in the background after half of the key's lifetime, so a request waits only if there is no valid key. A failure leaves the
-//! old key in use until it expires.
+//! Renewal begins in the background after half of the key's lifetime, so a request waits only if there is no valid key.
+//! A failure leaves the old key in use until it expires.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -55,7 +55,11 @@ impl Role {
 
     /// Returns another key after the store has rejected `used`, if there is one.
     pub async fn replace(&self, used: &Arc<AccessKey>) -> Result<Option<Arc<AccessKey>>, RegistryError> {
-        Ok(self.0.after_refusal(&Some(used.clone())).await?.filter(|key| key != used))
+        Ok(self
+            .0
+            .after_refusal(&Some(used.clone()))
+            .await?
+            .filter(|key| key != used))
     }
 }
 
@@ -89,7 +93,10 @@ impl State {
 
     /// Returns the outcome of the last lookup.
     fn outcome(&self) -> Result<Key, RegistryError> {
-        self.last.as_ref().and_then(|(_, error)| error.clone()).map_or_else(|| Ok(self.key.clone()), Err)
+        self.last
+            .as_ref()
+            .and_then(|(_, error)| error.clone())
+            .map_or_else(|| Ok(self.key.clone()), Err)
     }
 }
 
@@ -98,8 +105,10 @@ impl Keys {
     pub(super) fn chain(region: &str) -> Self {
         static ALL: Mutex<BTreeMap<String, Weak<Renewed>>> = Mutex::new(BTreeMap::new());
         let mut all = lock(&ALL);
-        let renewed =
-            all.get(region).and_then(Weak::upgrade).unwrap_or_else(|| Renewed::new(Chain::of_process(region)));
+        let renewed = all
+            .get(region)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| Renewed::new(Chain::of_process(region)));
         all.insert(region.to_owned(), Arc::downgrade(&renewed));
         Self::Chain(renewed)
     }
@@ -123,12 +132,16 @@ impl Keys {
                 return Ok(state.key.clone());
             }
         }
-        renewed.wait_for(|state| !state.is_valid() && !state.has_looked_within(INTERVAL)).await
+        renewed
+            .wait_for(|state| !state.is_valid() && !state.has_looked_within(INTERVAL))
+            .await
     }
 
     /// Returns the key to sign with after the store has rejected `used`; it may be the same.
     pub(super) async fn after_refusal(&self, used: &Key) -> Result<Key, RegistryError> {
-        let Self::Chain(renewed) = self else { return Ok(used.clone()) };
+        let Self::Chain(renewed) = self else {
+            return Ok(used.clone());
+        };
         let is_needed = |state: &mut State| {
             let is_needed = state.key == *used && state.refused.is_none_or(|at| at.elapsed() >= INTERVAL);
             if is_needed {
@@ -142,7 +155,11 @@ impl Keys {
 
 impl Renewed {
     fn new(chain: Chain) -> Arc<Self> {
-        Arc::new(Self { chain, state: Mutex::default(), turn: Arc::default() })
+        Arc::new(Self {
+            chain,
+            state: Mutex::default(),
+            turn: Arc::default(),
+        })
     }
 
     /// Waits for a lookup in flight, and makes another if it `is_needed` then.
@@ -168,7 +185,10 @@ impl Renewed {
                     let provider = found.map_or("none: requests are anonymous", |(_, provider)| provider);
                     tracing::info!(provider, "looked up the access key for S3");
                 }
-                let lifetime = key.as_ref().and_then(|key| key.expires).map(|end| end.duration_since(now));
+                let lifetime = key
+                    .as_ref()
+                    .and_then(|key| key.expires)
+                    .map(|end| end.duration_since(now));
                 state.due = Some(now + lifetime.map_or(RECHECK, |left| left.unwrap_or_default() / 2));
                 state.key = key;
             }
@@ -192,11 +212,19 @@ mod tests {
                 ("AWS_SECRET_ACCESS_KEY", secret),
                 ("AWS_EC2_METADATA_DISABLED", "true"),
             ];
-            let renewed =
-                Renewed::new(Chain::new(variables.map(|(name, value)| (name.into(), value.into())).into(), "r"));
-            let old = AccessKey { expires: Some(SystemTime::now() + RECHECK), ..AccessKey::new("old", "s", "t") };
-            *lock(&renewed.state) =
-                State { key: Some(old.into()), due: Some(SystemTime::UNIX_EPOCH), ..State::default() };
+            let renewed = Renewed::new(Chain::new(
+                variables.map(|(name, value)| (name.into(), value.into())).into(),
+                "r",
+            ));
+            let old = AccessKey {
+                expires: Some(SystemTime::now() + RECHECK),
+                ..AccessKey::new("old", "s", "t")
+            };
+            *lock(&renewed.state) = State {
+                key: Some(old.into()),
+                due: Some(SystemTime::UNIX_EPOCH),
+                ..State::default()
+            };
             let keys = Keys::Chain(renewed.clone());
             assert_eq!(keys.current().await.unwrap().unwrap().id, "old");
             drop(renewed.turn.lock().await);

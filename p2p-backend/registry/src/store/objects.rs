@@ -19,7 +19,12 @@ use crate::http::loggable;
 use crate::registry::{Call, Client, RegistryError};
 
 /// All but the unreserved characters of RFC 3986 and the slash.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~')
+    .remove(b'/');
 /// The validity of a presigned URL. It is used for half of that, because a mirror checks each new one at the store.
 const PRESIGNED_FOR: Duration = Duration::from_secs(30 * 60);
 
@@ -51,19 +56,36 @@ impl Objects {
         match backend {
             Backend::S3(store) => {
                 let region = required("region", &store.region)?.to_owned();
-                let domain = if region.starts_with("cn-") { "amazonaws.com.cn" } else { "amazonaws.com" };
+                let domain = if region.starts_with("cn-") {
+                    "amazonaws.com.cn"
+                } else {
+                    "amazonaws.com"
+                };
                 let amazon = format!("s3.{region}.{domain}");
-                let endpoint = endpoint(store, if store.endpoint.is_empty() { &amazon } else { &store.endpoint })?;
+                let endpoint = endpoint(
+                    store,
+                    if store.endpoint.is_empty() {
+                        &amazon
+                    } else {
+                        &store.endpoint
+                    },
+                )?;
                 let keys = configured_key(store)?.map_or_else(|| Keys::chain(&region), |key| Keys::Fixed(key.into()));
                 Self::bucket(store, endpoint, false, Some((Service::S3 { region }, keys))).map(Some)
             }
             Backend::Oss(store) => {
                 if store.endpoint.is_empty() {
-                    return Err(("endpoint", "is missing: write it like oss-cn-hangzhou.aliyuncs.com".to_owned()));
+                    return Err((
+                        "endpoint",
+                        "is missing: write it like oss-cn-hangzhou.aliyuncs.com".to_owned(),
+                    ));
                 }
                 let endpoint = endpoint(store, &store.endpoint)?;
                 let region = store.region.trim_start_matches("oss-").to_owned();
-                let service = Service::Oss { bucket: store.bucket_name.clone(), region };
+                let service = Service::Oss {
+                    bucket: store.bucket_name.clone(),
+                    region,
+                };
                 let signer = configured_key(store)?.map(|key| (service, Keys::Fixed(key.into())));
                 let has_name = endpoint.domain().is_some_and(|name| name != "localhost");
                 Self::bucket(store, endpoint, has_name, signer).map(Some)
@@ -75,8 +97,16 @@ impl Objects {
 
     fn bucket(store: &Store, mut root: Url, in_host: bool, signer: Option<(Service, Keys)>) -> Result<Self, Invalid> {
         let name = required("bucket_name", &store.bucket_name)?;
-        if store.object_prefix.rsplit('/').skip(1).any(|part| matches!(part, "." | "..")) {
-            return Err(("object_prefix", "has a `.` or `..` part, which a URL cannot express: remove it".to_owned()));
+        if store
+            .object_prefix
+            .rsplit('/')
+            .skip(1)
+            .any(|part| matches!(part, "." | ".."))
+        {
+            return Err((
+                "object_prefix",
+                "has a `.` or `..` part, which a URL cannot express: remove it".to_owned(),
+            ));
         }
         let mut place = format!("bucket {name} at {}", crate::http::authority(&root));
         if !store.object_prefix.is_empty() {
@@ -89,7 +119,11 @@ impl Objects {
         } else {
             root.set_path(&format!("{}/{name}/", root.path().trim_end_matches('/')));
         }
-        Ok(Self { prefix: store.object_prefix.clone(), signer, ..Self::at(place, root) })
+        Ok(Self {
+            prefix: store.object_prefix.clone(),
+            signer,
+            ..Self::at(place, root)
+        })
     }
 
     fn server(store: &Store) -> Result<Self, Invalid> {
@@ -99,25 +133,43 @@ impl Objects {
                 return Err(("addr", "is a unix socket: remove `proxy` and `mirrors`".to_owned()));
             }
             let root = Url::parse("http://localhost/").expect("a valid URL");
-            return Ok(Self { socket: Some(addr.into()), ..Self::at(format!("socket {addr}"), root) });
+            return Ok(Self {
+                socket: Some(addr.into()),
+                ..Self::at(format!("socket {addr}"), root)
+            });
         }
         let wanted = "write a URL such as http://127.0.0.1:8000, or the absolute path of a unix socket";
         let root = parse_url(addr).ok().filter(|url| addr.contains("://") && is_bare(url));
         let mut root = root.ok_or_else(|| ("addr", format!("`{}` is not valid: {wanted}", without_userinfo(addr))))?;
-        let parts = root.path().split('/').chain(store.path.split('/')).filter(|part| !part.is_empty());
+        let parts = root
+            .path()
+            .split('/')
+            .chain(store.path.split('/'))
+            .filter(|part| !part.is_empty());
         root.set_path(&parts.flat_map(|part| [part, "/"]).collect::<String>());
         Ok(Self::at(format!("server {}", loggable(&root)), root))
     }
 
     fn at(place: String, root: Url) -> Self {
         let (prefix, presigned) = Default::default();
-        Self { place, root, socket: None, prefix, signer: None, mirror: None, presigned }
+        Self {
+            place,
+            root,
+            socket: None,
+            prefix,
+            signer: None,
+            mirror: None,
+            presigned,
+        }
     }
 
     /// Returns the same objects as the mirror serves them below `route`.
     pub(crate) fn through(&self, mut route: Url) -> Self {
         route.set_path(&format!("{}/", route.path().trim_end_matches('/')));
-        Self { mirror: Some(route), ..self.clone() }
+        Self {
+            mirror: Some(route),
+            ..self.clone()
+        }
     }
 
     pub(crate) fn is_s3(&self) -> bool {
@@ -137,7 +189,9 @@ impl Objects {
 
     /// Sends a signed request. If the store rejects a key of the chain, it is renewed and the request is repeated once.
     pub(crate) async fn call(&self, client: &Client, call: &Call<'_>) -> Result<Response, RegistryError> {
-        let Some((service, keys)) = &self.signer else { return self.send(client, call, None).await };
+        let Some((service, keys)) = &self.signer else {
+            return self.send(client, call, None).await;
+        };
         let send =
             async |key: &Option<Arc<AccessKey>>| self.send(client, call, key.as_ref().map(|key| (service, key))).await;
         let mut key = keys.current().await?;
@@ -151,7 +205,10 @@ impl Objects {
                 response = send(&key).await?;
             }
         }
-        let region = response.headers().get("x-amz-bucket-region").and_then(|region| region.to_str().ok());
+        let region = response
+            .headers()
+            .get("x-amz-bucket-region")
+            .and_then(|region| region.to_str().ok());
         let is_moved = response.status() == StatusCode::MOVED_PERMANENTLY && !response.headers().contains_key(LOCATION);
         let note = match (region, service) {
             (Some(is), Service::S3 { region }) if is != region && (is_moved || is_denied(&response)) => {
@@ -183,7 +240,9 @@ impl Objects {
                 url = route.clone();
                 let key = call.url.path().strip_prefix(self.root.path()).unwrap_or_default();
                 url.set_path(&format!("{}{key}", route.path()));
-                let query = signer.map(|(service, key)| self.presign(service, key, &call.url)).transpose()?;
+                let query = signer
+                    .map(|(service, key)| self.presign(service, key, &call.url))
+                    .transpose()?;
                 url.set_query(query.as_deref());
             }
             (None, Some((service, key))) => headers = service.sign(key, &call.method, &url, headers)?,
@@ -201,18 +260,30 @@ impl Objects {
         let mut all = lock(&self.presigned);
         all.retain(|_, (_, signer, at)| signer == key && at.elapsed().is_ok_and(|age| age < PRESIGNED_FOR / 2));
         if !all.contains_key(url) {
-            all.insert(url.clone(), (service.presign(key, url, PRESIGNED_FOR)?, key.clone(), SystemTime::now()));
+            all.insert(
+                url.clone(),
+                (
+                    service.presign(key, url, PRESIGNED_FOR)?,
+                    key.clone(),
+                    SystemTime::now(),
+                ),
+            );
         }
         Ok(all[url].0.clone())
     }
 }
 
 fn required<'v>(key: &'static str, value: &'v str) -> Result<&'v str, Invalid> {
-    let is_name = value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._:".contains(&byte));
+    let is_name = value
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-._:".contains(&byte));
     match value {
         "" => Err((key, "is missing".to_owned())),
         _ if is_name && !value.starts_with('.') => Ok(value),
-        _ => Err((key, format!("`{value}` is not a name: use letters, digits, `-` and `.`"))),
+        _ => Err((
+            key,
+            format!("`{value}` is not a name: use letters, digits, `-` and `.`"),
+        )),
     }
 }
 
@@ -224,16 +295,38 @@ fn endpoint(store: &Store, endpoint: &str) -> Result<Url, Invalid> {
     let scheme = match store.scheme.as_str() {
         "" | "https" => "https",
         "http" => "http",
-        other => return Err(("scheme", format!("`{other}` is not a supported scheme: use `http` or `https`"))),
+        other => {
+            return Err((
+                "scheme",
+                format!("`{other}` is not a supported scheme: use `http` or `https`"),
+            ));
+        }
     };
-    let whole = if endpoint.contains("://") { endpoint.to_owned() } else { format!("{scheme}://{endpoint}") };
-    let invalid = || ("endpoint", format!("`{}` is not valid: write `name` or `name:port`", without_userinfo(&whole)));
+    let whole = if endpoint.contains("://") {
+        endpoint.to_owned()
+    } else {
+        format!("{scheme}://{endpoint}")
+    };
+    let invalid = || {
+        (
+            "endpoint",
+            format!(
+                "`{}` is not valid: write `name` or `name:port`",
+                without_userinfo(&whole)
+            ),
+        )
+    };
     parse_url(&whole).ok().filter(is_bare).ok_or_else(invalid)
 }
 
 fn configured_key(store: &Store) -> Result<Option<AccessKey>, Invalid> {
     let key = AccessKey::new(&store.access_key_id, &store.access_key_secret, &store.session_token);
-    let missing = |key| Err((key, "is missing: give both `access_key_id` and `access_key_secret`, or none".to_owned()));
+    let missing = |key| {
+        Err((
+            key,
+            "is missing: give both `access_key_id` and `access_key_secret`, or none".to_owned(),
+        ))
+    };
     match (key.id.is_empty(), key.secret.is_empty()) {
         (true, true) if key.token.is_none() => Ok(None),
         (true, _) => missing("access_key_id"),
@@ -254,19 +347,43 @@ mod tests {
     #[test]
     fn urls_follow_each_service() {
         for (kind, table, url) in [
-            ("s3", json!({"region": "eu-west-1", "bucket_name": "b"}), "https://s3.eu-west-1.amazonaws.com/b/id"),
-            ("s3", json!({"region": "cn-north-1", "bucket_name": "b"}), "https://s3.cn-north-1.amazonaws.com.cn/b/id"),
+            (
+                "s3",
+                json!({"region": "eu-west-1", "bucket_name": "b"}),
+                "https://s3.eu-west-1.amazonaws.com/b/id",
+            ),
+            (
+                "s3",
+                json!({"region": "cn-north-1", "bucket_name": "b"}),
+                "https://s3.cn-north-1.amazonaws.com.cn/b/id",
+            ),
             (
                 "s3",
                 json!({"region": "r", "bucket_name": "b", "endpoint": "h:9", "scheme": "http", "object_prefix": "a +?/"}),
                 "http://h:9/b/a%20%2B%3F/id",
             ),
-            ("oss", json!({"bucket_name": "b", "endpoint": "o.test", "object_prefix": "p-"}), "https://b.o.test/p-id"),
-            ("oss", json!({"bucket_name": "b", "endpoint": "http://127.0.0.1:9"}), "http://127.0.0.1:9/b/id"),
-            ("http-proxy", json!({"addr": "http://h:9", "path": "/a/b"}), "http://h:9/a/b/id"),
+            (
+                "oss",
+                json!({"bucket_name": "b", "endpoint": "o.test", "object_prefix": "p-"}),
+                "https://b.o.test/p-id",
+            ),
+            (
+                "oss",
+                json!({"bucket_name": "b", "endpoint": "http://127.0.0.1:9"}),
+                "http://127.0.0.1:9/b/id",
+            ),
+            (
+                "http-proxy",
+                json!({"addr": "http://h:9", "path": "/a/b"}),
+                "http://h:9/a/b/id",
+            ),
             ("http-proxy", json!({"addr": "https://h/a/"}), "https://h/a/id"),
             ("http-proxy", json!({"addr": "http://h"}), "http://h/id"),
-            ("http-proxy", json!({"addr": "/run/s", "path": "/a"}), "http://localhost/"),
+            (
+                "http-proxy",
+                json!({"addr": "/run/s", "path": "/a"}),
+                "http://localhost/",
+            ),
         ] {
             assert_eq!(objects(kind, table).unwrap().url("id").as_str(), url);
         }

@@ -5,13 +5,21 @@ use crate::registry::{Refusal, RegistryError};
 use super::elements;
 
 /// The codes that deny access with status 400.
-const DENIALS: [&str; 4] = ["ExpiredToken", "InvalidToken", "TokenRefreshRequired", "AuthorizationHeaderMalformed"];
+const DENIALS: [&str; 4] = [
+    "ExpiredToken",
+    "InvalidToken",
+    "TokenRefreshRequired",
+    "AuthorizationHeaderMalformed",
+];
 
 /// Reduces an XML body to its code and message. The other elements repeat the request, with its session token.
 pub(crate) fn summarize(refusal: &mut Refusal) {
     let body = String::from_utf8_lossy(&refusal.body);
     if body.trim_start().starts_with('<') {
-        let parts: Vec<_> = ["Code", "Message"].iter().filter_map(|name| elements(&body, name).next()).collect();
+        let parts: Vec<_> = ["Code", "Message"]
+            .iter()
+            .filter_map(|name| elements(&body, name).next())
+            .collect();
         refusal.body = parts.join(": ").into();
     }
 }
@@ -20,11 +28,15 @@ pub(crate) fn summarize(refusal: &mut Refusal) {
 pub(super) fn annotate(refusal: &mut Refusal, note: &str) {
     let body = String::from_utf8_lossy(&refusal.body);
     let code = body.split(':').next().filter(|code| !code.is_empty());
-    refusal.body = code.map_or_else(|| note.to_owned(), |code| format!("{code}: {note}")).into();
+    refusal.body = code
+        .map_or_else(|| note.to_owned(), |code| format!("{code}: {note}"))
+        .into();
 }
 
 pub(super) fn has_code(error: &RegistryError, code: &str) -> bool {
-    let RegistryError::Refused(refusal) = error else { return false };
+    let RegistryError::Refused(refusal) = error else {
+        return false;
+    };
     refusal.body.split(|byte| *byte == b':').next() == Some(code.as_bytes())
 }
 

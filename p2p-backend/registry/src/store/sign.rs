@@ -26,13 +26,22 @@ impl AccessKey {
     /// Returns one without a known expiry; `token` is empty for a permanent key.
     pub fn new(id: &str, secret: &str, token: &str) -> Self {
         let token = Some(token.trim().to_owned()).filter(|token| !token.is_empty());
-        Self { id: id.trim().into(), secret: secret.trim().into(), token, expires: None }
+        Self {
+            id: id.trim().into(),
+            secret: secret.trim().into(),
+            token,
+            expires: None,
+        }
     }
 
     /// Returns it as a user name and a password, in which a line break precedes the token.
     #[doc(hidden)]
     pub fn to_account(&self) -> (String, String) {
-        let token = self.token.as_ref().map(|token| format!("\n{token}")).unwrap_or_default();
+        let token = self
+            .token
+            .as_ref()
+            .map(|token| format!("\n{token}"))
+            .unwrap_or_default();
         (self.id.clone(), format!("{}{token}", self.secret))
     }
 
@@ -52,7 +61,9 @@ impl AccessKey {
 
 impl fmt::Debug for AccessKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AccessKey").field("expires", &self.expires).finish_non_exhaustive()
+        f.debug_struct("AccessKey")
+            .field("expires", &self.expires)
+            .finish_non_exhaustive()
     }
 }
 
@@ -75,7 +86,8 @@ pub enum Service {
 }
 
 impl Service {
-    /// Returns `headers` with those that authorize the request. All of them are signed, so a proxy must not change them.
+    /// Returns `headers` with those that authorize the request. All of them are signed, so a proxy must not change
+    /// them.
     pub fn sign(
         &self,
         key: &AccessKey,
@@ -118,7 +130,9 @@ impl Service {
                     expires_in: None,
                 };
                 let signer = reqsign_aws_v4::RequestSigner::new("s3", region);
-                signer.sign_request(&context, &mut parts, Some(&key), lifetime).now_or_never()
+                signer
+                    .sign_request(&context, &mut parts, Some(&key), lifetime)
+                    .now_or_never()
             }
             Self::Oss { bucket, region } => {
                 let key = reqsign_aliyun_oss::Credential {
@@ -127,14 +141,23 @@ impl Service {
                     security_token: token,
                     expires_in: None,
                 };
-                let version = if region.is_empty() { SigningVersion::V1 } else { SigningVersion::V4 };
-                let signer =
-                    reqsign_aliyun_oss::RequestSigner::new(bucket).with_region(region).with_signing_version(version);
-                signer.sign_request(&context, &mut parts, Some(&key), lifetime).now_or_never()
+                let version = if region.is_empty() {
+                    SigningVersion::V1
+                } else {
+                    SigningVersion::V4
+                };
+                let signer = reqsign_aliyun_oss::RequestSigner::new(bucket)
+                    .with_region(region)
+                    .with_signing_version(version);
+                signer
+                    .sign_request(&context, &mut parts, Some(&key), lifetime)
+                    .now_or_never()
             }
         };
         // Both signers only compute.
-        outcome.ok_or_else(|| failed(&"the signer did not finish"))?.map_err(|error| failed(&error))?;
+        outcome
+            .ok_or_else(|| failed(&"the signer did not finish"))?
+            .map_err(|error| failed(&error))?;
         Ok(parts)
     }
 }

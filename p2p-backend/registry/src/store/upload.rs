@@ -38,10 +38,19 @@ impl Remote {
         let failed = |error| self.failed("write", name, error);
         if size <= PART {
             let body = read_range(file, 0..size).await?;
-            return self.request(Method::PUT, name, "", body).await.map(|_| progress(size)).map_err(failed);
+            return self
+                .request(Method::PUT, name, "", body)
+                .await
+                .map(|_| progress(size))
+                .map_err(failed);
         }
-        let (_, answer) = self.request(Method::POST, name, "uploads", Bytes::new()).await.map_err(failed)?;
-        let id = elements(&answer, "UploadId").next().ok_or_else(|| failed(self.without(name, "an `UploadId`")))?;
+        let (_, answer) = self
+            .request(Method::POST, name, "uploads", Bytes::new())
+            .await
+            .map_err(failed)?;
+        let id = elements(&answer, "UploadId")
+            .next()
+            .ok_or_else(|| failed(self.without(name, "an `UploadId`")))?;
         let upload = format!("uploadId={}", utf8_percent_encode(&id, NON_ALPHANUMERIC));
         let outcome = self.upload_parts(name, &upload, file, size, progress).await;
         if outcome.is_err()
@@ -70,10 +79,15 @@ impl Remote {
             let tag = tag.ok_or_else(|| failed(self.without(name, "an `ETag`")))?;
             progress(length);
             let tag = tag.replace('&', "&amp;").replace('<', "&lt;");
-            Ok::<_, StoreError>(format!("<Part><PartNumber>{number}</PartNumber><ETag>{tag}</ETag></Part>"))
+            Ok::<_, StoreError>(format!(
+                "<Part><PartNumber>{number}</PartNumber><ETag>{tag}</ETag></Part>"
+            ))
         };
-        let parts: String =
-            futures::stream::iter(1..=size.div_ceil(part)).map(put).buffered(PARALLEL).try_collect().await?;
+        let parts: String = futures::stream::iter(1..=size.div_ceil(part))
+            .map(put)
+            .buffered(PARALLEL)
+            .try_collect()
+            .await?;
         let list = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
         match self.request(Method::POST, name, upload, list.into()).await {
             Ok((_, answer)) if answer.contains("<CompleteMultipartUploadResult") => Ok(()),
@@ -81,18 +95,26 @@ impl Remote {
             // An attempt whose response was lost has completed it.
             Err(error) if refusal::has_code(&error, "NoSuchUpload") => {
                 let stored = self.size(name).await.map_err(failed)?;
-                if stored == Some(size) { Ok(()) } else { Err(failed(error)) }
+                if stored == Some(size) {
+                    Ok(())
+                } else {
+                    Err(failed(error))
+                }
             }
             Err(error) => Err(failed(error)),
         }
     }
 
     fn without(&self, name: &str, what: &str) -> RegistryError {
-        RegistryError::Form { url: loggable(&self.objects.url(name)), reason: format!("without {what}") }
+        RegistryError::Form {
+            url: loggable(&self.objects.url(name)),
+            reason: format!("without {what}"),
+        }
     }
 
     async fn request(&self, method: Method, name: &str, query: &str, body: Bytes) -> Result<Answer, RegistryError> {
-        self.retried(|| self.request_once(method.clone(), name, query, body.clone())).await
+        self.retried(|| self.request_once(method.clone(), name, query, body.clone()))
+            .await
     }
 
     async fn request_once(
@@ -114,7 +136,8 @@ impl Remote {
         if self.objects.is_s3() {
             // The store rejects a body that has changed on its way.
             let sum = HeaderValue::try_from(Algorithm::Sha256.digest(&body).to_string());
-            call.own_headers.insert("x-amz-content-sha256", sum.expect("hex digits are a header"));
+            call.own_headers
+                .insert("x-amz-content-sha256", sum.expect("hex digits are a header"));
         }
         if call.method == Method::PUT {
             // A bucket with Object Lock requires a checksum, and this is the one that all stores know.
@@ -125,7 +148,10 @@ impl Remote {
         call.patience = Some(PATIENCE + Duration::from_secs(body.len() as u64 / SLOWEST));
         call.body = Some(body);
         let response = self.client.call(&call).await?;
-        let response = self.client.expect(&call.method, response, &[StatusCode::OK, StatusCode::NO_CONTENT]).await?;
+        let response = self
+            .client
+            .expect(&call.method, response, &[StatusCode::OK, StatusCode::NO_CONTENT])
+            .await?;
         let (headers, url) = (response.headers().clone(), loggable(&call.url));
         let mut answer = self.client.http().body(response);
         // S3 sends the status before it joins the parts, and reports a failure of that in the body.
@@ -134,13 +160,23 @@ impl Remote {
         let text = String::from_utf8_lossy(&body).into_owned();
         if text.contains("<Error>") {
             let (method, status) = (call.method, StatusCode::INTERNAL_SERVER_ERROR);
-            let mut refusal =
-                Refusal { method, url, status, retry_after: None, challenges: Vec::new(), by_mirror: false, body };
+            let mut refusal = Refusal {
+                method,
+                url,
+                status,
+                retry_after: None,
+                challenges: Vec::new(),
+                by_mirror: false,
+                body,
+            };
             refusal::summarize(&mut refusal);
             return Err(RegistryError::Refused(Box::new(refusal)));
         }
         if !is_whole {
-            return Err(RegistryError::Form { url, reason: "with an incomplete or oversized body".to_owned() });
+            return Err(RegistryError::Form {
+                url,
+                reason: "with an incomplete or oversized body".to_owned(),
+            });
         }
         Ok((headers, text))
     }

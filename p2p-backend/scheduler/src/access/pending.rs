@@ -13,7 +13,8 @@ use crate::time::Time;
 #[derive(Debug, Default)]
 pub(crate) struct PendingChecks {
     waiting: BTreeMap<Access, BTreeSet<ReaderId>>,
-    /// Checks that were not sent, because a peer will probably declare the blob public. At the registry they would queue beside the read.
+    /// Checks that were not sent, because a peer will probably declare the blob public. At the registry they would
+    /// queue beside the read.
     deferred: BTreeSet<Access>,
     /// Repositories with a public blob, and until when that counts. It authorizes nothing.
     public_origins: BTreeMap<Origin, Time>,
@@ -27,7 +28,8 @@ impl PendingChecks {
     }
 
     pub(crate) fn remove(&mut self, reader: ReaderId) {
-        self.waiting.retain(|_, waiting| !(waiting.remove(&reader) && waiting.is_empty()));
+        self.waiting
+            .retain(|_, waiting| !(waiting.remove(&reader) && waiting.is_empty()));
     }
 
     /// Takes the readers that a verdict answers; a grant to an anonymous caller answers all callers.
@@ -51,7 +53,9 @@ impl PendingChecks {
     }
 
     pub(crate) fn has_blob(&self, object: Object, origin: &Origin) -> bool {
-        self.waiting.keys().any(|access| access.object == object && access.origin == *origin)
+        self.waiting
+            .keys()
+            .any(|access| access.object == object && access.origin == *origin)
     }
 
     pub(crate) fn note_public(&mut self, origin: &Origin, until: Time, now: Time) {
@@ -60,18 +64,22 @@ impl PendingChecks {
     }
 
     pub(crate) fn seems_public(&self, origin: &Origin, now: Time) -> bool {
-        self.public_origins.get(repository(origin)).is_some_and(|until| *until > now)
+        self.public_origins
+            .get(repository(origin))
+            .is_some_and(|until| *until > now)
     }
 
     pub(crate) fn defer(&mut self, access: Access) {
         self.deferred.insert(access);
     }
 
-    /// Sends the deferred checks of a blob. If a peer `failed` to declare it public, none is deferred for its repository until one does.
+    /// Sends the deferred checks of a blob. If a peer `failed` to declare it public, none is deferred for its
+    /// repository until one does.
     pub(crate) fn run_deferred(&mut self, cx: &mut Context, object: Object, failed: bool) {
         self.deferred.retain(|access| {
             if access.object == object && self.waiting.contains_key(access) {
-                self.public_origins.retain(|origin, _| !failed || **origin != *repository(&access.origin));
+                self.public_origins
+                    .retain(|origin, _| !failed || **origin != *repository(&access.origin));
                 cx.emit(Command::Check { access: access.clone() });
             }
             access.object != object

@@ -1,7 +1,7 @@
 //! The attestation behind each cached piece, and the misbehavior that attestations reveal.
 //!
-//! The node that reads a piece from the registry signs its hash, and every receiver checks the bytes against that hash. A falsely
-//! *signed* hash shows when the piece is read from the registry again.
+//! The node that reads a piece from the registry signs its hash, and every receiver checks the bytes against that hash.
+//! A falsely *signed* hash shows when the piece is read from the registry again.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +36,10 @@ pub(crate) enum Finding {
 impl Attestations {
     /// Records a piece whose bytes match its attestation.
     pub(crate) fn attested(&mut self, piece: u32, attestation: PieceAttestation) -> Finding {
-        let record = self.cached.entry(piece).or_insert(Record { attestation, proved: false });
+        let record = self.cached.entry(piece).or_insert(Record {
+            attestation,
+            proved: false,
+        });
         match self.suspects.get(&piece).unwrap_or(&record.attestation) {
             before if before.sum == attestation.sum => Finding::Consistent,
             before if before.by == attestation.by => Finding::Guilty(before.by, Misbehavior::ConflictingAttestations),
@@ -46,10 +49,18 @@ impl Attestations {
 
     /// Records a piece that this node read from the registry.
     pub(crate) fn read(&mut self, piece: u32, me: Peer, sum: Sum) -> Finding {
-        let cached = self.cached.insert(piece, Record { attestation: PieceAttestation { by: me, sum }, proved: true });
+        let cached = self.cached.insert(
+            piece,
+            Record {
+                attestation: PieceAttestation { by: me, sum },
+                proved: true,
+            },
+        );
         let before = self.suspects.remove(&piece).or(cached.map(|record| record.attestation));
         let refuted = before.filter(|before| before.sum != sum && before.by != me);
-        refuted.map_or(Finding::Consistent, |before| Finding::Guilty(before.by, Misbehavior::FalseAttestation))
+        refuted.map_or(Finding::Consistent, |before| {
+            Finding::Guilty(before.by, Misbehavior::FalseAttestation)
+        })
     }
 
     pub(crate) fn sum(&self, piece: u32) -> Option<Sum> {
@@ -57,7 +68,8 @@ impl Attestations {
     }
 
     pub(crate) fn suspect(&mut self, piece: u32) {
-        self.suspects.extend(self.cached.remove(&piece).map(|record| (piece, record.attestation)));
+        self.suspects
+            .extend(self.cached.remove(&piece).map(|record| (piece, record.attestation)));
     }
 
     pub(super) fn forget(&mut self, piece: u32) {
@@ -67,7 +79,10 @@ impl Attestations {
     /// Returns the pieces that rest on this peer's attestation alone.
     pub(super) fn only_by(&self, peer: Peer) -> impl Iterator<Item = u32> {
         let rests = move |record: &Record| record.attestation.by == peer && !record.proved;
-        self.cached.iter().filter(move |(_, record)| rests(record)).map(|(piece, _)| *piece)
+        self.cached
+            .iter()
+            .filter(move |(_, record)| rests(record))
+            .map(|(piece, _)| *piece)
     }
 
     pub(super) fn proved(&self, piece: u32) -> bool {
@@ -103,10 +118,17 @@ mod tests {
         let mut records = Attestations::default();
         records.attested(0, attestation(ANN, 1));
         records.suspect(0);
-        assert_eq!(records.read(0, ME, [2; 32]), Finding::Guilty(ANN, Misbehavior::FalseAttestation));
+        assert_eq!(
+            records.read(0, ME, [2; 32]),
+            Finding::Guilty(ANN, Misbehavior::FalseAttestation)
+        );
         records.attested(1, attestation(ANN, 1));
         records.suspect(1);
-        assert_eq!(records.read(1, ME, [1; 32]), Finding::Consistent, "then it is the registry's own fault");
+        assert_eq!(
+            records.read(1, ME, [1; 32]),
+            Finding::Consistent,
+            "then it is the registry's own fault"
+        );
         assert!(records.proved(1));
     }
 

@@ -1,8 +1,8 @@
 //! The size of a blob, and how far it is trusted.
 //!
-//! The registry states it, or the digest of the whole proves it. Until then a peer's claim is used: one that comes with the notice that the
-//! blob is public, or, if the registry states no size and could only be read in full to learn it, or this node only passes
-//! pieces on, one that comes with pieces.
+//! The registry states it, or the digest of the whole proves it. Until then a peer's claim is used: one that comes with
+//! the notice that the blob is public, or, if the registry states no size and could only be read in full to learn it,
+//! or this node only passes pieces on, one that comes with pieces.
 
 use crate::grid::PIECE;
 use crate::view::Peer;
@@ -31,7 +31,11 @@ pub(crate) enum BlobSize {
 impl BlobSize {
     /// Includes a size from a peer's request.
     pub(crate) fn any(self) -> Option<u64> {
-        if let Self::Requested(bytes) = self { Some(bytes) } else { self.known() }
+        if let Self::Requested(bytes) = self {
+            Some(bytes)
+        } else {
+            self.known()
+        }
     }
 
     pub(crate) fn known(self) -> Option<u64> {
@@ -43,15 +47,24 @@ impl BlobSize {
     }
 
     pub(crate) fn confirmed(self) -> Option<u64> {
-        if let Self::Confirmed(bytes) = self { Some(bytes) } else { None }
+        if let Self::Confirmed(bytes) = self {
+            Some(bytes)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn claim(self) -> Option<SizeClaim> {
-        if let Self::Claimed(claim) | Self::Doubted(claim) = self { Some(claim) } else { None }
+        if let Self::Claimed(claim) | Self::Doubted(claim) = self {
+            Some(claim)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn pieces(self) -> Option<u32> {
-        self.any().map(|bytes| u32::try_from(bytes.div_ceil(PIECE)).unwrap_or(u32::MAX))
+        self.any()
+            .map(|bytes| u32::try_from(bytes.div_ceil(PIECE)).unwrap_or(u32::MAX))
     }
 
     pub(crate) fn known_pieces(self) -> Option<u32> {

@@ -38,7 +38,11 @@ impl PeerAvailability {
     pub(crate) fn entry(&mut self, cx: &Context, peer: Peer) -> &mut Neighbour {
         if !self.0.contains_key(&peer)
             && self.0.len() >= cx.config.neighbours
-            && let Some(oldest) = self.0.iter().min_by_key(|(_, neighbour)| neighbour.heard).map(|(peer, _)| *peer)
+            && let Some(oldest) = self
+                .0
+                .iter()
+                .min_by_key(|(_, neighbour)| neighbour.heard)
+                .map(|(peer, _)| *peer)
         {
             self.0.remove(&oldest);
         }

@@ -1,7 +1,7 @@
 //! Stores what the home node of a group knows: the holders of the group's pieces, and the leases for them.
 //!
-//! Reports arrive late, so the home node predicts: a peer that requested a piece will hold it soon. Referring the next request to that peer
-//! makes the readers form a tree.
+//! Reports arrive late, so the home node predicts: a peer that requested a piece will hold it soon. Referring the next
+//! request to that peer makes the readers form a tree.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,17 +16,20 @@ use crate::rules::Rule;
 use crate::time::Time;
 use crate::view::Peer;
 
-/// The most holders that are considered for a referral. They are enough to find an idle one, however large the cluster is.
+/// The most holders that are considered for a referral. They are enough to find an idle one, however large the cluster
+/// is.
 const SAMPLE: usize = 48;
-/// A home node predicts that a peer will get the pieces that it has requested. Without news from that peer, the prediction expires
-/// after this time plus the transfer time of [`STALE_PIECES`] pieces.
+/// A home node predicts that a peer will get the pieces that it has requested. Without news from that peer, the
+/// prediction expires after this time plus the transfer time of [`STALE_PIECES`] pieces.
 const STALE: Duration = Duration::from_secs(2);
 const STALE_PIECES: u32 = 8;
 /// Renewals can extend a lease to at most this time, which is long enough to wait for a late registry.
 ///
-/// A slow lease holder does not block the pieces for that long, because the requests of the nodes that wait for it time out sooner.
+/// A slow lease holder does not block the pieces for that long, because the requests of the nodes that wait for it time
+/// out sooner.
 const MAX_LEASE: Duration = Duration::from_secs(60);
-/// When holders are ranked by load, a peer that is still waiting for the piece counts as if it had this many more pieces to send first.
+/// When holders are ranked by load, a peer that is still waiting for the piece counts as if it had this many more
+/// pieces to send first.
 pub(crate) const WAITING_COST: u32 = 2;
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -44,7 +47,8 @@ struct Lease {
     until: Time,
     limit: Time,
     /// Whether the lease holder has named a leased piece in a report, which shows that it knows of the lease.
-    /// Until then, a report that omits the pieces does not end the lease, because it may have been sent before the lease arrived.
+    /// Until then, a report that omits the pieces does not end the lease, because it may have been sent before the
+    /// lease arrived.
     acknowledged: bool,
 }
 
@@ -60,7 +64,10 @@ impl HolderDirectory {
     }
 
     pub(super) fn holders(&self, piece: u32) -> impl Iterator<Item = &Peer> {
-        self.entries.iter().filter(move |(_, entry)| entry.have.has(piece)).map(|(peer, _)| peer)
+        self.entries
+            .iter()
+            .filter(move |(_, entry)| entry.have.has(piece))
+            .map(|(peer, _)| peer)
     }
 
     pub(super) fn expect(&mut self, peer: Peer, mask: Mask, now: Time) {
@@ -68,7 +75,8 @@ impl HolderDirectory {
         (entry.coming, entry.heard) = (entry.coming.or(mask.without(entry.have)), now);
     }
 
-    /// Records that a peer holds the pieces in `mask` and, if `all` is set, no others. Returns whether any of them is new.
+    /// Records that a peer holds the pieces in `mask` and, if `all` is set, no others. Returns whether any of them is
+    /// new.
     pub(super) fn record(&mut self, peer: Peer, mask: Mask, all: bool, now: Time) -> bool {
         let entry = self.entries.entry(peer).or_default();
         let new = !mask.without(entry.have).is_empty();
@@ -98,20 +106,33 @@ impl HolderDirectory {
     pub(super) fn lease(&mut self, cx: &Context, to: Peer, mask: Mask, until: Time) {
         self.expect(to, mask, cx.now);
         let limit = cx.now + cx.adaptive_timeout(Rule::Lease.limit(MAX_LEASE));
-        self.leases.push(Lease { to, mask, until, limit, acknowledged: false });
+        self.leases.push(Lease {
+            to,
+            mask,
+            until,
+            limit,
+            acknowledged: false,
+        });
     }
 
     pub(super) fn leased(&self, now: Time) -> Mask {
-        self.leases.iter().filter(|lease| lease.until > now).fold(Mask::NONE, |all, lease| all.or(lease.mask))
+        self.leases
+            .iter()
+            .filter(|lease| lease.until > now)
+            .fold(Mask::NONE, |all, lease| all.or(lease.mask))
     }
 
     pub(super) fn is_leased_to(&self, peer: &Peer, piece: u32, now: Time) -> bool {
-        self.leases.iter().any(|lease| lease.to == *peer && lease.until > now && lease.mask.has(piece))
+        self.leases
+            .iter()
+            .any(|lease| lease.to == *peer && lease.until > now && lease.mask.has(piece))
     }
 
     pub(super) fn expire_leases(&mut self, now: Time) {
         for lease in self.leases.extract_if(.., |lease| lease.until <= now) {
-            self.entries.entry(lease.to).and_modify(|entry| entry.coming = entry.coming.without(lease.mask));
+            self.entries
+                .entry(lease.to)
+                .and_modify(|entry| entry.coming = entry.coming.without(lease.mask));
         }
     }
 
@@ -126,14 +147,17 @@ impl HolderDirectory {
             }
         }
         self.leases.retain(|lease| !lease.mask.is_empty());
-        self.entries.entry(peer).and_modify(|entry| entry.coming = entry.coming.without(ended));
+        self.entries
+            .entry(peer)
+            .and_modify(|entry| entry.coming = entry.coming.without(ended));
         ended
     }
 
-    /// Chooses the peers to which a requester is referred. Returns the pieces of `mask` that they have or expect, and those peers, best first.
+    /// Chooses the peers to which a requester is referred. Returns the pieces of `mask` that they have or expect, and
+    /// those peers, best first.
     ///
-    /// Only `SAMPLE` holders are considered, beginning with the ID `start`. If `complete` is set, pieces that a peer only expects do not count.
-    /// `load` returns a peer's load, or `None` for a peer that must not be named.
+    /// Only `SAMPLE` holders are considered, beginning with the ID `start`. If `complete` is set, pieces that a peer
+    /// only expects do not count. `load` returns a peer's load, or `None` for a peer that must not be named.
     pub(crate) fn refer(
         &self,
         mask: Mask,
@@ -143,23 +167,52 @@ impl HolderDirectory {
         cx: &Context,
     ) -> (Mask, Vec<Holder>) {
         let stale = cx.now - STALE - cx.timing.pieces(STALE_PIECES);
-        let sample = self.entries.range(start..).chain(self.entries.range(..start)).take(SAMPLE);
+        let sample = self
+            .entries
+            .range(start..)
+            .chain(self.entries.range(..start))
+            .take(SAMPLE);
         let candidates = sample.filter_map(|(peer, entry)| {
-            let coming = if complete || entry.heard < stale { Mask::NONE } else { entry.coming };
+            let coming = if complete || entry.heard < stale {
+                Mask::NONE
+            } else {
+                entry.coming
+            };
             let useful = entry.have.or(coming).and(mask);
             let load = load(peer).filter(|_| !useful.is_empty())?;
-            let waits = if entry.have.and(mask) == useful { 0 } else { WAITING_COST };
-            let holder = Holder { peer: *peer, have: entry.have, coming, backlog: saturate(load) };
+            let waits = if entry.have.and(mask) == useful {
+                0
+            } else {
+                WAITING_COST
+            };
+            let holder = Holder {
+                peer: *peer,
+                have: entry.have,
+                coming,
+                backlog: saturate(load),
+            };
             Some(((load.saturating_add(waits), Reverse(useful.len()), *peer), holder))
         });
         let mut candidates: Vec<_> = candidates.collect();
         candidates.sort_by_key(|(cost, _)| *cost);
-        let holders: Vec<Holder> = candidates.into_iter().take(MAX_HOLDERS).map(|(_, holder)| holder).collect();
-        (holders.iter().fold(Mask::NONE, |all, holder| all.or(holder.have.or(holder.coming))).and(mask), holders)
+        let holders: Vec<Holder> = candidates
+            .into_iter()
+            .take(MAX_HOLDERS)
+            .map(|(_, holder)| holder)
+            .collect();
+        (
+            holders
+                .iter()
+                .fold(Mask::NONE, |all, holder| all.or(holder.have.or(holder.coming)))
+                .and(mask),
+            holders,
+        )
     }
 
     pub(super) fn compensate_stall(&mut self, stall: Duration) {
-        self.entries.values_mut().for_each(|entry| entry.heard = entry.heard + stall);
+        self.entries
+            .values_mut()
+            .for_each(|entry| entry.heard = entry.heard + stall);
         for lease in &mut self.leases {
             (lease.until, lease.limit) = (lease.until + stall, lease.limit + stall);
         }
@@ -175,7 +228,9 @@ impl HolderDirectory {
             }
             peers.in_view(peer) && !entry.have.or(entry.coming).is_empty()
         });
-        self.entries.keys().for_each(|peer| *listed.entry(*peer).or_default() += 1);
+        self.entries
+            .keys()
+            .for_each(|peer| *listed.entry(*peer).or_default() += 1);
         self.leases.retain(|lease| lease.until > now);
         !self.entries.is_empty() || !self.leases.is_empty()
     }

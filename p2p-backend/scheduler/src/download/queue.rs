@@ -30,7 +30,10 @@ pub(super) struct Priority {
 
 impl Default for Priority {
     fn default() -> Self {
-        Self { urgency: Reverse(Urgency::Prefetch), rank: 0 }
+        Self {
+            urgency: Reverse(Urgency::Prefetch),
+            rank: 0,
+        }
     }
 }
 
@@ -66,9 +69,11 @@ struct Index {
 
 impl Index {
     fn add(&mut self, piece: u32, download: &Download) {
-        self.need_source.extend(download.needs_source().then_some((download.priority, piece)));
+        self.need_source
+            .extend(download.needs_source().then_some((download.priority, piece)));
         self.fetching[download.urgency() as usize] += usize::from(!download.sources().is_empty());
-        self.with_source.extend((!download.sources().is_empty()).then_some(piece));
+        self.with_source
+            .extend((!download.sources().is_empty()).then_some(piece));
         self.changed.extend(download.needs_source().then_some(piece));
     }
 
@@ -82,13 +87,18 @@ impl Index {
 
 impl BlobQueue {
     fn shuffled(&self, piece: u32) -> u32 {
-        (group_of(piece) ^ 0x9e37).wrapping_add(self.shuffle).wrapping_mul(0x9e37_79b1)
+        (group_of(piece) ^ 0x9e37)
+            .wrapping_add(self.shuffle)
+            .wrapping_mul(0x9e37_79b1)
     }
 }
 
 impl Downloads {
     pub(crate) fn track(&mut self, cx: &mut Context, object: Object) {
-        self.blobs.entry(object).or_insert_with(|| BlobQueue { shuffle: cx.rng.u32(..), ..BlobQueue::default() });
+        self.blobs.entry(object).or_insert_with(|| BlobQueue {
+            shuffle: cx.rng.u32(..),
+            ..BlobQueue::default()
+        });
     }
 
     pub(crate) fn untrack(&mut self, object: Object) {
@@ -125,7 +135,10 @@ impl Downloads {
         pieces: impl RangeBounds<u32>,
     ) -> impl Iterator<Item = (Place, &Download)> {
         let downloads = self.blobs.get(&object).map(|queue| queue.downloads.range(pieces));
-        downloads.into_iter().flatten().map(move |(piece, download)| (object.at(*piece), download))
+        downloads
+            .into_iter()
+            .flatten()
+            .map(move |(piece, download)| (object.at(*piece), download))
     }
 
     pub(crate) fn in_group(&self, object: Object, group: u32) -> impl Iterator<Item = (Place, &Download)> {
@@ -147,24 +160,48 @@ impl Downloads {
     /// Creates the download of a piece, or raises its urgency.
     pub(crate) fn begin(&mut self, cx: &mut Context, at: Place, urgency: Urgency, order: Order, jitter: Duration) {
         let queue = self.blobs.entry(at.object).or_default();
-        let rank = if order == Order::InOrder { at.piece } else { queue.shuffled(at.piece) | UNORDERED };
+        let rank = if order == Order::InOrder {
+            at.piece
+        } else {
+            queue.shuffled(at.piece) | UNORDERED
+        };
         queue.downloads.entry(at.piece).or_insert_with(|| {
             cx.set_timer(cx.now + cx.config.registry_fallback_after + jitter, Timer::Download(at));
-            let progress = Progress { last: cx.now, created: cx.now, started: None, jitter };
-            Download { progress, priority: Priority { rank, ..Priority::default() }, ..Download::default() }
+            let progress = Progress {
+                last: cx.now,
+                created: cx.now,
+                started: None,
+                jitter,
+            };
+            Download {
+                progress,
+                priority: Priority {
+                    rank,
+                    ..Priority::default()
+                },
+                ..Download::default()
+            }
         });
-        self.transition(at, |download| download.priority.urgency.0 = download.urgency().max(urgency));
+        self.transition(at, |download| {
+            download.priority.urgency.0 = download.urgency().max(urgency)
+        });
         self.wake(at.object);
     }
 
     pub(crate) fn remove(&mut self, at: Place) -> Option<Download> {
         let queue = self.blobs.get_mut(&at.object)?;
-        queue.downloads.remove(&at.piece).inspect(|download| queue.index.remove(at.piece, download))
+        queue
+            .downloads
+            .remove(&at.piece)
+            .inspect(|download| queue.index.remove(at.piece, download))
     }
 
     /// Returns the downloads that are unwanted without this reader.
     pub(crate) fn remove_reader(&mut self, reader: ReaderId, object: Object, pieces: Range<u32>) -> Vec<Place> {
-        let downloads = self.blobs.get_mut(&object).map(|queue| queue.downloads.range_mut(pieces));
+        let downloads = self
+            .blobs
+            .get_mut(&object)
+            .map(|queue| queue.downloads.range_mut(pieces));
         let unwanted = downloads.into_iter().flatten().filter_map(|(piece, download)| {
             download.readers.remove(&reader);
             download.is_unwanted().then(|| object.at(*piece))
@@ -173,8 +210,12 @@ impl Downloads {
     }
 
     fn transition(&mut self, at: Place, change: impl FnOnce(&mut Download)) {
-        let Some(queue) = self.blobs.get_mut(&at.object) else { return };
-        let Some(download) = queue.downloads.get_mut(&at.piece) else { return };
+        let Some(queue) = self.blobs.get_mut(&at.object) else {
+            return;
+        };
+        let Some(download) = queue.downloads.get_mut(&at.piece) else {
+            return;
+        };
         queue.index.remove(at.piece, download);
         change(download);
         queue.index.add(at.piece, download);
@@ -182,11 +223,19 @@ impl Downloads {
 
     pub(crate) fn assign(&mut self, at: Place, source: Source) {
         self.transition(at, |download| match &mut download.state {
-            State::Fetching { sources, wants_hedge, .. } => {
+            State::Fetching {
+                sources, wants_hedge, ..
+            } => {
                 sources.push(source);
                 *wants_hedge = false;
             }
-            state => *state = State::Fetching { sources: vec![source], depth: None, wants_hedge: false },
+            state => {
+                *state = State::Fetching {
+                    sources: vec![source],
+                    depth: None,
+                    wants_hedge: false,
+                }
+            }
         });
     }
 
@@ -201,17 +250,29 @@ impl Downloads {
     /// Sets whether a piece with one source looks for a second.
     pub(crate) fn set_hedge(&mut self, at: Place, wanted: bool) {
         self.transition(at, |download| {
-            if let State::Fetching { sources, wants_hedge, .. } = &mut download.state {
+            if let State::Fetching {
+                sources, wants_hedge, ..
+            } = &mut download.state
+            {
                 *wants_hedge = wanted && sources.len() == 1;
             }
         });
     }
 
-    /// A holder is busy. Nodes that read in order all want the same piece, so it waits, longer each time, and later ones go first.
+    /// A holder is busy. Nodes that read in order all want the same piece, so it waits, longer each time, and later
+    /// ones go first.
     pub(crate) fn holder_busy(&mut self, at: Place, piece_time: Duration, now: Time) {
         let most_steps = if self.is_next(at) { 0 } else { MAX_DELAY_STEPS };
-        let Some(queue) = self.blobs.get_mut(&at.object) else { return };
-        let Some(Download { attempts, priority, for_peers: false, .. }) = queue.downloads.get_mut(&at.piece) else {
+        let Some(queue) = self.blobs.get_mut(&at.object) else {
+            return;
+        };
+        let Some(Download {
+            attempts,
+            priority,
+            for_peers: false,
+            ..
+        }) = queue.downloads.get_mut(&at.piece)
+        else {
             return;
         };
         if priority.rank < UNORDERED {
@@ -221,10 +282,12 @@ impl Downloads {
         }
     }
 
-    /// Returns the pieces that need a source, the most urgent first. While the next ones are scarce every second is from further
-    /// on: nodes that all hold the same pieces have nothing to exchange.
+    /// Returns the pieces that need a source, the most urgent first. While the next ones are scarce every second is
+    /// from further on: nodes that all hold the same pieces have nothing to exchange.
     pub(crate) fn in_need(&self, object: Object, now: Time) -> Vec<u32> {
-        let Some(queue) = self.blobs.get(&object) else { return Vec::new() };
+        let Some(queue) = self.blobs.get(&object) else {
+            return Vec::new();
+        };
         let next: Vec<u32> = queue.index.need_source.iter().map(|(_, piece)| *piece).collect();
         if now >= queue.scarce_until {
             return next;
@@ -242,27 +305,42 @@ impl Downloads {
 
     /// Returns the pieces that need a source, without those that only wait for the window.
     pub(crate) fn pressing(&mut self, object: Object) -> BTreeSet<u32> {
-        let Some(BlobQueue { downloads, index, .. }) = self.blobs.get_mut(&object) else { return BTreeSet::new() };
-        index.changed.retain(|piece| downloads.get(piece).is_some_and(Download::is_pressing));
+        let Some(BlobQueue { downloads, index, .. }) = self.blobs.get_mut(&object) else {
+            return BTreeSet::new();
+        };
+        index
+            .changed
+            .retain(|piece| downloads.get(piece).is_some_and(Download::is_pressing));
         index.changed.clone()
     }
 
     /// Counts the downloads with a source that are at least so urgent.
     pub(crate) fn fetching(&self, object: Object, urgency: Urgency) -> usize {
-        self.blobs.get(&object).map_or(0, |queue| queue.index.fetching[urgency as usize..].iter().sum())
+        self.blobs
+            .get(&object)
+            .map_or(0, |queue| queue.index.fetching[urgency as usize..].iter().sum())
     }
 
     /// Returns the pieces that this node announces as expected.
     pub(crate) fn coming(&self, object: Object) -> Pieces {
         let coming = |download: &Download| matches!(download.state, State::Fetching { depth: Some(_), .. });
-        let Some(queue) = self.blobs.get(&object) else { return Pieces::new() };
-        queue.index.with_source.iter().copied().filter(|piece| queue.downloads.get(piece).is_some_and(coming)).collect()
+        let Some(queue) = self.blobs.get(&object) else {
+            return Pieces::new();
+        };
+        queue
+            .index
+            .with_source
+            .iter()
+            .copied()
+            .filter(|piece| queue.downloads.get(piece).is_some_and(coming))
+            .collect()
     }
 
     /// Returns home node, blob and group of each lease that this node holds.
     pub(crate) fn leases(&self) -> BTreeSet<(Peer, Object, u32)> {
         let all = self.blobs.keys().flat_map(|object| self.within(*object, ..));
-        all.filter_map(|(at, download)| Some((download.lease_from()?, at.object, at.group()))).collect()
+        all.filter_map(|(at, download)| Some((download.lease_from()?, at.object, at.group())))
+            .collect()
     }
 
     pub(crate) fn wake(&mut self, object: Object) {
@@ -270,7 +348,10 @@ impl Downloads {
     }
 
     pub(crate) fn wake_all(&mut self) {
-        let waiting = self.blobs.iter().filter(|(_, queue)| !queue.index.need_source.is_empty());
+        let waiting = self
+            .blobs
+            .iter()
+            .filter(|(_, queue)| !queue.index.need_source.is_empty());
         self.ready.extend(waiting.map(|(object, _)| *object));
     }
 

@@ -59,12 +59,17 @@ impl RegistryRead {
     /// Whether the response has brought bytes and then stopped.
     pub(crate) fn has_paused(&self, now: Time) -> bool {
         let has_begun = matches!(self.stage, ReadStage::Receiving(_) | ReadStage::BetweenPieces);
-        // A slow route has gaps between its bursts too, but they are shorter than the time that the piece has already taken.
+        // A slow route has gaps between its bursts too, but they are shorter than the time that the piece has already
+        // taken.
         has_begun && now.since(self.heard) >= LATE.max(self.heard.since(self.began))
     }
 
     pub(crate) fn receiving(&self) -> Option<u32> {
-        if let ReadStage::Receiving(piece) = self.stage { Some(piece) } else { None }
+        if let ReadStage::Receiving(piece) = self.stage {
+            Some(piece)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn places(&self) -> impl Iterator<Item = Place> + use<> {
@@ -103,7 +108,10 @@ impl RegistryReads {
 
     /// Counts those for local readers that are at least so urgent.
     pub(crate) fn for_readers(&self, urgency: Urgency) -> usize {
-        self.0.values().filter(|read| read.for_readers && read.urgency >= urgency).count()
+        self.0
+            .values()
+            .filter(|read| read.for_readers && read.urgency >= urgency)
+            .count()
     }
 
     /// Counts the pieces of a blob that wait for an earlier one of the same read.

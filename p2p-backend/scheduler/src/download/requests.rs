@@ -24,21 +24,27 @@ const STALL: Duration = Duration::from_secs(1);
 const STALL_PIECES: u32 = 8;
 /// The deadline of a request that asks only for a cached copy. It is short because a holder answers at once.
 const REPLICA_DEADLINE: Duration = Duration::from_millis(500);
-/// While the registry fails, a request to a peer may stay open for this many deadlines instead of one, because any other source would wait too.
+/// While the registry fails, a request to a peer may stay open for this many deadlines instead of one, because any
+/// other source would wait too.
 const MAX_EXTENSIONS: u32 = 3;
-/// The node's window if it has no peers that it could overload. The limit only bounds memory, because each read buffers a piece.
+/// The node's window if it has no peers that it could overload. The limit only bounds memory, because each read buffers
+/// a piece.
 const WINDOW_WITHOUT_PEERS: usize = 192;
-/// Up to this many fetches of small files take no room in the node's window, because they mostly wait for an answer and hardly load the link.
+/// Up to this many fetches of small files take no room in the node's window, because they mostly wait for an answer and
+/// hardly load the link.
 const MAX_SMALL_FILES: usize = 96;
 /// The most requests and reads that bulk transfers may have beyond the node's window. Each of them needs a connection.
 const MAX_BULK: usize = 192;
-/// While a peer says that its registry is late, this node keeps extending the deadline of a piece, for up to this many deadlines in all.
+/// While a peer says that its registry is late, this node keeps extending the deadline of a piece, for up to this many
+/// deadlines in all.
 const MAX_EXCUSED: u32 = 10;
 /// A peer's message that its registry is late remains valid for this many keepalive intervals.
 const EXCUSE_INTERVALS: u32 = 3;
-/// A healthy holder may send this many pieces, plus two per member, to others before it is this node's turn. Only a longer wait adds to its debt.
+/// A healthy holder may send this many pieces, plus two per member, to others before it is this node's turn. Only a
+/// longer wait adds to its debt.
 const QUEUE_PIECES: u32 = 8;
-/// A peer that is itself waiting for a piece is pinged after this many piece times plus two keepalive intervals, to test whether the peer is slow.
+/// A peer that is itself waiting for a piece is pinged after this many piece times plus two keepalive intervals, to
+/// test whether the peer is slow.
 const UPSTREAM_PIECES: u32 = 2;
 
 /// The way in which the clock, which times peers, treats the wait for an open request.
@@ -48,7 +54,8 @@ pub(crate) enum Wait {
     Usual,
     /// The peer should have answered or sent bytes by now, so the wait adds to its debt.
     Due,
-    /// The wait is long, but the peer's own source or its queue may be the cause, so the peer is pinged instead of blamed.
+    /// The wait is long, but the peer's own source or its queue may be the cause, so the peer is pinged instead of
+    /// blamed.
     Upstream,
 }
 
@@ -80,16 +87,19 @@ enum Stage {
 #[derive(Debug)]
 pub(crate) struct OutgoingRequest {
     pub(crate) scope: Scope,
-    /// Whether the request continues a piece that another peer began. If the hash is wrong, either peer may be at fault, so neither is blamed.
+    /// Whether the request continues a piece that another peer began. If the hash is wrong, either peer may be at
+    /// fault, so neither is blamed.
     pub(crate) resumes: bool,
-    /// Whether this node reads the same pieces from the registry without awaiting the answer, because it is probably the blob's sole reader.
+    /// Whether this node reads the same pieces from the registry without awaiting the answer, because it is probably
+    /// the blob's sole reader.
     pub(crate) speculative: bool,
     /// Whether the request only measures how fast the peer answers. The delay of a ping must not lengthen the timeouts.
     pub(crate) is_ping: bool,
     /// Whether the requested pieces count toward this node's estimate of the peer's load.
     /// In a bulk transfer, they stop counting as soon as the peer waits for them itself.
     pub(crate) is_load: bool,
-    /// The origin for which a local reader still awaits authorization, if any. The peer can authorize it by answering that the blob is public.
+    /// The origin for which a local reader still awaits authorization, if any. The peer can authorize it by answering
+    /// that the blob is public.
     pub(crate) unauthorized: Option<Origin>,
     /// Whether the peer's kernel has accepted a new connection for the request.
     pub(crate) is_accepted: bool,
@@ -99,7 +109,8 @@ pub(crate) struct OutgoingRequest {
     begun: Mask,
     stage: Stage,
     pub(crate) promise: Promise,
-    /// The pieces that the peer was itself still fetching, according to its latest `Map` frame. It can send them only as fast as it gets them.
+    /// The pieces that the peer was itself still fetching, according to its latest `Map` frame. It can send them only
+    /// as fast as it gets them.
     pub(crate) streamed: Mask,
     /// The urgency of the local readers that wait for the request, or `None` if only peers wait for it.
     readers: Option<Urgency>,
@@ -113,7 +124,8 @@ struct Times {
     heard: Time,
     /// The time at which the first bytes of the latest piece arrived, or at which the request was sent if none have.
     began: Time,
-    /// The time from which the deadline counts. Keepalives and further bytes of the same piece do not advance it, so a trickle still times out.
+    /// The time from which the deadline counts. Keepalives and further bytes of the same piece do not advance it, so a
+    /// trickle still times out.
     progressed: Time,
     /// Whether the request has been reported as stalled, which happens only once.
     stalled: bool,
@@ -130,7 +142,8 @@ pub(crate) struct Limits {
     /// The time at which the peer's last byte arrived on any connection.
     pub(crate) peer_heard: Time,
     pub(crate) registry: RegistryHealth,
-    /// Whether the registry ignores ranges. A piece then comes only after all pieces before it, so the request may wait much longer.
+    /// Whether the registry ignores ranges. A piece then comes only after all pieces before it, so the request may wait
+    /// much longer.
     pub(crate) unranged: bool,
 }
 
@@ -138,7 +151,8 @@ pub(crate) struct Limits {
 #[derive(Debug)]
 pub(crate) enum Timeout {
     Silent,
-    /// The deadline has passed. `unproductive` says whether the peer is to blame. A holder that is still waiting for the piece itself is not to blame.
+    /// The deadline has passed. `unproductive` says whether the peer is to blame. A holder that is still waiting for
+    /// the piece itself is not to blame.
     Deadline {
         unproductive: bool,
     },
@@ -199,10 +213,15 @@ impl OutgoingRequest {
     }
 
     pub(crate) fn receiving(&self) -> Option<u32> {
-        if let Stage::Receiving { piece, .. } = self.stage { Some(piece) } else { None }
+        if let Stage::Receiving { piece, .. } = self.stage {
+            Some(piece)
+        } else {
+            None
+        }
     }
 
-    /// Extends the deadline because the peer says that its registry is late. Giving up would not help, since any other node would wait for it too.
+    /// Extends the deadline because the peer says that its registry is late. Giving up would not help, since any other
+    /// node would wait for it too.
     pub(crate) fn excuse(&mut self, cx: &Context) {
         if cx.now.since(self.times.began) < cx.config.deadline * MAX_EXCUSED {
             self.renew_deadline(cx.now);
@@ -216,10 +235,11 @@ impl OutgoingRequest {
 
     /// Whether the request waits for a response of the registry that has begun and then paused.
     ///
-    /// A slow route to the registry keeps delivering, and a stuck route never begins. So the registry itself causes such a pause, and a read by
-    /// this node would meet it too.
+    /// A slow route to the registry keeps delivering, and a stuck route never begins. So the registry itself causes
+    /// such a pause, and a read by this node would meet it too.
     pub(crate) fn is_paused(&self, now: Time) -> bool {
-        // The report of a pause names no piece. If it counted for every request, two relays that wait for each other would repeat it forever.
+        // The report of a pause names no piece. If it counted for every request, two relays that wait for each other
+        // would repeat it forever.
         let waits_for_registry = self.is_excused(now) && self.is_upstream(now);
         waits_for_registry && now < self.times.paused_until && Rule::Pauses.holds()
     }
@@ -229,29 +249,39 @@ impl OutgoingRequest {
         let queue_time = cx.timing.pace() * (QUEUE_PIECES + 2 * members.min(cx.config.queue) as u32);
         let had_its_turn = cx.now >= self.times.began + round_trip + queue_time;
         let is_silent = cx.now.since(self.times.heard) > cx.config.keepalive_interval * 2 + round_trip;
-        let upstream =
-            (Wait::Upstream, cx.config.keepalive_interval * 2 + round_trip + cx.timing.pace() * UPSTREAM_PIECES);
+        let upstream = (
+            Wait::Upstream,
+            cx.config.keepalive_interval * 2 + round_trip + cx.timing.pace() * UPSTREAM_PIECES,
+        );
         let (wait, grace) = match (&self.stage, self.promise) {
             (Stage::Requested { .. }, _) => (Wait::Due, round_trip * 2),
             (Stage::Receiving { piece, .. }, _) if self.streamed.has(*piece) || self.is_excused(cx.now) => upstream,
             (Stage::Receiving { .. }, _) => return Wait::Due,
             (Stage::Waiting, _) if is_silent => return Wait::Due,
-            // Home nodes take turns to read the registry for a prefetch, so a long wait is normal and says nothing about this peer.
+            // Home nodes take turns to read the registry for a prefetch, so a long wait is normal and says nothing
+            // about this peer.
             _ if self.urgency == Urgency::Prefetch => return Wait::Usual,
             (Stage::Waiting, Promise::Queued) if had_its_turn && !self.is_excused(cx.now) => return Wait::Due,
             (Stage::Waiting, _) => upstream,
         };
-        if cx.now >= self.times.began + grace { wait } else { Wait::Usual }
+        if cx.now >= self.times.began + grace {
+            wait
+        } else {
+            Wait::Usual
+        }
     }
 
-    /// Whether the peer is itself reading the request's current piece from the registry, so that its route to the registry may cause the delay.
+    /// Whether the peer is itself reading the request's current piece from the registry, so that its route to the
+    /// registry may cause the delay.
     pub(crate) fn is_upstream(&self, now: Time) -> bool {
         match self.receiving() {
             Some(piece) => self.streamed.has(piece),
-            // Unless the peer has reported a late registry, the wait says nothing about its route: it may just be serving others first.
+            // Unless the peer has reported a late registry, the wait says nothing about its route: it may just be
+            // serving others first.
             None if !self.is_excused(now) => false,
-            // A home node that does not know yet whether the registry will accept it announces a depth above 0, so that it can still wait for
-            // a lease holder after a refusal. Its promise is then `Relaying`, although it does read the registry.
+            // A home node that does not know yet whether the registry will accept it announces a depth above 0, so that
+            // it can still wait for a lease holder after a refusal. Its promise is then `Relaying`, although it does
+            // read the registry.
             None => self.promise == Promise::Reading || (self.promise == Promise::Relaying && self.scope.is_to_home()),
         }
     }
@@ -273,7 +303,8 @@ impl OutgoingRequest {
         self.receiving().is_none() && cx.now > self.stalls_at(cx)
     }
 
-    /// Records that the peer has sent something on this request, and feeds the time that this took into the measurements that lengthen timeouts.
+    /// Records that the peer has sent something on this request, and feeds the time that this took into the
+    /// measurements that lengthen timeouts.
     ///
     /// `peer_heard` is the time at which the peer last sent anything before, on any connection.
     pub(crate) fn heard(&mut self, cx: &mut Context, peer_heard: Time) {
@@ -287,7 +318,8 @@ impl OutgoingRequest {
                 cx.timing.sample_delay(silence, cx.now);
             }
         } else {
-            cx.timing.sample_delay(silence.saturating_sub(cx.config.keepalive_interval), cx.now);
+            cx.timing
+                .sample_delay(silence.saturating_sub(cx.config.keepalive_interval), cx.now);
         }
     }
 
@@ -301,10 +333,13 @@ impl OutgoingRequest {
         cx.timing.sample_round_trip(self.scope.peer, cx.now.since(before));
     }
 
-    /// Records that `got` bytes of a piece have arrived so far. Returns how many are new, or `None` for the first bytes of the piece.
+    /// Records that `got` bytes of a piece have arrived so far. Returns how many are new, or `None` for the first bytes
+    /// of the piece.
     pub(crate) fn received(&mut self, piece: u32, got: u32, now: Time) -> Option<u32> {
         self.times.excused_until = now;
-        if let Stage::Receiving { piece: current, bytes, .. } = &mut self.stage
+        if let Stage::Receiving {
+            piece: current, bytes, ..
+        } = &mut self.stage
             && *current == piece
         {
             return Some(got.saturating_sub(std::mem::replace(bytes, got)));
@@ -344,19 +379,28 @@ impl OutgoingRequest {
             return Timeout::Silent;
         }
         let within = |deadlines: u32| waits && now < sent + cx.adaptive_timeout(cx.config.deadline * deadlines);
-        // If the registry ignores ranges, one node reads the whole blob from its start, and the piece may take very long to begin.
-        // The deadline is renewed at every check meanwhile, so that a full deadline is left when the peer begins to send.
+        // If the registry ignores ranges, one node reads the whole blob from its start, and the piece may take very
+        // long to begin. The deadline is renewed at every check meanwhile, so that a full deadline is left when the
+        // peer begins to send.
         if limits.unranged && within(UNRANGED_TIMEOUT_FACTOR) {
             self.renew_deadline(now);
         }
-        // If the registry fails, another source would only wait for it too. So if even one peer reports a failure, the request is not reported
-        // as stalled, which would start a second source. The deadline is extended only if the failure is confirmed.
-        let registry_health = if within(MAX_EXTENSIONS) { limits.registry } else { RegistryHealth::None };
+        // If the registry fails, another source would only wait for it too. So if even one peer reports a failure, the
+        // request is not reported as stalled, which would start a second source. The deadline is extended only if the
+        // failure is confirmed.
+        let registry_health = if within(MAX_EXTENSIONS) {
+            limits.registry
+        } else {
+            RegistryHealth::None
+        };
         let deadline = self.deadline(cx);
         if now >= deadline && registry_health != RegistryHealth::Confirmed {
-            return Timeout::Deadline { unproductive: self.scope.is_to_home() || !waits };
+            return Timeout::Deadline {
+                unproductive: self.scope.is_to_home() || !waits,
+            };
         }
-        // The next check comes within a quarter of `STALL`, because the timeouts get shorter as the measured delays decay, and may expire earlier.
+        // The next check comes within a quarter of `STALL`, because the timeouts get shorter as the measured delays
+        // decay, and may expire earlier.
         let mut next = silent_at.min(deadline.max(now + BUSY_RETRY)).min(now + STALL / 4);
         let mut unanswered = false;
         if let Stage::Requested { hedged: hedged @ false } = &mut self.stage
@@ -372,7 +416,11 @@ impl OutgoingRequest {
         let stalled = self.is_stalled(cx)
             && registry_health == RegistryHealth::None
             && !std::mem::replace(&mut self.times.stalled, true);
-        Timeout::NotYet { next, unanswered, stalled }
+        Timeout::NotYet {
+            next,
+            unanswered,
+            stalled,
+        }
     }
 }
 
@@ -382,7 +430,10 @@ pub(crate) struct OutgoingRequests(BTreeMap<OutgoingId, OutgoingRequest>);
 impl OutgoingRequests {
     pub(crate) fn insert(&mut self, cx: &mut Context, request: OutgoingRequest) -> OutgoingId {
         let id = OutgoingId(cx.next_id());
-        cx.set_timer(request.deadline(cx).min(cx.now + cx.timing.hedge(&cx.config, cx.now)), Timer::Outgoing(id));
+        cx.set_timer(
+            request.deadline(cx).min(cx.now + cx.timing.hedge(&cx.config, cx.now)),
+            Timer::Outgoing(id),
+        );
         self.0.insert(id, request);
         id
     }
@@ -396,16 +447,26 @@ impl OutgoingRequests {
     }
 
     pub(crate) fn of(&self, source: Source) -> Option<&OutgoingRequest> {
-        if let Source::Peer(id) = source { self.get(id) } else { None }
+        if let Source::Peer(id) = source {
+            self.get(id)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn matching(&self, test: impl Fn(&OutgoingRequest) -> bool) -> Vec<OutgoingId> {
-        self.0.iter().filter(|(_, request)| test(request)).map(|(id, _)| *id).collect()
+        self.0
+            .iter()
+            .filter(|(_, request)| test(request))
+            .map(|(id, _)| *id)
+            .collect()
     }
 
-    /// Records a peer's report that a response of its registry has stopped, and extends the deadlines of the pieces that the peer is sending.
+    /// Records a peer's report that a response of its registry has stopped, and extends the deadlines of the pieces
+    /// that the peer is sending.
     pub(crate) fn note_pause(&mut self, cx: &Context, peer: Peer) {
-        // A peer with a slow route says the same between two packets, so it counts as paused only if no recent bytes have come from it.
+        // A peer with a slow route says the same between two packets, so it counts as paused only if no recent bytes
+        // have come from it.
         let has_paused = self.last_streamed(peer).is_none_or(|time| cx.now.since(time) >= LATE);
         for request in self.0.values_mut().filter(|request| request.scope.peer == peer) {
             if has_paused {
@@ -429,7 +490,8 @@ impl OutgoingRequests {
         self.0.values()
     }
 
-    /// Removes a piece that has arrived or is no longer expected from a request, and removes the request if that was its last piece.
+    /// Removes a piece that has arrived or is no longer expected from a request, and removes the request if that was
+    /// its last piece.
     ///
     /// Returns the peer, or `None` if the request did not expect the piece.
     pub(crate) fn settle(&mut self, id: OutgoingId, piece: u32) -> Option<Peer> {
@@ -444,9 +506,11 @@ impl OutgoingRequests {
         Some(peer)
     }
 
-    /// Whether the node's window has room for another request for local readers. This node's `reads` of the registry take room in it too.
+    /// Whether the node's window has room for another request for local readers. This node's `reads` of the registry
+    /// take room in it too.
     ///
-    /// Downloads that only peers wait for take no room. Prefetch is not counted when `urgency` is `Demand`, so it cannot hold up a waiting caller.
+    /// Downloads that only peers wait for take no room. Prefetch is not counted when `urgency` is `Demand`, so it
+    /// cannot hold up a waiting caller.
     pub(crate) fn has_room(
         &self,
         cx: &Context,
@@ -467,9 +531,13 @@ impl OutgoingRequests {
             Urgency::Prefetch => bulk.limits(urgency, cx.now).prefetch_window,
         };
         let is_wide = |object: &Object| !is_fixed && bulk.is_wide(*object, cx.now);
-        let relayed = self.iter().filter(|request| request.readers >= Some(urgency) && request.is_relayed());
+        let relayed = self
+            .iter()
+            .filter(|request| request.readers >= Some(urgency) && request.is_relayed());
         let own = reads.iter().filter(|read| read.for_readers && read.urgency >= urgency);
-        let waiting = relayed.map(|request| request.scope.object).chain(own.map(|read| read.request.object));
+        let waiting = relayed
+            .map(|request| request.scope.object)
+            .chain(own.map(|read| read.request.object));
         let small = reads
             .iter()
             .filter(|read| read.for_readers && read.urgency >= urgency)
@@ -484,24 +552,40 @@ impl OutgoingRequests {
             < window + stalled + waiting.filter(is_wide).count().min(MAX_BULK) + small.count().min(MAX_SMALL_FILES)
     }
 
-    /// Counts the pieces of a bulk transfer that take room in its blob's window, which are those of requests that are neither relayed nor stalled.
+    /// Counts the pieces of a bulk transfer that take room in its blob's window, which are those of requests that are
+    /// neither relayed nor stalled.
     ///
     /// A request to a home node counts as one piece, because its pieces come one after the other.
     pub(crate) fn bulk_load(&self, cx: &Context, object: Object, urgency: Urgency) -> usize {
-        let own = self.iter().filter(|request| request.scope.object == object && request.urgency >= urgency);
+        let own = self
+            .iter()
+            .filter(|request| request.scope.object == object && request.urgency >= urgency);
         let moving = own.filter(|request| !request.is_relayed() && !request.is_stalled(cx));
-        moving.map(|request| if request.scope.is_to_home() { 1 } else { request.mask().len() as usize }).sum()
+        moving
+            .map(|request| {
+                if request.scope.is_to_home() {
+                    1
+                } else {
+                    request.mask().len() as usize
+                }
+            })
+            .sum()
     }
 
     /// Counts the requests and reads for local readers that have at least the given urgency.
     pub(crate) fn in_use(&self, reads: &RegistryReads, urgency: Urgency) -> usize {
-        self.0.values().filter(|request| request.readers >= Some(urgency)).count() + reads.for_readers(urgency)
+        self.0
+            .values()
+            .filter(|request| request.readers >= Some(urgency))
+            .count()
+            + reads.for_readers(urgency)
     }
 
     /// Counts the pieces of a blob that take no room in its window, because they do not load the link.
     ///
-    /// These are the pieces of stalled requests, all but the first piece of each request to a home node, and at most one piece that a home node
-    /// has not begun to send. That last exception lets a sequential reader ask for the next group while the registry is read for the current one.
+    /// These are the pieces of stalled requests, all but the first piece of each request to a home node, and at most
+    /// one piece that a home node has not begun to send. That last exception lets a sequential reader ask for the next
+    /// group while the registry is read for the current one.
     pub(crate) fn window_credit(&self, cx: &Context, object: Object) -> usize {
         let (mut stalled, mut behind, mut at_homes) = (0, 0, 0);
         for request in self.0.values().filter(|request| request.scope.object == object) {
@@ -518,7 +602,15 @@ impl OutgoingRequests {
 
     pub(crate) fn compensate_stall(&mut self, stall: Duration) {
         for OutgoingRequest { times, .. } in self.0.values_mut() {
-            let Times { sent, heard, began, progressed, excused_until, paused_until, stalled: _ } = times;
+            let Times {
+                sent,
+                heard,
+                began,
+                progressed,
+                excused_until,
+                paused_until,
+                stalled: _,
+            } = times;
             for time in [sent, heard, began, progressed, excused_until, paused_until] {
                 *time = *time + stall;
             }

@@ -1,8 +1,8 @@
 //! Tracks the health of each peer: whether it is unreachable, unproductive or in quarantine, and how loaded it is.
 //!
-//! This node marks a peer as unreachable on its own and only briefly, because the membership protocol needs 15 s to detect a failure,
-//! and a reader cannot wait that long.
-//! Quarantine needs evidence that this node saw itself ([`Misbehavior`](crate::port::Misbehavior)).
+//! This node marks a peer as unreachable on its own and only briefly, because the membership protocol needs 15 s to
+//! detect a failure, and a reader cannot wait that long. Quarantine needs evidence that this node saw itself
+//! ([`Misbehavior`](crate::port::Misbehavior)).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,9 +11,11 @@ use crate::grid::Object;
 use crate::time::Time;
 use crate::view::Peer;
 
-/// If a peer breaks a second connection, or falls silent again, within this time, it is treated as unreachable instead of being tried again.
+/// If a peer breaks a second connection, or falls silent again, within this time, it is treated as unreachable instead
+/// of being tried again.
 const FLAP_WINDOW: Duration = Duration::from_secs(1);
-/// Connections to a peer that break within this time count as one break, because a home node whose registry fails aborts all its uploads at once.
+/// Connections to a peer that break within this time count as one break, because a home node whose registry fails
+/// aborts all its uploads at once.
 const SAME_CAUSE_WINDOW: Duration = Duration::from_millis(100);
 /// A peer is assumed to upload a piece in this time (1 Gbit/s) until a transfer has been measured.
 const FIRST_PIECE_TIME: Duration = Duration::from_micros(8500);
@@ -26,10 +28,14 @@ struct Penalty {
 }
 
 impl Penalty {
-    /// Ends the penalty early because the peer seems to have recovered. That works only once per `interval`, since the peer's signs may mislead.
+    /// Ends the penalty early because the peer seems to have recovered. That works only once per `interval`, since the
+    /// peer's signs may mislead.
     fn lift(&mut self, interval: Duration, now: Time) {
         if self.until > now && now.since(self.pardoned_at) >= interval {
-            *self = Self { until: Time::default(), pardoned_at: now };
+            *self = Self {
+                until: Time::default(),
+                pardoned_at: now,
+            };
         }
     }
 }
@@ -37,7 +43,8 @@ impl Penalty {
 #[derive(Debug, Default)]
 struct Health {
     unreachable: Penalty,
-    /// The penalty for a peer that has answered, but has sent only keepalives or hardly any bytes until a request's deadline.
+    /// The penalty for a peer that has answered, but has sent only keepalives or hardly any bytes until a request's
+    /// deadline.
     unproductive: Penalty,
     quarantined_until: Time,
     /// The file, of a model hub or a similar server, for which the peer has attested a wrong hash.
@@ -74,13 +81,21 @@ impl PeerHealth {
     }
 
     pub(crate) fn usable(&self, peer: &Peer, now: Time) -> bool {
-        let until = |of: &Health| of.unreachable.until.max(of.unproductive.until).max(of.quarantined_until);
+        let until = |of: &Health| {
+            of.unreachable
+                .until
+                .max(of.unproductive.until)
+                .max(of.quarantined_until)
+        };
         self.peers.get(peer).is_none_or(|health| until(health) <= now)
     }
 
-    /// Whether a peer is neither unreachable nor in quarantine. Unlike `usable`, this is also true for a peer that is only unproductive.
+    /// Whether a peer is neither unreachable nor in quarantine. Unlike `usable`, this is also true for a peer that is
+    /// only unproductive.
     pub(crate) fn is_reachable(&self, peer: &Peer, now: Time) -> bool {
-        self.peers.get(peer).is_none_or(|health| health.unreachable.until.max(health.quarantined_until) <= now)
+        self.peers
+            .get(peer)
+            .is_none_or(|health| health.unreachable.until.max(health.quarantined_until) <= now)
     }
 
     pub(crate) fn mark_unreachable(&mut self, peer: Peer, until: Time) {
@@ -99,7 +114,8 @@ impl PeerHealth {
         self.of(peer).ran = now;
     }
 
-    /// Records that a peer's kernel has accepted a connection, which proves that the peer is reachable, but not that it runs.
+    /// Records that a peer's kernel has accepted a connection, which proves that the peer is reachable, but not that it
+    /// runs.
     pub(crate) fn accepted(&mut self, peer: Peer, now: Time) {
         let health = self.of(peer);
         (health.unreachable.until, health.heard) = (Time::default(), now);
@@ -107,7 +123,8 @@ impl PeerHealth {
 
     /// Records that a peer has sent this node a request or a report.
     ///
-    /// That makes the peer count as reachable again, but only once per `FLAP_WINDOW`, because the link may work in one direction only.
+    /// That makes the peer count as reachable again, but only once per `FLAP_WINDOW`, because the link may work in one
+    /// direction only.
     pub(crate) fn contacted_by(&mut self, peer: &Peer, now: Time) {
         if let Some(health) = self.peers.get_mut(peer) {
             health.unreachable.lift(FLAP_WINDOW, now);
@@ -124,7 +141,8 @@ impl PeerHealth {
         self.peers.get(peer).map_or(Time::default(), |health| health.heard)
     }
 
-    /// Records that a connection to a peer has broken, and returns whether that is the second separate break within `FLAP_WINDOW`.
+    /// Records that a connection to a peer has broken, and returns whether that is the second separate break within
+    /// `FLAP_WINDOW`.
     pub(crate) fn connection_broke(&mut self, peer: Peer, now: Time) -> bool {
         let last = &mut self.of(peer).last_break;
         if last.is_some_and(|last| now.since(last) < SAME_CAUSE_WINDOW) {
@@ -138,7 +156,9 @@ impl PeerHealth {
     }
 
     pub(crate) fn last_delivery(&self, peer: &Peer) -> Time {
-        self.peers.get(peer).map_or(Time::default(), |health| health.last_delivery)
+        self.peers
+            .get(peer)
+            .map_or(Time::default(), |health| health.last_delivery)
     }
 
     pub(crate) fn delivered(&mut self, peer: Peer, now: Time) {
@@ -146,7 +166,8 @@ impl PeerHealth {
         self.of(peer).unproductive.until = Time::default();
     }
 
-    /// Records that a peer has more pieces than before, and lifts its penalty for being unproductive, at most once per `interval`.
+    /// Records that a peer has more pieces than before, and lifts its penalty for being unproductive, at most once per
+    /// `interval`.
     ///
     /// The new pieces suggest that the peer had sent nothing only because it was waiting for them itself.
     pub(crate) fn made_progress(&mut self, peer: &Peer, interval: Duration, now: Time) {
@@ -162,7 +183,8 @@ impl PeerHealth {
 
     /// Stops trusting a peer's attestations of one object until `until`.
     ///
-    /// Returns false if its attestations of another object are distrusted already, in which case the caller quarantines the peer.
+    /// Returns false if its attestations of another object are distrusted already, in which case the caller quarantines
+    /// the peer.
     pub(crate) fn doubt(&mut self, peer: Peer, object: Object, now: Time, until: Time) -> bool {
         let earlier = self.of(peer).doubted.replace((object, until));
         earlier.is_none_or(|(other, end)| other == object || end <= now)
@@ -174,12 +196,15 @@ impl PeerHealth {
     }
 
     pub(crate) fn quarantined(&self, peer: &Peer, now: Time) -> bool {
-        self.peers.get(peer).is_some_and(|health| health.quarantined_until > now)
+        self.peers
+            .get(peer)
+            .is_some_and(|health| health.quarantined_until > now)
     }
 
     /// Returns the time that a peer needs to upload a piece, estimated from this node's own transfers.
     ///
-    /// Unlike the pace, this estimate also uses this node's uploads, because a node that only sends pieces measures no pace.
+    /// Unlike the pace, this estimate also uses this node's uploads, because a node that only sends pieces measures no
+    /// pace.
     pub(crate) fn piece_time(&self) -> Duration {
         self.piece_time.unwrap_or(FIRST_PIECE_TIME)
     }
@@ -189,7 +214,8 @@ impl PeerHealth {
         self.piece_time = Some(self.piece_time.map_or(took, |old| (old * 7 + took) / 8));
     }
 
-    /// Records the number of pieces in a peer's upload queue, as that peer itself reports it. This replaces any earlier estimate.
+    /// Records the number of pieces in a peer's upload queue, as that peer itself reports it. This replaces any earlier
+    /// estimate.
     pub(crate) fn set_backlog(&mut self, peer: Peer, pieces: u8, now: Time) {
         self.of(peer).backlog = pieces;
         self.of(peer).idle_at = now + self.piece_time() * u32::from(pieces);
@@ -199,12 +225,14 @@ impl PeerHealth {
         self.peers.get(peer).map_or(0, |health| health.backlog.into())
     }
 
-    /// Records a peer's upload queue as another peer reports it. Such a report may be outdated, so it can only raise this node's estimate.
+    /// Records a peer's upload queue as another peer reports it. Such a report may be outdated, so it can only raise
+    /// this node's estimate.
     pub(crate) fn hint_backlog(&mut self, peer: Peer, pieces: u8, now: Time) {
         self.of(peer).idle_at = self.of(peer).idle_at.max(now + self.piece_time() * u32::from(pieces));
     }
 
-    /// Adds `pieces` to the estimate of a peer's upload queue, because this node has just referred a request for them to that peer.
+    /// Adds `pieces` to the estimate of a peer's upload queue, because this node has just referred a request for them
+    /// to that peer.
     pub(crate) fn add_backlog(&mut self, peer: Peer, pieces: u32, now: Time) {
         self.of(peer).idle_at = self.of(peer).idle_at.max(now) + self.piece_time() * pieces;
     }
@@ -213,7 +241,8 @@ impl PeerHealth {
         self.of(peer).requested += pieces;
     }
 
-    /// Records that one piece which was requested from a peer has arrived or will not come, so that it no longer counts into the peer's load.
+    /// Records that one piece which was requested from a peer has arrived or will not come, so that it no longer counts
+    /// into the peer's load.
     pub(crate) fn settled(&mut self, peer: Peer) {
         self.of(peer).requested = self.of(peer).requested.saturating_sub(1);
     }
@@ -222,7 +251,9 @@ impl PeerHealth {
     pub(crate) fn load(&self, peer: &Peer, now: Time) -> u32 {
         let Some(health) = self.peers.get(peer) else { return 0 };
         let queued = health.idle_at.since(now).as_micros() / self.piece_time().as_micros().max(1);
-        u32::try_from(queued).unwrap_or(u32::MAX).saturating_add(health.requested)
+        u32::try_from(queued)
+            .unwrap_or(u32::MAX)
+            .saturating_add(health.requested)
     }
 
     pub(crate) fn compensate_stall(&mut self, stall: Duration, now: Time) {
@@ -235,7 +266,8 @@ impl PeerHealth {
     pub(super) fn clean_up(&mut self, now: Time, member: impl Fn(&Peer) -> bool) {
         let is_blamed =
             |health: &Health| health.quarantined_until > now || health.doubted.is_some_and(|(_, end)| end > now);
-        self.peers.retain(|peer, health| is_blamed(health) || health.requested > 0 || member(peer));
+        self.peers
+            .retain(|peer, health| is_blamed(health) || health.requested > 0 || member(peer));
     }
 }
 

@@ -1,8 +1,8 @@
 //! Peers that another peer introduced before the view has them.
 //!
-//! The membership protocol cannot keep up with hundreds of joins per second, so a frame that names a recent member also carries its
-//! address. An invented name costs this node a timeout. A peer that introduces unreachable peers is therefore ignored, and so are all
-//! introductions while most of them fail.
+//! The membership protocol cannot keep up with hundreds of joins per second, so a frame that names a recent member also
+//! carries its address. An invented name costs this node a timeout. A peer that introduces unreachable peers is
+//! therefore ignored, and so are all introductions while most of them fail.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -51,7 +51,14 @@ impl UnconfirmedPeers {
                 self.entries.remove(&oldest);
             }
         }
-        self.entries.insert(peer, Entry { at: now, by, met: false });
+        self.entries.insert(
+            peer,
+            Entry {
+                at: now,
+                by,
+                met: false,
+            },
+        );
     }
 
     pub(crate) fn met(&mut self, peer: &Peer) {
@@ -60,7 +67,9 @@ impl UnconfirmedPeers {
 
     /// A peer is unreachable. Returns the introductions that are dropped for it.
     pub(crate) fn missed(&mut self, peer: &Peer, now: Time) -> Vec<Peer> {
-        let Some(&Entry { by, met: false, .. }) = self.entries.get(peer) else { return Vec::new() };
+        let Some(&Entry { by, met: false, .. }) = self.entries.get(peer) else {
+            return Vec::new();
+        };
         self.failures.insert(by, (self.failures_of(&by, now) + 1, now));
         let (all, its) = (self.ignores_all(now), self.ignores(&by, now));
         let mut dropped = Vec::new();
@@ -73,7 +82,10 @@ impl UnconfirmedPeers {
     }
 
     fn failures_of(&self, by: &Peer, now: Time) -> u32 {
-        self.failures.get(by).filter(|(_, at)| now.since(*at) < LIFETIME).map_or(0, |(count, _)| *count)
+        self.failures
+            .get(by)
+            .filter(|(_, at)| now.since(*at) < LIFETIME)
+            .map_or(0, |(count, _)| *count)
     }
 
     fn ignores(&self, by: &Peer, now: Time) -> bool {
@@ -87,7 +99,9 @@ impl UnconfirmedPeers {
     }
 
     pub(super) fn has(&self, peer: &Peer, now: Time) -> bool {
-        self.entries.get(peer).is_some_and(|entry| now.since(entry.at) < LIFETIME)
+        self.entries
+            .get(peer)
+            .is_some_and(|entry| now.since(entry.at) < LIFETIME)
     }
 
     pub(super) fn has_met(&self, peer: &Peer) -> bool {
@@ -95,7 +109,8 @@ impl UnconfirmedPeers {
     }
 
     pub(super) fn clean_up(&mut self, now: Time, member: impl Fn(&Peer) -> bool) {
-        self.entries.retain(|peer, entry| now.since(entry.at) < LIFETIME && !member(peer));
+        self.entries
+            .retain(|peer, entry| now.since(entry.at) < LIFETIME && !member(peer));
         self.failures.retain(|_, (_, at)| now.since(*at) < LIFETIME);
     }
 }
@@ -124,7 +139,10 @@ mod tests {
         (0..MAX_ENTRIES as u64 + 10).for_each(|number| introduced.note(peer(number), introducer(number), at(number)));
         let last = MAX_ENTRIES as u64 + 9;
         assert_eq!(introduced.entries.len(), MAX_ENTRIES);
-        assert!(introduced.has(&peer(last), at(last)) && !introduced.has(&peer(0), at(1)), "the oldest made room");
+        assert!(
+            introduced.has(&peer(last), at(last)) && !introduced.has(&peer(0), at(1)),
+            "the oldest made room"
+        );
         assert!(!introduced.has(&peer(last), at(last + 60)));
         introduced.clean_up(at(last), |other| *other == peer(last));
         assert!(!introduced.has(&peer(last), at(last)), "the view has it now");
@@ -148,8 +166,15 @@ mod tests {
         introduced.met(&peer(9));
         assert_eq!(introduced.missed(&peer(0), at(1)), [peer(0)]);
         assert_eq!(introduced.missed(&peer(1), at(1)), [peer(1)]);
-        assert!(introduced.missed(&peer(9), at(1)).is_empty(), "it was there, and may be gone now");
-        assert_eq!(introduced.missed(&peer(2), at(1)).len(), 7, "too many failures drop all unconfirmed introductions");
+        assert!(
+            introduced.missed(&peer(9), at(1)).is_empty(),
+            "it was there, and may be gone now"
+        );
+        assert_eq!(
+            introduced.missed(&peer(2), at(1)).len(),
+            7,
+            "too many failures drop all unconfirmed introductions"
+        );
         assert!(introduced.has(&peer(9), at(1)) && introduced.has(&peer(20), at(1)));
         introduced.note(peer(30), ANN, at(2));
         assert!(!introduced.has(&peer(30), at(2)));
@@ -167,7 +192,11 @@ mod tests {
         introduce(&mut introduced);
         introduced.met(&peer(8));
         (0..4).for_each(|number| assert_eq!(introduced.missed(&peer(number), at(1)), [peer(number)]));
-        assert_eq!(introduced.missed(&peer(4), at(1)).len(), 4, "every unconfirmed peer, of any introducer");
+        assert_eq!(
+            introduced.missed(&peer(4), at(1)).len(),
+            4,
+            "every unconfirmed peer, of any introducer"
+        );
         assert!(introduced.has(&peer(8), at(1)));
         introduced.note(peer(20), BOB, at(2));
         assert!(!introduced.has(&peer(20), at(2)));

@@ -13,13 +13,21 @@ use crate::view::Peer;
 #[derive(Debug, Clone)]
 pub enum Command {
     /// Send a request to a peer.
-    Request { outgoing: OutgoingId, to: Peer, request: PieceRequest },
+    Request {
+        outgoing: OutgoingId,
+        to: Peer,
+        request: PieceRequest,
+    },
     /// Drop a request; no more events for it.
     Cancel { outgoing: OutgoingId },
     /// Sign the hash of a piece from an upstream; precedes its `Keep`.
     Attest { object: Object, piece: u32, sum: Sum },
     /// Cache a piece from a peer or (`from` is none) an upstream. If the disk is full, pass it on and send `Lost`.
-    Keep { from: Option<OutgoingId>, object: Object, piece: u32 },
+    Keep {
+        from: Option<OutgoingId>,
+        object: Object,
+        piece: u32,
+    },
     /// Discard an arrived piece that is wrong or late.
     Reject { outgoing: OutgoingId, piece: u32 },
     /// Remove pieces from the cache.
@@ -29,7 +37,13 @@ pub enum Command {
     /// Send a frame.
     Answer { incoming: IncomingId, frame: Frame },
     /// Send `map`, a piece from `offset` on, and its attestation; stream it if it is still arriving.
-    Send { incoming: IncomingId, object: Object, piece: u32, offset: u32, map: Frame },
+    Send {
+        incoming: IncomingId,
+        object: Object,
+        piece: u32,
+        offset: u32,
+        map: Frame,
+    },
     /// Break the connection: a piece will not be completed.
     Abort { incoming: IncomingId },
     /// End the response.
@@ -38,14 +52,19 @@ pub enum Command {
     Read(ReadRequest),
     /// Drop a read; no more events for it.
     StopRead { reading: RegistryReadId },
-    /// Ask the registry whether a caller may read a blob, unless a read that [authorizes](ReadRequest::authorizes) it is answered.
+    /// Ask the registry whether a caller may read a blob, unless a read that [authorizes](ReadRequest::authorizes) it
+    /// is answered.
     Check { access: Access },
     /// A peer's claim of a size, for the readers that are granted next.
     PeerSize { object: Object, size: u64 },
     /// The reader may have bytes from now on.
     Grant { want: ReaderId },
     /// The reader will not get these pieces.
-    Fail { want: ReaderId, pieces: Pieces, why: Failure },
+    Fail {
+        want: ReaderId,
+        pieces: Pieces,
+        why: Failure,
+    },
     /// Send holder updates to a home node; a loss does little harm.
     Report { to: Peer, report: Report },
     /// Publish to all members.
@@ -55,7 +74,12 @@ pub enum Command {
     /// The last upload of a leaving node has ended.
     Drained,
     /// Log a quarantine, with the piece that was the evidence.
-    Quarantine { peer: Peer, misbehavior: Misbehavior, object: Object, piece: u32 },
+    Quarantine {
+        peer: Peer,
+        misbehavior: Misbehavior,
+        object: Object,
+        piece: u32,
+    },
     /// Compare a complete blob with its digest, and send `Verified` or `Corrupt`.
     Verify { object: Object },
     /// Count it in the metrics.
@@ -83,6 +107,10 @@ pub struct ReadRequest {
 
 impl ReadRequest {
     pub fn access(&self) -> Access {
-        Access { caller: self.credential.caller(), object: self.object, origin: self.origin.clone() }
+        Access {
+            caller: self.credential.caller(),
+            object: self.object,
+            origin: self.origin.clone(),
+        }
     }
 }

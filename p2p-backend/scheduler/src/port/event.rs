@@ -35,7 +35,12 @@ pub enum Event {
     /// The registry's answer to [`Command::Check`](super::Command::Check).
     Checked { access: Access, verdict: Verdict },
     /// Cached pieces that the scheduler does not know of; `sealed` if the whole matched its digest.
-    Restored { object: Object, size: Option<u64>, pieces: Vec<(u32, PieceAttestation)>, sealed: bool },
+    Restored {
+        object: Object,
+        size: Option<u64>,
+        pieces: Vec<(u32, PieceAttestation)>,
+        sealed: bool,
+    },
     /// The cache wants to delete a blob; [`Command::Unlink`](super::Command::Unlink) follows.
     Evict { object: Object },
     /// A piece is no longer in the cache.
@@ -55,7 +60,11 @@ pub enum Event {
     /// This node leaves the cluster.
     Drain,
     /// A peer requests pieces.
-    Requested { from: Peer, incoming: IncomingId, request: PieceRequest },
+    Requested {
+        from: Peer,
+        incoming: IncomingId,
+        request: PieceRequest,
+    },
     /// The connection has taken all bytes of a piece.
     Sent { incoming: IncomingId, piece: u32 },
     /// The peer's connection ended before the response did.
@@ -68,16 +77,30 @@ pub enum Event {
     Framed { outgoing: OutgoingId, frame: Frame },
     /// `got` bytes of a piece are here, resumed ones included; sent for the first bytes and about every 64 KiB.
     Bytes { outgoing: OutgoingId, piece: u32, got: u32 },
-    /// A whole piece with its BLAKE3, and its attestation if the signature is valid. The driver holds it until `Keep` or `Reject`.
-    Arrived { outgoing: OutgoingId, piece: u32, sum: Sum, attestation: Option<PieceAttestation> },
+    /// A whole piece with its BLAKE3, and its attestation if the signature is valid. The driver holds it until `Keep`
+    /// or `Reject`.
+    Arrived {
+        outgoing: OutgoingId,
+        piece: u32,
+        sum: Sum,
+        attestation: Option<PieceAttestation>,
+    },
     /// A response has ended.
     Ended { outgoing: OutgoingId, end: End },
     /// The upstream's headers are good; implied by `ReadBytes`.
     ReadAccepted { reading: RegistryReadId },
     /// As `Bytes`, from an upstream.
-    ReadBytes { reading: RegistryReadId, piece: u32, got: u32 },
+    ReadBytes {
+        reading: RegistryReadId,
+        piece: u32,
+        got: u32,
+    },
     /// A whole piece from an upstream, with its BLAKE3.
-    ReadPiece { reading: RegistryReadId, piece: u32, sum: Sum },
+    ReadPiece {
+        reading: RegistryReadId,
+        piece: u32,
+        sum: Sum,
+    },
     /// A read has ended.
     ReadEnded { reading: RegistryReadId, end: ReadEnd },
 }

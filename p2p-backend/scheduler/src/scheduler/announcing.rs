@@ -1,4 +1,5 @@
-//! Keeps the cluster informed of what this node caches, and takes in what peers announce. A blob is withdrawn before it is deleted.
+//! Keeps the cluster informed of what this node caches, and takes in what peers announce. A blob is withdrawn before it
+//! is deleted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +44,10 @@ impl Scheduler {
     pub(super) fn lost(&mut self, at: Place) {
         if self.catalog.has(at) {
             self.catalog.entry(at.object).remove(at.piece);
-            self.uploads.dequeue(at).into_iter().for_each(|id| self.uploads.refuse(&mut self.cx, id, at));
+            self.uploads
+                .dequeue(at)
+                .into_iter()
+                .for_each(|id| self.uploads.refuse(&mut self.cx, id, at));
             self.plan_update(at.object, at.group(), true);
             if self.catalog.get(at.object).have().is_empty() {
                 self.announcements.plan_summary(&mut self.cx);
@@ -51,7 +55,8 @@ impl Scheduler {
         }
     }
 
-    /// Forgets the pieces of an idle blob to save memory, and tells no peer. The driver restores them before it passes on a request.
+    /// Forgets the pieces of an idle blob to save memory, and tells no peer. The driver restores them before it passes
+    /// on a request.
     pub fn set_aside(&mut self, object: Object) {
         let blob = self.catalog.get(object);
         let is_in_use = self.downloads.is_active(object)
@@ -66,7 +71,8 @@ impl Scheduler {
         }
     }
 
-    /// Tells the home node that a blob of one group, which may have been set aside, is no longer cached. Follows a `step`.
+    /// Tells the home node that a blob of one group, which may have been set aside, is no longer cached. Follows a
+    /// `step`.
     pub fn report_lost(&mut self, object: Object) {
         self.plan_update(object, 0, true);
     }
@@ -77,9 +83,12 @@ impl Scheduler {
             return;
         }
         let homes = self.homes(object, group);
-        if let Some(home) = [homes.zone, homes.all].iter().find_map(|ranks| self.peers.first_usable(ranks, self.cx.now))
+        if let Some(home) = [homes.zone, homes.all]
+            .iter()
+            .find_map(|ranks| self.peers.first_usable(ranks, self.cx.now))
         {
-            self.announcements.plan_update(&mut self.cx, home, (object, group), lost);
+            self.announcements
+                .plan_update(&mut self.cx, home, (object, group), lost);
         }
     }
 
@@ -92,12 +101,24 @@ impl Scheduler {
 
     pub(super) fn report(&mut self, to: Peer, groups: impl IntoIterator<Item = ((Object, u32), bool)>) {
         let update = |((object, group), all)| {
-            let leased = self.downloads.in_group(object, group).filter(|(_, download)| download.lease_from().is_some());
+            let leased = self
+                .downloads
+                .in_group(object, group)
+                .filter(|(_, download)| download.lease_from().is_some());
             let masks = |have: &Pieces| (have.in_group(group), leased.map(|(at, _)| at).collect());
             let (have, reading) = self.catalog.get(object).advertised().map(masks).unwrap_or_default();
-            HolderUpdate { object, group, have, reading, all }
+            HolderUpdate {
+                object,
+                group,
+                have,
+                reading,
+                all,
+            }
         };
-        let report = Report { backlog: self.uploads.backlog(), updates: groups.into_iter().map(update).collect() };
+        let report = Report {
+            backlog: self.uploads.backlog(),
+            updates: groups.into_iter().map(update).collect(),
+        };
         self.cx.emit(Command::Report { to, report });
     }
 
@@ -146,10 +167,18 @@ impl Scheduler {
         if report.updates.is_empty() {
             self.excuse(from);
         }
-        for update @ &HolderUpdate { object, group, have, .. } in &report.updates {
+        for update @ &HolderUpdate {
+            object, group, have, ..
+        } in &report.updates
+        {
             let exists = !self.catalog.get(object).size.excludes(group.saturating_mul(GROUP));
             if exists
-                && self.directory.admit(from, object, group, !have.is_empty() && self.catalog.has_room_for(object))
+                && self.directory.admit(
+                    from,
+                    object,
+                    group,
+                    !have.is_empty() && self.catalog.has_room_for(object),
+                )
             {
                 self.track(object);
                 self.credit_trial_leases(update);
@@ -163,7 +192,13 @@ impl Scheduler {
     pub(super) fn send_summary(&mut self) {
         self.announcements.summary_sent(self.cx.now);
         let (objects, forgotten) = (self.catalog.summary(), self.tombstones.summary(self.cx.now));
-        self.cx.emit(Command::Gossip { summary: Summary { generation: self.generation, objects, forgotten } });
+        self.cx.emit(Command::Gossip {
+            summary: Summary {
+                generation: self.generation,
+                objects,
+                forgotten,
+            },
+        });
     }
 
     pub(super) fn summarized(&mut self, from: Peer, summary: &Summary) {
@@ -179,7 +214,11 @@ impl Scheduler {
         if !self.tombstones.insert(object, lasts, self.cx.now) {
             return;
         }
-        let copies = self.catalog.objects().into_iter().filter(|other| other.is_copy_of(&object.0));
+        let copies = self
+            .catalog
+            .objects()
+            .into_iter()
+            .filter(|other| other.is_copy_of(&object.0));
         for object in copies.chain([object]) {
             let downloads: Vec<Place> = self.downloads.within(object, ..).map(|(at, _)| at).collect();
             downloads.into_iter().for_each(|at| self.fail(at, Failure::Forgotten));
@@ -195,18 +234,27 @@ impl Scheduler {
         if !self.catalog.contains(object) {
             return self.cx.emit(Command::Unlink { object });
         }
-        let withdrawn @ None = &mut self.catalog.entry(object).withdrawn else { return };
+        let withdrawn @ None = &mut self.catalog.entry(object).withdrawn else {
+            return;
+        };
         *withdrawn = Some(self.cx.now);
-        for group in self.cached_groups(object).into_iter().filter(|_| Rule::Withdraw.holds()) {
+        for group in self
+            .cached_groups(object)
+            .into_iter()
+            .filter(|_| Rule::Withdraw.holds())
+        {
             self.plan_update(object, group, true);
         }
         self.announcements.plan_summary(&mut self.cx);
-        self.cx.set_timer(self.cx.now + self.cx.config.eviction_notice, Timer::Unlink(object));
+        self.cx
+            .set_timer(self.cx.now + self.cx.config.eviction_notice, Timer::Unlink(object));
     }
 
     pub(super) fn unlink(&mut self, object: Object) {
         // A node that leaves keeps its cache.
-        let Some(since) = self.catalog.get(object).withdrawn.filter(|_| !self.uploads.draining) else { return };
+        let Some(since) = self.catalog.get(object).withdrawn.filter(|_| !self.uploads.draining) else {
+            return;
+        };
         let now = self.cx.now;
         if self.downloads.is_active(object) && !self.tombstones.has(object, now) {
             self.catalog.entry(object).withdrawn = None;
@@ -222,7 +270,10 @@ impl Scheduler {
     /// Withdraws everything at once: the process may end as soon as its uploads have.
     pub(super) fn drain(&mut self) {
         self.uploads.draining = true;
-        self.catalog.objects().into_iter().for_each(|object| self.withdraw(object));
+        self.catalog
+            .objects()
+            .into_iter()
+            .for_each(|object| self.withdraw(object));
         while let Some(home) = self.announcements.next_home() {
             self.send_updates(home);
         }

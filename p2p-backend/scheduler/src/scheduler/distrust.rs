@@ -39,7 +39,11 @@ impl Scheduler {
                 if !Rule::Evidence.holds() {
                     self.quarantine(scope.peer, Misbehavior::Bytes, at);
                 }
-                let backoff = if scope.mode == RequestMode::Home { Backoff::Busy } else { Backoff::Failed };
+                let backoff = if scope.mode == RequestMode::Home {
+                    Backoff::Busy
+                } else {
+                    Backoff::Failed
+                };
                 (backoff(now + RETRY), Accepts::HomeOnly)
             }
             Some(attestation) if self.peers.health.is_doubted(&attestation.by, at.object, now) => {
@@ -98,7 +102,10 @@ impl Scheduler {
                 self.blame_signer(peer, Misbehavior::FalseAttestation, object.at(piece));
             }
         }
-        self.cx.emit(Command::Trust { object, pieces: self.catalog.get(object).have().clone() });
+        self.cx.emit(Command::Trust {
+            object,
+            pieces: self.catalog.get(object).have().clone(),
+        });
     }
 
     /// Corrupt pieces are read from the registry, which reveals a false attestation.
@@ -108,15 +115,20 @@ impl Scheduler {
             self.catalog.entry(object).accused.get_or_insert_default();
         }
         self.doubt_size(object);
-        pieces.iter().for_each(|piece| self.replace(object.at(piece), Accepts::RegistryOnly));
+        pieces
+            .iter()
+            .for_each(|piece| self.replace(object.at(piece), Accepts::RegistryOnly));
     }
 
     pub(super) fn apply_finding(&mut self, finding: &Finding, at: Place) {
         if *finding != Finding::Consistent && at.object.check() == Check::None {
-            // Its origin may have changed it without a new validator, so no peer is to blame, and no peer's piece is of use.
+            // Its origin may have changed it without a new validator, so no peer is to blame, and no peer's piece is of
+            // use.
             let blob = self.catalog.get(at.object);
             let attested: Vec<u32> = blob.have().iter().filter(|piece| !blob.is_proved(*piece)).collect();
-            attested.into_iter().for_each(|piece| self.replace(at.object.at(piece), Accepts::RegistryOnly));
+            attested
+                .into_iter()
+                .for_each(|piece| self.replace(at.object.at(piece), Accepts::RegistryOnly));
         } else if let Finding::Guilty(peer, misbehavior) = *finding {
             let sum = self.catalog.get(at.object).attestations.sum(at.piece);
             match self.catalog.entry(at.object).accused.as_mut().zip(sum) {
@@ -128,14 +140,25 @@ impl Scheduler {
         }
     }
 
-    /// A hub's CDN may have sent the signer wrong bytes, so one such file costs only the trust in its attestations of that file.
+    /// A hub's CDN may have sent the signer wrong bytes, so one such file costs only the trust in its attestations of
+    /// that file.
     fn blame_signer(&mut self, peer: Peer, misbehavior: Misbehavior, at: Place) {
         let now = self.cx.now;
         let has_excuse = self.catalog.is_file(at.object) && at.object.check() != Check::Put;
-        if !(has_excuse && self.peers.health.doubt(peer, at.object, now, now + self.cx.config.quarantine)) {
+        if !(has_excuse
+            && self
+                .peers
+                .health
+                .doubt(peer, at.object, now, now + self.cx.config.quarantine))
+        {
             return self.quarantine(peer, misbehavior, at);
         }
-        for place in self.catalog.attested_only_by(peer).into_iter().filter(|place| place.object == at.object) {
+        for place in self
+            .catalog
+            .attested_only_by(peer)
+            .into_iter()
+            .filter(|place| place.object == at.object)
+        {
             self.replace(place, Accepts::RegistryOnly);
         }
     }
@@ -143,11 +166,19 @@ impl Scheduler {
     fn quarantine(&mut self, peer: Peer, misbehavior: Misbehavior, at: Place) {
         let now = self.cx.now;
         if peer != self.peers.me && self.peers.health.quarantine(peer, now, now + self.cx.config.quarantine) {
-            self.cx.emit(Command::Quarantine { peer, misbehavior, object: at.object, piece: at.piece });
+            self.cx.emit(Command::Quarantine {
+                peer,
+                misbehavior,
+                object: at.object,
+                piece: at.piece,
+            });
         }
         self.directory.forget(&peer);
         if misbehavior != Misbehavior::Bytes {
-            self.catalog.attested_only_by(peer).into_iter().for_each(|at| self.replace(at, Accepts::HomeOnly));
+            self.catalog
+                .attested_only_by(peer)
+                .into_iter()
+                .for_each(|at| self.replace(at, Accepts::HomeOnly));
         }
     }
 
@@ -158,7 +189,9 @@ impl Scheduler {
         if !readers.is_empty()
             && let Some(download) = self.begin(at, Urgency::Demand, Order::InOrder)
         {
-            readers.into_iter().for_each(|reader| download.add_reader(reader, Reader::default()));
+            readers
+                .into_iter()
+                .for_each(|reader| download.add_reader(reader, Reader::default()));
             download.restrict(accepts);
         }
     }
@@ -166,7 +199,10 @@ impl Scheduler {
     pub(super) fn discard(&mut self, at: Place) {
         if self.catalog.has(at) {
             self.catalog.entry(at.object).attestations.suspect(at.piece);
-            self.cx.emit(Command::Drop { object: at.object, pieces: at.pieces() });
+            self.cx.emit(Command::Drop {
+                object: at.object,
+                pieces: at.pieces(),
+            });
             self.lost(at);
         }
     }

@@ -1,4 +1,5 @@
-//! A lease lets a peer read pieces from the registry in place of a home node that cannot read, cannot serve well, or would only add a hop.
+//! A lease lets a peer read pieces from the registry in place of a home node that cannot read, cannot serve well, or
+//! would only add a hop.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,14 +16,15 @@ use crate::time::Time;
 use crate::upload::IncomingRequest;
 use crate::view::Peer;
 
-/// After its disk was full or hung, a node leases pieces to peers for this long rather than read them, because it could not keep them.
+/// After its disk was full or hung, a node leases pieces to peers for this long rather than read them, because it could
+/// not keep them.
 const UNFIT: Duration = Duration::from_secs(5);
 
 /// Returns the depth that a home node announces for a piece that it has leased out.
 ///
-/// A lease can be passed on once: from the cluster's home node to the home node of a zone, and from there to the node that reads. The depth must
-/// exceed that of every node further along this chain, so that this node may wait for them. It is therefore 2, or 1 for a node that has a lease
-/// itself and passes it on.
+/// A lease can be passed on once: from the cluster's home node to the home node of a zone, and from there to the node
+/// that reads. The depth must exceed that of every node further along this chain, so that this node may wait for them.
+/// It is therefore 2, or 1 for a node that has a lease itself and passes it on.
 pub(super) fn lessor_depth(download: &Download) -> u8 {
     if download.lease_from().is_some() { 1 } else { 2 }
 }
@@ -41,12 +43,20 @@ impl Scheduler {
         self.has_credential(at) || (registry_answers && self.seems_public(object) && !self.is_unranged(object))
     }
 
-    /// Leases a piece to the least loaded waiting peer that can read the registry. If no waiting peer can, all of them are answered `Busy`.
+    /// Leases a piece to the least loaded waiting peer that can read the registry. If no waiting peer can, all of them
+    /// are answered `Busy`.
     pub(super) fn lease_to_waiter(&mut self, at: Place) {
         let leased = self.directory.live_leases(at.object, at.group(), self.cx.now);
-        let able = self.uploads.waiters(at).filter(|(_, request)| request.can_read).min_by_key(|(_, request)| {
-            (!self.usable(&request.scope.peer), self.peers.health.load(&request.scope.peer, self.cx.now))
-        });
+        let able = self
+            .uploads
+            .waiters(at)
+            .filter(|(_, request)| request.can_read)
+            .min_by_key(|(_, request)| {
+                (
+                    !self.usable(&request.scope.peer),
+                    self.peers.health.load(&request.scope.peer, self.cx.now),
+                )
+            });
         match able.map(|(id, request)| (id, request.scope, request.waiting().without(leased))) {
             _ if leased.has(at.piece) => {}
             Some((id, scope, waiting)) => {
@@ -58,9 +68,10 @@ impl Scheduler {
                 }
                 self.grant_lease(id, scope, mask);
                 self.uploads.close_if_done(&mut self.cx, id);
-                // A healthy home node goes on to fetch the leased pieces from the lease holder, which would otherwise have the only copies.
-                // It refers the other waiting peers to the lease holder instead if its own disk or registry fails, or if it has no local reader and
-                // the cluster is so small that the lease holder can supply every node.
+                // A healthy home node goes on to fetch the leased pieces from the lease holder, which would otherwise
+                // have the only copies. It refers the other waiting peers to the lease holder instead if its own disk
+                // or registry fails, or if it has no local reader and the cluster is so small that the lease holder can
+                // supply every node.
                 let is_small = self.peers.view().members().len() <= self.cx.config.uploads;
                 if self.is_unfit(at.object) || (is_small && !self.downloads.is(at, Download::has_readers)) {
                     self.refer_waiters(scope, mask);
@@ -84,12 +95,19 @@ impl Scheduler {
                     && self.peers.may_name(&lease.peer, &request.scope.peer)
             };
             let waiters = self.uploads.waiters(at).filter(|(_, request)| follows(request));
-            let waiters: Vec<_> = waiters.map(|(id, request)| (id, request.waiting().and(leased))).collect();
+            let waiters: Vec<_> = waiters
+                .map(|(id, request)| (id, request.waiting().and(leased)))
+                .collect();
             for (id, mask) in waiters {
                 for at in lease.places(mask) {
                     self.uploads.stop_waiting(id, at);
                 }
-                let holders = vec![Holder { peer: lease.peer, have: Mask::NONE, coming: leased, backlog: 0 }];
+                let holders = vec![Holder {
+                    peer: lease.peer,
+                    have: Mask::NONE,
+                    coming: leased,
+                    backlog: 0,
+                }];
                 self.cx.answer(id, Frame::Refer { mask, holders });
                 self.uploads.close_if_done(&mut self.cx, id);
             }
@@ -109,22 +127,28 @@ impl Scheduler {
         self.uploads.waiters(at).any(|(_, request)| request.can_read) && self.downloads.is(at, may_lease)
     }
 
-    /// Allows more trial leases if a peer's report shows that pieces which were leased to peers have arrived. A node in backoff grants trial leases
-    /// to test whether the registry still serves other nodes, and such a report proves that it does.
+    /// Allows more trial leases if a peer's report shows that pieces which were leased to peers have arrived. A node in
+    /// backoff grants trial leases to test whether the registry still serves other nodes, and such a report proves that
+    /// it does.
     ///
     /// Call this before the report is applied to the directory, because that ends the leases which are counted here.
     pub(super) fn credit_trial_leases(&mut self, update: &HolderUpdate) {
         let now = self.cx.now;
         let origin = self.catalog.origin(update.object);
         if self.registries.has_failed(origin, now) {
-            let read = self.directory.live_leases(update.object, update.group, now).and(update.have);
-            // Each piece earns two leases, so that their number grows. With one, blobs of a single piece would be leased one after the other.
+            let read = self
+                .directory
+                .live_leases(update.object, update.group, now)
+                .and(update.have);
+            // Each piece earns two leases, so that their number grows. With one, blobs of a single piece would be
+            // leased one after the other.
             self.registries.add_trial_leases(origin, 2 * read.len());
             self.downloads.wake_all();
         }
     }
 
-    /// Tells the scheduler that the disk is full or hangs, so that this node leaves registry reads to its peers for a while.
+    /// Tells the scheduler that the disk is full or hangs, so that this node leaves registry reads to its peers for a
+    /// while.
     pub fn cannot_store(&mut self, now: Time) {
         self.unfit_until = now + UNFIT;
     }
@@ -139,8 +163,8 @@ impl Scheduler {
 
     /// Returns the upload backlog that this node states in its requests to peers.
     ///
-    /// Home nodes give leases to idle peers. To get none, a node overstates its backlog if its disk or its access to the registry fails, or if it is
-    /// already fetching pieces of the blob that other nodes will want from it.
+    /// Home nodes give leases to idle peers. To get none, a node overstates its backlog if its disk or its access to
+    /// the registry fails, or if it is already fetching pieces of the blob that other nodes will want from it.
     pub(super) fn stated_backlog(&self, object: Object, mode: RequestMode) -> u8 {
         let least = if self.is_unfit(object) {
             saturate(2 * self.cx.config.backlog)
@@ -152,12 +176,15 @@ impl Scheduler {
 
     /// Whether this node is already bringing pieces of a blob into the cluster that other nodes read too, or may read.
     ///
-    /// It should then get no further lease, because it would hold the only copies of many pieces, and all peers would queue for them.
+    /// It should then get no further lease, because it would hold the only copies of many pieces, and all peers would
+    /// queue for them.
     fn has_its_share(&self, object: Object) -> bool {
         let is_new = self.catalog.get(object).have().is_empty()
             && self.directory.neighbours(object).iter().next().is_none()
             && !self.sole_reader.is_confirmed(self.catalog.origin(object), self.cx.now);
-        let has_company = !self.directory.is_sole_reader(self.peers.me, object, self.cx.now - RECENT);
+        let has_company = !self
+            .directory
+            .is_sole_reader(self.peers.me, object, self.cx.now - RECENT);
         let reads = self.reads.iter().any(|read| read.request.object == object);
         let asks = self
             .requests
@@ -166,14 +193,25 @@ impl Scheduler {
         (has_company && reads) || (is_new && (asks || self.reads.queued(object) > 0))
     }
 
-    /// Leases missing pieces to the peer that asks, if they would come no faster through this node. Returns whether it did.
+    /// Leases missing pieces to the peer that asks, if they would come no faster through this node. Returns whether it
+    /// did.
     pub(super) fn lease_to_requester(&mut self, id: IncomingId, missing: Mask) -> bool {
-        let Some(&IncomingRequest { scope, urgency: Urgency::Demand, can_read: true, below, .. }) =
-            self.uploads.get(id)
+        let Some(&IncomingRequest {
+            scope,
+            urgency: Urgency::Demand,
+            can_read: true,
+            below,
+            ..
+        }) = self.uploads.get(id)
         else {
             return false;
         };
-        let Scope { peer, object, group, mode } = scope;
+        let Scope {
+            peer,
+            object,
+            group,
+            mode,
+        } = scope;
         let now = self.cx.now;
         let is_first_home = self.is_first_home(object.at(group * GROUP));
         let is_home = is_first_home || below == PASSES_OVER;
@@ -181,23 +219,38 @@ impl Scheduler {
         // could only fetch from that same holder.
         let passes_holder_over = is_first_home && below == PASSES_OVER && mode == RequestMode::NoReferral;
         let would_ask_slow_home = below == PASSES_OVER && !self.has_judged_home(object.at(group * GROUP));
-        let slow_home = self.homes(object, group).zone.first().copied().filter(|_| would_ask_slow_home);
+        let slow_home = self
+            .homes(object, group)
+            .zone
+            .first()
+            .copied()
+            .filter(|_| would_ask_slow_home);
         let helps = |holder: &&Peer| self.usable(holder) && Some(**holder) != slow_home;
         let holders = |at: Place| self.directory.holders(at).filter(helps).collect::<BTreeSet<_>>().len();
-        let is_held = scope.places(missing).any(|at| holders(at) > usize::from(passes_holder_over));
+        let is_held = scope
+            .places(missing)
+            .any(|at| holders(at) > usize::from(passes_holder_over));
         if below == PASSES_OVER {
-            // The requester has passed over a slow peer, which this node may still be asking for these pieces because of an earlier request.
-            // Such downloads are ended if no reader or peer waits for them, because a piece that is being downloaded is not leased.
-            let idle = scope.places(missing).filter(|at| self.downloads.is(*at, |download| download.read().is_none()));
-            idle.collect::<Vec<_>>().into_iter().for_each(|at| self.abandon_unless_needed(at));
+            // The requester has passed over a slow peer, which this node may still be asking for these pieces because
+            // of an earlier request. Such downloads are ended if no reader or peer waits for them, because a piece that
+            // is being downloaded is not leased.
+            let idle = scope
+                .places(missing)
+                .filter(|at| self.downloads.is(*at, |download| download.read().is_none()));
+            idle.collect::<Vec<_>>()
+                .into_iter()
+                .for_each(|at| self.abandon_unless_needed(at));
         }
         let is_free = |at: Place| self.downloads.is(at, Download::is_queued) || self.downloads.get(at).is_none();
         let accepts_lease = mode == RequestMode::Home || passes_holder_over || would_ask_slow_home;
         let lacks_reports = self.peers.is_newcomer(&self.cx) && self.peers.awaits_reports(&self.cx);
         let has_no_source = !is_held
             && !missing.is_empty()
-            && scope.places(missing).all(|at| is_free(at) && !self.directory.is_leased(at, now));
-        // No lease is given during a backoff, so that only this home node retries the failing registry, and not every peer that asks.
+            && scope
+                .places(missing)
+                .all(|at| is_free(at) && !self.directory.is_leased(at, now));
+        // No lease is given during a backoff, so that only this home node retries the failing registry, and not every
+        // peer that asks.
         let is_in_backoff = self.registries.backoff(self.catalog.origin(object), now).is_some();
         let may_lease = is_home
             && accepts_lease
@@ -222,7 +275,8 @@ impl Scheduler {
         may_lease && is_faster
     }
 
-    /// Whether this node has its own verdict on the home node of a piece: it avoids that node itself, or has just seen it deliver in time.
+    /// Whether this node has its own verdict on the home node of a piece: it avoids that node itself, or has just seen
+    /// it deliver in time.
     ///
     /// Without a verdict, this node believes a requester that says that the home node is slow.
     fn has_judged_home(&mut self, at: Place) -> bool {
@@ -238,7 +292,8 @@ impl Scheduler {
         // The download may be avoiding this peer, because it had no cached copy when asked. The lease makes it
         // the only source, so that backoff ends.
         for at in scope.places(mask) {
-            self.downloads.update(at, |download| download.attempts.end_backoff(&scope.peer));
+            self.downloads
+                .update(at, |download| download.attempts.end_backoff(&scope.peer));
         }
         self.directory.lease(&mut self.cx, scope, mask);
         self.cx.answer(id, Frame::Lease { mask });
@@ -250,16 +305,23 @@ impl Scheduler {
             return self.give_back(id, at, Backoff::Failed(now + RETRY));
         }
         self.give_back(id, at, Backoff::Busy(now));
-        self.downloads.update(at, |download| download.mandate = Some(Mandate::LeaseFrom(scope.peer)));
+        self.downloads
+            .update(at, |download| download.mandate = Some(Mandate::LeaseFrom(scope.peer)));
         // Other requests for the piece are dropped unless they are delivering it. Their peers may be waiting for
         // the very read that was just leased to this node.
-        for source in self.downloads.get(at).map(|download| download.sources().to_vec()).unwrap_or_default() {
+        for source in self
+            .downloads
+            .get(at)
+            .map(|download| download.sources().to_vec())
+            .unwrap_or_default()
+        {
             if self.requests.of(source).is_some() && !self.is_receiving(source, at.piece) {
                 self.drop_source(source, at);
             }
         }
-        // Leases of a public blob suggest that this node is its sole reader. A private blob may be leased only because the home node lacks a token.
-        // Other peers may then be waiting for the piece, so the lease is acknowledged to the home node without delay.
+        // Leases of a public blob suggest that this node is its sole reader. A private blob may be leased only because
+        // the home node lacks a token. Other peers may then be waiting for the piece, so the lease is acknowledged to
+        // the home node without delay.
         let mut delay = Duration::ZERO;
         if self.seems_public(at.object) {
             self.sole_reader.leased(self.catalog.origin(at.object), now);

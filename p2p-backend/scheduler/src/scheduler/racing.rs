@@ -1,5 +1,5 @@
-//! Starts and ends a [`SecondRead`], which races a late peer. Also handles the losing side: if a peer reports that its second read was much faster
-//! than this node, this node leaves the registry to its peers.
+//! Starts and ends a [`SecondRead`], which races a late peer. Also handles the losing side: if a peer reports that its
+//! second read was much faster than this node, this node leaves the registry to its peers.
 
 use crate::clock::TICK;
 use crate::download::{Provenance, ReadCause, RegistryRead};
@@ -32,7 +32,8 @@ impl Scheduler {
         if self.second_reads.is_lost(now) {
             self.stop_second_read();
         }
-        // No peer is to blame for a pause of the registry, nor for the delay that was charged to it before the pause was recognized.
+        // No peer is to blame for a pause of the registry, nor for the delay that was charged to it before the pause
+        // was recognized.
         if self.requests.iter().any(|request| request.is_paused(now)) {
             self.second_reads.forgive();
         }
@@ -49,7 +50,9 @@ impl Scheduler {
     fn start_second_read(&mut self, rival: Rival) {
         let at @ Place { object, piece } = rival.at;
         let now = self.cx.now;
-        let Some((credential, origin)) = self.credential_for(at) else { return };
+        let Some((credential, origin)) = self.credential_for(at) else {
+            return;
+        };
         let would_read_registry = self.downloads.is(at, |download| {
             download.read().is_none() && download.next_upstream(&self.cx.config) == Upstream::Registry
         });
@@ -62,7 +65,11 @@ impl Scheduler {
         }
         let origin = origin.clone();
         let id = RegistryReadId(self.cx.next_id());
-        self.second_reads.begin(SecondRead { id, rival, started: now });
+        self.second_reads.begin(SecondRead {
+            id,
+            rival,
+            started: now,
+        });
         self.cx.emit(Command::Read(ReadRequest {
             reading: id,
             upstream: Upstream::Registry,
@@ -79,7 +86,8 @@ impl Scheduler {
 
     /// Records bytes from any source other than the second read.
     ///
-    /// They reduce the delay that is charged to a late peer, which postpones a race, and they count against the second read of a running race.
+    /// They reduce the delay that is charged to a late peer, which postpones a race, and they count against the second
+    /// read of a running race.
     pub(super) fn credit_race(&mut self, object: Object, bytes: u32) {
         let by_itself = self.rivals().own_piece_time(object);
         self.second_reads.credit(bytes, by_itself);
@@ -105,15 +113,19 @@ impl Scheduler {
     pub(super) fn second_read_arrived(&mut self, sum: Sum) {
         let now = self.cx.now;
         let has_won = !self.second_reads.is_lost(now);
-        let Some(SecondRead { rival, .. }) = self.second_reads.end(has_won, now) else { return };
+        let Some(SecondRead { rival, .. }) = self.second_reads.end(has_won, now) else {
+            return;
+        };
         *self.registry_pieces.entry(ReadCause::Fallback).or_default() += 1;
         self.keep_read(rival.at, sum, Provenance::Registry);
         if !has_won {
             return;
         }
-        // A peer that loses twice in a short time is passed over. It has not acted on the first ping, as nodes of an earlier release do not.
+        // A peer that loses twice in a short time is passed over. It has not acted on the first ping, as nodes of an
+        // earlier release do not.
         if rival.is_upstream && Rule::Yielding.holds() && !self.second_reads.note_loser(rival.peer, now) {
-            // The ping tells the peer that its route to the registry is slow. It then leases pieces to others, so that no other node has to race it.
+            // The ping tells the peer that its route to the registry is slow. It then leases pieces to others, so that
+            // no other node has to race it.
             self.ping(rival.peer, rival.at.object, PASSES_OVER);
         } else {
             self.pass_over(rival.peer);
@@ -121,22 +133,34 @@ impl Scheduler {
     }
 
     pub(super) fn second_read_failed(&mut self, end: ReadEnd) {
-        let Some(read) = self.second_reads.end(false, self.cx.now) else { return };
+        let Some(read) = self.second_reads.end(false, self.cx.now) else {
+            return;
+        };
         if let ReadEnd::RateLimited(wait) = end {
-            self.registries.back_off(self.catalog.origin(read.rival.at.object), wait, self.cx.now);
+            self.registries
+                .back_off(self.catalog.origin(read.rival.at.object), wait, self.cx.now);
         }
     }
 
     /// Gives up this node's reads of a registry, because a peer says that it has read the same registry much faster.
     ///
-    /// The peer may lie, so it is believed only if one of this node's reads of the blob has indeed been running for a long time.
+    /// The peer may lie, so it is believed only if one of this node's reads of the blob has indeed been running for a
+    /// long time.
     pub(super) fn concede_race(&mut self, object: Object) {
         let now = self.cx.now;
-        let of_registry = || self.reads.iter().filter(|read| read.request.upstream == Upstream::Registry);
+        let of_registry = || {
+            self.reads
+                .iter()
+                .filter(|read| read.request.upstream == Upstream::Registry)
+        };
         let is_late = |read: &&RegistryRead| read.request.object == object && now.since(read.started) >= LATE;
-        let Some(origin) = of_registry().find(is_late).map(|read| read.request.origin.clone()) else { return };
-        let slow: Vec<RegistryReadId> =
-            of_registry().filter(|read| read.request.origin == origin).map(|read| read.request.reading).collect();
+        let Some(origin) = of_registry().find(is_late).map(|read| read.request.origin.clone()) else {
+            return;
+        };
+        let slow: Vec<RegistryReadId> = of_registry()
+            .filter(|read| read.request.origin == origin)
+            .map(|read| read.request.reading)
+            .collect();
         self.registries.mark_slow_route(&origin, now);
         for id in slow {
             self.give_up_read(id);

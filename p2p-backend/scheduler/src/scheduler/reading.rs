@@ -16,7 +16,8 @@ use crate::protocol::{Origin, PieceAttestation, RequestMode, Sum, Urgency};
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
 use crate::time::Time;
-/// After the registry has refused this node's own credential for a blob, the credential is not tried for that blob for this long.
+/// After the registry has refused this node's own credential for a blob, the credential is not tried for that blob for
+/// this long.
 const DENIAL_TTL: Duration = Duration::from_secs(300);
 /// The backoff after the first failed read of a piece. Further failures double it, up to a limit.
 const BACKOFF: Duration = Duration::from_millis(250);
@@ -28,9 +29,12 @@ const MIN_RETRY_TIME: Duration = Duration::from_secs(10);
 pub const MAX_READ_PIECES: u32 = 8;
 
 impl Scheduler {
-    /// Starts a read of a piece from an upstream mirror or the registry. The read includes the following pieces that are to be read in the same way.
+    /// Starts a read of a piece from an upstream mirror or the registry. The read includes the following pieces that
+    /// are to be read in the same way.
     pub(super) fn read(&mut self, at: Place, origin: Origin, credential: Credential) {
-        let Some((cause, first)) = self.read_cause(at).zip(self.downloads.get(at)) else { return };
+        let Some((cause, first)) = self.read_cause(at).zip(self.downloads.get(at)) else {
+            return;
+        };
         let (object, now, config) = (at.object, self.cx.now, &self.cx.config);
         let is_side_request = |source: &Source| {
             self.requests
@@ -39,7 +43,12 @@ impl Scheduler {
         };
         let kind = |download: &Download| {
             let is_exclusive = download.accepts() == Accepts::RegistryOnly;
-            (is_exclusive, download.lease_from(), download.next_upstream(config), download.urgency())
+            (
+                is_exclusive,
+                download.lease_from(),
+                download.next_upstream(config),
+                download.urgency(),
+            )
         };
         let joins = |download: &Download| {
             (download.needs_source() || download.sources().iter().all(is_side_request))
@@ -47,39 +56,76 @@ impl Scheduler {
                 && kind(download) == kind(first)
                 && self.may_merge(object, first, download)
         };
-        // The read stops before a piece that a peer holds or has a lease for, because peers may have only some pieces of a group.
+        // The read stops before a piece that a peer holds or has a lease for, because peers may have only some pieces
+        // of a group.
         let joins = |piece: &u32| {
             let at = object.at(*piece);
             let is_held =
                 || self.directory.is_leased(at, now) || self.directory.holders(at).any(|peer| self.usable(peer));
             self.downloads.is(at, joins) && !(matches!(cause, ReadCause::Home | ReadCause::Takeover) && is_held())
         };
-        let last = if self.has_peers() { (at.group() + 1) * GROUP } else { at.piece + MAX_READ_PIECES };
+        let last = if self.has_peers() {
+            (at.group() + 1) * GROUP
+        } else {
+            at.piece + MAX_READ_PIECES
+        };
         let pieces = at.piece..(at.piece + 1..last).find(|piece| !joins(piece)).unwrap_or(last);
         let upstream = first.next_upstream(config);
-        let fresh = Received { bytes: 0, from: Provenance::of(upstream, config) };
+        let fresh = Received {
+            bytes: 0,
+            from: Provenance::of(upstream, config),
+        };
         let resumed = match first.received {
-            Received { bytes: bytes @ 1.., from } if first.takes(from) => {
-                Received { bytes, from: from.min(fresh.from) }
-            }
+            Received {
+                bytes: bytes @ 1..,
+                from,
+            } if first.takes(from) => Received {
+                bytes,
+                from: from.min(fresh.from),
+            },
             _ => fresh,
         };
-        let access @ Access { caller, .. } = Access { caller: credential.caller(), object, origin: origin.clone() };
+        let access @ Access { caller, .. } = Access {
+            caller: credential.caller(),
+            object,
+            origin: origin.clone(),
+        };
         let is_authorized = self.auth.is_fresh(&access, now);
-        // If the registry may still refuse this read, the node may have to lease the piece and wait for the lease holder. A node may wait only for
-        // peers of a smaller depth, so it announces the depth of a leasing home node from the start, and not 0.
-        let depth =
-            if is_authorized || (first.lease_from().is_some() && caller.is_some()) { 0 } else { lessor_depth(first) };
-        // `all` lets the read take the whole blob if the registry ignores the range. That is the task of one node, the keeper.
-        // Another node does it only if no peer is receiving the blob, or if it has waited too long for that peer.
+        // If the registry may still refuse this read, the node may have to lease the piece and wait for the lease
+        // holder. A node may wait only for peers of a smaller depth, so it announces the depth of a leasing home node
+        // from the start, and not 0.
+        let depth = if is_authorized || (first.lease_from().is_some() && caller.is_some()) {
+            0
+        } else {
+            lessor_depth(first)
+        };
+        // `all` lets the read take the whole blob if the registry ignores the range. That is the task of one node, the
+        // keeper. Another node does it only if no peer is receiving the blob, or if it has waited too long for that
+        // peer.
         let is_late = first.progress.elapsed(now) >= self.cx.config.registry_fallback_after;
         let all = self.keeper(object).is_none() || (self.is_unranged(object) && (is_late || !self.is_held(object)));
-        let for_readers = self.downloads.within(object, pieces.clone()).any(|(_, download)| download.has_readers());
+        let for_readers = self
+            .downloads
+            .within(object, pieces.clone())
+            .any(|(_, download)| download.has_readers());
         let authorizes = fresh.from.is_trusted() && (self.checks.contains(&access) || !(for_readers || is_authorized));
-        let (reading, size, offset) =
-            (RegistryReadId(self.cx.next_id()), self.catalog.get(object).size.any(), resumed.bytes);
-        let request =
-            ReadRequest { reading, upstream, object, size, origin, credential, pieces, offset, all, authorizes };
+        let (reading, size, offset) = (
+            RegistryReadId(self.cx.next_id()),
+            self.catalog.get(object).size.any(),
+            resumed.bytes,
+        );
+        let request = ReadRequest {
+            reading,
+            upstream,
+            object,
+            size,
+            origin,
+            credential,
+            pieces,
+            offset,
+            all,
+            authorizes,
+        };
         self.cx.emit(Command::Read(request.clone()));
         let (stage, urgency) = (ReadStage::Requested, first.urgency());
         let read = RegistryRead {
@@ -95,14 +141,21 @@ impl Scheduler {
             cause,
         };
         if urgency == Urgency::Prefetch && upstream == Upstream::Registry {
-            self.registries.prefetch.charge(&self.cx, read.request.pieces.len() as u32);
+            self.registries
+                .prefetch
+                .charge(&self.cx, read.request.pieces.len() as u32);
         }
         for other in read.places() {
             self.end_race(other);
             self.downloads.assign(other, Source::Upstream(reading));
             self.downloads.update(other, |download| {
-                download.received = if other == at || !Rule::Offset.holds() { resumed } else { fresh };
-                // Bytes of an untrusted mirror cannot be passed to peers. Such a download gets no depth, which keeps peers from waiting for it.
+                download.received = if other == at || !Rule::Offset.holds() {
+                    resumed
+                } else {
+                    fresh
+                };
+                // Bytes of an untrusted mirror cannot be passed to peers. Such a download gets no depth, which keeps
+                // peers from waiting for it.
                 if download.received.from.is_trusted() {
                     download.set_depth_if_unknown(depth);
                 }
@@ -131,7 +184,12 @@ impl Scheduler {
 
     /// Returns how many home nodes may be prefetching a blob.
     pub(super) fn prefetching_homes(&self, object: Object) -> usize {
-        let groups = self.catalog.get(object).size.pieces().map_or(usize::MAX, |all| all.div_ceil(GROUP) as usize);
+        let groups = self
+            .catalog
+            .get(object)
+            .size
+            .pieces()
+            .map_or(usize::MAX, |all| all.div_ceil(GROUP) as usize);
         self.peers.view().home_count().min(groups).max(1)
     }
 
@@ -154,7 +212,8 @@ impl Scheduler {
         })
     }
 
-    /// Tells the scheduler that this node cannot connect to the registry of `origin` in time. Peers then read in its place, if they can.
+    /// Tells the scheduler that this node cannot connect to the registry of `origin` in time. Peers then read in its
+    /// place, if they can.
     pub fn cannot_connect(&mut self, now: Time, origin: &Origin) -> Vec<Command> {
         self.advance(now);
         self.registries.mark_out_of_reach(origin, now);
@@ -163,8 +222,12 @@ impl Scheduler {
                 && read.request.upstream == Upstream::Registry
                 && read.request.origin == *origin
         };
-        let waiting: Vec<_> =
-            self.reads.iter().filter(is_waiting).map(|read| (read.request.reading, read.places())).collect();
+        let waiting: Vec<_> = self
+            .reads
+            .iter()
+            .filter(is_waiting)
+            .map(|read| (read.request.reading, read.places()))
+            .collect();
         for (id, places) in waiting {
             places.for_each(|at| self.give_way(id, at));
         }
@@ -172,13 +235,16 @@ impl Scheduler {
         self.step(now, Event::Tick)
     }
 
-    /// Tells the scheduler that this node has connected to the registry of `origin`, which undoes [`Self::cannot_connect`].
+    /// Tells the scheduler that this node has connected to the registry of `origin`, which undoes
+    /// [`Self::cannot_connect`].
     pub fn can_connect(&mut self, origin: &Origin) {
         self.registries.mark_in_reach(origin);
     }
 
     fn give_way(&mut self, id: RegistryReadId, at: Place) {
-        let Some(download) = self.downloads.get_mut(at).filter(|download| download.is_owed()) else { return };
+        let Some(download) = self.downloads.get_mut(at).filter(|download| download.is_owed()) else {
+            return;
+        };
         if !std::mem::replace(&mut download.attempts.gave_way, true) {
             self.drop_from_read(id, at);
             self.return_lease(at);
@@ -197,10 +263,13 @@ impl Scheduler {
         }
     }
 
-    /// Ends a read because peers reach the registry faster than this node. The peers that waited for its pieces ask again, and can then get a lease.
+    /// Ends a read because peers reach the registry faster than this node. The peers that waited for its pieces ask
+    /// again, and can then get a lease.
     pub(super) fn give_up_read(&mut self, id: RegistryReadId) {
         let is_exclusive = |at| self.downloads.is(at, |download| download.accepts() != Accepts::AnyPeer);
-        let Some(read) = self.reads.get(id).filter(|read| !read.places().any(is_exclusive)) else { return };
+        let Some(read) = self.reads.get(id).filter(|read| !read.places().any(is_exclusive)) else {
+            return;
+        };
         let places = read.places();
         self.cx.emit(Command::StopRead { reading: id });
         self.read_ended(id, ReadEnd::Finished);
@@ -216,17 +285,24 @@ impl Scheduler {
         }
     }
 
-    /// Gives up this node's slow read of a piece, so that the piece can be leased to a requesting peer that can read the registry itself.
+    /// Gives up this node's slow read of a piece, so that the piece can be leased to a requesting peer that can read
+    /// the registry itself.
     pub(super) fn make_way(&mut self, at: Place) {
-        let unleased = self.downloads.get(at).filter(|download| download.lease_from().is_none());
+        let unleased = self
+            .downloads
+            .get(at)
+            .filter(|download| download.lease_from().is_none());
         if let Some(Source::Upstream(id)) = unleased.and_then(Download::read) {
             self.give_up_read(id);
         }
-        self.downloads.update(at, |download| download.attempts.not_before = Time::default());
+        self.downloads
+            .update(at, |download| download.attempts.not_before = Time::default());
     }
 
     pub(super) fn read_accepted(&mut self, id: RegistryReadId) {
-        let Some(read) = self.reads.get_mut(id).filter(|read| read.stage == ReadStage::Requested) else { return };
+        let Some(read) = self.reads.get_mut(id).filter(|read| read.stage == ReadStage::Requested) else {
+            return;
+        };
         read.stage = ReadStage::Accepted;
         if read.request.upstream == Upstream::Registry {
             self.registries.mark_in_reach(&read.request.origin);
@@ -241,8 +317,18 @@ impl Scheduler {
 
     pub(super) fn read_bytes(&mut self, id: RegistryReadId, piece: u32, got: u32) {
         self.read_accepted(id);
-        let Some(read) = self.reads.get_mut(id).filter(|read| read.request.pieces.contains(&piece)) else { return };
-        let (at, from, are_first) = (read.request.object.at(piece), read.provenance, read.receiving() != Some(piece));
+        let Some(read) = self
+            .reads
+            .get_mut(id)
+            .filter(|read| read.request.pieces.contains(&piece))
+        else {
+            return;
+        };
+        let (at, from, are_first) = (
+            read.request.object.at(piece),
+            read.provenance,
+            read.receiving() != Some(piece),
+        );
         read.stage = ReadStage::Receiving(piece);
         read.heard = self.cx.now;
         if are_first {
@@ -252,10 +338,16 @@ impl Scheduler {
             *self.registry_pieces.entry(read.cause).or_default() += 1;
             self.registries.has_sent_bytes(&read.request.origin, self.cx.now);
         }
-        let Some(download) = self.downloads.get_mut(at) else { return };
+        let Some(download) = self.downloads.get_mut(at) else {
+            return;
+        };
         let more = (!are_first).then(|| got.saturating_sub(download.received.bytes));
         (download.progress.last, download.received) = (self.cx.now, Received { bytes: got, from });
-        let others = if are_first { download.sources().to_vec() } else { Vec::new() };
+        let others = if are_first {
+            download.sources().to_vec()
+        } else {
+            Vec::new()
+        };
         self.sample_throughput(more);
         self.note_bytes(self.peers.me, at.object, more.unwrap_or(got));
         if are_first && from.is_trusted() {
@@ -271,14 +363,25 @@ impl Scheduler {
     }
 
     pub(super) fn read_piece(&mut self, id: RegistryReadId, piece: u32, sum: Sum) {
-        let Some(read) = self.reads.get_mut(id).filter(|read| read.request.pieces.contains(&piece)) else { return };
-        // The driver skips pieces that another source has taken over, so the read is also done with all pieces before this one.
+        let Some(read) = self
+            .reads
+            .get_mut(id)
+            .filter(|read| read.request.pieces.contains(&piece))
+        else {
+            return;
+        };
+        // The driver skips pieces that another source has taken over, so the read is also done with all pieces before
+        // this one.
         let skipped = std::mem::replace(&mut read.request.pieces.start, piece + 1)..piece;
-        let provenance =
-            std::mem::replace(&mut read.provenance, Provenance::of(read.request.upstream, &self.cx.config));
+        let provenance = std::mem::replace(
+            &mut read.provenance,
+            Provenance::of(read.request.upstream, &self.cx.config),
+        );
         read.stage = ReadStage::BetweenPieces;
         let (object, is_last) = (read.request.object, read.request.pieces.is_empty());
-        skipped.chain([piece]).for_each(|piece| self.downloads.unassign(object.at(piece), Source::Upstream(id)));
+        skipped
+            .chain([piece])
+            .for_each(|piece| self.downloads.unassign(object.at(piece), Source::Upstream(id)));
         self.downloads.wake(object);
         if !self.catalog.has(object.at(piece)) {
             self.keep_read(object.at(piece), sum, provenance);
@@ -292,7 +395,11 @@ impl Scheduler {
         if !provenance.is_trusted() {
             // The piece is from an untrusted mirror, so only local readers get it. It stays out of the catalog,
             // and so away from peers, until the whole blob has matched its digest.
-            self.cx.emit(Command::Keep { from: None, object, piece });
+            self.cx.emit(Command::Keep {
+                from: None,
+                object,
+                piece,
+            });
             return self.abandon(at);
         }
         let (me, attestations) = (self.peers.me, &mut self.catalog.entry(object).attestations);
@@ -317,10 +424,12 @@ impl Scheduler {
         if let Some(piece) = read.receiving() {
             self.abort_uploads(object.at(piece));
         }
-        read.places().for_each(|at| self.downloads.unassign(at, Source::Upstream(id)));
+        read.places()
+            .for_each(|at| self.downloads.unassign(at, Source::Upstream(id)));
         self.downloads.wake(object);
         if self.is_bulk(object) {
-            // The number of open reads is limited across blobs, so downloads of other blobs may have been waiting for this read to end.
+            // The number of open reads is limited across blobs, so downloads of other blobs may have been waiting for
+            // this read to end.
             self.downloads.wake_all();
         }
         match read.request.upstream {
@@ -339,27 +448,39 @@ impl Scheduler {
         }
     }
 
-    /// Handles the end of a registry read on a node without peers: each missing piece is read again at once, or its readers get an error.
+    /// Handles the end of a registry read on a node without peers: each missing piece is read again at once, or its
+    /// readers get an error.
     ///
-    /// There is no backoff, because no peer could bring the piece meanwhile, and callers have their own retries and other routes. A read is repeated
-    /// as long as it brings bytes, and once more if it brings none, because one broken connection says little about the next.
+    /// There is no backoff, because no peer could bring the piece meanwhile, and callers have their own retries and
+    /// other routes. A read is repeated as long as it brings bytes, and once more if it brings none, because one broken
+    /// connection says little about the next.
     fn retry_or_fail(&mut self, read: &RegistryRead, end: ReadEnd) {
         if end == ReadEnd::Denied {
             self.checked(&read.request.access(), Verdict::Denied);
             let refused = self.readers.of(read.request.object, |reader| reader.refused);
-            refused.into_iter().for_each(|want| self.fail_reader(want, Failure::Denied));
+            refused
+                .into_iter()
+                .for_each(|want| self.fail_reader(want, Failure::Denied));
         }
         for at in read.places() {
-            let Some(download) = self.downloads.get_mut(at).filter(|download| download.sources().is_empty()) else {
+            let Some(download) = self
+                .downloads
+                .get_mut(at)
+                .filter(|download| download.sources().is_empty())
+            else {
                 continue;
             };
             let failures = &mut download.attempts.registry_failures;
-            *failures =
-                if matches!(read.stage, ReadStage::Requested | ReadStage::Accepted) { *failures + 1 } else { 0 };
+            *failures = if matches!(read.stage, ReadStage::Requested | ReadStage::Accepted) {
+                *failures + 1
+            } else {
+                0
+            };
             let retries = match end {
                 ReadEnd::Finished | ReadEnd::Denied | ReadEnd::RangesIgnored => true,
                 ReadEnd::RateLimited(_) => false,
-                // A read that timed out without any bytes is not repeated, because no caller would wait through a second timeout.
+                // A read that timed out without any bytes is not repeated, because no caller would wait through a
+                // second timeout.
                 ReadEnd::TimedOut => *failures == 0,
                 ReadEnd::Failed | ReadEnd::Invalid => {
                     *failures < 2 && !(read.request.authorizes && read.stage == ReadStage::Requested)
@@ -372,20 +493,31 @@ impl Scheduler {
     }
 
     fn back_off_from_registry(&mut self, read: &RegistryRead, end: ReadEnd) {
-        let (&ReadRequest { object, credential, ref origin, .. }, now) = (&read.request, self.cx.now);
+        let (
+            &ReadRequest {
+                object,
+                credential,
+                ref origin,
+                ..
+            },
+            now,
+        ) = (&read.request, self.cx.now);
         let is_own = credential == Credential::Own && origin == self.catalog.origin(object);
 
         let keeps_leases = match end {
             // Only this node's own credential was refused. The leases are kept, because a reader's token or a
             // waiting peer can still read the pieces.
             ReadEnd::Denied => is_own && read.places().any(|at| self.has_credential(at)),
-            // The keeper, which normally reads the whole blob if ranges are ignored, has no token for a private blob. So this node keeps its leases.
+            // The keeper, which normally reads the whole blob if ranges are ignored, has no token for a private blob.
+            // So this node keeps its leases.
             ReadEnd::RangesIgnored => !self.seems_public(object) && !self.is_held(object),
             _ => false,
         };
         let (mut failures, mut hopeless, mut lessors) = (0, Vec::new(), BTreeSet::new());
         for at in read.places() {
-            let Some(download) = self.downloads.get_mut(at) else { continue };
+            let Some(download) = self.downloads.get_mut(at) else {
+                continue;
+            };
             if !keeps_leases {
                 lessors.extend(download.end_lease().map(|home| (home, at.group())));
             }
@@ -399,8 +531,9 @@ impl Scheduler {
                 }
             }
         }
-        let (blob, backoff) =
-            (self.catalog.entry(object), |doublings: u32| BACKOFF * (1 << failures.min(doublings + 1)) / 2);
+        let (blob, backoff) = (self.catalog.entry(object), |doublings: u32| {
+            BACKOFF * (1 << failures.min(doublings + 1)) / 2
+        });
         match end {
             ReadEnd::Finished => {}
             ReadEnd::RangesIgnored => self.registries.ignored_range(origin, now),
@@ -426,7 +559,9 @@ impl Scheduler {
                 self.checked(&read.request.access(), Verdict::Denied);
             }
         }
-        lessors.into_iter().for_each(|(home, group)| self.report(home, [((object, group), false)]));
+        lessors
+            .into_iter()
+            .for_each(|(home, group)| self.report(home, [((object, group), false)]));
         hopeless.into_iter().for_each(|at| self.fail(at, Failure::Unavailable));
         if self.registries.begins_to_fail_alone(origin, now) && read.stage == ReadStage::Requested {
             read.places().for_each(|at| self.dismiss_unable_waiters(at));

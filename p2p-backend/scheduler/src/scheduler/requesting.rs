@@ -26,7 +26,8 @@ use crate::view::Peer;
 const RUN_TIME: Duration = Duration::from_millis(50);
 /// The index of the piece that a ping asks for. It lies beyond the end of the blob, so the peer has nothing to upload.
 const PING: u32 = MAX_PIECES - 1;
-/// The piece that a reader needs next waits this many piece times behind other waiting peers before it gets a second source.
+/// The piece that a reader needs next waits this many piece times behind other waiting peers before it gets a second
+/// source.
 const CHAIN_PIECES: u32 = 3;
 
 impl Scheduler {
@@ -38,14 +39,31 @@ impl Scheduler {
         self.start_clock();
         let Some(first) = self.downloads.get(at) else { return };
         let (object, group) = (at.object, at.group());
-        let scope = Scope { peer, object, group, mode };
-        // A partial piece is resumed at a peer only if its first bytes came from peers too. The last received byte is requested again, so that the
-        // request is not empty when all bytes have arrived and only the attestation is missing.
-        let offset = if first.received.from == Provenance::Peers { first.received.bytes.saturating_sub(1) } else { 0 };
-        let mask = if offset > 0 { at.mask() } else { self.batch(at, first, scope) };
+        let scope = Scope {
+            peer,
+            object,
+            group,
+            mode,
+        };
+        // A partial piece is resumed at a peer only if its first bytes came from peers too. The last received byte is
+        // requested again, so that the request is not empty when all bytes have arrived and only the attestation is
+        // missing.
+        let offset = if first.received.from == Provenance::Peers {
+            first.received.bytes.saturating_sub(1)
+        } else {
+            0
+        };
+        let mask = if offset > 0 {
+            at.mask()
+        } else {
+            self.batch(at, first, scope)
+        };
         let batch = || scope.places(mask).filter_map(|at| self.downloads.get(at));
-        let (blob, origin, is_probe) =
-            (self.catalog.get(object), self.catalog.origin(object), mode == RequestMode::CachedOnly);
+        let (blob, origin, is_probe) = (
+            self.catalog.get(object),
+            self.catalog.origin(object),
+            mode == RequestMode::CachedOnly,
+        );
         let request = PieceRequest {
             object,
             size: blob.size.any(),
@@ -54,11 +72,12 @@ impl Scheduler {
             mask,
             offset,
             mode,
-            below: batch().map(Download::ceiling).min().filter(|_| !is_probe).unwrap_or(0).min(if passes_over {
-                PASSES_OVER
-            } else {
-                u8::MAX
-            }),
+            below: batch()
+                .map(Download::ceiling)
+                .min()
+                .filter(|_| !is_probe)
+                .unwrap_or(0)
+                .min(if passes_over { PASSES_OVER } else { u8::MAX }),
             urgency: first.urgency(),
             can_read: self.can_take_lease(at),
             unauthorized: !is_probe && self.cx.config.trust == Trust::Members && self.checks.has_blob(object, origin),
@@ -70,8 +89,8 @@ impl Scheduler {
         let outgoing = self.requests.insert(&mut self.cx, state);
         for at in scope.places(mask) {
             self.downloads.assign(at, Source::Peer(outgoing));
-            // Asking a peer for the piece discards any bytes from the registry, because the peer sends it from the start.
-            // A search for cached copies keeps them, because it may find nothing.
+            // Asking a peer for the piece discards any bytes from the registry, because the peer sends it from the
+            // start. A search for cached copies keeps them, because it may find nothing.
             self.downloads.update(at, |download| {
                 download.attempts.searched |= is_probe;
                 if !is_probe && download.received.from != Provenance::Peers {
@@ -80,18 +99,33 @@ impl Scheduler {
             });
         }
         self.peers.health.requested(peer, mask.len());
-        self.cx.emit(Command::Request { outgoing, to: peer, request });
+        self.cx.emit(Command::Request {
+            outgoing,
+            to: peer,
+            request,
+        });
     }
 
-    /// Measures how fast a peer answers, by asking for a piece beyond the end of a blob. Nodes of every release refuse that at once.
+    /// Measures how fast a peer answers, by asking for a piece beyond the end of a blob. Nodes of every release refuse
+    /// that at once.
     ///
     /// If `below` is [`PASSES_OVER`], the ping tells the peer that a second read has beaten it.
     pub(super) fn ping(&mut self, peer: Peer, object: Object, below: u8) {
         let at = object.at(PING);
-        if below != PASSES_OVER && self.requests.iter().any(|request| request.scope.peer == peer && request.is_ping) {
+        if below != PASSES_OVER
+            && self
+                .requests
+                .iter()
+                .any(|request| request.scope.peer == peer && request.is_ping)
+        {
             return;
         }
-        let scope = Scope { peer, object, group: at.group(), mode: RequestMode::CachedOnly };
+        let scope = Scope {
+            peer,
+            object,
+            group: at.group(),
+            mode: RequestMode::CachedOnly,
+        };
         let blob = self.catalog.get(object);
         let request = PieceRequest {
             object,
@@ -112,7 +146,11 @@ impl Scheduler {
         state.is_ping = true;
         let outgoing = self.requests.insert(&mut self.cx, state);
 
-        self.cx.emit(Command::Request { outgoing, to: peer, request });
+        self.cx.emit(Command::Request {
+            outgoing,
+            to: peer,
+            request,
+        });
     }
 
     fn batch(&self, at: Place, first: &Download, scope: Scope) -> Mask {
@@ -123,33 +161,41 @@ impl Scheduler {
         // Otherwise each of them would occupy a connection of its own while the holder waits for the registry.
         let waits_together =
             self.bulk.is_wide(at.object, self.cx.now) && holder.is_some_and(|holder| !holder.have.has(at.piece));
-        self.downloads.in_group(at.object, scope.group).fold(at.mask(), |mask, (other, download)| {
-            let suits = match scope.mode {
-                RequestMode::Home | RequestMode::CachedOnly => !download.refuses_referrals(),
-                RequestMode::NoReferral => download.refuses_referrals(),
-                RequestMode::Holder if waits_together => holder.is_some_and(|holder| holder.coming.has(other.piece)),
-                RequestMode::Holder => {
-                    holder.is_some_and(|holder| holder.have.has(other.piece))
-                        && mask.len() < run.min(config.backlog.saturating_sub(load))
-                }
-            };
-            let joins = suits
-                && (download.needs_source() || (scope.mode == RequestMode::CachedOnly && self.is_searching(download)))
-                && (!scope.is_to_home() || self.may_merge(at.object, first, download))
-                && download.urgency() == first.urgency()
-                && download.wants_hedge() == first.wants_hedge()
-                && download.accepts() != Accepts::RegistryOnly
-                && download.lease_from() == first.lease_from().filter(|_| scope.mode == RequestMode::CachedOnly)
-                && (download.received.bytes == 0 || download.received.from != Provenance::Peers)
-                && self.is_untried(download, &scope.peer);
-            if joins { mask.or(other.mask()) } else { mask }
-        })
+        self.downloads
+            .in_group(at.object, scope.group)
+            .fold(at.mask(), |mask, (other, download)| {
+                let suits = match scope.mode {
+                    RequestMode::Home | RequestMode::CachedOnly => !download.refuses_referrals(),
+                    RequestMode::NoReferral => download.refuses_referrals(),
+                    RequestMode::Holder if waits_together => {
+                        holder.is_some_and(|holder| holder.coming.has(other.piece))
+                    }
+                    RequestMode::Holder => {
+                        holder.is_some_and(|holder| holder.have.has(other.piece))
+                            && mask.len() < run.min(config.backlog.saturating_sub(load))
+                    }
+                };
+                let joins = suits
+                    && (download.needs_source()
+                        || (scope.mode == RequestMode::CachedOnly && self.is_searching(download)))
+                    && (!scope.is_to_home() || self.may_merge(at.object, first, download))
+                    && download.urgency() == first.urgency()
+                    && download.wants_hedge() == first.wants_hedge()
+                    && download.accepts() != Accepts::RegistryOnly
+                    && download.lease_from() == first.lease_from().filter(|_| scope.mode == RequestMode::CachedOnly)
+                    && (download.received.bytes == 0 || download.received.from != Provenance::Peers)
+                    && self.is_untried(download, &scope.peer);
+                if joins { mask.or(other.mask()) } else { mask }
+            })
     }
 
     /// Whether a download's only sources are requests for replicas.
     pub(super) fn is_searching(&self, download: &Download) -> bool {
         let is_probe = |request: &OutgoingRequest| request.scope.mode == RequestMode::CachedOnly;
-        download.sources().iter().all(|source| self.requests.of(*source).is_some_and(is_probe))
+        download
+            .sources()
+            .iter()
+            .all(|source| self.requests.of(*source).is_some_and(is_probe))
     }
 
     /// Records a sign of life on a request, and returns the request unless it has ended.
@@ -161,7 +207,8 @@ impl Scheduler {
         Some(request)
     }
 
-    /// Reports a sign of life before a response: the peer has accepted the request's connection, or answered a step of its handshake.
+    /// Reports a sign of life before a response: the peer has accepted the request's connection, or answered a step of
+    /// its handshake.
     pub fn connecting(&mut self, now: Time, outgoing: OutgoingId) -> Vec<Command> {
         self.advance(now);
         if let Some(request) = self.requests.get_mut(outgoing) {
@@ -184,10 +231,13 @@ impl Scheduler {
     pub(super) fn framed(&mut self, id: OutgoingId, frame: Frame) {
         let Some(request) = self.heard(id) else { return };
         let (scope, mask, now) = (request.scope, frame.mask().and(request.mask()), self.cx.now);
-        // Some authorization checks are deferred in the hope that the peer declares the blob public. Its `Public` frame would have come before any
-        // of these frames, so those checks now ask the registry.
+        // Some authorization checks are deferred in the hope that the peer declares the blob public. Its `Public` frame
+        // would have come before any of these frames, so those checks now ask the registry.
         if scope.mode != RequestMode::CachedOnly
-            && matches!(frame, Frame::Map(_) | Frame::Busy { .. } | Frame::Gone { .. } | Frame::Denied { .. })
+            && matches!(
+                frame,
+                Frame::Map(_) | Frame::Busy { .. } | Frame::Gone { .. } | Frame::Denied { .. }
+            )
         {
             self.checks.run_deferred(&mut self.cx, scope.object, true);
         }
@@ -198,7 +248,9 @@ impl Scheduler {
             Frame::Pending { depth, retry_after, .. } => {
                 // A lease holder counts as reading the registry whatever its depth, because it announces a depth
                 // above 0 while the registry may still refuse it.
-                let holds_lease = scope.places(mask).any(|at| self.directory.is_leased_to(at, &scope.peer, now));
+                let holds_lease = scope
+                    .places(mask)
+                    .any(|at| self.directory.is_leased_to(at, &scope.peer, now));
                 if let Some(request) = self.requests.get_mut(id) {
                     request.promise = match depth {
                         None => Promise::Queued,
@@ -214,9 +266,12 @@ impl Scheduler {
                 }
                 if retry_after > 0 && depth == Some(0) && scope.is_to_home() {
                     let wait = Duration::from_millis(retry_after.into());
-                    self.registries.backoff_reported(self.catalog.origin(scope.object), scope.peer, wait, now);
+                    self.registries
+                        .backoff_reported(self.catalog.origin(scope.object), scope.peer, wait, now);
                 }
-                scope.places(mask).for_each(|at| self.pending(id, scope.peer, at, depth));
+                scope
+                    .places(mask)
+                    .for_each(|at| self.pending(id, scope.peer, at, depth));
             }
             Frame::Refer { holders, .. } => self.referred(id, scope, mask, &holders),
             Frame::Busy { holders, .. } => self.busy(id, scope, mask, &holders),
@@ -232,11 +287,14 @@ impl Scheduler {
         }
     }
 
-    /// Takes the pieces of a request out of the peer's load, because they do not use its link while the peer waits for them itself.
+    /// Takes the pieces of a request out of the peer's load, because they do not use its link while the peer waits for
+    /// them itself.
     ///
     /// The peer would otherwise seem too busy to be asked for other pieces, which would then fall back to the registry.
     fn stop_counting_as_load(&mut self, id: OutgoingId) {
-        let Some(request) = self.requests.get_mut(id).filter(|request| request.is_load) else { return };
+        let Some(request) = self.requests.get_mut(id).filter(|request| request.is_load) else {
+            return;
+        };
         request.is_load = false;
         (0..request.mask().len()).for_each(|_| self.peers.health.settled(request.scope.peer));
         self.downloads.wake(request.scope.object);
@@ -244,18 +302,25 @@ impl Scheduler {
 
     /// Records that this node is not the sole reader of a blob.
     ///
-    /// If it began to read the registry while it asked the home node, that speculative read is dropped for the pieces of which no byte has arrived.
+    /// If it began to read the registry while it asked the home node, that speculative read is dropped for the pieces
+    /// of which no byte has arrived.
     fn has_other_readers(&mut self, id: OutgoingId, scope: Scope, mask: Mask) {
         self.sole_reader.shared(self.catalog.origin(scope.object));
-        let speculated = self.requests.get_mut(id).is_some_and(|request| std::mem::take(&mut request.speculative));
+        let speculated = self
+            .requests
+            .get_mut(id)
+            .is_some_and(|request| std::mem::take(&mut request.speculative));
         if speculated && Rule::Company.holds() {
             scope.places(mask).for_each(|at| self.drop_unstarted_read(at));
         }
     }
 
     pub(super) fn drop_unstarted_read(&mut self, at: Place) {
-        if let Some(read) =
-            self.downloads.get(at).filter(|download| download.received.bytes == 0).and_then(Download::read)
+        if let Some(read) = self
+            .downloads
+            .get(at)
+            .filter(|download| download.received.bytes == 0)
+            .and_then(Download::read)
         {
             self.drop_source(read, at);
         }
@@ -263,9 +328,12 @@ impl Scheduler {
 
     fn pending(&mut self, id: OutgoingId, peer: Peer, at: Place, depth: Option<u8>) {
         let now = self.cx.now;
-        let Some(download) = self.downloads.get_mut(at) else { return };
+        let Some(download) = self.downloads.get_mut(at) else {
+            return;
+        };
         if depth.is_some_and(|depth| depth >= download.ceiling()) {
-            // The peer is not closer to the registry than this node, so it may be waiting for this node, which would be a cycle.
+            // The peer is not closer to the registry than this node, so it may be waiting for this node, which would be
+            // a cycle.
             download.attempts.back_off(peer, Backoff::Failed(now + RETRY));
             return self.drop_from_request(id, at);
         }
@@ -279,13 +347,21 @@ impl Scheduler {
         let has_trouble = depth.is_some()
             && self.registries.registry_health(self.catalog.origin(at.object), now) != RegistryHealth::None;
         let max_wait = self.cx.timing.pieces(CHAIN_PIECES).max(self.cx.config.peer_timeout);
-        let is_late =
-            self.downloads.is(at, |download| download.progress.elapsed(now) > max_wait) && self.downloads.is_next(at);
+        let is_late = self
+            .downloads
+            .is(at, |download| download.progress.elapsed(now) > max_wait)
+            && self.downloads.is_next(at);
         if is_late && depth > Some(0) && !has_trouble && Rule::ChainHedge.holds() {
-            // A chain of waiting peers may end at a dead one, so the piece that a reader needs next looks for a holder meanwhile.
+            // A chain of waiting peers may end at a dead one, so the piece that a reader needs next looks for a holder
+            // meanwhile.
             self.downloads.set_hedge(at, true);
             self.downloads.wake(at.object);
-        } else if has_trouble || self.requests.get(id).is_some_and(|request| !request.is_stalled(&self.cx)) {
+        } else if has_trouble
+            || self
+                .requests
+                .get(id)
+                .is_some_and(|request| !request.is_stalled(&self.cx))
+        {
             self.downloads.set_hedge(at, false);
         }
     }
@@ -295,7 +371,8 @@ impl Scheduler {
         let was_wrong_role =
             scope.mode == RequestMode::Holder && self.homes(at.object, scope.group).zone.first() == Some(&scope.peer);
         let mut backoff = Backoff::Failed(now + RETRY);
-        // The piece has no download if the request was a ping, which asks beyond the end of the blob. Such a miss is not recorded.
+        // The piece has no download if the request was a ping, which asks beyond the end of the blob. Such a miss is
+        // not recorded.
         if let Some(download) = self.downloads.get_mut(at) {
             self.directory.neighbours_mut(at.object).miss(&scope.peer, at.piece);
             if was_wrong_role && !std::mem::replace(&mut download.attempts.home_missed, true) {
@@ -311,16 +388,22 @@ impl Scheduler {
         if useful {
             self.note_holders(scope, holders);
         }
-        // The home node cannot know which holders this node has passed over as slow. Naming them is therefore no failure of the home node, which is
-        // asked again at once, this time without allowing a referral.
+        // The home node cannot know which holders this node has passed over as slow. Naming them is therefore no
+        // failure of the home node, which is asked again at once, this time without allowing a referral.
         let names_slow_peer = !useful
             && scope.mode == RequestMode::Home
-            && holders.iter().any(|holder| self.peers.lateness.is_passed_over(&holder.peer, now));
+            && holders
+                .iter()
+                .any(|holder| self.peers.lateness.is_passed_over(&holder.peer, now));
         for at in scope.places(mask) {
             self.give_back(
                 id,
                 at,
-                if useful || names_slow_peer { Backoff::Busy(now) } else { Backoff::Failed(now + RETRY) },
+                if useful || names_slow_peer {
+                    Backoff::Busy(now)
+                } else {
+                    Backoff::Failed(now + RETRY)
+                },
             );
             self.downloads.update(at, |download| {
                 if names_slow_peer {
@@ -339,7 +422,9 @@ impl Scheduler {
         if scope.is_to_home() && holders.is_empty() {
             self.bulk.throttle(scope.object, now);
         }
-        self.peers.health.set_backlog(scope.peer, saturate(2 * self.cx.config.backlog), now);
+        self.peers
+            .health
+            .set_backlog(scope.peer, saturate(2 * self.cx.config.backlog), now);
         for at in scope.places(mask) {
             self.give_back(id, at, Backoff::Busy(now + RETRY / 4));
             if scope.mode == RequestMode::Holder {
@@ -348,7 +433,9 @@ impl Scheduler {
             self.downloads.update(at, |download| {
                 download.attempts.home_refusals += u32::from(scope.is_to_home() && holders.is_empty());
                 download.attempts.home_busy += u32::from(scope.is_to_home());
-                download.progress.postpone_within(self.cx.adaptive_timeout(self.cx.config.deadline), now);
+                download
+                    .progress
+                    .postpone_within(self.cx.adaptive_timeout(self.cx.config.deadline), now);
             });
         }
     }
@@ -356,10 +443,16 @@ impl Scheduler {
     fn mapped(&mut self, scope: Scope, map: HaveMap) {
         let (Scope { peer, object, .. }, now) = (scope, self.cx.now);
         if let Some(Size { bytes, sure }) = map.size.filter(|_| self.known_size(&object).is_none()) {
-            self.catalog.entry(object).size_hint = Some(SizeClaim { bytes, by: sure.then_some(peer) });
+            self.catalog.entry(object).size_hint = Some(SizeClaim {
+                bytes,
+                by: sure.then_some(peer),
+            });
             self.use_size_hint(object);
         }
-        let (blob, sender) = (self.catalog.get(object), self.directory.neighbours_mut(object).entry(&self.cx, peer));
+        let (blob, sender) = (
+            self.catalog.get(object),
+            self.directory.neighbours_mut(object).entry(&self.cx, peer),
+        );
         (sender.have, sender.coming) = (blob.bound(map.have), blob.bound(map.coming));
         self.peers.health.set_backlog(peer, map.backlog, now);
         for other in map.others {
@@ -372,8 +465,22 @@ impl Scheduler {
 
     fn note_holders(&mut self, scope: Scope, holders: &[Holder]) {
         let pieces = |mask: Mask| mask.pieces(scope.group).collect();
-        for &Holder { peer, have, coming, backlog } in holders {
-            self.note_hearsay(scope.object, &Other { peer, have: pieces(have), backlog }, &pieces(coming));
+        for &Holder {
+            peer,
+            have,
+            coming,
+            backlog,
+        } in holders
+        {
+            self.note_hearsay(
+                scope.object,
+                &Other {
+                    peer,
+                    have: pieces(have),
+                    backlog,
+                },
+                &pieces(coming),
+            );
         }
     }
 
@@ -392,23 +499,43 @@ impl Scheduler {
 
     pub(super) fn peer_bytes(&mut self, id: OutgoingId, piece: u32, got: u32) {
         self.heard(id);
-        let Some(request) = self.requests.get_mut(id).filter(|request| request.expects(piece)) else { return };
-        let (at, more) = (request.scope.object.at(piece), request.received(piece, got, self.cx.now));
+        let Some(request) = self.requests.get_mut(id).filter(|request| request.expects(piece)) else {
+            return;
+        };
+        let (at, more) = (
+            request.scope.object.at(piece),
+            request.received(piece, got, self.cx.now),
+        );
         let scope = request.scope;
         let is_streamed = request.streamed.has(piece);
         for at in scope.places(request.mask()) {
-            self.downloads.update(at, |download| download.progress.last = self.cx.now);
+            self.downloads
+                .update(at, |download| download.progress.last = self.cx.now);
         }
         self.sample_throughput(more);
-        let Some(download) = self.downloads.get_mut(at) else { return };
-        let before = if download.received.from == Provenance::Peers { download.received.bytes } else { 0 };
-        download.received = Received { bytes: before.max(got), from: Provenance::Peers };
+        let Some(download) = self.downloads.get_mut(at) else {
+            return;
+        };
+        let before = if download.received.from == Provenance::Peers {
+            download.received.bytes
+        } else {
+            0
+        };
+        download.received = Received {
+            bytes: before.max(got),
+            from: Provenance::Peers,
+        };
         download.set_depth_if_unknown(1);
-        let sources = if more.is_none() { download.sources().to_vec() } else { Vec::new() };
+        let sources = if more.is_none() {
+            download.sources().to_vec()
+        } else {
+            Vec::new()
+        };
         let bytes = more.unwrap_or(got.saturating_sub(before));
         self.note_bytes(scope.peer, at.object, bytes);
-        // The wait for a streamed piece adds no debt, so its bytes pay none off. They would cancel the late pings by which its sender is timed.
-        // A bulk transfer needs that payment, because it occupies all connections to a peer, so that pings to a healthy one are late too.
+        // The wait for a streamed piece adds no debt, so its bytes pay none off. They would cancel the late pings by
+        // which its sender is timed. A bulk transfer needs that payment, because it occupies all connections to a peer,
+        // so that pings to a healthy one are late too.
         if !is_streamed || self.is_bulk(at.object) {
             self.clock.credit(&self.cx, &mut self.peers, scope.peer, bytes);
         }
@@ -459,8 +586,8 @@ impl Scheduler {
         let Some(request) = self.requests.get(id) else { return };
         let (scope, mask, now) = (request.scope, request.mask(), self.cx.now);
         let grace = self.rivals().grace(request);
-        // A silent peer normally gets two timeouts. If peers ask this node in place of the home node, they have already found that node silent, so
-        // one timeout is enough to confirm it.
+        // A silent peer normally gets two timeouts. If peers ask this node in place of the home node, they have already
+        // found that node silent, so one timeout is enough to confirm it.
         let is_confirmation = scope.is_to_home() && scope.places(mask).any(|at| self.stands_in(at));
         let timeout = self.cx.config.peer_timeout * if is_confirmation { 1 } else { 2 };
         let limits = Limits {
@@ -469,7 +596,9 @@ impl Scheduler {
             registry: self.registries.registry_health(self.catalog.origin(scope.object), now),
             unranged: self.is_slow_to_come(scope.object),
         };
-        let Some(request) = self.requests.get_mut(id) else { return };
+        let Some(request) = self.requests.get_mut(id) else {
+            return;
+        };
         match request.check(&self.cx, &limits) {
             Timeout::Silent => {
                 self.cx.emit(Command::Count(Incident::Silent));
@@ -477,11 +606,18 @@ impl Scheduler {
             }
             Timeout::Deadline { unproductive: true } => self.mark_unproductive(scope.peer),
             Timeout::Deadline { unproductive: false } => {}
-            Timeout::NotYet { next, unanswered, stalled } => {
+            Timeout::NotYet {
+                next,
+                unanswered,
+                stalled,
+            } => {
                 if unanswered && scope.places(mask).any(|at| self.downloads.get(at).is_some()) {
                     self.cx.emit(Command::Count(Incident::Hedge));
                 }
-                for at in scope.places(mask).filter(|_| unanswered || (stalled && Rule::StallHedge.holds())) {
+                for at in scope
+                    .places(mask)
+                    .filter(|_| unanswered || (stalled && Rule::StallHedge.holds()))
+                {
                     self.downloads.set_hedge(at, true);
                     self.downloads.wake(at.object);
                 }
@@ -493,7 +629,9 @@ impl Scheduler {
 
     fn mark_unreachable(&mut self, peer: Peer) {
         let now = self.cx.now;
-        self.peers.health.mark_unreachable(peer, now + self.cx.config.peer_retry_after);
+        self.peers
+            .health
+            .mark_unreachable(peer, now + self.cx.config.peer_retry_after);
         self.directory.revoke_leases(&peer);
         for invented in self.peers.unconfirmed.missed(&peer, now) {
             self.directory.forget(&invented);
@@ -505,12 +643,19 @@ impl Scheduler {
 
     fn mark_unproductive(&mut self, peer: Peer) {
         let now = self.cx.now;
-        self.peers.health.mark_unproductive(peer, now + self.cx.config.deadline * 2);
-        let stalled = self.requests.matching(|request| request.scope.peer == peer && request.is_stalled(&self.cx));
-        stalled.into_iter().for_each(|id| self.cancel(id, Backoff::Failed(now + RETRY)));
+        self.peers
+            .health
+            .mark_unproductive(peer, now + self.cx.config.deadline * 2);
+        let stalled = self
+            .requests
+            .matching(|request| request.scope.peer == peer && request.is_stalled(&self.cx));
+        stalled
+            .into_iter()
+            .for_each(|id| self.cancel(id, Backoff::Failed(now + RETRY)));
     }
 
-    /// Removes a piece from those that a request still expects. Returns the request's peer, or `None` if the piece was not expected.
+    /// Removes a piece from those that a request still expects. Returns the request's peer, or `None` if the piece was
+    /// not expected.
     fn settle(&mut self, id: OutgoingId, at: Place) -> Option<Peer> {
         let is_load = self.requests.get(id)?.is_load;
         let peer = self.requests.settle(id, at.piece)?;
@@ -525,10 +670,12 @@ impl Scheduler {
         Some(peer)
     }
 
-    /// Removes a piece from a request because the peer will not deliver it, and keeps the download from asking that peer during `backoff`.
+    /// Removes a piece from a request because the peer will not deliver it, and keeps the download from asking that
+    /// peer during `backoff`.
     pub(super) fn give_back(&mut self, id: OutgoingId, at: Place, backoff: Backoff) {
         if let Some(peer) = self.settle(id, at) {
-            self.downloads.update(at, |download| download.attempts.back_off(peer, backoff));
+            self.downloads
+                .update(at, |download| download.attempts.back_off(peer, backoff));
         }
     }
 
@@ -541,10 +688,16 @@ impl Scheduler {
     pub(super) fn cancel(&mut self, id: OutgoingId, backoff: Backoff) {
         let Some(request) = self.requests.get(id) else { return };
         self.cx.emit(Command::Cancel { outgoing: id });
-        request.scope.places(request.mask()).for_each(|at| self.give_back(id, at, backoff));
+        request
+            .scope
+            .places(request.mask())
+            .for_each(|at| self.give_back(id, at, backoff));
     }
 
     pub(super) fn cancel_where(&mut self, backoff: Backoff, test: impl Fn(&OutgoingRequest) -> bool) {
-        self.requests.matching(test).into_iter().for_each(|id| self.cancel(id, backoff));
+        self.requests
+            .matching(test)
+            .into_iter()
+            .for_each(|id| self.cancel(id, backoff));
     }
 }

@@ -1,4 +1,5 @@
-//! Serves the requests of peers. For each piece, this node sends it, lets the peer wait for its download, refers to a holder, or refuses.
+//! Serves the requests of peers. For each piece, this node sends it, lets the peer wait for its download, refers to a
+//! holder, or refuses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,8 +27,22 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Scheduler {
     pub(super) fn requested(&mut self, peer: Peer, incoming: IncomingId, request: PieceRequest) {
-        let PieceRequest { object, group, mask, mode, .. } = request;
-        let (scope, now) = (Scope { peer, object, group, mode }, self.cx.now);
+        let PieceRequest {
+            object,
+            group,
+            mask,
+            mode,
+            ..
+        } = request;
+        let (scope, now) = (
+            Scope {
+                peer,
+                object,
+                group,
+                mode,
+            },
+            self.cx.now,
+        );
         self.peers.health.contacted_by(&peer, now);
         if mode == RequestMode::CachedOnly && request.below == PASSES_OVER {
             self.concede_race(object);
@@ -37,8 +52,10 @@ impl Scheduler {
         let missing = mask.without(self.catalog.get(scope.object).have().in_group(scope.group));
         let is_bulk = self.bulk.marked.take() == Some(incoming);
         let refusal = self.refusal(scope, &request, missing, as_home).or_else(|| {
-            (is_bulk && as_home && !self.admit_bulk(scope, missing))
-                .then_some(Frame::Busy { mask, holders: Vec::new() })
+            (is_bulk && as_home && !self.admit_bulk(scope, missing)).then_some(Frame::Busy {
+                mask,
+                holders: Vec::new(),
+            })
         });
         if let Some(frame) = refusal {
             self.cx.answer(incoming, frame);
@@ -66,14 +83,19 @@ impl Scheduler {
         }
         self.uploads.close_if_done(&mut self.cx, incoming);
         if let Some(request) = self.uploads.get(incoming) {
-            // If the peer has to wait for a download, its first keepalive is sent at once. That tells the peer its depth, which it needs before
-            // other peers can wait at it in turn.
-            let delay = if request.waiting().is_empty() { FIRST_KEEPALIVE } else { Duration::ZERO };
+            // If the peer has to wait for a download, its first keepalive is sent at once. That tells the peer its
+            // depth, which it needs before other peers can wait at it in turn.
+            let delay = if request.waiting().is_empty() {
+                FIRST_KEEPALIVE
+            } else {
+                Duration::ZERO
+            };
             self.cx.set_timer(now + delay, Timer::Incoming(incoming));
         }
     }
 
-    /// Whether an honest peer could take this node for the home node. Without this check, any peer could make this node read anything.
+    /// Whether an honest peer could take this node for the home node. Without this check, any peer could make this node
+    /// read anything.
     fn may_be_home(&mut self, scope: Scope) -> bool {
         let homes = self.homes(scope.object, scope.group);
         let ranks = || homes.all.iter().chain(&homes.zone);
@@ -92,13 +114,17 @@ impl Scheduler {
         } else if self.tombstones.has(object, now) || (!missing.is_empty() && !config.reads(&request.origin)) {
             Some(Frame::Denied { mask })
         } else if !has_room || self.peers.health.quarantined(&scope.peer, now) {
-            Some(Frame::Busy { mask, holders: Vec::new() })
+            Some(Frame::Busy {
+                mask,
+                holders: Vec::new(),
+            })
         } else {
             (!as_home && !self.catalog.contains(object)).then_some(Frame::Gone { mask })
         }
     }
 
-    /// Records the pieces and the backlog that a request states for its sender. Otherwise only the earliest holders would be known.
+    /// Records the pieces and the backlog that a request states for its sender. Otherwise only the earliest holders
+    /// would be known.
     fn note_requester(&mut self, peer: Peer, request: PieceRequest) {
         let (now, is_configured) = (self.cx.now, self.cx.config.reads(&request.origin));
         let blob = self.track(request.object);
@@ -107,11 +133,14 @@ impl Scheduler {
             blob.offer_origin(&request.origin, false);
         }
         let have = blob.bound(request.have);
-        // The request replaces what this node knew of the peer's pieces. Only pieces leased to the peer still count as coming there, so that this
-        // node can ask the peer for them before they are complete.
+        // The request replaces what this node knew of the peer's pieces. Only pieces leased to the peer still count as
+        // coming there, so that this node can ask the peer for them before they are complete.
         let coming = self.directory.coming_by_lease(request.object, &peer, now);
         let neighbours = self.directory.neighbours_mut(request.object);
-        if neighbours.get(&peer).is_some_and(|before| have.len() > before.have.len()) {
+        if neighbours
+            .get(&peer)
+            .is_some_and(|before| have.len() > before.have.len())
+        {
             self.peers.health.made_progress(&peer, self.cx.config.deadline * 2, now);
         }
         let neighbour = neighbours.entry(&self.cx, peer);
@@ -125,11 +154,14 @@ impl Scheduler {
         self.peers.health.set_backlog(peer, request.backlog, now);
     }
 
-    /// Tells a peer that waits for authorization that the blob is public, which saves the peer a request to the registry.
+    /// Tells a peer that waits for authorization that the blob is public, which saves the peer a request to the
+    /// registry.
     ///
     /// This node says so only if it has had that answer from the registry itself, and not from another peer.
     fn declare_public(&mut self, id: IncomingId) {
-        let Some(request) = self.uploads.get_mut(id) else { return };
+        let Some(request) = self.uploads.get_mut(id) else {
+            return;
+        };
         let blob = self.catalog.get(request.scope.object);
         if let (Some(size), None, Some(grant)) = (blob.size.any(), blob.size.claim(), &blob.registry.public)
             && grant.size.is_none_or(|granted| granted == size)
@@ -138,7 +170,10 @@ impl Scheduler {
                 object: request.scope.object,
                 origin: grant.origin.clone(),
             })
-            && request.unauthorized.take_if(|asked| *asked == grant.origin && grant.until > self.cx.now).is_some()
+            && request
+                .unauthorized
+                .take_if(|asked| *asked == grant.origin && grant.until > self.cx.now)
+                .is_some()
         {
             let lasts = u32::try_from(grant.until.since(self.cx.now).as_secs()).unwrap_or(u32::MAX);
             self.cx.answer(id, Frame::Public { size, lasts });
@@ -146,12 +181,18 @@ impl Scheduler {
     }
 
     fn answer_as_holder(&mut self, id: IncomingId, mask: Mask, missing: Mask) {
-        let Some(&IncomingRequest { scope, below, urgency, .. }) = self.uploads.get(id) else { return };
+        let Some(&IncomingRequest {
+            scope, below, urgency, ..
+        }) = self.uploads.get(id)
+        else {
+            return;
+        };
         let (mut busy, mut gone) = (Mask::NONE, Mask::NONE);
         let skips_limit = scope.mode == RequestMode::CachedOnly;
         for at in scope.places(mask) {
             let is_cached = !missing.has(at.piece);
-            // If the peer needs the piece now and this node is only prefetching it, the download gets the peer's higher urgency.
+            // If the peer needs the piece now and this node is only prefetching it, the download gets the peer's higher
+            // urgency.
             if scope.mode == RequestMode::Holder && self.downloads.is(at, |download| download.urgency() < urgency) {
                 self.begin(at, urgency, Order::InOrder);
             }
@@ -176,12 +217,25 @@ impl Scheduler {
     }
 
     fn answer_as_home(&mut self, id: IncomingId, mut mask: Mask, missing: Mask) {
-        let Some(&IncomingRequest { scope, urgency, below, can_read, .. }) = self.uploads.get(id) else { return };
+        let Some(&IncomingRequest {
+            scope,
+            urgency,
+            below,
+            can_read,
+            ..
+        }) = self.uploads.get(id)
+        else {
+            return;
+        };
         let cached = mask.without(missing);
         if scope.mode == RequestMode::Home {
             mask = mask.without(self.refer(id, scope, below, cached, missing));
         }
-        if can_read && self.registries.has_slow_route(self.catalog.origin(scope.object), self.cx.now) {
+        if can_read
+            && self
+                .registries
+                .has_slow_route(self.catalog.origin(scope.object), self.cx.now)
+        {
             scope.places(mask).for_each(|at| self.make_way(at));
         }
         if self.lease_to_requester(id, mask.and(missing)) {
@@ -193,10 +247,12 @@ impl Scheduler {
                 continue;
             }
             if can_read
-                && self.registries.is_out_of_reach(self.catalog.origin(at.object), self.cx.now)
                 && self
-                    .downloads
-                    .is(at, |download| download.lease_from().is_none() && download.accepts() == Accepts::AnyPeer)
+                    .registries
+                    .is_out_of_reach(self.catalog.origin(at.object), self.cx.now)
+                && self.downloads.is(at, |download| {
+                    download.lease_from().is_none() && download.accepts() == Accepts::AnyPeer
+                })
             {
                 self.drop_unstarted_read(at);
             }
@@ -213,16 +269,21 @@ impl Scheduler {
 
     /// Refers the requester to the holders of pieces, and returns the referred pieces.
     ///
-    /// A missing piece is normally referred only to peers that have it cached. Peers that are still downloading it are named too if the piece is
-    /// leased, or if no more peers may wait for it here. A piece that this node has cached is referred only while this node is busy.
+    /// A missing piece is normally referred only to peers that have it cached. Peers that are still downloading it are
+    /// named too if the piece is leased, or if no more peers may wait for it here. A piece that this node has cached is
+    /// referred only while this node is busy.
     fn refer(&mut self, id: IncomingId, scope: Scope, below: u8, cached: Mask, missing: Mask) -> Mask {
         let (now, start) = (self.cx.now, self.random_peer());
         let is_busy = u32::from(self.uploads.backlog()) + cached.len() > self.cx.config.backlog;
         let leased = self.directory.live_leases(scope.object, scope.group, now);
-        let eager: Mask =
-            scope.places(missing).filter(|at| leased.has(at.piece) || self.has_most_waiters(*at)).collect();
+        let eager: Mask = scope
+            .places(missing)
+            .filter(|at| leased.has(at.piece) || self.has_most_waiters(*at))
+            .collect();
         let eager = if is_busy { eager.or(cached) } else { eager };
-        let Some(group) = self.directory.group(scope.object, scope.group) else { return Mask::NONE };
+        let Some(group) = self.directory.group(scope.object, scope.group) else {
+            return Mask::NONE;
+        };
         let load = |peer: &Peer| self.may_refer(peer, scope).then(|| self.peers.health.load(peer, now));
         let referrals = [
             group.refer(missing.without(eager), start, true, load, &self.cx),
@@ -230,7 +291,9 @@ impl Scheduler {
         ];
         referrals.into_iter().fold(Mask::NONE, |referred, (mask, holders)| {
             let Some(first) = holders.first() else { return referred };
-            self.peers.health.add_backlog(first.peer, first.have.or(first.coming).and(mask).len(), now);
+            self.peers
+                .health
+                .add_backlog(first.peer, first.have.or(first.coming).and(mask).len(), now);
             self.cx.answer(id, Frame::Refer { mask, holders });
             self.cx.emit(Command::Count(Incident::Referral));
             referred.or(mask)
@@ -247,13 +310,19 @@ impl Scheduler {
 
     fn answer_busy(&mut self, id: IncomingId, mask: Mask) {
         let Some(request) = self.uploads.get(id) else { return };
-        let holders = self.directory.alternatives(&mut self.cx, &self.peers, request.scope, mask);
+        let holders = self
+            .directory
+            .alternatives(&mut self.cx, &self.peers, request.scope, mask);
         self.cx.answer(id, Frame::Busy { mask, holders });
     }
 
     fn depth(&self, at: Place) -> Option<u8> {
         let download = self.downloads.get(at)?;
-        download.depth().or_else(|| self.directory.is_leased(at, self.cx.now).then(|| lessor_depth(download)))
+        download.depth().or_else(|| {
+            self.directory
+                .is_leased(at, self.cx.now)
+                .then(|| lessor_depth(download))
+        })
     }
 
     fn has_most_waiters(&self, at: Place) -> bool {
@@ -262,8 +331,9 @@ impl Scheduler {
 
     /// Whether a peer may wait at this node for a piece.
     ///
-    /// The limit on waiting peers is lifted while the registry is late, because a peer that is turned away for long would read the registry too.
-    /// The home node that leased the piece to this node is always admitted, because all peers that ask that home node depend on its copy.
+    /// The limit on waiting peers is lifted while the registry is late, because a peer that is turned away for long
+    /// would read the registry too. The home node that leased the piece to this node is always admitted, because all
+    /// peers that ask that home node depend on its copy.
     fn admits_waiter(&self, at: Place, peer: Peer) -> bool {
         !self.has_most_waiters(at)
             || self.is_held_up(at, REGISTRY_LATE)
@@ -297,19 +367,29 @@ impl Scheduler {
     /// the request's `below`, because waiting for it could form a cycle.
     pub(super) fn keep_alive(&mut self, id: IncomingId) {
         let (now, sending_since) = (self.cx.now, self.uploads.sending_since(id));
-        let Some(request) = self.uploads.get_mut(id) else { return };
+        let Some(request) = self.uploads.get_mut(id) else {
+            return;
+        };
         let (scope, below, waiting, queued) = (request.scope, request.below, request.waiting(), request.queued());
-        let (is_first, due) =
-            (!std::mem::replace(&mut request.acknowledged, true), request.idle_since + FIRST_KEEPALIVE);
+        let (is_first, due) = (
+            !std::mem::replace(&mut request.acknowledged, true),
+            request.idle_since + FIRST_KEEPALIVE,
+        );
         if sending_since.is_some_and(|since| now.since(since) >= UPLOAD_TIMEOUT) {
             return self.abort(id);
         }
-        // An empty report on another connection says that a response of the registry has stopped. A keepalive cannot say so: none fits into the
-        // middle of a piece, and it does not tell a paused registry from a stuck route, which the peer would race.
+        // An empty report on another connection says that a response of the registry has stopped. A keepalive cannot
+        // say so: none fits into the middle of a piece, and it does not tell a paused registry from a stuck route,
+        // which the peer would race.
         let has_stopped = if sending_since.is_some() {
-            scope.places(queued).any(|at| self.is_held_up(at, self.cx.config.keepalive_interval))
+            scope
+                .places(queued)
+                .any(|at| self.is_held_up(at, self.cx.config.keepalive_interval))
         } else {
-            scope.places(waiting).chain(self.uploads.ahead_of(id)).any(|at| self.has_paused(at))
+            scope
+                .places(waiting)
+                .chain(self.uploads.ahead_of(id))
+                .any(|at| self.has_paused(at))
         };
         if has_stopped {
             self.report(scope.peer, []);
@@ -320,29 +400,44 @@ impl Scheduler {
             for at in scope.places(waiting) {
                 match self.depth(at).filter(|depth| *depth < below) {
                     Some(depth) => {
-                        by_depth.entry(depth).and_modify(|mask| *mask = mask.or(at.mask())).or_insert(at.mask());
+                        by_depth
+                            .entry(depth)
+                            .and_modify(|mask| *mask = mask.or(at.mask()))
+                            .or_insert(at.mask());
                         self.downloads.update(at, |download| download.commit_depth(depth));
                     }
                     None if now < due => next = due,
                     None => self.dismiss(id, at),
                 }
             }
-            let backoff = self.registries.backoff(self.catalog.origin(scope.object), now).unwrap_or(now).since(now);
-            // The keepalive also says if the registry has stalled on these pieces or on those ahead of them, so that the peer waits longer instead
-            // of reading the same registry itself.
-            let is_late =
-                scope.places(waiting).chain(self.uploads.ahead_of(id)).any(|at| self.is_held_up(at, REGISTRY_LATE));
+            let backoff = self
+                .registries
+                .backoff(self.catalog.origin(scope.object), now)
+                .unwrap_or(now)
+                .since(now);
+            // The keepalive also says if the registry has stalled on these pieces or on those ahead of them, so that
+            // the peer waits longer instead of reading the same registry itself.
+            let is_late = scope
+                .places(waiting)
+                .chain(self.uploads.ahead_of(id))
+                .any(|at| self.is_held_up(at, REGISTRY_LATE));
             let held_up = if is_late { HELD_UP } else { 0 };
             let retry_after = u32::try_from(backoff.as_millis()).unwrap_or(u32::MAX).max(held_up);
-            // If this node cannot connect to the registry, it omits the depth. The peer then counts the wait against this node instead of the
-            // registry, and turns to another source sooner.
+            // If this node cannot connect to the registry, it omits the depth. The peer then counts the wait against
+            // this node instead of the registry, and turns to another source sooner.
             let is_cut_off = self.registries.is_out_of_reach(self.catalog.origin(scope.object), now);
             for (depth, mask) in by_depth {
                 let reads = depth == 0
-                    || scope.places(mask).any(|at| self.downloads.is(at, |download| download.read().is_some()));
+                    || scope
+                        .places(mask)
+                        .any(|at| self.downloads.is(at, |download| download.read().is_some()));
                 self.cx.answer(
                     id,
-                    Frame::Pending { mask, depth: Some(depth).filter(|_| !(is_cut_off && reads)), retry_after },
+                    Frame::Pending {
+                        mask,
+                        depth: Some(depth).filter(|_| !(is_cut_off && reads)),
+                        retry_after,
+                    },
                 );
             }
             if !queued.is_empty() && now < due {
@@ -351,7 +446,11 @@ impl Scheduler {
                 let waits_for_registry = below > 0 && self.uploads.ahead_of(id).any(|at| self.reads.is_streaming(at));
                 self.cx.answer(
                     id,
-                    Frame::Pending { mask: queued, depth: waits_for_registry.then_some(0), retry_after: held_up },
+                    Frame::Pending {
+                        mask: queued,
+                        depth: waits_for_registry.then_some(0),
+                        retry_after: held_up,
+                    },
                 );
             }
         }
@@ -360,13 +459,15 @@ impl Scheduler {
         }
     }
 
-    /// Whether a reachable registry has sent nothing of a piece for `time`, to this node or to the peer for which this node waits.
+    /// Whether a reachable registry has sent nothing of a piece for `time`, to this node or to the peer for which this
+    /// node waits.
     fn is_held_up(&self, at: Place, time: Duration) -> bool {
         let now = self.cx.now;
         let is_late = |source: &Source| match *source {
             Source::Peer(id) => self.requests.get(id).is_some_and(|request| request.is_excused(now)),
             Source::Upstream(id) => self.reads.get(id).is_some_and(|read| {
-                // The many reads of a bulk transfer share the registry's link, so each may be slow without ever pausing.
+                // The many reads of a bulk transfer share the registry's link, so each may be slow without ever
+                // pausing.
                 let is_slow = self.is_bulk(at.object) && now.since(read.began) >= REGISTRY_LATE;
                 (is_slow || now.since(read.heard) >= time)
                     && !self.registries.is_out_of_reach(&read.request.origin, now)
@@ -375,28 +476,42 @@ impl Scheduler {
         self.downloads.is(at, |download| download.sources().iter().any(is_late))
     }
 
-    /// Whether a piece waits for a response of the registry that has begun and then paused, at this node or at the peer for which it waits.
+    /// Whether a piece waits for a response of the registry that has begun and then paused, at this node or at the peer
+    /// for which it waits.
     fn has_paused(&self, at: Place) -> bool {
         let is_paused = |source: &Source| match *source {
-            Source::Peer(id) => self.requests.get(id).is_some_and(|request| request.is_paused(self.cx.now)),
+            Source::Peer(id) => self
+                .requests
+                .get(id)
+                .is_some_and(|request| request.is_paused(self.cx.now)),
             Source::Upstream(id) => self.reads.get(id).is_some_and(|read| {
                 read.has_paused(self.cx.now) && !self.registries.is_out_of_reach(&read.request.origin, self.cx.now)
             }),
         };
-        self.downloads.is(at, |download| download.sources().iter().any(is_paused))
+        self.downloads
+            .is(at, |download| download.sources().iter().any(is_paused))
     }
 
     /// Ends the request of a peer that has hung up.
     ///
-    /// For a bulk transfer, the prefetch downloads that the peer waited for are dropped if no byte has arrived and no other reader or peer needs them.
-    /// A preheat hangs up when it pauses for a container start, and those downloads would compete with that start.
+    /// For a bulk transfer, the prefetch downloads that the peer waited for are dropped if no byte has arrived and no
+    /// other reader or peer needs them. A preheat hangs up when it pauses for a container start, and those downloads
+    /// would compete with that start.
     pub(super) fn disconnected(&mut self, id: IncomingId) {
-        let request = self.uploads.get(id).filter(|request| self.is_bulk(request.scope.object));
-        let awaited = Vec::from_iter(request.into_iter().flat_map(|request| request.scope.places(request.waiting())));
+        let request = self
+            .uploads
+            .get(id)
+            .filter(|request| self.is_bulk(request.scope.object));
+        let awaited = Vec::from_iter(
+            request
+                .into_iter()
+                .flat_map(|request| request.scope.places(request.waiting())),
+        );
         self.end_incoming(id);
         for at in awaited {
-            if self.downloads.is(at, |download| download.urgency() == Urgency::Prefetch && download.received.bytes == 0)
-            {
+            if self.downloads.is(at, |download| {
+                download.urgency() == Urgency::Prefetch && download.received.bytes == 0
+            }) {
                 self.abandon_unless_needed(at);
             }
         }
@@ -404,34 +519,57 @@ impl Scheduler {
 
     pub(super) fn start_uploads(&mut self) {
         self.uploads.free_slots(&self.cx, self.peers.health.piece_time());
-        while let Some(upload) =
-            self.uploads.start_next(&mut self.cx, |at| self.catalog.has(at) || self.reads.is_streaming(at))
+        while let Some(upload) = self
+            .uploads
+            .start_next(&mut self.cx, |at| self.catalog.has(at) || self.reads.is_streaming(at))
         {
             let (incoming, Place { object, piece }) = (upload.incoming, upload.at);
             let offset = self.uploads.get(incoming).map_or(0, |request| request.offset);
             self.declare_public(incoming);
             let map = Frame::Map(self.have_map(object, &upload.to));
-            self.cx.emit(Command::Send { incoming, object, piece, offset, map });
+            self.cx.emit(Command::Send {
+                incoming,
+                object,
+                piece,
+                offset,
+                map,
+            });
         }
     }
 
     pub(super) fn have_map(&mut self, object: Object, to: &Peer) -> HaveMap {
-        let (blob, others) = (self.catalog.get(object), self.directory.idlest(&mut self.cx, &self.peers, object, to));
-        let Some(have) = blob.advertised().cloned() else { return HaveMap::default() };
-        let size = blob.size.undoubted().map(|bytes| Size { bytes, sure: blob.size.claim().is_none() });
-        HaveMap { have, coming: self.downloads.coming(object), backlog: self.uploads.backlog(), others, size }
+        let (blob, others) = (
+            self.catalog.get(object),
+            self.directory.idlest(&mut self.cx, &self.peers, object, to),
+        );
+        let Some(have) = blob.advertised().cloned() else {
+            return HaveMap::default();
+        };
+        let size = blob.size.undoubted().map(|bytes| Size {
+            bytes,
+            sure: blob.size.claim().is_none(),
+        });
+        HaveMap {
+            have,
+            coming: self.downloads.coming(object),
+            backlog: self.uploads.backlog(),
+            others,
+            size,
+        }
     }
 
     pub(super) fn sent(&mut self, id: IncomingId, piece: u32) {
-        let Some((scope, took)) = self.uploads.finish(id, piece, self.cx.now) else { return };
+        let Some((scope, took)) = self.uploads.finish(id, piece, self.cx.now) else {
+            return;
+        };
         self.peers.health.sample_piece_time(took);
         self.directory.uploaded(scope, piece, self.cx.now);
         self.uploads.close_if_done(&mut self.cx, id);
         self.hand_over(scope.object.at(piece), scope.peer);
     }
 
-    /// After a piece was uploaded to `holder`, refers other peers that are queued for it to that holder, beginning at the end of the queue.
-    /// This goes on as long as the holder has much less to send than this node.
+    /// After a piece was uploaded to `holder`, refers other peers that are queued for it to that holder, beginning at
+    /// the end of the queue. This goes on as long as the holder has much less to send than this node.
     ///
     /// The home node of several groups would otherwise still be uploading when all other links are idle.
     fn hand_over(&mut self, at: Place, holder: Peer) {
@@ -442,8 +580,19 @@ impl Scheduler {
             if is_idler && scope.mode == RequestMode::Home && self.may_refer(&holder, scope) {
                 self.uploads.dequeue_one(id, at);
                 self.peers.health.add_backlog(holder, 1, now);
-                let holders = vec![Holder { peer: holder, have: at.mask(), coming: Mask::NONE, backlog: 0 }];
-                self.cx.answer(id, Frame::Refer { mask: at.mask(), holders });
+                let holders = vec![Holder {
+                    peer: holder,
+                    have: at.mask(),
+                    coming: Mask::NONE,
+                    backlog: 0,
+                }];
+                self.cx.answer(
+                    id,
+                    Frame::Refer {
+                        mask: at.mask(),
+                        holders,
+                    },
+                );
                 self.cx.emit(Command::Count(Incident::Referral));
                 self.uploads.close_if_done(&mut self.cx, id);
             }
@@ -452,10 +601,14 @@ impl Scheduler {
 
     /// Aborts the uploads of a piece whose read from the registry broke off.
     ///
-    /// The connections on which it was being sent are closed. Requests that were only queued for it go back to waiting for its download.
+    /// The connections on which it was being sent are closed. Requests that were only queued for it go back to waiting
+    /// for its download.
     pub(super) fn abort_uploads(&mut self, at: Place) {
         self.uploads.receivers(at).into_iter().for_each(|id| self.abort(id));
-        self.uploads.dequeue(at).into_iter().for_each(|id| self.add_waiter(id, at));
+        self.uploads
+            .dequeue(at)
+            .into_iter()
+            .for_each(|id| self.add_waiter(id, at));
     }
 
     fn abort(&mut self, incoming: IncomingId) {
@@ -466,8 +619,12 @@ impl Scheduler {
     pub(super) fn end_incoming(&mut self, id: IncomingId) {
         for at in self.uploads.remove(&mut self.cx, id) {
             self.downloads.update(at, |download| download.for_peers = false);
-            // A running read is kept, because its bytes are on their way and the peer may ask again with a higher urgency.
-            if self.downloads.is(at, |download| download.is_unwanted() && download.read().is_none()) {
+            // A running read is kept, because its bytes are on their way and the peer may ask again with a higher
+            // urgency.
+            if self
+                .downloads
+                .is(at, |download| download.is_unwanted() && download.read().is_none())
+            {
                 self.abandon(at);
             }
         }

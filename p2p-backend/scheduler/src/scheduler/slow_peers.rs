@@ -1,4 +1,5 @@
-//! Stops asking the peers that the [`Clock`](crate::clock::Clock) finds slow, and asks them again if the registry cannot supply the pieces either.
+//! Stops asking the peers that the [`Clock`](crate::clock::Clock) finds slow, and asks them again if the registry
+//! cannot supply the pieces either.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,11 +12,13 @@ use crate::rules::Rule;
 use crate::scheduler::Scheduler;
 use crate::view::Peer;
 
-/// At most one member in this many is passed over. If more seem slow, the likely cause is this node or the registry, and not those peers.
+/// At most one member in this many is passed over. If more seem slow, the likely cause is this node or the registry,
+/// and not those peers.
 const MEMBERS_PER_SLOW_PEER: usize = 4;
 
 impl Scheduler {
-    /// Starts the clock that times peers. It ticks while a request to a peer is open, or while this node has a read open and passes over any peer.
+    /// Starts the clock that times peers. It ticks while a request to a peer is open, or while this node has a read
+    /// open and passes over any peer.
     pub(super) fn start_clock(&mut self) {
         self.clock.start(&mut self.cx, &mut self.peers);
     }
@@ -38,7 +41,12 @@ impl Scheduler {
                 Wait::Upstream => _ = to_ping.insert(peer, object),
             }
         }
-        let seen = Observation { awaited: &awaited, unanswered: &unanswered, transfers: self.transfers(), round_trip };
+        let seen = Observation {
+            awaited: &awaited,
+            unanswered: &unanswered,
+            transfers: self.transfers(),
+            round_trip,
+        };
         self.clock.tick(&self.cx, &mut self.peers, &seen);
 
         for peer in awaited {
@@ -66,13 +74,15 @@ impl Scheduler {
         let object = request.scope.object;
         match request.wait(&self.cx, round_trip, self.peers.view().members().len()) {
             _ if self.is_unranged(object) => Wait::Usual,
-            // A peer that waits for the registry is not timed during a backoff, because this node could not read the registry in its place anyway.
+            // A peer that waits for the registry is not timed during a backoff, because this node could not read the
+            // registry in its place anyway.
             Wait::Upstream if self.is_in_backoff(object) => Wait::Usual,
             wait => wait,
         }
     }
 
-    /// Whether a request has waited for its first answer, or for one step of its handshake, for longer than a busy link explains.
+    /// Whether a request has waited for its first answer, or for one step of its handshake, for longer than a busy link
+    /// explains.
     ///
     /// That is unknown in a bulk transfer, whose requests may be waiting for a free connection.
     fn is_answer_late(&self, request: &OutgoingRequest) -> bool {
@@ -96,11 +106,15 @@ impl Scheduler {
             peer,
             asked: asked.unwrap_or(self.cx.now),
             is_only_source: self.requests.iter().all(is_to_peer) && self.reads.iter().next().is_none(),
-            grace: requests().map(|request| self.rivals().grace(request)).max().unwrap_or_default(),
+            grace: requests()
+                .map(|request| self.rivals().grace(request))
+                .max()
+                .unwrap_or_default(),
         }
     }
 
-    /// Records bytes that have arrived from a peer or, if `source` is this node, from its own read. They count in the decision to race a late peer.
+    /// Records bytes that have arrived from a peer or, if `source` is this node, from its own read. They count in the
+    /// decision to race a late peer.
     pub(super) fn note_bytes(&mut self, source: Peer, object: Object, bytes: u32) {
         self.credit_race(object, bytes);
         self.clock.note_bytes(&self.cx, &self.peers, source, bytes);
@@ -113,8 +127,10 @@ impl Scheduler {
         if self.peers.lateness.passed_over(now) >= most || self.peers.lateness.is_recalled(&peer, now) {
             return;
         }
-        let is_bulk =
-            self.requests.iter().any(|request| request.scope.peer == peer && self.is_bulk(request.scope.object));
+        let is_bulk = self
+            .requests
+            .iter()
+            .any(|request| request.scope.peer == peer && self.is_bulk(request.scope.object));
         self.peers.lateness.pass_over(peer, is_bulk, now);
         self.cx.timing.discard_sample();
         self.directory.revoke_leases(&peer);
@@ -123,19 +139,29 @@ impl Scheduler {
         let waits_behind_slow_peer = |request: &OutgoingRequest| {
             request.promise == Promise::Relaying
                 && request.receiving().is_none()
-                && request.scope.places(request.mask()).any(|at| self.passes_holder_over(at))
+                && request
+                    .scope
+                    .places(request.mask())
+                    .any(|at| self.passes_holder_over(at))
         };
-        for id in self.requests.matching(|request| request.scope.peer == peer || waits_behind_slow_peer(request)) {
+        for id in self
+            .requests
+            .matching(|request| request.scope.peer == peer || waits_behind_slow_peer(request))
+        {
             self.cancel(id, Backoff::Busy(now));
         }
         self.downloads.wake_all();
     }
 
-    /// Asks the passed-over holders of a piece again if the registry read that replaced them has received no bytes for about a second.
+    /// Asks the passed-over holders of a piece again if the registry read that replaced them has received no bytes for
+    /// about a second.
     fn hedge_stuck_reads(&mut self) {
         let limit = RETRY + self.clock.patience(&self.cx);
-        let stuck =
-            self.reads.iter().filter(|read| self.cx.now.since(read.heard) >= limit).flat_map(RegistryRead::places);
+        let stuck = self
+            .reads
+            .iter()
+            .filter(|read| self.cx.now.since(read.heard) >= limit)
+            .flat_map(RegistryRead::places);
         let is_slow = |holder: &Peer| self.peers.lateness.is_passed_over(holder, self.cx.now);
         let held: Vec<Place> = stuck.filter(|at| self.directory.holders(*at).any(is_slow)).collect();
         for at in held {
@@ -145,9 +171,12 @@ impl Scheduler {
         }
     }
 
-    /// Asks slow peers again if a piece has no other source, because the registry fails, limits its rate, or refuses this node.
+    /// Asks slow peers again if a piece has no other source, because the registry fails, limits its rate, or refuses
+    /// this node.
     pub(super) fn recall_if_needed(&mut self, at: Place) {
-        let Some(download) = self.downloads.get(at).filter(|_| self.passes_peers_over()) else { return };
+        let Some(download) = self.downloads.get(at).filter(|_| self.passes_peers_over()) else {
+            return;
+        };
         let now = self.cx.now;
         let origin = self.catalog.origin(at.object);
         let lacks_registry = !self.can_be_read(at)
@@ -164,13 +193,18 @@ impl Scheduler {
         }
     }
 
-    /// Whether a backoff from the registry of a blob is in force, be it this node's own or one that a peer has reported.
+    /// Whether a backoff from the registry of a blob is in force, be it this node's own or one that a peer has
+    /// reported.
     pub(super) fn is_in_backoff(&self, object: Object) -> bool {
-        // Peers signal a registry that is merely late as a backoff of 1 ms. To exclude those, only a backoff that lasts beyond the next tick counts.
-        self.registries.any_backoff(self.catalog.origin(object), self.cx.now + TICK).is_some()
+        // Peers signal a registry that is merely late as a backoff of 1 ms. To exclude those, only a backoff that lasts
+        // beyond the next tick counts.
+        self.registries
+            .any_backoff(self.catalog.origin(object), self.cx.now + TICK)
+            .is_some()
     }
 
-    /// Whether the known holders of a piece are all passed over as slow, or the home node has referred this node to a slow one.
+    /// Whether the known holders of a piece are all passed over as slow, or the home node has referred this node to a
+    /// slow one.
     pub(super) fn passes_holder_over(&self, at: Place) -> bool {
         let is_slow = |holder: &Peer| self.peers.lateness.is_passed_over(holder, self.cx.now);
         let knows_only_slow = || self.directory.holders(at).next().is_some() && self.directory.holders(at).all(is_slow);

@@ -1,6 +1,8 @@
-//! Chooses the source of a piece: a known holder, else its home node, else the upstream mirrors (`[[mirror]]` entries) and the registry.
+//! Chooses the source of a piece: a known holder, else its home node, else the upstream mirrors (`[[mirror]]` entries)
+//! and the registry.
 //!
-//! Bytes of an untrusted upstream mirror cannot be passed to peers, so each node asks such a mirror itself, before it asks the home node.
+//! Bytes of an untrusted upstream mirror cannot be passed to peers, so each node asks such a mirror itself, before it
+//! asks the home node.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,7 +28,8 @@ const TAKEOVER_CANDIDATES: usize = 32;
 /// Peers may ask this node as the home node while it takes another node for the home.
 /// After this many `Busy` replies from that other node, this node acts as the home itself.
 const BUSY_UNTIL_STAND_IN: u32 = 2;
-/// The next home node in rank is asked after this many `Busy` replies from the current one, once half of `config.deadline` has passed.
+/// The next home node in rank is asked after this many `Busy` replies from the current one, once half of
+/// `config.deadline` has passed.
 const BUSY_UNTIL_NEXT_HOME: u32 = 8;
 /// The next home node in rank is also asked after this many `Busy` replies that name no holder.
 /// Requests are repeated every 125 ms, so this takes about two seconds.
@@ -42,7 +45,8 @@ const REPORTED_BACKOFF_TTL: Duration = Duration::from_secs(10);
 enum Plan {
     /// The peer is asked for the piece.
     Request(Peer, RequestMode),
-    /// The next upstream mirror or the registry is read, and any peers in `candidates` are asked for cached copies meanwhile.
+    /// The next upstream mirror or the registry is read, and any peers in `candidates` are asked for cached copies
+    /// meanwhile.
     Read(UpstreamRead),
     /// The next upstream mirror or the registry is read because peers have made no progress.
     FallBack(UpstreamRead),
@@ -52,11 +56,13 @@ enum Plan {
     ReadSpeculatively(Origin, Credential, Peer),
     /// A waiting peer reads the piece, because this node has a bad route to the registry.
     Lease,
-    /// This node is in backoff, so it leases the piece to a waiting peer to find out whether the registry still serves other nodes.
+    /// This node is in backoff, so it leases the piece to a waiting peer to find out whether the registry still serves
+    /// other nodes.
     LeaseOnTrial(Origin),
     /// This node has no credential, so it leases the piece to a waiting peer that has one, if there is such a peer.
     ///
-    /// If `is_overdue` is set, this node's own readers have waited too long, and get an error whether or not a peer takes the lease.
+    /// If `is_overdue` is set, this node's own readers have waited too long, and get an error whether or not a peer
+    /// takes the lease.
     SeekCredential {
         is_overdue: bool,
     },
@@ -78,7 +84,10 @@ struct UpstreamRead {
 impl Plan {
     /// Whether the plan leaves the download waiting without a source.
     fn is_wait(&self) -> bool {
-        matches!(self, Self::Wait(_) | Self::WaitForRegistry(_) | Self::SeekCredential { is_overdue: false })
+        matches!(
+            self,
+            Self::Wait(_) | Self::WaitForRegistry(_) | Self::SeekCredential { is_overdue: false }
+        )
     }
 }
 
@@ -106,10 +115,16 @@ impl Scheduler {
         }
         self.downloads.start(at, now);
         self.recall_if_needed(at);
-        // All sources of this piece may be busy with pieces that a late registry holds up. Falling back to that registry would not help.
-        let has_waited = self.downloads.is(at, |download| now.since(download.progress.last) >= RETRY);
-        let is_blob_held_up =
-            || self.requests.iter().any(|request| request.scope.object == at.object && request.is_excused(now));
+        // All sources of this piece may be busy with pieces that a late registry holds up. Falling back to that
+        // registry would not help.
+        let has_waited = self
+            .downloads
+            .is(at, |download| now.since(download.progress.last) >= RETRY);
+        let is_blob_held_up = || {
+            self.requests
+                .iter()
+                .any(|request| request.scope.object == at.object && request.is_excused(now))
+        };
         if has_waited && is_blob_held_up() && Rule::HeldUp.holds() {
             self.downloads.update(at, |download| download.progress.last = now);
         }
@@ -164,8 +179,9 @@ impl Scheduler {
 
     fn read_beside_search(&mut self, at: Place, read: UpstreamRead, hedges: bool) {
         self.search(at, &read.candidates);
-        // A node that has just become a home node, and still awaits the reports of holders, does not read until the candidates have answered.
-        // Otherwise a nearby registry would always be faster than they are, and pieces that the cluster has would be read again.
+        // A node that has just become a home node, and still awaits the reports of holders, does not read until the
+        // candidates have answered. Otherwise a nearby registry would always be faster than they are, and pieces that
+        // the cluster has would be read again.
         let has_lease = self.downloads.is(at, |download| download.lease_from().is_some());
         if read.candidates.is_empty() || hedges || has_lease || !self.peers.awaits_reports(&self.cx) {
             self.read(at, read.origin, read.credential);
@@ -186,9 +202,11 @@ impl Scheduler {
         }
     }
 
-    /// Decides what is to be done for a download. It returns `None` if the download has ended, or if it wants a second source and there is none.
+    /// Decides what is to be done for a download. It returns `None` if the download has ended, or if it wants a second
+    /// source and there is none.
     ///
-    /// Planning emits no command and changes no download. It needs `&mut self` for cached rankings and for random choices.
+    /// Planning emits no command and changes no download. It needs `&mut self` for cached rankings and for random
+    /// choices.
     fn plan(&mut self, at: Place) -> Option<Plan> {
         let now = self.cx.now;
         let object = at.object;
@@ -205,14 +223,16 @@ impl Scheduler {
         }
         let has_lease = download.lease_from().is_some() && !self.passes_lease_on(at);
         let must_read = download.accepts() == Accepts::RegistryOnly || self.is_alone(object) || has_lease;
-        // A download that seeks a second source never counts as overdue, because its first request is still open and has timeouts of its own.
+        // A download that seeks a second source never counts as overdue, because its first request is still open and
+        // has timeouts of its own.
         let is_overdue = !hedges && self.is_overdue(object, download);
         if must_read {
             let candidates = self.candidates_under_lease(at);
             let plan = self.plan_read(at, candidates)?;
             return Some(if is_overdue { self.mark_fallback(at, plan) } else { plan });
         }
-        // A node runs only one fallback read at a time. All nodes may be overdue at the same moment, and would otherwise flood the registry.
+        // A node runs only one fallback read at a time. All nodes may be overdue at the same moment, and would
+        // otherwise flood the registry.
         if is_overdue && self.reads.fallbacks() == 0 {
             let plan = self.plan_takeover(at)?;
             if !plan.is_wait() {
@@ -229,22 +249,35 @@ impl Scheduler {
             return Some(Plan::Request(holder, RequestMode::Holder));
         }
         if asks_mirror || is_relayed {
-            let candidates = if is_relayed { self.replica_candidates(at) } else { Vec::new() };
+            let candidates = if is_relayed {
+                self.replica_candidates(at)
+            } else {
+                Vec::new()
+            };
             return self.plan_read(at, candidates);
         }
         if hedges {
             return self.plan_hedge(at);
         }
         if let Some(deadline) = self.peers.view_deadline(&self.cx) {
-            return if now < deadline { Some(Plan::Wait(deadline)) } else { self.plan_read(at, Vec::new()) };
+            return if now < deadline {
+                Some(Plan::Wait(deadline))
+            } else {
+                self.plan_read(at, Vec::new())
+            };
         }
         self.plan_without_holder(at)
     }
 
-    /// Plans the download of a piece of which no holder can be asked now. The home node, which may be this node, supplies the piece.
+    /// Plans the download of a piece of which no holder can be asked now. The home node, which may be this node,
+    /// supplies the piece.
     fn plan_without_holder(&mut self, at: Place) -> Option<Plan> {
         let passes_lease_on = self.passes_lease_on(at);
-        let home = if passes_lease_on { HomeLookup::ThisNode } else { self.find_home(at)? };
+        let home = if passes_lease_on {
+            HomeLookup::ThisNode
+        } else {
+            self.find_home(at)?
+        };
         let download = self.downloads.get(at)?;
         let takes_any_peer = download.accepts() == Accepts::AnyPeer;
         let has_no_home = home == HomeLookup::ThisNode || download.attempts.home_refusals > 0;
@@ -269,7 +302,8 @@ impl Scheduler {
         }
     }
 
-    /// Whether this node has a lease for a piece but leaves the read to a peer, because it lacks a credential or has leased the piece on already.
+    /// Whether this node has a lease for a piece but leaves the read to a peer, because it lacks a credential or has
+    /// leased the piece on already.
     ///
     /// This happens to the home node of a zone, which gets the lease from the cluster's home node.
     fn passes_lease_on(&self, at: Place) -> bool {
@@ -284,10 +318,13 @@ impl Scheduler {
             Urgency::Prefetch => PREFETCH_FALLBACK_FACTOR,
             Urgency::Demand => 1,
         };
-        download.progress.is_overdue(self.fallback_after() * factor, self.cx.now)
+        download
+            .progress
+            .is_overdue(self.fallback_after() * factor, self.cx.now)
     }
 
-    /// Marks the read of an overdue download as a fallback, unless reading is this node's task anyway: it has no peers, or is the first home node.
+    /// Marks the read of an overdue download as a fallback, unless reading is this node's task anyway: it has no peers,
+    /// or is the first home node.
     fn mark_fallback(&mut self, at: Place, plan: Plan) -> Plan {
         match plan {
             Plan::Read(read) if self.has_peers() && !self.is_first_home(at) => Plan::FallBack(read),
@@ -295,7 +332,8 @@ impl Scheduler {
         }
     }
 
-    /// Whether a piece has local readers, and the registry has refused all of them, so that none has a valid grant or a pending check.
+    /// Whether a piece has local readers, and the registry has refused all of them, so that none has a valid grant or a
+    /// pending check.
     pub(super) fn are_readers_refused(&self, at: Place) -> bool {
         let is_revoked = |access| {
             self.credential_for(at).is_none()
@@ -307,12 +345,16 @@ impl Scheduler {
 
     /// Plans a download for which the registry has refused the credentials of all local readers.
     ///
-    /// The piece may still come from a peer's cache, or be read with another credential. That bypasses no access check: a reader gets bytes only if
-    /// it was granted access, as it may have been before the refusal. If there is no such source, the readers fail at once, so that their callers
-    /// can try elsewhere.
+    /// The piece may still come from a peer's cache, or be read with another credential. That bypasses no access check:
+    /// a reader gets bytes only if it was granted access, as it may have been before the refusal. If there is no such
+    /// source, the readers fail at once, so that their callers can try elsewhere.
     fn plan_refused(&mut self, at: Place) -> Option<Plan> {
         let plan = self.plan_takeover(at)?;
-        Some(if plan.is_wait() && !self.can_be_read(at) { Plan::Fail(Failure::Refused) } else { plan })
+        Some(if plan.is_wait() && !self.can_be_read(at) {
+            Plan::Fail(Failure::Refused)
+        } else {
+            plan
+        })
     }
 
     /// Whether this node, a waiting peer or a lease holder has a credential for a piece.
@@ -327,8 +369,8 @@ impl Scheduler {
 
     /// Plans a download that wants a second source because its first is late, and that has no holder left to ask.
     ///
-    /// The registry is read only if this node is the home node and its search for cached copies is late. In other cases the late peer has probably
-    /// read the piece already, and it would leave the registry twice.
+    /// The registry is read only if this node is the home node and its search for cached copies is late. In other cases
+    /// the late peer has probably read the piece already, and it would leave the registry twice.
     fn plan_hedge(&mut self, at: Place) -> Option<Plan> {
         let (is_home, homes) = (self.is_first_home(at), self.homes(at.object, at.group()));
         let download = self.downloads.get(at)?;
@@ -353,7 +395,8 @@ impl Scheduler {
         (is_doubted && self.is_untried(download, &home)).then_some(Plan::Request(home, RequestMode::NoReferral))
     }
 
-    /// Plans a read in place of the home node. Peers are first asked for a cached copy, so that the registry is read only if no peer has one.
+    /// Plans a read in place of the home node. Peers are first asked for a cached copy, so that the registry is read
+    /// only if no peer has one.
     fn plan_takeover(&mut self, at: Place) -> Option<Plan> {
         let (homes, download) = (self.homes(at.object, at.group()), self.downloads.get(at)?);
         let mut candidates = Vec::new();
@@ -374,7 +417,11 @@ impl Scheduler {
             }
             candidates.truncate(TAKEOVER_CANDIDATES);
         }
-        if candidates.is_empty() { self.plan_read(at, candidates) } else { Some(Plan::Search(candidates)) }
+        if candidates.is_empty() {
+            self.plan_read(at, candidates)
+        } else {
+            Some(Plan::Search(candidates))
+        }
     }
 
     fn plan_home_request(&mut self, at: Place, home: Peer) -> Option<Plan> {
@@ -391,9 +438,11 @@ impl Scheduler {
             && is_new
             && download.urgency() == Urgency::Demand
             && !download.for_peers
-            // A bulk transfer does not read before the home node has answered, because home nodes limit the number of such reads in the cluster.
+            // A bulk transfer does not read before the home node has answered, because home nodes limit the number of
+            // such reads in the cluster.
             && !self.bulk.is_wide(at.object, now)
-            // This node must be idle. The home node gives no lease to a busy node but reads the piece itself, so the piece would be read twice.
+            // This node must be idle. The home node gives no lease to a busy node but reads the piece itself, so the
+            // piece would be read twice.
             && self.stated_backlog(at.object, RequestMode::Home) == 0
             && !self.is_unranged(at.object)
             && self.can_take_lease(at)
@@ -418,18 +467,23 @@ impl Scheduler {
             // The reader's authorization check will bring it, and wake the download.
             return Some(Plan::Wait(now + RETRY));
         } else if let Some(credential) = credential.filter(|_| provenance != Provenance::Registry) {
-            return Some(Plan::Read(UpstreamRead { origin, credential, candidates }));
+            return Some(Plan::Read(UpstreamRead {
+                origin,
+                credential,
+                candidates,
+            }));
         }
         if self.registries.has_bad_route(&origin, now) && self.can_leave_to_waiter(at) {
             return Some(Plan::Lease);
         }
-        // This node's backoff may have a cause that concerns no other node, such as a rate limit for its IP address or a broken proxy.
-        // So a waiting peer gets a lease to try the registry meanwhile.
+        // This node's backoff may have a cause that concerns no other node, such as a rate limit for its IP address or
+        // a broken proxy. So a waiting peer gets a lease to try the registry meanwhile.
         let has_trial_lease = self.registries.has_trial_lease(&origin, now) && download.urgency() == Urgency::Demand;
         if has_trial_lease && self.can_leave_to_waiter(at) {
             return Some(Plan::LeaseOnTrial(origin));
         }
-        // A backoff that only one peer reports may concern that peer alone, so it delays neither a first home node nor a lease holder.
+        // A backoff that only one peer reports may concern that peer alone, so it delays neither a first home node nor
+        // a lease holder.
         let is_unaffected = self.registries.registry_health(&origin, now) == RegistryHealth::Reported
             && (self.is_first_home(at) || self.downloads.is(at, |download| download.lease_from().is_some()));
         let download = self.downloads.get(at)?;
@@ -445,15 +499,23 @@ impl Scheduler {
             wait = if self.is_bulk(at.object) && !self.bulk.limits(Urgency::Prefetch, now).prefetch_reads {
                 self.registries.prefetch.rate_limited_until(now)
             } else {
-                self.registries.prefetch.acquire(&mut self.cx, homes, self.reads.prefetching())
+                self.registries
+                    .prefetch
+                    .acquire(&mut self.cx, homes, self.reads.prefetching())
             };
         }
         if let Some(until) = wait {
             return Some(Plan::WaitForRegistry(until));
         }
-        let is_overdue = download.progress.is_overdue(self.cx.config.registry_fallback_after, now);
+        let is_overdue = download
+            .progress
+            .is_overdue(self.cx.config.registry_fallback_after, now);
         match (credential, candidates.first()) {
-            (Some(credential), _) => Some(Plan::Read(UpstreamRead { origin, credential, candidates })),
+            (Some(credential), _) => Some(Plan::Read(UpstreamRead {
+                origin,
+                credential,
+                candidates,
+            })),
             (None, Some(peer)) => Some(Plan::Request(*peer, RequestMode::CachedOnly)),
             (None, None) => Some(Plan::SeekCredential { is_overdue }),
         }
@@ -470,9 +532,16 @@ impl Scheduler {
 
     /// Whether a peer can be tried for a download: it is not already a source, and the download has no backoff for it.
     pub(super) fn is_untried(&self, download: &Download, peer: &Peer) -> bool {
-        let is_source = |source: &Source| self.requests.of(*source).is_some_and(|request| request.scope.peer == *peer);
+        let is_source = |source: &Source| {
+            self.requests
+                .of(*source)
+                .is_some_and(|request| request.scope.peer == *peer)
+        };
         !download.sources().iter().any(is_source)
-            && download.attempts.backoff(peer).is_none_or(|backoff| backoff.until() <= self.cx.now)
+            && download
+                .attempts
+                .backoff(peer)
+                .is_none_or(|backoff| backoff.until() <= self.cx.now)
     }
 
     pub(super) fn may_request(&self, download: &Download, peer: &Peer) -> bool {
@@ -506,7 +575,11 @@ impl Scheduler {
         }
         let suits = |peer: &&Peer| self.may_request(download, peer) && (crosses_zones || is_near(peer));
         let listed = *self.directory.listed_holders(at).find(suits)?;
-        self.directory.neighbours_mut(at.object).entry(&self.cx, listed).have.insert(at.piece);
+        self.directory
+            .neighbours_mut(at.object)
+            .entry(&self.cx, listed)
+            .have
+            .insert(at.piece);
         Some(listed)
     }
 
@@ -515,7 +588,10 @@ impl Scheduler {
     /// A home node waits until then, so that the piece is not read from the registry a second time.
     fn holder_available_at(&mut self, at: Place) -> Option<Time> {
         let soon = self.cx.now + BUSY_RETRY;
-        let leased = self.directory.live_leases(at.object, at.group(), self.cx.now).has(at.piece);
+        let leased = self
+            .directory
+            .live_leases(at.object, at.group(), self.cx.now)
+            .has(at.piece);
         let download = self.downloads.get(at)?;
         let available_at = |peer: &Peer| match download.attempts.backoff(peer) {
             None => Some(soon),
@@ -543,7 +619,11 @@ impl Scheduler {
         Some(match (self.ranked_home(at, download, &homes), keeper) {
             (HomeLookup::ThisNode, Some(keeper)) if self.is_untried(download, &keeper) => HomeLookup::Peer(keeper),
             (HomeLookup::ThisNode, Some(keeper)) => {
-                let until = download.attempts.backoff(&keeper).map(Backoff::until).filter(|until| *until > now);
+                let until = download
+                    .attempts
+                    .backoff(&keeper)
+                    .map(Backoff::until)
+                    .filter(|until| *until > now);
                 HomeLookup::NotBefore(until.unwrap_or(now + RETRY / 4))
             }
             (lookup, _) => lookup,
@@ -557,8 +637,9 @@ impl Scheduler {
         let skips_busy = download.attempts.home_busy >= BUSY_UNTIL_NEXT_HOME
             && download.progress.elapsed(now) >= self.cx.adaptive_timeout(self.cx.config.deadline / 2);
         let skips_busy = skips_busy || download.attempts.home_refusals >= REFUSALS_UNTIL_NEXT_HOME;
-        let above =
-            [&homes.zone, &homes.all].into_iter().flat_map(|ranks| ranks.iter().take_while(|peer| **peer != me));
+        let above = [&homes.zone, &homes.all]
+            .into_iter()
+            .flat_map(|ranks| ranks.iter().take_while(|peer| **peer != me));
         for peer in above.filter(|peer| self.usable(peer)) {
             match download.attempts.backoff(peer) {
                 Some(Backoff::Busy(_)) if skips_busy => {}
@@ -570,31 +651,46 @@ impl Scheduler {
         if homes.all.contains(&me) {
             return HomeLookup::ThisNode;
         }
-        // All ranked home nodes are unreachable, as in a partition, so the nodes that remain are ranked among themselves.
-        let rest = self.peers.view().homes_among(&at.object, at.group(), |peer| *peer == me || self.usable(peer));
+        // All ranked home nodes are unreachable, as in a partition, so the nodes that remain are ranked among
+        // themselves.
+        let rest = self
+            .peers
+            .view()
+            .homes_among(&at.object, at.group(), |peer| *peer == me || self.usable(peer));
         let mut above = rest.into_iter().take_while(|peer| *peer != me);
-        above.find(|peer| self.is_untried(download, peer)).map_or(HomeLookup::ThisNode, HomeLookup::Peer)
+        above
+            .find(|peer| self.is_untried(download, peer))
+            .map_or(HomeLookup::ThisNode, HomeLookup::Peer)
     }
 
     /// Whether this node has passed over the home node of a piece as too slow.
     pub(super) fn passes_home_over(&mut self, at: Place) -> bool {
         let homes = self.homes(at.object, at.group());
-        homes.zone.first().is_some_and(|home| self.peers.lateness.is_passed_over(home, self.cx.now))
+        homes
+            .zone
+            .first()
+            .is_some_and(|home| self.peers.lateness.is_passed_over(home, self.cx.now))
     }
 
     /// Returns the peers that this node asks for cached copies while it reads a piece under a lease.
     ///
-    /// It asks only if the lease came from a new member or from a substitute for a slow home node, because holders may not have reported to those.
+    /// It asks only if the lease came from a new member or from a substitute for a slow home node, because holders may
+    /// not have reported to those.
     fn candidates_under_lease(&mut self, at: Place) -> Vec<Peer> {
         let unsearched = self
             .downloads
             .get(at)
             .filter(|download| !download.attempts.searched && download.accepts() == Accepts::AnyPeer);
-        let Some(lessor) = unsearched.and_then(Download::lease_from) else { return Vec::new() };
+        let Some(lessor) = unsearched.and_then(Download::lease_from) else {
+            return Vec::new();
+        };
         if !self.peers.is_recent(&lessor, self.cx.now) && !self.passes_home_over(at) {
             return Vec::new();
         }
-        self.replica_candidates(at).into_iter().filter(|peer| *peer != lessor).collect()
+        self.replica_candidates(at)
+            .into_iter()
+            .filter(|peer| *peer != lessor)
+            .collect()
     }
 
     /// Whether this node is the home node of its zone for a piece, because no usable node of the zone ranks before it.
@@ -621,15 +717,29 @@ impl Scheduler {
 
     /// Returns the peers that may hold a piece without having reported it.
     ///
-    /// These are other home nodes, the peers that hold the most pieces of the blob, and peers whose broadcast summaries list the blob as cached.
+    /// These are other home nodes, the peers that hold the most pieces of the blob, and peers whose broadcast summaries
+    /// list the blob as cached.
     fn replica_candidates(&mut self, at: Place) -> Vec<Peer> {
         let mut found = Vec::new();
         if self.is_settled_home(at) && self.directory.claimants(at.object).next().is_none() {
             return found;
         }
-        let homes = self.homes(at.object, at.group()).all.into_iter().take(REPLICA_CANDIDATES - 1);
-        let holders = self.directory.neighbours(at.object).iter().map(|(peer, other)| (other.have.len(), *peer));
-        let largest = holders.collect::<BTreeSet<_>>().into_iter().rev().map(|(_, peer)| peer).take(REPLICA_CANDIDATES);
+        let homes = self
+            .homes(at.object, at.group())
+            .all
+            .into_iter()
+            .take(REPLICA_CANDIDATES - 1);
+        let holders = self
+            .directory
+            .neighbours(at.object)
+            .iter()
+            .map(|(peer, other)| (other.have.len(), *peer));
+        let largest = holders
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .rev()
+            .map(|(_, peer)| peer)
+            .take(REPLICA_CANDIDATES);
         for peer in homes.chain(largest).chain(self.directory.claimants(at.object)) {
             let waits = self.uploads.waiters(at).any(|(_, request)| request.scope.peer == peer);
             if !waits && !found.contains(&peer) && self.downloads.is(at, |download| self.may_request(download, &peer)) {

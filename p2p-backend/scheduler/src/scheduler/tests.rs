@@ -39,7 +39,12 @@ fn new_scheduler(config: Config) -> Scheduler {
 
 /// A long-settled view of these peers and this node.
 fn view(others: &[Peer]) -> Event {
-    let member = |peer| Member { peer, zone: Zone::default(), since: Time(0), home: true };
+    let member = |peer| Member {
+        peer,
+        zone: Zone::default(),
+        since: Time(0),
+        home: true,
+    };
     let members = others.iter().copied().chain([ME]).map(member).collect();
     Event::View(Arc::new(View::new(members, at(100_000))))
 }
@@ -57,7 +62,11 @@ fn want(number: u64, pieces: std::ops::Range<u32>, urgency: Urgency, caller: por
         pieces,
         urgency,
         order: Order::InOrder,
-        reader: Reader { caller, verifies: true, ..Reader::default() },
+        reader: Reader {
+            caller,
+            verifies: true,
+            ..Reader::default()
+        },
     }
 }
 
@@ -80,14 +89,22 @@ fn request(object: Object, origin: &str, group: u32, mode: RequestMode, urgency:
 }
 
 fn asked(from: Peer, number: u64, request: PieceRequest) -> Event {
-    Event::Requested { from, incoming: IncomingId(number), request }
+    Event::Requested {
+        from,
+        incoming: IncomingId(number),
+        request,
+    }
 }
 
 fn reads(commands: &[Command]) -> Vec<(Origin, Credential, std::ops::Range<u32>, u32)> {
     let read = |command: &Command| match command {
-        Command::Read(ReadRequest { origin, credential, pieces, offset, .. }) => {
-            Some((origin.clone(), *credential, pieces.clone(), *offset))
-        }
+        Command::Read(ReadRequest {
+            origin,
+            credential,
+            pieces,
+            offset,
+            ..
+        }) => Some((origin.clone(), *credential, pieces.clone(), *offset)),
         _ => None,
     };
     commands.iter().filter_map(read).collect()
@@ -129,7 +146,11 @@ fn begin(number: u8, caller: port::Caller) -> Event {
         pieces: 0..1,
         urgency: Urgency::Demand,
         order: Order::InOrder,
-        reader: Reader { caller, verifies: true, ..Reader::default() },
+        reader: Reader {
+            caller,
+            verifies: true,
+            ..Reader::default()
+        },
     }
 }
 
@@ -142,7 +163,10 @@ fn begin_asking(
 ) -> (u8, Vec<Command>) {
     let begun = numbers.map(|number| (number, scheduler.step(at(100_000), begin(number, caller))));
     let asks = |commands: &[Command]| asks(commands).iter().any(|(.., request)| request.mode == mode);
-    begun.into_iter().find(|(_, commands)| asks(commands)).expect("there is one among so many")
+    begun
+        .into_iter()
+        .find(|(_, commands)| asks(commands))
+        .expect("there is one among so many")
 }
 
 /// The same with the next object whose home is another node.
@@ -155,6 +179,12 @@ fn begin_elsewhere(
 }
 
 fn grants(commands: &[Command]) -> Vec<u64> {
-    let grant = |command: &Command| if let Command::Grant { want } = command { Some(want.0) } else { None };
+    let grant = |command: &Command| {
+        if let Command::Grant { want } = command {
+            Some(want.0)
+        } else {
+            None
+        }
+    };
     commands.iter().filter_map(grant).collect()
 }

@@ -1,7 +1,8 @@
 //! Blobs of registries that ignore ranges.
 //!
-//! Such a registry would send a blob once per home node. So one node reads it, the *keeper*: the home node of the first group.
-//! Another home node that gets such an answer drops it and asks the keeper, which learns it from being asked by a first-ranked home node.
+//! Such a registry would send a blob once per home node. So one node reads it, the *keeper*: the home node of the first
+//! group. Another home node that gets such an answer drops it and asks the keeper, which learns it from being asked by
+//! a first-ranked home node.
 
 use crate::download::Backoff;
 use crate::grid::Object;
@@ -11,8 +12,8 @@ use crate::scheduler::Scheduler;
 use crate::view::Peer;
 
 impl Scheduler {
-    /// Whether the registry of a blob has recently ignored a range. One that states no size mostly relays another registry, and counts
-    /// too until the size is known.
+    /// Whether the registry of a blob has recently ignored a range. One that states no size mostly relays another
+    /// registry, and counts too until the size is known.
     pub fn is_unranged(&self, object: Object) -> bool {
         let blob = self.catalog.get(object);
         blob.registry.unranged_until > self.cx.now
@@ -23,13 +24,17 @@ impl Scheduler {
     /// Whether pieces are late only because the blob comes in order. A failing registry may fail only the keeper.
     pub(super) fn is_slow_to_come(&self, object: Object) -> bool {
         self.is_unranged(object)
-            && self.registries.registry_health(self.catalog.origin(object), self.cx.now) == RegistryHealth::None
+            && self
+                .registries
+                .registry_health(self.catalog.origin(object), self.cx.now)
+                == RegistryHealth::None
     }
 
     /// None if it is this node.
     pub(super) fn keeper(&self, object: Object) -> Option<Peer> {
         // Not through the directory's cache, which tells when a home node has moved.
-        self.peers.first_usable(&self.peers.view().homes(&self.peers.me, &object, 0).all, self.cx.now)
+        self.peers
+            .first_usable(&self.peers.view().homes(&self.peers.me, &object, 0).all, self.cx.now)
     }
 
     /// Whether a peer has such a blob or is receiving it, which begins with the first piece.

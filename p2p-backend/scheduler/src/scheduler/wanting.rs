@@ -1,7 +1,7 @@
 //! Local readers: their pieces, and their authorization.
 //!
-//! A node that read a blob without a credential tells waiting peers that it is public, with its size, which saves each a request to the
-//! registry. That counts as much as an attestation: nothing with [`Trust::Proof`].
+//! A node that read a blob without a credential tells waiting peers that it is public, with its size, which saves each
+//! a request to the registry. That counts as much as an attestation: nothing with [`Trust::Proof`].
 
 use std::time::Duration;
 
@@ -35,7 +35,11 @@ impl Scheduler {
     ) {
         let (object, pieces, terms) = (reader.access.object, reader.pieces.clone(), reader.terms);
         if self.tombstones.has(object, self.cx.now) {
-            return self.cx.emit(Command::Fail { want, pieces: pieces.into(), why: Failure::Forgotten });
+            return self.cx.emit(Command::Fail {
+                want,
+                pieces: pieces.into(),
+                why: Failure::Forgotten,
+            });
         }
         let blob = self.track(object);
         blob.size.learn(size);
@@ -59,27 +63,48 @@ impl Scheduler {
                 download.add_reader(want, terms);
                 // After a mismatch of the whole, peers would bring the same bytes again.
                 let registry_only = registry_only || terms.no_mirror;
-                download.restrict(if registry_only { Accepts::RegistryOnly } else { Accepts::AnyPeer });
+                download.restrict(if registry_only {
+                    Accepts::RegistryOnly
+                } else {
+                    Accepts::AnyPeer
+                });
             }
         }
     }
 
     pub(super) fn unwant(&mut self, want: ReaderId) {
         self.checks.remove(want);
-        let Some(LocalReader { access: Access { object, .. }, pieces, .. }) = self.readers.remove(want) else { return };
+        let Some(LocalReader {
+            access: Access { object, .. },
+            pieces,
+            ..
+        }) = self.readers.remove(want)
+        else {
+            return;
+        };
         // A preheat that pauses for a start has many pieces under way, and those from peers cost little to fetch again.
         let yields = self.is_bulk(object) && self.bulk.has_demand(self.cx.now);
         let is_cheap = |download: &Download| download.urgency() == Urgency::Prefetch && download.read().is_none();
-        let cheap = self.downloads.within(object, pieces.clone()).filter(|(_, download)| yields && is_cheap(download));
+        let cheap = self
+            .downloads
+            .within(object, pieces.clone())
+            .filter(|(_, download)| yields && is_cheap(download));
         let cheap = Vec::from_iter(cheap.map(|(at, _)| at));
-        self.downloads.remove_reader(want, object, pieces).into_iter().for_each(|at| self.abandon(at));
+        self.downloads
+            .remove_reader(want, object, pieces)
+            .into_iter()
+            .for_each(|at| self.abandon(at));
         cheap.into_iter().for_each(|at| self.abandon_unless_needed(at));
         self.downloads.wake(object);
     }
 
     pub(super) fn fail_reader(&mut self, want: ReaderId, why: Failure) {
         let Some(reader) = self.readers.get(want) else { return };
-        self.cx.emit(Command::Fail { want, pieces: reader.pieces.clone().into(), why });
+        self.cx.emit(Command::Fail {
+            want,
+            pieces: reader.pieces.clone().into(),
+            why,
+        });
         self.unwant(want);
     }
 
@@ -100,7 +125,10 @@ impl Scheduler {
             && reader.pieces.clone().any(|piece| !self.catalog.has(object.at(piece)));
         if asks_peers && config.trust == Trust::Members && self.checks.seems_public(&access.origin, now) {
             self.checks.defer(access.clone());
-            self.cx.set_timer(now + config.peer_timeout.min(MAX_DEFERRAL), Timer::DeferredCheck(object));
+            self.cx.set_timer(
+                now + config.peer_timeout.min(MAX_DEFERRAL),
+                Timer::DeferredCheck(object),
+            );
         } else {
             self.cx.emit(Command::Check { access: access.clone() });
         }
@@ -109,7 +137,8 @@ impl Scheduler {
     pub(super) fn checked(&mut self, access: &Access, verdict: Verdict) {
         match verdict {
             Verdict::Granted => {
-                self.auth.grant(access, self.catalog.get(access.object).size.confirmed(), self.cx.now);
+                self.auth
+                    .grant(access, self.catalog.get(access.object).size.confirmed(), self.cx.now);
                 self.note_if_public(access);
             }
             Verdict::Denied => {
@@ -134,26 +163,41 @@ impl Scheduler {
 
     /// The registry has accepted an access; if that was anonymous, peers may be told so.
     pub(super) fn note_if_public(&mut self, access: &Access) {
-        let Access { caller: None, object, origin } = access else { return };
+        let Access {
+            caller: None,
+            object,
+            origin,
+        } = access
+        else {
+            return;
+        };
         let (now, until) = (self.cx.now, self.cx.now + self.cx.config.public);
         let size = self.catalog.get(*object).size.confirmed();
         let record = &mut self.catalog.entry(*object).registry;
         record.denied_until = record.denied_until.min(now);
         if !self.cx.config.lends(origin) {
-            record.public = Some(PublicGrant { origin: origin.clone(), until, size });
+            record.public = Some(PublicGrant {
+                origin: origin.clone(),
+                until,
+                size,
+            });
             self.checks.note_public(origin, until, now);
         }
     }
 
     /// Returns the accesses of a piece's readers that the registry has not refused.
     pub(super) fn accesses(&self, at: Place) -> impl Iterator<Item = &Access> {
-        let readers =
-            self.downloads.get(at).into_iter().flat_map(Download::readers).filter_map(|id| self.readers.get(id));
+        let readers = self
+            .downloads
+            .get(at)
+            .into_iter()
+            .flat_map(Download::readers)
+            .filter_map(|id| self.readers.get(id));
         readers.filter(|reader| !reader.refused).map(|reader| &reader.access)
     }
 
-    /// Returns the token of a reader of a piece with its origin, the only place to which it may be sent. A token that only a public
-    /// grant let in may be invalid.
+    /// Returns the token of a reader of a piece with its origin, the only place to which it may be sent. A token that
+    /// only a public grant let in may be invalid.
     pub(super) fn token_for(&self, at: Place) -> Option<(Credential, &Origin)> {
         self.accesses(at).find_map(|access| {
             let (token, now) = (Credential::Caller(access.caller?), self.cx.now);
@@ -165,12 +209,26 @@ impl Scheduler {
     /// Whether a blob, or another one of its repository, was read without a credential.
     pub(super) fn seems_public(&self, object: Object) -> bool {
         let (origin, now) = (self.catalog.origin(object).clone(), self.cx.now);
-        self.checks.seems_public(&origin, now) || self.auth.is_fresh(&Access { caller: None, object, origin }, now)
+        self.checks.seems_public(&origin, now)
+            || self.auth.is_fresh(
+                &Access {
+                    caller: None,
+                    object,
+                    origin,
+                },
+                now,
+            )
     }
 
     /// A peer says that a blob is public.
     pub(super) fn declared_public(&mut self, id: OutgoingId, scope: Scope, bytes: u64, lasts: Duration) {
-        let Some(origin) = self.requests.get_mut(id).and_then(|request| request.unauthorized.take()) else { return };
+        let Some(origin) = self
+            .requests
+            .get_mut(id)
+            .and_then(|request| request.unauthorized.take())
+        else {
+            return;
+        };
         let object = scope.object;
         match self.known_size(&object) {
             Some(known) if known != bytes => {
@@ -178,15 +236,30 @@ impl Scheduler {
                 return self.checks.run_deferred(&mut self.cx, object, true);
             }
             Some(_) => {}
-            None => self.accept_size(object, SizeClaim { bytes, by: Some(scope.peer) }),
+            None => self.accept_size(
+                object,
+                SizeClaim {
+                    bytes,
+                    by: Some(scope.peer),
+                },
+            ),
         }
-        let (now, access) = (self.cx.now, Access { caller: None, object, origin });
+        let (now, access) = (
+            self.cx.now,
+            Access {
+                caller: None,
+                object,
+                origin,
+            },
+        );
         // The peer may not have heard yet that the repository is private now.
         if self.auth.is_refused(&access) {
             return self.checks.run_deferred(&mut self.cx, object, true);
         }
-        self.checks.note_public(&access.origin, now + lasts.min(self.cx.config.public), now);
-        self.auth.grant_for(&access, self.catalog.get(object).size.confirmed(), lasts, now);
+        self.checks
+            .note_public(&access.origin, now + lasts.min(self.cx.config.public), now);
+        self.auth
+            .grant_for(&access, self.catalog.get(object).size.confirmed(), lasts, now);
         self.answer_readers(&access, Verdict::Granted);
     }
 
@@ -196,7 +269,8 @@ impl Scheduler {
     }
 
     pub(super) fn use_size_hint(&mut self, object: Object) {
-        // A home node that only passes pieces on may have no access to the registry, and cannot cache them without a size.
+        // A home node that only passes pieces on may have no access to the registry, and cannot cache them without a
+        // size.
         let only_relays = self.readers.of(object, |_| true).is_empty();
         let blob = self.catalog.entry(object);
         let needed = self.cx.config.trust == Trust::Members
@@ -219,11 +293,16 @@ impl Scheduler {
     fn accept_size(&mut self, object: Object, claim: SizeClaim) {
         self.track(object).size = BlobSize::Claimed(claim);
         self.abandon_beyond_end(object);
-        self.cx.emit(Command::PeerSize { object, size: claim.bytes });
+        self.cx.emit(Command::PeerSize {
+            object,
+            size: claim.bytes,
+        });
     }
 
     pub(super) fn abandon_beyond_end(&mut self, object: Object) {
-        let Some(end) = self.catalog.get(object).size.known_pieces() else { return };
+        let Some(end) = self.catalog.get(object).size.known_pieces() else {
+            return;
+        };
         let beyond: Vec<Place> = self.downloads.within(object, end..).map(|(at, _)| at).collect();
         beyond.into_iter().for_each(|at| self.abandon(at));
     }

@@ -15,23 +15,26 @@ use crate::scheduler::Scheduler;
 use crate::time::Time;
 use crate::view::Peer;
 
-/// All home nodes of a cluster together fetch at most this many groups of pieces for bulk transfers at once. Each gets an equal share.
+/// All home nodes of a cluster together fetch at most this many groups of pieces for bulk transfers at once. Each gets
+/// an equal share.
 const CLUSTER_READS: usize = 512;
 /// Each home node admits at least this many groups, however small its share of `CLUSTER_READS` is in a large cluster.
 /// Otherwise even a single reader would be refused whenever a few of its groups happen to have the same home node.
 const MIN_HOME_READS: usize = 4;
-/// A bulk transfer has at most this many requests at one peer, which leaves two of the eight connections for container starts.
+/// A bulk transfer has at most this many requests at one peer, which leaves two of the eight connections for container
+/// starts.
 const MAX_PEER_REQUESTS: usize = 6;
 /// A read that the registry refuses is repeated during this time after the start of a bulk transfer, because the
 /// transfer's many other reads may have caused the refusal.
 const SERVING: Duration = Duration::from_secs(5);
 /// A refused read is also repeated for this long after the registry last sent bytes.
-/// A single long download would not notice a short time in which new requests fail, and a transfer in many reads should survive it too.
+/// A single long download would not notice a short time in which new requests fail, and a transfer in many reads should
+/// survive it too.
 const OUTAGE: Duration = Duration::from_secs(30);
 /// An ordinary caller on a node without peers has this many reads open. A bulk transfer is never throttled to fewer.
 const USUAL_READS: usize = 2;
-/// If a piece is uploaded in less than this time (2 Gbit/s), a bulk transfer sends pieces only when they are complete, and does not stream them to
-/// peers while they arrive from the registry.
+/// If a piece is uploaded in less than this time (2 Gbit/s), a bulk transfer sends pieces only when they are complete,
+/// and does not stream them to peers while they arrive from the registry.
 const FAST_PIECE: Duration = Duration::from_millis(4);
 /// A read waits this long after a refusal without `Retry-After`.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -43,7 +46,8 @@ impl Scheduler {
         self.bulk.fixed = fixed;
     }
 
-    /// Sets whether a local reader reads a blob in bulk, which means that it adapts the number of pieces that it wants to the speed of the link.
+    /// Sets whether a local reader reads a blob in bulk, which means that it adapts the number of pieces that it wants
+    /// to the speed of the link.
     ///
     /// The mark expires, so the driver repeats this call whenever the reader wants more pieces.
     pub fn set_bulk(&mut self, now: Time, object: Object, is_bulk: bool) {
@@ -59,7 +63,8 @@ impl Scheduler {
         self.bulk.is_wide(object, self.cx.now)
     }
 
-    /// Notes that a request of a peer is marked as bulk. Call it before the [`Event::Requested`](crate::Event::Requested) of that request.
+    /// Notes that a request of a peer is marked as bulk. Call it before the
+    /// [`Event::Requested`](crate::Event::Requested) of that request.
     pub fn mark_as_bulk(&mut self, incoming: IncomingId) {
         self.bulk.marked = Some(incoming);
     }
@@ -69,21 +74,26 @@ impl Scheduler {
         self.bulk.contains(object, self.cx.now)
     }
 
-    /// Whether the registry or a home node has just refused a request because of its load, so that a bulk reader should want less.
+    /// Whether the registry or a home node has just refused a request because of its load, so that a bulk reader should
+    /// want less.
     pub fn is_throttled(&self, object: Object) -> bool {
         self.bulk.is_throttled(object, self.cx.now) || self.is_in_backoff(object)
     }
 
-    /// In a bulk transfer, requests each newly wanted piece that has no known holder once, even if requests to holders fill the blob's window.
+    /// In a bulk transfer, requests each newly wanted piece that has no known holder once, even if requests to holders
+    /// fill the blob's window.
     ///
-    /// Otherwise the registry would be idle while peers exchange the pieces they have, and the peers' links would be idle while the next are read.
+    /// Otherwise the registry would be idle while peers exchange the pieces they have, and the peers' links would be
+    /// idle while the next are read.
     pub(super) fn advance_frontier(&mut self, object: Object) {
         if !self.bulk.is_wide(object, self.cx.now) || self.is_disk_behind || !Rule::Frontier.holds() {
             return;
         }
         loop {
             let next = self.downloads.within(object, self.bulk.frontier(object)..).next();
-            let Some((at, download)) = next.filter(|(_, download)| download.has_readers()) else { return };
+            let Some((at, download)) = next.filter(|(_, download)| download.has_readers()) else {
+                return;
+            };
             if self.bulk.limits(download.urgency(), self.cx.now).window {
                 return;
             }
@@ -112,14 +122,16 @@ impl Scheduler {
 
     /// Whether two pieces may be fetched with one request.
     ///
-    /// The caller of a bulk transfer has chosen the size of its ranges. Merging them into one read would leave fewer reads running at once.
+    /// The caller of a bulk transfer has chosen the size of its ranges. Merging them into one read would leave fewer
+    /// reads running at once.
     pub(super) fn may_merge(&self, object: Object, first: &Download, other: &Download) -> bool {
         !self.bulk.is_wide(object, self.cx.now)
             || first.for_peers
             || first.readers().any(|id| other.readers().any(|theirs| theirs == id))
     }
 
-    /// Whether a piece that a bulk reader wants ahead has to wait, because too many reads are open or too many requests are open at its home node.
+    /// Whether a piece that a bulk reader wants ahead has to wait, because too many reads are open or too many requests
+    /// are open at its home node.
     pub(super) fn exceeds_bulk_limits(&mut self, at: Place) -> bool {
         if self.directory.holders(at).next().is_some() {
             return false;
@@ -131,10 +143,16 @@ impl Scheduler {
         home.is_some_and(|home| self.lacks_connection(at.object, home))
     }
 
-    /// Whether a bulk transfer may send no further request to a peer, because `MAX_PEER_REQUESTS` requests are open there already.
+    /// Whether a bulk transfer may send no further request to a peer, because `MAX_PEER_REQUESTS` requests are open
+    /// there already.
     pub(super) fn lacks_connection(&self, object: Object, peer: Peer) -> bool {
         self.bulk.is_wide(object, self.cx.now)
-            && self.requests.iter().filter(|request| request.scope.peer == peer).count() >= MAX_PEER_REQUESTS
+            && self
+                .requests
+                .iter()
+                .filter(|request| request.scope.peer == peer)
+                .count()
+                >= MAX_PEER_REQUESTS
     }
 
     /// Whether peers get the pieces of a blob only when they are complete.
@@ -150,7 +168,10 @@ impl Scheduler {
     pub(super) fn admit_bulk(&mut self, scope: Scope, missing: Mask) -> bool {
         let now = self.cx.now;
         let is_coming = |at: Place| self.downloads.get(at).is_some() || self.directory.is_leased(at, now);
-        if scope.places(missing).all(|at| is_coming(at) || self.directory.holders(at).next().is_some()) {
+        if scope
+            .places(missing)
+            .all(|at| is_coming(at) || self.directory.holders(at).next().is_some())
+        {
             return true;
         }
         let admitted = &mut self.bulk.admitted;
@@ -168,7 +189,10 @@ impl Scheduler {
     pub(super) fn throttle(&mut self, read: &RegistryRead, end: ReadEnd) -> Option<Duration> {
         let now = self.cx.now;
         let object = read.request.object;
-        let since = self.bulk.own_since(object, now).filter(|_| read.stage == ReadStage::Requested)?;
+        let since = self
+            .bulk
+            .own_since(object, now)
+            .filter(|_| read.stage == ReadStage::Requested)?;
         let pause = match end {
             ReadEnd::RateLimited(pause) => pause.max(PAUSE),
             ReadEnd::Failed => PAUSE,
@@ -176,11 +200,18 @@ impl Scheduler {
         };
         self.bulk.throttle(object, now);
         // Occasional errors must not leave a bulk transfer with fewer reads than an ordinary transfer has.
-        let usual = if self.has_peers() { self.cx.config.window } else { USUAL_READS };
+        let usual = if self.has_peers() {
+            self.cx.config.window
+        } else {
+            USUAL_READS
+        };
         self.bulk.limit_reads(object, self.reads.len().max(usual), now);
         let last_bytes = self.registries.last_bytes(&read.request.origin);
-        let (failing, limit) =
-            if last_bytes > since { (now.since(last_bytes), OUTAGE) } else { (now.since(since), SERVING) };
+        let (failing, limit) = if last_bytes > since {
+            (now.since(last_bytes), OUTAGE)
+        } else {
+            (now.since(since), SERVING)
+        };
         let pause = Some(pause.max(failing / 8)).filter(|pause| failing + *pause < limit)?;
         // The reader waits during the pause and does not renew the blob's bulk mark, so the mark is extended here.
         self.bulk.extend_own(object, now + pause);

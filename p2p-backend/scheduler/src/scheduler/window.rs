@@ -13,22 +13,25 @@ use crate::scheduler::Scheduler;
 use crate::sole_reader::RECENT;
 use crate::view::Peer;
 
-/// A blob's window is no larger than the number of pieces that this node can receive within this time, unless that is below the minimum.
+/// A blob's window is no larger than the number of pieces that this node can receive within this time, unless that is
+/// below the minimum.
 const WINDOW_TIME: Duration = Duration::from_millis(150);
 /// The smallest window of a blob, in pieces. With fewer, the link is idle whenever a source is busy.
 ///
 /// Prefetch gets half of this, which leaves room for demand.
 const MIN_WINDOW: usize = 4;
-/// While a node has fewer than this many requests open, it may exceed a blob's window to ask a peer at which it has no request open.
+/// While a node has fewer than this many requests open, it may exceed a blob's window to ask a peer at which it has no
+/// request open.
 const SPREAD_REQUESTS: usize = 7;
-/// Only in a cluster of up to this many members does a node exceed a blob's window to ask a peer at which it has no request open.
-/// In a larger cluster, doing so only adds messages.
+/// Only in a cluster of up to this many members does a node exceed a blob's window to ask a peer at which it has no
+/// request open. In a larger cluster, doing so only adds messages.
 const SPREAD_MEMBERS: usize = 16;
 /// If a piece arrives in less than this time, a bulk transfer gets twice the window.
-/// The round trip of a request then takes almost as long as the piece, so more requests are needed to keep the link busy.
+/// The round trip of a request then takes almost as long as the piece, so more requests are needed to keep the link
+/// busy.
 const ROUND_TRIP_PIECE: Duration = Duration::from_millis(1);
-/// A bulk transfer may have hundreds of queued pieces. To save time, once this many have found no room in one round of scheduling, the round skips
-/// the other pieces that only wait for the window.
+/// A bulk transfer may have hundreds of queued pieces. To save time, once this many have found no room in one round of
+/// scheduling, the round skips the other pieces that only wait for the window.
 const MAX_HELD_BACK: usize = 32;
 
 impl Scheduler {
@@ -42,11 +45,14 @@ impl Scheduler {
         let mut held_back = 0;
         while let Some(piece) = pieces.next() {
             let at = object.at(piece);
-            let Some(download) = self.downloads.get(at).filter(|download| download.needs_source()) else { continue };
+            let Some(download) = self.downloads.get(at).filter(|download| download.needs_source()) else {
+                continue;
+            };
             let urgency = download.urgency();
             let hedges = download.wants_hedge();
             let is_owed = download.is_owed();
-            // The piece that a reader needs next skips the window, which may be full of pieces that the reader needs later.
+            // The piece that a reader needs next skips the window, which may be full of pieces that the reader needs
+            // later.
             let skips_window = hedges || is_owed || self.downloads.is_next(at);
             if is_full != Some(urgency) && !skips_window && self.has_peers() {
                 is_full = self.is_window_full(object, urgency).then_some(urgency);
@@ -65,7 +71,8 @@ impl Scheduler {
             }
             let waits = lacks_room || (self.is_disk_behind && !is_owed);
             let has_room = || {
-                self.requests.has_room(&self.cx, &self.peers, &self.reads, &self.bulk, &self.catalog, urgency)
+                self.requests
+                    .has_room(&self.cx, &self.peers, &self.reads, &self.bulk, &self.catalog, urgency)
                     || self.overtakes(at)
             };
             if !(waits || is_owed || is_starved || has_room()) {
@@ -75,7 +82,8 @@ impl Scheduler {
             // Pieces that peers wait for go ahead even if the node's window is full.
             if waits || (is_starved && !is_owed) {
                 let long = self.cx.adaptive_timeout(2 * self.cx.config.deadline);
-                self.downloads.update(at, |download| download.wait_for_window(long, now));
+                self.downloads
+                    .update(at, |download| download.wait_for_window(long, now));
                 held_back += 1;
                 if is_bulk && held_back == MAX_HELD_BACK {
                     let pressing = self.downloads.pressing(object);
@@ -90,7 +98,8 @@ impl Scheduler {
 
     /// Sets whether too many received pieces wait in memory for the disk.
     ///
-    /// While they do, only pieces that peers depend on are newly fetched, because a peer's response cannot be slowed down as a registry's can.
+    /// While they do, only pieces that peers depend on are newly fetched, because a peer's response cannot be slowed
+    /// down as a registry's can.
     pub fn set_disk_behind(&mut self, is_behind: bool) {
         if std::mem::replace(&mut self.is_disk_behind, is_behind) && !is_behind {
             self.downloads.wake_all();
@@ -99,10 +108,18 @@ impl Scheduler {
 
     fn is_window_full(&self, object: Object, urgency: Urgency) -> bool {
         let is_wide = self.bulk.is_wide(object, self.cx.now) && !self.bulk.limits(urgency, self.cx.now).window;
-        let least = if urgency == Urgency::Demand || is_wide { MIN_WINDOW } else { MIN_WINDOW / 2 };
+        let least = if urgency == Urgency::Demand || is_wide {
+            MIN_WINDOW
+        } else {
+            MIN_WINDOW / 2
+        };
         let window = self.cx.timing.fitting(WINDOW_TIME, least, self.cx.config.window);
         if is_wide {
-            let factor = if Rule::DoubleWindow.holds() && self.cx.timing.pace() < ROUND_TRIP_PIECE { 2 } else { 1 };
+            let factor = if Rule::DoubleWindow.holds() && self.cx.timing.pace() < ROUND_TRIP_PIECE {
+                2
+            } else {
+                1
+            };
             return self.requests.bulk_load(&self.cx, object, urgency) >= factor * window;
         }
         let credit = self.requests.window_credit(&self.cx, object) + self.reads.queued(object);
@@ -111,7 +128,8 @@ impl Scheduler {
 
     /// Whether a piece may exceed the node's window because a reader needs it next.
     ///
-    /// Without this exception, a few blobs of a slow origin could fill the node's window and stop the readers of all other blobs.
+    /// Without this exception, a few blobs of a slow origin could fill the node's window and stop the readers of all
+    /// other blobs.
     fn overtakes(&self, at: Place) -> bool {
         Rule::Overtaking.holds()
             && self.downloads.is_next(at)
@@ -119,13 +137,15 @@ impl Scheduler {
             && self.requests.in_use(&self.reads, Urgency::Demand) < 2 * self.cx.config.node_window
     }
 
-    /// Whether a piece may exceed its blob's window because it can come from a peer at which this node has no request open.
+    /// Whether a piece may exceed its blob's window because it can come from a peer at which this node has no request
+    /// open.
     ///
     /// Nodes that all read in order fill their windows at the same few peers, while the links of the others are idle.
     fn has_unused_source(&mut self, at: Place, urgency: Urgency) -> bool {
         let now = self.cx.now;
         let spreads = Rule::Spreading.holds() && self.peers.view().members().len() <= SPREAD_MEMBERS
-            // Only slow links need this. On a faster link, the requests in the window end soon enough to make room for other peers.
+            // Only slow links need this. On a faster link, the requests in the window end soon enough to make room for
+            // other peers.
             && self.cx.timing.is_measured()
             && self.cx.timing.pace() * SPREAD_REQUESTS as u32 > WINDOW_TIME
             && self.requests.in_use(&self.reads, urgency) < SPREAD_REQUESTS
@@ -135,7 +155,9 @@ impl Scheduler {
             return false;
         }
         let home = self.homes(at.object, at.group()).zone.first().copied();
-        let Some(download) = self.downloads.get(at) else { return false };
+        let Some(download) = self.downloads.get(at) else {
+            return false;
+        };
         let is_unused = |peer: &Peer| {
             self.may_request(download, peer) && self.requests.iter().all(|request| request.scope.peer != *peer)
         };

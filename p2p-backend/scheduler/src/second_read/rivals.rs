@@ -1,4 +1,5 @@
-//! Finds the late peer that a second read would race, and decides how much delay that peer may cause before the race starts.
+//! Finds the late peer that a second read would race, and decides how much delay that peer may cause before the race
+//! starts.
 
 use std::time::Duration;
 
@@ -18,14 +19,16 @@ use crate::view::Peer;
 pub(crate) const LATE: Duration = Duration::from_millis(200);
 /// A peer that reads the registry may cause this much delay before a second read races it.
 const UPSTREAM_PATIENCE: Duration = Duration::from_millis(250);
-/// A peer that has the piece may cause this much delay before it is raced. It gets longer than one that reads, as its copy costs the registry nothing.
+/// A peer that has the piece may cause this much delay before it is raced. It gets longer than one that reads, as its
+/// copy costs the registry nothing.
 const HOLDER_PATIENCE: Duration = Duration::from_millis(750);
-/// A first holder (the only peer with the whole blob) is raced only after this many piece times, plus two for each peer that reads the blob.
-/// Even a healthy one needs that long to send the first copies to all of them.
+/// A first holder (the only peer with the whole blob) is raced only after this many piece times, plus two for each peer
+/// that reads the blob. Even a healthy one needs that long to send the first copies to all of them.
 const SPREAD_PIECES: u32 = 8;
 /// The grace of a first holder for each piece of the blob. It is a quarter of the time that a piece takes at 1 Gbit/s.
 const GRACE_PER_PIECE: Duration = Duration::from_millis(2);
-/// If a peer reports a late registry, the members start their second reads this far apart, so that they do not all hit that registry at once.
+/// If a peer reports a late registry, the members start their second reads this far apart, so that they do not all hit
+/// that registry at once.
 const TURN: Duration = Duration::from_millis(50);
 
 /// A late peer, and the piece for which it would be raced.
@@ -61,16 +64,24 @@ impl Rivals<'_> {
         let Scope { peer, object, .. } = late.scope;
         let to_peer = self.requests.iter().filter(|request| request.scope.peer == peer);
         let own_pieces: u32 = to_peer.map(|request| request.mask().len()).sum();
-        // A peer does not update its backlog in the middle of a piece. While it streams from the registry, it may thus have many receivers
-        // although its stated backlog is small.
+        // A peer does not update its backlog in the middle of a piece. While it streams from the registry, it may thus
+        // have many receivers although its stated backlog is small.
         let serves_only_this_node = !late.is_upstream(self.cx.now)
             && self.peers.health.stated_backlog(&peer) <= own_pieces + 1
-            && self.directory.is_sole_reader(self.peers.me, object, self.cx.now - RECENT);
-        // A first holder's receivers exchange their pieces, so each of them gains from all that it sends, and its link does not count as divided.
+            && self
+                .directory
+                .is_sole_reader(self.peers.me, object, self.cx.now - RECENT);
+        // A first holder's receivers exchange their pieces, so each of them gains from all that it sends, and its link
+        // does not count as divided.
         if serves_only_this_node || self.is_to_first_holder(late) {
             return 1;
         }
-        self.peers.view().members().len().saturating_sub(1).min(self.cx.config.uploads) as u32
+        self.peers
+            .view()
+            .members()
+            .len()
+            .saturating_sub(1)
+            .min(self.cx.config.uploads) as u32
     }
 
     /// Returns the peer to race, if there is one. `receivers` is the result of [`Self::receivers`].
@@ -78,7 +89,8 @@ impl Rivals<'_> {
         let late = self.late_request()?;
         let Scope { peer, object, .. } = late.scope;
         let is_upstream = late.is_upstream(self.cx.now);
-        // On a full link, even a healthy connection can go without bytes for this long, so a peer that is sending is allowed at least that delay.
+        // On a full link, even a healthy connection can go without bytes for this long, so a peer that is sending is
+        // allowed at least that delay.
         let starvation = self.own_piece_time(object) * 2 * receivers;
         let patience = match late.receiving() {
             _ if self.is_to_first_holder(late) => HOLDER_PATIENCE.max(self.spread_time(object)) + self.grace(late),
@@ -92,19 +104,29 @@ impl Rivals<'_> {
         let is_open = |request: &&OutgoingRequest| {
             request.scope.peer == peer && request.scope.object == object && !request.is_ping
         };
-        let at =
-            self.requests.iter().filter(is_open).flat_map(|request| request.scope.places(request.mask())).last()?;
-        Some(Rival { peer, at, is_upstream, patience })
+        let at = self
+            .requests
+            .iter()
+            .filter(is_open)
+            .flat_map(|request| request.scope.places(request.mask()))
+            .last()?;
+        Some(Rival {
+            peer,
+            at,
+            is_upstream,
+            patience,
+        })
     }
 
     /// Estimates how long a piece would take this node without the late peer.
     ///
-    /// The estimate is zero if this node seems to be the late peer's only receiver and has no other source to compare it with.
-    /// That makes a race more likely, which is the only way to get such a comparison.
+    /// The estimate is zero if this node seems to be the late peer's only receiver and has no other source to compare
+    /// it with. That makes a race more likely, which is the only way to get such a comparison.
     pub(crate) fn own_piece_time(&self, object: Object) -> Duration {
         let timing = &self.cx.timing;
         if self.can_compare && self.first_holder(object).is_some() && Rule::BestPace.holds() {
-            // If all pieces come from one peer, that peer sets the usual pace, so only the best pace shows what this link can do.
+            // If all pieces come from one peer, that peer sets the usual pace, so only the best pace shows what this
+            // link can do.
             timing.best_pace()
         } else if self.can_compare || self.is_in_crowd {
             timing.pace()
@@ -115,12 +137,18 @@ impl Rivals<'_> {
 
     /// Returns the request whose peer is to be raced.
     ///
-    /// That is the newest late request to a first holder. Without one, it is the newest late request if all late requests go to one peer.
+    /// That is the newest late request to a first holder. Without one, it is the newest late request if all late
+    /// requests go to one peer.
     ///
-    /// If several sources are late, they have a common cause, such as this node's own link. A race helps then only if that cause is a first holder.
+    /// If several sources are late, they have a common cause, such as this node's own link. A race helps then only if
+    /// that cause is a first holder.
     fn late_request(&self) -> Option<&OutgoingRequest> {
         let now = self.cx.now;
-        let old = || self.requests.iter().filter(move |request| now.since(request.sent()) >= LATE);
+        let old = || {
+            self.requests
+                .iter()
+                .filter(move |request| now.since(request.sent()) >= LATE)
+        };
         if let Some(request) = old().filter(|request| self.is_to_first_holder(request)).last() {
             return Some(request);
         }
@@ -130,34 +158,54 @@ impl Rivals<'_> {
                 has_reached_source && request.urgency == Urgency::Demand
             })
         };
-        // A peer that only relays may be late because it waits for another late peer. So relays count as late only if no other peer does.
+        // A peer that only relays may be late because it waits for another late peer. So relays count as late only if
+        // no other peer does.
         let is_relay =
             |request: &OutgoingRequest| request.receiving().is_none() && request.promise == Promise::Relaying;
         let has_only_relays = waits().all(is_relay);
         let is_late = |request: &&OutgoingRequest| has_only_relays || !is_relay(request);
         let newest = waits().filter(is_late).last()?;
         let has_late_read = self.reads.iter().any(|read| now.since(read.started) >= LATE);
-        let has_other_late_peer = waits().filter(is_late).any(|request| request.scope.peer != newest.scope.peer);
-        // A peer that has stopped in the middle of a piece is about to report a pause of its registry, or else it times out as silent.
-        let has_stopped = self.requests.last_streamed(newest.scope.peer).is_some_and(|time| now.since(time) >= LATE);
-        if has_late_read || has_other_late_peer || has_stopped { None } else { Some(newest) }
+        let has_other_late_peer = waits()
+            .filter(is_late)
+            .any(|request| request.scope.peer != newest.scope.peer);
+        // A peer that has stopped in the middle of a piece is about to report a pause of its registry, or else it times
+        // out as silent.
+        let has_stopped = self
+            .requests
+            .last_streamed(newest.scope.peer)
+            .is_some_and(|time| now.since(time) >= LATE);
+        if has_late_read || has_other_late_peer || has_stopped {
+            None
+        } else {
+            Some(newest)
+        }
     }
 
-    /// Returns how much longer than usual the peer of a request may be late or silent, which is zero unless it is the blob's first holder.
+    /// Returns how much longer than usual the peer of a request may be late or silent, which is zero unless it is the
+    /// blob's first holder.
     ///
-    /// Its disk may pause for a second or two, which is little beside the transfer of a large blob. To read the registry in its place even for that
-    /// long would bring hundreds of pieces into the cluster again. A holder that has just been passed over gets no grace, because it is really slow.
+    /// Its disk may pause for a second or two, which is little beside the transfer of a large blob. To read the
+    /// registry in its place even for that long would bring hundreds of pieces into the cluster again. A holder that
+    /// has just been passed over gets no grace, because it is really slow.
     pub(crate) fn grace(&self, request: &OutgoingRequest) -> Duration {
         let Scope { peer, object, .. } = request.scope;
         let has_grace = request.is_answered()
             && self.first_holder(object) == Some(peer)
             && !self.peers.lateness.was_just_passed_over(&peer, self.cx.now)
             && Rule::Grace.holds();
-        let pieces = self.catalog.get(object).size.pieces().filter(|_| has_grace).unwrap_or(0);
+        let pieces = self
+            .catalog
+            .get(object)
+            .size
+            .pieces()
+            .filter(|_| has_grace)
+            .unwrap_or(0);
         (GRACE_PER_PIECE * pieces).min(self.cx.config.deadline)
     }
 
-    /// Returns the blob's first holder: the only peer that has all of it and has not been seen reading it, so that it had the blob beforehand.
+    /// Returns the blob's first holder: the only peer that has all of it and has not been seen reading it, so that it
+    /// had the blob beforehand.
     ///
     /// Every piece that the other nodes exchange came from this peer first, so its link limits all of them.
     fn first_holder(&self, object: Object) -> Option<Peer> {
@@ -166,7 +214,11 @@ impl Rivals<'_> {
             other.read_at.is_none() && other.have.len() == pieces && self.peers.usable(peer, self.cx.now)
         });
         let (first, _) = holders.next()?;
-        if holders.next().is_none() && Rule::FirstHolder.holds() { Some(*first) } else { None }
+        if holders.next().is_none() && Rule::FirstHolder.holds() {
+            Some(*first)
+        } else {
+            None
+        }
     }
 
     fn is_to_first_holder(&self, request: &OutgoingRequest) -> bool {
@@ -177,12 +229,23 @@ impl Rivals<'_> {
     }
 
     fn spread_time(&self, object: Object) -> Duration {
-        let readers = self.directory.neighbours(object).iter().filter(|(_, other)| other.read_at.is_some()).count();
+        let readers = self
+            .directory
+            .neighbours(object)
+            .iter()
+            .filter(|(_, other)| other.read_at.is_some())
+            .count();
         self.own_piece_time(object) * (SPREAD_PIECES + 2 * readers as u32)
     }
 
-    /// Returns the position of this node in the member list, which decides how many `TURN`s it waits before a second read.
+    /// Returns the position of this node in the member list, which decides how many `TURN`s it waits before a second
+    /// read.
     fn turn(&self) -> u32 {
-        self.peers.view().members().iter().take_while(|member| member.peer != self.peers.me).count() as u32
+        self.peers
+            .view()
+            .members()
+            .iter()
+            .take_while(|member| member.peer != self.peers.me)
+            .count() as u32
     }
 }

@@ -1,4 +1,5 @@
-//! The order and the limits of uploads: urgent pieces first, then those that are not being sent, then round-robin by peer.
+//! The order and the limits of uploads: urgent pieces first, then those that are not being sent, then round-robin by
+//! peer.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -15,7 +16,8 @@ use crate::view::Peer;
 
 /// Concurrent uploads to one peer.
 const MAX_PER_PEER: usize = 2;
-/// Queued pieces of one peer that count into the backlog: a peer that requests everything must not drive the others away.
+/// Queued pieces of one peer that count into the backlog: a peer that requests everything must not drive the others
+/// away.
 const COUNTED_PER_PEER: usize = 4;
 
 /// An upload that takes this time, and that of this many pieces, is stuck: its receiver has vanished or hardly reads.
@@ -61,15 +63,22 @@ impl UploadQueue {
     }
 
     fn moving(&self) -> impl Iterator<Item = &Upload> {
-        self.running.values().map(|(upload, _)| upload).filter(|upload| !self.stuck.contains(&upload.to))
+        self.running
+            .values()
+            .map(|(upload, _)| upload)
+            .filter(|upload| !self.stuck.contains(&upload.to))
     }
 
-    /// Frees the slots of ended and of slow uploads. A receiver is slow only if others got through meanwhile: otherwise this node's
-    /// link is, and more uploads would make all of them look silent.
+    /// Frees the slots of ended and of slow uploads. A receiver is slow only if others got through meanwhile: otherwise
+    /// this node's link is, and more uploads would make all of them look silent.
     pub(super) fn free_slots(&mut self, cx: &Context, piece_time: Duration) {
         let is_stuck = |started: Time| cx.now.since(started) >= STUCK + piece_time * STUCK_PIECES;
-        self.stuck =
-            self.running.values().filter(|(_, started)| is_stuck(*started)).map(|(upload, _)| upload.to).collect();
+        self.stuck = self
+            .running
+            .values()
+            .filter(|(_, started)| is_stuck(*started))
+            .map(|(upload, _)| upload.to)
+            .collect();
         while let Some(&(incoming, started, finished)) = self.slots.front() {
             let overtaken = self.finished - finished >= 2 * self.running.len() as u64;
             let has_room = overtaken || self.moving().count() < 2 * cx.config.uploads;
@@ -89,7 +98,11 @@ impl UploadQueue {
             }
             return None;
         }
-        let mut startable = self.queued.iter().filter(|(.., upload)| self.may_start(upload, &cx.config)).peekable();
+        let mut startable = self
+            .queued
+            .iter()
+            .filter(|(.., upload)| self.may_start(upload, &cx.config))
+            .peekable();
         let first = *startable.peek()?;
         // Receivers of different pieces can exchange them.
         let unsent = startable
@@ -116,7 +129,9 @@ impl UploadQueue {
 
     /// Returns the link time of the piece, if it was being sent.
     pub(super) fn finish(&mut self, incoming: IncomingId, piece: u32, now: Time) -> Option<Duration> {
-        self.running.get(&incoming).filter(|(upload, _)| upload.at.piece == piece)?;
+        self.running
+            .get(&incoming)
+            .filter(|(upload, _)| upload.at.piece == piece)?;
         let (_, started) = self.running.remove(&incoming)?;
         self.finished += 1;
         Some(now.since(started.max(std::mem::replace(&mut self.last_finish, now))))
@@ -132,21 +147,32 @@ impl UploadQueue {
     }
 
     pub(super) fn remove_queued(&mut self, incoming: IncomingId, at: Place) {
-        self.queued.retain(|(.., upload)| upload.incoming != incoming || upload.at != at);
+        self.queued
+            .retain(|(.., upload)| upload.incoming != incoming || upload.at != at);
     }
 
     /// Returns the requests that are queued for a piece, in order.
     pub(super) fn queued_for(&self, at: Place) -> impl Iterator<Item = IncomingId> {
-        self.queued.iter().filter(move |(.., upload)| upload.at == at).map(|(.., upload)| upload.incoming)
+        self.queued
+            .iter()
+            .filter(move |(.., upload)| upload.at == at)
+            .map(|(.., upload)| upload.incoming)
     }
 
     pub(super) fn receivers(&self, at: Place) -> Vec<IncomingId> {
-        self.running.iter().filter(|(_, (upload, _))| upload.at == at).map(|(id, _)| *id).collect()
+        self.running
+            .iter()
+            .filter(|(_, (upload, _))| upload.at == at)
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     pub(super) fn queued_by_peer(&self) -> BTreeMap<Peer, usize> {
         let mut pieces = BTreeMap::new();
-        let queued = self.queued.iter().filter(|(.., upload)| !self.stuck.contains(&upload.to));
+        let queued = self
+            .queued
+            .iter()
+            .filter(|(.., upload)| !self.stuck.contains(&upload.to));
         queued.for_each(|(.., upload)| *pieces.entry(upload.to).or_default() += 1);
         pieces
     }
@@ -154,7 +180,11 @@ impl UploadQueue {
     pub(super) fn backlog(&self) -> u8 {
         let queued = match self.queued.len() {
             few @ ..=COUNTED_PER_PEER if self.stuck.is_empty() => few,
-            _ => self.queued_by_peer().values().map(|pieces| COUNTED_PER_PEER.min(*pieces)).sum(),
+            _ => self
+                .queued_by_peer()
+                .values()
+                .map(|pieces| COUNTED_PER_PEER.min(*pieces))
+                .sum(),
         };
         saturate(queued + self.moving().count())
     }

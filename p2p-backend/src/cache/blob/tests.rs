@@ -45,8 +45,15 @@ impl Fixture {
 
     fn reopened(&self) -> Option<Arc<Blob>> {
         let size = self.path("data").metadata().ok()?.len();
-        Blob::reopen(&BlobDir::new(self.dir.path().to_owned()), digest(), Summary { size, ..Summary::default() })
-            .map(Arc::new)
+        Blob::reopen(
+            &BlobDir::new(self.dir.path().to_owned()),
+            digest(),
+            Summary {
+                size,
+                ..Summary::default()
+            },
+        )
+        .map(Arc::new)
     }
 
     fn path(&self, extension: &str) -> PathBuf {
@@ -54,7 +61,11 @@ impl Fixture {
     }
 
     fn flip(&self, extension: &str, at: u64) {
-        let file = OpenOptions::new().read(true).write(true).open(self.path(extension)).unwrap();
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .open(self.path(extension))
+            .unwrap();
         let mut byte = [0];
         file.read_exact_at(&mut byte, at).unwrap();
         file.write_all_at(&[byte[0] ^ 0x40], at).unwrap();
@@ -87,7 +98,11 @@ fn cached_read_returns_only_verified_bytes() {
     let cached = fixture.blob.read_cached(1, &(PIECE + 5..2 * PIECE), Buffered);
     assert!(cached.is_none_or(|bytes| bytes == content()[PIECE as usize + 5..2 * PIECE as usize]));
     let later = fixture.reopened().unwrap();
-    assert_eq!(later.read_cached(1, &(PIECE..PIECE + 10), Buffered), None, "not verified since the restart");
+    assert_eq!(
+        later.read_cached(1, &(PIECE..PIECE + 10), Buffered),
+        None,
+        "not verified since the restart"
+    );
     later.read(1, PIECE..PIECE + 10, Buffered).unwrap();
     let cached = later.read_cached(1, &(PIECE..PIECE + 10), Buffered);
     assert!(cached.is_none_or(|bytes| bytes == content()[PIECE as usize..PIECE as usize + 10]));
@@ -112,11 +127,15 @@ fn claim_run_stops_at_taken_piece() {
 async fn dropped_claim_releases_piece_and_wakes_waiters() {
     let fixture = fixture();
     let (claims, mut subscriptions) = fixture.blob.claim(0..1, &FetchGroup::new([0; 32], true));
-    let PieceLookup::Inflight(mut joined) = fixture.blob.look(0) else { panic!("not being filled") };
+    let PieceLookup::Inflight(mut joined) = fixture.blob.look(0) else {
+        panic!("not being filled")
+    };
     let waiting = tokio::spawn(async move { joined.after(0).await });
     tokio::task::yield_now().await;
     drop(claims);
-    let woken = tokio::time::timeout(std::time::Duration::from_secs(30), waiting).await.expect("the waiter is woken");
+    let woken = tokio::time::timeout(std::time::Duration::from_secs(30), waiting)
+        .await
+        .expect("the waiter is woken");
     assert!(matches!(woken.unwrap(), Step::End(End::Abandoned)));
     assert!(matches!(subscriptions[0].after(0).await, Step::End(End::Abandoned)));
     assert!(matches!(fixture.blob.look(0), PieceLookup::Absent));
@@ -143,7 +162,9 @@ async fn readers_stream_inflight_piece_then_disk() {
     let claim = claims.pop().unwrap();
     claim.inflight().push(Bytes::copy_from_slice(&content()[..10]));
     assert!(matches!(subscriptions[0].after(4).await, Step::Bytes(bytes) if bytes == content()[4..10]));
-    claim.inflight().push(Bytes::copy_from_slice(&content()[10..PIECE as usize]));
+    claim
+        .inflight()
+        .push(Bytes::copy_from_slice(&content()[10..PIECE as usize]));
     fixture.blob.commit(claim, PieceSource::Registry, || {}).unwrap();
     assert!(matches!(subscriptions[0].after(10).await, Step::End(End::Stored)));
     assert_eq!(fixture.blob.read(0, 100..200, Buffered).unwrap(), content()[100..200]);
@@ -154,7 +175,9 @@ async fn unstored_piece_stays_readable_for_subscribers() {
     let fixture = fixture();
     let (mut claims, mut subscriptions) = fixture.blob.claim(0..1, &FetchGroup::new([0; 32], true));
     let claim = claims.pop().unwrap();
-    claim.inflight().push(Bytes::copy_from_slice(&content()[..PIECE as usize]));
+    claim
+        .inflight()
+        .push(Bytes::copy_from_slice(&content()[..PIECE as usize]));
     claim.pass();
     assert!(matches!(fixture.blob.look(0), PieceLookup::Absent));
     assert!(matches!(subscriptions[0].after(7).await, Step::Bytes(bytes) if bytes == content()[7..PIECE as usize]));
@@ -166,7 +189,10 @@ fn pieces_and_seal_survive_restart() {
     let fixture = fixture();
     fixture.fill(1..3, PieceSource::Registry);
     let again = fixture.reopened().unwrap();
-    assert_eq!((0..4).map(|piece| is_ready(&again, piece)).collect::<Vec<_>>(), [false, true, true, false]);
+    assert_eq!(
+        (0..4).map(|piece| is_ready(&again, piece)).collect::<Vec<_>>(),
+        [false, true, true, false]
+    );
     assert_eq!(cached(&again), 2 * PIECE);
     assert_eq!(
         again.read(2, 2 * PIECE + 5..2 * PIECE + 9, Buffered).unwrap(),
@@ -176,7 +202,10 @@ fn pieces_and_seal_survive_restart() {
     fixture.fill(0..1, PieceSource::Registry);
     fixture.fill(3..4, PieceSource::Mirror(0));
     let read = std::cell::Cell::new(0);
-    assert_eq!(fixture.blob.prove_until(|| read.replace(read.get() + 1) == 1), Verdict::NotNow);
+    assert_eq!(
+        fixture.blob.prove_until(|| read.replace(read.get() + 1) == 1),
+        Verdict::NotNow
+    );
     assert_eq!(read.get(), 2, "a stop ends the check at the next piece");
     assert!(fixture.blob.wants_proof());
     let sources = vec![(PieceSource::Registry, 3 * PIECE), (PieceSource::Mirror(0), 100)];
@@ -193,7 +222,11 @@ fn flipped_byte_is_detected_on_first_use() {
     assert!(matches!(fixture.blob.prove(), Verdict::Proved(_)));
     fixture.flip("data", PIECE + 777);
     let again = fixture.reopened().unwrap();
-    assert_eq!(again.read(1, PIECE..PIECE + 4, Buffered), None, "even where the wanted bytes are good");
+    assert_eq!(
+        again.read(1, PIECE..PIECE + 4, Buffered),
+        None,
+        "even where the wanted bytes are good"
+    );
     assert!(!is_ready(&again, 1) && is_ready(&again, 0));
     assert!(!again.proved(), "a blob that lost a piece is not proved");
     assert_eq!(cached(&again), SIZE - PIECE);
@@ -265,12 +298,23 @@ fn eviction_frees_blocks_and_spares_holds() {
     fixture.fill(0..4, PieceSource::Registry);
     assert!(matches!(fixture.blob.prove(), Verdict::Proved(_)));
     let hold = Hold::new(&fixture.blob, 1..3);
-    assert_eq!(fixture.blob.evictable().iter().map(|(piece, _)| *piece).collect::<Vec<_>>(), [0, 3]);
+    assert_eq!(
+        fixture
+            .blob
+            .evictable()
+            .iter()
+            .map(|(piece, _)| *piece)
+            .collect::<Vec<_>>(),
+        [0, 3]
+    );
     drop(hold);
     assert!(fixture.blob.evict(&[0, 3], |gone| assert_eq!(gone, [0, 3])) > PIECE);
     assert_eq!(fixture.path("data").metadata().unwrap().blocks() * 512 / PIECE, 2);
     let again = fixture.reopened().unwrap();
-    assert_eq!((again.stored(), again.proved(), fixture.blob.proved()), (2 * PIECE, false, false));
+    assert_eq!(
+        (again.stored(), again.proved(), fixture.blob.proved()),
+        (2 * PIECE, false, false)
+    );
     fixture.blob.evict(&[1, 2], |_| {});
     assert_eq!(std::fs::read_dir(fixture.dir.path()).unwrap().count(), 0);
     assert_eq!(fixture.blob.files.dir.allocated.load(Ordering::SeqCst), 0);
@@ -296,7 +340,9 @@ fn concurrent_read_never_sees_a_hole() {
             scope.spawn(|| {
                 while !done.load(Ordering::Relaxed) {
                     let read =
-                        blob.read_cached(3, &tail, Buffered).into_iter().chain(blob.read(3, tail.clone(), Buffered));
+                        blob.read_cached(3, &tail, Buffered)
+                            .into_iter()
+                            .chain(blob.read(3, tail.clone(), Buffered));
                     read.for_each(|bytes| assert_eq!(bytes, content[tail.start as usize..]));
                 }
             });
@@ -304,7 +350,9 @@ fn concurrent_read_never_sees_a_hole() {
         for _ in 0..100 {
             blob.evict(&[3], |_| {});
             let claims = blob.claim(3..4, &FetchGroup::new([0; 32], true)).0;
-            claims.into_iter().for_each(|claim| give(blob, claim, PieceSource::Registry, &content));
+            claims
+                .into_iter()
+                .for_each(|claim| give(blob, claim, PieceSource::Registry, &content));
         }
         done.store(true, Ordering::Relaxed);
     });
@@ -345,7 +393,10 @@ fn run_random_operations(blob: &Arc<Blob>, holders: &[AtomicUsize], content: &[u
             4 | 5 => {
                 let within = random.u64(extent.clone())..extent.end;
                 if let Some(bytes) = blob.read(piece, within.clone(), Buffered) {
-                    assert!(*bytes == content[within.start as usize..within.end as usize], "wrong bytes of {piece}");
+                    assert!(
+                        *bytes == content[within.start as usize..within.end as usize],
+                        "wrong bytes of {piece}"
+                    );
                 }
             }
             6 => {
@@ -356,7 +407,10 @@ fn run_random_operations(blob: &Arc<Blob>, holders: &[AtomicUsize], content: &[u
                 }
             }
             _ => match random.u8(..4) {
-                0 => assert!(!matches!(blob.prove(), Verdict::Mismatch(_)), "mismatch on correct data"),
+                0 => assert!(
+                    !matches!(blob.prove(), Verdict::Mismatch(_)),
+                    "mismatch on correct data"
+                ),
                 1 => drop(blob.drop_piece(piece)),
                 _ => drop(blob.evict(&[piece], |_| {})),
             },
@@ -375,7 +429,11 @@ fn concurrent_operations_keep_blob_consistent() {
                 scope.spawn(move || run_random_operations(blob, holders, content, round * 100 + thread));
             }
         });
-        assert_eq!(cached(&fixture.blob), fixture.blob.stored(), "usage equals the stored bytes");
+        assert_eq!(
+            cached(&fixture.blob),
+            fixture.blob.stored(),
+            "usage equals the stored bytes"
+        );
         let ready: Vec<u64> = (0..4).filter(|piece| is_ready(&fixture.blob, *piece)).collect();
         let again = fixture.reopened();
         let there = |blob: &Arc<Blob>| -> Vec<u64> { (0..4).filter(|piece| is_ready(blob, *piece)).collect() };
@@ -384,7 +442,9 @@ fn concurrent_operations_keep_blob_consistent() {
         fixture.fill(0..4, PieceSource::Registry);
         for piece in 0..4 {
             let claims = fixture.blob.claim(piece..piece + 1, &FetchGroup::new([0; 32], true)).0;
-            claims.into_iter().for_each(|claim| give(&fixture.blob, claim, PieceSource::Registry, &content));
+            claims
+                .into_iter()
+                .for_each(|claim| give(&fixture.blob, claim, PieceSource::Registry, &content));
         }
         assert!(matches!(fixture.blob.prove(), Verdict::Proved(_)) || fixture.blob.proved());
     }
@@ -397,17 +457,32 @@ fn offloaded_pieces_follow_nydusd_and_are_never_wrong() {
     use nydus_registry::offload::{Listing, Name, Request};
 
     let (dir, content) = (tempfile::tempdir().unwrap(), vec![7; 32 * PIECE as usize]);
-    let blob = Arc::new(Blob::create(&BlobDir::new(dir.path().to_owned()), digest(), content.len() as u64));
+    let blob = Arc::new(Blob::create(
+        &BlobDir::new(dir.path().to_owned()),
+        digest(),
+        content.len() as u64,
+    ));
     for claim in blob.claim(0..5, &FetchGroup::new([0; 32], true)).0 {
         give(&blob, claim, PieceSource::Registry, &content);
     }
     let name = Name(fastrand::u64(..));
     let listener = std::os::unix::net::UnixListener::bind_addr(&name.address().unwrap()).unwrap();
     let listing = |version, pieces: Range<u64>, evicts| {
-        serde_json::to_vec(&Listing { version, pieces: Some(vec![pieces]), evicts }).unwrap()
+        serde_json::to_vec(&Listing {
+            version,
+            pieces: Some(vec![pieces]),
+            evicts,
+        })
+        .unwrap()
     };
     let piece = |byte| vec![byte; PIECE as usize];
-    let answers = [listing(1, 0..4, true), listing(2, 0..4, false), piece(8), piece(7), listing(3, 0..3, false)];
+    let answers = [
+        listing(1, 0..4, true),
+        listing(2, 0..4, false),
+        piece(8),
+        piece(7),
+        listing(3, 0..3, false),
+    ];
     let nydusd = std::thread::spawn(move || {
         for answer in answers {
             let mut stream = listener.accept().unwrap().0;
@@ -443,7 +518,8 @@ fn unwritten_pieces_outlast_a_kill_and_are_given_up_in_few_steps() {
     blob.note_daemon(absent_nydusd);
     for claim in blob.claim(0..300, &FetchGroup::new([0; 32], true)).0 {
         claim.inflight().set_sum([1; 32]);
-        blob.commit_offloaded(claim, PieceSource::Registry, absent_nydusd, || {}).unwrap();
+        blob.commit_offloaded(claim, PieceSource::Registry, absent_nydusd, || {})
+            .unwrap();
     }
 
     let blob = Blob::reopen(&BlobDir::new(dir.path().to_owned()), digest(), blob.summary()).unwrap();

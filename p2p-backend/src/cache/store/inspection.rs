@@ -11,8 +11,20 @@ use super::Store;
 use crate::cache::index::Summary;
 use crate::cache::quota;
 
-fn describe(Summary { size, allocated, last_read }: Summary, cached: u64) -> CachedBlob {
-    CachedBlob { size, cached, used: allocated, last_read: (last_read > 0).then_some(last_read / 1_000_000) }
+fn describe(
+    Summary {
+        size,
+        allocated,
+        last_read,
+    }: Summary,
+    cached: u64,
+) -> CachedBlob {
+    CachedBlob {
+        size,
+        cached,
+        used: allocated,
+        last_read: (last_read > 0).then_some(last_read / 1_000_000),
+    }
 }
 
 /// The operator's view of a store.
@@ -29,16 +41,27 @@ impl<'s> Inspector<'s> {
     pub(crate) fn list(&self) -> Vec<(Digest, CachedBlob, bool)> {
         let index = self.store.index();
         let awake: Vec<_> = index.awake.values().filter(|blob| !blob.is_empty()).cloned().collect();
-        let asleep = index.asleep.iter().map(|(digest, blob)| (*digest, describe(*blob, blob.size), true));
+        let asleep = index
+            .asleep
+            .iter()
+            .map(|(digest, blob)| (*digest, describe(*blob, blob.size), true));
         let mut all: Vec<_> = asleep.collect();
         drop(index);
-        all.extend(awake.iter().map(|blob| (blob.digest(), describe(blob.summary(), blob.stored()), blob.proved())));
+        all.extend(
+            awake
+                .iter()
+                .map(|blob| (blob.digest(), describe(blob.summary(), blob.stored()), blob.proved())),
+        );
         all
     }
 
     /// Blocks.
     pub(crate) fn describe(&self) -> Cache {
-        let blobs = self.list().into_iter().map(|(digest, blob, _)| (digest.to_string(), blob)).collect();
+        let blobs = self
+            .list()
+            .into_iter()
+            .map(|(digest, blob, _)| (digest.to_string(), blob))
+            .collect();
         let path = self.store.data_dir.path.clone();
         let disk = self.store.measure().disk;
         Cache {
@@ -56,22 +79,40 @@ impl<'s> Inspector<'s> {
     pub(crate) fn prune(&self, blobs: Option<&HashSet<Digest>>, to: u64) -> Pruned {
         let _alone = lock(&self.store.evicting);
         let selects = |digest: &Digest| blobs.is_none_or(|blobs| blobs.contains(digest));
-        let (mut freed, _) = self.store.evict(self.store.used(), Budget { soft: to, hard: to }, 0, selects);
+        let (mut freed, _) = self
+            .store
+            .evict(self.store.used(), Budget { soft: to, hard: to }, 0, selects);
         // Offloaded pieces free only their records, so they go last.
-        let awake: Vec<_> = self.store.index().awake.values().filter(|blob| selects(&blob.digest())).cloned().collect();
+        let awake: Vec<_> = self
+            .store
+            .index()
+            .awake
+            .values()
+            .filter(|blob| selects(&blob.digest()))
+            .cloned()
+            .collect();
         for (digest, pieces) in awake.into_iter().map(|blob| (blob.digest(), blob.offloaded())) {
             if !pieces.is_empty() && self.store.used() > to {
                 freed += self.store.evict_from(digest, pieces);
             }
         }
-        let left = if self.store.used() > to { self.list() } else { Vec::new() };
+        let left = if self.store.used() > to {
+            self.list()
+        } else {
+            Vec::new()
+        };
         let kept = left.into_iter().filter(|(digest, ..)| selects(digest));
         let retained = self.store.retained();
         let reason = |digest| match retained.contains_key(&digest) {
             true => "it is pinned or put: see `cache unpin` and `cache rm`",
             false => "it is being read",
         };
-        Pruned { freed, kept: kept.map(|(digest, ..)| (digest.to_string(), reason(digest).into())).collect() }
+        Pruned {
+            freed,
+            kept: kept
+                .map(|(digest, ..)| (digest.to_string(), reason(digest).into()))
+                .collect(),
+        }
     }
 
     /// Compares the pieces of a blob with their checksums, and drops corrupt ones; none if it has no pieces. Blocks.
@@ -81,7 +122,12 @@ impl<'s> Inspector<'s> {
             let checked = self.store.check_asleep(digest, blob);
             let corrupt = matches!(checked, Ok(None)).into();
             let error = checked.err().map(|error| error.to_string());
-            return Some(VerifiedBlob { pieces: 1, bytes: blob.size, corrupt, error });
+            return Some(VerifiedBlob {
+                pieces: 1,
+                bytes: blob.size,
+                corrupt,
+                error,
+            });
         }
         let pin = self.store.held(digest).filter(|pin| !pin.is_empty())?;
         let mut result = VerifiedBlob::default();
@@ -103,6 +149,9 @@ impl<'s> Inspector<'s> {
             tracing::warn!(blob = %digest, pieces = corrupt.len(), "corrupt pieces dropped; they are fetched again");
             pin.evict(&corrupt, |gone| self.store.notify(*digest, gone.to_vec()));
         }
-        Some(VerifiedBlob { corrupt: corrupt.len() as u64, ..result })
+        Some(VerifiedBlob {
+            corrupt: corrupt.len() as u64,
+            ..result
+        })
     }
 }

@@ -14,7 +14,8 @@ use crate::cache::index::Summary;
 use crate::cache::map::Map;
 use crate::cache::pieces::Sum;
 
-/// Moves a blob that is whole on this disk to `names`, which are not in use and state the same hash. Returns whether it did. Blocks.
+/// Moves a blob that is whole on this disk to `names`, which are not in use and state the same hash. Returns whether it
+/// did. Blocks.
 pub(crate) fn rename(store: &Store, digest: &Digest, names: &[Digest]) -> io::Result<bool> {
     let Some(((last, others), (summary, sums))) = names.split_last().zip(whole(store, digest)) else {
         return Ok(false);
@@ -35,7 +36,10 @@ fn whole(store: &Store, digest: &Digest) -> Option<(Summary, Vec<Option<Sum>>)> 
         return Some((*asleep, Vec::new()));
     }
     let pin = store.held(digest).filter(|pin| pin.proved() && !pin.has_daemon())?;
-    Some((pin.summary(), pin.inventory().0.into_iter().map(|(_, sum)| Some(sum)).collect()))
+    Some((
+        pin.summary(),
+        pin.inventory().0.into_iter().map(|(_, sum)| Some(sum)).collect(),
+    ))
 }
 
 /// Enters a data file into the index.
@@ -50,7 +54,9 @@ fn take_in(store: &Store, name: Digest, mut summary: Summary, sums: &[Option<Sum
     let path = store.dir.file(&name, "pieces");
     let map = private::options().write(true).create(true).truncate(true).open(&path)?;
     Map::create(&map, &name, summary.size)?;
-    (0..).zip(sums).try_for_each(|(piece, sum)| Map::record(&map, piece, sum.as_ref()))?;
+    (0..)
+        .zip(sums)
+        .try_for_each(|(piece, sum)| Map::record(&map, piece, sum.as_ref()))?;
     Map::seal(&map, sums)?;
     summary.allocated += allocated(&path);
     let blob = Blob::reopen(&store.dir, name, summary).ok_or_else(|| io::Error::other("its map is unreadable"))?;

@@ -56,8 +56,12 @@ impl<'s> Caretaker<'s> {
         self.store.dir.recent.drop_older(idle_since);
         Buffer::release_unused();
         let removed = self.store.index().shrink(idle_since, &self.store.retained());
-        removed.into_iter().for_each(|digest| self.store.notify(digest, Vec::new()));
-        self.store.overhead.store(self.store.data_dir.overhead(), Ordering::Relaxed);
+        removed
+            .into_iter()
+            .for_each(|digest| self.store.notify(digest, Vec::new()));
+        self.store
+            .overhead
+            .store(self.store.data_dir.overhead(), Ordering::Relaxed);
         if self.store.data_dir.is_locked() {
             self.store.review_awaited();
             self.store.enforce(0);
@@ -79,12 +83,19 @@ impl<'s> Caretaker<'s> {
             .cloned()
             .collect();
         // nydusd may evict its copy.
-        for blob in
-            blobs.iter().filter(|blob| self.store.is_locked() && !self.store.retained().contains_key(&blob.digest()))
+        for blob in blobs
+            .iter()
+            .filter(|blob| self.store.is_locked() && !self.store.retained().contains_key(&blob.digest()))
         {
             blob.follow_daemon(now, |gone| self.store.notify(blob.digest(), gone.to_vec()));
         }
-        self.store.metrics.offloaded.set(blobs.iter().map(|blob| blob.offloaded_bytes()).sum::<u64>().cast_signed());
+        self.store.metrics.offloaded.set(
+            blobs
+                .iter()
+                .map(|blob| blob.offloaded_bytes())
+                .sum::<u64>()
+                .cast_signed(),
+        );
     }
 
     fn set_up_again(&self, before: Condition) -> Condition {
@@ -123,7 +134,13 @@ impl<'s> Caretaker<'s> {
 
     fn seems_deleted(&self) -> bool {
         let index = self.store.index();
-        let sample: Vec<_> = index.awake.keys().take(SAMPLE).chain(index.asleep.keys().take(SAMPLE)).copied().collect();
+        let sample: Vec<_> = index
+            .awake
+            .keys()
+            .take(SAMPLE)
+            .chain(index.asleep.keys().take(SAMPLE))
+            .copied()
+            .collect();
         drop(index);
         sample.iter().any(|digest| self.is_deleted(digest)) || self.store.dir.holds_deleted()
     }
@@ -141,7 +158,12 @@ impl<'s> Caretaker<'s> {
 
     fn forget_files(&self, digest: Digest, unlink: bool) {
         let asleep = self.store.index().remove_asleep(&self.store.dir, &digest, unlink);
-        let pieces = asleep.map(|_| vec![0]).or_else(|| Some(self.store.held(&digest)?.clear(unlink)));
-        pieces.into_iter().filter(|pieces| !pieces.is_empty()).for_each(|pieces| self.store.notify(digest, pieces));
+        let pieces = asleep
+            .map(|_| vec![0])
+            .or_else(|| Some(self.store.held(&digest)?.clear(unlink)));
+        pieces
+            .into_iter()
+            .filter(|pieces| !pieces.is_empty())
+            .for_each(|pieces| self.store.notify(digest, pieces));
     }
 }

@@ -13,13 +13,21 @@ pub(crate) struct Record {
 impl Record {
     /// An A record.
     pub(crate) fn address(name: &str, address: Ipv4Addr) -> Self {
-        Self { name: wire(name), kind: 1, data: address.octets().to_vec() }
+        Self {
+            name: wire(name),
+            kind: 1,
+            data: address.octets().to_vec(),
+        }
     }
 
     /// An SRV record.
     pub(crate) fn service(name: &str, port: u16, target: &str) -> Self {
         // Priority and weight come first.
-        Self { name: wire(name), kind: 33, data: [&[0; 4][..], &port.to_be_bytes(), &wire(target)].concat() }
+        Self {
+            name: wire(name),
+            kind: 33,
+            data: [&[0; 4][..], &port.to_be_bytes(), &wire(target)].concat(),
+        }
     }
 }
 
@@ -27,8 +35,10 @@ impl Record {
 pub(crate) fn answer(question: &[u8], records: &[Record]) -> Option<Vec<u8>> {
     let end = 12 + question.get(12..)?.iter().position(|byte| *byte == 0)? + 1;
     let (name, kind) = (&question[12..end], question.get(end..end + 2)?);
-    let found: Vec<&Record> =
-        records.iter().filter(|record| record.name == name && record.kind.to_be_bytes() == kind).collect();
+    let found: Vec<&Record> = records
+        .iter()
+        .filter(|record| record.name == name && record.kind.to_be_bytes() == kind)
+        .collect();
     // The response echoes the question, and each answer points to its name.
     let mut answer = question[..2].to_vec();
     answer.extend([0x81, 0x80, 0, 1, 0, u8::try_from(found.len()).ok()?, 0, 0, 0, 0]);

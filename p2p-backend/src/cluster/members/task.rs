@@ -69,7 +69,10 @@ pub(crate) struct Start {
 pub(crate) fn config() -> foca::Config {
     let every = |seconds, members| {
         let num_members = NonZeroUsize::new(members).expect("not zero");
-        Some(PeriodicParams { frequency: Duration::from_secs(seconds), num_members })
+        Some(PeriodicParams {
+            frequency: Duration::from_secs(seconds),
+            num_members,
+        })
     };
     foca::Config {
         probe_period: Duration::from_secs(1),
@@ -169,7 +172,9 @@ impl Task {
     /// Handles the packets queued in the socket, so that a stall of this node does not make answers late.
     fn receive_backlog(&mut self, packet: &mut [u8]) {
         for _ in 0..MAX_BACKLOG {
-            let Ok((length, from)) = self.socket.try_recv_from(packet) else { return };
+            let Ok((length, from)) = self.socket.try_recv_from(packet) else {
+                return;
+            };
             self.receive(&mut packet[..length], from);
         }
     }
@@ -183,7 +188,13 @@ impl Task {
                 return;
             }
             if let Some(suspicion_extension) = self.tracker.suspicion_extension().filter(|_| !entry.postponed) {
-                return self.timers.set(Instant::now() + suspicion_extension, Entry { postponed: true, ..entry });
+                return self.timers.set(
+                    Instant::now() + suspicion_extension,
+                    Entry {
+                        postponed: true,
+                        ..entry
+                    },
+                );
             }
         }
         let outcome = self.foca.handle_timer(entry.timer, &mut self.runtime);
@@ -192,7 +203,13 @@ impl Task {
 
     fn tick(&mut self, lag: Duration) {
         self.corrected_boot = false;
-        self.tracker.tick(lag, self.foca.iter_members().map(|member| u64::from(member.incarnation())).sum());
+        self.tracker.tick(
+            lag,
+            self.foca
+                .iter_members()
+                .map(|member| u64::from(member.incarnation()))
+                .sum(),
+        );
         if self.tracker.is_isolated() && self.foca.identity().standing == Standing::Ready {
             // No member is declared down: that would spread when the contact returns.
             tracing::debug!("no member answers; dropping the member list");
@@ -319,7 +336,9 @@ impl Task {
 
     /// Updates the contact state from a packet's header.
     fn note_packet(&mut self, text: &[u8]) {
-        let Ok(foca::Header::<Member> { src, dst, message, .. }) = PostcardCodec.decode_header(text) else { return };
+        let Ok(foca::Header::<Member> { src, dst, message, .. }) = PostcardCodec.decode_header(text) else {
+            return;
+        };
         let me = self.foca.identity();
         if dst.peer() != me.peer() || !src.is_valid() {
             return;
@@ -392,7 +411,10 @@ impl Task {
             }
         }
         let from = header.src.peer();
-        if self.admit(vec![foca::Member::alive(header.src)], Source::Indirect).is_empty() {
+        if self
+            .admit(vec![foca::Member::alive(header.src)], Source::Indirect)
+            .is_empty()
+        {
             return Ok(());
         }
         self.foca.handle_data(head, &mut self.runtime)?;
@@ -419,7 +441,13 @@ impl Task {
             if matches!(timer, Timer::RemoveDown(_)) && self.timers.len() > self.capacity / 4 {
                 after = Duration::ZERO;
             }
-            self.timers.set(now + after, Entry { timer, postponed: false });
+            self.timers.set(
+                now + after,
+                Entry {
+                    timer,
+                    postponed: false,
+                },
+            );
         }
         let mut changed = false;
         while let Some(notification) = self.runtime.to_notify() {
@@ -433,11 +461,16 @@ impl Task {
 
     fn publish(&mut self) {
         let me = self.foca.identity().clone();
-        let valid = self.foca.iter_members().map(foca::Member::id).filter(|member| member.is_valid());
+        let valid = self
+            .foca
+            .iter_members()
+            .map(foca::Member::id)
+            .filter(|member| member.is_valid());
         let mut all: Vec<Member> = valid.filter(|member| member.peer() != me.peer()).cloned().collect();
         all.push(me);
         all.sort_by_key(Member::peer);
-        self.opener.forget(|peer: &Peer| all.binary_search_by_key(peer, Member::peer).is_ok());
+        self.opener
+            .forget(|peer: &Peer| all.binary_search_by_key(peer, Member::peer).is_ok());
         self.table.send_if_modified(|table| {
             let changed = **table != all;
             if changed {

@@ -22,11 +22,22 @@ async fn node(seed: u8, key: u8) -> (Members, Member) {
     let me = Member::new(identity.peer(), socket.local_addr().unwrap(), "a", 1, 1);
     let sealer = Sealer::new(&identity, &keys).unwrap();
     let opener = Opener::new(identity.peer(), keys);
-    (Members::start(Start { me: me.clone(), socket, sealer, opener, capacity: CAPACITY }), me)
+    (
+        Members::start(Start {
+            me: me.clone(),
+            socket,
+            sealer,
+            opener,
+            capacity: CAPACITY,
+        }),
+        me,
+    )
 }
 
 async fn until(members: &Members, what: impl Fn(&Table) -> bool) {
-    wait::until_async("a change of the members", async || what(&members.table())).await.unwrap();
+    wait::until_async("a change of the members", async || what(&members.table()))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -102,10 +113,18 @@ async fn restart_is_not_duplicate_peer_id() {
 /// Starts two members that know each other, and a bare socket as a third.
 async fn cluster_with_socket() -> (Vec<Members>, UdpSocket, Member) {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    let unresponsive = Member::new(Identity::from_seed([9; 32]).peer(), socket.local_addr().unwrap(), "a", 1, 1);
+    let unresponsive = Member::new(
+        Identity::from_seed([9; 32]).peer(),
+        socket.local_addr().unwrap(),
+        "a",
+        1,
+        1,
+    );
     let (nodes, records): (Vec<_>, Vec<_>) = [node(1, 7).await, node(2, 7).await].into_iter().unzip();
     for node in &nodes {
-        node.apply(&write_list(records.iter().cloned().chain([unresponsive.clone()]))).await.unwrap();
+        node.apply(&write_list(records.iter().cloned().chain([unresponsive.clone()])))
+            .await
+            .unwrap();
         until(node, |table| table.len() == 3).await;
     }
     (nodes, socket, unresponsive)
@@ -125,7 +144,10 @@ async fn silent_member_goes_down_later_after_stall() {
         let (nodes, _socket, _) = cluster_with_socket().await;
         tokio::time::advance(Duration::from_secs(stall)).await;
         pass(25, || {}).await;
-        assert!(nodes.iter().all(|node| node.table().len() == present), "after a stall of {stall} s");
+        assert!(
+            nodes.iter().all(|node| node.table().len() == present),
+            "after a stall of {stall} s"
+        );
         pass(30, || {}).await;
         assert!(nodes.iter().all(|node| node.table().len() == 2));
     }
@@ -143,9 +165,15 @@ async fn lossy_member_stays_while_answering_announcements() {
             let (_, text) = opener.open(&mut packet[..length]).unwrap();
             let asked: foca::Header<Member> = PostcardCodec.decode_header(text).unwrap();
             if asked.message == Message::Announce {
-                let feed =
-                    foca::Header { src: lossy.clone(), dst: asked.src, src_incarnation: 0, message: Message::Feed };
-                socket.send_to(&sealer.seal(&postcard::to_allocvec(&feed).unwrap()), from).unwrap();
+                let feed = foca::Header {
+                    src: lossy.clone(),
+                    dst: asked.src,
+                    src_incarnation: 0,
+                    message: Message::Feed,
+                };
+                socket
+                    .send_to(&sealer.seal(&postcard::to_allocvec(&feed).unwrap()), from)
+                    .unwrap();
             }
         }
         assert!(nodes.iter().all(|node| node.table().len() == 3));
@@ -171,7 +199,9 @@ async fn isolated_node_declares_no_member_down() {
 /// Returns forged members at an unreachable address.
 fn forged(numbers: std::ops::Range<u16>) -> Vec<Member> {
     let peer = |number: u16| Peer(*blake3::hash(&number.to_le_bytes()).as_bytes());
-    numbers.map(|number| Member::new(peer(number), ([127, 0, 0, 1], 1).into(), "a", 1, 1)).collect()
+    numbers
+        .map(|number| Member::new(peer(number), ([127, 0, 0, 1], 1).into(), "a", 1, 1))
+        .collect()
 }
 
 #[tokio::test(start_paused = true)]

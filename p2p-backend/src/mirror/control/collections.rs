@@ -70,11 +70,15 @@ impl IntoResponse for Error {
 pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
     // The text of an error may repeat a value, which may be a signed URL.
     serde_json::from_slice(body).map_err(|error| {
-        Error::Invalid(format!("malformed request: {}", nydus_host::text::without_value(&error.to_string())))
+        Error::Invalid(format!(
+            "malformed request: {}",
+            nydus_host::text::without_value(&error.to_string())
+        ))
     })
 }
 
-/// Answers with a line for the progress of a task, again and again, and one for its end. The task ends with the connection.
+/// Answers with a line for the progress of a task, again and again, and one for its end. The task ends with the
+/// connection.
 fn lines<T: Serialize, F: Future<Output = Result<T, Error>> + Send + 'static>(
     task: impl FnOnce(Arc<Progress>) -> F,
 ) -> Reply {
@@ -102,31 +106,52 @@ fn follow<T: Serialize>(
 }
 
 async fn list(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
-    let listing =
-        own.collections.lister.resolve(&parse::<Named>(&body)?.url, &mut Caller::new(&headers, Listener::Node)).await?;
+    let listing = own
+        .collections
+        .lister
+        .resolve(&parse::<Named>(&body)?.url, &mut Caller::new(&headers, Listener::Node))
+        .await?;
     let mut omissions = listing.omissions.clone();
     omissions.lacking_room = own.models.lacking_room(&listing);
     omissions.room_remedy = omissions.lacking_room.map(|_| own.models.room_remedy(&listing));
-    Ok(Json(WithOmissions { value: listing.describe()?, omissions }).into_response())
+    Ok(Json(WithOmissions {
+        value: listing.describe()?,
+        omissions,
+    })
+    .into_response())
 }
 
 async fn choose(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
     let Choice { url, paths } = parse(&body)?;
-    let url = own.collections.lister.choose(&url, &paths, &mut Caller::new(&headers, Listener::Node)).await?;
+    let url = own
+        .collections
+        .lister
+        .choose(&url, &paths, &mut Caller::new(&headers, Listener::Node))
+        .await?;
     Ok(Json(Named { url }).into_response())
 }
 
 async fn content(State(own): Own, Query(Content { url, object }): Query<Content>, request: Request) -> Reply {
     let (request, _) = request.into_parts();
-    let Collections { lister, reader, providers, .. } = &own.collections;
+    let Collections {
+        lister,
+        reader,
+        providers,
+        ..
+    } = &own.collections;
     let (url, object, request) = (&url, &object, &request);
     let read = |mut caller: Caller| {
-        Box::pin(
-            async move { reader.content(&*lister.recall(url, &mut caller).await?, object, &caller, request).await },
-        )
+        Box::pin(async move {
+            reader
+                .content(&*lister.recall(url, &mut caller).await?, object, &caller, request)
+                .await
+        })
     };
     // A preheat reads the layers that it indexes.
-    Ok(providers.with_loan(url, Caller::new(&request.headers, Listener::Node), read).await?.0)
+    Ok(providers
+        .with_loan(url, Caller::new(&request.headers, Listener::Node), read)
+        .await?
+        .0)
 }
 
 async fn next_question(State(own): Own) -> Reply {
@@ -139,8 +164,11 @@ async fn answer(State(own): Own, body: Bytes) -> Reply {
 }
 
 async fn status(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
-    let listing =
-        own.collections.lister.recall(&parse::<Named>(&body)?.url, &mut Caller::new(&headers, Listener::Node)).await?;
+    let listing = own
+        .collections
+        .lister
+        .recall(&parse::<Named>(&body)?.url, &mut Caller::new(&headers, Listener::Node))
+        .await?;
     Ok(Json(own.collections.reader.status(&listing)).into_response())
 }
 
@@ -150,12 +178,19 @@ async fn image(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
     let listing = own.collections.lister.resolve(&url, &mut caller).await?;
     lines(|progress| async move {
         let value = own.models.name_image(&url, &listing, &caller, &progress).await?;
-        Ok(WithOmissions { value, omissions: listing.omissions.clone() })
+        Ok(WithOmissions {
+            value,
+            omissions: listing.omissions.clone(),
+        })
     })
 }
 
 async fn layer(State(own): Own, Query(Named { url }): Query<Named>, headers: HeaderMap) -> Reply {
-    Ok(own.models.layer(&url, &mut Caller::new(&headers, Listener::Pods)).await?.into_response())
+    Ok(own
+        .models
+        .layer(&url, &mut Caller::new(&headers, Listener::Pods))
+        .await?
+        .into_response())
 }
 
 async fn begin_put(State(own): Own, body: Bytes) -> Reply {
@@ -182,12 +217,22 @@ async fn pin(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
     let listing = own.collections.lister.resolve(&url, &mut caller).await?;
     lines(|progress| async move {
         let value = own.pins.pin(&url, &listing, expires, &caller, &progress).await?;
-        Ok(WithOmissions { value, omissions: listing.omissions.clone() })
+        Ok(WithOmissions {
+            value,
+            omissions: listing.omissions.clone(),
+        })
     })
 }
 
 async fn preheat(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
-    begin_preheat(own, &headers, PreheatNodes { preheat: parse(&body)?, names: Vec::new() })
+    begin_preheat(
+        own,
+        &headers,
+        PreheatNodes {
+            preheat: parse(&body)?,
+            names: Vec::new(),
+        },
+    )
 }
 
 async fn preheat_nodes(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
@@ -198,9 +243,10 @@ fn begin_preheat(own: Arc<Features>, headers: &HeaderMap, PreheatNodes { preheat
     let caller = Caller::new(headers, Listener::Node);
     let report = Shown::default();
     let shown = report.clone();
-    follow(async move { own.preheater.preheat(&preheat, &names, caller, &report).await }, move || {
-        Line::Update(lock(&shown).clone())
-    })
+    follow(
+        async move { own.preheater.preheat(&preheat, &names, caller, &report).await },
+        move || Line::Update(lock(&shown).clone()),
+    )
 }
 
 async fn release(State(own): Own, body: Bytes, removes: bool) -> Reply {

@@ -36,7 +36,12 @@ struct Pull {
 }
 
 async fn find(State(own): Own, Query(pull): Query<Pull>, body: Bytes) -> Reply {
-    Ok(Json(own.indexes.find_indexes(&parse(&body)?, pull.registry.as_deref()).await?).into_response())
+    Ok(Json(
+        own.indexes
+            .find_indexes(&parse(&body)?, pull.registry.as_deref())
+            .await?,
+    )
+    .into_response())
 }
 
 async fn content(State(own): Own, Path((start, end)): Path<(u64, u64)>, mut request: Parts, body: Bytes) -> Reply {
@@ -47,7 +52,19 @@ async fn content(State(own): Own, Path((start, end)): Path<(u64, u64)>, mut requ
 
 async fn publish(State(own): Own, Path(names): Path<(String, String, String, u64)>, body: Body) -> Reply {
     let (layer, diff_id, sha256, size) = names;
-    own.indexes.publish_index(&Claim { layer, diff_id, sha256, size, signer: None, is_held: true }, body).await?;
+    own.indexes
+        .publish_index(
+            &Claim {
+                layer,
+                diff_id,
+                sha256,
+                size,
+                signer: None,
+                is_held: true,
+            },
+            body,
+        )
+        .await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 

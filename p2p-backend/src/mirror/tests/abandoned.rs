@@ -35,7 +35,9 @@ impl Dripping {
         let mut head = String::new();
         let mut reader = BufReader::new(&mut stream);
         while reader.read_line(&mut head).await? > "\r\n".len() {}
-        let range = head.lines().find_map(|line| line.strip_prefix("range: bytes=")?.split_once('-'));
+        let range = head
+            .lines()
+            .find_map(|line| line.strip_prefix("range: bytes=")?.split_once('-'));
         let status = match (framing, range) {
             (Framing::NoSize, _) => "200 OK".to_owned(),
             (Framing::Range, Some((first, last))) => {
@@ -44,7 +46,9 @@ impl Dripping {
             }
             _ => format!("200 OK\r\nContent-Length: {SIZE}"),
         };
-        stream.write_all(format!("HTTP/1.1 {status}\r\nConnection: close\r\n\r\n").as_bytes()).await?;
+        stream
+            .write_all(format!("HTTP/1.1 {status}\r\nConnection: close\r\n\r\n").as_bytes())
+            .await?;
         if head.starts_with("GET") {
             self.requests.fetch_add(1, SeqCst);
             self.open.fetch_add(1, SeqCst);
@@ -79,14 +83,26 @@ async fn ends_only_without_caller(framing: Framing, path: &str, headers: &str) {
     let case = format!("{framing:?} {path} {headers:?}");
 
     let mut caller = TcpStream::connect(node.at).await.unwrap();
-    caller.write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\n{headers}\r\n").as_bytes()).await.unwrap();
-    wait::until_async("a body that lasts while its caller waits", async || origin.longest.load(SeqCst) >= DRIPS)
+    caller
+        .write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\n{headers}\r\n").as_bytes())
         .await
-        .expect(&case);
+        .unwrap();
+    wait::until_async("a body that lasts while its caller waits", async || {
+        origin.longest.load(SeqCst) >= DRIPS
+    })
+    .await
+    .expect(&case);
     drop(caller);
     let left = Instant::now();
-    wait::until_async("the end of a body without a caller", async || origin.open.load(SeqCst) == 0).await.expect(&case);
-    assert!(left.elapsed() < BEFORE_OTHER_TIMEOUTS, "{case}: still read without a caller");
+    wait::until_async("the end of a body without a caller", async || {
+        origin.open.load(SeqCst) == 0
+    })
+    .await
+    .expect(&case);
+    assert!(
+        left.elapsed() < BEFORE_OTHER_TIMEOUTS,
+        "{case}: still read without a caller"
+    );
     let requests = origin.requests.load(SeqCst);
     tokio::time::sleep(ABANDON_AFTER).await;
     assert_eq!(origin.requests.load(SeqCst), requests, "{case}: requested again");
@@ -98,7 +114,11 @@ async fn dripping_bodies_end_only_without_caller() {
     let blob = format!("/v2/a/blobs/{}", digest(b"dripping"));
     let cases = [
         (Framing::Range, &*blob, ""),
-        (Framing::Range, &blob, "Range: bytes=0-9999\r\nX-Dragonfly-Prefetch: true\r\n"),
+        (
+            Framing::Range,
+            &blob,
+            "Range: bytes=0-9999\r\nX-Dragonfly-Prefetch: true\r\n",
+        ),
         (Framing::Range, &blob, "Range: bytes=500000-509999\r\n"),
         (Framing::Whole, &blob, "Range: bytes=0-9999\r\n"),
         (Framing::NoSize, &blob, ""),

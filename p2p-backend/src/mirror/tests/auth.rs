@@ -15,8 +15,15 @@ async fn cached_private_blob_needs_authorization() {
 
     let (status, headers, _) = send(node.get(&path)).await;
     assert_eq!(status, 401);
-    assert_eq!(headers["www-authenticate"], origin.challenge("private/x"), "the challenge is passed on as it is");
-    assert!(!headers.contains_key("x-dragonfly-error-type"), "it is the registry's answer, not our trouble");
+    assert_eq!(
+        headers["www-authenticate"],
+        origin.challenge("private/x"),
+        "the challenge is passed on as it is"
+    );
+    assert!(
+        !headers.contains_key("x-dragonfly-error-type"),
+        "it is the registry's answer, not our trouble"
+    );
     let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer good")).await;
     assert!(status == 200 && body == content);
     assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
@@ -45,11 +52,19 @@ async fn cached_private_blob_needs_authorization() {
                 }
                 let (status, _, body) = send(request).await;
                 assert_eq!(status, wanted, "{path} as {authorization:?}");
-                assert!(!body.windows(8).any(|window| content.windows(8).take(64).any(|known| known == window)));
+                assert!(
+                    !body
+                        .windows(8)
+                        .any(|window| content.windows(8).take(64).any(|known| known == window))
+                );
             }
         }
     }
-    assert_eq!(node.metric("nydus_p2p_served_bytes_total").await, served, "not a byte went out");
+    assert_eq!(
+        node.metric("nydus_p2p_served_bytes_total").await,
+        served,
+        "not a byte went out"
+    );
 
     let sent = origin.sent();
     let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer good")).await;
@@ -85,13 +100,24 @@ async fn redirect_is_followed_to_authorize() {
     };
     let before = read("Bearer one").await;
     assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
-    assert_eq!(read("Bearer two").await, (before.0 + 2, before.1 + 1), "HEAD, and the GET of one byte");
-    assert_eq!(read("Bearer three").await, (before.0 + 3, before.1 + 2), "HEAD is known to be redirected");
+    assert_eq!(
+        read("Bearer two").await,
+        (before.0 + 2, before.1 + 1),
+        "HEAD, and the GET of one byte"
+    );
+    assert_eq!(
+        read("Bearer three").await,
+        (before.0 + 3, before.1 + 2),
+        "HEAD is known to be redirected"
+    );
 
     let empty = MockRegistry::start();
     origin.set(Mode::Redirect(empty.url()));
     origin.only("private/x", "Bearer four");
-    assert_eq!(send(node.get(&path).header("Authorization", "Bearer four")).await.0, 404);
+    assert_eq!(
+        send(node.get(&path).header("Authorization", "Bearer four")).await.0,
+        404
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -119,10 +145,20 @@ async fn token_goes_only_to_its_registry() {
     origin.set(Mode::Redirect(other.url()));
     let node = Node::start(dir.path(), &origin, "").await;
     for range in ["bytes=0-9", "bytes=2097152-2097160"] {
-        let (status, _, _) = send(node.get(&path).header("Authorization", "Bearer good").header("Range", range)).await;
+        let (status, _, _) = send(
+            node.get(&path)
+                .header("Authorization", "Bearer good")
+                .header("Range", range),
+        )
+        .await;
         assert_eq!(status, 206);
     }
-    assert!(other.requests().iter().all(|seen| seen.header("authorization").is_empty()));
+    assert!(
+        other
+            .requests()
+            .iter()
+            .all(|seen| seen.header("authorization").is_empty())
+    );
     assert_eq!(
         origin.requests().len(),
         1,
@@ -132,7 +168,10 @@ async fn token_goes_only_to_its_registry() {
     // The redirect target expires, so the registry is asked again.
     other.set(Mode::Status(403));
     origin.set(Mode::Plain);
-    let request = node.get(&path).header("Authorization", "Bearer good").header("Range", "bytes=1048576-1048580");
+    let request = node
+        .get(&path)
+        .header("Authorization", "Bearer good")
+        .header("Range", "bytes=1048576-1048580");
     assert_eq!(send(request).await.2, content[MIB..MIB + 5]);
 }
 
@@ -155,7 +194,11 @@ async fn saved_grants_serve_restart_during_outage() {
     let node = Node::start(dir.path(), &origin, "").await;
     assert_eq!(get(&node, &private, "Bearer good").await, (200, true));
     assert_eq!(get(&node, &open, "Bearer any").await, (200, true));
-    assert_eq!(get(&node, &private, "Bearer other").await, (503, false), "a caller without a grant is refused");
+    assert_eq!(
+        get(&node, &private, "Bearer other").await,
+        (503, false),
+        "a caller without a grant is refused"
+    );
     // The registry is back and has revoked the access, which overrides the saved grant.
     origin.set(Mode::Plain);
     origin.only("private", "Bearer new");
@@ -171,13 +214,19 @@ async fn mark_identifies_tokenless_caller_during_outage() {
     origin.only("private", "Bearer good");
     let get = async |node: &Node, mark: &str, token: Option<&str>| {
         let request = node.get(&path).header("X-Shoal-Caller", mark);
-        let request = token.into_iter().fold(request, |request, token| request.header("Authorization", token));
+        let request = token
+            .into_iter()
+            .fold(request, |request, token| request.header("Authorization", token));
         let (status, _, body) = send(request).await;
         (status, body == content)
     };
     let node = Node::start(dir.path(), &origin, "").await;
     assert_eq!(get(&node, "ann", Some("Bearer good")).await, (200, true));
-    assert_eq!(get(&node, "ann", None).await, (401, false), "a reachable registry decides");
+    assert_eq!(
+        get(&node, "ann", None).await,
+        (401, false),
+        "a reachable registry decides"
+    );
     origin.set(Mode::Status(503));
     for token in [None, Some("Bearer old")] {
         assert_eq!(get(&node, "ann", token).await, (200, true));
@@ -200,7 +249,9 @@ async fn refusal_ends_one_caller_in_one_repository() {
     let origin = MockRegistry::start();
     let kept = [origin.blob("a", b"layer"), origin.blob("b", b"layer")];
     let [unread, manifest] = [origin.blob("a", b"unread"), origin.manifest("a", "1", "{}")];
-    ["a", "b"].iter().for_each(|repo| ["Bearer ann", "Bearer bob"].iter().for_each(|it| origin.also(repo, it)));
+    ["a", "b"]
+        .iter()
+        .for_each(|repo| ["Bearer ann", "Bearer bob"].iter().for_each(|it| origin.also(repo, it)));
     // What is left to the token, and to its credential.
     for (refusal, left) in [
         (Mode::Status(401), [503, 200]),
@@ -211,7 +262,9 @@ async fn refusal_ends_one_caller_in_one_repository() {
         for refused in [&unread, &manifest, "/v2/a/manifests/1"] {
             let dir = tempfile::tempdir().unwrap();
             let get = async |node: &Node, path: &str, mark: &str, token: &str| {
-                send(node.get(path).header("X-Shoal-Caller", mark).bearer_auth(token)).await.0
+                send(node.get(path).header("X-Shoal-Caller", mark).bearer_auth(token))
+                    .await
+                    .0
             };
             origin.set(Mode::Plain);
             let node = Node::start(dir.path(), &origin, "").await;
@@ -228,10 +281,16 @@ async fn refusal_ends_one_caller_in_one_repository() {
             node.stop().await;
             origin.set(Mode::Status(503));
             let node = Node::start(dir.path(), &origin, "").await;
-            let found = [get(&node, &kept[0], "none", "ann").await, get(&node, &kept[0], "ann", "new").await];
+            let found = [
+                get(&node, &kept[0], "none", "ann").await,
+                get(&node, &kept[0], "ann", "new").await,
+            ];
             assert_eq!(found, left, "{refusal:?} for {refused}");
             assert_eq!(
-                [get(&node, &kept[1], "none", "ann").await, get(&node, &kept[0], "none", "bob").await],
+                [
+                    get(&node, &kept[1], "none", "ann").await,
+                    get(&node, &kept[0], "none", "bob").await
+                ],
                 [200; 2]
             );
         }
@@ -245,11 +304,27 @@ async fn stale_grant_skips_silent_registry() {
     let path = origin.blob("private", b"secret thing");
     origin.only("private", "Bearer good");
     let node = Node::start(dir.path(), &origin, "[timeouts]\nfirst_byte_registry = \"500ms\"").await;
-    let get = async || send(node.get(&path).header("Authorization", "Bearer good").header("Range", "bytes=0-")).await.0;
+    let get = async || {
+        send(
+            node.get(&path)
+                .header("Authorization", "Bearer good")
+                .header("Range", "bytes=0-"),
+        )
+        .await
+        .0
+    };
     assert_eq!(get().await, 206);
     node.stop().await;
     let node = Node::start(dir.path(), &origin, "[timeouts]\nfirst_byte_registry = \"500ms\"").await;
-    let get = async || send(node.get(&path).header("Authorization", "Bearer good").header("Range", "bytes=0-")).await.0;
+    let get = async || {
+        send(
+            node.get(&path)
+                .header("Authorization", "Bearer good")
+                .header("Range", "bytes=0-"),
+        )
+        .await
+        .0
+    };
     origin.set(Mode::Silent);
     let asked = origin.requests().len();
     for _ in 0..5 {
@@ -259,7 +334,9 @@ async fn stale_grant_skips_silent_registry() {
     // The registry is rechecked periodically, and its answer wins.
     origin.set(Mode::Plain);
     origin.only("private", "Bearer new");
-    wait::until_async("the next check", async || get().await == 401).await.unwrap();
+    wait::until_async("the next check", async || get().await == 401)
+        .await
+        .unwrap();
 }
 
 /// Starts a node with the account `puller` and the password `pass`.
@@ -268,7 +345,10 @@ async fn node_with_account(dir: &Path, origin: &MockRegistry) -> Node {
     std::fs::write(&password, "pass\n").unwrap();
     let mut config = config(&dir.join("data"), &[origin], "");
     for registry in &mut config.registries {
-        registry.lend = Some(config::Account { username: "puller".into(), password_file: password.clone() });
+        registry.lend = Some(config::Account {
+            username: "puller".into(),
+            password_file: password.clone(),
+        });
     }
     Node::with(config, origin.host.clone()).await
 }
@@ -293,17 +373,26 @@ async fn configured_account_serves_anonymous_callers() {
 async fn configured_account_gets_tokens_others_get_challenge() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
-    let (path, other) = (origin.blob("private", b"secret thing"), origin.blob("closed", b"other thing"));
+    let (path, other) = (
+        origin.blob("private", b"secret thing"),
+        origin.blob("closed", b"other thing"),
+    );
     origin.only("private", "Bearer lent");
     origin.only("closed", "Bearer theirs");
     origin.issue_token("lent", None);
     let challenge = origin.challenge("closed");
     let node = node_with_account(dir.path(), &origin).await;
     assert_eq!(node.whole(&path).await, b"secret thing");
-    let [asked] = &origin.token_requests()[..] else { panic!("{:?}", origin.token_requests()) };
+    let [asked] = &origin.token_requests()[..] else {
+        panic!("{:?}", origin.token_requests())
+    };
     assert_eq!((&*asked.target, asked.header("authorization")), ("/token", PULLER));
     let (status, headers, _) = send(node.get(&other).header("Authorization", "Bearer wrong")).await;
-    assert_eq!((status, headers["www-authenticate"].to_str().unwrap()), (401, &*challenge), "theirs is relayed");
+    assert_eq!(
+        (status, headers["www-authenticate"].to_str().unwrap()),
+        (401, &*challenge),
+        "theirs is relayed"
+    );
     assert_eq!(origin.token_requests().len(), 1, "and no token is got in their name");
 }
 
@@ -323,7 +412,14 @@ async fn profile_needs_the_right_to_read_its_repository() {
     assert_eq!(call(Method::PUT, &private, "good", b"chunks").await.0, 200);
     assert_eq!(call(Method::PUT, &private, "bad", b"others").await.0, 401);
     assert_eq!(call(Method::GET, &private, "bad", b"").await.0, 401);
-    assert_eq!(call(Method::GET, &open, "bad", b"").await, (200, Vec::new()), "the same blob in another repository");
+    assert_eq!(
+        call(Method::GET, &open, "bad", b"").await,
+        (200, Vec::new()),
+        "the same blob in another repository"
+    );
     assert!((400..500).contains(&call(Method::PUT, &private, "good", &vec![0; MIB + 1]).await.0));
-    assert_eq!(call(Method::GET, &private, "good", b"").await, (200, b"chunks".to_vec()));
+    assert_eq!(
+        call(Method::GET, &private, "good", b"").await,
+        (200, b"chunks".to_vec())
+    );
 }

@@ -5,8 +5,11 @@ use std::os::unix::fs::FileExt;
 use super::*;
 
 fn data_files(dir: &Path) -> Vec<std::path::PathBuf> {
-    let all = std::fs::read_dir(dir.join("blobs")).unwrap().map(|entry| entry.unwrap().path());
-    all.filter(|path| path.extension().is_some_and(|extension| extension == "data")).collect()
+    let all = std::fs::read_dir(dir.join("blobs"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    all.filter(|path| path.extension().is_some_and(|extension| extension == "data"))
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -19,9 +22,14 @@ async fn restart_keeps_good_pieces_and_refetches_bad() {
     assert!(node.whole(&path).await == content);
     assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
     node.stop().await;
-    let [data] = &data_files(dir.path())[..] else { panic!("one file per blob") };
+    let [data] = &data_files(dir.path())[..] else {
+        panic!("one file per blob")
+    };
 
-    for (round, damage) in ["nothing", "a flipped byte", "a torn map", "a stray file"].into_iter().enumerate() {
+    for (round, damage) in ["nothing", "a flipped byte", "a torn map", "a stray file"]
+        .into_iter()
+        .enumerate()
+    {
         let before = origin.sent();
         let lost = match round {
             0 => 0,
@@ -33,7 +41,12 @@ async fn restart_keeps_good_pieces_and_refetches_bad() {
             2 => {
                 let map = data.with_extension("pieces");
                 let length = map.metadata().unwrap().len();
-                std::fs::OpenOptions::new().write(true).open(map).unwrap().set_len(length - 1).unwrap();
+                std::fs::OpenOptions::new()
+                    .write(true)
+                    .open(map)
+                    .unwrap()
+                    .set_len(length - 1)
+                    .unwrap();
                 content.len()
             }
             _ => {
@@ -57,7 +70,10 @@ async fn data_dir_has_one_owner() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
     let node = Node::start(dir.path(), &origin, "").await;
-    let error = Mirror::open(config(dir.path(), &[&origin], "")).await.unwrap_err().to_string();
+    let error = Mirror::open(config(dir.path(), &[&origin], ""))
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("in use by another nydus-p2p"), "{error}");
     node.stop().await;
     Node::start(dir.path(), &origin, "").await.stop().await;
@@ -69,7 +85,10 @@ async fn quota_evicts_least_recently_read_pieces() {
     let origin = MockRegistry::start();
     // The newcomers have one piece each: pieces that are written together may evict one more than they need.
     let sizes = [6, 6, 6, 1, 1, 1, 1, 1, 1];
-    let contents: Vec<Vec<u8>> = (30..).zip(sizes).map(|(seed, size)| random_bytes(size * MIB, seed)).collect();
+    let contents: Vec<Vec<u8>> = (30..)
+        .zip(sizes)
+        .map(|(seed, size)| random_bytes(size * MIB, seed))
+        .collect();
     let paths: Vec<String> = contents.iter().map(|content| origin.blob("a", content)).collect();
     let node = Node::start(dir.path(), &origin, "quota = \"20MiB\"").await;
     let cache = async |number: usize| {
@@ -97,7 +116,9 @@ async fn quota_evicts_least_recently_read_pieces() {
 #[tokio::test(flavor = "multi_thread")]
 async fn full_disk_still_serves() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(_mounted) = Tmpfs::mount(dir.path(), "size=4m,nr_inodes=64") else { return };
+    let Some(_mounted) = Tmpfs::mount(dir.path(), "size=4m,nr_inodes=64") else {
+        return;
+    };
     let origin = MockRegistry::start();
     let node = Node::start(dir.path(), &origin, "").await;
     for seed in [50, 51] {
@@ -108,7 +129,12 @@ async fn full_disk_still_serves() {
         assert_eq!((status, &part[..]), (206, &content[8_388_600..=8_388_700]));
     }
     assert!(node.metric("nydus_p2p_disk_usage_bytes").await <= 4 << 20);
-    let health = node.client.get(format!("http://{}/healthy", node.health)).send().await.unwrap();
+    let health = node
+        .client
+        .get(format!("http://{}/healthy", node.health))
+        .send()
+        .await
+        .unwrap();
     assert_eq!(health.status(), 200, "a full disk is met");
 
     // Without free inodes, unused blobs are evicted too. A restart ends the writes that still use them.
@@ -121,7 +147,11 @@ async fn full_disk_still_serves() {
     let path = origin.blob("a", &content);
     // One piece makes the room: of several that fail together, those that find nothing left to evict are not stored.
     assert!(node.part(&path, &format!("bytes=0-{}", MIB - 1)).await.2 == content[..MIB]);
-    wait::until_async("an eviction", async || node.metric("nydus_p2p_evictions_total").await > evicted).await.unwrap();
+    wait::until_async("an eviction", async || {
+        node.metric("nydus_p2p_evictions_total").await > evicted
+    })
+    .await
+    .unwrap();
     assert!(node.whole(&path).await == content);
     assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
     let before = origin.sent();

@@ -12,12 +12,19 @@ fn host(registry: &MockRegistry) -> Value {
 }
 
 async fn start(dir: &Path, entry: &str) -> Node {
-    Node::with(config(dir, &[], &format!("[[registry]]\nname = {NAME:?}\n{entry}")), NAME.into()).await
+    Node::with(
+        config(dir, &[], &format!("[[registry]]\nname = {NAME:?}\n{entry}")),
+        NAME.into(),
+    )
+    .await
 }
 
 async fn hand_over(dir: &Path, hosts: &[Value]) {
     let table = json!({"registries": {"_default": hosts}}).to_string();
-    Client::mirror(dir).call(Method::PUT, "/hosts", table.into()).await.unwrap();
+    Client::mirror(dir)
+        .call(Method::PUT, "/hosts", table.into())
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -31,12 +38,18 @@ async fn token_reaches_only_the_host_that_has_challenged() {
     hand_over(dir.path(), &[&empty, &private, &last].map(host)).await;
 
     let (status, headers, _) = send(node.get(&path)).await;
-    assert_eq!((status, headers["www-authenticate"].to_str().unwrap()), (401, &*private.challenge("a")));
+    assert_eq!(
+        (status, headers["www-authenticate"].to_str().unwrap()),
+        (401, &*private.challenge("a"))
+    );
     assert_eq!(send(node.get(&path).bearer_auth("theirs")).await.2, b"private");
     assert_eq!(last.requests(), []);
     assert_eq!(send(node.get(&path).bearer_auth("wrong")).await.0, 401);
     private.stop();
-    assert_eq!(send(node.get(&last.blob("a", b"public")).bearer_auth("theirs")).await.2, b"public");
+    assert_eq!(
+        send(node.get(&last.blob("a", b"public")).bearer_auth("theirs")).await.2,
+        b"public"
+    );
     for request in [empty.requests(), last.requests()].concat() {
         assert!(
             request.header("authorization").is_empty() && request.target.ends_with("?ns=closed.invalid"),
@@ -52,7 +65,11 @@ async fn own_address_makes_no_loop_and_default_admits_nothing() {
     let path = site.blob("a", b"content");
     let mut node = start(dir.path(), "").await;
     // It listens on port 0, so only the hops tell it that this is its own address.
-    hand_over(dir.path(), &[json!({"root": format!("http://{}/v2", node.at)}), host(&site)]).await;
+    hand_over(
+        dir.path(),
+        &[json!({"root": format!("http://{}/v2", node.at)}), host(&site)],
+    )
+    .await;
     assert_eq!(node.whole(&path).await, b"content");
     node.registry = "other.invalid".into();
     site.take_requests();
@@ -100,7 +117,9 @@ async fn grants_end_with_the_lent_header() {
 }
 
 fn has_seen(host: &MockRegistry, token: &str) -> bool {
-    host.requests().iter().any(|request| request.header("authorization").contains(token))
+    host.requests()
+        .iter()
+        .any(|request| request.header("authorization").contains(token))
 }
 
 /// Makes the repository `a` of a host private, and returns the path of a blob in it.
@@ -125,7 +144,11 @@ async fn token_stays_with_its_host_through_a_restart_and_an_outage() {
 
     let node = start(dir.path(), "").await;
     let cold = site.blob("a", b"cold");
-    assert_eq!(send(node.get(&cold)).await.0, 503, "no other host's challenge is relayed");
+    assert_eq!(
+        send(node.get(&cold)).await.0,
+        503,
+        "no other host's challenge is relayed"
+    );
     assert_eq!(send(node.get(&cold).bearer_auth("for-site")).await.0, 503);
     assert_eq!(send(node.get(&path).bearer_auth("for-site")).await.2, b"private");
     site.restart().unwrap();
@@ -146,7 +169,10 @@ async fn host_that_begins_to_refuse_gets_no_token_of_another() {
 
     hand_over(dir.path(), &[host(&site)]).await;
     let cold = site.blob("a", b"cold");
-    assert_eq!(send(node.get(&cold).bearer_auth("for-last")).await.1["www-authenticate"], site.challenge("a"));
+    assert_eq!(
+        send(node.get(&cold).bearer_auth("for-last")).await.1["www-authenticate"],
+        site.challenge("a")
+    );
     assert_eq!(send(node.get(&cold).bearer_auth("for-site")).await.2, b"cold");
     assert!(!has_seen(&site, "for-last"));
 }
@@ -160,7 +186,10 @@ async fn token_that_answers_no_challenge_reaches_no_host() {
     hand_over(dir.path(), &[&site, &last].map(host)).await;
     // containerd repeats its token after a challenge.
     for _ in 0..2 {
-        assert_eq!(send(node.get(&path).bearer_auth("stray")).await.1["www-authenticate"], last.challenge("a"));
+        assert_eq!(
+            send(node.get(&path).bearer_auth("stray")).await.1["www-authenticate"],
+            last.challenge("a")
+        );
     }
     assert_eq!(send(node.get(&path).bearer_auth("new")).await.2, b"private");
     assert!(!has_seen(&site, "stray") && !has_seen(&last, "stray"));
@@ -179,7 +208,10 @@ async fn successor_of_a_sole_host_gets_no_unseen_token_before_its_challenge() {
     let node = start(dir.path(), "").await;
     hand_over(dir.path(), &[host(&new)]).await;
     for _ in 0..2 {
-        assert_eq!(send(node.get(&path).bearer_auth("for-old")).await.1["www-authenticate"], new.challenge("a"));
+        assert_eq!(
+            send(node.get(&path).bearer_auth("for-old")).await.1["www-authenticate"],
+            new.challenge("a")
+        );
     }
     assert_eq!(send(node.get(&path).bearer_auth("for-new")).await.2, b"private");
     assert!(!has_seen(&new, "for-old"));
@@ -196,15 +228,28 @@ async fn own_client_logs_in_anew_although_the_mirror_has_forgotten_all() {
         host
     });
     let address = format!("127.0.0.1:{}", nydus_test_support::process::free_port().unwrap());
-    let client = Client::new(&address, ClientOptions { scheme: Scheme::Http, ..ClientOptions::default() }).unwrap();
+    let client = Client::new(
+        &address,
+        ClientOptions {
+            scheme: Scheme::Http,
+            ..ClientOptions::default()
+        },
+    )
+    .unwrap();
     for site in [&old, &new] {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path(), &[], &format!("[[registry]]\nname = {NAME:?}"));
         config.listen = address.parse().unwrap();
         let node = Node::with(config, NAME.into()).await;
         hand_over(dir.path(), &[host(site)]).await;
-        let url = client.url(&format!("{}?ns={NAME}", &site.blob("a", b"private")[1..])).await.unwrap();
-        let answer = client.call(&Call::new(Method::GET, url, "a", Access::Pull)).await.unwrap();
+        let url = client
+            .url(&format!("{}?ns={NAME}", &site.blob("a", b"private")[1..]))
+            .await
+            .unwrap();
+        let answer = client
+            .call(&Call::new(Method::GET, url, "a", Access::Pull))
+            .await
+            .unwrap();
         assert_eq!(answer.bytes().await.unwrap(), "private");
         node.stop().await;
     }
@@ -220,6 +265,12 @@ async fn outage_of_a_new_host_repeats_no_challenge_of_the_old_one() {
     let node = start(dir.path(), "").await;
     for (site, is_challenged) in [(&old, true), (&new, false)] {
         hand_over(dir.path(), &[host(site)]).await;
-        assert_eq!(send(node.get("/v2/a/manifests/1")).await.1.contains_key("www-authenticate"), is_challenged);
+        assert_eq!(
+            send(node.get("/v2/a/manifests/1"))
+                .await
+                .1
+                .contains_key("www-authenticate"),
+            is_challenged
+        );
     }
 }

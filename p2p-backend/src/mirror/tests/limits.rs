@@ -24,10 +24,14 @@ async fn control<T: serde::de::DeserializeOwned>(
     path: &str,
     body: Option<serde_json::Value>,
 ) -> Result<T, String> {
-    let mut stream =
-        tokio::net::UnixStream::connect(dir.join("control.sock")).await.map_err(|error| error.to_string())?;
+    let mut stream = tokio::net::UnixStream::connect(dir.join("control.sock"))
+        .await
+        .map_err(|error| error.to_string())?;
     let (method, body) = body.map_or(("GET", String::new()), |body| ("POST", body.to_string()));
-    let request = format!("{method} {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    let request = format!(
+        "{method} {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await.unwrap();
@@ -54,18 +58,27 @@ async fn read(node: &Node, origin: &MockRegistry, (path, content): &(String, Vec
 async fn oversized_blob_spares_the_others() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
-    let (small, large) = ([blob(&origin, 5 * MIB, 1), blob(&origin, 900, 2)], blob(&origin, 50 * MIB + 7, 3));
+    let (small, large) = (
+        [blob(&origin, 5 * MIB, 1), blob(&origin, 900, 2)],
+        blob(&origin, 50 * MIB + 7, 3),
+    );
     let node = Node::start(dir.path(), &origin, "quota = \"24MiB\"").await;
     for blob in &small {
         read(&node, &origin, blob).await;
     }
     node.until(FINISHED, 2).await;
-    assert_eq!(read(&node, &origin, &large).await, large.1.len(), "nothing is evicted before its reader has it");
+    assert_eq!(
+        read(&node, &origin, &large).await,
+        large.1.len(),
+        "nothing is evicted before its reader has it"
+    );
     // A reader has its bytes before they are written, and the next one joins a piece that is still in memory.
     let evicted = async || node.metric("nydus_p2p_evicted_bytes_total").await as usize;
     let cached = async || node.metric("nydus_p2p_disk_usage_bytes").await as usize;
     let is_written = async || evicted().await + cached().await == origin.sent();
-    wait::until_async("every byte to be cached or evicted", is_written).await.unwrap();
+    wait::until_async("every byte to be cached or evicted", is_written)
+        .await
+        .unwrap();
     assert!(evicted().await >= 31 * MIB);
     let before = origin.sent();
     // Writes end in any order, so any of its pieces may be the ones that stayed.
@@ -76,7 +89,9 @@ async fn oversized_blob_spares_the_others() {
     for blob in &small {
         assert_eq!(read(&node, &origin, blob).await, 0);
     }
-    wait::until_async("every byte to be cached or evicted", is_written).await.unwrap();
+    wait::until_async("every byte to be cached or evicted", is_written)
+        .await
+        .unwrap();
     let refetched = origin.sent() - before;
     assert!(refetched >= 31 * MIB, "{refetched}");
     assert_eq!(node.metric("nydus_p2p_refetched_bytes_total").await, refetched as u64);
@@ -84,7 +99,9 @@ async fn oversized_blob_spares_the_others() {
     assert!((16 * MIB..=24 * MIB).contains(&du(dir.path())), "{}", du(dir.path()));
 
     let _node = Node::start(dir.path(), &origin, "quota = \"4MiB\"").await;
-    wait::until_async("the lower quota holds", async || du(dir.path()) <= 4 * MIB).await.unwrap();
+    wait::until_async("the lower quota holds", async || du(dir.path()) <= 4 * MIB)
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -96,8 +113,14 @@ async fn zero_quota_serves_and_stores_nothing() {
         origin.set(mode.clone());
         let node = Node::start(dir.path(), &origin, "quota = 0\nprefetch = true").await;
         assert_eq!(read(&node, &origin, &blob).await, transfers * blob.1.len(), "{mode:?}");
-        assert_eq!(node.part(&blob.0, "bytes=3000000-3000009").await.2, blob.1[3_000_000..3_000_010]);
-        assert!(node.metric("nydus_p2p_disk_allocated_bytes").await < 64 << 10, "{mode:?}");
+        assert_eq!(
+            node.part(&blob.0, "bytes=3000000-3000009").await.2,
+            blob.1[3_000_000..3_000_010]
+        );
+        assert!(
+            node.metric("nydus_p2p_disk_allocated_bytes").await < 64 << 10,
+            "{mode:?}"
+        );
         assert_eq!(std::fs::read_dir(dir.path().join("blobs")).unwrap().count(), 0);
     }
 }
@@ -106,11 +129,19 @@ async fn zero_quota_serves_and_stores_nothing() {
 async fn cache_yields_to_other_programs() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
-    let Some(_mounted) = Tmpfs::mount(dir.path(), "size=100m") else { return };
-    let (data, blobs) = (dir.path().join("data"), [5, 6, 7].map(|seed| blob(&origin, 6 * MIB, seed)));
-    let node =
-        Node::with_extra(config(&data, &[&origin], "prefetch = true"), ExtraConfig::default(), origin.host.clone())
-            .await;
+    let Some(_mounted) = Tmpfs::mount(dir.path(), "size=100m") else {
+        return;
+    };
+    let (data, blobs) = (
+        dir.path().join("data"),
+        [5, 6, 7].map(|seed| blob(&origin, 6 * MIB, seed)),
+    );
+    let node = Node::with_extra(
+        config(&data, &[&origin], "prefetch = true"),
+        ExtraConfig::default(),
+        origin.host.clone(),
+    )
+    .await;
     for blob in &blobs[..2] {
         read(&node, &origin, blob).await;
     }
@@ -120,10 +151,14 @@ async fn cache_yields_to_other_programs() {
     let filler = std::fs::File::create(dir.path().join("filler")).unwrap();
     let fill = |mib: usize| nix::fcntl::posix_fallocate(&filler, 0, (mib * MIB) as i64).unwrap();
     fill(73);
-    wait::until_async("20 % are free", async || du(&data) <= 7 * MIB).await.unwrap();
+    wait::until_async("20 % are free", async || du(&data) <= 7 * MIB)
+        .await
+        .unwrap();
     assert_eq!(read(&node, &origin, &blobs[0]).await, 0, "the more recent blob stays");
     fill(90);
-    wait::until_async("the working minimum is left", async || du(&data) <= 2 * MIB).await.unwrap();
+    wait::until_async("the working minimum is left", async || du(&data) <= 2 * MIB)
+        .await
+        .unwrap();
     assert!(du(&data) > MIB);
 
     let before = origin.sent();
@@ -139,7 +174,9 @@ async fn cache_yields_to_other_programs() {
 async fn full_disk_replaces_oldest_pieces() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
-    let Some(_mounted) = Tmpfs::mount(dir.path(), "size=8m") else { return };
+    let Some(_mounted) = Tmpfs::mount(dir.path(), "size=8m") else {
+        return;
+    };
     let node = Node::start(dir.path(), &origin, "").await;
     for number in 0..4 {
         let blob = blob(&origin, 3 * MIB, 10 + number);
@@ -153,7 +190,9 @@ async fn full_disk_replaces_oldest_pieces() {
 async fn small_blobs_leave_inodes_free() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
-    let Some(_mounted) = Tmpfs::mount(dir.path(), "size=64m,nr_inodes=50") else { return };
+    let Some(_mounted) = Tmpfs::mount(dir.path(), "size=64m,nr_inodes=50") else {
+        return;
+    };
     let shares = ExtraConfig::parse("keep_free = \"20%\"", Path::new("test")).unwrap();
     let node = Node::with_extra(config(dir.path(), &[&origin], ""), shares, origin.host.clone()).await;
     let large = blob(&origin, 2 * MIB, 99);
@@ -170,7 +209,10 @@ async fn small_blobs_leave_inodes_free() {
 async fn deleted_cache_comes_back() {
     let root = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
-    let (dir, blobs) = (root.path().join("data"), [blob(&origin, 3 * MIB, 20), blob(&origin, 100, 21)]);
+    let (dir, blobs) = (
+        root.path().join("data"),
+        [blob(&origin, 3 * MIB, 20), blob(&origin, 100, 21)],
+    );
     let node = Node::start(&dir, &origin, "").await;
     for (round, deleted) in (1..).zip([Some("blobs"), Some(""), None]) {
         for blob in &blobs {
@@ -179,16 +221,24 @@ async fn deleted_cache_comes_back() {
         node.until(FINISHED, 2 * round).await;
         let Some(deleted) = deleted else { break };
         // The mirror may write its grants meanwhile.
-        wait::until_async("deleted", async || std::fs::remove_dir_all(dir.join(deleted)).is_ok()).await.unwrap();
+        wait::until_async("deleted", async || std::fs::remove_dir_all(dir.join(deleted)).is_ok())
+            .await
+            .unwrap();
         node.until("nydus_p2p_disk_usage_bytes", 0).await;
-        let targets = || std::fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| fd.ok()?.path().read_link().ok());
+        let targets = || {
+            std::fs::read_dir("/proc/self/fd")
+                .unwrap()
+                .filter_map(|fd| fd.ok()?.path().read_link().ok())
+        };
         wait::until_async("the files are closed", async || {
             !targets().any(|target| target.starts_with(dir.join("blobs")))
         })
         .await
         .unwrap();
         let is_back = async || dir.join("blobs").exists() && control::<Cache>(&dir, "/cache", None).await.is_ok();
-        wait::until_async("the directory and the socket are back", is_back).await.unwrap();
+        wait::until_async("the directory and the socket are back", is_back)
+            .await
+            .unwrap();
     }
     assert!(matches!(
         Mirror::open(config(&dir, &[&origin], "")).await,
@@ -200,8 +250,10 @@ async fn deleted_cache_comes_back() {
 async fn operator_lists_verifies_and_prunes() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
-    let (dir, blobs) =
-        (dir.path(), [(4 * MIB, 30), (2000, 31), (3 * MIB, 32)].map(|(size, seed)| blob(&origin, size, seed)));
+    let (dir, blobs) = (
+        dir.path(),
+        [(4 * MIB, 30), (2000, 31), (3 * MIB, 32)].map(|(size, seed)| blob(&origin, size, seed)),
+    );
     let [large, small, other] = blobs.each_ref().map(|blob| hex_of(&blob.0));
     let node = Node::start(dir, &origin, "").await;
     for blob in &blobs {
@@ -209,27 +261,52 @@ async fn operator_lists_verifies_and_prunes() {
     }
     node.until(FINISHED, 3).await;
     let listed = control::<Cache>(dir, "/cache", None).await.unwrap().blobs;
-    assert_eq!((listed[small].size, listed[small].cached, listed[small].used), (2000, 2000, 4096));
+    assert_eq!(
+        (listed[small].size, listed[small].cached, listed[small].used),
+        (2000, 2000, 4096)
+    );
     node.stop().await;
     let node = Node::start(dir, &origin, "").await;
     let again = control::<Cache>(dir, "/cache", None).await.unwrap().blobs;
-    assert_eq!((again[small], again[large].last_read), (listed[small], listed[large].last_read));
+    assert_eq!(
+        (again[small], again[large].last_read),
+        (listed[small], listed[large].last_read)
+    );
     assert_eq!(read(&node, &origin, &blobs[0]).await, 0);
 
     for (hex, at) in [(large, 2 * MIB as u64), (small, 5)] {
-        let file = std::fs::File::options().write(true).open(dir.join(format!("blobs/{hex}.data"))).unwrap();
+        let file = std::fs::File::options()
+            .write(true)
+            .open(dir.join(format!("blobs/{hex}.data")))
+            .unwrap();
         file.write_all_at(b"damage", at).unwrap();
     }
-    let verified: Verified = control(dir, "/cache/verify", Some(json!({"blobs": null}))).await.unwrap();
+    let verified: Verified = control(dir, "/cache/verify", Some(json!({"blobs": null})))
+        .await
+        .unwrap();
     let found = [large, small, other].map(|hex| (verified[hex].pieces, verified[hex].corrupt));
     assert_eq!(found, [(4, 1), (1, 1), (3, 0)]);
-    assert_eq!((read(&node, &origin, &blobs[0]).await, read(&node, &origin, &blobs[1]).await), (MIB, 2000));
+    assert_eq!(
+        (
+            read(&node, &origin, &blobs[0]).await,
+            read(&node, &origin, &blobs[1]).await
+        ),
+        (MIB, 2000)
+    );
     node.until(FINISHED, 2).await;
 
     let prune = async |body| control::<Pruned>(dir, "/cache/prune", Some(body)).await;
-    assert!(prune(json!({"blobs": ["x"], "to": 0})).await.unwrap_err().contains("64 hex digits"));
+    assert!(
+        prune(json!({"blobs": ["x"], "to": 0}))
+            .await
+            .unwrap_err()
+            .contains("64 hex digits")
+    );
     let pruned = prune(json!({"blobs": [other], "to": 0})).await.unwrap();
-    assert!((3 << 20..4 << 20).contains(&pruned.freed) && pruned.kept.is_empty(), "{pruned:?}");
+    assert!(
+        (3 << 20..4 << 20).contains(&pruned.freed) && pruned.kept.is_empty(),
+        "{pruned:?}"
+    );
     prune(json!({"blobs": null, "to": 3 * MIB})).await.unwrap();
     assert!((2 * MIB..=3 * MIB).contains(&du(dir)), "{}", du(dir));
 }
@@ -244,24 +321,33 @@ async fn only_upstream_confirms_a_blob() {
     origin.ask_for_password();
     std::fs::write(dir.path().join("password"), "p").unwrap();
     let mut lending = config(&dir.path().join("data"), &[&origin], "");
-    lending.registries[0].lend =
-        Some(config::Account { username: "u".into(), password_file: dir.path().join("password") });
+    lending.registries[0].lend = Some(config::Account {
+        username: "u".into(),
+        password_file: dir.path().join("password"),
+    });
     let node = Node::with(lending, origin.host.clone()).await;
     let route = |mut settings: serde_json::Value| {
         (settings["scheme"], settings["host"], settings["repo"]) = (json!("http"), json!(origin.host), json!("a"));
         let config = nydus_registry::Config::Registry(serde_json::from_value(settings).unwrap());
         Route::open(&config, RouteOptions::default()).unwrap()
     };
-    let (direct, mirrored) =
-        (route(json!({"auth": "dTpw"})), route(json!({"mirrors": [{"host": format!("http://{}", node.at)}]})));
+    let (direct, mirrored) = (
+        route(json!({"auth": "dTpw"})),
+        route(json!({"mirrors": [{"host": format!("http://{}", node.at)}]})),
+    );
     node.part(&path, &format!("bytes={MIB}-{}", 3 * MIB - 1)).await;
     let cached = Vec::from_iter(std::iter::once(1 << 20..3 << 20));
-    wait::until_async("listed", async || mirrored.mirrored(&id(&path)).await == cached).await.unwrap();
+    wait::until_async("listed", async || mirrored.mirrored(&id(&path)).await == cached)
+        .await
+        .unwrap();
     assert_eq!(direct.mirrored(&id(&path)).await, []);
     assert!(route(json!({})).confirm(&id(&path)).await.unwrap_err().is_denied());
-    for (mode, confirmed) in
-        [(Mode::Plain, true), (Mode::NoHead, true), (Mode::Status(503), false), (Mode::Status(404), false)]
-    {
+    for (mode, confirmed) in [
+        (Mode::Plain, true),
+        (Mode::NoHead, true),
+        (Mode::Status(503), false),
+        (Mode::Status(404), false),
+    ] {
         origin.set(mode.clone());
         for route in [&direct, &mirrored] {
             assert_eq!(route.confirm(&id(&path)).await.is_ok(), confirmed, "{mode:?}");

@@ -29,15 +29,21 @@ impl Fixture {
         let nydusd = Name(fastrand::u64(..));
         let cache = content.clone();
         tokio::spawn(nydusd.serve_messages(move |message| match (message, answer) {
-            (Message::Inquiry(inquiry), Some(answer)) => {
-                Ok(serde_json::to_vec(&Vec::from_iter(inquiry.pieces.into_iter().map(answer)))?)
-            }
+            (Message::Inquiry(inquiry), Some(answer)) => Ok(serde_json::to_vec(&Vec::from_iter(
+                inquiry.pieces.into_iter().map(answer),
+            ))?),
             (Message::Request(Request::Read { piece, .. }), _) => Ok(cache[piece as usize * MIB..][..MIB].to_vec()),
             _ => Err(std::io::ErrorKind::InvalidData.into()),
         }));
         let listens = async || UnixStream::connect_addr(&nydusd.address().unwrap()).is_ok();
         wait::until_async("nydusd's socket", listens).await.unwrap();
-        Self { dir: tempfile::tempdir().unwrap(), origin, content, path, nydusd }
+        Self {
+            dir: tempfile::tempdir().unwrap(),
+            origin,
+            content,
+            path,
+            nydusd,
+        }
     }
 
     /// Starts a mirror, and reads from it as nydusd does.
@@ -45,7 +51,10 @@ impl Fixture {
         let node = Node::start(self.dir.path(), &self.origin, config).await;
         // The pieces of the first request may arrive before the mirror has admitted its caller.
         for end in [MIB, READ * MIB] {
-            let request = node.get(&self.path).header("X-Shoal-Verifies", "1").header(offload::HEADER, self.nydusd.0);
+            let request = node
+                .get(&self.path)
+                .header("X-Shoal-Verifies", "1")
+                .header(offload::HEADER, self.nydusd.0);
             let (_, _, bytes) = send(request.header("Range", format!("bytes=0-{}", end - 1))).await;
             assert!(bytes == self.content[..end]);
         }

@@ -16,7 +16,10 @@ async fn lengthless_unranged_registry_sends_blob_once() {
     let node = Node::start(dir.path(), &origin, "").await;
     // The registry answers HEAD with 404 until the blob was read once.
     let (status, headers, _) = send(node.request(Method::HEAD, &path)).await;
-    assert_eq!((status, headers["content-length"].to_str().unwrap()), (200, content.len().to_string().as_str()));
+    assert_eq!(
+        (status, headers["content-length"].to_str().unwrap()),
+        (200, content.len().to_string().as_str())
+    );
     assert_eq!(node.part(&path, "bytes=9437180-").await.2, content[9 * MIB - 4..]);
     assert!(node.whole(&path).await == content);
     assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
@@ -72,12 +75,29 @@ async fn preconditions_apply_between_authorization_and_fetch() {
             assert_eq!(headers["docker-content-digest"], same.trim_matches('"'));
             assert_eq!(ask("If-Match", other).await.0, 412, "{method} {path}");
             assert!(path != blob || origin.gets().is_empty());
-            assert_eq!((ask("If-None-Match", other).await.0, ask("If-Match", &same).await.0), (200, 200));
+            assert_eq!(
+                (ask("If-None-Match", other).await.0, ask("If-Match", &same).await.0),
+                (200, 200)
+            );
         }
     }
-    assert_eq!(send(node.get(&blob).header("Range", "bytes=9-").header("If-None-Match", &same)).await.0, 304);
+    assert_eq!(
+        send(
+            node.get(&blob)
+                .header("Range", "bytes=9-")
+                .header("If-None-Match", &same)
+        )
+        .await
+        .0,
+        304
+    );
     origin.only("b", "Bearer b");
-    assert_eq!(send(node.get(&origin.blob("b", b"{}")).header("If-None-Match", &same)).await.0, 401);
+    assert_eq!(
+        send(node.get(&origin.blob("b", b"{}")).header("If-None-Match", &same))
+            .await
+            .0,
+        401
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -87,7 +107,10 @@ async fn referrers_relay_applied_filters() {
     let path = origin.referrers("a", &digest(b"subject"));
     let node = Node::start(dir.path(), &origin, "").await;
     let (status, headers, _) = send(node.get(&format!("{path}?artifactType=x"))).await;
-    assert_eq!((status, headers["oci-filters-applied"].to_str().unwrap()), (200, "artifactType"));
+    assert_eq!(
+        (status, headers["oci-filters-applied"].to_str().unwrap()),
+        (200, "artifactType")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -98,12 +121,17 @@ async fn cached_manifest_is_not_downloaded_again() {
     let node = Node::start(dir.path(), &origin, "").await;
     let tag = "/v2/a/manifests/latest";
     let ask = |method: Method, path: &str| {
-        let request = node.request(method, path).header("Accept", "application/vnd.oci.image.index.v1+json");
+        let request = node
+            .request(method, path)
+            .header("Accept", "application/vnd.oci.image.index.v1+json");
         send(request.header("Accept", "application/vnd.oci.image.manifest.v1+json"))
     };
     // A HEAD goes to the registry, which counts no pull for it.
     let (status, headers, _) = ask(Method::HEAD, tag).await;
-    assert_eq!((status, headers["docker-content-digest"].to_str().unwrap()), (200, path.rsplit('/').next().unwrap()));
+    assert_eq!(
+        (status, headers["docker-content-digest"].to_str().unwrap()),
+        (200, path.rsplit('/').next().unwrap())
+    );
     assert_eq!(origin.count("GET"), 0);
     for _ in 0..3 {
         assert_eq!(ask(Method::GET, tag).await.2, b"{\"one\":1}");
@@ -113,7 +141,10 @@ async fn cached_manifest_is_not_downloaded_again() {
     assert_eq!((status, &body[..], origin.count("GET")), (200, &b"{\"one\":1}"[..], 1));
     for seen in origin.requests() {
         let accept = seen.header("accept");
-        assert!(accept.contains("image.index.v1") && accept.contains("image.manifest.v1"), "{accept}");
+        assert!(
+            accept.contains("image.index.v1") && accept.contains("image.manifest.v1"),
+            "{accept}"
+        );
     }
     // A tag that moves is followed.
     origin.manifest("a", "latest", "{\"two\":2}");
@@ -127,8 +158,11 @@ async fn registry_error_and_namespace_are_relayed() {
     let node = Node::start(dir.path(), &origin, "").await;
     let reply_text = r#"{"errors":[{"code":"TOOMANYREQUESTS","message":"log in for more","detail":null}]}"#;
     origin.set(Mode::StatusWithBody(429, reply_text));
-    let (status, headers, body) =
-        send(node.client.get(format!("http://{}/v2/a/manifests/x?ns={}", node.at, node.registry))).await;
+    let (status, headers, body) = send(
+        node.client
+            .get(format!("http://{}/v2/a/manifests/x?ns={}", node.at, node.registry)),
+    )
+    .await;
     let body: serde_json::Value = serde_json::from_slice(&body).unwrap();
     assert_eq!((status, &body), (429, &serde_json::from_str(reply_text).unwrap()));
     assert_eq!(headers["oci-namespace"].to_str().unwrap(), node.registry);
@@ -139,7 +173,10 @@ async fn registry_error_and_namespace_are_relayed() {
         (status, body["errors"][0]["code"].as_str().unwrap().to_owned())
     };
     assert_eq!(code("/v2/a/manifests/x").await, (404, "MANIFEST_UNKNOWN".into()));
-    assert_eq!(code(&format!("/v2/a/blobs/sha256:{}", "0".repeat(64))).await, (404, "BLOB_UNKNOWN".into()));
+    assert_eq!(
+        code(&format!("/v2/a/blobs/sha256:{}", "0".repeat(64))).await,
+        (404, "BLOB_UNKNOWN".into())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -161,7 +198,10 @@ async fn proxy_serves_only_configured_registries() {
 
     let tunnel = async |place: String| {
         let mut stream = tokio::net::TcpStream::connect(node.at).await.unwrap();
-        stream.write_all(format!("CONNECT {place} HTTP/1.1\r\nHost: {place}\r\n\r\n").as_bytes()).await.unwrap();
+        stream
+            .write_all(format!("CONNECT {place} HTTP/1.1\r\nHost: {place}\r\n\r\n").as_bytes())
+            .await
+            .unwrap();
         let mut head = vec![0; 12];
         stream.read_exact(&mut head).await.unwrap();
         (String::from_utf8(head).unwrap(), stream)

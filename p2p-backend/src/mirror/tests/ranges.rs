@@ -33,7 +33,10 @@ impl Asked {
             Self::From(first) => (first as usize, size),
             Self::Last(count) => (size.saturating_sub(count as usize), size),
         };
-        content.get(start..end).filter(|slice| !slice.is_empty()).map(|slice| (start, slice))
+        content
+            .get(start..end)
+            .filter(|slice| !slice.is_empty())
+            .map(|slice| (start, slice))
     }
 }
 
@@ -71,7 +74,14 @@ fn fixture() -> &'static Fixture {
         let origin = MockRegistry::start();
         let path = origin.blob("a", &content);
         let node = runtime.block_on(Node::start(dir.path(), &origin, ""));
-        Fixture { runtime, node, path, content, _origin: origin, _dir: dir }
+        Fixture {
+            runtime,
+            node,
+            path,
+            content,
+            _origin: origin,
+            _dir: dir,
+        }
     })
 }
 

@@ -11,9 +11,18 @@ async fn callers_share_read_ahead_budget() {
     origin.set(Mode::Gated);
     let mut answers = Vec::new();
     for caller in 0..12 {
-        answers.push(node.get(&origin.blob("a", &content[caller..][..8 * MIB])).send().await.unwrap());
+        answers.push(
+            node.get(&origin.blob("a", &content[caller..][..8 * MIB]))
+                .send()
+                .await
+                .unwrap(),
+        );
     }
-    let pieces: Vec<u64> = origin.gets().iter().map(|(first, last)| (last + 1 - first) / MIB as u64).collect();
+    let pieces: Vec<u64> = origin
+        .gets()
+        .iter()
+        .map(|(first, last)| (last + 1 - first) / MIB as u64)
+        .collect();
     assert_eq!(pieces, [8, 8, 8, 8, 8, 8, 8, 8, 1, 1, 1, 1]);
     let last = answers.pop().unwrap();
     drop(answers);

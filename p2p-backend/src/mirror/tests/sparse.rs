@@ -8,7 +8,10 @@ const CACHED: &str = "nydus_p2p_disk_usage_bytes";
 async fn exact(node: &Node, path: &str, range: std::ops::Range<usize>) -> Vec<u8> {
     let range = format!("bytes={}-{}", range.start, range.end - 1);
     let (status, headers, bytes) = send(node.get(path).header("Range", range).header("X-Shoal-Verifies", "1")).await;
-    assert!(status == 206 && headers.contains_key("x-shoal-exact-ranges"), "{status} {headers:?}");
+    assert!(
+        status == 206 && headers.contains_key("x-shoal-exact-ranges"),
+        "{status} {headers:?}"
+    );
     bytes
 }
 
@@ -21,7 +24,10 @@ async fn piece_is_read_from_demanded_offset_first() {
     let node = Node::start(dir.path(), &origin, "").await;
     // Bodies stop after 64 KiB: from the start of the piece these bytes would never come.
     origin.set(Mode::Gated);
-    assert_eq!(node.part(&path, "bytes=900000-900999").await.2, content[900_000..901_000]);
+    assert_eq!(
+        node.part(&path, "bytes=900000-900999").await.2,
+        content[900_000..901_000]
+    );
     assert_eq!(origin.gets(), [(900_000, MIB as u64 - 1)]);
     assert_eq!(node.metric("nydus_p2p_incomplete_pieces").await, 1);
     origin.open_gate();
@@ -43,7 +49,10 @@ async fn exact_ranges_precede_backfill_and_shutdown_completes() {
     for range in [500_000..510_000, 100_000..101_000, 505_000..520_000] {
         assert_eq!(exact(&node, &path, range.clone()).await, content[range]);
     }
-    assert_eq!(origin.gets()[1..], [(500_000, 509_999), (100_000, 100_999), (510_000, 519_999)]);
+    assert_eq!(
+        origin.gets()[1..],
+        [(500_000, 509_999), (100_000, 100_999), (510_000, 519_999)]
+    );
     origin.open_gate();
     node.stop().await;
     let node = Node::start(dir.path(), &origin, "").await;
@@ -74,6 +83,9 @@ async fn reported_corrupt_partial_piece_is_refetched() {
     origin.set(Mode::Corrupt);
     assert_ne!(exact(&node, &path, 500_000..500_100).await, content[500_000..500_100]);
     origin.set(Mode::Plain);
-    let again = node.get(&path).header("Range", "bytes=500000-500099").header("X-Shoal-No-Peer", "1");
+    let again = node
+        .get(&path)
+        .header("Range", "bytes=500000-500099")
+        .header("X-Shoal-No-Peer", "1");
     assert_eq!(send(again).await.2, content[500_000..500_100]);
 }

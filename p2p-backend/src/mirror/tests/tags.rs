@@ -10,9 +10,16 @@ async fn pull(node: &Node, token: Option<&str>) -> Result<String, u16> {
     let ask = async |method, path: &str| {
         let request = node.request(method, path).header("Accept", KIND);
         let (status, headers, body) = send(token.into_iter().fold(request, reqwest::RequestBuilder::bearer_auth)).await;
-        if status == 200 { Ok((headers, String::from_utf8(body).unwrap())) } else { Err(status) }
+        if status == 200 {
+            Ok((headers, String::from_utf8(body).unwrap()))
+        } else {
+            Err(status)
+        }
     };
-    let digest = ask(Method::HEAD, TAG).await?.0["docker-content-digest"].to_str().unwrap().to_owned();
+    let digest = ask(Method::HEAD, TAG).await?.0["docker-content-digest"]
+        .to_str()
+        .unwrap()
+        .to_owned();
     Ok(ask(Method::GET, &format!("/v2/a/manifests/{digest}")).await?.1)
 }
 
@@ -34,7 +41,10 @@ async fn pulled_tag_survives_outage() {
         for (status, refused) in [(429, 429), (503, 502)] {
             origin.set(Mode::Status(status));
             assert_eq!(pull(&node, Some("ann")).await.unwrap(), image);
-            assert_eq!((pull(&node, Some("bob")).await, pull(&node, None).await), (Err(refused), Err(refused)));
+            assert_eq!(
+                (pull(&node, Some("bob")).await, pull(&node, None).await),
+                (Err(refused), Err(refused))
+            );
         }
     }
 }
@@ -47,13 +57,22 @@ async fn newer_answer_replaces_fallback() {
     // With another token and another `Accept`, and the manifest is not fetched.
     assert_eq!(send(node.request(Method::HEAD, TAG).bearer_auth("bob")).await.0, 200);
     origin.set(Mode::Status(503));
-    assert_eq!(pull(&node, Some("ann")).await, Err(502), "it has no grant for the new manifest");
+    assert_eq!(
+        pull(&node, Some("ann")).await,
+        Err(502),
+        "it has no grant for the new manifest"
+    );
     assert_eq!(send(node.get(TAG).bearer_auth("bob")).await.0, 502);
     origin.set(Mode::Plain);
     assert_eq!(node.whole(TAG).await, b"new");
     origin.set(Mode::Status(503));
     assert_eq!(pull(&node, Some("ann")).await.unwrap(), "new", "it is public");
-    assert_eq!(send(node.get(TAG).bearer_auth("ann").header("Accept", "text/plain")).await.0, 502);
+    assert_eq!(
+        send(node.get(TAG).bearer_auth("ann").header("Accept", "text/plain"))
+            .await
+            .0,
+        502
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -66,7 +85,10 @@ async fn tag_that_is_hidden_from_one_caller_stays_for_others() {
         origin.set(Mode::Status(404));
         assert_eq!(pull(&node, Some(refused)).await, Err(404));
         origin.set(Mode::Status(503));
-        assert_eq!((pull(&node, Some("ann")).await, pull(&node, Some(refused)).await), (Ok("old".into()), Err(502)));
+        assert_eq!(
+            (pull(&node, Some("ann")).await, pull(&node, Some(refused)).await),
+            (Ok("old".into()), Err(502))
+        );
     }
 }
 
@@ -77,7 +99,10 @@ async fn fallback_expires_with_grant() {
     origin.set(Mode::Status(503));
     // Time is the subject: the grant expires.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(send(node.get(TAG).bearer_auth("ann").header("Accept", KIND)).await.0, 502);
+    assert_eq!(
+        send(node.get(TAG).bearer_auth("ann").header("Accept", KIND)).await.0,
+        502
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -87,7 +112,10 @@ async fn mirror_fallback_never_replaces_newer_answer() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let behind = MockRegistry::start();
     behind.manifest("a", "latest", "old");
-    let entry = format!("[[registry]]\nname = \"{}\"\nurl = \"http://{}\"", origin.host, behind.host);
+    let entry = format!(
+        "[[registry]]\nname = \"{}\"\nurl = \"http://{}\"",
+        origin.host, behind.host
+    );
     let mirror = Node::with(config(dirs[0].path(), &[], &entry), origin.host.clone()).await;
     let entry = format!("[[mirror]]\nurl = \"http://{}\"\ntrusted = true", mirror.at);
     let node = Node::start(dirs[1].path(), &origin, &entry).await;
@@ -103,8 +131,16 @@ async fn mirror_fallback_never_replaces_newer_answer() {
 
 /// Waits until the registry has seen `count` requests with the anonymous token.
 async fn probed(origin: &MockRegistry, count: usize) {
-    let probes = || origin.requests().iter().filter(|seen| seen.header("authorization") == "Bearer anonymous").count();
-    wait::until_async("a request with the anonymous token", async || probes() >= count).await.unwrap();
+    let probes = || {
+        origin
+            .requests()
+            .iter()
+            .filter(|seen| seen.header("authorization") == "Bearer anonymous")
+            .count()
+    };
+    wait::until_async("a request with the anonymous token", async || probes() >= count)
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -123,7 +159,10 @@ async fn outage_repeats_challenge_and_rejects_new_tokens() {
         origin.set(Mode::Status(outage));
         for path in [TAG, &manifest] {
             let (status, headers, _) = send(node.get(path)).await;
-            assert_eq!((status, headers["www-authenticate"].to_str().unwrap()), (401, &*challenge));
+            assert_eq!(
+                (status, headers["www-authenticate"].to_str().unwrap()),
+                (401, &*challenge)
+            );
         }
         for path in [TAG, &manifest, &layer] {
             assert_eq!(send(node.get(path).bearer_auth("ann")).await.0, 200);
@@ -131,7 +170,11 @@ async fn outage_repeats_challenge_and_rejects_new_tokens() {
                 assert!([429, 502, 503].contains(&send(node.get(path).bearer_auth(token)).await.0));
             }
         }
-        assert_ne!(send(node.get("/v2/b/manifests/latest")).await.0, 401, "another repository");
+        assert_ne!(
+            send(node.get("/v2/b/manifests/latest")).await.0,
+            401,
+            "another repository"
+        );
     }
 }
 
@@ -143,7 +186,16 @@ async fn anonymous_grants_survive_outage_for_all() {
     origin.only("a", "Bearer ann");
     origin.also("a", "Bearer anonymous");
     assert_eq!(pull(&node, None).await, Err(401));
-    assert_eq!(send(node.request(Method::HEAD, TAG).bearer_auth("ann").header("Accept", KIND)).await.0, 200);
+    assert_eq!(
+        send(
+            node.request(Method::HEAD, TAG)
+                .bearer_auth("ann")
+                .header("Accept", KIND)
+        )
+        .await
+        .0,
+        200
+    );
     probed(&origin, 1).await;
     // Probes run in turn, so the earlier ones are recorded when the registry sees the next.
     for (count, path) in [(2, &layer), (3, &last)] {
@@ -151,12 +203,22 @@ async fn anonymous_grants_survive_outage_for_all() {
         probed(&origin, count).await;
     }
     assert_eq!(pull(&node, Some("ann")).await.unwrap(), "old");
-    assert_eq!(send(node.get(&layer)).await.0, 401, "while the registry answers, it decides");
+    assert_eq!(
+        send(node.get(&layer)).await.0,
+        401,
+        "while the registry answers, it decides"
+    );
     for outage in [429, 503] {
         origin.set(Mode::Status(outage));
         for token in [None, Some("new")] {
             assert_eq!(pull(&node, token).await.unwrap(), "old");
-            let get = |path| send(token.into_iter().fold(node.get(path), reqwest::RequestBuilder::bearer_auth));
+            let get = |path| {
+                send(
+                    token
+                        .into_iter()
+                        .fold(node.get(path), reqwest::RequestBuilder::bearer_auth),
+                )
+            };
             assert_eq!(get(&layer).await.2, b"layer");
             assert_eq!(get(&private).await.0, outage);
         }
@@ -172,5 +234,7 @@ async fn anonymous_grants_survive_outage_for_all() {
         assert_eq!(send(node.get(&private).bearer_auth("ann")).await.0, 200);
         status == 503
     };
-    wait::until_async("the end of the anonymous grants", is_ended).await.unwrap();
+    wait::until_async("the end of the anonymous grants", is_ended)
+        .await
+        .unwrap();
 }

@@ -10,7 +10,11 @@ fn behind(mirror: &str, trusted: bool) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn second_node_reads_from_first() {
-    let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let dirs = [
+        tempfile::tempdir().unwrap(),
+        tempfile::tempdir().unwrap(),
+        tempfile::tempdir().unwrap(),
+    ];
     let origin = MockRegistry::start();
     let content = random_bytes(5 * MIB + 3, 60);
     let path = origin.blob("private", &content);
@@ -22,14 +26,23 @@ async fn second_node_reads_from_first() {
     assert!(get(&first).await.2 == content);
     let seen = origin.requests().len();
     assert!(get(&second).await.2 == content);
-    assert_eq!(origin.requests().len(), seen, "a trusted mirror answers for rights and bytes");
-    second.until("nydus_p2p_source_bytes_total{source=\"mirror\"}", content.len() as u64).await;
+    assert_eq!(
+        origin.requests().len(),
+        seen,
+        "a trusted mirror answers for rights and bytes"
+    );
+    second
+        .until("nydus_p2p_source_bytes_total{source=\"mirror\"}", content.len() as u64)
+        .await;
     assert_eq!(second.total("nydus_p2p_finished_blobs_total").await, 1);
     assert_eq!(send(second.get(&path)).await.0, 401, "and refuses as the registry does");
 
     // An untrusted upstream mirror never gets the token, so it cannot supply a private blob.
     assert!(get(&third).await.2 == content);
-    assert_eq!(third.metric("nydus_p2p_source_bytes_total{source=\"registry\"}").await, content.len() as u64);
+    assert_eq!(
+        third.metric("nydus_p2p_source_bytes_total{source=\"registry\"}").await,
+        content.len() as u64
+    );
     assert_eq!(third.metric("nydus_p2p_source_bytes_total{source=\"mirror\"}").await, 0);
 }
 
@@ -46,7 +59,9 @@ async fn pending_mirror_response_blocks_only_its_pieces() {
     let first = node.get(&path).header("Range", "bytes=0-99999").send().await.unwrap();
     // Requests the next piece while that response is in flight.
     let second = tokio::spawn(node.get(&path).header("Range", "bytes=1048576-1148575").send());
-    wait::until_async("a second request to the mirror", async || mirror.gets().len() >= 2).await.unwrap();
+    wait::until_async("a second request to the mirror", async || mirror.gets().len() >= 2)
+        .await
+        .unwrap();
     mirror.open_gate();
     assert!(first.bytes().await.unwrap() == content[..100_000]);
     assert!(second.await.unwrap().unwrap().bytes().await.unwrap() == content[MIB..MIB + 100_000]);
@@ -80,7 +95,10 @@ async fn corrupt_mirror_fails_digest_check() {
     let answer = node.get(&path).header("Range", "bytes=0-").send().await.unwrap();
     assert!(answer.bytes().await.is_err(), "the end of a wrong blob is held back");
     assert_eq!(node.total("nydus_p2p_refuted_blobs_total").await, 1);
-    assert!(node.whole(&path).await == content, "its bytes are gone and it is not asked again for this blob");
+    assert!(
+        node.whole(&path).await == content,
+        "its bytes are gone and it is not asked again for this blob"
+    );
     assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
 }
 
@@ -103,7 +121,11 @@ async fn wrong_blob_is_dropped_once_for_all_its_readers() {
     assert!(slow.bytes().await.is_err(), "its first bytes were wrong");
     assert!(node.whole(&path).await == content);
     assert_eq!(node.total("nydus_p2p_refuted_blobs_total").await, 1);
-    assert_eq!(origin.sent(), content.len(), "the pieces that replaced the wrong ones are kept");
+    assert_eq!(
+        origin.sent(),
+        content.len(),
+        "the pieces that replaced the wrong ones are kept"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -116,10 +138,21 @@ async fn large_blob_is_checked_when_a_caller_relies_on_it() {
     liar.blob("open", &content);
     liar.set(Mode::Corrupt);
     let node = Node::start(dir.path(), &origin, &behind(&liar.host, false)).await;
-    let as_nydusd = node.get(&path).header("X-Shoal-Verifies", "1").header("X-Shoal-Offload", "1");
+    let as_nydusd = node
+        .get(&path)
+        .header("X-Shoal-Verifies", "1")
+        .header("X-Shoal-Offload", "1");
     assert!(send(as_nydusd).await.2 != content);
     node.until("nydus_p2p_disk_usage_bytes", content.len() as u64).await;
-    drop(node.get(&path).header("Range", "bytes=0-9").send().await.unwrap().bytes().await);
+    drop(
+        node.get(&path)
+            .header("Range", "bytes=0-9")
+            .send()
+            .await
+            .unwrap()
+            .bytes()
+            .await,
+    );
     assert_eq!(node.total("nydus_p2p_refuted_blobs_total").await, 1);
     assert!(node.whole(&path).await == content);
     assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
@@ -139,20 +172,36 @@ async fn no_peer_request_reads_registry() {
     assert!(node.part(&path, range).await.2 != content[2_097_000..=3_145_800]);
     let again = send(node.get(&path).header("Range", range).header("X-Shoal-No-Peer", "1")).await;
     assert!(again.2 == content[2_097_000..=3_145_800]);
-    // The registry gets two requests instead of one if a piece from the upstream mirror was still being stored. They never overlap.
+    // The registry gets two requests instead of one if a piece from the upstream mirror was still being stored. They
+    // never overlap.
     let mut asked = origin.gets();
     asked.sort_unstable();
-    assert_eq!((asked[0].0, asked[asked.len() - 1].1), (1 << 20, (4 << 20) - 1), "the pieces concerned: {asked:?}");
-    assert!(asked.windows(2).all(|pair| pair[0].1 + 1 == pair[1].0), "each once: {asked:?}");
-    assert!(node.part(&path, range).await.2 == content[2_097_000..=3_145_800], "and they are kept");
+    assert_eq!(
+        (asked[0].0, asked[asked.len() - 1].1),
+        (1 << 20, (4 << 20) - 1),
+        "the pieces concerned: {asked:?}"
+    );
+    assert!(
+        asked.windows(2).all(|pair| pair[0].1 + 1 == pair[1].0),
+        "each once: {asked:?}"
+    );
+    assert!(
+        node.part(&path, range).await.2 == content[2_097_000..=3_145_800],
+        "and they are kept"
+    );
     assert_eq!(origin.gets().len(), asked.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn registry_resumes_after_mirror_breaks() {
-    for mode in
-        [Mode::CutAfter(1_500_000), Mode::Gated, Mode::Silent, Mode::GetStatus(500), Mode::WrongRange, Mode::Html]
-    {
+    for mode in [
+        Mode::CutAfter(1_500_000),
+        Mode::Gated,
+        Mode::Silent,
+        Mode::GetStatus(500),
+        Mode::WrongRange,
+        Mode::Html,
+    ] {
         let dir = tempfile::tempdir().unwrap();
         let origin = MockRegistry::start();
         let broken = MockRegistry::start();
@@ -160,7 +209,12 @@ async fn registry_resumes_after_mirror_breaks() {
         let path = origin.blob("open", &content);
         broken.blob("open", &content);
         broken.set(mode.clone());
-        let node = Node::start(dir.path(), &origin, &format!("{}\n{QUICK}", behind(&broken.host, false))).await;
+        let node = Node::start(
+            dir.path(),
+            &origin,
+            &format!("{}\n{QUICK}", behind(&broken.host, false)),
+        )
+        .await;
         assert!(node.whole(&path).await == content, "{mode:?}");
         let from = |source| format!("nydus_p2p_source_bytes_total{{source=\"{source}\"}}");
         let (mirror, registry) = (node.metric(&from("mirror")).await, node.metric(&from("registry")).await);
@@ -250,8 +304,16 @@ fn metadata_redirect_is_blocked() {
         if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
             return nydus_test_support::needs::skip("a network namespace");
         }
-        assert!(std::process::Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
-        tokio::runtime::Runtime::new().unwrap().block_on(ask_for_metadata_redirect());
+        assert!(
+            std::process::Command::new("ip")
+                .args(["link", "set", "lo", "up"])
+                .status()
+                .unwrap()
+                .success()
+        );
+        tokio::runtime::Runtime::new()
+            .unwrap()
+            .block_on(ask_for_metadata_redirect());
     };
     std::thread::spawn(isolated).join().unwrap();
 }
@@ -292,7 +354,10 @@ async fn mutual_mirrors_do_not_deadlock() {
         })
         .collect();
     for caller in callers {
-        tokio::time::timeout(Duration::from_secs(60), caller).await.expect("deadlock").unwrap();
+        tokio::time::timeout(Duration::from_secs(60), caller)
+            .await
+            .expect("deadlock")
+            .unwrap();
     }
 }
 
@@ -306,16 +371,29 @@ async fn hung_mirror_leaves_time_for_registry() {
     wedged.set(Mode::Silent);
     // The mirror may take longer to answer than callers wait for headers.
     let limits = "[timeouts]\nfirst_byte_mirror = \"20s\"\nheaders = \"2s\"";
-    let node = Node::start(dir.path(), &origin, &format!("{}\n{limits}", behind(&wedged.host, true))).await;
+    let node = Node::start(
+        dir.path(),
+        &origin,
+        &format!("{}\n{limits}", behind(&wedged.host, true)),
+    )
+    .await;
     assert!(node.whole(&path).await == content);
-    assert_eq!(wedged.requests().len(), 1, "it is asked once, and then left alone for a while");
+    assert_eq!(
+        wedged.requests().len(),
+        1,
+        "it is asked once, and then left alone for a while"
+    );
 }
 
 /// Asks the kernel about the `local` end: the other end sees a hang-up only after it has read all that precedes it.
 fn is_established(local: SocketAddr, remote: SocketAddr) -> bool {
     const ESTABLISHED: &str = "01";
     let loopback = u32::from_ne_bytes([127, 0, 0, 1]);
-    let row = format!("{loopback:08X}:{:04X} {loopback:08X}:{:04X} {ESTABLISHED} ", local.port(), remote.port());
+    let row = format!(
+        "{loopback:08X}:{:04X} {loopback:08X}:{:04X} {ESTABLISHED} ",
+        local.port(),
+        remote.port()
+    );
     // A table that changes while it is read may skip a row.
     (0..3).any(|_| std::fs::read_to_string("/proc/net/tcp").unwrap().contains(&row))
 }
@@ -337,12 +415,18 @@ async fn stalled_caller_is_disconnected_and_unpinned() {
     idle.readable().await.unwrap();
     // The caller holds its next pieces until it is disconnected; only then does the other blob fit.
     let caller = idle.local_addr().unwrap();
-    wait::until_async("the mirror to hang up", async || !is_established(node.at, caller)).await.unwrap();
+    wait::until_async("the mirror to hang up", async || !is_established(node.at, caller))
+        .await
+        .unwrap();
     assert!(node.whole(&paths[1]).await == contents[1]);
     assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 2);
     let mut got = Vec::new();
     let _ = idle.read_to_end(&mut got).await;
-    assert!(got.len() < contents[0].len(), "all {} bytes came to a caller that did not read", got.len());
+    assert!(
+        got.len() < contents[0].len(),
+        "all {} bytes came to a caller that did not read",
+        got.len()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -357,7 +441,12 @@ async fn headers_come_early_and_stalled_body_aborts() {
     origin.set(Mode::Silent);
     // The caller is authorized, but no bytes arrive.
     let begin = Instant::now();
-    let answer = node.get(&path).header("Range", "bytes=3145728-3145737").send().await.unwrap();
+    let answer = node
+        .get(&path)
+        .header("Range", "bytes=3145728-3145737")
+        .send()
+        .await
+        .unwrap();
     assert_eq!(answer.status(), 206);
     assert!(
         begin.elapsed() < Duration::from_secs(30),
@@ -369,5 +458,8 @@ async fn headers_come_early_and_stalled_body_aborts() {
     let (status, ..) = node.part(&path.replace("/open/", "/other/"), "bytes=0-9").await;
     assert_eq!(status, 503);
     origin.set(Mode::Plain);
-    assert_eq!(node.part(&path, "bytes=3145728-3145737").await.2, content[3 * MIB..3 * MIB + 10]);
+    assert_eq!(
+        node.part(&path, "bytes=3145728-3145737").await.2,
+        content[3 * MIB..3 * MIB + 10]
+    );
 }

@@ -58,7 +58,10 @@ impl Facts {
             Authorization::Fresh(size) | Authorization::Stale(size) => size.or(self.cached),
             Authorization::Unknown => None,
         };
-        [self.own, self.mark, self.anonymous].into_iter().find_map(size).or(self.recorded)
+        [self.own, self.mark, self.anonymous]
+            .into_iter()
+            .find_map(size)
+            .or(self.recorded)
     }
 }
 
@@ -72,17 +75,82 @@ mod tests {
     #[test]
     fn registry_decides_and_earlier_grants_serve_its_outage() {
         let no = Authorization::Unknown;
-        let none = Facts { registry: Word::Unasked, own: no, mark: no, anonymous: no, cached: None, recorded: None };
+        let none = Facts {
+            registry: Word::Unasked,
+            own: no,
+            mark: no,
+            anonymous: no,
+            cached: None,
+            recorded: None,
+        };
         for (facts, unasked, in_outage) in [
             (none, Unknown, Unknown),
-            (Facts { cached: Some(7), ..none }, Unknown, Unknown),
-            (Facts { own: Fresh(Some(7)), ..none }, Remembered(7), Earlier(7)),
-            (Facts { own: Fresh(None), ..none }, Unknown, Unknown),
-            (Facts { own: Fresh(None), cached: Some(7), ..none }, Unknown, Earlier(7)),
-            (Facts { own: Stale(Some(7)), cached: Some(8), ..none }, Unknown, Earlier(7)),
-            (Facts { mark: Stale(Some(7)), ..none }, Unknown, Earlier(7)),
-            (Facts { anonymous: Fresh(Some(7)), ..none }, Unknown, Earlier(7)),
-            (Facts { recorded: Some(7), ..none }, Unknown, Earlier(7)),
+            (
+                Facts {
+                    cached: Some(7),
+                    ..none
+                },
+                Unknown,
+                Unknown,
+            ),
+            (
+                Facts {
+                    own: Fresh(Some(7)),
+                    ..none
+                },
+                Remembered(7),
+                Earlier(7),
+            ),
+            (
+                Facts {
+                    own: Fresh(None),
+                    ..none
+                },
+                Unknown,
+                Unknown,
+            ),
+            (
+                Facts {
+                    own: Fresh(None),
+                    cached: Some(7),
+                    ..none
+                },
+                Unknown,
+                Earlier(7),
+            ),
+            (
+                Facts {
+                    own: Stale(Some(7)),
+                    cached: Some(8),
+                    ..none
+                },
+                Unknown,
+                Earlier(7),
+            ),
+            (
+                Facts {
+                    mark: Stale(Some(7)),
+                    ..none
+                },
+                Unknown,
+                Earlier(7),
+            ),
+            (
+                Facts {
+                    anonymous: Fresh(Some(7)),
+                    ..none
+                },
+                Unknown,
+                Earlier(7),
+            ),
+            (
+                Facts {
+                    recorded: Some(7),
+                    ..none
+                },
+                Unknown,
+                Earlier(7),
+            ),
         ] {
             let words = [Word::Unasked, Word::Failed, Word::Granted(9), Word::Refused];
             let found = words.map(|registry| Facts { registry, ..facts }.decide());

@@ -52,23 +52,40 @@ pub(super) fn about_revision(
 ) -> Question {
     let own = source.clone();
     let is_unnamed = Route::of(&request.path) == Route::Revision { place, is_named: false };
-    let path = if is_unnamed { request.path.clone() } else { place.api("revision") };
+    let path = if is_unnamed {
+        request.path.clone()
+    } else {
+        place.api("revision")
+    };
     let theirs = credential.clone();
     let parameters = query.map(str::to_owned);
     Question::new(name(&place.api("revision"), query), credential, move |_| async move {
-        let Route::Revision { place, .. } = Route::of(&path) else { return Err(SourceError::Route) };
+        let Route::Revision { place, .. } = Route::of(&path) else {
+            return Err(SourceError::Route);
+        };
         let query = parameters.as_deref();
         let asked = Instant::now();
-        let mut document =
-            own.client.receive(Outgoing::new(Method::GET, own.url(&path, query)), &theirs).await?.document;
+        let mut document = own
+            .client
+            .receive(Outgoing::new(Method::GET, own.url(&path, query)), &theirs)
+            .await?
+            .document;
         if document.status().is_success() {
-            let malformed = |error| own.client.invalid(format!("its answer is not the JSON of a hub: {error}"));
+            let malformed = |error| {
+                own.client
+                    .invalid(format!("its answer is not the JSON of a hub: {error}"))
+            };
             let Revision { sha, siblings, gated } = serde_json::from_slice(&document.body).map_err(malformed)?;
             document.set_header(COMMIT, sha.filter(|sha| is_commit(sha)));
             document.set_header(SMALL, siblings.filter(|all| all.len() < PAGE).map(|_| String::new()));
             document.set_header(HAS_GATE, gated.map(|gate| (gate != false).to_string()));
             if let Some(commit) = commit_of(&document).filter(|commit| *commit != place.revision) {
-                own.keep_lasting(&name(&place.root_at(commit).api("revision"), query), &theirs, document.clone()).await;
+                own.keep_lasting(
+                    &name(&place.root_at(commit).api("revision"), query),
+                    &theirs,
+                    document.clone(),
+                )
+                .await;
             }
         }
         classify(&mut document, is_commit(place.revision));
@@ -79,11 +96,23 @@ pub(super) fn about_revision(
 
 pub(super) async fn revision(lookup: Lookup<'_>, place: Place<'_>, is_named: bool) -> Result<Response, Failure> {
     let Lookup { source, request } = lookup;
-    let document = lookup.about(Subject::Revision { query: request.query.as_deref() }, place).await?;
-    // A download of all files follows. Not every client asks for the tree, which saves requests, and serves during an outage.
+    let document = lookup
+        .about(
+            Subject::Revision {
+                query: request.query.as_deref(),
+            },
+            place,
+        )
+        .await?;
+    // A download of all files follows. Not every client asks for the tree, which saves requests, and serves during an
+    // outage.
     if let (true, Some(commit), Some(_)) = (is_named, commit_of(&document), document.header(SMALL)) {
         let is_open = document.head.is_public && document.header(HAS_GATE) != Some("true");
-        let credential = if is_open { &Credential::default() } else { &request.credential };
+        let credential = if is_open {
+            &Credential::default()
+        } else {
+            &request.credential
+        };
         source.look_up_later(tree::about(source, place.root_at(commit), WHOLE, credential));
     }
     Ok(respond(&document))
@@ -100,14 +129,22 @@ pub(super) struct Settled {
 impl Settled {
     pub(super) async fn of(lookup: Lookup<'_>, place: Place<'_>) -> Result<Self, Failure> {
         if is_commit(place.revision) {
-            return Ok(Self { revision: place.revision.to_owned(), warning: None });
+            return Ok(Self {
+                revision: place.revision.to_owned(),
+                warning: None,
+            });
         }
-        let answer = lookup.about(Subject::Revision { query: None }, place.root_at(place.revision)).await?;
+        let answer = lookup
+            .about(Subject::Revision { query: None }, place.root_at(place.revision))
+            .await?;
         if answer.head.is_refusal && answer.header(ERROR_CODE).is_some() {
             return Err(Failure::Answer(answer.into()));
         }
         let revision = commit_of(&answer).unwrap_or(place.revision).to_owned();
-        Ok(Self { revision, warning: answer.header(WARNING.as_str()).map(str::to_owned) })
+        Ok(Self {
+            revision,
+            warning: answer.header(WARNING.as_str()).map(str::to_owned),
+        })
     }
 
     fn respond(&self, document: &Document) -> Response {
@@ -134,19 +171,36 @@ fn tree_query(query: Option<&str>) -> &str {
 
 pub(super) async fn tree(lookup: Lookup<'_>, place: Place<'_>) -> Result<Response, Failure> {
     let settled = Settled::of(lookup, place).await?;
-    let place = Place { revision: &settled.revision, ..place };
+    let place = Place {
+        revision: &settled.revision,
+        ..place
+    };
     let query = tree_query(lookup.request.query.as_deref());
     // Clients do without the fields that `expand` adds.
     let of_whole = async {
-        let whole = lookup.copies().tree(place).await.filter(|_| !query.contains("cursor="))?;
+        let whole = lookup
+            .copies()
+            .tree(place)
+            .await
+            .filter(|_| !query.contains("cursor="))?;
         let is_recursive = query.split('&').any(|parameter| tree_query(Some(parameter)) == WHOLE);
         let listing = tree::listing(&whole, place.path, is_recursive);
         Some(listing.map_or_else(|| no_entry(&whole, place.revision), |body| derived(&whole, body)))
     };
-    let document =
-        lookup.ask(place, |credential| tree::about(lookup.source, place, query, credential), of_whole.boxed()).await?;
+    let document = lookup
+        .ask(
+            place,
+            |credential| tree::about(lookup.source, place, query, credential),
+            of_whole.boxed(),
+        )
+        .await?;
     let mut answer = settled.respond(&document);
-    link_next(&mut answer, lookup.request, &place.api("tree"), document.header(tree::NEXT));
+    link_next(
+        &mut answer,
+        lookup.request,
+        &place.api("tree"),
+        document.header(tree::NEXT),
+    );
     Ok(answer)
 }
 
@@ -156,18 +210,26 @@ fn paths_of(form: &[u8]) -> BTreeSet<String> {
     struct Asked {
         paths: BTreeSet<String>,
     }
-    let fields = url::form_urlencoded::parse(form).filter(|(key, _)| key == "paths").map(|(_, path)| path.into_owned());
+    let fields = url::form_urlencoded::parse(form)
+        .filter(|(key, _)| key == "paths")
+        .map(|(_, path)| path.into_owned());
     serde_json::from_slice(form).map_or_else(|_| fields.collect(), |Asked { paths }| paths)
 }
 
 pub(super) async fn paths_info(lookup: Lookup<'_>, place: Place<'_>, form: Bytes) -> Result<Response, Failure> {
     let Lookup { source, request } = lookup;
     let settled = Settled::of(lookup, place).await?;
-    let place = Place { revision: &settled.revision, ..place };
+    let place = Place {
+        revision: &settled.revision,
+        ..place
+    };
     let url = source.url(&place.api("paths-info"), request.query.as_deref());
     let kind = request.headers.get(CONTENT_TYPE).cloned();
     let name = format!("{url} {kind:?} {}", blake3::hash(&form));
-    let outgoing = Outgoing { body: Some(form.clone()), ..Outgoing::new(Method::POST, url).with(CONTENT_TYPE, kind) };
+    let outgoing = Outgoing {
+        body: Some(form.clone()),
+        ..Outgoing::new(Method::POST, url).with(CONTENT_TYPE, kind)
+    };
     let question = |credential: &Credential| {
         let own = source.clone();
         let theirs = credential.clone();
@@ -180,7 +242,9 @@ pub(super) async fn paths_info(lookup: Lookup<'_>, place: Place<'_>, form: Bytes
             }
             if document.status().is_success() {
                 let mut entries = Tree::default();
-                entries.add(&document.body).map_err(|reason| own.client.invalid(reason))?;
+                entries
+                    .add(&document.body)
+                    .map_err(|reason| own.client.invalid(reason))?;
                 entries.write_into(&mut document);
             }
             Ok(document)

@@ -32,7 +32,10 @@ pub(super) async fn answer(
             tracing::debug!(path = request.path, %failure, "asking the caller to retry");
             let mut answer = failure.answer();
             *answer.status_mut() = StatusCode::TOO_MANY_REQUESTS;
-            answer.headers_mut().entry(RETRY_AFTER).or_insert(HeaderValue::from_static("2"));
+            answer
+                .headers_mut()
+                .entry(RETRY_AFTER)
+                .or_insert(HeaderValue::from_static("2"));
             Ok(answer)
         }
         outcome => outcome,
@@ -45,7 +48,10 @@ async fn serve(
     place: Place<'_>,
     permit: OwnedSemaphorePermit,
 ) -> Result<Response, Failure> {
-    let lookup = Lookup { source: &endpoint.source, request };
+    let lookup = Lookup {
+        source: &endpoint.source,
+        request,
+    };
     let document = successful(lookup.about(Subject::File, place).await?)?;
     let credential = lookup.reader_of(&document);
     let locator = permanent(place, &document).unwrap_or_else(|| place.locator());
@@ -64,7 +70,17 @@ async fn serve(
         .as_ref()
         .filter(|_| !is_commit(place.revision))
         .and_then(|base| format!("{base}{locator}").parse().ok());
-    let mut answer = endpoint.download(request, File { document, locator, credential }, permit).await?;
+    let mut answer = endpoint
+        .download(
+            request,
+            File {
+                document,
+                locator,
+                credential,
+            },
+            permit,
+        )
+        .await?;
     if request.method == Method::HEAD {
         answer.headers_mut().extend(pinned.map(|url| (LOCATION, url)));
         if is_vast {

@@ -27,7 +27,8 @@ use crate::upstream::source::{Source, file_name, path};
 
 /// Files that are asked about one by one for an outage, if none of them shows the right to all.
 const MAX_SINGLE: usize = 64;
-/// LFS files that a node without trust in its peers asks about in a preheat. The hub allows an address 3,000 in five minutes.
+/// LFS files that a node without trust in its peers asks about in a preheat. The hub allows an address 3,000 in five
+/// minutes.
 const MAX_CONFIRMED: usize = 512;
 
 /// A revision of `[datasets/]ORG/NAME`, with the commit that it had when it was listed.
@@ -49,12 +50,18 @@ struct Contents {
 
 /// Returns the locator of some file in a revision.
 fn locator_in(repository: &str, revision: &str) -> Result<String, Failure> {
-    let any = format!("{}/resolve/{}/-", path::of_plain(repository), path::encode(revision.as_bytes()));
+    let any = format!(
+        "{}/resolve/{}/-",
+        path::of_plain(repository),
+        path::encode(revision.as_bytes())
+    );
     path::canonical(&any).ok_or(Failure::Path)
 }
 
 fn root_of(locator: &str) -> Result<Place<'_>, Failure> {
-    let Route::File(place) = Route::of(locator) else { return Err(Failure::Route) };
+    let Route::File(place) = Route::of(locator) else {
+        return Err(Failure::Route);
+    };
     Ok(Place { path: "", ..place })
 }
 
@@ -63,8 +70,13 @@ async fn revision_of(lookup: Lookup<'_>, place: Place<'_>) -> Result<Document, F
         Ok(answer) => answer,
         // During an outage, too, a name with `--` has to be read as it was before.
         Err(failure) => {
-            let before = lookup.source.stored(&name(&place.api("revision"), None), &lookup.request.credential).await;
-            before.filter(|before| before.header(ERROR_CODE) == Some(NO_REVISION)).ok_or(failure)?
+            let before = lookup
+                .source
+                .stored(&name(&place.api("revision"), None), &lookup.request.credential)
+                .await;
+            before
+                .filter(|before| before.header(ERROR_CODE) == Some(NO_REVISION))
+                .ok_or(failure)?
         }
     };
     let code = answer.header(ERROR_CODE);
@@ -75,7 +87,10 @@ async fn revision_of(lookup: Lookup<'_>, place: Place<'_>) -> Result<Document, F
 }
 
 async fn contents(source: &Arc<Source>, place: Place<'_>, credential: &Credential) -> Result<Contents, Failure> {
-    let request = &Request { revalidates: true, ..Request::own(place.api("revision"), credential) };
+    let request = &Request {
+        revalidates: true,
+        ..Request::own(place.api("revision"), credential)
+    };
     let lookup = Lookup { source, request };
     let answer = revision_of(lookup, place).await?;
     let commit = commit_of(&answer).ok_or_else(|| source.client.invalid("names no commit for the revision"))?;
@@ -91,10 +106,17 @@ async fn contents(source: &Arc<Source>, place: Place<'_>, credential: &Credentia
         documents.push(question(credential).name);
         next = page.header(tree::NEXT).map(str::to_owned);
         if next.is_some() && rows.len() == before {
-            return Err(source.client.invalid("its list of files has pages without files").into());
+            return Err(source
+                .client
+                .invalid("its list of files has pages without files")
+                .into());
         }
     }
-    Ok(Contents { commit: commit.to_owned(), rows, documents })
+    Ok(Contents {
+        commit: commit.to_owned(),
+        rows,
+        documents,
+    })
 }
 
 /// Returns the commit of a revision of `[datasets/]ORG/NAME`, and its files. That grants none of them.
@@ -109,7 +131,11 @@ pub(in crate::sources) async fn list(
     let Contents { commit, rows, .. } = contents(&endpoint.source, place, credential).await?;
     let mut files = Vec::new();
     for [name, hash, size] in &rows {
-        let locator = Place { path: name, ..place.root_at(&commit) }.locator();
+        let locator = Place {
+            path: name,
+            ..place.root_at(&commit)
+        }
+        .locator();
         let (object, size) = match object_of(hash).zip(size.parse().ok()) {
             Some(both) => both,
             // A gated repository hides its hashes, and refuses here.
@@ -118,13 +144,19 @@ pub(in crate::sources) async fn list(
                 .await
                 .map(|(context, size)| (context.access.object, size))?,
         };
-        files.push(Listed { path: path::decode(name), size, object, locator });
+        files.push(Listed {
+            path: path::decode(name),
+            size,
+            object,
+            locator,
+        });
     }
     Ok((commit, files))
 }
 
 impl Snapshot {
-    /// Gets the documents with which the commit loads during an outage, and returns their keys with that of the revision.
+    /// Gets the documents with which the commit loads during an outage, and returns their keys with that of the
+    /// revision.
     pub(crate) async fn prepare_for_outage(
         &self,
         source: &Arc<Source>,
@@ -134,21 +166,30 @@ impl Snapshot {
         let branch = root_of(&any)?;
         let any = locator_in(&self.repository, &self.commit)?;
         let root = root_of(&any)?;
-        let Contents { mut rows, mut documents, .. } = contents(source, root, credential).await?;
+        let Contents {
+            mut rows,
+            mut documents,
+            ..
+        } = contents(source, root, credential).await?;
         let anonymous = &Credential::default();
         let request = &Request::own(String::new(), credential);
         rows.retain(|[name, ..]| path::canonical(name).is_some());
         rows.sort_by_cached_key(|[name, ..]| !consent::protects(name));
         for [name, ..] in rows.iter().take(MAX_SINGLE) {
-            if gate::grant(source, root, anonymous).await.or(gate::grant(source, root, credential).await).is_some() {
+            if gate::grant(source, root, anonymous)
+                .await
+                .or(gate::grant(source, root, credential).await)
+                .is_some()
+            {
                 break;
             }
             let locator = Place { path: name, ..root }.locator();
             // Only the hub's own answer gives a grant.
             let question = |credential: &Credential| source.about_file(&locator, credential).accepting(|_| false);
             documents.push(file_name(&locator));
-            let answer =
-                Lookup { source, request }.ask(root, question, async { Some(Document::default()) }.boxed()).await?;
+            let answer = Lookup { source, request }
+                .ask(root, question, async { Some(Document::default()) }.boxed())
+                .await?;
             // The hub fails now, or the caller wants only what is open.
             if answer.header(WARNING.as_str()).is_some() || answer.header(ERROR_CODE) == Some(GATED) {
                 break;
@@ -156,7 +197,9 @@ impl Snapshot {
         }
         // Were the refusal evicted, what it has ended would hold again.
         documents.extend([gate::name(root), refusals::name(root)]);
-        let keys = documents.iter().flat_map(|name| [source.key(name, anonymous), source.key(name, credential)]);
+        let keys = documents
+            .iter()
+            .flat_map(|name| [source.key(name, anonymous), source.key(name, credential)]);
         Ok(keys.chain([Branch::of(source, branch).key]).collect())
     }
 
@@ -164,11 +207,15 @@ impl Snapshot {
     pub(crate) fn deliveries(&self, source: &Source, objects: &[Object]) -> Result<Vec<Digest>, Failure> {
         let any = locator_in(&self.repository, &self.commit)?;
         let root = root_of(&any)?;
-        Ok(objects.iter().filter_map(|object| deliveries::keys(source, root, *object)).flatten().collect())
+        Ok(objects
+            .iter()
+            .filter_map(|object| deliveries::keys(source, root, *object))
+            .flatten()
+            .collect())
     }
 
-    /// Asks the hub about a peer's snapshot if this node would not serve it during an outage: it knows the revision as another
-    /// commit, or `takes_peers` is false.
+    /// Asks the hub about a peer's snapshot if this node would not serve it during an outage: it knows the revision as
+    /// another commit, or `takes_peers` is false.
     pub(crate) async fn catch_up(&self, source: &Arc<Source>, takes_peers: bool) -> Result<(), Failure> {
         let any = locator_in(&self.repository, &self.revision)?;
         let branch = root_of(&any)?;
@@ -181,22 +228,42 @@ impl Snapshot {
         self.prepare_for_outage(source, anonymous).await?;
         let is_lfs = |hash| object_of(hash).is_some_and(deliveries::needs_delivery);
         // This node takes no peer's word for what the repository has delivered.
-        for [name, ..] in rows.iter().filter(|[_, hash, _]| !takes_peers && is_lfs(hash)).take(MAX_CONFIRMED) {
-            describe(source, &Place { path: name, ..branch.root_at(&commit) }.locator(), anonymous, None).await?;
+        for [name, ..] in rows
+            .iter()
+            .filter(|[_, hash, _]| !takes_peers && is_lfs(hash))
+            .take(MAX_CONFIRMED)
+        {
+            describe(
+                source,
+                &Place {
+                    path: name,
+                    ..branch.root_at(&commit)
+                }
+                .locator(),
+                anonymous,
+                None,
+            )
+            .await?;
         }
         Ok(())
     }
 }
 
-/// Returns the document of a file whose bytes the caller may get, and the credential with which it is read. `known` is from its lookup.
+/// Returns the document of a file whose bytes the caller may get, and the credential with which it is read. `known` is
+/// from its lookup.
 pub(in crate::sources) async fn describe(
     source: &Arc<Source>,
     locator: &str,
     credential: &Credential,
     known: Option<Document>,
 ) -> Result<(Document, Credential), Failure> {
-    let Route::File(place) = Route::of(locator) else { return Err(Failure::Route) };
-    let lookup = Lookup { source, request: &Request::own(locator.to_owned(), credential) };
+    let Route::File(place) = Route::of(locator) else {
+        return Err(Failure::Route);
+    };
+    let lookup = Lookup {
+        source,
+        request: &Request::own(locator.to_owned(), credential),
+    };
     let document = match known {
         Some(document) => document,
         None => lookup.about(Subject::File, place).await?,
@@ -208,7 +275,9 @@ pub(in crate::sources) async fn describe(
 
 /// Splits a locator into `[datasets/]ORG/NAME`, revision and path, which are decoded.
 pub(in crate::sources) fn split(locator: &str) -> Option<[String; 3]> {
-    let Route::File(place) = Route::of(locator) else { return None };
+    let Route::File(place) = Route::of(locator) else {
+        return None;
+    };
     let repository = locator.strip_suffix(&format!("/resolve/{}/{}", place.revision, place.path))?;
     Some([repository, place.revision, place.path].map(path::decode))
 }

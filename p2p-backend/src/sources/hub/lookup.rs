@@ -1,4 +1,5 @@
-//! Finds a hub's documents for one request. Whatever is said about a branch comes from the one commit that it has on this node.
+//! Finds a hub's documents for one request. Whatever is said about a branch comes from the one commit that it has on
+//! this node.
 
 use std::sync::Arc;
 
@@ -33,7 +34,10 @@ pub(super) struct Lookup<'l> {
 
 impl<'l> Lookup<'l> {
     pub(super) fn copies(self) -> Copies<'l> {
-        Copies { source: self.source, credential: &self.request.credential }
+        Copies {
+            source: self.source,
+            credential: &self.request.credential,
+        }
     }
 
     fn has_account(self) -> bool {
@@ -42,11 +46,14 @@ impl<'l> Lookup<'l> {
 
     /// Returns the credential with which the file of a document is read.
     pub(super) fn reader_of(self, document: &Document) -> Credential {
-        Credential { is_reserve: document.head.is_public && self.has_account(), ..self.request.credential.clone() }
+        Credential {
+            is_reserve: document.head.is_public && self.has_account(),
+            ..self.request.credential.clone()
+        }
     }
 
-    /// Returns the anonymous answer if that will do, and else the caller's. An earlier answer, and at last `derived`, serves only
-    /// if the hub fails for both: an account has a rate limit of its own.
+    /// Returns the anonymous answer if that will do, and else the caller's. An earlier answer, and at last `derived`,
+    /// serves only if the hub fails for both: an account has a rate limit of its own.
     pub(super) async fn ask(
         self,
         place: Place<'_>,
@@ -64,7 +71,10 @@ impl<'l> Lookup<'l> {
         let public = || question(anonymous).revalidated(request.revalidates);
         let suffices = |document: &Document| !document.head.is_refusal && !tree::is_masked(document);
         let before = source.stored(&own.name, anonymous).await;
-        let private = source.stored(&own.name, &request.credential).await.filter(|own| !own.head.is_refusal);
+        let private = source
+            .stored(&own.name, &request.credential)
+            .await
+            .filter(|own| !own.head.is_refusal);
         if let Some(fresh) = source.reuse(&own, private.as_ref()) {
             return Ok(fresh);
         }
@@ -74,8 +84,15 @@ impl<'l> Lookup<'l> {
         }
         let public = public();
         let earlier = async {
-            let is_refused = source.stored(&public.name, anonymous).await.is_some_and(|it| it.head.is_refusal);
-            match source.copy(&public.name, anonymous).await.filter(|copy| suffices(copy) && public.accepts(copy)) {
+            let is_refused = source
+                .stored(&public.name, anonymous)
+                .await
+                .is_some_and(|it| it.head.is_refusal);
+            match source
+                .copy(&public.name, anonymous)
+                .await
+                .filter(|copy| suffices(copy) && public.accepts(copy))
+            {
                 None => derived.await.filter(|derived| !(derived.head.is_public && is_refused)),
                 copy => copy,
             }
@@ -98,7 +115,9 @@ impl<'l> Lookup<'l> {
                 .accepting(move |copy| refusals.spare(About::File(&path), copy) && !listed::is_guessed(copy))
         };
         if refusals.need_account(place.path) {
-            source.document_or(question(&request.credential).revalidated(request.revalidates), derived).await
+            source
+                .document_or(question(&request.credential).revalidated(request.revalidates), derived)
+                .await
         } else {
             self.ask(place, question, derived).await
         }
@@ -113,12 +132,17 @@ impl<'l> Lookup<'l> {
             return question;
         }
         // The branch may have moved since. The same answer is stored under its commit.
-        question.without_peers().accepting(|copy| copy.head.is_refusal || commit_of(copy).is_none())
+        question
+            .without_peers()
+            .accepting(|copy| copy.head.is_refusal || commit_of(copy).is_none())
     }
 
     /// Returns the commit of a revision if the hub need not be asked.
     pub(super) async fn fresh_commit(self, place: Place<'_>) -> Option<String> {
-        Branch::of(self.source, place).fresh().await.filter(|_| is_commit(place.revision) || !self.request.revalidates)
+        Branch::of(self.source, place)
+            .fresh()
+            .await
+            .filter(|_| is_commit(place.revision) || !self.request.revalidates)
     }
 
     /// Returns a document for which the hub need not be asked.
@@ -127,17 +151,27 @@ impl<'l> Lookup<'l> {
         let commit = self.fresh_commit(place).await?;
         let is_refusal = |stored: &Option<Document>| stored.as_ref().is_some_and(|it| it.head.is_refusal);
         if commit != place.revision
-            && is_refusal(&source.stored(&self.question(subject, place, credential).name, credential).await)
+            && is_refusal(
+                &source
+                    .stored(&self.question(subject, place, credential).name, credential)
+                    .await,
+            )
         {
             return None;
         }
-        let place = Place { revision: &commit, ..place };
+        let place = Place {
+            revision: &commit,
+            ..place
+        };
         let question = self.question(subject, place, credential);
         let stored = source.stored(&question.name, credential).await;
         if is_refusal(&stored) {
             return None;
         }
-        match (source.reuse(&question, stored.as_ref().filter(|it| !listed::is_guessed(it))), subject) {
+        match (
+            source.reuse(&question, stored.as_ref().filter(|it| !listed::is_guessed(it))),
+            subject,
+        ) {
             (None, Subject::File) => listed::describe(source, place, credential, stored.as_ref()).await,
             (fresh, _) => fresh,
         }
@@ -147,7 +181,11 @@ impl<'l> Lookup<'l> {
     async fn held_for_caller(self, subject: Subject<'_>, place: Place<'_>) -> Option<Document> {
         let credential = &self.request.credential;
         let refusals = Refusals::of(self.source, place, credential).await;
-        let about = if let Subject::File = subject { About::File(place.path) } else { About::Listing };
+        let about = if let Subject::File = subject {
+            About::File(place.path)
+        } else {
+            About::Listing
+        };
         let holds = |copy: &Document| refusals.spare(about, copy);
         match self.held(subject, place, &Credential::default()).await.filter(holds) {
             None if self.has_account() => self.held(subject, place, credential).await.filter(holds),
@@ -155,19 +193,28 @@ impl<'l> Lookup<'l> {
         }
     }
 
-    /// Gets what lets one listed file prove the caller's right to all of its commit. None unless the hub was asked for the file.
+    /// Gets what lets one listed file prove the caller's right to all of its commit. None unless the hub was asked for
+    /// the file.
     async fn prepare_proof(self, place: Place<'_>) -> Option<()> {
         let Self { source, request } = self;
         let (credential, anonymous) = (&request.credential, &Credential::default());
-        let commit = self.fresh_commit(place).await.filter(|_| consent::protects(place.path))?;
-        let place = Place { revision: &commit, ..place };
+        let commit = self
+            .fresh_commit(place)
+            .await
+            .filter(|_| consent::protects(place.path))?;
+        let place = Place {
+            revision: &commit,
+            ..place
+        };
         listed::find(source, place, credential).await?;
         if gate::verdict(source, place, credential).await.is_some() {
             return None;
         }
         for asker in [anonymous, credential] {
             if gate::revision(source, place, credential).await.is_none() {
-                source.current(about_revision(source, request, place.root_at(&commit), None, asker)).await;
+                source
+                    .current(about_revision(source, request, place.root_at(&commit), None, asker))
+                    .await;
             }
         }
         let askers: &[&Credential] = match gate::has_gate(source, place, credential).await? {
@@ -177,29 +224,41 @@ impl<'l> Lookup<'l> {
             true if self.has_account() => &[anonymous, credential],
             true => return None,
         };
-        let steps =
-            Vec::from_iter(askers.iter().map(|it| source.about_file(&place.locator(), it).accepting(|_| false)));
+        let steps = Vec::from_iter(
+            askers
+                .iter()
+                .map(|it| source.about_file(&place.locator(), it).accepting(|_| false)),
+        );
         // The caller's requests for other files wait for this one.
         let own = source.clone();
-        let passing = Question::new(format!("passing {}", gate::name(place)), askers.last()?, move |_| async move {
-            for step in steps {
-                own.current(step).await;
-            }
-            Ok(Document::default())
-        });
+        let passing = Question::new(
+            format!("passing {}", gate::name(place)),
+            askers.last()?,
+            move |_| async move {
+                for step in steps {
+                    own.current(step).await;
+                }
+                Ok(Document::default())
+            },
+        );
         source.current(passing.accepting(|_| false)).await.map(drop)
     }
 
-    /// Returns the document of a file whose bytes the caller may get, or the hub's refusal. `file` is from [`Self::about`].
+    /// Returns the document of a file whose bytes the caller may get, or the hub's refusal. `file` is from
+    /// [`Self::about`].
     pub(super) async fn delivered(self, place: Place<'_>, file: Document) -> Outcome {
         let source = self.source;
-        let Some(object) = deliveries::in_doubt(&file) else { return Ok(file) };
+        let Some(object) = deliveries::in_doubt(&file) else {
+            return Ok(file);
+        };
         let opens = deliveries::opens(source, place, object).await;
         if opens == Opens::Now {
             return Ok(file);
         }
         let question = |credential: &Credential| {
-            source.about_file(&place.locator(), credential).accepting(|copy| deliveries::in_doubt(copy).is_none())
+            source
+                .about_file(&place.locator(), credential)
+                .accepting(|copy| deliveries::in_doubt(copy).is_none())
         };
         let earlier = async move { (opens == Opens::InOutage).then_some(file) };
         let answer = self.ask_for_file(place, question, earlier.boxed()).await?;
@@ -230,7 +289,14 @@ impl<'l> Lookup<'l> {
                 ];
                 let commit = branch.in_outage(&names, credential).await?;
                 match subject {
-                    Subject::File => self.copies().file(Place { revision: &commit, ..place }).await,
+                    Subject::File => {
+                        self.copies()
+                            .file(Place {
+                                revision: &commit,
+                                ..place
+                            })
+                            .await
+                    }
                     Subject::Revision { query } => self.copies().revision(place, &commit, query).await,
                 }
             };
@@ -242,7 +308,14 @@ impl<'l> Lookup<'l> {
             match (branch.known().await, commit_of(&document)) {
                 // A later request was answered first.
                 (Some(State::At(newer)), Some(stated)) if newer != stated && !is_commit(place.revision) => {
-                    self.about(subject, Place { revision: &newer, ..place }).await
+                    self.about(
+                        subject,
+                        Place {
+                            revision: &newer,
+                            ..place
+                        },
+                    )
+                    .await
                 }
                 _ => Ok(document),
             }

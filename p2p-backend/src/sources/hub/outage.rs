@@ -1,4 +1,5 @@
-//! What is known of a commit while the hub fails. Some documents follow from others, because each client asks differently.
+//! What is known of a commit while the hub fails. Some documents follow from others, because each client asks
+//! differently.
 
 use std::sync::Arc;
 
@@ -30,12 +31,24 @@ impl Copies<'_> {
         self.source.copy(name, &Credential::default()).await.filter(holds)
     }
 
-    /// The answer without a query has the fields that clients load a model by. An earlier release stores it only under its branch.
+    /// The answer without a query has the fields that clients load a model by. An earlier release stores it only under
+    /// its branch.
     pub(super) async fn revision(self, asked: Place<'_>, commit: &str, query: Option<&str>) -> Option<Document> {
-        let mut candidates = vec![(commit, query), (commit, None), (asked.revision, query), ("main", query)];
+        let mut candidates = vec![
+            (commit, query),
+            (commit, None),
+            (asked.revision, query),
+            ("main", query),
+        ];
         candidates.dedup();
         for (revision, query) in candidates {
-            let copy = self.get(asked, About::Listing, &name(&asked.root_at(revision).api("revision"), query)).await;
+            let copy = self
+                .get(
+                    asked,
+                    About::Listing,
+                    &name(&asked.root_at(revision).api("revision"), query),
+                )
+                .await;
             if copy.as_ref().and_then(commit_of) == Some(commit) {
                 return copy;
             }
@@ -66,11 +79,23 @@ impl Copies<'_> {
         let Some(row) = tree.iter().find_map(|page| page.row(place.path)) else {
             return Some(no_entry(&tree, place.revision));
         };
-        let grant =
-            self.get(place, About::File(""), &gate::name(place)).await.filter(|_| !tree.iter().any(tree::is_masked))?;
-        let holder = if grant.head.is_public { &Credential::default() } else { self.credential };
-        let is_refused = self.source.stored(&name, holder).await.is_some_and(|file| file.head.is_refusal);
-        Entry::of(row.first()?, row.get(1)?).filter(|_| !is_refused).map(|entry| entry.describe(place, grant))
+        let grant = self
+            .get(place, About::File(""), &gate::name(place))
+            .await
+            .filter(|_| !tree.iter().any(tree::is_masked))?;
+        let holder = if grant.head.is_public {
+            &Credential::default()
+        } else {
+            self.credential
+        };
+        let is_refused = self
+            .source
+            .stored(&name, holder)
+            .await
+            .is_some_and(|file| file.head.is_refusal);
+        Entry::of(row.first()?, row.get(1)?)
+            .filter(|_| !is_refused)
+            .map(|entry| entry.describe(place, grant))
     }
 }
 
@@ -79,7 +104,12 @@ pub(super) fn derived(from: &[Document], body: impl Into<bytes::Bytes>) -> Docum
     let is_public = from.iter().all(|document| document.head.is_public);
     let headers = vec![("content-type".to_owned(), "application/json".to_owned())];
     Document {
-        head: Head { status: 200, is_public, headers, ..Head::default() },
+        head: Head {
+            status: 200,
+            is_public,
+            headers,
+            ..Head::default()
+        },
         body: body.into(),
         ..Document::default()
     }
@@ -87,7 +117,15 @@ pub(super) fn derived(from: &[Document], body: impl Into<bytes::Bytes>) -> Docum
 
 /// Returns the hub's answer for a path that a whole tree lacks.
 pub(super) fn no_entry(tree: &[Document], commit: &str) -> Document {
-    let headers =
-        [(ERROR_CODE, NO_ENTRY), (COMMIT, commit)].map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-    Document { head: Head { status: 404, headers, ..derived(tree, "").head }, ..Document::default() }
+    let headers = [(ERROR_CODE, NO_ENTRY), (COMMIT, commit)]
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .into();
+    Document {
+        head: Head {
+            status: 404,
+            headers,
+            ..derived(tree, "").head
+        },
+        ..Document::default()
+    }
 }

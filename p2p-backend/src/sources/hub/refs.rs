@@ -25,16 +25,29 @@ const TARGET: &str = "targetCommit";
 /// Of a longer list, only `main` and the branches that this node knows are recorded.
 const MAX_NEW: usize = 32;
 
-/// Returns the revision by which an entry is asked for. The target of an annotated tag may be the tag's own object, so tags have none.
+/// Returns the revision by which an entry is asked for. The target of an annotated tag may be the tag's own object, so
+/// tags have none.
 fn revision_of(entry: &Value) -> Option<String> {
     let name = entry["ref"].as_str().filter(|name| !name.starts_with("refs/tags/"))?;
-    Some(path::encode(name.strip_prefix("refs/heads/").unwrap_or(name).as_bytes()))
+    Some(path::encode(
+        name.strip_prefix("refs/heads/").unwrap_or(name).as_bytes(),
+    ))
 }
 
 fn commits(body: &[u8]) -> serde_json::Result<BTreeMap<String, String>> {
     let groups: BTreeMap<String, Value> = serde_json::from_slice(body)?;
-    let commit = |entry: &Value| entry[TARGET].as_str().filter(|commit| is_commit(commit)).map(str::to_owned);
-    Ok(groups.values().filter_map(Value::as_array).flatten().filter_map(|it| revision_of(it).zip(commit(it))).collect())
+    let commit = |entry: &Value| {
+        entry[TARGET]
+            .as_str()
+            .filter(|commit| is_commit(commit))
+            .map(str::to_owned)
+    };
+    Ok(groups
+        .values()
+        .filter_map(Value::as_array)
+        .flatten()
+        .filter_map(|it| revision_of(it).zip(commit(it)))
+        .collect())
 }
 
 fn about(Lookup { source, request }: Lookup<'_>, credential: &Credential) -> Question {
@@ -42,26 +55,39 @@ fn about(Lookup { source, request }: Lookup<'_>, credential: &Credential) -> Que
     let theirs = credential.clone();
     let path = request.path.clone();
     let url = source.url(&path, request.query.as_deref());
-    Question::new(name(&path, request.query.as_deref()), credential, move |before| async move {
-        let Route::Refs(main) = Route::of(&path) else { return Err(SourceError::Route) };
-        let asked = Instant::now();
-        let document = own.client.receive(Outgoing::new(Method::GET, url), &theirs).await?.document;
-        refusals::note(&own, main, &theirs, &document).await;
-        if document.status().is_success() {
-            let malformed = |error| own.client.invalid(format!("its answer is not the JSON of a hub: {error}"));
-            let now = commits(&document.body).map_err(malformed)?;
-            // The earlier answer may be a refusal, which lists nothing.
-            let mut all = before.and_then(|before| commits(&before.body).ok()).unwrap_or_default();
-            all.extend(now.clone());
-            for revision in all.keys() {
-                let branch = Branch::of(&own, main.root_at(revision));
-                if all.len() <= MAX_NEW || revision == main.revision || branch.known().await.is_some() {
-                    branch.note(now.get(revision).map(String::as_str), &theirs, asked).await;
+    Question::new(
+        name(&path, request.query.as_deref()),
+        credential,
+        move |before| async move {
+            let Route::Refs(main) = Route::of(&path) else {
+                return Err(SourceError::Route);
+            };
+            let asked = Instant::now();
+            let document = own
+                .client
+                .receive(Outgoing::new(Method::GET, url), &theirs)
+                .await?
+                .document;
+            refusals::note(&own, main, &theirs, &document).await;
+            if document.status().is_success() {
+                let malformed = |error| {
+                    own.client
+                        .invalid(format!("its answer is not the JSON of a hub: {error}"))
+                };
+                let now = commits(&document.body).map_err(malformed)?;
+                // The earlier answer may be a refusal, which lists nothing.
+                let mut all = before.and_then(|before| commits(&before.body).ok()).unwrap_or_default();
+                all.extend(now.clone());
+                for revision in all.keys() {
+                    let branch = Branch::of(&own, main.root_at(revision));
+                    if all.len() <= MAX_NEW || revision == main.revision || branch.known().await.is_some() {
+                        branch.note(now.get(revision).map(String::as_str), &theirs, asked).await;
+                    }
                 }
             }
-        }
-        Ok(document)
-    })
+            Ok(document)
+        },
+    )
 }
 
 /// Returns a list with what this node has heard since; none if that changes nothing.
@@ -95,7 +121,9 @@ async fn updated(source: &Source, main: Place<'_>, document: &Document) -> Optio
 pub(super) async fn answer(lookup: Lookup<'_>, main: Place<'_>) -> Result<Response, Failure> {
     let only_main = async {
         let names = [name(&main.api("revision"), None)];
-        let commit = Branch::of(lookup.source, main).in_outage(&names, &lookup.request.credential).await?;
+        let commit = Branch::of(lookup.source, main)
+            .in_outage(&names, &lookup.request.credential)
+            .await?;
         let branch = json!({ "name": "main", "ref": "refs/heads/main", TARGET: commit });
         // It shows that the caller may see the repository.
         let tree = lookup.copies().tree(main.root_at(&commit)).await?;
@@ -104,7 +132,9 @@ pub(super) async fn answer(lookup: Lookup<'_>, main: Place<'_>) -> Result<Respon
             json!({ "branches": [branch], "tags": [], "converts": [], "pullRequests": [] }).to_string(),
         ))
     };
-    let mut document = lookup.ask(main, |credential| about(lookup, credential), only_main.boxed()).await?;
+    let mut document = lookup
+        .ask(main, |credential| about(lookup, credential), only_main.boxed())
+        .await?;
     if document.status().is_success()
         && let Some(body) = updated(lookup.source, main, &document).await
     {

@@ -25,7 +25,10 @@ const PREFIXES: [&str; 4] = ["x-xet-", "x-linked-", "x-file-mode", COMMIT];
 
 /// Whether a POST only reads.
 pub(super) fn is_bucket_query(path: &str) -> bool {
-    matches!(Vec::from_iter(path.split('/'))[..], ["api", "buckets", _, _, "paths-info"])
+    matches!(
+        Vec::from_iter(path.split('/'))[..],
+        ["api", "buckets", _, _, "paths-info"]
+    )
 }
 
 pub(super) async fn answer(
@@ -37,14 +40,23 @@ pub(super) async fn answer(
 ) -> Result<Response, Failure> {
     let source = &endpoint.source;
     // These routes would show the account itself.
-    let credential = Credential { is_lent: false, ..request.credential.clone() };
+    let credential = Credential {
+        is_lent: false,
+        ..request.credential.clone()
+    };
     let outgoing = forwarded(request, source.url(path, request.query.as_deref()));
-    let outgoing = Outgoing { body, ..outgoing.with(CONTENT_TYPE, request.headers.get(CONTENT_TYPE).cloned()) };
+    let outgoing = Outgoing {
+        body,
+        ..outgoing.with(CONTENT_TYPE, request.headers.get(CONTENT_TYPE).cloned())
+    };
     // A redirect describes its file.
     let mut stated = HeaderMap::new();
     let mut note = |response: &reqwest::Response| {
         let is_kept = |name: &HeaderName| PREFIXES.iter().any(|prefix| name.as_str().starts_with(prefix));
-        for (name, value) in response.headers().iter().filter(|_| response.url().origin() == source.client.url.origin())
+        for (name, value) in response
+            .headers()
+            .iter()
+            .filter(|_| response.url().origin() == source.client.url.origin())
         {
             if is_kept(name) || (name == LINK && value.to_str().is_ok_and(|link| link.contains("xet-auth"))) {
                 stated.insert(name.clone(), value.clone());
@@ -56,7 +68,10 @@ pub(super) async fn answer(
     let response = source.client.send_until(outgoing, &credential, &mut note).await?;
     note(&response);
     let as_file = request.path.replacen("/raw/", "/resolve/", 1);
-    let commit = stated.get(COMMIT).and_then(|commit| commit.to_str().ok()).filter(|commit| is_commit(commit));
+    let commit = stated
+        .get(COMMIT)
+        .and_then(|commit| commit.to_str().ok())
+        .filter(|commit| is_commit(commit));
     if let (Route::File(place), Some(_)) = (Route::of(&as_file), commit) {
         Branch::of(source, place).note(commit, &credential, asked).await;
     }

@@ -13,7 +13,11 @@ use crate::upstream::source::question::{SourceError, successful};
 fn bucket_root(client: &SourceClient, bucket: &str) -> Option<String> {
     let url = &client.url;
     let in_path = format!("/{}/", path::encode(bucket.as_bytes()));
-    if url.host_str()?.strip_prefix(bucket).is_some_and(|rest| rest.starts_with('.')) {
+    if url
+        .host_str()?
+        .strip_prefix(bucket)
+        .is_some_and(|rest| rest.starts_with('.'))
+    {
         return Some("/".into());
     }
     let is_endpoint = url.path() == "/" && (client.lends_s3() || client.name == "s3");
@@ -42,7 +46,10 @@ pub(crate) async fn keys(
             "{token}encoding-type=url&list-type=2&prefix={}",
             path::encode(prefix.as_bytes())
         )));
-        let page = client.receive(Outgoing::new(Method::GET, url.clone()), credential).await?.document;
+        let page = client
+            .receive(Outgoing::new(Method::GET, url.clone()), credential)
+            .await?
+            .document;
         let page = successful(page)?.body;
         let before = keys.len();
         let page = String::from_utf8_lossy(&page);

@@ -1,4 +1,5 @@
-//! The one commit that a branch or tag has on this node: the one that the hub has last stated, in any answer and to any caller.
+//! The one commit that a branch or tag has on this node: the one that the hub has last stated, in any answer and to any
+//! caller.
 //!
 //! Its document has the commit as its body, which is empty if the branch is gone. It grants nothing.
 
@@ -41,11 +42,18 @@ pub(crate) enum State {
 
 impl State {
     fn of(text: &[u8]) -> Self {
-        std::str::from_utf8(text).ok().filter(|text| is_commit(text)).map_or(Self::Gone, |it| Self::At(it.to_owned()))
+        std::str::from_utf8(text)
+            .ok()
+            .filter(|text| is_commit(text))
+            .map_or(Self::Gone, |it| Self::At(it.to_owned()))
     }
 
     pub(crate) fn commit(self) -> Option<String> {
-        if let Self::At(commit) = self { Some(commit) } else { None }
+        if let Self::At(commit) = self {
+            Some(commit)
+        } else {
+            None
+        }
     }
 }
 
@@ -57,11 +65,23 @@ pub(crate) struct Branch<'b> {
 }
 
 impl<'b> Branch<'b> {
-    pub(crate) fn of(source: &'b Source, Place { kind, repo, revision, .. }: Place<'b>) -> Self {
+    pub(crate) fn of(
+        source: &'b Source,
+        Place {
+            kind, repo, revision, ..
+        }: Place<'b>,
+    ) -> Self {
         let short = revision.strip_prefix("refs%2Fheads%2F").unwrap_or(revision);
         // The hub ignores the case of a repository's name.
-        let key = source.key(&format!("branch {kind}/{}@{short}", repo.to_ascii_lowercase()), &Credential::default());
-        Self { source, fixed: Some(revision).filter(|it| is_commit(it)), key }
+        let key = source.key(
+            &format!("branch {kind}/{}@{short}", repo.to_ascii_lowercase()),
+            &Credential::default(),
+        );
+        Self {
+            source,
+            fixed: Some(revision).filter(|it| is_commit(it)),
+            key,
+        }
     }
 
     /// Records the hub's answer to a request that was sent at `asked`.
@@ -71,7 +91,13 @@ impl<'b> Branch<'b> {
         }
         let commit = commit.unwrap_or_default();
         let mut statements = self.source.hub.branches.lock().await;
-        if statements.note(self.key.0, Statement { state: State::of(commit.as_bytes()), asked }) {
+        if statements.note(
+            self.key.0,
+            Statement {
+                state: State::of(commit.as_bytes()),
+                asked,
+            },
+        ) {
             self.store(commit, self.source.caller(credential).is_none()).await;
         }
     }
@@ -82,7 +108,13 @@ impl<'b> Branch<'b> {
         let mut document = among_members(commit.to_owned().into());
         document.head.is_public = is_public || before.as_ref().is_some_and(|before| before.head.is_public);
         // Peers have not been offered a private one.
-        documents.keep(self.key, &document, before.as_ref().filter(|before| before.head.is_public)).await;
+        documents
+            .keep(
+                self.key,
+                &document,
+                before.as_ref().filter(|before| before.head.is_public),
+            )
+            .await;
     }
 
     /// Returns the commit if the hub need not be asked again.
@@ -91,7 +123,12 @@ impl<'b> Branch<'b> {
             return Some(commit.to_owned());
         }
         let statements = self.source.hub.branches.lock().await;
-        statements.get(&self.key.0).filter(|it| it.asked.elapsed() < FRESH)?.state.clone().commit()
+        statements
+            .get(&self.key.0)
+            .filter(|it| it.asked.elapsed() < FRESH)?
+            .state
+            .clone()
+            .commit()
     }
 
     /// Returns what the hub has last told this node, however long ago.
@@ -99,7 +136,14 @@ impl<'b> Branch<'b> {
         if let Some(commit) = self.fixed {
             return Some(State::At(commit.to_owned()));
         }
-        let remembered = self.source.hub.branches.lock().await.get(&self.key.0).map(|it| it.state.clone());
+        let remembered = self
+            .source
+            .hub
+            .branches
+            .lock()
+            .await
+            .get(&self.key.0)
+            .map(|it| it.state.clone());
         match remembered {
             None => Some(State::of(&self.source.shared.documents.get(self.key).await?.body)),
             state => state,
@@ -108,7 +152,8 @@ impl<'b> Branch<'b> {
 
     /// Returns the commit for an outage: this node's, or else a peer's.
     ///
-    /// An earlier release has only the answers about a branch. The newest of those that `names` lists then decides for all.
+    /// An earlier release has only the answers about a branch. The newest of those that `names` lists then decides for
+    /// all.
     pub(crate) async fn in_outage(&self, names: &[String], credential: &Credential) -> Option<String> {
         if let Some(state) = self.known().await {
             return state.commit();
@@ -128,7 +173,9 @@ impl<'b> Branch<'b> {
                 answers.extend(documents.of_peers(self.source.key(name, anonymous)).await);
             }
         }
-        let stated = answers.iter().filter_map(|answer| Some((answer.head.fetched, commit_of(answer)?)));
+        let stated = answers
+            .iter()
+            .filter_map(|answer| Some((answer.head.fetched, commit_of(answer)?)));
         let (_, commit) = stated.max_by_key(|(fetched, _)| *fetched)?;
         let statements = self.source.hub.branches.lock().await;
         if documents.get(self.key).await.is_none() {

@@ -1,11 +1,23 @@
-//! The rules of a hub's consent, as functions of what it has said. Their facts are of one caller, or of anonymous callers.
+//! The rules of a hub's consent, as functions of what it has said. Their facts are of one caller, or of anonymous
+//! callers.
 
 use super::{ERROR_CODE, GATED, NO_REPOSITORY};
 use crate::cache::document::Document;
 
 /// In the path of a file that a hub may show before the terms are accepted.
-const OPEN_WORDS: [&str; 11] =
-    ["readme", "licen", "notice", "copying", "copyright", "policy", "terms", "eula", "agreement", "card", "citation"];
+const OPEN_WORDS: [&str; 11] = [
+    "readme",
+    "licen",
+    "notice",
+    "copying",
+    "copyright",
+    "policy",
+    "terms",
+    "eula",
+    "agreement",
+    "card",
+    "citation",
+];
 /// What a card may embed or link to.
 const MEDIA: &str = "md rst html pdf png jpg jpeg gif svg webp avif ico mp4 webm mov mp3 wav flac ogg";
 /// The files that a gate is known to leave open.
@@ -169,14 +181,26 @@ mod tests {
             (About::File("w"), Some((Closed, 4)), [true, true]),
             (About::File("w"), Some((Gated, 5)), [false, false]),
             (About::File(""), Some((Gated, 6)), [false, false]),
-            (About::File("policy/model.safetensors"), Some((Gated, 6)), [false, false]),
+            (
+                About::File("policy/model.safetensors"),
+                Some((Gated, 6)),
+                [false, false],
+            ),
             (About::File(".hidden/README.md"), Some((Gated, 6)), [false, false]),
             (About::File("README.md"), Some((Gated, 6)), [true, false]),
             (About::File("README.md"), Some((Closed, 6)), [false, false]),
             (About::Listing, Some((Gated, 6)), [true, false]),
             (About::Listing, Some((Closed, 6)), [false, false]),
         ] {
-            let found = [true, false].map(|is_public| Stored { about, is_public, fetched: 5, refusal }.holds());
+            let found = [true, false].map(|is_public| {
+                Stored {
+                    about,
+                    is_public,
+                    fetched: 5,
+                    refusal,
+                }
+                .holds()
+            });
             assert_eq!(found, expected, "{about:?} {refusal:?}");
         }
     }
@@ -195,15 +219,28 @@ mod tests {
             ("w", None, Closed, [false, true]),
             ("README.md", None, Closed, [false, false]),
         ] {
-            let found =
-                [false, true].map(|has_account| Given { path, has_account, has_gate, anonymous }.opens_commit());
+            let found = [false, true].map(|has_account| {
+                Given {
+                    path,
+                    has_account,
+                    has_gate,
+                    anonymous,
+                }
+                .opens_commit()
+            });
             assert_eq!(found, expected, "{path} {has_gate:?} {anonymous:?}");
         }
     }
 
     #[test]
     fn tree_opens_only_what_was_delivered() {
-        let found = [Delivery::Recent, Delivery::Earlier, Delivery::Unknown, Delivery::Missing].map(Delivery::opens);
+        let found = [
+            Delivery::Recent,
+            Delivery::Earlier,
+            Delivery::Unknown,
+            Delivery::Missing,
+        ]
+        .map(Delivery::opens);
         assert_eq!(found, [Opens::Now, Opens::InOutage, Opens::ByHub, Opens::ByHub]);
     }
 }

@@ -1,6 +1,8 @@
-//! Which LFS objects a repository has delivered. A tree also lists pointers whose object the repository has lost or never had.
+//! Which LFS objects a repository has delivered. A tree also lists pointers whose object the repository has lost or
+//! never had.
 //!
-//! Each repository and object has one document, which members share, so that a crowd asks the hub about a file once. It is no caller's right.
+//! Each repository and object has one document, which members share, so that a crowd asks the hub about a file once. It
+//! is no caller's right.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,19 +21,27 @@ use crate::upstream::source::{FRESH, Source};
 
 /// For peers to find a document. After it the hub is asked once more.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
-/// For a peer to take one. Other nodes may be waiting for the file's address meanwhile, and ask the hub themselves after a second.
+/// For a peer to take one. Other nodes may be waiting for the file's address meanwhile, and ask the hub themselves
+/// after a second.
 const OFFER_TIMEOUT: Duration = Duration::from_millis(200);
 /// The header of a document that rests on what an earlier release has cached, and not on the hub's word.
 const INFERRED: &str = "inferred";
 
 fn key(source: &Source, place: Place<'_>, object: Object) -> Digest {
-    let name = format!("delivery {}/{} {}", place.kind, place.repo.to_ascii_lowercase(), object.0);
+    let name = format!(
+        "delivery {}/{} {}",
+        place.kind,
+        place.repo.to_ascii_lowercase(),
+        object.0
+    );
     source.key(&name, &Credential::default())
 }
 
 /// Returns the keys under which this node may have the document.
 pub(crate) fn keys(source: &Source, place: Place<'_>, object: Object) -> Option<[Digest; 2]> {
-    needs_delivery(object).then(|| key(source, place, object)).map(|key| [key, copy_key(&key)])
+    needs_delivery(object)
+        .then(|| key(source, place, object))
+        .map(|key| [key, copy_key(&key)])
 }
 
 /// Git has every blob that its trees name.
@@ -41,7 +51,8 @@ pub(crate) fn needs_delivery(object: Object) -> bool {
 
 /// Returns the object of a file that only a tree has named, if that does not show that the repository has it.
 pub(crate) fn in_doubt(file: &Document) -> Option<Object> {
-    file.object().filter(|object| needs_delivery(*object) && listed::is_from_tree(file))
+    file.object()
+        .filter(|object| needs_delivery(*object) && listed::is_from_tree(file))
 }
 
 /// Records the hub's own answer about an object. Peers that get its bytes from this node can find that by then.
@@ -60,7 +71,8 @@ pub(crate) async fn note(source: &Source, place: Place<'_>, object: Object, is_d
     }
 }
 
-/// Records that an earlier release has cached an object for this repository, and returns the key of that new document. Blocks.
+/// Records that an earlier release has cached an object for this repository, and returns the key of that new document.
+/// Blocks.
 pub(crate) fn infer(source: &Source, place: Place<'_>, object: Object) -> Option<Digest> {
     let disk = source.shared.documents.disk();
     let key = Some(key(source, place, object)).filter(|key| !disk.has(key))?;
@@ -85,7 +97,10 @@ pub(crate) async fn opens(source: &Source, place: Place<'_>, object: Object) -> 
     let key = key(source, place, object);
     let judge = |known: [&Option<Document>; 2]| {
         let is_from_hub = |document: &Document| document.header(INFERRED).is_none();
-        let last = known.into_iter().flatten().max_by_key(|it| (is_from_hub(it), it.head.fetched, it.head.is_refusal));
+        let last = known
+            .into_iter()
+            .flatten()
+            .max_by_key(|it| (is_from_hub(it), it.head.fetched, it.head.is_refusal));
         let delivery = match last {
             Some(last) if last.head.is_refusal => Delivery::Missing,
             Some(last) if is_from_hub(last) && source.is_granted(last) => Delivery::Recent,

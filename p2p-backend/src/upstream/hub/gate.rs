@@ -1,4 +1,5 @@
-//! Whether a caller may read the files of a commit. Anyone may list a gated repository and read its card, so only another file shows that.
+//! Whether a caller may read the files of a commit. Anyone may list a gated repository and read its card, so only
+//! another file shows that.
 //!
 //! Each caller and commit has one document: a grant, or the refusal that has ended it.
 
@@ -14,7 +15,8 @@ use crate::upstream::source::{Source, file_name};
 
 /// The header of a revision's document that says whether its repository has a gate: `true` or `false`.
 pub(crate) const HAS_GATE: &str = "gated";
-/// The header of a grant, and of what follows from it, that the grants of an earlier release lack. That has guessed by a file's name.
+/// The header of a grant, and of what follows from it, that the grants of an earlier release lack. That has guessed by
+/// a file's name.
 pub(super) const PROVED: &str = "proved";
 
 pub(crate) fn name(root: Place<'_>) -> String {
@@ -25,25 +27,38 @@ pub(crate) fn name(root: Place<'_>) -> String {
 pub(crate) async fn verdict(source: &Source, root: Place<'_>, credential: &Credential) -> Option<Document> {
     let counts = |it: &Document| source.is_fresh(it) && (it.head.is_refusal || it.header(PROVED).is_some());
     let verdict = source.stored(&name(root), credential).await.filter(counts)?;
-    Refusals::of(source, root, credential).await.spare(About::File(""), &verdict).then_some(verdict)
+    Refusals::of(source, root, credential)
+        .await
+        .spare(About::File(""), &verdict)
+        .then_some(verdict)
 }
 
 /// The same if it is a grant.
 pub(crate) async fn grant(source: &Source, root: Place<'_>, credential: &Credential) -> Option<Document> {
-    verdict(source, root, credential).await.filter(|verdict| !verdict.head.is_refusal)
+    verdict(source, root, credential)
+        .await
+        .filter(|verdict| !verdict.head.is_refusal)
 }
 
 /// Returns the fresh description of a commit, which is the caller's own or the public one.
 pub(crate) async fn revision(source: &Source, place: Place<'_>, credential: &Credential) -> Option<Document> {
     let name = super::name(&place.root_at(place.revision).api("revision"), None);
-    let both = [source.stored(&name, &Credential::default()).await, source.stored(&name, credential).await];
-    both.into_iter().flatten().filter(|it| !it.head.is_refusal && source.is_fresh(it)).max_by_key(|it| it.head.fetched)
+    let both = [
+        source.stored(&name, &Credential::default()).await,
+        source.stored(&name, credential).await,
+    ];
+    both.into_iter()
+        .flatten()
+        .filter(|it| !it.head.is_refusal && source.is_fresh(it))
+        .max_by_key(|it| it.head.fetched)
 }
 
 /// Returns whether the repository of a commit has a gate, if the hub has lately said so.
 pub(crate) async fn has_gate(source: &Source, place: Place<'_>, credential: &Credential) -> Option<bool> {
     let revision = revision(source, place, credential).await?;
-    let has_got_one = Refusals::of(source, place, credential).await.show_gate_since(revision.head.fetched);
+    let has_got_one = Refusals::of(source, place, credential)
+        .await
+        .show_gate_since(revision.head.fetched);
     revision.header(HAS_GATE).map(|stated| stated != "false" || has_got_one)
 }
 
@@ -67,20 +82,30 @@ pub(super) async fn note(source: &Source, asked: Place<'_>, credential: &Credent
         None => None,
     };
     let Some(commit) = commit else { return };
-    let place = Place { revision: &commit, ..asked };
+    let place = Place {
+        revision: &commit,
+        ..asked
+    };
     if !verdict.head.is_refusal {
         // A refusal states no commit, so it is stored under the name that was asked for.
-        let anonymous = source.stored(&file_name(&asked.locator()), &Credential::default()).await;
+        let anonymous = source
+            .stored(&file_name(&asked.locator()), &Credential::default())
+            .await;
         let given = Given {
             path: place.path,
             has_account: source.caller(credential).is_some(),
             has_gate: has_gate(source, place, credential).await,
-            anonymous: anonymous.filter(|it| !is_due(it)).map_or(Word::Other, |it| Word::of(&it)),
+            anonymous: anonymous
+                .filter(|it| !is_due(it))
+                .map_or(Word::Other, |it| Word::of(&it)),
         };
         if !given.opens_commit() {
             return;
         }
-        verdict.head = Head { status: answer.head.status, ..Head::default() };
+        verdict.head = Head {
+            status: answer.head.status,
+            ..Head::default()
+        };
         verdict.set_header(PROVED, Some(String::new()));
         refusals::lift(source, place, credential, &verdict).await;
     }

@@ -1,4 +1,5 @@
-//! A hub's rate limits. It counts the requests of each account, or of the address, and has one limit for each kind of request.
+//! A hub's rate limits. It counts the requests of each account, or of the address, and has one limit for each kind of
+//! request.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -36,13 +37,25 @@ impl Quota {
         let token = credential.authorization.as_ref().map(HeaderValue::as_bytes);
         // No header has a line break.
         let account = if credential.is_lent { Some(&b"\n"[..]) } else { token };
-        Self { account: account.map(blake3::hash), kind }
+        Self {
+            account: account.map(blake3::hash),
+            kind,
+        }
     }
 
     fn error(self, by: String, wait: Duration) -> UpstreamError {
-        let identity = if self.account.is_some() { "this token" } else { "callers without a token" };
+        let identity = if self.account.is_some() {
+            "this token"
+        } else {
+            "callers without a token"
+        };
         let wait = Duration::from_secs(wait.as_millis().div_ceil(1000).max(1) as u64);
-        UpstreamError::Limited { by, identity, kind: self.kind, wait }
+        UpstreamError::Limited {
+            by,
+            identity,
+            kind: self.kind,
+            wait,
+        }
     }
 }
 
@@ -53,7 +66,9 @@ pub(crate) struct Limits(Mutex<HashMap<Quota, Instant>>);
 impl Limits {
     /// Fails while a request has to wait. `by` names the hub.
     pub(crate) fn check(&self, quota: Quota, by: String) -> Result<(), UpstreamError> {
-        let left = lock(&self.0).get(&quota).and_then(|end| end.checked_duration_since(Instant::now()));
+        let left = lock(&self.0)
+            .get(&quota)
+            .and_then(|end| end.checked_duration_since(Instant::now()));
         left.map_or(Ok(()), |left| Err(quota.error(by, left)))
     }
 
@@ -73,12 +88,24 @@ impl Limits {
 
 /// Reads `Retry-After`, and `RateLimit: "api";r=0;t=280`, which may also list limits that have requests remaining.
 fn wait_of(headers: &HeaderMap) -> Option<Duration> {
-    let values = headers.get_all("ratelimit").iter().filter_map(|value| value.to_str().ok());
+    let values = headers
+        .get_all("ratelimit")
+        .iter()
+        .filter_map(|value| value.to_str().ok());
     let waits = values.flat_map(|value| value.split(',')).filter_map(|limit| {
-        let number = |name| limit.split(';').find_map(|part| part.trim().strip_prefix(name)?.parse::<u64>().ok());
-        number("t=").filter(|_| number("r=") == Some(0)).map(Duration::from_secs)
+        let number = |name| {
+            limit
+                .split(';')
+                .find_map(|part| part.trim().strip_prefix(name)?.parse::<u64>().ok())
+        };
+        number("t=")
+            .filter(|_| number("r=") == Some(0))
+            .map(Duration::from_secs)
     });
-    waits.chain(retry_after(headers, SystemTime::now())).max().map(|wait| wait.min(MAX_WAIT))
+    waits
+        .chain(retry_after(headers, SystemTime::now()))
+        .max()
+        .map(|wait| wait.min(MAX_WAIT))
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Takes the hash and size of a file from the tree of its commit, which saves a request. A tree gives no rights: see [`gate`]
-//! and [`deliveries`](super::deliveries).
+//! Takes the hash and size of a file from the tree of its commit, which saves a request. A tree gives no rights: see
+//! [`gate`] and [`deliveries`](super::deliveries).
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -13,8 +13,8 @@ use crate::cache::document::{Document, Head, LOCATOR};
 use crate::origin::Credential;
 use crate::upstream::source::{Source, file_name};
 
-/// The first headers of a file's document that is made from a tree. No answer of the hub is stored with them in this order, which also
-/// tells the documents of an earlier release apart.
+/// The first headers of a file's document that is made from a tree. No answer of the hub is stored with them in this
+/// order, which also tells the documents of an earlier release apart.
 const HEADERS: [&str; 4] = [COMMIT, "etag", "content-type", LOCATOR];
 
 /// The recently used pages of trees, by their keys. A download looks up each file.
@@ -37,22 +37,48 @@ impl Entry {
     /// None if the tree has no usable hash for the file.
     pub(crate) fn of(hash: &str, size: &str) -> Option<Self> {
         object_of(hash)?;
-        Some(Self { hash: hash.to_owned(), size: size.parse().ok()?, xet: None })
+        Some(Self {
+            hash: hash.to_owned(),
+            size: size.parse().ok()?,
+            xet: None,
+        })
     }
 
     /// Returns the document of the file. It is as old and as public as the caller's grant.
     pub(crate) fn describe(&self, place: Place<'_>, grant: Document) -> Document {
         let etag = format!("\"{}\"", self.hash);
-        let values = [place.revision.to_owned(), etag, "application/octet-stream".to_owned(), place.locator()];
+        let values = [
+            place.revision.to_owned(),
+            etag,
+            "application/octet-stream".to_owned(),
+            place.locator(),
+        ];
         let mut headers = Vec::from_iter(HEADERS.map(str::to_owned).into_iter().zip(values));
-        headers.extend(grant.header(gate::PROVED).map(|value| (gate::PROVED.to_owned(), value.to_owned())));
+        headers.extend(
+            grant
+                .header(gate::PROVED)
+                .map(|value| (gate::PROVED.to_owned(), value.to_owned())),
+        );
         let object = object_of(&self.hash).map(|object| object.0.0);
-        Document { head: Head { headers, object, size: Some(self.size), ..grant.head }, ..Document::default() }
+        Document {
+            head: Head {
+                headers,
+                object,
+                size: Some(self.size),
+                ..grant.head
+            },
+            ..Document::default()
+        }
     }
 }
 
 pub(super) fn is_from_tree(file: &Document) -> bool {
-    file.head.headers.iter().map(|(name, _)| name).take(HEADERS.len()).eq(HEADERS)
+    file.head
+        .headers
+        .iter()
+        .map(|(name, _)| name)
+        .take(HEADERS.len())
+        .eq(HEADERS)
 }
 
 /// Whether an earlier release has made a file's document from a tree, perhaps after a file that the gate leaves open.
@@ -65,18 +91,38 @@ async fn page(source: &Source, key: Digest) -> Option<Arc<Page>> {
     if let Some((_, page)) = lock(&source.hub.pages).iter().find(|(own, _)| *own == key) {
         return Some(page.clone());
     }
-    let document = source.shared.documents.get(key).await.filter(|page| page.status().is_success())?;
+    let document = source
+        .shared
+        .documents
+        .get(key)
+        .await
+        .filter(|page| page.status().is_success())?;
     if tree::is_masked(&document) {
-        return Some(Arc::new(Page { files: HashMap::new(), next: None }));
+        return Some(Arc::new(Page {
+            files: HashMap::new(),
+            next: None,
+        }));
     }
     let mut pages = lock(&source.hub.pages);
     if pages.front().is_none_or(|(own, _)| *own != key) {
         let xet = tree::xet_hashes(&document);
         let entry = |[path, hash, size]: [&str; 3]| {
-            Some((path.to_owned(), Entry { xet: xet.get(hash).map(|it| (*it).to_owned()), ..Entry::of(hash, size)? }))
+            Some((
+                path.to_owned(),
+                Entry {
+                    xet: xet.get(hash).map(|it| (*it).to_owned()),
+                    ..Entry::of(hash, size)?
+                },
+            ))
         };
         let files = tree::rows(&document).filter_map(entry).collect();
-        pages.push_front((key, Arc::new(Page { files, next: document.header(tree::NEXT).map(str::to_owned) })));
+        pages.push_front((
+            key,
+            Arc::new(Page {
+                files,
+                next: document.header(tree::NEXT).map(str::to_owned),
+            }),
+        ));
         pages.truncate(tree::MAX_DOCUMENTS);
     }
     pages.front().map(|(_, page)| page.clone())
@@ -109,6 +155,10 @@ pub(crate) async fn describe(
 ) -> Option<Document> {
     let grant = gate::grant(source, place, credential).await?;
     let document = find(source, place, credential).await?.describe(place, grant);
-    source.shared.documents.keep(source.key(&file_name(&place.locator()), credential), &document, before).await;
+    source
+        .shared
+        .documents
+        .keep(source.key(&file_name(&place.locator()), credential), &document, before)
+        .await;
     Some(document)
 }

@@ -16,15 +16,26 @@ pub(crate) fn name(place: Place<'_>) -> String {
 /// Records an answer on any route of a repository if it refuses the caller there.
 pub(crate) async fn note(source: &Source, place: Place<'_>, credential: &Credential, answer: &Document) {
     if Word::of(answer).refuses_repository() {
-        let head = Head { status: answer.head.status, is_refusal: true, ..Head::default() };
-        let mut refusal = Document { head, ..Document::default() };
+        let head = Head {
+            status: answer.head.status,
+            is_refusal: true,
+            ..Head::default()
+        };
+        let mut refusal = Document {
+            head,
+            ..Document::default()
+        };
         refusal.set_header(ERROR_CODE, answer.header(ERROR_CODE).map(str::to_owned));
         source.keep_lasting(&name(place), credential, refusal).await;
     }
 }
 
 pub(super) async fn lift(source: &Source, place: Place<'_>, credential: &Credential, grant: &Document) {
-    if source.stored(&name(place), credential).await.is_some_and(|last| last.head.is_refusal) {
+    if source
+        .stored(&name(place), credential)
+        .await
+        .is_some_and(|last| last.head.is_refusal)
+    {
         source.keep_lasting(&name(place), credential, grant.clone()).await;
     }
 }
@@ -38,8 +49,10 @@ pub(crate) struct Refusals {
 
 impl Refusals {
     pub(crate) async fn of(source: &Source, place: Place<'_>, credential: &Credential) -> Self {
-        let read =
-            |last: Option<Document>| last.filter(|it| it.head.is_refusal).map(|it| (Word::of(&it), it.head.fetched));
+        let read = |last: Option<Document>| {
+            last.filter(|it| it.head.is_refusal)
+                .map(|it| (Word::of(&it), it.head.fetched))
+        };
         let anonymous = read(source.stored(&name(place), &Credential::default()).await);
         let account = read(source.stored(&name(place), credential).await);
         Self { anonymous, account }
@@ -48,7 +61,13 @@ impl Refusals {
     /// Whether an anonymous request for a file would only be refused again.
     pub(crate) fn need_account(self, path: &str) -> bool {
         let fetched = seconds_since_1970().saturating_sub(FRESH.as_secs());
-        !Stored { about: About::File(path), is_public: true, fetched, refusal: self.anonymous }.holds()
+        !Stored {
+            about: About::File(path),
+            is_public: true,
+            fetched,
+            refusal: self.anonymous,
+        }
+        .holds()
     }
 
     /// Whether a gate has refused either of them at or after this time.
@@ -63,6 +82,13 @@ impl Refusals {
     pub(crate) fn spare(self, about: About<'_>, copy: &Document) -> bool {
         let Head { is_public, fetched, .. } = copy.head;
         let refusal = if is_public { self.anonymous } else { self.account };
-        !copy.status().is_success() || Stored { about, is_public, fetched, refusal }.holds()
+        !copy.status().is_success()
+            || Stored {
+                about,
+                is_public,
+                fetched,
+                refusal,
+            }
+            .holds()
     }
 }

@@ -1,7 +1,7 @@
 //! Finds where a file is read without asking the hub, whose rate limit counts that request.
 //!
-//! A small file is requested at once. A large one is read by many nodes, so one of them asks for its signed address, and tells the others.
-//! They use it only if it names the file's hash on a CDN to which the hub itself has sent them.
+//! A small file is requested at once. A large one is read by many nodes, so one of them asks for its signed address,
+//! and tells the others. They use it only if it names the file's hash on a CDN to which the hub itself has sent them.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -59,7 +59,9 @@ impl Cdns {
 /// Fails if the hub's gate has just refused the same credential. `size` may be a peer's claim.
 pub(in crate::upstream) async fn find(read: FileRead<'_>, size: Option<u64>) -> Result<Option<Url>, UpstreamError> {
     let FileRead { source, credential, .. } = read;
-    let (Kind::HuggingFace, Route::File(place)) = (source.kind, Route::of(read.locator)) else { return Ok(None) };
+    let (Kind::HuggingFace, Route::File(place)) = (source.kind, Route::of(read.locator)) else {
+        return Ok(None);
+    };
     match gate::verdict(source, place, credential).await {
         Some(refusal) if refusal.header(ERROR_CODE) == Some(GATED) && consent::protects(place.path) => {
             return Err(read.refused(refusal.status()));
@@ -69,7 +71,12 @@ pub(in crate::upstream) async fn find(read: FileRead<'_>, size: Option<u64>) -> 
     }
     let shares =
         size.is_some_and(tree::is_large) && source.caller(credential).is_none() && !source.shared.peers.wants_proof();
-    let asker = source.shared.peers.home(read.object, 0).filter(|_| shares).map(|home| home.peer());
+    let asker = source
+        .shared
+        .peers
+        .home(read.object, 0)
+        .filter(|_| shares)
+        .map(|home| home.peer());
     Ok(match (listed::find(source, place, credential).await, asker) {
         (Some(file), _) if object_of(&file.hash) != Some(read.object) => None,
         (Some(file), _) if file.size <= PIECE => Some(source.url(read.locator, None)),
@@ -85,28 +92,50 @@ pub(in crate::upstream) async fn find(read: FileRead<'_>, size: Option<u64>) -> 
 
 /// Takes the successful answer from an address that [`find`] has returned. A peer has recorded its own.
 pub(in crate::upstream) async fn note_answer(read: FileRead<'_>, url: &Url, headers: &http::HeaderMap) {
-    let Route::File(place) = Route::of(read.locator) else { return };
+    let Route::File(place) = Route::of(read.locator) else {
+        return;
+    };
     let size = content_range(headers).map_or_else(|| length(headers), |(_, total)| total);
     // A hub may send the pointer, or a page, in place of a file that it lacks.
-    let is_file = listed::find(read.source, place, read.credential).await.is_some_and(|file| Some(file.size) == size);
+    let is_file = listed::find(read.source, place, read.credential)
+        .await
+        .is_some_and(|file| Some(file.size) == size);
     if is_file && *url == read.source.url(read.locator, None) {
         deliveries::note(read.source, place, read.object, true).await;
     }
 }
 
 async fn ask(read: FileRead<'_>, peer: Peer) -> Option<Url> {
-    let origin = Origin::Source { name: &read.source.client.name, locator: read.locator }.to_string();
+    let origin = Origin::Source {
+        name: &read.source.client.name,
+        locator: read.locator,
+    }
+    .to_string();
     let request = [&read.object.0.0, origin.as_bytes()].concat();
-    let answer = read.source.shared.peers.ask(peer, LOCATE, request.into(), TIMEOUT).await?;
+    let answer = read
+        .source
+        .shared
+        .peers
+        .ask(peer, LOCATE, request.into(), TIMEOUT)
+        .await?;
     std::str::from_utf8(&answer).ok()?.parse().ok()
 }
 
 /// Answers [`LOCATE`] with an address that anyone could get from the hub.
 pub(crate) async fn answer_peer(sources: Arc<[Arc<Source>]>, _: Peer, body: Bytes) -> Option<Bytes> {
     let (object, origin) = body.split_first_chunk()?;
-    let Origin::Source { name, locator } = Origin::parse(std::str::from_utf8(origin).ok()?) else { return None };
-    let source = sources.iter().find(|source| source.client.name == name && source.kind == Kind::HuggingFace)?;
-    let read = FileRead { source, object: Object(Digest(*object)), locator, credential: &Credential::default() };
+    let Origin::Source { name, locator } = Origin::parse(std::str::from_utf8(origin).ok()?) else {
+        return None;
+    };
+    let source = sources
+        .iter()
+        .find(|source| source.client.name == name && source.kind == Kind::HuggingFace)?;
+    let read = FileRead {
+        source,
+        object: Object(Digest(*object)),
+        locator,
+        credential: &Credential::default(),
+    };
     let target = match read.target() {
         Some(target) => target,
         // After a failure the peer asks the hub itself.
@@ -123,7 +152,11 @@ mod tests {
     fn peer_can_name_only_the_same_file_on_a_known_cdn() {
         let cdns = Cdns::default();
         cdns.note(&"https://cdn.example/bucket/repo/other?Signature=1".parse().unwrap());
-        let file = Entry { hash: "sha".into(), size: 1, xet: Some("xet".into()) };
+        let file = Entry {
+            hash: "sha".into(),
+            size: 1,
+            xet: Some("xet".into()),
+        };
         for (url, expected) in [
             ("https://cdn.example/bucket/repo/sha?Signature=2", true),
             ("https://cdn.example/bucket/fork/xet", true),

@@ -57,18 +57,34 @@ impl Tree {
             let mut entry: Map<String, Value> = serde_json::from_str(entry.get()).map_err(malformed)?;
             let xet = entry.remove("xetHash").unwrap_or_default();
             let entry = Value::Object(entry);
-            let content = if entry["lfs"].is_object() { &entry["lfs"] } else { &entry };
+            let content = if entry["lfs"].is_object() {
+                &entry["lfs"]
+            } else {
+                &entry
+            };
             if let (Some("file"), Some(name)) = (entry["type"].as_str(), entry["path"].as_str()) {
                 let hash = content["oid"].as_str().unwrap_or_default();
                 self.is_masked |= hash.contains('*');
                 // A pointer must not pass for a git file, which needs no delivery.
-                let hash = if entry["lfs"].is_object() && hash.len() == 40 { "" } else { hash };
+                let hash = if entry["lfs"].is_object() && hash.len() == 40 {
+                    ""
+                } else {
+                    hash
+                };
                 let size = content["size"].as_u64();
-                self.xet
-                    .extend(xet.as_str().filter(|_| size.is_some_and(is_large)).map(|xet| format!("{hash}={xet:.64}")));
+                self.xet.extend(
+                    xet.as_str()
+                        .filter(|_| size.is_some_and(is_large))
+                        .map(|xet| format!("{hash}={xet:.64}")),
+                );
                 let size = size.map(|size| size.to_string()).unwrap_or_default();
-                writeln!(self.table, "{}\t{}\t{size}", path::of_plain(name), path::encode(hash.as_bytes()))
-                    .expect("a String takes any text");
+                writeln!(
+                    self.table,
+                    "{}\t{}\t{size}",
+                    path::of_plain(name),
+                    path::encode(hash.as_bytes())
+                )
+                .expect("a String takes any text");
             }
             serde_json::to_writer(&mut self.json, &entry).map_err(malformed)?;
             self.json.push(b',');
@@ -82,7 +98,9 @@ impl Tree {
     }
 
     pub(crate) fn write_into(self, document: &mut Document) {
-        document.body = [b"[", self.json.strip_suffix(b",").unwrap_or_default(), b"]"].concat().into();
+        document.body = [b"[", self.json.strip_suffix(b",").unwrap_or_default(), b"]"]
+            .concat()
+            .into();
         document.table = self.table.into();
         document.set_header(MASKED, self.is_masked.then(String::new));
         document.set_header(XET, Some(self.xet.join(" ")));
@@ -98,13 +116,20 @@ pub(crate) fn about(source: &Arc<Source>, place: Place<'_>, query: &str, credent
     let theirs = credential.clone();
     let is_commit = is_commit(place.revision);
     // Expanded pages are short and slow.
-    let pages = if query.to_ascii_lowercase().contains("expand=true") { 1 } else { JOINED_PAGES };
+    let pages = if query.to_ascii_lowercase().contains("expand=true") {
+        1
+    } else {
+        JOINED_PAGES
+    };
     let mut next = Some(query.to_owned());
     Question::new(name(&path, Some(query)), credential, move |_| async move {
         let mut tree = Tree::default();
         let mut document = Document::default();
         for _ in 0..pages {
-            let page = own.client.receive(Outgoing::new(Method::GET, own.url(&path, next.as_deref())), &theirs).await?;
+            let page = own
+                .client
+                .receive(Outgoing::new(Method::GET, own.url(&path, next.as_deref())), &theirs)
+                .await?;
             (document, next) = (page.document, next_query(&page.headers));
             classify(&mut document, is_commit);
             if !document.status().is_success() {
@@ -136,7 +161,12 @@ pub(crate) fn rows(document: &Document) -> impl Iterator<Item = [&str; 3]> {
 }
 
 pub(super) fn xet_hashes(document: &Document) -> HashMap<&str, &str> {
-    document.header(XET).unwrap_or_default().split(' ').filter_map(|pair| pair.split_once('=')).collect()
+    document
+        .header(XET)
+        .unwrap_or_default()
+        .split(' ')
+        .filter_map(|pair| pair.split_once('='))
+        .collect()
 }
 
 /// Returns the entries of a tree's documents, one at a time.
@@ -145,13 +175,18 @@ fn entries(tree: &[Document]) -> impl Iterator<Item = (String, &RawValue)> {
     struct Named {
         path: String,
     }
-    let all = tree.iter().flat_map(|page| serde_json::from_slice::<Vec<&RawValue>>(&page.body)).flatten();
+    let all = tree
+        .iter()
+        .flat_map(|page| serde_json::from_slice::<Vec<&RawValue>>(&page.body))
+        .flatten();
     all.filter_map(|entry| Some((serde_json::from_str::<Named>(entry.get()).ok()?.path, entry)))
 }
 
 /// Returns the entries with these paths.
 pub(crate) fn select(tree: &[Document], paths: &BTreeSet<String>) -> String {
-    let found = entries(tree).filter(|(path, _)| paths.contains(path)).map(|(_, entry)| entry.get());
+    let found = entries(tree)
+        .filter(|(path, _)| paths.contains(path))
+        .map(|(_, entry)| entry.get());
     format!("[{}]", Vec::from_iter(found).join(","))
 }
 
@@ -164,9 +199,15 @@ pub(crate) fn listing(tree: &[Document], directory: &str, is_recursive: bool) ->
     let mut listed = Vec::new();
     let mut directories = BTreeSet::new();
     let mut implied = BTreeSet::new();
-    let prefix = if directory.is_empty() { String::new() } else { format!("{}/", path::decode(directory)) };
+    let prefix = if directory.is_empty() {
+        String::new()
+    } else {
+        format!("{}/", path::decode(directory))
+    };
     for (path, entry) in entries(tree) {
-        let Some(below) = path.strip_prefix(&prefix) else { continue };
+        let Some(below) = path.strip_prefix(&prefix) else {
+            continue;
+        };
         match below.split_once('/').filter(|_| !is_recursive) {
             Some((child, _)) => _ = implied.insert(child.to_owned()),
             None => {
@@ -189,7 +230,9 @@ mod tests {
     fn joined(pages: &[Value]) -> Document {
         let mut tree = Tree::default();
         let mut document = Document::default();
-        pages.iter().for_each(|page| tree.add(page.to_string().as_bytes()).unwrap());
+        pages
+            .iter()
+            .for_each(|page| tree.add(page.to_string().as_bytes()).unwrap());
         tree.write_into(&mut document);
         document
     }
@@ -206,15 +249,31 @@ mod tests {
             (tree.row("a%20b/w"), tree.row("c"), is_masked(&tree)),
             (Some(vec!["2", "9"]), Some(vec!["3", "1"]), false)
         );
-        assert!(is_masked(&joined(&[json!([{ "type": "file", "path": "w", "lfs": { "oid": "****" } }])])));
+        assert!(is_masked(&joined(&[
+            json!([{ "type": "file", "path": "w", "lfs": { "oid": "****" } }])
+        ])));
         assert_eq!(joined(&[json!([])]).body, "[]");
 
         let paths = |directory, is_recursive| {
             let entries: Vec<Value> =
                 serde_json::from_slice(&listing(std::slice::from_ref(&tree), directory, is_recursive)?).unwrap();
-            Some(entries.iter().map(|entry| entry["path"].as_str().unwrap()).collect::<Vec<_>>().join(","))
+            Some(
+                entries
+                    .iter()
+                    .map(|entry| entry["path"].as_str().unwrap())
+                    .collect::<Vec<_>>()
+                    .join(","),
+            )
         };
-        let listed = [paths("", false), paths("", true), paths("a%20b", false), paths("a", false)];
-        assert_eq!(listed.each_ref().map(Option::as_deref), [Some("c,a b"), Some("a b/w,c"), Some("a b/w"), None]);
+        let listed = [
+            paths("", false),
+            paths("", true),
+            paths("a%20b", false),
+            paths("a", false),
+        ];
+        assert_eq!(
+            listed.each_ref().map(Option::as_deref),
+            [Some("c,a b"), Some("a b/w,c"), Some("a b/w"), None]
+        );
     }
 }

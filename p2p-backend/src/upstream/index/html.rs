@@ -1,4 +1,5 @@
-//! Finds the attributes of HTML tags by their place in the page, so that all other bytes can stay as they are, in any encoding.
+//! Finds the attributes of HTML tags by their place in the page, so that all other bytes can stay as they are, in any
+//! encoding.
 
 use std::ops::Range;
 
@@ -23,7 +24,10 @@ impl Tag<'_> {
 
     /// Returns the place and the text of a value.
     pub(super) fn get(&self, name: &str) -> Option<(Range<usize>, String)> {
-        let (_, place) = self.attributes.iter().find(|(own, _)| own.eq_ignore_ascii_case(name.as_bytes()))?;
+        let (_, place) = self
+            .attributes
+            .iter()
+            .find(|(own, _)| own.eq_ignore_ascii_case(name.as_bytes()))?;
         let value = match &self.page[place.clone()] {
             [b'"', inner @ .., b'"'] | [b'\'', inner @ .., b'\''] => inner,
             bare => bare,
@@ -55,7 +59,12 @@ pub(super) fn tags(page: &[u8]) -> impl Iterator<Item = Tag<'_>> {
         loop {
             at = until(at, &|byte| byte == b'>' || !ends_name(byte));
             if *page.get(at)? == b'>' {
-                return Some(Tag { page, name, attributes, whole: start..at + 1 });
+                return Some(Tag {
+                    page,
+                    name,
+                    attributes,
+                    whole: start..at + 1,
+                });
             }
             let name = &page[at..until(at, &ends_name)];
             at = until(at + name.len(), &|byte| !byte.is_ascii_whitespace());
@@ -88,8 +97,10 @@ fn unescape(text: &str) -> String {
                 char::from_u32(hex.unwrap_or_else(|| number.parse()).ok()?)
             }
         };
-        let (first, rest) =
-            part.split_once(';').and_then(|(name, rest)| Some((character(name)?, rest))).unwrap_or(('&', part));
+        let (first, rest) = part
+            .split_once(';')
+            .and_then(|(name, rest)| Some((character(name)?, rest)))
+            .unwrap_or(('&', part));
         plain.push(first);
         plain.push_str(rest);
     }
@@ -98,5 +109,8 @@ fn unescape(text: &str) -> String {
 
 /// Returns a value in quotes.
 pub(super) fn quote(text: &str) -> String {
-    format!("\"{}\"", text.replace('&', "&amp;").replace('"', "&quot;").replace('<', "&lt;"))
+    format!(
+        "\"{}\"",
+        text.replace('&', "&amp;").replace('"', "&quot;").replace('<', "&lt;")
+    )
 }

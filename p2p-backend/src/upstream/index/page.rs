@@ -1,4 +1,5 @@
-//! Rewrites the links of an index's page into relative ones that keep the upstream's host and path. Nothing else changes.
+//! Rewrites the links of an index's page into relative ones that keep the upstream's host and path. Nothing else
+//! changes.
 
 use std::fmt::Write as _;
 use std::ops::Range;
@@ -25,12 +26,23 @@ impl Format {
     /// Returns the format that a caller prefers.
     pub(crate) fn accepted(accept: Option<&str>) -> Self {
         let weight = |wanted: &str| {
-            let kinds = accept.unwrap_or_default().split(',').filter(|kind| kind.contains(wanted));
+            let kinds = accept
+                .unwrap_or_default()
+                .split(',')
+                .filter(|kind| kind.contains(wanted));
             kinds
-                .map(|kind| kind.split_once("q=").and_then(|(_, weight)| weight.trim().parse().ok()).unwrap_or(1.0))
+                .map(|kind| {
+                    kind.split_once("q=")
+                        .and_then(|(_, weight)| weight.trim().parse().ok())
+                        .unwrap_or(1.0)
+                })
                 .fold(0.0, f32::max)
         };
-        if weight("+json") > 0.0 && weight("+json") >= weight("html") { Self::Json } else { Self::Html }
+        if weight("+json") > 0.0 && weight("+json") >= weight("html") {
+            Self::Json
+        } else {
+            Self::Html
+        }
     }
 
     /// Returns the Accept header for the index. A caller that prefers JSON reads HTML too.
@@ -87,7 +99,12 @@ struct JsonFile<'p> {
 
 /// `url` is where the page came from. The empty project is the list of all projects.
 pub(crate) fn rewrite(original: &[u8], format: Format, url: &Url, project: &str) -> Result<Page, String> {
-    let mut rewriter = Rewriter { original, copied: 0, project, page: Page::default() };
+    let mut rewriter = Rewriter {
+        original,
+        copied: 0,
+        project,
+        page: Page::default(),
+    };
     match format {
         Format::Json => rewriter.json(url)?,
         Format::Html => rewriter.html(url)?,
@@ -98,7 +115,9 @@ pub(crate) fn rewrite(original: &[u8], format: Format, url: &Url, project: &str)
 
 impl Rewriter<'_> {
     fn replace(&mut self, place: Range<usize>, text: &str) -> Result<(), String> {
-        self.page.body.extend_from_slice(&self.original[self.copied..place.start]);
+        self.page
+            .body
+            .extend_from_slice(&self.original[self.copied..place.start]);
         self.page.body.extend_from_slice(text.as_bytes());
         self.copied = place.end;
         // Short links below a long base grow many times.
@@ -113,10 +132,17 @@ impl Rewriter<'_> {
 
     fn json(&mut self, base: &Url) -> Result<(), String> {
         let malformed = |error: serde_json::Error| format!("its page is malformed: {error}");
-        let text = self.original.strip_prefix("\u{feff}".as_bytes()).unwrap_or(self.original);
+        let text = self
+            .original
+            .strip_prefix("\u{feff}".as_bytes())
+            .unwrap_or(self.original);
         for file in serde_json::from_slice::<JsonPage<'_>>(text).map_err(malformed)?.files {
-            let JsonFile { url, hashes, metadata, older_metadata } =
-                serde_json::from_str(file.get()).map_err(malformed)?;
+            let JsonFile {
+                url,
+                hashes,
+                metadata,
+                older_metadata,
+            } = serde_json::from_str(file.get()).map_err(malformed)?;
             let written: String = serde_json::from_str(url.get()).map_err(malformed)?;
             let metadata = metadata["sha256"].as_str().or(older_metadata["sha256"].as_str());
             if let Some(link) = self.link(base, &written, hashes["sha256"].as_str(), metadata) {
@@ -128,13 +154,16 @@ impl Rewriter<'_> {
     }
 
     fn html(&mut self, url: &Url) -> Result<(), String> {
-        let base =
-            html::tags(self.original).filter(|tag| tag.is("base")).find_map(|tag| url.join(&tag.get("href")?.1).ok());
+        let base = html::tags(self.original)
+            .filter(|tag| tag.is("base"))
+            .find_map(|tag| url.join(&tag.get("href")?.1).ok());
         for tag in html::tags(self.original) {
             if tag.is("base") {
                 self.replace(tag.whole, "")?;
             } else if let Some((place, written)) = tag.get("href").filter(|_| tag.is("a")) {
-                let metadata = tag.get("data-core-metadata").or_else(|| tag.get("data-dist-info-metadata"));
+                let metadata = tag
+                    .get("data-core-metadata")
+                    .or_else(|| tag.get("data-dist-info-metadata"));
                 let metadata = metadata.as_ref().and_then(|(_, hash)| hash.strip_prefix("sha256="));
                 if let Some(link) = self.link(base.as_ref().unwrap_or(url), &written, None, metadata) {
                     self.replace(place, &html::quote(&link))?;
@@ -146,25 +175,45 @@ impl Rewriter<'_> {
 
     /// Notes a link, and returns the one to write; none to leave it alone.
     fn link(&mut self, base: &Url, written: &str, sha256: Option<&str>, metadata: Option<&str>) -> Option<String> {
-        let mut url = base.join(written).ok().filter(|url| matches!(url.scheme(), "http" | "https"))?;
+        let mut url = base
+            .join(written)
+            .ok()
+            .filter(|url| matches!(url.scheme(), "http" | "https"))?;
         if self.project.is_empty() {
-            return Some(format!("{}/", name::normalize(url.path().trim_end_matches('/').rsplit('/').next()?)?));
+            return Some(format!(
+                "{}/",
+                name::normalize(url.path().trim_end_matches('/').rsplit('/').next()?)?
+            ));
         }
         let address = format!("{}{}", authority(&url), url.path());
         // A directory listing links to its parent.
-        let Some(key) = path::canonical(&address).filter(|key| !key.ends_with('/')) else { return Some(url.into()) };
-        let fragment = url.fragment().map(|fragment| format!("#{fragment}")).unwrap_or_default();
+        let Some(key) = path::canonical(&address).filter(|key| !key.ends_with('/')) else {
+            return Some(url.into());
+        };
+        let fragment = url
+            .fragment()
+            .map(|fragment| format!("#{fragment}"))
+            .unwrap_or_default();
         url.set_fragment(None);
-        let sha256 = sha256
-            .or_else(|| fragment[1.min(fragment.len())..].split('&').find_map(|part| part.strip_prefix("sha256=")));
+        let sha256 = sha256.or_else(|| {
+            fragment[1.min(fragment.len())..]
+                .split('&')
+                .find_map(|part| part.strip_prefix("sha256="))
+        });
         let hex = |hash: Option<&str>| {
             hash.filter(|hash| hash.bytes().all(|byte| byte.is_ascii_hexdigit()))
                 .unwrap_or_default()
                 .to_ascii_lowercase()
         };
         writeln!(self.page.table, "{key}\t{url}\t{}\t{}", hex(sha256), hex(metadata)).expect("a String takes any text");
-        let tells_project = name::projects_of(&path::decode(&key)).iter().any(|project| project == self.project);
-        let project = if tells_project { String::new() } else { format!("{}@", self.project) };
+        let tells_project = name::projects_of(&path::decode(&key))
+            .iter()
+            .any(|project| project == self.project);
+        let project = if tells_project {
+            String::new()
+        } else {
+            format!("{}@", self.project)
+        };
         Some(format!("../../files/{project}{address}{fragment}"))
     }
 }
@@ -174,7 +223,13 @@ mod tests {
     use super::*;
 
     fn rewritten(page: &str, format: Format, project: &str) -> (String, String) {
-        let page = rewrite(page.as_bytes(), format, &Url::parse("https://i.example/whl/a/").unwrap(), project).unwrap();
+        let page = rewrite(
+            page.as_bytes(),
+            format,
+            &Url::parse("https://i.example/whl/a/").unwrap(),
+            project,
+        )
+        .unwrap();
         (String::from_utf8(page.body).unwrap(), page.table)
     }
 
@@ -183,7 +238,10 @@ mod tests {
         let page = r#"{"files": [ {"yanked":"why", "url": "https:\/\/f.example:81/p/a-1.tar.gz?t=s", "hashes": {"sha256": "AB"},
             "core-metadata": {"sha256": "cd"}, "upload-time": "2020"}, {"url": "odd.zip", "core-metadata": true} ], "name": "a"}"#;
         let expected = page
-            .replace(r"https:\/\/f.example:81/p/a-1.tar.gz?t=s", "../../files/f.example:81/p/a-1.tar.gz")
+            .replace(
+                r"https:\/\/f.example:81/p/a-1.tar.gz?t=s",
+                "../../files/f.example:81/p/a-1.tar.gz",
+            )
             .replace("odd.zip", "../../files/a@i.example/whl/a/odd.zip");
         let table = "f.example%3A81/p/a-1.tar.gz\thttps://f.example:81/p/a-1.tar.gz?t=s\tab\tcd\n\
             i.example/whl/a/odd.zip\thttps://i.example/whl/a/odd.zip\t\t\n";
@@ -195,7 +253,11 @@ mod tests {
         let link = "\"../../files/i.example/whl/a-1%2Bcpu.whl";
         let row = "i.example/whl/a-1%2Bcpu.whl\thttps://i.example/whl/a-1%2Bcpu.whl";
         for (page, expected, table) in [
-            ("<a href=/whl/a-1%2Bcpu.whl>x", format!("<a href={link}\">x"), format!("{row}\t\t\n")),
+            (
+                "<a href=/whl/a-1%2Bcpu.whl>x",
+                format!("<a href={link}\">x"),
+                format!("{row}\t\t\n"),
+            ),
             (
                 "<A data-yanked data-requires-python='>3' HREF = '../a-1&#37;2Bcpu.whl#sha256=ab' data-core-metadata=\"sha256=cd\"/>",
                 format!(
@@ -216,7 +278,10 @@ mod tests {
         ] {
             assert_eq!(rewritten(page, Format::Html, "a"), (expected, table));
         }
-        assert_eq!(rewritten("<a href='/whl/Zope.Event/'>", Format::Html, "").0, "<a href=\"zope-event/\">");
+        assert_eq!(
+            rewritten("<a href='/whl/Zope.Event/'>", Format::Html, "").0,
+            "<a href=\"zope-event/\">"
+        );
     }
 
     #[test]
@@ -228,7 +293,10 @@ mod tests {
                 ),
                 Format::Json,
             ),
-            (Some("application/vnd.pypi.simple.v1+json;q=0.1, text/html"), Format::Html),
+            (
+                Some("application/vnd.pypi.simple.v1+json;q=0.1, text/html"),
+                Format::Html,
+            ),
             (Some("*/*"), Format::Html),
             (None, Format::Html),
         ] {

@@ -41,7 +41,8 @@ pub(crate) const KEPT_HEADERS: [&str; 12] = [
     "x-repo-commit",
     "x-pypi-last-serial",
 ];
-/// Marks the request for a link or a redirect to another host. That may be a mirror, which would take it for one of its own node.
+/// Marks the request for a link or a redirect to another host. That may be a mirror, which would take it for one of its
+/// own node.
 pub(crate) const FOLLOWED: &str = "x-shoal-followed";
 const MAX_REDIRECTS: usize = 10;
 const MAX_ERROR_BODY: usize = 4096;
@@ -64,7 +65,15 @@ pub(crate) enum Account {
 impl Account {
     /// Reads its password. Blocks.
     pub(crate) fn of(source: &SourceConfig) -> Result<Option<Self>, PrepareError> {
-        let Some(Lend { username, password_file, s3_region, .. }) = &source.lend else { return Ok(None) };
+        let Some(Lend {
+            username,
+            password_file,
+            s3_region,
+            ..
+        }) = &source.lend
+        else {
+            return Ok(None);
+        };
         // A checked configuration lacks the file only if it lends the role.
         let Some(password_file) = password_file else {
             return Ok(s3_region.as_deref().map(|region| Self::Role(Role::of_process(region))));
@@ -76,7 +85,10 @@ impl Account {
             let header = match (username, s3_region) {
                 (Some(id), Some(region)) => return Ok(Self::S3(S3Key::new(AccessKey::new(id, password, ""), region))),
                 (Some(user), None) => {
-                    format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(format!("{user}:{password}")))
+                    format!(
+                        "Basic {}",
+                        base64::engine::general_purpose::STANDARD.encode(format!("{user}:{password}"))
+                    )
                 }
                 (None, _) => format!("Bearer {password}"),
             };
@@ -85,7 +97,11 @@ impl Account {
             Ok(Self::Header(header))
         };
         let of = source.name.clone();
-        read().map(Some).map_err(|source| PrepareError::Password { of, path: password_file.clone(), source })
+        read().map(Some).map_err(|source| PrepareError::Password {
+            of,
+            path: password_file.clone(),
+            source,
+        })
     }
 }
 
@@ -117,7 +133,12 @@ pub(crate) struct Outgoing {
 impl Outgoing {
     pub(crate) fn new(method: Method, url: Url) -> Self {
         let headers = HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static("identity"))]);
-        Self { method, url, headers, body: None }
+        Self {
+            method,
+            url,
+            headers,
+            body: None,
+        }
     }
 
     pub(crate) fn with(mut self, name: http::HeaderName, value: Option<HeaderValue>) -> Self {
@@ -143,15 +164,26 @@ pub(crate) fn describe(response: &Response) -> Document {
         values.filter_map(|value| Some(((*name).to_owned(), value.to_str().ok()?.to_owned())))
     });
     Document {
-        head: Head { status, is_refusal: status >= 400, headers: kept.collect(), ..Head::default() },
+        head: Head {
+            status,
+            is_refusal: status >= 400,
+            headers: kept.collect(),
+            ..Head::default()
+        },
         ..Document::default()
     }
 }
 
 /// Returns where a response redirects to.
 pub(crate) fn location(response: &Response) -> Option<Url> {
-    let location = response.headers().get(LOCATION).filter(|_| is_redirect(response.status()))?;
-    let url = response.url().join(std::str::from_utf8(location.as_bytes()).ok()?).ok()?;
+    let location = response
+        .headers()
+        .get(LOCATION)
+        .filter(|_| is_redirect(response.status()))?;
+    let url = response
+        .url()
+        .join(std::str::from_utf8(location.as_bytes()).ok()?)
+        .ok()?;
     matches!(url.scheme(), "http" | "https").then_some(url)
 }
 
@@ -167,9 +199,23 @@ impl SourceClient {
         let name = config.name.clone();
         let account = Account::of(config)?;
         let large = Arc::new(Semaphore::new(MAX_LARGE));
-        let region = config.lend.as_ref().and_then(|lend| lend.s3_region.clone()).unwrap_or_else(|| region_of(&url));
+        let region = config
+            .lend
+            .as_ref()
+            .and_then(|lend| lend.s3_region.clone())
+            .unwrap_or_else(|| region_of(&url));
         let limits = (config.kind == Kind::HuggingFace).then(Limits::default);
-        Ok(Self { name, url, client, received, account, lends_to_pods, region, large, limits })
+        Ok(Self {
+            name,
+            url,
+            client,
+            received,
+            account,
+            lends_to_pods,
+            region,
+            large,
+            limits,
+        })
     }
 
     pub(crate) fn lends_s3(&self) -> bool {
@@ -191,7 +237,10 @@ impl SourceClient {
     }
 
     pub(crate) fn invalid(&self, reason: impl Into<String>) -> UpstreamError {
-        UpstreamError::Invalid { by: self.label(), reason: reason.into() }
+        UpstreamError::Invalid {
+            by: self.label(),
+            reason: reason.into(),
+        }
     }
 
     /// Sends a request and follows its redirects. An error status is no error here, but a hub's rate limit is.
@@ -209,8 +258,12 @@ impl SourceClient {
         let Some(Account::Role(role)) = self.account.as_ref().filter(|_| credential.is_lent) else {
             return self.follow(request, credential, None, suffices).await;
         };
-        let failed =
-            |error| self.invalid(format!("the mirror cannot get the key of its role: {}", text::report(&error)));
+        let failed = |error| {
+            self.invalid(format!(
+                "the mirror cannot get the key of its role: {}",
+                text::report(&error)
+            ))
+        };
         let lacking = || self.invalid("it has lend.role, but the mirror has no AWS role or key; give it one");
         let key = Box::pin(role.key()).await.map_err(failed)?.ok_or_else(lacking)?;
         let response = Box::pin(self.follow(request.clone(), credential, Some(&key), &mut suffices)).await?;
@@ -233,7 +286,11 @@ impl SourceClient {
         let http = self.client.http();
         let mut redirect = None;
         for _ in 0..=MAX_REDIRECTS {
-            let below = request.url.path().strip_prefix(self.url.path()).filter(|_| self.is_own(&request.url));
+            let below = request
+                .url
+                .path()
+                .strip_prefix(self.url.path())
+                .filter(|_| self.is_own(&request.url));
             let counted = self.limits.as_ref().zip(below.map(|path| Quota::of(path, credential)));
             if let Some((limits, quota)) = counted {
                 limits.check(quota, self.label())?;
@@ -282,18 +339,23 @@ impl SourceClient {
         *sent.body_mut() = request.body.clone().map(Into::into);
         if self.is_own(&request.url) {
             let header = |value: &HeaderValue| HeaderMap::from_iter([(AUTHORIZATION, value.clone())]);
-            sent.headers_mut().extend(match self.account.as_ref().filter(|_| credential.is_lent) {
-                Some(Account::S3(key)) => key.sign(&request.method, &request.url),
-                Some(Account::Role(_)) => role_key
-                    .map(|key| S3Key::new(key.clone(), &self.region).sign(&request.method, &request.url))
-                    .unwrap_or_default(),
-                Some(Account::Header(value)) => header(value),
-                None => match credential.authorization.as_ref().map(|value| (value, self.s3_key(value))) {
-                    Some((_, Some(key))) => key.sign(&request.method, &request.url),
-                    Some((value, None)) => header(value),
-                    None => HeaderMap::new(),
-                },
-            });
+            sent.headers_mut()
+                .extend(match self.account.as_ref().filter(|_| credential.is_lent) {
+                    Some(Account::S3(key)) => key.sign(&request.method, &request.url),
+                    Some(Account::Role(_)) => role_key
+                        .map(|key| S3Key::new(key.clone(), &self.region).sign(&request.method, &request.url))
+                        .unwrap_or_default(),
+                    Some(Account::Header(value)) => header(value),
+                    None => match credential
+                        .authorization
+                        .as_ref()
+                        .map(|value| (value, self.s3_key(value)))
+                    {
+                        Some((_, Some(key))) => key.sign(&request.method, &request.url),
+                        Some((value, None)) => header(value),
+                        None => HeaderMap::new(),
+                    },
+                });
         } else {
             sent.headers_mut().insert(FOLLOWED, HeaderValue::from_static("1"));
         }
@@ -303,13 +365,19 @@ impl SourceClient {
     fn s3_key(&self, authorization: &HeaderValue) -> Option<S3Key> {
         let encoded = authorization.as_bytes().strip_prefix(S3_SCHEME.as_bytes())?;
         let account = String::from_utf8(base64::engine::general_purpose::STANDARD.decode(encoded).ok()?).ok()?;
-        account.split_once(':').map(|(id, secret)| S3Key::new(AccessKey::of_account(id, secret), &self.region))
+        account
+            .split_once(':')
+            .map(|(id, secret)| S3Key::new(AccessKey::of_account(id, secret), &self.region))
     }
 
     /// Requests a document, and reads all of it.
     pub(crate) async fn receive(&self, request: Outgoing, credential: &Credential) -> Result<Received, UpstreamError> {
-        let response =
-            self.send(request.with(ACCEPT_ENCODING, Some(HeaderValue::from_static("gzip"))), credential).await?;
+        let response = self
+            .send(
+                request.with(ACCEPT_ENCODING, Some(HeaderValue::from_static("gzip"))),
+                credential,
+            )
+            .await?;
         let mut document = describe(&response);
         let headers = response.headers().clone();
         let url = response.url().clone();
@@ -322,12 +390,17 @@ impl SourceClient {
         if length(&headers).is_some_and(|length| length > MAX_BODY as u64) {
             return Err(too_long());
         }
-        let is_packed =
-            headers.get(CONTENT_ENCODING).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"gzip"));
+        let is_packed = headers
+            .get(CONTENT_ENCODING)
+            .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"gzip"));
         let mut body = self.client.http().body(response);
         let mut all = Vec::new();
         let mut turn = None;
-        while let Some(bytes) = body.next().await.map_err(|error| UpstreamError::of(&self.label(), error.into()))? {
+        while let Some(bytes) = body
+            .next()
+            .await
+            .map_err(|error| UpstreamError::of(&self.label(), error.into()))?
+        {
             self.received.inc_by(bytes.len() as u64);
             all.extend_from_slice(&bytes);
             if all.len() > MAX_BODY {
@@ -341,7 +414,9 @@ impl SourceClient {
         if is_packed && !all.is_empty() {
             let packed = std::mem::take(&mut all);
             let limit = MAX_BODY as u64 + 1;
-            let unpacked = flate2::read::MultiGzDecoder::new(&packed[..]).take(limit).read_to_end(&mut all);
+            let unpacked = flate2::read::MultiGzDecoder::new(&packed[..])
+                .take(limit)
+                .read_to_end(&mut all);
             if unpacked.map_err(|error| self.invalid(format!("its gzip encoding is broken: {error}")))? > MAX_BODY {
                 return Err(too_long());
             }
@@ -350,7 +425,12 @@ impl SourceClient {
             all.truncate(MAX_ERROR_BODY);
         }
         document.body = all.into();
-        Ok(Received { document, headers, url, _turn: turn })
+        Ok(Received {
+            document,
+            headers,
+            url,
+            _turn: turn,
+        })
     }
 
     /// Returns the headers and the size of a file. It asks with HEAD where that may work, and else for one byte.
@@ -368,12 +448,17 @@ impl SourceClient {
             Outgoing::new(Method::GET, url.clone()).with(RANGE, Some(HeaderValue::from_static("bytes=0-0")));
         let response = self.send(first_byte, credential).await?;
         let mut document = match response.status() {
-            StatusCode::PARTIAL_CONTENT => {
-                describe_file(&response, content_range(response.headers()).and_then(|(_, total)| total))
-            }
+            StatusCode::PARTIAL_CONTENT => describe_file(
+                &response,
+                content_range(response.headers()).and_then(|(_, total)| total),
+            ),
             StatusCode::RANGE_NOT_SATISFIABLE => {
                 return Ok(Document {
-                    head: Head { status: 200, size: Some(0), ..Head::default() },
+                    head: Head {
+                        status: 200,
+                        size: Some(0),
+                        ..Head::default()
+                    },
                     ..Document::default()
                 });
             }

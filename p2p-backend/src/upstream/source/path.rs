@@ -28,7 +28,10 @@ pub(crate) fn decode(path: &str) -> String {
 
 /// Returns the canonical spelling of a path that is not encoded.
 pub(crate) fn of_plain(path: &str) -> String {
-    path.split('/').map(|segment| encode(segment.as_bytes())).collect::<Vec<_>>().join("/")
+    path.split('/')
+        .map(|segment| encode(segment.as_bytes()))
+        .collect::<Vec<_>>()
+        .join("/")
 }
 
 /// Appends a path that [`canonical`] accepts to a source's URL.
@@ -53,9 +56,9 @@ mod tests {
         ] {
             assert_eq!(canonical(path).as_deref(), Some(expected));
         }
-        for path in
-            ["..", "a/../b", "./a", "%2e%2E/a", "a/..%2fb", "a%2F..", "..;x/a", "a\\b", "a%5Cb", "a%00", "a%0Ab"]
-        {
+        for path in [
+            "..", "a/../b", "./a", "%2e%2E/a", "a/..%2fb", "a%2F..", "..;x/a", "a\\b", "a%5Cb", "a%00", "a%0Ab",
+        ] {
             assert_eq!(canonical(path), None, "{path}");
         }
     }

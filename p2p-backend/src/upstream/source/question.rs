@@ -69,7 +69,10 @@ impl Question {
     /// Adds a condition for copies.
     pub(crate) fn accepting(self, accepts: impl Fn(&Document) -> bool + Send + Sync + 'static) -> Self {
         let earlier = self.accepts;
-        Self { accepts: Arc::new(move |copy| earlier(copy) && accepts(copy)), ..self }
+        Self {
+            accepts: Arc::new(move |copy| earlier(copy) && accepts(copy)),
+            ..self
+        }
     }
 
     pub(crate) fn accepts(&self, copy: &Document) -> bool {
@@ -77,11 +80,18 @@ impl Question {
     }
 
     pub(crate) fn without_peers(self) -> Self {
-        Self { takes_peers: false, ..self }
+        Self {
+            takes_peers: false,
+            ..self
+        }
     }
 }
 
 /// Turns an answer other than a success into the failure that relays it.
 pub(crate) fn successful(document: Document) -> Outcome {
-    if document.status().is_success() { Ok(document) } else { Err(SourceError::Answer(document.into())) }
+    if document.status().is_success() {
+        Ok(document)
+    } else {
+        Err(SourceError::Answer(document.into()))
+    }
 }

@@ -68,11 +68,19 @@ impl FileRead<'_> {
     }
 
     pub(in crate::upstream) fn target(&self) -> Option<Target> {
-        lock(&self.source.targets.0).get(&self.key()).filter(|target| target.object == self.object).cloned()
+        lock(&self.source.targets.0)
+            .get(&self.key())
+            .filter(|target| target.object == self.object)
+            .cloned()
     }
 
     pub(in crate::upstream) fn refused(&self, status: StatusCode) -> UpstreamError {
-        UpstreamError::Refused { by: self.source.client.label(), status, challenges: Vec::new(), body: Bytes::new() }
+        UpstreamError::Refused {
+            by: self.source.client.label(),
+            status,
+            challenges: Vec::new(),
+            body: Bytes::new(),
+        }
     }
 
     /// Reads only after the source has confirmed that the object is at the locator.
@@ -84,7 +92,11 @@ impl FileRead<'_> {
                 outcome => return outcome,
             }
         } else if let Some(url) = Box::pin(shortcut::find(self, size)).await? {
-            let target = Target { object: self.object, url, etag: None };
+            let target = Target {
+                object: self.object,
+                url,
+                etag: None,
+            };
             match self.read_at(&target, range).await {
                 Err(error) if error.is_refusal() || error.is_invalid() => {}
                 Err(error) => return Err(error),
@@ -104,7 +116,11 @@ impl FileRead<'_> {
         let answer = match source.shared.documents.get(self.key()).await {
             // Peers ask for each group of a private file.
             Some(refusal) if refusal.head.is_refusal && source.is_fresh(&refusal) => Ok(refusal),
-            before => source.flight(self.key(), source.about_file(self.locator, self.credential), before).await,
+            before => {
+                source
+                    .flight(self.key(), source.about_file(self.locator, self.credential), before)
+                    .await
+            }
         };
         let by = source.client.label();
         match answer {
@@ -112,11 +128,21 @@ impl FileRead<'_> {
             Ok(_) => self.target().ok_or_else(|| self.refused(StatusCode::NOT_FOUND)),
             Err(SourceError::Answer(document)) => Err(match document.status() {
                 StatusCode::TOO_MANY_REQUESTS => {
-                    let seconds = document.header("retry-after").and_then(|seconds| seconds.parse::<u16>().ok());
+                    let seconds = document
+                        .header("retry-after")
+                        .and_then(|seconds| seconds.parse::<u16>().ok());
                     let retry_after = seconds.map(|seconds| Duration::from_secs(seconds.into()));
-                    UpstreamError::Busy { by, retry_after, body: document.body }
+                    UpstreamError::Busy {
+                        by,
+                        retry_after,
+                        body: document.body,
+                    }
                 }
-                status => UpstreamError::Broken { by, status, body: document.body },
+                status => UpstreamError::Broken {
+                    by,
+                    status,
+                    body: document.body,
+                },
             }),
             Err(SourceError::Upstream(error)) => Err(UpstreamError::clone(&error)),
             Err(_) => Err(self.refused(StatusCode::NOT_FOUND)),
@@ -125,21 +151,30 @@ impl FileRead<'_> {
 
     async fn read_at(&self, target: &Target, range: &Range<u64>) -> Result<Response, UpstreamError> {
         let client = &self.source.client;
-        let range = format!("bytes={}-{}", range.start, range.end.saturating_sub(1)).parse().ok();
-        let request =
-            Outgoing::new(Method::GET, target.url.clone()).with(RANGE, range).with(IF_MATCH, target.etag.clone());
+        let range = format!("bytes={}-{}", range.start, range.end.saturating_sub(1))
+            .parse()
+            .ok();
+        let request = Outgoing::new(Method::GET, target.url.clone())
+            .with(RANGE, range)
+            .with(IF_MATCH, target.etag.clone());
         let mut tries = 1..REPLICA_TRIES;
         let mut response = loop {
             let response = client.send(request.clone(), self.credential).await?;
             // A server may ignore If-Match.
-            let is_other = target.etag.as_ref().is_some_and(|etag| response.headers().get(ETAG) != Some(etag));
+            let is_other = target
+                .etag
+                .as_ref()
+                .is_some_and(|etag| response.headers().get(ETAG) != Some(etag));
             if !(response.status() == StatusCode::PRECONDITION_FAILED || (response.status().is_success() && is_other)) {
                 break response;
             }
             tries.next().ok_or_else(|| self.refused(StatusCode::NOT_FOUND))?;
         };
         if !response.status().is_success() {
-            return Err(UpstreamError::of(&client.label(), client.client.refusal(&Method::GET, response).await));
+            return Err(UpstreamError::of(
+                &client.label(),
+                client.client.refusal(&Method::GET, response).await,
+            ));
         }
         // Unlike a blob, a file may be a web page, or stored with an encoding. Its hash or ETag vouches for it.
         response.headers_mut().remove(CONTENT_TYPE);
@@ -161,12 +196,28 @@ impl Remote for Arc<Source> {
             };
             let anonymous = &Credential::default();
             let credential = call.credential.unwrap_or(anonymous);
-            let long =
-                credential.spelling.as_deref().filter(|_| call.path.starts_with(SHORTENED)).and_then(path::canonical);
+            let long = credential
+                .spelling
+                .as_deref()
+                .filter(|_| call.path.starts_with(SHORTENED))
+                .and_then(path::canonical);
             let locator = long.as_deref().unwrap_or(call.path);
-            let read = FileRead { source: self, object: Object(digest), locator, credential };
+            let read = FileRead {
+                source: self,
+                object: Object(digest),
+                locator,
+                credential,
+            };
             if credential.is_reserve {
-                match Box::pin(FileRead { credential: anonymous, ..read }.open(range, call.size)).await {
+                match Box::pin(
+                    FileRead {
+                        credential: anonymous,
+                        ..read
+                    }
+                    .open(range, call.size),
+                )
+                .await
+                {
                     Err(error) if error.concerns_credential() || matches!(error, UpstreamError::Busy { .. }) => {}
                     outcome => return outcome,
                 }

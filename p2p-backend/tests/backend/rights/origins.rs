@@ -64,11 +64,18 @@ impl Origin {
     }
 
     pub(super) fn registry(self) -> &'static str {
-        if self == Self::Liar { "registry.test" } else { "inner.test" }
+        if self == Self::Liar {
+            "registry.test"
+        } else {
+            "inner.test"
+        }
     }
 
     pub(super) fn has_content(self) -> bool {
-        matches!(self, Self::Honest | Self::Portal | Self::Gateway | Self::Notice | Self::Untyped)
+        matches!(
+            self,
+            Self::Honest | Self::Portal | Self::Gateway | Self::Notice | Self::Untyped
+        )
     }
 }
 
@@ -91,7 +98,11 @@ impl Origins {
             let downloads = downloads.clone();
             move |seen| {
                 downloads.fetch_add((seen.method == "GET" && seen.path().ends_with(".whl")).into(), SeqCst);
-                if is_down.load(SeqCst) { Reply::new(503) } else { answer(seen) }
+                if is_down.load(SeqCst) {
+                    Reply::new(503)
+                } else {
+                    answer(seen)
+                }
             }
         })
         .await;
@@ -102,14 +113,21 @@ impl Origins {
              [[source]]\nname = 'hub'\nkind = 'huggingface'\nurl = 'http://inner.test/'\n",
             authority.ca()
         );
-        Self { server, is_down, downloads, config }
+        Self {
+            server,
+            is_down,
+            downloads,
+            config,
+        }
     }
 }
 
 fn artifact(title: &str) -> Bytes {
     let annotations = json!({"org.opencontainers.image.title": title});
     let layer = json!({"digest": *DIGEST, "size": LAYER.len(), "annotations": annotations});
-    json!({"schemaVersion": 2, "mediaType": MANIFEST_TYPE, "layers": [layer]}).to_string().into()
+    json!({"schemaVersion": 2, "mediaType": MANIFEST_TYPE, "layers": [layer]})
+        .to_string()
+        .into()
 }
 
 fn answer(seen: &Seen) -> Reply {
@@ -123,7 +141,14 @@ fn answer(seen: &Seen) -> Reply {
     let described = |reply: Reply| {
         let digest = if is_manifest { digest(content) } else { DIGEST.clone() };
         reply
-            .header("Content-Type", if is_manifest { MANIFEST_TYPE } else { "application/octet-stream" })
+            .header(
+                "Content-Type",
+                if is_manifest {
+                    MANIFEST_TYPE
+                } else {
+                    "application/octet-stream"
+                },
+            )
             .header("ETag", format!("\"{}\"", &digest[7..]))
             .header("X-Repo-Commit", COMMIT)
             .header("Docker-Content-Digest", digest)
@@ -131,21 +156,32 @@ fn answer(seen: &Seen) -> Reply {
     match parts[1..] {
         ["login", ..] => return page(),
         ["message", ..] => {
-            return Reply::new(200).header("Content-Type", "application/json").body("{}").framing(Framing::Chunked);
+            return Reply::new(200)
+                .header("Content-Type", "application/json")
+                .body("{}")
+                .framing(Framing::Chunked);
         }
         ["notice", ..] => return zeros(40).header("Content-Type", "text/plain"),
         ["other", ..] => return zeros(content.len() + 1),
         ["simple", project, ..] => {
-            let link = format!("<a href=\"/files/{project}/{project}-1.whl#sha256={}\">1</a>", &DIGEST[7..]);
+            let link = format!(
+                "<a href=\"/files/{project}/{project}-1.whl#sha256={}\">1</a>",
+                &DIGEST[7..]
+            );
             return Reply::new(200).header("Content-Type", "text/html").body(link);
         }
         // Any repository can have a manifest that names the layer.
         ["v2", _, "manifests", "latest"] => {
-            return Reply::new(200).header("Content-Type", MANIFEST_TYPE).body(artifact("weights"));
+            return Reply::new(200)
+                .header("Content-Type", MANIFEST_TYPE)
+                .body(artifact("weights"));
         }
         _ => {}
     }
-    let Some(origin) = Origin::ALL.into_iter().find(|origin| parts.get(2) == Some(&&*origin.name())) else {
+    let Some(origin) = Origin::ALL
+        .into_iter()
+        .find(|origin| parts.get(2) == Some(&&*origin.name()))
+    else {
         return Reply::new(404);
     };
     match origin {
@@ -155,12 +191,14 @@ fn answer(seen: &Seen) -> Reply {
         Origin::Honest => Reply::new(401).header("WWW-Authenticate", "Basic realm=\"private\""),
         Origin::Portal => redirect("login"),
         Origin::Notice => redirect("notice"),
-        Origin::Untyped => Reply::new(200).body("<p>Log in.".repeat(7000)).framing(Framing::Chunked),
+        Origin::Untyped => Reply::new(200)
+            .body("<p>Log in.".repeat(7000))
+            .framing(Framing::Chunked),
         Origin::Gateway => redirect("message"),
         // A hub's consent would state the commit too.
-        Origin::Front => {
-            redirect("store").header("X-Linked-Etag", &DIGEST[7..]).header("X-Linked-Size", LAYER.len().to_string())
-        }
+        Origin::Front => redirect("store")
+            .header("X-Linked-Etag", &DIGEST[7..])
+            .header("X-Linked-Size", LAYER.len().to_string()),
         Origin::Resized => redirect("other"),
         Origin::Page => page(),
         Origin::Blank => Reply::new(200),

@@ -17,11 +17,20 @@ use crate::node::{Node, ask};
 pub(super) fn control(node: &Node, request: &str, body: &Value) -> Value {
     let mut stream = UnixStream::connect(node.dir.path().join("data/control.sock")).unwrap();
     let body = body.to_string();
-    write!(stream, "{request} HTTP/1.0\r\n{OWNER}Content-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+    write!(
+        stream,
+        "{request} HTTP/1.0\r\n{OWNER}Content-Length: {}\r\n\r\n{body}",
+        body.len()
+    )
+    .unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
     assert!(answer.starts_with("HTTP/1.0 2"), "{request}: {answer}");
-    answer.lines().last().filter(|line| !line.is_empty()).map_or(Value::Null, |line| line.parse().unwrap())
+    answer
+        .lines()
+        .last()
+        .filter(|line| !line.is_empty())
+        .map_or(Value::Null, |line| line.parse().unwrap())
 }
 
 /// The honest repository is at both registries.
@@ -31,22 +40,44 @@ pub(super) fn read_unlisted(node: &Node) {
 }
 
 fn cached(node: &Node) -> Vec<String> {
-    control(node, "GET /cache", &Value::Null)["blobs"].as_object().unwrap().keys().cloned().collect()
+    control(node, "GET /cache", &Value::Null)["blobs"]
+        .as_object()
+        .unwrap()
+        .keys()
+        .cloned()
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_pieces_stay_in_their_scope() {
-    let Some(authority) = isolated_at("rights::scopes::wrong_pieces_stay_in_their_scope").await else { return };
+    let Some(authority) = isolated_at("rights::scopes::wrong_pieces_stay_in_their_scope").await else {
+        return;
+    };
     let origins = Origins::start(&authority).await;
     let nodes = pair(&origins);
     for way in [Way::Range, Way::PackageRange] {
-        let answer = ask(&nodes[0].listen, "GET", &way.target(Origin::Liar), "Range: bytes=1-9\r\n").unwrap();
+        let answer = ask(
+            &nodes[0].listen,
+            "GET",
+            &way.target(Origin::Liar),
+            "Range: bytes=1-9\r\n",
+        )
+        .unwrap();
         assert_eq!(answer, (206, vec![0; 9]));
-        nodes.iter().for_each(|node| assert!(way.opens(node, Origin::Honest, OWNER)));
+        nodes
+            .iter()
+            .for_each(|node| assert!(way.opens(node, Origin::Honest, OWNER)));
         let whole = super::exchange(&nodes[1], &format!("GET {} HTTP/1.0\r\n\r\n", way.target(Origin::Liar)));
-        assert!(whole.len() < LAYER.len(), "{way:?}: the whole is not compared with the sha256");
+        assert!(
+            whole.len() < LAYER.len(),
+            "{way:?}: the whole is not compared with the sha256"
+        );
     }
-    assert!(nodes.iter().all(|node| node.metric("nydus_p2p_swarm_quarantines_total") == 0));
+    assert!(
+        nodes
+            .iter()
+            .all(|node| node.metric("nydus_p2p_swarm_quarantines_total") == 0)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -60,21 +91,35 @@ async fn operator_finds_a_scoped_blob_by_its_digest() {
     node.run();
     read_unlisted(&node);
     node.settle();
-    let files = || std::fs::read_dir(node.dir.path().join("data/blobs")).unwrap().map(|file| file.unwrap().path());
-    node.until("the offload file", || files().find(|path| path.extension().is_some_and(|it| it == "offload"))).unwrap();
+    let files = || {
+        std::fs::read_dir(node.dir.path().join("data/blobs"))
+            .unwrap()
+            .map(|file| file.unwrap().path())
+    };
+    node.until("the offload file", || {
+        files().find(|path| path.extension().is_some_and(|it| it == "offload"))
+    })
+    .unwrap();
     node.kill(Signal::SIGTERM);
     node.run();
     assert_eq!(cached(&node), [hex]);
-    assert_ne!(control(&node, "POST /cache/prune", &json!({"blobs": [hex], "to": 0}))["freed"], 0);
+    assert_ne!(
+        control(&node, "POST /cache/prune", &json!({"blobs": [hex], "to": 0}))["freed"],
+        0
+    );
     assert!(cached(&node).is_empty());
 
     read_unlisted(&node);
     assert!(Way::Package.opens(&node, Origin::Honest, OWNER));
-    node.until("both blobs", || node.metric("nydus_p2p_finished_blobs_total") == 2).unwrap();
+    node.until("both blobs", || node.metric("nydus_p2p_finished_blobs_total") == 2)
+        .unwrap();
     assert_eq!(cached(&node), [hex], "the package has that hash too");
     control(&node, &format!("POST /swarm/forget/{}", *DIGEST), &Value::Null);
     node.until("an empty cache", || cached(&node).is_empty()).unwrap();
-    assert!(!Way::Package.opens(&node, Origin::Honest, OWNER), "the tombstone does not cover the copy");
+    assert!(
+        !Way::Package.opens(&node, Origin::Honest, OWNER),
+        "the tombstone does not cover the copy"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -85,7 +130,13 @@ async fn index_needs_a_registry_that_has_delivered() {
     let origins = Origins::start(&authority).await;
     let [builder, peer] = pair(&origins);
     let hex = &DIGEST[7..];
-    let publish = || control(&builder, &format!("PUT /indexes/{hex}/{hex}/{}/1", &digest(b"7")[7..]), &json!(7));
+    let publish = || {
+        control(
+            &builder,
+            &format!("PUT /indexes/{hex}/{hex}/{}/1", &digest(b"7")[7..]),
+            &json!(7),
+        )
+    };
     let finds = |registry: &str| {
         let layers = json!({"layers": [hex], "is_urgent": false});
         !control(&peer, &format!("POST /indexes/find?registry={registry}"), &layers)[0].is_null()
@@ -102,7 +153,9 @@ async fn index_needs_a_registry_that_has_delivered() {
 /// containerd does not download what it has, so an image of any registry can have private parts.
 #[tokio::test(flavor = "multi_thread")]
 async fn records_for_outages_open_nothing_private() {
-    let Some(authority) = isolated_at("rights::scopes::records_for_outages_open_nothing_private").await else { return };
+    let Some(authority) = isolated_at("rights::scopes::records_for_outages_open_nothing_private").await else {
+        return;
+    };
     let origins = Origins::start(&authority).await;
     let mut node = node(&origins, &[]);
     node.run();
@@ -110,7 +163,11 @@ async fn records_for_outages_open_nothing_private() {
     for origin in Origin::ALL {
         // A refused manifest would end the questions before the blob.
         for manifests in [vec![], vec![std::str::from_utf8(&MANIFEST).unwrap()]] {
-            let blobs = if manifests.is_empty() { vec![(&DIGEST[7..], LAYER.len())] } else { vec![] };
+            let blobs = if manifests.is_empty() {
+                vec![(&DIGEST[7..], LAYER.len())]
+            } else {
+                vec![]
+            };
             let image = json!({"registry": origin.registry(), "repository": origin.name(), "tag": "1", "manifests": manifests, "blobs": blobs});
             assert_eq!(control(&node, "POST /store/images", &image), true, "{origin:?}");
         }
@@ -129,9 +186,11 @@ fn records_end_with_the_repository_and_not_with_a_caller() {
     assert_eq!(control(&node, "POST /store/images", &image), true);
     registry.only("a", "Basic owner");
     registry.ask_for_password();
-    for (mode, caller, in_outage) in
-        [(Mode::Plain, "Authorization: Basic wrong\r\n", 200), (Mode::Status(403), "", 200), (Mode::Plain, "", 502)]
-    {
+    for (mode, caller, in_outage) in [
+        (Mode::Plain, "Authorization: Basic wrong\r\n", 200),
+        (Mode::Status(403), "", 200),
+        (Mode::Plain, "", 502),
+    ] {
         registry.set(mode);
         assert!([401, 403].contains(&ask(&node.listen, "GET", "/v2/a/manifests/other", caller).unwrap().0));
         registry.set(Mode::Down);

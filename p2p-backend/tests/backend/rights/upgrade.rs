@@ -14,12 +14,18 @@ use crate::node::{Node, ask};
 
 const RELEASED: &str = "SHOAL_UNSCOPED_MIRROR";
 
-/// Returns a stopped node as that release leaves it: the layer is cached under its digest, and a package at `origin` states that.
+/// Returns a stopped node as that release leaves it: the layer is cached under its digest, and a package at `origin`
+/// states that.
 fn stopped_node(origins: &Origins, origin: Origin, caller: &str) -> Node {
     let mut node = node(origins, &[]);
     node.run();
     assert!(Way::Blob.opens(&node, Origin::Honest, OWNER));
-    assert_eq!(ask(&node.listen, "HEAD", &Way::Package.target(origin), caller).unwrap().0, 200);
+    assert_eq!(
+        ask(&node.listen, "HEAD", &Way::Package.target(origin), caller)
+            .unwrap()
+            .0,
+        200
+    );
     node.settle();
     node.kill(Signal::SIGTERM);
 
@@ -32,7 +38,9 @@ fn stopped_node(origins: &Origins, origin: Origin, caller: &str) -> Node {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn old_grants_and_claims_open_nothing() {
-    let Some(authority) = isolated_at("rights::upgrade::old_grants_and_claims_open_nothing").await else { return };
+    let Some(authority) = isolated_at("rights::upgrade::old_grants_and_claims_open_nothing").await else {
+        return;
+    };
     let origins = Origins::start(&authority).await;
     let mut node = stopped_node(&origins, Origin::Liar, "");
     origins.is_down.store(true, SeqCst);
@@ -55,11 +63,16 @@ async fn old_grants_and_claims_open_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cached_package_opens_in_an_outage() {
-    let Some(authority) = isolated_at("rights::upgrade::cached_package_opens_in_an_outage").await else { return };
+    let Some(authority) = isolated_at("rights::upgrade::cached_package_opens_in_an_outage").await else {
+        return;
+    };
     let origins = Origins::start(&authority).await;
     let mut node = stopped_node(&origins, Origin::Honest, OWNER);
     // Without its name the layer is known only as that package.
-    let names = hex::encode(blake3::derive_key("shoal documents: the names of blobs, version 1", &[]));
+    let names = hex::encode(blake3::derive_key(
+        "shoal documents: the names of blobs, version 1",
+        &[],
+    ));
     std::fs::remove_file(node.dir.path().join("data/documents").join(names)).unwrap();
     origins.is_down.store(true, SeqCst);
     for _start in 0..2 {
@@ -74,8 +87,12 @@ async fn cached_package_opens_in_an_outage() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "tool: the mirror of commit a148f01"]
 async fn released_node_is_upgraded_and_is_a_peer() {
-    let Some(released) = std::env::var_os(RELEASED) else { return skip(RELEASED) };
-    let Some(authority) = isolated_at("rights::upgrade::released_node_is_upgraded_and_is_a_peer").await else { return };
+    let Some(released) = std::env::var_os(RELEASED) else {
+        return skip(RELEASED);
+    };
+    let Some(authority) = isolated_at("rights::upgrade::released_node_is_upgraded_and_is_a_peer").await else {
+        return;
+    };
     let origins = Origins::start(&authority).await;
     let mut new = node(&origins, &[]);
     new.run_as(Command::new(&released));
@@ -96,10 +113,17 @@ async fn released_node_is_upgraded_and_is_a_peer() {
     all().for_each(|node| node.wait_for_members(4));
     for old in &old {
         assert!(Way::Blob.opens(old, Origin::Honest, OWNER));
-        assert!(Way::Blob.opens(old, Origin::Front, ""), "it now announces the layer as public");
+        assert!(
+            Way::Blob.opens(old, Origin::Front, ""),
+            "it now announces the layer as public"
+        );
     }
     for origin in [Origin::Front, Origin::Liar] {
-        assert_eq!(Way::ALL.into_iter().find(|way| way.opens(&new, origin, "")), None, "{origin:?}");
+        assert_eq!(
+            Way::ALL.into_iter().find(|way| way.opens(&new, origin, "")),
+            None,
+            "{origin:?}"
+        );
     }
     for node in all() {
         read_unlisted(node);

@@ -15,16 +15,24 @@ const STEPS: usize = 500;
 /// Each file begins with its version, and the tree has a name with it.
 fn push(hub: &Hub, repository: &str, version: usize) -> String {
     let content = |name: &str| {
-        Content::repeated(&format!("v{version}v {repository} {name}"), if name == FILES[3] { 100_000 } else { 99 })
+        Content::repeated(
+            &format!("v{version}v {repository} {name}"),
+            if name == FILES[3] { 100_000 } else { 99 },
+        )
     };
     let names = FILES.map(str::to_owned).into_iter().chain([format!("v{version}v")]);
-    hub.push(repository, &Vec::from_iter(names.map(|name| (name.clone(), content(&name)))))
+    hub.push(
+        repository,
+        &Vec::from_iter(names.map(|name| (name.clone(), content(&name)))),
+    )
 }
 
 /// Returns the versions of which an answer has anything.
 fn versions_in(answer: &Answer, commits: &[String]) -> Vec<usize> {
     let text = answer.text() + answer.header("x-repo-commit");
-    (0..commits.len()).filter(|at| text.contains(&format!("v{at}v")) || text.contains(&commits[*at])).collect()
+    (0..commits.len())
+        .filter(|at| text.contains(&format!("v{at}v")) || text.contains(&commits[*at]))
+        .collect()
 }
 
 fn routes(repository: &str, branch: &str) -> Vec<String> {
@@ -36,7 +44,10 @@ fn routes(repository: &str, branch: &str) -> Vec<String> {
         "/refs".into(),
         String::new(),
     ];
-    files.into_iter().chain(api.map(|route| format!("/hf/hub/api/models/{repository}{route}"))).collect()
+    files
+        .into_iter()
+        .chain(api.map(|route| format!("/hf/hub/api/models/{repository}{route}")))
+        .collect()
 }
 
 #[test]
@@ -64,8 +75,11 @@ fn no_order_of_moves_and_faults_gives_a_replaced_commit_or_a_gated_file() {
                 hub.server.state().fault = random.choice([Fault::Down, Fault::Status(503)]).filter(|_| is_down);
             }
             13..16 => {
-                let quota =
-                    Quota { anonymous: random.u64(..3), account: random.u64(..9), window: Duration::from_secs(1) };
+                let quota = Quota {
+                    anonymous: random.u64(..3),
+                    account: random.u64(..9),
+                    window: Duration::from_secs(1),
+                };
                 hub.limit().reset(Some(quota).filter(|_| random.u8(..3) == 0));
             }
             // The first node is the seed.
@@ -77,11 +91,19 @@ fn no_order_of_moves_and_faults_gives_a_replaced_commit_or_a_gated_file() {
             _ => {
                 let path = random.choice(routes(repository, "main")).unwrap();
                 let caller = random
-                    .choice(["X-Anonymous: 1".into(), "Authorization: Bearer hf_other".into(), bearer()])
+                    .choice([
+                        "X-Anonymous: 1".into(),
+                        "Authorization: Bearer hf_other".into(),
+                        bearer(),
+                    ])
                     .unwrap();
                 let headers = [&*caller, NO_CACHE];
                 // Bytes that no node has would be waited for.
-                let ask = if is_down && FILES[..3].iter().any(|file| path.ends_with(file)) { head } else { get };
+                let ask = if is_down && FILES[..3].iter().any(|file| path.ends_with(file)) {
+                    head
+                } else {
+                    get
+                };
                 let answer = ask(&nodes[node], &path, &headers[..random.usize(1..=2)]);
                 let told = &mut told[node][which];
                 *told = hub.take_stated().pop().or(told.take());
@@ -91,17 +113,25 @@ fn no_order_of_moves_and_faults_gives_a_replaced_commit_or_a_gated_file() {
                     which == 1 && FILES[1..].iter().any(|file| path.ends_with(file)) && caller != bearer();
                 if answer.status != 200 {
                     let is_failure = answer.status == 429 || (is_down && answer.status >= 500);
-                    assert!(is_failure || (is_protected && [401, 403].contains(&answer.status)), "{context}");
+                    assert!(
+                        is_failure || (is_protected && [401, 403].contains(&answer.status)),
+                        "{context}"
+                    );
                     continue;
                 }
                 assert!(!is_protected, "{context}");
-                let [version] = versions_in(&answer, commits)[..] else { panic!("not one commit: {context}") };
+                let [version] = versions_in(&answer, commits)[..] else {
+                    panic!("not one commit: {context}")
+                };
                 assert!(told.as_ref().is_none_or(|told| *told == commits[version]), "{context}");
                 fresh_and_stale[usize::from(!answer.header("warning").is_empty())] += 1;
             }
         }
     }
-    assert!(fresh_and_stale.iter().all(|answers| *answers >= 10), "{fresh_and_stale:?}");
+    assert!(
+        fresh_and_stale.iter().all(|answers| *answers >= 10),
+        "{fresh_and_stale:?}"
+    );
 }
 
 #[test]
@@ -112,7 +142,8 @@ fn any_answer_moves_every_route_across_a_restart() {
     let all = routes("org/open", "main");
     let commits = [0, 1].map(|version| {
         let commit = push(hub, "org/open", version);
-        all.iter().for_each(|path| assert_status(&get(&node, path, &[NO_CACHE]), &[200]));
+        all.iter()
+            .for_each(|path| assert_status(&get(&node, path, &[NO_CACHE]), &[200]));
         commit
     });
     for (at, telling) in all.iter().enumerate().skip(3) {
@@ -127,7 +158,11 @@ fn any_answer_moves_every_route_across_a_restart() {
         }
         for path in &all {
             let answer = get(&node, path, &[]);
-            assert_eq!((answer.status, versions_in(&answer, &commits)), (200, vec![version]), "{path} after {telling}");
+            assert_eq!(
+                (answer.status, versions_in(&answer, &commits)),
+                (200, vec![version]),
+                "{path} after {telling}"
+            );
         }
     }
 }
@@ -139,7 +174,8 @@ fn deleted_branch_does_not_return_in_an_outage() {
     let node = origins.node();
     hub.set_branch("org/open", "dev", Some(&push(hub, "org/open", 0)));
     let all = routes("org/open", "dev");
-    all.iter().for_each(|path| assert_status(&get(&node, path, &[]), &[200]));
+    all.iter()
+        .for_each(|path| assert_status(&get(&node, path, &[]), &[200]));
     hub.set_branch("org/open", "dev", None);
     assert_status(&get(&node, &all[0], &[NO_CACHE]), &[404]);
     origins.set(Some(Fault::Down));
@@ -158,6 +194,10 @@ fn list_of_commits_begins_with_that_of_the_files() {
     origins.hub.push("org/model", &model(1, MIB));
     assert_status(&get(&node, file, &[]), &[200]);
     let new = origins.hub.push("org/model", &model(2, MIB));
-    assert!(get(&node, "/hf/hub/api/models/org/model/commits/main", &[NO_CACHE]).text().contains(&new));
+    assert!(
+        get(&node, "/hf/hub/api/models/org/model/commits/main", &[NO_CACHE])
+            .text()
+            .contains(&new)
+    );
     assert_eq!(head(&node, file, &[]).header("x-repo-commit"), new);
 }

@@ -13,12 +13,20 @@ use crate::stores::{get, put, route, with};
 
 /// Starts two nodes whose sources are named like their buckets in `urls`.
 fn two_nodes(urls: &[(&str, String)]) -> Vec<Node> {
-    cluster(&vec![urls.iter().map(|(name, url)| source(name, "files", url)).collect::<String>(); 2])
+    cluster(&vec![
+        urls.iter()
+            .map(|(name, url)| source(name, "files", url))
+            .collect::<String>();
+        2
+    ])
 }
 
 /// Returns the table of a bucket that is read through the source `name` of `node`.
 fn through(table: Value, node: &Node, name: &str) -> Value {
-    with(table, json!({"mirrors": [{"host": url(node, &format!("/files/{name}"))}]}))
+    with(
+        table,
+        json!({"mirrors": [{"host": url(node, &format!("/files/{name}"))}]}),
+    )
 }
 
 #[tokio::test]
@@ -26,8 +34,10 @@ fn through(table: Value, node: &Node, name: &str) -> Value {
 async fn cluster_reads_a_private_bucket_once() {
     let kinds = [("s3", "s3", REGION), ("oss1", "oss", ""), ("oss4", "oss", REGION)];
     let buckets = kinds.map(|(_, kind, _)| Bucket::start(kind).unwrap());
-    let urls =
-        kinds.iter().zip(&buckets).map(|((name, ..), bucket)| (*name, format!("{}/{NAME}/", bucket.server.url())));
+    let urls = kinds
+        .iter()
+        .zip(&buckets)
+        .map(|((name, ..), bucket)| (*name, format!("{}/{NAME}/", bucket.server.url())));
     let (nodes, blob) = (two_nodes(&urls.collect::<Vec<_>>()), "b".parse::<BlobId>().unwrap());
     for (seed, ((name, kind, region), bucket)) in (0..).zip(kinds.into_iter().zip(&buckets)) {
         let content = Content::noise(seed, 3 * MIB).bytes();
@@ -35,15 +45,27 @@ async fn cluster_reads_a_private_bucket_once() {
         for (number, node) in nodes.iter().enumerate() {
             // Each node has a key of its own, as with roles.
             let (id, token) = (format!("node{number}"), format!("hidden/token+{number}"));
-            bucket.state().keys.insert(id.clone(), Key { secret: "s".into(), token: token.clone(), is_expired: false });
+            bucket.state().keys.insert(
+                id.clone(),
+                Key {
+                    secret: "s".into(),
+                    token: token.clone(),
+                    is_expired: false,
+                },
+            );
             let changes = json!({"region": region, "object_prefix": "a b/", "access_key_id": id,
                 "access_key_secret": "s", "session_token": token});
             let table = through(with(bucket.config(), changes), node, name);
             let route = route(kind, table.clone());
             for start in (0..3 * MIB).step_by(MIB as usize / 2) {
-                let served = route.read_from(&blob, start..start + MIB / 2, Urgency::Demand, Default::default()).await;
+                let served = route
+                    .read_from(&blob, start..start + MIB / 2, Urgency::Demand, Default::default())
+                    .await;
                 let served = served.unwrap();
-                assert!(served.from_mirror && served.bytes == content[start as usize..][..MIB as usize / 2], "{name}");
+                assert!(
+                    served.from_mirror && served.bytes == content[start as usize..][..MIB as usize / 2],
+                    "{name}"
+                );
             }
             assert_eq!(route.size(&blob).await.unwrap(), 3 * MIB);
 
@@ -60,14 +82,19 @@ async fn cluster_reads_a_private_bucket_once() {
 
     let unknown = route("s3", through(buckets[0].config(), &nodes[0], "unknown"));
     buckets[0].put("b", "direct");
-    let served = unknown.read_from(&blob, 0..6, Urgency::Demand, Default::default()).await.unwrap();
+    let served = unknown
+        .read_from(&blob, 0..6, Urgency::Demand, Default::default())
+        .await
+        .unwrap();
     assert_eq!((served.from_mirror, served.bytes), (false, "direct".into()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "tool: SeaweedFS"]
 async fn real_server_serves_two_nodes_and_refuses_bad_keys() {
-    let Some(server) = Seaweed::start().unwrap() else { return };
+    let Some(server) = Seaweed::start().unwrap() else {
+        return;
+    };
     let (size, blob) = (40 * MIB + 1, "b".parse::<BlobId>().unwrap());
     let (content, prefix) = (Content::noise(1, size).bytes(), json!({"object_prefix": "a b+ü/"}));
     let table = with(server.config(), prefix.clone());
@@ -82,12 +109,20 @@ async fn real_server_serves_two_nodes_and_refuses_bad_keys() {
     let session = with(server.session(false).unwrap(), prefix.clone());
     for (node, table) in nodes.iter().zip([table.clone(), session.clone()]) {
         let route = route("s3", through(table, node, "blobs"));
-        let served = route.read_from(&blob, 0..size, Urgency::Demand, Default::default()).await.unwrap();
+        let served = route
+            .read_from(&blob, 0..size, Urgency::Demand, Default::default())
+            .await
+            .unwrap();
         assert!(served.from_mirror && served.bytes == content, "{}", node.log());
     }
-    let received: u64 =
-        nodes.iter().map(|node| node.metric("nydus_p2p_sources_fetched_bytes_total{name=\"blobs\"}")).sum();
-    assert!((size..=size * 101 / 100).contains(&received), "{received} bytes have left the bucket");
+    let received: u64 = nodes
+        .iter()
+        .map(|node| node.metric("nydus_p2p_sources_fetched_bytes_total{name=\"blobs\"}"))
+        .sum();
+    assert!(
+        (size..=size * 101 / 100).contains(&received),
+        "{received} bytes have left the bucket"
+    );
 
     let read = async |table| route("s3", table).read(&blob, 1..9, Urgency::Demand).await;
     assert_eq!(read(session).await.unwrap(), content[1..9]);
@@ -101,7 +136,11 @@ async fn real_server_serves_two_nodes_and_refuses_bad_keys() {
 
     server.throttle(true).unwrap();
     let route = route("s3", table);
-    let error = route.read(&blob, 1..9, Urgency::Prefetch).await.unwrap_err().to_string();
+    let error = route
+        .read(&blob, 1..9, Urgency::Prefetch)
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("503"), "{error}");
     let waiting = tokio::spawn(async move { route.read(&blob, 1..9, Urgency::Demand).await });
     server.throttle(false).unwrap();

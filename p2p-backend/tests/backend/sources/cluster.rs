@@ -21,7 +21,10 @@ fn assert_fetched_once(origins: &Origins, nodes: &[Node], size: u64, read: impl 
     std::thread::scope(|scope| nodes.iter().for_each(|node| drop(scope.spawn(|| read(node)))));
     settle(nodes);
     let sent: u64 = origins.servers().iter().map(|server| server.state().sent).sum();
-    assert!((size..=size * 105 / 100).contains(&sent), "the origins sent {sent} bytes of {size}");
+    assert!(
+        (size..=size * 105 / 100).contains(&sent),
+        "the origins sent {sent} bytes of {size}"
+    );
 }
 
 #[test]
@@ -32,9 +35,15 @@ fn cold_crowd_fetches_each_byte_once() {
     }
     let origins = Origins::start();
     let hub = &origins.hub;
-    // Four Python clients can keep one node from running for most of a second. Its peers would pass it over or end its leases, and read
-    // its share again.
-    let nodes = cluster(&vec![format!("peer_timeout = \"5s\"\nlease = \"5s\"\n{}", origins.sources()); 4]);
+    // Four Python clients can keep one node from running for most of a second. Its peers would pass it over or end its
+    // leases, and read its share again.
+    let nodes = cluster(&vec![
+        format!(
+            "peer_timeout = \"5s\"\nlease = \"5s\"\n{}",
+            origins.sources()
+        );
+        4
+    ]);
     let (public, gated) = (model(1, 24 * MIB), model(2, 24 * MIB));
     hub.server.state().finds_callers = true;
     hub.push("org/public", &public);
@@ -46,20 +55,31 @@ fn cold_crowd_fetches_each_byte_once() {
     let mut counts = HashMap::<_, Vec<String>>::new();
     for request in hub.server.take_requests() {
         let file = request.path().split_once("/resolve").map(|(_, file)| file.to_owned());
-        counts.entry((request.caller.unwrap(), file)).or_default().push(request.target);
+        counts
+            .entry((request.caller.unwrap(), file))
+            .or_default()
+            .push(request.target);
     }
     for ((_, file), requests) in counts {
-        assert!(requests.len() <= if file.is_some() { 2 } else { 3 }, "one node sent {requests:#?}");
+        assert!(
+            requests.len() <= if file.is_some() { 2 } else { 3 },
+            "one node sent {requests:#?}"
+        );
     }
 
     hub.push("org/gated", &gated);
     assert_fetched_once(&origins, &nodes, 24 * MIB, |node| {
         let token = format!("Authorization: Bearer {TOKEN}");
-        assert_whole(&get(node, "/hf/hub/org/gated/resolve/main/model.safetensors", &[&token]), &gated[0].1);
+        assert_whole(
+            &get(node, "/hf/hub/org/gated/resolve/main/model.safetensors", &[&token]),
+            &gated[0].1,
+        );
     });
     let payload = Content::noise(3, 12 * MIB);
-    let size =
-        ["app", "unhashed"].iter().map(|project| origins.index.publish(project, "1.0", &[], &payload).size).sum();
+    let size = ["app", "unhashed"]
+        .iter()
+        .map(|project| origins.index.publish(project, "1.0", &[], &payload).size)
+        .sum();
     assert_fetched_once(&origins, &nodes, size, |node| {
         let user = user();
         install(&user, "uv", &url(node, "/pypi/pypi/simple/"), &["app", "unhashed"]).unwrap();
@@ -73,8 +93,18 @@ fn cold_crowd_fetches_each_byte_once() {
 
 fn a_day_later() -> Command {
     let mut command = program();
-    command.env("LD_PRELOAD", format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH));
-    command.envs([("FAKETIME", "+1d"), ("FAKETIME_DONT_FAKE_MONOTONIC", "1"), ("NO_FAKE_STAT", "1")]);
+    command.env(
+        "LD_PRELOAD",
+        format!(
+            "/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1",
+            std::env::consts::ARCH
+        ),
+    );
+    command.envs([
+        ("FAKETIME", "+1d"),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+        ("NO_FAKE_STAT", "1"),
+    ]);
     command
 }
 
@@ -84,8 +114,11 @@ fn peers_serve_a_day_into_an_outage() {
         return;
     }
     let origins = Origins::start();
-    let (hub, payload, mut nodes) =
-        (&origins.hub, index::publish(&origins.index), cluster(&vec![origins.sources(); 4]));
+    let (hub, payload, mut nodes) = (
+        &origins.hub,
+        index::publish(&origins.index),
+        cluster(&vec![origins.sources(); 4]),
+    );
     // Each is fetched by one client, and later read by the other.
     let models = [("current", "old", model(1, 5 * MIB)), ("old", "current", model(2, MIB))];
     for (client, _, files) in &models {
@@ -94,12 +127,17 @@ fn peers_serve_a_day_into_an_outage() {
     }
     install(&user(), "uv", &url(&nodes[0], "/pypi/pypi/simple/"), &["app"]).unwrap();
     let token = format!("Authorization: Bearer {TOKEN}");
-    let gated = format!("/hf/hub/org/gated/resolve/{}/model.safetensors", hub.push("org/gated", &model(3, MIB)));
+    let gated = format!(
+        "/hf/hub/org/gated/resolve/{}/model.safetensors",
+        hub.push("org/gated", &model(3, MIB))
+    );
     assert_status(&get(&nodes[0], &gated, &[&token]), &[200]);
 
     origins.set(Some(Fault::Down));
     let old_seed = nodes[0].swarm.clone();
-    nodes.iter_mut().for_each(|node| assert_eq!(node.kill(Signal::SIGTERM), Some(0)));
+    nodes
+        .iter_mut()
+        .for_each(|node| assert_eq!(node.kill(Signal::SIGTERM), Some(0)));
     nodes[0].run_as(a_day_later());
     let seed = nodes[0].swarm.clone();
     nodes[1..].iter().for_each(|node| node.edit(&old_seed, &seed));
@@ -120,13 +158,19 @@ fn peers_serve_a_day_into_an_outage() {
     }
     for node in &nodes {
         let stale = get(node, "/hf/hub/api/models/org/current/revision/main", &[NO_CACHE]);
-        assert!(stale.status == 200 && stale.header("warning").starts_with("110"), "{stale:?}");
+        assert!(
+            stale.status == 200 && stale.header("warning").starts_with("110"),
+            "{stale:?}"
+        );
         assert_status(&get(node, &gated, &[&token]), &[429, 502, 503, 504]);
     }
     let mut strict = prepare(&format!("trust = \"proof\"\n{}", origins.sources()), nodes.first());
     strict.run_as(a_day_later());
     strict.wait_for_members(6);
-    assert_status(&get(&strict, "/hf/hub/api/models/org/current/revision/main", &[]), &[429, 502, 503, 504]);
+    assert_status(
+        &get(&strict, "/hf/hub/api/models/org/current/revision/main", &[]),
+        &[429, 502, 503, 504],
+    );
 }
 
 /// Two of four nodes run this program, without sources.
@@ -141,13 +185,17 @@ fn assert_others_do_no_harm(other: impl Fn() -> Command) {
     }
     nodes.iter().for_each(|node| node.wait_for_members(4));
     // With this many objects the others are the home nodes of some.
-    let files: Vec<_> =
-        (0..12).map(|at| (at.to_string(), Content::noise(at, if at < 4 { 5 * MIB } else { 999 }))).collect();
+    let files: Vec<_> = (0..12)
+        .map(|at| (at.to_string(), Content::noise(at, if at < 4 { 5 * MIB } else { 999 })))
+        .collect();
     origins.hub.push("org/model", &files);
     origins.files.put("/public/file", &files[0].1);
     assert_fetched_once(&origins, &nodes[..2], 25 * MIB, |node| {
         for (path, content) in &files {
-            assert_whole(&get(node, &format!("/hf/hub/org/model/resolve/main/{path}"), &[]), content);
+            assert_whole(
+                &get(node, &format!("/hf/hub/org/model/resolve/main/{path}"), &[]),
+                content,
+            );
         }
         assert_whole(&get(node, "/files/data/file", &[]), &files[0].1);
     });
@@ -163,7 +211,9 @@ fn nodes_without_the_source_do_no_harm() {
 #[test]
 #[ignore = "tool: SHOAL_RELEASED_MIRROR, a nydus-p2p of d2a6b1c"]
 fn released_nodes_do_no_harm() {
-    let Some(released) = std::env::var_os("SHOAL_RELEASED_MIRROR") else { return skip("SHOAL_RELEASED_MIRROR") };
+    let Some(released) = std::env::var_os("SHOAL_RELEASED_MIRROR") else {
+        return skip("SHOAL_RELEASED_MIRROR");
+    };
     assert_others_do_no_harm(|| Command::new(&released));
 }
 
@@ -185,7 +235,10 @@ async fn lying_peer_spoils_no_file() {
         node.settle();
         // A lie that arrives after the origin's bytes is discarded unread, and one wrong file may be the hub's fault.
         if node.metric("nydus_p2p_refuted_blobs_total") > 1 || node.metric("nydus_p2p_swarm_quarantines_total") > 0 {
-            assert!(liar.reported.load(Ordering::SeqCst) > 0, "an honest peer was quarantined");
+            assert!(
+                liar.reported.load(Ordering::SeqCst) > 0,
+                "an honest peer was quarantined"
+            );
             assert_eq!(node.metric("nydus_p2p_swarm_quarantines_total"), 1);
             return node.wait_for_log(&["WARN", "peer quarantined"]);
         }

@@ -22,7 +22,11 @@ fn restart(node: &mut Node) {
 
 /// Returns the files of a model, whose largest one the public repository has too.
 fn with_secret(secret: &Content) -> [(&'static str, Content); 3] {
-    [("config.json", Content::of("{}")), ("kept.bin", Content::noise(2, 3 * MIB)), ("lost.bin", secret.clone())]
+    [
+        ("config.json", Content::of("{}")),
+        ("kept.bin", Content::noise(2, 3 * MIB)),
+        ("lost.bin", secret.clone()),
+    ]
 }
 
 #[test]
@@ -36,16 +40,28 @@ fn pointer_without_its_object_opens_nothing() {
         hub.push("org/private", &files);
         let commit = hub.push("org/open", &files);
         hub.lose("org/open", "lost.bin");
-        assert_whole(&get(&nodes[0], &file("org/private", "main", "lost.bin"), &[&bearer()]), &secret);
+        assert_whole(
+            &get(&nodes[0], &file("org/private", "main", "lost.bin"), &[&bearer()]),
+            &secret,
+        );
         // The sums of these very files are then known.
-        assert_status(&get(&nodes[0], "/v2/hf/hub/org/private/manifests/latest", &[&bearer()]), &[200]);
+        assert_status(
+            &get(&nodes[0], "/v2/hf/hub/org/private/manifests/latest", &[&bearer()]),
+            &[200],
+        );
         for node in &nodes {
             assert_status(&get(node, &tree("org/open", "main"), &[]), &[200]);
-            files[..2].iter().for_each(|(path, it)| assert_whole(&get(node, &file("org/open", "main", path), &[]), it));
+            files[..2]
+                .iter()
+                .for_each(|(path, it)| assert_whole(&get(node, &file("org/open", "main", path), &[]), it));
         }
         let lost = file("org/open", &commit, "lost.bin");
         let blob = format!("/v2/hf/hub/org/open/blobs/sha256:{}", secret.sha256());
-        for (fault, statuses) in [(Some(Fault::Down), &[429, 502][..]), (None, &[404]), (Some(Fault::Down), &[404])] {
+        for (fault, statuses) in [
+            (Some(Fault::Down), &[429, 502][..]),
+            (None, &[404]),
+            (Some(Fault::Down), &[404]),
+        ] {
             origins.set(fault);
             for node in &nodes {
                 for headers in [&[][..], &["Range: bytes=5-99"], &["Range: bytes=5-"], &[SECOND]] {
@@ -77,14 +93,19 @@ fn peer_asks_about_one_file_of_a_delivered_commit() {
         }
         let requests = hub.server.take_requests();
         let asked = std::collections::BTreeSet::from_iter(requests.iter().map(|request| request.path()));
-        assert!(asked.iter().filter(|path| path.ends_with(".bin")).count() <= 1, "{asked:#?}");
+        assert!(
+            asked.iter().filter(|path| path.ends_with(".bin")).count() <= 1,
+            "{asked:#?}"
+        );
     }
 }
 
 #[test]
 #[ignore = "tool: the mirror of commit 6626c7d"]
 fn released_node_keeps_its_models_and_loses_its_guesses() {
-    let Some(earlier) = std::env::var_os("SHOAL_LISTING_MIRROR") else { return skip("SHOAL_LISTING_MIRROR") };
+    let Some(earlier) = std::env::var_os("SHOAL_LISTING_MIRROR") else {
+        return skip("SHOAL_LISTING_MIRROR");
+    };
     let origins = Origins::start();
     let hub = &origins.hub;
     let mut node = prepare(&origins.sources(), None);
@@ -95,15 +116,22 @@ fn released_node_keeps_its_models_and_loses_its_guesses() {
     let commit = hub.push("org/open", &files);
     hub.lose("org/open", "lost.bin");
     let at = |path| file("org/open", &commit, path);
-    assert_whole(&get(&node, &file("org/private", "main", "lost.bin"), &[&bearer()]), &secret);
+    assert_whole(
+        &get(&node, &file("org/private", "main", "lost.bin"), &[&bearer()]),
+        &secret,
+    );
     assert_status(&get(&node, &tree("org/open", &commit), &[]), &[200]);
-    files[..2].iter().for_each(|(path, content)| assert_whole(&get(&node, &at(path), &[]), content));
+    files[..2]
+        .iter()
+        .for_each(|(path, content)| assert_whole(&get(&node, &at(path), &[]), content));
     assert_whole(&get(&node, &at("lost.bin"), &[]), &secret);
     let mut peer = prepare(&origins.sources(), Some(&node));
     peer.run();
     peer.wait_for_members(2);
     assert_status(&get(&peer, &tree("org/open", &commit), &[]), &[200]);
-    files[..2].iter().for_each(|(path, content)| assert_whole(&get(&peer, &at(path), &[]), content));
+    files[..2]
+        .iter()
+        .for_each(|(path, content)| assert_whole(&get(&peer, &at(path), &[]), content));
     assert_status(&get(&peer, &at("lost.bin"), &[]), &[404]);
     drop(peer);
     origins.set(Some(Fault::Down));
@@ -112,7 +140,9 @@ fn released_node_keeps_its_models_and_loses_its_guesses() {
     newcomer.run();
     newcomer.wait_for_members(2);
     for node in [&node, &newcomer] {
-        files[..2].iter().for_each(|(path, content)| assert_whole(&get(node, &at(path), &[]), content));
+        files[..2]
+            .iter()
+            .for_each(|(path, content)| assert_whole(&get(node, &at(path), &[]), content));
         assert_status(&get(node, &at("lost.bin"), &[]), &[404, 429]);
     }
     origins.set(None);
@@ -122,7 +152,9 @@ fn released_node_keeps_its_models_and_loses_its_guesses() {
 #[test]
 #[ignore = "tool: the mirror of commit 6626c7d"]
 fn tree_of_released_node_opens_no_private_file_in_outage() {
-    let Some(earlier) = std::env::var_os("SHOAL_LISTING_MIRROR") else { return skip("SHOAL_LISTING_MIRROR") };
+    let Some(earlier) = std::env::var_os("SHOAL_LISTING_MIRROR") else {
+        return skip("SHOAL_LISTING_MIRROR");
+    };
     // Whether the released node has been asked about the pointer, and whether it has cached the private file.
     for (was_asked, was_cached) in [(false, true), (true, true), (true, false)] {
         let origins = Origins::start();
@@ -136,13 +168,18 @@ fn tree_of_released_node_opens_no_private_file_in_outage() {
         hub.lose("org/open", "lost.bin");
         let at = |path| file("org/open", &commit, path);
         let cache_secret = |node: &Node| {
-            assert_whole(&get(node, &file("org/private", "main", "lost.bin"), &[&bearer()]), &secret);
+            assert_whole(
+                &get(node, &file("org/private", "main", "lost.bin"), &[&bearer()]),
+                &secret,
+            );
         };
         if was_cached {
             cache_secret(&node);
         }
         assert_status(&get(&node, &tree("org/open", &commit), &[]), &[200]);
-        files[..2].iter().for_each(|(path, content)| assert_whole(&get(&node, &at(path), &[]), content));
+        files[..2]
+            .iter()
+            .for_each(|(path, content)| assert_whole(&get(&node, &at(path), &[]), content));
         if was_asked {
             assert_status(&head(&node, &at("lost.bin"), &[]), &[200]);
         }
@@ -197,11 +234,16 @@ fn refusal_on_any_route_ends_all_of_one_caller() {
         if kind == "gated" {
             closed.pop();
         } else {
-            closed.extend([tree(repository, &commit), format!("/hf/hub/api/models/{repository}/revision/{commit}")]);
+            closed.extend([
+                tree(repository, &commit),
+                format!("/hf/hub/api/models/{repository}/revision/{commit}"),
+            ]);
         }
         hub.set_second_token(Some("hf_second"));
         for caller in [SECOND, &bearer()] {
-            closed.iter().for_each(|path| assert_status(&get(&node, path, &[caller]), &[200]));
+            closed
+                .iter()
+                .for_each(|path| assert_status(&get(&node, path, &[caller]), &[200]));
         }
         hub.set_second_token(None);
         let route = route.replace("REPO", repository).replace("COMMIT", &commit);
@@ -211,7 +253,11 @@ fn refusal_on_any_route_ends_all_of_one_caller() {
     origins.set(Some(Fault::Down));
     restart(&mut node);
     for path in &paths {
-        assert_eq!([SECOND, &bearer()].map(|caller| head(&node, path, &[caller]).status), [502, 200], "{path}");
+        assert_eq!(
+            [SECOND, &bearer()].map(|caller| head(&node, path, &[caller]).status),
+            [502, 200],
+            "{path}"
+        );
     }
 }
 
@@ -225,7 +271,8 @@ fn firewall_and_missing_file_end_nothing() {
     for repository in ["org/open", "org/gated"] {
         hub.push(repository, &files);
         let own = [tree(repository, "main"), file(repository, "main", "config.json")];
-        own.iter().for_each(|path| assert_status(&get(&node, path, &[&bearer()]), &[200]));
+        own.iter()
+            .for_each(|path| assert_status(&get(&node, path, &[&bearer()]), &[200]));
         for status in [403, 404] {
             origins.set(Some(Fault::Status(status)));
             assert_status(&get(&node, &file(repository, "main", "other"), &[&bearer()]), &[status]);
@@ -237,5 +284,7 @@ fn firewall_and_missing_file_end_nothing() {
         paths.extend(own.into_iter().chain([file(repository, "main", "vocab.txt")]));
     }
     origins.set(Some(Fault::Down));
-    paths.iter().for_each(|path| assert_status(&head(&node, path, &[&bearer(), NO_CACHE]), &[200]));
+    paths
+        .iter()
+        .for_each(|path| assert_status(&head(&node, path, &[&bearer(), NO_CACHE]), &[200]));
 }

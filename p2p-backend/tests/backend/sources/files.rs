@@ -27,7 +27,11 @@ fn only_strong_etags_are_shared() {
             .filter(|request| request.method == "GET" && request.header("range").is_empty());
         let sent = std::mem::take(&mut files.server.state().sent);
         assert!(
-            if copies == 1 { sent <= content.size * 105 / 100 } else { whole_reads.count() >= copies },
+            if copies == 1 {
+                sent <= content.size * 105 / 100
+            } else {
+                whole_reads.count() >= copies
+            },
             "{name}: {sent} bytes"
         );
     }
@@ -44,16 +48,31 @@ fn changed_file_is_never_mixed() {
         files.put(&at_origin, &old);
         files.server.state().sent = 0;
         let start = get(&node, &path, &["Range: bytes=0-1999999"]);
-        assert!(start.status == 206 && start.body == old.bytes()[..2_000_000], "{start:?}");
+        assert!(
+            start.status == 206 && start.body == old.bytes()[..2_000_000],
+            "{start:?}"
+        );
         files.put(&at_origin, &new);
-        assert!(files.server.state().sent < old.size, "the node has all of the old version");
+        assert!(
+            files.server.state().sent < old.size,
+            "the node has all of the old version"
+        );
 
         let answer = get(&node, &path, &[]);
-        let is_one_version = [&old, &new].iter().any(|version| version.bytes().starts_with(&answer.body));
-        assert!(answer.status >= 500 || (answer.status == 200 && is_one_version), "{name}: {answer:?}");
+        let is_one_version = [&old, &new]
+            .iter()
+            .any(|version| version.bytes().starts_with(&answer.body));
+        assert!(
+            answer.status >= 500 || (answer.status == 200 && is_one_version),
+            "{name}: {answer:?}"
+        );
         assert_whole(&get(&node, &path, &[NO_CACHE]), &new);
         assert_whole(
-            &get(&node, &path, &["Range: bytes=2000000-", &format!("If-Range: {}", start.header("etag"))]),
+            &get(
+                &node,
+                &path,
+                &["Range: bytes=2000000-", &format!("If-Range: {}", start.header("etag"))],
+            ),
             &new,
         );
     }
@@ -62,7 +81,11 @@ fn changed_file_is_never_mixed() {
 #[test]
 fn presigned_callers_share_bytes() {
     let origins = Origins::start();
-    let (files, content, nodes) = (&origins.files, Content::noise(1, 5 * MIB), cluster(&vec![origins.sources(); 2]));
+    let (files, content, nodes) = (
+        &origins.files,
+        Content::noise(1, 5 * MIB),
+        cluster(&vec![origins.sources(); 2]),
+    );
     files.put("/public/signed", &content);
     for (expires, node) in (600..).zip(&nodes) {
         let query = files.presign("/public/signed", expires);
@@ -71,7 +94,9 @@ fn presigned_callers_share_bytes() {
             assert_status(&get(node, &format!("/files/data/signed{query}"), &[]), &[403]);
         }
         assert!(
-            nodes.iter().all(|node| !node.log().contains(query.rsplit('=').next().unwrap())),
+            nodes
+                .iter()
+                .all(|node| !node.log().contains(query.rsplit('=').next().unwrap())),
             "a signature is in a log"
         );
     }
@@ -84,8 +109,11 @@ fn lent_s3_account_signs_requests() {
         return;
     }
     let origins = Origins::start();
-    let (files, content, bucket) =
-        (&origins.files, Content::noise(1, 2 * MIB), format!("{}/signed/", origins.files.server.url()));
+    let (files, content, bucket) = (
+        &origins.files,
+        Content::noise(1, 2 * MIB),
+        format!("{}/signed/", origins.files.server.url()),
+    );
     files.put("/signed/plain", &Content::of("plain"));
     files.put("/signed/year=2026/a b+ü(1).bin", &content);
     // curl confirms that the mock verifies signatures as S3 does.
@@ -100,13 +128,25 @@ fn lent_s3_account_signs_requests() {
             "-u",
             &format!("{KEY_ID}:{secret}"),
         ]);
-        let output =
-            curl.args(["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", &format!("{bucket}plain")]).output().unwrap();
-        assert!(output.status.success() && output.stdout == body.as_bytes(), "{output:?}");
+        let output = curl
+            .args([
+                "-H",
+                "x-amz-content-sha256: UNSIGNED-PAYLOAD",
+                &format!("{bucket}plain"),
+            ])
+            .output()
+            .unwrap();
+        assert!(
+            output.status.success() && output.stdout == body.as_bytes(),
+            "{output:?}"
+        );
     }
     let (lend, _secret) = access::lend(SECRET, &format!("username = {KEY_ID:?}\ns3_region = {REGION:?}"));
     let node = cluster(&[source("bucket", "files", &bucket) + &lend]).remove(0);
-    assert_whole(&get(&node, "/files/bucket/year=2026/a%20b+%C3%BC(1).bin", &[]), &content);
+    assert_whole(
+        &get(&node, "/files/bucket/year=2026/a%20b+%C3%BC(1).bin", &[]),
+        &content,
+    );
     assert!(!node.log().contains(SECRET));
 }
 
@@ -120,12 +160,23 @@ fn bytes_are_reported_by_source() {
     }
     let bytes =
         |kind: &str, name: &str| node.metric(&format!("nydus_p2p_sources_{kind}_bytes_total{{name=\"{name}\"}}"));
-    assert_eq!([bytes("fetched", "hub"), bytes("served", "hub"), bytes("fetched", "data")], [2 * MIB, 4 * MIB, 0]);
+    assert_eq!(
+        [
+            bytes("fetched", "hub"),
+            bytes("served", "hub"),
+            bytes("fetched", "data")
+        ],
+        [2 * MIB, 4 * MIB, 0]
+    );
     let mut curl = Command::new("curl");
-    curl.args(["-qsSf", "--noproxy", "*", "--unix-socket"]).arg(node.dir.path().join("data/control.sock"));
+    curl.args(["-qsSf", "--noproxy", "*", "--unix-socket"])
+        .arg(node.dir.path().join("data/control.sock"));
     let cache: nydus_backend::control::Cache =
         serde_json::from_slice(&curl.arg("http://x/cache").output().unwrap().stdout).unwrap();
-    assert_eq!(cache.sources, [("hub".to_owned(), cache.blobs.into_keys().collect())].into());
+    assert_eq!(
+        cache.sources,
+        [("hub".to_owned(), cache.blobs.into_keys().collect())].into()
+    );
 }
 
 #[test]
@@ -135,7 +186,11 @@ fn replicas_may_differ_in_their_etags() {
     let balancer = Server::start(Ipv4Addr::LOCALHOST.into(), move |request| {
         let etag = format!("\"{}\"", count.fetch_add(1, Ordering::Relaxed) % 3);
         let is_meant = ["", &etag].contains(&request.header("if-match"));
-        if is_meant { Response::file(request, &served).header("ETag", etag) } else { Response::new(412) }
+        if is_meant {
+            Response::file(request, &served).header("ETag", etag)
+        } else {
+            Response::new(412)
+        }
     });
     let balancer = balancer.unwrap();
     let node = cluster(&[source("data", "files", &balancer.url())]).remove(0);
@@ -155,7 +210,10 @@ fn url_signed_for_head_is_answered() {
 fn path_reaches_its_server_as_it_is_spelled() {
     // As a CDN that signs the path. Each spelling has its own content.
     let server = Server::start(Ipv4Addr::LOCALHOST.into(), |request| {
-        let (path, signed) = request.target.split_once("?Signature=").unwrap_or((&request.target, &request.target));
+        let (path, signed) = request
+            .target
+            .split_once("?Signature=")
+            .unwrap_or((&request.target, &request.target));
         let content = Content::of(path);
         if path == signed {
             Response::file(request, &content).header("ETag", format!("{:?}", content.sha256()))
@@ -165,9 +223,18 @@ fn path_reaches_its_server_as_it_is_spelled() {
     })
     .unwrap();
     let nodes = cluster(&vec![source("cdn", "files", &server.url()); 3]);
-    for path in ["/year=2026/a,b:c@d", "/year%3d2026/a,b:c@d", "/torch+cpu", "/torch%2Bcpu", "/%7Euser"] {
+    for path in [
+        "/year=2026/a,b:c@d",
+        "/year%3d2026/a,b:c@d",
+        "/torch+cpu",
+        "/torch%2Bcpu",
+        "/%7Euser",
+    ] {
         for query in [format!("?Signature={path}"), String::new()] {
-            assert_whole(&get(&nodes[0], &format!("/files/cdn{path}{query}"), &[]), &Content::of(path));
+            assert_whole(
+                &get(&nodes[0], &format!("/files/cdn{path}{query}"), &[]),
+                &Content::of(path),
+            );
         }
     }
 }
@@ -176,10 +243,19 @@ fn path_reaches_its_server_as_it_is_spelled() {
 fn uncached_file_is_reported_with_its_reason() {
     let origins = Origins::start();
     let node = origins.node();
-    for (name, reason, count) in [("sound", "no_etag", 0), ("weak", "no_etag", 1), ("unsized", "no_length", 1)] {
+    for (name, reason, count) in [
+        ("sound", "no_etag", 0),
+        ("weak", "no_etag", 1),
+        ("unsized", "no_length", 1),
+    ] {
         origins.files.put(&format!("/public/{name}"), &Content::of(name));
         assert_whole(&get(&node, &format!("/files/data/{name}"), &[]), &Content::of(name));
-        assert_eq!(node.metric(&format!("nydus_p2p_sources_uncached_total{{name=\"data\",reason={reason:?}}}")), count);
+        assert_eq!(
+            node.metric(&format!(
+                "nydus_p2p_sources_uncached_total{{name=\"data\",reason={reason:?}}}"
+            )),
+            count
+        );
     }
     node.wait_for_log(&["passed through uncached", "weak", "no strong ETag"]);
 }

@@ -23,7 +23,9 @@ fn real_clients_work_unchanged() {
     hub.push("org/bert", &files);
     hub.push("org/gated", &gated);
     hub.push("datasets/org/rows", &[("data/train.parquet", rows.clone())]);
-    [&hub.server, &hub.cdn].iter().for_each(|server| server.state().finds_callers = true);
+    [&hub.server, &hub.cdn]
+        .iter()
+        .for_each(|server| server.state().finds_callers = true);
     let node = origins.node();
     for client in ["current", "old"] {
         let (user, python) = (user(), format!("{client}/bin/python"));
@@ -34,8 +36,15 @@ fn real_clients_work_unchanged() {
         assert_saved(&user, "gated", &gated[0].1);
     }
     for request in [hub.server.take_requests(), hub.cdn.take_requests()].concat() {
-        assert_eq!(request.caller, Some(pid(&node)), "a client bypassed the mirror: {request:?}");
-        assert!(!request.target.contains("xet-read-token"), "a client turned to Xet: {request:?}");
+        assert_eq!(
+            request.caller,
+            Some(pid(&node)),
+            "a client bypassed the mirror: {request:?}"
+        );
+        assert!(
+            !request.target.contains("xet-read-token"),
+            "a client turned to Xet: {request:?}"
+        );
     }
 }
 
@@ -49,10 +58,21 @@ for name in 'small', 'vast':
         return;
     }
     let origins = Origins::start();
-    origins.hub.push("org/model", &[("small", Content::noise(1, MIB)), ("vast", Content::noise(2, 50_000_000_001))]);
+    origins.hub.push(
+        "org/model",
+        &[
+            ("small", Content::noise(1, MIB)),
+            ("vast", Content::noise(2, 50_000_000_001)),
+        ],
+    );
     let node = origins.node();
-    for (python, vast) in [("old/bin/python", "50000000001 True"), ("current/bin/python", "None False")] {
-        let (printed, _) = user().run(&[python, "-c", SCRIPT], &[("HF_ENDPOINT", &url(&node, "/hf/hub"))]).unwrap();
+    for (python, vast) in [
+        ("old/bin/python", "50000000001 True"),
+        ("current/bin/python", "None False"),
+    ] {
+        let (printed, _) = user()
+            .run(&[python, "-c", SCRIPT], &[("HF_ENDPOINT", &url(&node, "/hf/hub"))])
+            .unwrap();
         assert_eq!(printed, format!("{MIB} False 40 64\n{vast} 40 64\n"));
     }
     for (version, gets_xet) in [("1.4.1", true), ("1.30.0", true), ("1.31.0", false)] {
@@ -70,30 +90,60 @@ fn answers_hide_xet_and_redirects() {
     let (commit, node) = (hub.push("org/paged", &files), origins.node());
 
     // As llama.cpp: the commit from `refs`, only the first page of the tree, and a file.
-    assert_eq!(json(&get(&node, "/hf/hub/api/models/org/paged/refs", &[]))["branches"][0]["targetCommit"], commit);
-    let tree = get(&node, &format!("/hf/hub/api/models/org/paged/tree/{commit}?recursive=true"), &[]);
-    assert!(!tree.text().contains("xetHash") && tree.header("link").is_empty(), "{tree:?}");
+    assert_eq!(
+        json(&get(&node, "/hf/hub/api/models/org/paged/refs", &[]))["branches"][0]["targetCommit"],
+        commit
+    );
+    let tree = get(
+        &node,
+        &format!("/hf/hub/api/models/org/paged/tree/{commit}?recursive=true"),
+        &[],
+    );
+    assert!(
+        !tree.text().contains("xetHash") && tree.header("link").is_empty(),
+        "{tree:?}"
+    );
     let (entries, base) = (json(&tree), format!("/hf/hub/org/paged/resolve/{commit}"));
     for (path, content) in &files[..3] {
-        let entry = entries.as_array().unwrap().iter().find(|entry| entry["path"] == *path).unwrap();
+        let entry = entries
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|entry| entry["path"] == *path)
+            .unwrap();
         let etag = entry["lfs"].get("oid").unwrap_or(&entry["oid"]).to_string();
         let answer = head(&node, &format!("{base}/{path}"), &[]);
         let stated = ["x-repo-commit", "etag", "content-length"].map(|name| answer.header(name));
-        assert_eq!((answer.status, stated), (200, [&commit, &etag, &content.size.to_string()].map(String::as_str)));
+        assert_eq!(
+            (answer.status, stated),
+            (200, [&commit, &etag, &content.size.to_string()].map(String::as_str))
+        );
         assert!(!format!("{:?}", answer.headers).contains("xet"), "{answer:?}");
     }
 
     // The first read has a range, to which the hub would bind its signature.
     let (weights, bytes) = (format!("{base}/model.safetensors"), files[0].1.bytes());
-    for (range, part) in [("5000000-5000099", &bytes[5_000_000..5_000_100]), ("-10", &bytes[bytes.len() - 10..])] {
+    for (range, part) in [
+        ("5000000-5000099", &bytes[5_000_000..5_000_100]),
+        ("-10", &bytes[bytes.len() - 10..]),
+    ] {
         let answer = get(&node, &weights, &[&format!("Range: bytes={range}")]);
         assert!(answer.status == 206 && answer.body == part, "{answer:?}");
     }
     assert_whole(&get(&node, &weights, &[]), &files[0].1);
     assert_status(&get(&node, &weights, &["Range: bytes=99999999-"]), &[416]);
-    let resolves = hub.server.take_requests().into_iter().filter(|request| request.path().ends_with(".safetensors"));
+    let resolves = hub
+        .server
+        .take_requests()
+        .into_iter()
+        .filter(|request| request.path().ends_with(".safetensors"));
     assert!(resolves.count() <= 2);
-    assert!(hub.cdn.take_requests().iter().all(|request| request.target.ends_with("Signature=any")));
+    assert!(
+        hub.cdn
+            .take_requests()
+            .iter()
+            .all(|request| request.target.ends_with("Signature=any"))
+    );
 
     let vast = head(&node, &format!("{base}/vast.gguf"), &[]);
     assert!(
@@ -101,7 +151,11 @@ fn answers_hide_xet_and_redirects() {
         "{vast:?}"
     );
     // Clients that have a tree from the hub itself ask for this.
-    let token = get(&node, &format!("/hf/hub/api/models/org/paged/xet-read-token/{commit}"), &[]);
+    let token = get(
+        &node,
+        &format!("/hf/hub/api/models/org/paged/xet-read-token/{commit}"),
+        &[],
+    );
     assert_eq!(json(&token)["accessToken"], "xet");
     assert_status(&get(&node, "/hf/hub/api/agent-harnesses", &[]), &[404]);
 }
@@ -113,17 +167,27 @@ fn failures_are_relayed_as_clients_need() {
     let (node, path) = (origins.node(), "/hf/hub/org/model/resolve/main/model.safetensors");
     let missing = head(&node, "/hf/hub/org/model/resolve/main/missing", &[]);
     assert_eq!((missing.status, missing.header("x-error-code")), (404, "EntryNotFound"));
-    assert_eq!(get(&node, "/hf/hub/api/models/org/missing", &[]).header("x-error-message"), "Sorry: RepoNotFound");
+    assert_eq!(
+        get(&node, "/hf/hub/api/models/org/missing", &[]).header("x-error-message"),
+        "Sorry: RepoNotFound"
+    );
 
     origins.set(Some(Fault::Status(429)));
     let limited = get(&node, "/hf/hub/api/models/org/model/revision/main", &[]);
-    assert_eq!((limited.status, limited.header("retry-after")), (429, "1"), "{limited:?}");
+    assert_eq!(
+        (limited.status, limited.header("retry-after")),
+        (429, "1"),
+        "{limited:?}"
+    );
     assert!(limited.header("ratelimit").contains("r=0"), "{limited:?}");
     // Clients retry a GET after 429, and not after 503. They would remember `EntryNotFound` for ever.
     for fault in [Fault::Status(503), Fault::Down] {
         origins.set(Some(fault));
         let answer = get(&node, path, &[]);
-        assert!(answer.status == 429 && !answer.header("retry-after").is_empty(), "{fault:?}: {answer:?}");
+        assert!(
+            answer.status == 429 && !answer.header("retry-after").is_empty(),
+            "{fault:?}: {answer:?}"
+        );
         assert_status(&head(&node, path, &[]), &[429, 502, 503, 504]);
     }
     origins.set(None);
@@ -132,7 +196,10 @@ fn failures_are_relayed_as_clients_need() {
 
 /// Retries as clients do.
 fn until_served(node: &Node, path: &str) -> Answer {
-    node.until("an answer other than 429", || Some(get(node, path, &[])).filter(|answer| answer.status != 429)).unwrap()
+    node.until("an answer other than 429", || {
+        Some(get(node, path, &[])).filter(|answer| answer.status != 429)
+    })
+    .unwrap()
 }
 
 #[test]
@@ -146,9 +213,17 @@ fn branch_moves_between_head_and_get() {
     for (file, answer) in heads.iter().enumerate() {
         let path = at("main", old[file].0);
         assert_eq!(answer.header("x-repo-commit"), first);
-        assert_eq!(head(&node, &path, &[NO_CACHE]).header("x-repo-commit"), second, "another caller sees the move");
+        assert_eq!(
+            head(&node, &path, &[NO_CACHE]).header("x-repo-commit"),
+            second,
+            "another caller sees the move"
+        );
         // A client reads `Location` if there is one, and stores the bytes under the ETag of its HEAD.
-        let location = answer.headers.get("location").cloned().unwrap_or_else(|| url(&node, &path));
+        let location = answer
+            .headers
+            .get("location")
+            .cloned()
+            .unwrap_or_else(|| url(&node, &path));
         assert_whole(&Answer::to("GET", &location, &[]).unwrap(), &old[file].1);
         assert_whole(&get(&node, &path, &[]), &new[file].1);
     }
@@ -170,7 +245,10 @@ fn wrong_bytes_never_complete_a_response() {
         (5, &hub.cdn, &long_name, 3 * MIB, None),
     ] {
         let content = Content::noise(seed, size);
-        let path = format!("/hf/hub/org/model/resolve/{}/{name}", hub.push("org/model", &[(name, content.clone())]));
+        let path = format!(
+            "/hf/hub/org/model/resolve/{}/{name}",
+            hub.push("org/model", &[(name, content.clone())])
+        );
         let (bytes, from) = (content.bytes(), |first: usize| format!("Range: bytes={first}-"));
         server.state().fault = Some(Fault::Wrong(20));
         let answer = Answer::to("GET", &url(&node, &path), first.map(from).as_deref().as_slice());
@@ -178,7 +256,10 @@ fn wrong_bytes_never_complete_a_response() {
         match answer {
             Ok(answer) => {
                 let rest = &bytes[first.filter(|_| answer.status == 206).unwrap_or(0)..];
-                assert!(answer.status >= 400 || !answer.is_complete || answer.body == rest, "{name}: {answer:?}");
+                assert!(
+                    answer.status >= 400 || !answer.is_complete || answer.body == rest,
+                    "{name}: {answer:?}"
+                );
                 if answer.status < 400 && !rest.starts_with(&answer.body) {
                     assert_whole(&get(&node, &path, &[&from(answer.body.len())]), &content);
                 }
@@ -194,18 +275,30 @@ fn wrong_bytes_never_complete_a_response() {
 fn spoilt_resume_starts_over_after_a_restart() {
     let origins = Origins::start();
     let (hub, mut node) = (&origins.hub, origins.node());
-    let files = [("spoilt", Content::noise(1, 3 * MIB)), ("sound", Content::noise(2, 3 * MIB))];
+    let files = [
+        ("spoilt", Content::noise(1, 3 * MIB)),
+        ("sound", Content::noise(2, 3 * MIB)),
+    ];
     let base = format!("/hf/hub/org/model/resolve/{}", hub.push("org/model", &files));
     hub.cdn.state().fault = Some(Fault::Wrong(20));
     let broken = get(&node, &format!("{base}/spoilt"), &[]);
-    assert!(!broken.is_complete && !files[0].1.bytes().starts_with(&broken.body), "{broken:?}");
+    assert!(
+        !broken.is_complete && !files[0].1.bytes().starts_with(&broken.body),
+        "{broken:?}"
+    );
     node.kill(Signal::SIGTERM);
     node.run();
-    assert_whole(&get(&node, &format!("{base}/spoilt"), &["Range: bytes=1000-"]), &files[0].1);
+    assert_whole(
+        &get(&node, &format!("{base}/spoilt"), &["Range: bytes=1000-"]),
+        &files[0].1,
+    );
 
     assert_whole(&get(&node, &format!("{base}/sound"), &[]), &files[1].1);
     let rest = get(&node, &format!("{base}/sound"), &["Range: bytes=1000-"]);
-    assert!(rest.status == 206 && rest.body == files[1].1.bytes()[1000..], "{rest:?}");
+    assert!(
+        rest.status == 206 && rest.body == files[1].1.bytes()[1000..],
+        "{rest:?}"
+    );
 }
 
 #[test]
@@ -221,7 +314,10 @@ fn refusal_ends_service_in_an_outage() {
         (Some(Fault::Down), failed),
     ] {
         origins.set(fault);
-        for path in ["/hf/hub/api/models/org/model/revision/main", "/hf/hub/org/model/resolve/main/config.json"] {
+        for path in [
+            "/hf/hub/api/models/org/model/revision/main",
+            "/hf/hub/org/model/resolve/main/config.json",
+        ] {
             assert_status(&get(&node, path, &[NO_CACHE]), statuses);
         }
         // A node asks nothing while it knows of a rate limit.
@@ -239,9 +335,11 @@ fn clients_recover_from_wrong_and_cut_bodies() {
     }
     let origins = Origins::start();
     let (hub, node) = (&origins.hub, origins.node());
-    for (seed, client, fault) in
-        [(1, "current", Fault::Wrong(MIB)), (2, "old", Fault::Wrong(MIB)), (3, "current", Fault::Cut(1_500_000))]
-    {
+    for (seed, client, fault) in [
+        (1, "current", Fault::Wrong(MIB)),
+        (2, "old", Fault::Wrong(MIB)),
+        (3, "current", Fault::Cut(1_500_000)),
+    ] {
         // Clients write in blocks of 10 MiB, so they keep nothing of a smaller file that breaks off.
         let (user, files) = (user(), model(seed, 14 * MIB));
         let commit = hub.push("org/model", &files);
@@ -249,9 +347,16 @@ fn clients_recover_from_wrong_and_cut_bodies() {
         let download = || hf_download(&user, client, &node, &["org/model", "--revision", &commit]);
         // The old client resumes on its next run.
         let first_run = download();
-        let has_broken_off = first_run.as_ref().map_or(true, |errors| errors.contains("Trying to resume"));
-        assert!(has_broken_off || fault != Fault::Wrong(MIB), "{client} got no wrong bytes: {first_run:?}");
-        first_run.or_else(|error| if client == "old" { download() } else { Err(error) }).unwrap();
+        let has_broken_off = first_run
+            .as_ref()
+            .map_or(true, |errors| errors.contains("Trying to resume"));
+        assert!(
+            has_broken_off || fault != Fault::Wrong(MIB),
+            "{client} got no wrong bytes: {first_run:?}"
+        );
+        first_run
+            .or_else(|error| if client == "old" { download() } else { Err(error) })
+            .unwrap();
         assert_eq!(hub.cdn.state().fault, None);
         assert_model(&user, &files);
     }
@@ -263,9 +368,19 @@ fn file_that_is_always_wrong_ends_in_an_error() {
     let (hub, node) = (&origins.hub, origins.node());
     hub.push("org/model", &[("weights", Content::noise(1, 3 * MIB))]);
     hub.cdn.state().fault = Some(Fault::AlwaysWrong(20));
-    let answers: Vec<Answer> = (0..4).map(|_| get(&node, "/hf/hub/org/model/resolve/main/weights", &[])).collect();
-    assert!(answers[..3].iter().all(|answer| answer.status == 429 || !answer.is_complete), "{answers:?}");
-    assert!(answers[3].status == 502 && answers[3].text().contains("other bytes than the hash"), "{answers:?}");
+    let answers: Vec<Answer> = (0..4)
+        .map(|_| get(&node, "/hf/hub/org/model/resolve/main/weights", &[]))
+        .collect();
+    assert!(
+        answers[..3]
+            .iter()
+            .all(|answer| answer.status == 429 || !answer.is_complete),
+        "{answers:?}"
+    );
+    assert!(
+        answers[3].status == 502 && answers[3].text().contains("other bytes than the hash"),
+        "{answers:?}"
+    );
 }
 
 #[test]
@@ -275,11 +390,23 @@ fn all_kinds_of_repository_and_long_paths_are_shared() {
     let long = vec!["語".repeat(60); 3].join("/");
     for (seed, kind) in (0..).zip(["datasets", "spaces", "kernels"]) {
         let content = Content::noise(seed, 5 * MIB);
-        let commit = origins.hub.push(&format!("{kind}/org/name"), &[(&long, content.clone())]);
-        let path = format!("/hf/hub/{kind}/org/name/resolve/main/{}", long.replace('語', "%E8%AA%9E"));
+        let commit = origins
+            .hub
+            .push(&format!("{kind}/org/name"), &[(&long, content.clone())]);
+        let path = format!(
+            "/hf/hub/{kind}/org/name/resolve/main/{}",
+            long.replace('語', "%E8%AA%9E")
+        );
         origins.set(None);
-        let tree = get(&nodes[0], &format!("/hf/hub/api/{kind}/org/name/tree/main?recursive=true"), &[]);
-        assert!(tree.text().contains(&content.sha256()) && !tree.text().contains("xetHash"), "{tree:?}");
+        let tree = get(
+            &nodes[0],
+            &format!("/hf/hub/api/{kind}/org/name/tree/main?recursive=true"),
+            &[],
+        );
+        assert!(
+            tree.text().contains(&content.sha256()) && !tree.text().contains("xetHash"),
+            "{tree:?}"
+        );
         for node in &nodes {
             let answer = get(node, &path, &[]);
             assert_whole(&answer, &content);
@@ -301,7 +428,10 @@ fn bucket_keeps_what_its_redirect_states() {
     .unwrap();
     let node = cluster(&[source("hub", "huggingface", &hub.url())]).remove(0);
     let answer = get(&node, "/hf/hub/buckets/org/b/resolve/a%2Fb", &[]);
-    assert!(answer.header("x-xet-hash") == "e" && answer.header("link").contains("xet-auth"), "{answer:?}");
+    assert!(
+        answer.header("x-xet-hash") == "e" && answer.header("link").contains("xet-auth"),
+        "{answer:?}"
+    );
     node.wait_for_log(&["passed through uncached", "route"]);
     for (verb, status) in [("paths-info", 200), ("batch", 405)] {
         assert_status(
@@ -324,6 +454,11 @@ fn forgotten_prefix_names_the_sources() {
         "/files/hub/a",
     ] {
         let answer = head(&node, path, &[]);
-        assert!(answer.header("x-error-message").contains("/hf/hub/, /pypi/pypi/simple/, "), "{path}: {answer:?}");
+        assert!(
+            answer
+                .header("x-error-message")
+                .contains("/hf/hub/, /pypi/pypi/simple/, "),
+            "{path}: {answer:?}"
+        );
     }
 }

@@ -19,7 +19,12 @@ pub(super) fn publish(index: &Index) -> Content {
 
 #[track_caller]
 pub(super) fn assert_installed(user: &User, version: &str, payload: &Content) {
-    for file in [&format!("app/{version}"), "local_build/1.0+cpu", "far/1.0", "unhashed/1.0"] {
+    for file in [
+        &format!("app/{version}"),
+        "local_build/1.0+cpu",
+        "far/1.0",
+        "unhashed/1.0",
+    ] {
         assert_saved(user, &format!("site/{file}.bin"), payload);
     }
 }
@@ -31,34 +36,62 @@ fn pip_and_uv_work_unchanged() {
     }
     let origins = Origins::start();
     let (index, payload, node) = (&origins.index, publish(&origins.index), origins.node());
-    [&index.server, &index.cdn].iter().for_each(|server| server.state().finds_callers = true);
+    [&index.server, &index.cdn]
+        .iter()
+        .for_each(|server| server.state().finds_callers = true);
     for (client, until) in [("uv", "--exclude-newer"), ("pip", "--uploaded-prior-to")] {
         // Version 9.0 is yanked, and 2.0 is from 2022.
         for (account, source, words, version) in [
-            (String::new(), "pypi", &["app", until, "2021-06-01T00:00:00Z"][..], "1.0"),
+            (
+                String::new(),
+                "pypi",
+                &["app", until, "2021-06-01T00:00:00Z"][..],
+                "1.0",
+            ),
             (String::new(), "torch", &["app"], "2.0"),
             (format!("{ACCOUNT}@"), "private", &["app"], "2.0"),
         ] {
             let user = user();
-            install(&user, client, &format!("http://{account}{}/pypi/{source}/simple/", node.listen), words).unwrap();
+            install(
+                &user,
+                client,
+                &format!("http://{account}{}/pypi/{source}/simple/", node.listen),
+                words,
+            )
+            .unwrap();
             assert_installed(&user, version, &payload);
         }
     }
     let (pages, files) = (index.server.take_requests(), index.cdn.take_requests());
     assert!(
-        pages.iter().chain(&files).all(|request| request.caller == Some(pid(&node))),
+        pages
+            .iter()
+            .chain(&files)
+            .all(|request| request.caller == Some(pid(&node))),
         "a client bypassed the mirror"
     );
     assert!(files.iter().any(|request| request.target.ends_with(".metadata")));
-    assert!(files.iter().all(|request| request.header("authorization").is_empty()), "another host got the password");
+    assert!(
+        files.iter().all(|request| request.header("authorization").is_empty()),
+        "another host got the password"
+    );
     for secret in [ACCOUNT, &authorization()] {
         assert!(!node.log().contains(secret.rsplit([':', ' ']).next().unwrap()));
     }
-    let wheel = format!("/pypi/private/files/{}/private/packages/app-2.0-py3-none-any.whl", index.server.address);
+    let wheel = format!(
+        "/pypi/private/files/{}/private/packages/app-2.0-py3-none-any.whl",
+        index.server.address
+    );
     for path in ["/pypi/private/simple/app/", &wheel] {
-        assert_status(&get(&node, path, &[&format!("Authorization: {}", authorization())]), &[200]);
+        assert_status(
+            &get(&node, path, &[&format!("Authorization: {}", authorization())]),
+            &[200],
+        );
         let refused = get(&node, path, &[]);
-        assert!(refused.status == 401 && refused.header("www-authenticate").starts_with("Basic"), "{refused:?}");
+        assert!(
+            refused.status == 401 && refused.header("www-authenticate").starts_with("Basic"),
+            "{refused:?}"
+        );
     }
 }
 
@@ -77,14 +110,21 @@ fn lock_files_stay_free_of_the_mirror() {
         .find(|block| block.contains("[[proxy-index]]"))
         .unwrap();
     let real_host = recipe.split("/files/").nth(1).unwrap().split('/').next().unwrap();
-    let real_index = recipe.split("proxy-for = ").nth(1).unwrap().split_whitespace().next().unwrap();
+    let real_index = recipe
+        .split("proxy-for = ")
+        .nth(1)
+        .unwrap()
+        .split_whitespace()
+        .next()
+        .unwrap();
     let project = format!(
         "[project]\nname = 'job'\nversion = '1'\nrequires-python = '>=3.8'\ndependencies = ['app']\n\
          [[tool.uv.index]]\nurl = {real_index}\ndefault = true\nartifact-base-url = 'https://{real_host}/packages/'\n"
     );
     let uv = |user: &User, node: &Node, words: &[&str]| {
-        let recipe =
-            recipe.replace("127.0.0.1:4001", &node.listen).replace(real_host, &origins.index.cdn.address.to_string());
+        let recipe = recipe
+            .replace("127.0.0.1:4001", &node.listen)
+            .replace(real_host, &origins.index.cdn.address.to_string());
         // The user's home stands for /etc.
         std::fs::create_dir_all(user.home.path().join("uv")).unwrap();
         std::fs::write(user.home.path().join("uv/uv.toml"), recipe).unwrap();
@@ -104,13 +144,28 @@ fn lock_files_stay_free_of_the_mirror() {
     std::fs::write(job.home.path().join("uv.lock"), &lock).unwrap();
     uv(&job, &cold, &["sync", "--frozen"]);
     uv(&job, &cold, &["sync", "--locked"]);
-    let python = std::fs::read_dir(job.home.path().join(".venv/lib")).unwrap().next().unwrap().unwrap().path();
-    assert_saved(&job, &format!("{}/site-packages/app/2.0.bin", python.display()), &payload);
+    let python = std::fs::read_dir(job.home.path().join(".venv/lib"))
+        .unwrap()
+        .next()
+        .unwrap()
+        .unwrap()
+        .path();
+    assert_saved(
+        &job,
+        &format!("{}/site-packages/app/2.0.bin", python.display()),
+        &payload,
+    );
 
     let (list, job) = (uv(&author, &node, &["export", "--no-emit-project"]), user());
     assert!(list.contains("--hash=sha256:") && !list.contains("://"), "{list}");
     std::fs::write(job.home.path().join("requirements.txt"), list).unwrap();
-    install(&job, "uv", &url(&cold, "/pypi/pypi/simple/"), &["-r", "requirements.txt"]).unwrap();
+    install(
+        &job,
+        "uv",
+        &url(&cold, "/pypi/pypi/simple/"),
+        &["-r", "requirements.txt"],
+    )
+    .unwrap();
     assert_saved(&job, "site/app/2.0.bin", &payload);
 }
 
@@ -130,10 +185,20 @@ fn pages_change_only_in_links() {
         let parse = |text: &str| serde_json::from_str(text).unwrap_or_else(|_| serde_json::Value::from(text));
         assert_eq!(parse(&restored), parse(&theirs.text()));
         assert!(!ours.text().contains("http://"), "{ours:?}");
-        assert_status(&get(&node, page, &[accept, &format!("If-None-Match: {}", ours.header("etag"))]), &[304]);
+        assert_status(
+            &get(
+                &node,
+                page,
+                &[accept, &format!("If-None-Match: {}", ours.header("etag"))],
+            ),
+            &[304],
+        );
     }
     index.publish("app", "3.0", &[], &payload);
-    assert!(get(&node, page, &[&json]).text().contains("app-3.0"), "this index states no max-age");
+    assert!(
+        get(&node, page, &[&json]).text().contains("app-3.0"),
+        "this index states no max-age"
+    );
     // A locked release may be newer than the node's copy of its page.
     let wheel = index.publish("app", "4.0", &[], &payload);
     assert_whole(&get(&node, &origins.wheel("app-4.0"), &[]), &wheel);
@@ -147,12 +212,18 @@ fn wheels_are_checked_against_their_page() {
     index.cdn.state().fault = Some(Fault::Wrong(MIB));
     let answer = get(&node, &origins.wheel("app-1.0"), &[]);
     assert_eq!(index.cdn.state().fault, None);
-    assert!(answer.status >= 500 || !answer.is_complete || answer.body == wheel.bytes(), "{answer:?}");
+    assert!(
+        answer.status >= 500 || !answer.is_complete || answer.body == wheel.bytes(),
+        "{answer:?}"
+    );
     assert_whole(&get(&node, &origins.wheel("app-1.0"), &[]), &wheel);
 
     index.publish("mishashed", "1.0", &[], &Content::noise(2, MIB));
     let answer = get(&node, &origins.wheel("mishashed-1.0"), &[]);
-    assert!(answer.status >= 500 || (answer.status == 200 && !answer.is_complete), "{answer:?}");
+    assert!(
+        answer.status >= 500 || (answer.status == 200 && !answer.is_complete),
+        "{answer:?}"
+    );
 }
 
 #[test]
@@ -173,7 +244,9 @@ fn index_failure_is_never_404() {
 fn encoded_file_is_passed_through_unless_its_name_says_so() {
     let (packed, plain) = (Content::noise(1, 1000), Content::noise(2, 3000));
     let links = [("a-1.tar.gz", &packed), ("a-1-py3-none-any.whl", &plain)];
-    let page: String = links.map(|(name, hashed)| format!("<a href='/{name}#sha256={}'>", hashed.sha256())).concat();
+    let page: String = links
+        .map(|(name, hashed)| format!("<a href='/{name}#sha256={}'>", hashed.sha256()))
+        .concat();
     let served = packed.clone();
     let index = Server::start(Ipv4Addr::LOCALHOST.into(), move |request| match &*request.path() {
         "/simple/a/" => Response::document(request, "text/html", &page),
@@ -197,10 +270,17 @@ fn newer_page_replaces_its_files_in_either_format() {
         let path = origins.wheel(&format!("{project}-1.0"));
         for (seed, accept) in (0..4).zip(formats.iter().cycle()) {
             let wheel = origins.index.publish(project, "1.0", &[], &Content::noise(seed, 999));
-            assert_status(&get(&node, &format!("/pypi/pypi/simple/{project}/"), &[accept, NO_CACHE]), &[200]);
+            assert_status(
+                &get(&node, &format!("/pypi/pypi/simple/{project}/"), &[accept, NO_CACHE]),
+                &[200],
+            );
             let answer = get(&node, &path, &[]);
             assert_whole(&answer, &wheel);
-            assert_eq!(answer.header("cache-control"), "no-cache", "pip would keep the old file");
+            assert_eq!(
+                answer.header("cache-control"),
+                "no-cache",
+                "pip would keep the old file"
+            );
         }
     }
     origins.index.publish("app", "1.0", &[], &Content::of("last"));

@@ -8,7 +8,16 @@ use super::*;
 /// Returns `VmRSS` of a node, or its peak `VmHWM`, in bytes.
 fn memory(node: &Node, field: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", pid(node))).unwrap();
-    status.split_once(field).unwrap().1.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10
+    status
+        .split_once(field)
+        .unwrap()
+        .1
+        .split_whitespace()
+        .nth(1)
+        .unwrap()
+        .parse::<u64>()
+        .unwrap()
+        << 10
 }
 
 #[test]
@@ -38,12 +47,20 @@ fn endless_tree_is_paged_through_the_mirror() {
             let listed: Vec<serde_json::Value> = serde_json::from_slice(&page.body).unwrap();
             paths.extend(listed.iter().map(|entry| entry["path"].to_string()));
             assert_eq!((listed.len(), paths.len()), (entries, pages * entries));
-            next = page.header("link").strip_prefix('<').unwrap().strip_suffix(">; rel=\"next\"").unwrap().to_owned();
+            next = page
+                .header("link")
+                .strip_prefix('<')
+                .unwrap()
+                .strip_suffix(">; rel=\"next\"")
+                .unwrap()
+                .to_owned();
             assert!(next.starts_with(&url(&node, "/hf/hub/api/")), "{next}");
         }
         let behind_proxy = get(&node, &tree, &["X-Forwarded-Proto: https"]);
         assert!(
-            behind_proxy.header("link").starts_with(&format!("<https://{}/hf/hub/", node.listen)),
+            behind_proxy
+                .header("link")
+                .starts_with(&format!("<https://{}/hf/hub/", node.listen)),
             "{:?}",
             behind_proxy.headers
         );
@@ -53,10 +70,17 @@ fn endless_tree_is_paged_through_the_mirror() {
     files.push(("last".into(), Content::of("last")));
     let commit = hub.push("org/paged", &files);
     assert_status(
-        &get(&node, &format!("/hf/hub/api/models/org/paged/tree/{commit}?recursive=true&expand=false"), &[]),
+        &get(
+            &node,
+            &format!("/hf/hub/api/models/org/paged/tree/{commit}?recursive=true&expand=false"),
+            &[],
+        ),
         &[200],
     );
-    assert_whole(&get(&node, &format!("/hf/hub/org/paged/resolve/{commit}/last"), &[]), &files[120].1);
+    assert_whole(
+        &get(&node, &format!("/hf/hub/org/paged/resolve/{commit}/last"), &[]),
+        &files[120].1,
+    );
 }
 
 #[test]
@@ -69,7 +93,12 @@ fn ten_gigabytes_pass_in_flat_memory() {
     origins.hub.push("org/large", &[("weights", content.clone())]);
     let node = origins.node();
     let mut curl = Command::new("curl");
-    curl.args(["-qsSf", "--noproxy", "*", &url(&node, "/hf/hub/org/large/resolve/main/weights")]);
+    curl.args([
+        "-qsSf",
+        "--noproxy",
+        "*",
+        &url(&node, "/hf/hub/org/large/resolve/main/weights"),
+    ]);
     let mut curl = curl.stdout(Stdio::piped()).spawn().unwrap();
     let (mut body, mut received) = (curl.stdout.take().unwrap(), Vec::new());
     let mut read = |gigabytes: std::ops::Range<u64>| {
@@ -102,11 +131,17 @@ fn ten_gigabytes_pass_in_flat_memory() {
 fn file_beyond_the_quota_is_still_verified() {
     let (origins, content) = (Origins::start(), Content::noise(1, 12 * MIB));
     origins.hub.push("org/large", &[("weights", content.clone())]);
-    let (mut node, path) = (prepare(&origins.sources(), None), "/hf/hub/org/large/resolve/main/weights");
+    let (mut node, path) = (
+        prepare(&origins.sources(), None),
+        "/hf/hub/org/large/resolve/main/weights",
+    );
     node.edit("data_dir", "quota = \"4MiB\"\ndata_dir");
     node.run();
     origins.hub.cdn.state().fault = Some(Fault::Wrong(20));
     let wrong = get(&node, path, &[]);
     assert!(!wrong.is_complete, "{wrong:?}");
-    assert_whole(&get(&node, path, &[&format!("Range: bytes={}-", wrong.body.len())]), &content);
+    assert_whole(
+        &get(&node, path, &[&format!("Range: bytes={}-", wrong.body.len())]),
+        &content,
+    );
 }

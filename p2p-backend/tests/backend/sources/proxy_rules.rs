@@ -13,18 +13,25 @@ use crate::server::random_bytes;
 /// Returns the status and the body.
 fn curl(proxy: &str, url: &str, words: &[&str]) -> (u16, Vec<u8>) {
     let mut curl = Command::new("curl");
-    curl.args(["-qsg", "--noproxy", "", "--proxy", proxy, "-w", "%{stderr}%{http_code}"]).args(words).arg(url);
+    curl.args(["-qsg", "--noproxy", "", "--proxy", proxy, "-w", "%{stderr}%{http_code}"])
+        .args(words)
+        .arg(url);
     let output = curl.output().unwrap();
     (String::from_utf8_lossy(&output.stderr).parse().unwrap(), output.stdout)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn translated_rules_read_each_origin_once() {
-    let Some(authority) = Authority::temporary().filter(|_| met(&[Need::Program("curl")])) else { return };
+    let Some(authority) = Authority::temporary().filter(|_| met(&[Need::Program("curl")])) else {
+        return;
+    };
     let (origins, layer) = (Origins::start(), random_bytes(3 << 20));
     let files = &origins.files;
     let registry = MockRegistry::with_blob(&layer);
-    let (plain, secure) = (files.server.address, authority.wrap(files.server.address).await.unwrap());
+    let (plain, secure) = (
+        files.server.address,
+        authority.wrap(files.server.address).await.unwrap(),
+    );
     let yaml = tempfile::NamedTempFile::new().unwrap();
     let rules = format!(
         "proxy:\n  rules:\n  - regex: blobs/sha256.*\n  - {{regex: '{secure}/', useTLS: true}}\n  \
@@ -36,9 +43,14 @@ async fn translated_rules_read_each_origin_once() {
     let translated = program().arg("--from-dragonfly").arg(yaml.path()).output().unwrap();
     let translated = String::from_utf8(translated.stdout).unwrap();
     // Without the listeners and the cluster.
-    let sections = translated.split("\n\n").filter(|it| it.starts_with("[[proxy") || it.starts_with("[[source"));
+    let sections = translated
+        .split("\n\n")
+        .filter(|it| it.starts_with("[[proxy") || it.starts_with("[[source"));
     let trusted = format!("url = \"https://{secure}\"\nca_files = [{:?}]", authority.ca());
-    let sections = sections.collect::<Vec<_>>().join("\n").replace(&format!("url = \"https://{secure}\""), &trusted);
+    let sections = sections
+        .collect::<Vec<_>>()
+        .join("\n")
+        .replace(&format!("url = \"https://{secure}\""), &trusted);
     let first = Node::start_with(&registry.host, 7, &[], &sections);
     let nodes = [Node::start_with(&registry.host, 7, &[&first], &sections), first];
     nodes.iter().for_each(|node| node.wait_for_members(2));
@@ -49,7 +61,11 @@ async fn translated_rules_read_each_origin_once() {
         ("/moved", "some-registry/moved".into(), 1),
         ("/a b", "some-registry/old/a%20b".into(), 1),
         ("/token", format!("{plain}/token?t=[round]"), 1),
-        ("/oss.bin", format!("{plain}/oss.bin?OSSAccessKeyId=[round]&q-ak=[round]"), 1),
+        (
+            "/oss.bin",
+            format!("{plain}/oss.bin?OSSAccessKeyId=[round]&q-ak=[round]"),
+            1,
+        ),
         ("/version.bin", format!("{plain}/version.bin?t=[round]"), 4),
         ("/direct.bin", format!("{plain}/direct.bin"), 4),
         ("/no-rule", format!("{plain}/no-rule"), 4),
@@ -58,8 +74,11 @@ async fn translated_rules_read_each_origin_once() {
         files.put(path, &content);
         files.server.state().sent = 0;
         for (round, node) in nodes.iter().chain(&nodes).enumerate() {
-            let (status, body) =
-                curl(&node.listen, &format!("http://{}", url.replace("[round]", &round.to_string())), &[]);
+            let (status, body) = curl(
+                &node.listen,
+                &format!("http://{}", url.replace("[round]", &round.to_string())),
+                &[],
+            );
             assert!(
                 status == 200 && body == content.bytes(),
                 "{url}: {status} {:.300}",
@@ -67,16 +86,32 @@ async fn translated_rules_read_each_origin_once() {
             );
         }
         // The server counts after it has sent.
-        nodes[0].until("the whole file", || files.server.state().sent >= copies * content.size).unwrap();
+        nodes[0]
+            .until("the whole file", || files.server.state().sent >= copies * content.size)
+            .unwrap();
         assert_eq!(files.server.state().sent / content.size, copies, "{url}");
     }
     let url = format!("http://{}{}", registry.host, blob_path("app", &layer));
-    nodes.iter().chain(&nodes).for_each(|node| assert!(curl(&node.listen, &url, &[]) == (200, layer.to_vec())));
-    assert_eq!(nodes[0].metric("nydus_p2p_requests_total{kind=\"blob\",code=\"200\"}"), 2);
+    nodes
+        .iter()
+        .chain(&nodes)
+        .for_each(|node| assert!(curl(&node.listen, &url, &[]) == (200, layer.to_vec())));
+    assert_eq!(
+        nodes[0].metric("nydus_p2p_requests_total{kind=\"blob\",code=\"200\"}"),
+        2
+    );
     assert_eq!(registry.sent() / layer.len(), 1);
     let ca = authority.ca();
-    let tunnelled = curl(&nodes[0].listen, &format!("https://{secure}/secure"), &["--cacert", ca.to_str().unwrap()]);
-    assert!(tunnelled == (200, Content::noise(2, 2 * MIB).bytes().to_vec()), "{}", tunnelled.0);
+    let tunnelled = curl(
+        &nodes[0].listen,
+        &format!("https://{secure}/secure"),
+        &["--cacert", ca.to_str().unwrap()],
+    );
+    assert!(
+        tunnelled == (200, Content::noise(2, 2 * MIB).bytes().to_vec()),
+        "{}",
+        tunnelled.0
+    );
 }
 
 #[test]
@@ -85,17 +120,30 @@ fn rules_reach_only_configured_hosts() {
         return;
     }
     let (origins, content) = (Origins::start(), Content::noise(1, 2 * MIB));
-    let (files, other) = (&origins.files, Server::start(Ipv4Addr::LOCALHOST.into(), |_| Response::new(200)).unwrap());
-    ["/public/signed", "/beside"].iter().for_each(|path| files.put(path, &content));
-    let rules =
-        format!("[[proxy.rule]]\nregex = 'away'\nredirect = '{}'\n[[proxy.rule]]\nregex = '.*'\n", other.address);
+    let (files, other) = (
+        &origins.files,
+        Server::start(Ipv4Addr::LOCALHOST.into(), |_| Response::new(200)).unwrap(),
+    );
+    ["/public/signed", "/beside"]
+        .iter()
+        .for_each(|path| files.put(path, &content));
+    let rules = format!(
+        "[[proxy.rule]]\nregex = 'away'\nredirect = '{}'\n[[proxy.rule]]\nregex = '.*'\n",
+        other.address
+    );
     let nodes = cluster(&vec![origins.sources() + &rules; 2]);
     let (own, proxy) = (files.server.url(), &nodes[0].listen);
-    for url in
-        [other.url() + "/a", format!("{own}/beside"), format!("{own}/public/../beside"), format!("{own}/public/away")]
-    {
+    for url in [
+        other.url() + "/a",
+        format!("{own}/beside"),
+        format!("{own}/public/../beside"),
+        format!("{own}/public/away"),
+    ] {
         let (status, body) = curl(proxy, &url, &["--path-as-is", "-H", "X-Dragonfly-Use-P2P: true"]);
-        assert!(status == 403 && String::from_utf8_lossy(&body).contains("[[source]]"), "{url}: {status}");
+        assert!(
+            status == 403 && String::from_utf8_lossy(&body).contains("[[source]]"),
+            "{url}: {status}"
+        );
     }
     for url in [other.url(), own.clone()] {
         assert_eq!(curl(proxy, &url, &["--proxytunnel"]).0, 0, "a tunnel to {url}");
@@ -122,22 +170,42 @@ fn proxy_requests_need_the_password() {
     std::fs::write(&password, "se:cret\r\n").unwrap();
     origins.files.put("/public/a", &Content::of("a"));
     let account = format!("[proxy]\nusername = 'ci'\npassword_file = {:?}\n", password.path());
-    let (node, file) = (cluster(&[origins.sources() + &account]).remove(0), origins.files.server.url() + "/public/a");
+    let (node, file) = (
+        cluster(&[origins.sources() + &account]).remove(0),
+        origins.files.server.url() + "/public/a",
+    );
     for (account, status) in [("ci:se:cret", 200), ("ci:se", 407), ("other:se:cret", 407)] {
-        assert_eq!(curl(&node.listen, &file, &["--proxy-anyauth", "--proxy-user", account]).0, status, "{account}");
+        assert_eq!(
+            curl(&node.listen, &file, &["--proxy-anyauth", "--proxy-user", account]).0,
+            status,
+            "{account}"
+        );
     }
     assert_eq!(curl(&node.listen, &file, &[]).0, 407);
     assert_status(&get(&node, "/files/data/a", &[]), &[200]);
-    assert!(origins.files.server.take_requests().iter().all(|seen| seen.header("proxy-authorization").is_empty()));
+    assert!(
+        origins
+            .files
+            .server
+            .take_requests()
+            .iter()
+            .all(|seen| seen.header("proxy-authorization").is_empty())
+    );
 }
 
 #[test]
 fn prefetch_header_decides_except_for_nydusd() {
     let (origins, layer) = (Origins::start(), random_bytes(3 << 20));
     let registry = MockRegistry::with_blob(&layer);
-    let (asks, declines, nydusd) = ("X-Dragonfly-Prefetch: true", "X-Dragonfly-Prefetch: false", "X-Shoal-Verifies: 1");
-    for (key, passive, active) in [(false, &[asks, nydusd][..], &[asks][..]), (true, &[declines], &[declines, nydusd])]
-    {
+    let (asks, declines, nydusd) = (
+        "X-Dragonfly-Prefetch: true",
+        "X-Dragonfly-Prefetch: false",
+        "X-Shoal-Verifies: 1",
+    );
+    for (key, passive, active) in [
+        (false, &[asks, nydusd][..], &[asks][..]),
+        (true, &[declines], &[declines, nydusd]),
+    ] {
         let mut node = Node::prepare(&registry.host, 7, &[], &origins.sources());
         node.edit("data_dir", &format!("prefetch = {key}\ndata_dir"));
         node.run();
@@ -147,8 +215,10 @@ fn prefetch_header_decides_except_for_nydusd() {
             assert_status(&get(&node, path, &[headers, &["Range: bytes=0-9"]].concat()), &[206]);
         };
         let cached = |bytes| {
-            node.until("the cached bytes", || Some(node.metric("nydus_p2p_disk_usage_bytes")).filter(|it| *it >= bytes))
-                .unwrap()
+            node.until("the cached bytes", || {
+                Some(node.metric("nydus_p2p_disk_usage_bytes")).filter(|it| *it >= bytes)
+            })
+            .unwrap()
         };
         part(&blob_path("app", &layer), passive);
         part("/files/data/a", passive);

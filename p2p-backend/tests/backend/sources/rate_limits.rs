@@ -8,10 +8,16 @@ use nydus_test_support::sources::rate_limit::Quota;
 
 use super::*;
 
-const ONLY_ACCOUNTS: Option<Quota> = Some(Quota { anonymous: 0, account: 1000, window: Duration::from_secs(3000) });
+const ONLY_ACCOUNTS: Option<Quota> = Some(Quota {
+    anonymous: 0,
+    account: 1000,
+    window: Duration::from_secs(3000),
+});
 
 fn files(seed: u64, count: u64, size: impl Fn(u64) -> u64) -> Vec<(String, Content)> {
-    (0..count).map(|at| (format!("part-{at}.bin"), Content::noise(seed * 1000 + at, size(at)))).collect()
+    (0..count)
+        .map(|at| (format!("part-{at}.bin"), Content::noise(seed * 1000 + at, size(at))))
+        .collect()
 }
 
 #[test]
@@ -32,13 +38,19 @@ fn limit_reaches_anonymous_callers_and_holds_up_no_token() {
             let path = format!("{base}/{name}");
             let limited = get(node, &path, &[]);
             let wait = limited.header("retry-after");
-            assert!(limited.status == 429 && wait.parse::<u32>().unwrap() > 2000, "{count} nodes, {name}: {limited:?}");
+            assert!(
+                limited.status == 429 && wait.parse::<u32>().unwrap() > 2000,
+                "{count} nodes, {name}: {limited:?}"
+            );
             assert_eq!(limited.header("ratelimit"), format!("\"resolvers\";r=0;t={wait}"));
             assert_whole(&get(node, &path, &[&bearer()]), content);
             assert_whole(&get(node, &path, &[]), content);
         }
         let refused = hub.limit().refused;
-        assert!((1..=count as u64).contains(&refused), "{count} nodes were refused {refused} times");
+        assert!(
+            (1..=count as u64).contains(&refused),
+            "{count} nodes were refused {refused} times"
+        );
         hub.limit().reset(None);
         // The API has a limit of its own.
         assert_status(&get(node, "/hf/hub/api/models/org/model", &[]), &[200]);
@@ -56,8 +68,15 @@ fn token_gets_no_stale_answer_at_the_anonymous_limit() {
         "/hf/hub/api/models/org/model/refs",
     ];
     hub.push("org/model", &model(9, MIB));
-    paths.iter().for_each(|path| assert_status(&get(&node, path, &[&bearer()]), &[200]));
-    assert!(hub.server.take_requests().iter().all(|request| request.header("authorization").is_empty()));
+    paths
+        .iter()
+        .for_each(|path| assert_status(&get(&node, path, &[&bearer()]), &[200]));
+    assert!(
+        hub.server
+            .take_requests()
+            .iter()
+            .all(|request| request.header("authorization").is_empty())
+    );
     hub.limit().reset(ONLY_ACCOUNTS);
     for (seed, path) in (0..).zip(paths) {
         let commit = hub.push("org/model", &model(seed, MIB));
@@ -83,8 +102,12 @@ fn open_file_and_tree_open_no_gated_one() {
     // Each token then asks for the open files itself.
     hub.limit().reset(ONLY_ACCOUNTS);
     let other = &["Authorization: Bearer hf_other"];
-    files.iter().for_each(|(name, content)| assert_whole(&get(&node, &at(name), &[&bearer()]), content));
-    files[..2].iter().for_each(|(name, content)| assert_whole(&get(&node, &at(name), other), content));
+    files
+        .iter()
+        .for_each(|(name, content)| assert_whole(&get(&node, &at(name), &[&bearer()]), content));
+    files[..2]
+        .iter()
+        .for_each(|(name, content)| assert_whole(&get(&node, &at(name), other), content));
     for (fault, status) in [(Some(Fault::Down), 502), (None, 403)] {
         origins.set(fault);
         assert_status(&head(&node, &at("b.json"), other), &[status]);
@@ -103,14 +126,32 @@ fn assert_crowd_costs_at_most_two(repository: &str, count: usize, files: &[(Stri
     hub.push(repository, files);
     let download = |endpoint: String| {
         let user = user();
-        let variables = [("HF_ENDPOINT", &*endpoint), ("HF_HUB_DISABLE_XET", "1"), ("HF_TOKEN", TOKEN)];
-        user.run(&["current/bin/hf", "download", "--local-dir", ".", repository], &variables).unwrap();
-        files.iter().for_each(|(name, content)| assert_saved(&user, name, content));
+        let variables = [
+            ("HF_ENDPOINT", &*endpoint),
+            ("HF_HUB_DISABLE_XET", "1"),
+            ("HF_TOKEN", TOKEN),
+        ];
+        user.run(
+            &["current/bin/hf", "download", "--local-dir", ".", repository],
+            &variables,
+        )
+        .unwrap();
+        files
+            .iter()
+            .for_each(|(name, content)| assert_saved(&user, name, content));
     };
     download(hub.server.url());
     let direct = hub.limit().counted;
-    hub.limit().reset(Some(Quota { anonymous: direct, account: 2 * direct, window: Duration::from_secs(300) }));
-    std::thread::scope(|scope| nodes.iter().for_each(|node| drop(scope.spawn(|| download(url(node, "/hf/hub"))))));
+    hub.limit().reset(Some(Quota {
+        anonymous: direct,
+        account: 2 * direct,
+        window: Duration::from_secs(300),
+    }));
+    std::thread::scope(|scope| {
+        nodes
+            .iter()
+            .for_each(|node| drop(scope.spawn(|| download(url(node, "/hf/hub")))))
+    });
     let counted = hub.limit().counted;
     println!("{repository}: {count} nodes send {counted} requests, and one direct download {direct}");
     assert!(counted <= 2 * direct, "{counted} requests, and {direct} directly");
@@ -128,7 +169,11 @@ fn eight_nodes_cost_at_most_two_downloads() {
     for repository in ["org/model", "org/gated"] {
         assert_crowd_costs_at_most_two(repository, 8, &files(1, 300, |at| 500 + at % 2 * 100_000));
     }
-    assert_crowd_costs_at_most_two("org/large", 8, &files(1, 300, |at| if at % 6 == 0 { 17 * MIB } else { 500 }));
+    assert_crowd_costs_at_most_two(
+        "org/large",
+        8,
+        &files(1, 300, |at| if at % 6 == 0 { 17 * MIB } else { 500 }),
+    );
 }
 
 #[test]
@@ -140,7 +185,14 @@ fn nodes_share_the_address_of_a_large_file() {
     let commit = hub.push("org/model", &files);
     let at = |name: &str| format!("/hf/hub/org/model/resolve/{commit}/{name}");
     for node in &nodes {
-        assert_status(&get(node, &format!("/hf/hub/api/models/org/model/tree/{commit}?recursive=true"), &[]), &[200]);
+        assert_status(
+            &get(
+                node,
+                &format!("/hf/hub/api/models/org/model/tree/{commit}?recursive=true"),
+                &[],
+            ),
+            &[200],
+        );
         assert_status(&head(node, &at(&files[0].0), &[]), &[200]);
     }
     hub.limit().reset(None);
@@ -151,7 +203,11 @@ fn nodes_share_the_address_of_a_large_file() {
         }
     }
     // One for each file, and another if a peer is late. Each node would ask for itself otherwise.
-    assert!((4..8).contains(&hub.limit().counted), "{:#?}", hub.server.take_requests());
+    assert!(
+        (4..8).contains(&hub.limit().counted),
+        "{:#?}",
+        hub.server.take_requests()
+    );
 }
 
 #[test]
@@ -175,7 +231,12 @@ fn one_refusal_closes_all_files_and_commits() {
         origins.set(None);
         hub.server.take_requests();
         all_have(&[&bearer()], 200);
-        assert!(hub.server.take_requests().iter().all(|request| !request.header("authorization").is_empty()));
+        assert!(
+            hub.server
+                .take_requests()
+                .iter()
+                .all(|request| !request.header("authorization").is_empty())
+        );
         all_have(&[], 401);
     }
 }

@@ -10,9 +10,15 @@ const KEPT: u64 = 20 * MIB + 7;
 fn resume(origins: &Origins, node: &Node, path: &str, file: &std::path::Path) -> Option<i32> {
     origins.hub.cdn.state().holds_below = MIB;
     let mut curl = Command::new("curl");
-    let mut curl = curl.args(["-sfN", "--noproxy", "*", "-C", "-", &url(node, path), "-o"]).arg(file).spawn().unwrap();
-    node.until("a resumed byte", || file.metadata().unwrap().len() > KEPT || curl.try_wait().unwrap().is_some())
+    let mut curl = curl
+        .args(["-sfN", "--noproxy", "*", "-C", "-", &url(node, path), "-o"])
+        .arg(file)
+        .spawn()
         .unwrap();
+    node.until("a resumed byte", || {
+        file.metadata().unwrap().len() > KEPT || curl.try_wait().unwrap().is_some()
+    })
+    .unwrap();
     origins.hub.cdn.state().holds_below = 0;
     curl.wait().unwrap().code()
 }
@@ -30,7 +36,10 @@ fn cold_node_resumes_and_wrong_bytes_make_the_client_start_over() {
         origins.hub.cdn.state().fault = fault;
         let status = resume(&origins, &node, &path, &file);
         if fault.is_none() {
-            assert!(status == Some(0) && std::fs::read(&file).unwrap() == content.bytes(), "curl: {status:?}");
+            assert!(
+                status == Some(0) && std::fs::read(&file).unwrap() == content.bytes(),
+                "curl: {status:?}"
+            );
         } else {
             assert!(
                 status != Some(0) && (KEPT + 1..content.size).contains(&file.metadata().unwrap().len()),

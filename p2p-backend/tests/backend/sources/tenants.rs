@@ -49,14 +49,23 @@ impl Site {
             .map(|(name, size)| (name, Content::repeated(name, size)));
         let [mut private, gated] = [PLACES[1], PLACES[2]].map(|repository| {
             origins.hub.push(repository, &files);
-            Vec::from_iter(files.iter().map(|(name, _)| format!("/hf/hub/{repository}/resolve/main/{name}")))
+            Vec::from_iter(
+                files
+                    .iter()
+                    .map(|(name, _)| format!("/hf/hub/{repository}/resolve/main/{name}")),
+            )
         });
         private
             .extend(["", "/refs", "/tree/main?recursive=true"].map(|it| format!("/hf/hub/api/models/org/private{it}")));
         let mut node = prepare(&origins.sources(), None);
         node.edit("registry.invalid", &registry.host);
         node.run();
-        Self { registry, origins, node, paths: [image, private, gated] }
+        Self {
+            registry,
+            origins,
+            node,
+            paths: [image, private, gated],
+        }
     }
 
     fn set_down(&self, is_down: bool) {
@@ -79,15 +88,25 @@ fn play(seed: u64, has_second: bool) -> Vec<(String, u16, String)> {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut site = Site::start();
     let login = |password| format!("Authorization: Bearer shoal-login.{}", encoded(password));
-    let honest = [["Authorization: Bearer honest".into(), login("right")], [bearer(), bearer()], [bearer(), bearer()]];
+    let honest = [
+        ["Authorization: Bearer honest".into(), login("right")],
+        [bearer(), bearer()],
+        [bearer(), bearer()],
+    ];
     // The first is good until it is withdrawn.
-    let seconds =
-        ["Authorization: Bearer second".into(), "Authorization: Bearer stale".into(), login("wrong"), "X: 1".into()];
+    let seconds = [
+        "Authorization: Bearer second".into(),
+        "Authorization: Bearer stale".into(),
+        login("wrong"),
+        "X: 1".into(),
+    ];
     site.registry.also("private", "Bearer second");
     site.origins.hub.set_second_token(Some("second"));
     for (paths, honest) in site.paths.iter().zip(&honest) {
         for caller in honest.iter().chain(seconds.first().filter(|_| has_second)) {
-            paths.iter().for_each(|path| assert_status(&get(&site.node, path, &[caller]), &[200]));
+            paths
+                .iter()
+                .for_each(|path| assert_status(&get(&site.node, path, &[caller]), &[200]));
         }
     }
     let withdrawal = random.usize(..STEPS / 4);
@@ -115,15 +134,29 @@ fn play(seed: u64, has_second: bool) -> Vec<(String, u16, String)> {
         let second = random.choice([0, 0, 0, 1, 2, 3]).unwrap();
         let (answer, got) = std::thread::scope(|scope| {
             let got = has_second.then(|| scope.spawn(|| get(&site.node, theirs, &[&seconds[second], other])));
-            (get(&site.node, path, &[caller, own]), got.map(|got| got.join().unwrap()))
+            (
+                get(&site.node, path, &[caller, own]),
+                got.map(|got| got.join().unwrap()),
+            )
         });
         results.push((format!("seed {seed}, step {step}: {path}"), answer.status, {
-            if answer.status == 200 { digest(&answer.body) } else { String::new() }
+            if answer.status == 200 {
+                digest(&answer.body)
+            } else {
+                String::new()
+            }
         }));
-        assert!(is_down || answer.status == 200, "seed {seed}, step {step}, {path}: {answer:?}");
+        assert!(
+            is_down || answer.status == 200,
+            "seed {seed}, step {step}, {path}: {answer:?}"
+        );
         let Some(got) = got else { continue };
         let may_read = second == 0 && !is_refused[place];
-        assert!(may_read || got.status != 200, "seed {seed}, step {step}: {} gets {theirs}", seconds[second]);
+        assert!(
+            may_read || got.status != 200,
+            "seed {seed}, step {step}: {} gets {theirs}",
+            seconds[second]
+        );
         is_refused[place] |= second == 0 && !is_down && got.status != 200;
     }
     // Whatever the seed, each place refuses the second caller at last, and then gives it nothing.
@@ -143,7 +176,10 @@ fn play(seed: u64, has_second: bool) -> Vec<(String, u16, String)> {
 fn no_order_of_a_second_caller_changes_an_honest_one() {
     let seed = std::env::var("SHOAL_SEED").map_or(1, |seed| seed.parse().unwrap());
     let [alone, beside] = [false, true].map(|has_second| play(seed, has_second));
-    alone.iter().zip(&beside).for_each(|(alone, beside)| assert_eq!(alone, beside));
+    alone
+        .iter()
+        .zip(&beside)
+        .for_each(|(alone, beside)| assert_eq!(alone, beside));
 }
 
 #[test]
@@ -167,12 +203,25 @@ fn skopeo_keeps_a_hub_token_from_the_default_registry() {
     let pulls = || {
         ["open:1", "private:1", "hf/hub/org/gated:latest"].map(|image| {
             let from = format!("docker://{}/{image}", site.node.listen);
-            skopeo(&["copy", "--src-tls-verify=false", &from, &format!("dir:{}", dir.join("copy").display())])
+            skopeo(&[
+                "copy",
+                "--src-tls-verify=false",
+                &from,
+                &format!("dir:{}", dir.join("copy").display()),
+            ])
         })
     };
     assert_eq!(pulls(), [true, false, false]);
     for (password, expected) in [(TOKEN, [true, false, true]), ("right", [true, true, false])] {
-        assert!(skopeo(&["login", "--tls-verify=false", "-u", "u", "-p", password, &site.node.listen]));
+        assert!(skopeo(&[
+            "login",
+            "--tls-verify=false",
+            "-u",
+            "u",
+            "-p",
+            password,
+            &site.node.listen
+        ]));
         assert_eq!(pulls(), expected, "{password}");
     }
     site.assert_token_stayed_away();
@@ -183,8 +232,17 @@ async fn no_route_takes_a_hub_token_to_a_registry() {
     let site = Site::start();
     // The client of nydusd does not begin with `/v2/`, and neither does containerd.
     for (password, may_read) in [(TOKEN, false), ("right", true)] {
-        let credential = Credential::Basic { user: "u".into(), password: password.into() };
-        let client = crate::server::client(&site.node.listen, ClientOptions { credential, ..ClientOptions::default() });
+        let credential = Credential::Basic {
+            user: "u".into(),
+            password: password.into(),
+        };
+        let client = crate::server::client(
+            &site.node.listen,
+            ClientOptions {
+                credential,
+                ..ClientOptions::default()
+            },
+        );
         assert_eq!(client.manifest("private", "1").await.is_ok(), may_read, "{password}");
     }
     let artifact = format!("/v2/model/{}/private/manifests/1", site.registry.host.replace(':', "-"));
@@ -194,11 +252,19 @@ async fn no_route_takes_a_hub_token_to_a_registry() {
     let realm = format!("realm=\"http://{}/v2/_login\"", site.node.listen);
     assert!(refused.header("www-authenticate").contains(&realm), "{refused:?}");
     assert_status(
-        &get(&site.node, &named, &[&format!("Authorization: Bearer shoal-login.{}", encoded("right"))]),
+        &get(
+            &site.node,
+            &named,
+            &[&format!("Authorization: Bearer shoal-login.{}", encoded("right"))],
+        ),
         &[200],
     );
     let basic = encoded(TOKEN);
-    for sent in [format!("Basic {basic}"), format!("Bearer shoal-login.{basic}"), format!("Bearer {TOKEN}")] {
+    for sent in [
+        format!("Basic {basic}"),
+        format!("Bearer shoal-login.{basic}"),
+        format!("Bearer {TOKEN}"),
+    ] {
         for path in site.paths[0].iter().chain([&artifact, &named]) {
             assert_status(&get(&site.node, path, &[&format!("Authorization: {sent}")]), &[401]);
         }

@@ -22,7 +22,9 @@ impl BlobTable {
     ///
     /// If they are not a valid table of this blob.
     pub fn to_file(info: &BlobInfo, stored: &[u8]) -> Result<Vec<u8>, FormatError> {
-        let Some(location) = &info.table else { return Ok(Vec::new()) };
+        let Some(location) = &info.table else {
+            return Ok(Vec::new());
+        };
         let (mut plain, header) = unpack(info, location, stored)?;
         plain.resize(plain.len().next_multiple_of(BLOCK as usize), 0);
         plain.extend_from_slice(&header);
@@ -35,7 +37,9 @@ impl BlobTable {
     ///
     /// If it is not a valid table of this blob.
     pub fn of_file(info: &BlobInfo, file: &[u8]) -> Result<Self, FormatError> {
-        let Some(location) = &info.table else { return Ok(Self::default()) };
+        let Some(location) = &info.table else {
+            return Ok(Self::default());
+        };
         let view = View(file);
         let plain = view.bytes("chunk table", 0, location.plain_size)?;
         let at = location.plain_size.next_multiple_of(BLOCK);

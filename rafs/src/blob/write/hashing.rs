@@ -15,7 +15,12 @@ pub(super) struct Hashing<W> {
 
 impl<W: Write> Hashing<W> {
     pub(super) fn new(out: W) -> Self {
-        Self { out, sha256: Sha256::default(), builder: None, at: 0 }
+        Self {
+            out,
+            sha256: Sha256::default(),
+            builder: None,
+            at: 0,
+        }
     }
 
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -39,6 +44,8 @@ impl<W: Write> Hashing<W> {
     }
 
     pub(super) fn builder_digest(&self) -> Digest {
-        self.builder.as_ref().map_or_else(|| self.digest(), |builder| builder.clone().finish())
+        self.builder
+            .as_ref()
+            .map_or_else(|| self.digest(), |builder| builder.clone().finish())
     }
 }

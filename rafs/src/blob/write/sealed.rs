@@ -74,13 +74,31 @@ impl<W: Write> Sealed<W> {
 
     /// Like [`Self::reference`], with the table's compressor.
     pub fn reference_with(out: W, form: Form, reference: Reference, table: Compressor) -> io::Result<Self> {
-        let Reference { id, stored_size, compressor, algorithm, chunks, points } = reference;
+        let Reference {
+            id,
+            stored_size,
+            compressor,
+            algorithm,
+            chunks,
+            points,
+        } = reference;
         let mut out = Hashing::new(out);
         let mut toc = Toc::default();
         if chunks.is_empty() {
-            return Ok(Self { out, form, info: None, chunks, toc, toc_bytes: None });
+            return Ok(Self {
+                out,
+                form,
+                info: None,
+                chunks,
+                toc,
+                toc_bytes: None,
+            });
         }
-        let zran = if compressor == Compressor::Gzip { features::ZRAN } else { 0 };
+        let zran = if compressor == Compressor::Gzip {
+            features::ZRAN
+        } else {
+            0
+        };
         let mut info = BlobInfo {
             stored_size,
             plain_size: chunks.last().map_or(0, |chunk| chunk.plain.end.next_multiple_of(PAGE)),
@@ -96,7 +114,14 @@ impl<W: Write> Sealed<W> {
         if !form.inline() {
             (info.meta_digest, info.meta_size) = (out.digest(), out.at);
         }
-        Ok(Self { out, form, info: Some(info), chunks, toc, toc_bytes })
+        Ok(Self {
+            out,
+            form,
+            info: Some(info),
+            chunks,
+            toc,
+            toc_bytes,
+        })
     }
 
     /// Returns the blob's entry for the bootstrap; `None` if it has no chunks.
@@ -132,7 +157,11 @@ impl<W: Write> Sealed<W> {
         let mut toc = self.toc_bytes;
         if self.form.inline() {
             let at = out.at;
-            let mut plain = HashingReader { from: bootstrap.by_ref().take(len), sha256: Sha256::default(), len: 0 };
+            let mut plain = HashingReader {
+                from: bootstrap.by_ref().take(len),
+                sha256: Sha256::default(),
+                len: 0,
+            };
             let codec = match self.form.toc() {
                 false => {
                     io::copy(&mut plain, &mut WriteAdapter(out))?;
@@ -155,7 +184,13 @@ impl<W: Write> Sealed<W> {
             }
             let digest = plain.sha256.finish();
             let section = Section::Bootstrap;
-            self.toc.entries.push(TocEntry { section, codec, digest, stored: at..out.at, plain_size: len });
+            self.toc.entries.push(TocEntry {
+                section,
+                codec,
+                digest,
+                stored: at..out.at,
+                plain_size: len,
+            });
             out.write(&tar_header(Section::Bootstrap, out.at - at))?;
             if self.form.toc() {
                 let bytes = toc_with_header(&self.toc);
@@ -187,8 +222,14 @@ pub(super) fn write_tables<W: Write>(
         Some(cipher) => Cow::Owned(cipher.encrypt(bytes)),
         None => Cow::Borrowed(bytes),
     };
-    let contexts = info.has(features::CHUNK_INFO_V2).then(|| BlobTable::to_v2(chunks, containers));
-    let v1 = if contexts.is_none() { BlobTable::to_v1(chunks) } else { Vec::new() };
+    let contexts = info
+        .has(features::CHUNK_INFO_V2)
+        .then(|| BlobTable::to_v2(chunks, containers));
+    let v1 = if contexts.is_none() {
+        BlobTable::to_v1(chunks)
+    } else {
+        Vec::new()
+    };
     let plain = contexts.as_ref().map_or(&v1, |contexts| &contexts.plain);
     let (codec, stored) = codec::encode_once(compressor, plain);
     let at = out.at;
@@ -196,7 +237,11 @@ pub(super) fn write_tables<W: Write>(
     let table = TableLocation {
         stored: at..out.at,
         plain_size: plain.len() as u64,
-        compressor: if codec == Codec::Plain { Compressor::None } else { compressor },
+        compressor: if codec == Codec::Plain {
+            Compressor::None
+        } else {
+            compressor
+        },
     };
     let bits = info.features;
     let mut header = TableHeader::new(bits, chunks.len() as u32, &table);
@@ -206,11 +251,29 @@ pub(super) fn write_tables<W: Write>(
     out.write(&encrypt(header.as_bytes()))?;
     let sha256 = |bytes: &[u8]| Algorithm::Sha256.digest(bytes);
     let mut entry = |section, codec, digest, stored: std::ops::Range<u64>, plain_size| {
-        toc.entries.push(TocEntry { section, codec, digest, stored, plain_size });
+        toc.entries.push(TocEntry {
+            section,
+            codec,
+            digest,
+            stored,
+            plain_size,
+        });
     };
-    entry(Section::Table, codec, sha256(plain), table.stored.clone(), table.plain_size);
+    entry(
+        Section::Table,
+        codec,
+        sha256(plain),
+        table.stored.clone(),
+        table.plain_size,
+    );
     let header_size = out.at - table.stored.end;
-    entry(Section::TableHeader, Codec::Plain, sha256(header.as_bytes()), table.stored.end..out.at, header_size);
+    entry(
+        Section::TableHeader,
+        Codec::Plain,
+        sha256(header.as_bytes()),
+        table.stored.end..out.at,
+        header_size,
+    );
     if form.tar_headers() {
         out.write(&tar_header(Section::Table, out.at - at))?;
     }
@@ -219,8 +282,10 @@ pub(super) fn write_tables<W: Write>(
         out.builder = Some(out.sha256.clone());
         let mut hash = Sha256::default();
         for some in chunks.chunks(DIGESTS_PER_WRITE) {
-            let digests: Vec<[u8; 32]> =
-                some.iter().map(|chunk| chunk.digest.map_or([0; 32], |digest| digest.0)).collect();
+            let digests: Vec<[u8; 32]> = some
+                .iter()
+                .map(|chunk| chunk.digest.map_or([0; 32], |digest| digest.0))
+                .collect();
             hash.update(digests.as_flattened());
             out.write_skipping_builder(digests.as_flattened())?;
         }

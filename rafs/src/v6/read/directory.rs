@@ -62,7 +62,12 @@ impl<'a> Directory<'a> {
             index += 1;
         }
         // Less than the number of names in one block, or there is no block left.
-        Ok(Entries { directory: self, next_block: index, block: None, next: skip as usize })
+        Ok(Entries {
+            directory: self,
+            next_block: index,
+            block: None,
+            next: skip as usize,
+        })
     }
 
     fn block(&self, index: u64) -> Result<DirectoryBlock<'a>, FormatError> {
@@ -82,20 +87,34 @@ impl<'a> DirectoryBlock<'a> {
         let first: &Dirent = View(bytes).read("directory block", 0)?;
         let names_at = u64::from(first.name_at.get());
         if names_at == 0 || names_at % 12 != 0 {
-            return Err(invalid("directory", inode_at, format!("names cannot begin at {names_at}")));
+            return Err(invalid(
+                "directory",
+                inode_at,
+                format!("names cannot begin at {names_at}"),
+            ));
         }
         let dirents = View(bytes).array("directory block", 0, names_at / 12)?;
-        Ok(Self { bytes, dirents, inode_at })
+        Ok(Self {
+            bytes,
+            dirents,
+            inode_at,
+        })
     }
 
     fn name(&self, index: usize) -> Result<&'a [u8], FormatError> {
         let bad = |why: &str| invalid("directory", self.inode_at, why);
         let start = usize::from(self.dirents[index].name_at.get());
-        let end = self.dirents.get(index + 1).map_or(self.bytes.len(), |next| usize::from(next.name_at.get()));
+        let end = self
+            .dirents
+            .get(index + 1)
+            .map_or(self.bytes.len(), |next| usize::from(next.name_at.get()));
         if start < 12 * self.dirents.len() {
             return Err(bad("a name begins among the entries"));
         }
-        let mut name = self.bytes.get(start..end).ok_or_else(|| bad("a name reaches beyond its block"))?;
+        let mut name = self
+            .bytes
+            .get(start..end)
+            .ok_or_else(|| bad("a name reaches beyond its block"))?;
         if index + 1 == self.dirents.len() {
             name = name.split(|&byte| byte == 0).next().unwrap_or(name);
         }
@@ -127,7 +146,11 @@ impl<'a> Entries<'a> {
                 let kind = match dirent.kind {
                     0 => self.directory.image.inode(ino)?.kind,
                     code => Kind::from_code(code).ok_or_else(|| {
-                        invalid("directory", self.directory.inode.at, format!("file type {code} is unknown"))
+                        invalid(
+                            "directory",
+                            self.directory.inode.at,
+                            format!("file type {code} is unknown"),
+                        )
                     })?,
                 };
                 return Ok(Some(Entry { ino, kind, name }));

@@ -43,7 +43,13 @@ impl Layout {
             inos: erofs.inos.get(),
             block_bits: bits,
             meta: u64::from(erofs.meta_block.get()) << bits,
-            chunk_table: table(bytes, "chunk table", rafs.chunk_table_at.get(), rafs.chunk_table_size.get(), 80)?,
+            chunk_table: table(
+                bytes,
+                "chunk table",
+                rafs.chunk_table_at.get(),
+                rafs.chunk_table_size.get(),
+                80,
+            )?,
             // Old builders wrote a size without a table.
             prefetch: match rafs.prefetch_at.get() {
                 0 => 0..0,
@@ -56,7 +62,11 @@ impl Layout {
             return Err(invalid("chunk size", RAFS_SUPER_AT + 20, why));
         }
         if layout.meta > bytes.len() {
-            return Err(FormatError::Truncated { what: "inode area", at: layout.meta, len: bytes.len() });
+            return Err(FormatError::Truncated {
+                what: "inode area",
+                at: layout.meta,
+                len: bytes.len(),
+            });
         }
         let blobs = read_blobs(bytes, erofs, rafs, flags)?;
         let image = Image { bytes, layout: &layout };
@@ -84,16 +94,25 @@ fn check_erofs(bytes: View<'_>, erofs: &ErofsSuper, flags: Flags) -> Result<(), 
         return bad(8, "it is not marked as a RAFS image".into());
     }
     if erofs.block_bits != expected_bits {
-        return bad(12, format!("blocks of 2^{} bytes, expected 2^{expected_bits}", erofs.block_bits));
+        return bad(
+            12,
+            format!("blocks of 2^{} bytes, expected 2^{expected_bits}", erofs.block_bits),
+        );
     }
     if erofs.ext_slots != 0 || erofs.xattr_block.get() != 0 || erofs.union.get() != 0 {
         return bad(13, "extension slots and shared attributes are not expected".into());
     }
     if erofs.feature_incompat.get() != INCOMPAT {
-        return bad(80, format!("features {:#x}, expected {INCOMPAT:#x}", erofs.feature_incompat));
+        return bad(
+            80,
+            format!("features {:#x}, expected {INCOMPAT:#x}", erofs.feature_incompat),
+        );
     }
     if erofs.device_slot.get() != DEVICES_SLOT {
-        return bad(88, format!("devices at slot {}, expected {DEVICES_SLOT}", erofs.device_slot));
+        return bad(
+            88,
+            format!("devices at slot {}, expected {DEVICES_SLOT}", erofs.device_slot),
+        );
     }
     if erofs.inos.get() == 0 {
         return bad(16, "no inodes".into());
@@ -124,7 +143,10 @@ fn read_blobs(
     let at = rafs.blob_table_at.get();
     let count = u64::from(rafs.blob_table_size.get()) / 256;
     if u64::from(rafs.blob_table_size.get()) % 256 != 0 || count != u64::from(erofs.extra_devices.get()) {
-        let why = format!("{} bytes do not describe {} devices", rafs.blob_table_size, erofs.extra_devices);
+        let why = format!(
+            "{} bytes do not describe {} devices",
+            rafs.blob_table_size, erofs.extra_devices
+        );
         return Err(invalid("blob table", at, why));
     }
     let slots: &[DeviceSlot] = bytes.array("device slots", DEVICES_AT, count)?;
@@ -141,7 +163,11 @@ fn read_blobs(
             ));
         }
         if entry.index.get() as usize != index || entry.chunk_size != rafs.chunk_size {
-            return Err(invalid("blob table entry", at + 64, "index or chunk size differ from what is expected"));
+            return Err(invalid(
+                "blob table entry",
+                at + 64,
+                "index or chunk size differ from what is expected",
+            ));
         }
         blobs.push(entry.info(at, flags)?);
     }
@@ -191,7 +217,11 @@ impl BlobEntry {
                 if stored_size > plain_size || plain_size > 1 << 32 {
                     return bad(120, format!("a chunk table of {plain_size} bytes in {stored_size}"));
                 }
-                Some(TableLocation { stored: start..end, plain_size, compressor })
+                Some(TableLocation {
+                    stored: start..end,
+                    plain_size,
+                    compressor,
+                })
             }
         };
         let cipher = match (self.cipher.get(), bits & features::ENCRYPTED != 0) {
@@ -199,7 +229,10 @@ impl BlobEntry {
                 let mut iv = [0; 16];
                 iv[..8].copy_from_slice(&self.meta_size);
                 iv[8..].copy_from_slice(&self.iv_second_half);
-                Some(Cipher { key: self.meta_digest, iv })
+                Some(Cipher {
+                    key: self.meta_digest,
+                    iv,
+                })
             }
             (_, false) => None,
             (code, true) => return bad(216, format!("cipher {code} is unknown")),
@@ -215,8 +248,16 @@ impl BlobEntry {
             table,
             toc_size: self.toc_size.get(),
             toc_digest: Digest(self.toc_digest),
-            meta_digest: if cipher.is_some() { Digest([0; 32]) } else { Digest(self.meta_digest) },
-            meta_size: if cipher.is_some() { 0 } else { u64::from_le_bytes(self.meta_size) },
+            meta_digest: if cipher.is_some() {
+                Digest([0; 32])
+            } else {
+                Digest(self.meta_digest)
+            },
+            meta_size: if cipher.is_some() {
+                0
+            } else {
+                u64::from_le_bytes(self.meta_size)
+            },
             cipher,
             prefetch_size: 0,
         })

@@ -50,10 +50,16 @@ impl Configuration {
         let mut all = Self::default();
         match files(path) {
             Ok(files) => files.iter().for_each(|file| all.add(file)),
-            Err(source) => all.problems.push(ProvidersError::Read { path: path.to_owned(), source }),
+            Err(source) => all.problems.push(ProvidersError::Read {
+                path: path.to_owned(),
+                source,
+            }),
         }
         if all.providers.is_empty() && all.problems.is_empty() {
-            all.problems.push(ProvidersError::Odd { path: path.to_owned(), why: "it has no `providers`".to_owned() });
+            all.problems.push(ProvidersError::Odd {
+                path: path.to_owned(),
+                why: "it has no `providers`".to_owned(),
+            });
         }
         all
     }
@@ -66,7 +72,10 @@ impl Configuration {
         for provider in providers {
             match provider.check() {
                 Ok(()) => self.providers.push(provider),
-                Err(why) => self.problems.push(ProvidersError::Odd { path: path.to_owned(), why }),
+                Err(why) => self.problems.push(ProvidersError::Odd {
+                    path: path.to_owned(),
+                    why,
+                }),
             }
         }
     }
@@ -76,7 +85,9 @@ fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
-    let mut files = fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    let mut files = fs::read_dir(path)?
+        .map(|entry| Ok(entry?.path()))
+        .collect::<io::Result<Vec<_>>>()?;
     files.retain(|file| !file.is_dir() && EXTENSIONS.iter().any(|known| file.extension() == Some(known.as_ref())));
     files.sort();
     Ok(files)
@@ -84,13 +95,18 @@ fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
 
 impl File {
     fn read(path: &Path) -> Result<Self, ProvidersError> {
-        let content = input::read_text(path, input::MAX_CONFIG)
-            .map_err(|source| ProvidersError::Read { path: path.to_owned(), source })?;
+        let content = input::read_text(path, input::MAX_CONFIG).map_err(|source| ProvidersError::Read {
+            path: path.to_owned(),
+            source,
+        })?;
         if let Ok(file) = text::from_json(&content) {
             return Ok(file);
         }
-        let documents: Vec<Self> = serde_saphyr::from_multiple(text::without_bom(&content))
-            .map_err(|error| ProvidersError::Odd { path: path.to_owned(), why: without_content(&error) })?;
+        let documents: Vec<Self> =
+            serde_saphyr::from_multiple(text::without_bom(&content)).map_err(|error| ProvidersError::Odd {
+                path: path.to_owned(),
+                why: without_content(&error),
+            })?;
         // kubelet reads only the first.
         Ok(documents.into_iter().next().unwrap_or_default())
     }
@@ -98,12 +114,25 @@ impl File {
 
 impl Provider {
     fn check(&self) -> Result<(), String> {
-        let Self { name, api_version, match_images, default_cache_duration, .. } = self;
+        let Self {
+            name,
+            api_version,
+            match_images,
+            default_cache_duration,
+            ..
+        } = self;
         if name.is_empty() || name == "." || name == ".." || name.contains([' ', '/']) {
-            return Err(format!("invalid provider `name` {name:?}: use a file name without a path"));
+            return Err(format!(
+                "invalid provider `name` {name:?}: use a file name without a path"
+            ));
         }
-        if !api_version.strip_prefix(API_GROUP).is_some_and(|version| API_VERSIONS.contains(&version)) {
-            return Err(format!("provider {name} has the unknown `apiVersion` {api_version:?}: use {API_GROUP}v1"));
+        if !api_version
+            .strip_prefix(API_GROUP)
+            .is_some_and(|version| API_VERSIONS.contains(&version))
+        {
+            return Err(format!(
+                "provider {name} has the unknown `apiVersion` {api_version:?}: use {API_GROUP}v1"
+            ));
         }
         if match_images.is_empty() {
             return Err(format!("`matchImages` of provider {name} is empty"));
@@ -116,9 +145,12 @@ impl Provider {
 /// Describes a YAML error by its position only. The parser quotes lines and values, and `env` and `args` hold secrets.
 fn without_content(error: &serde_saphyr::Error) -> String {
     let message = error.without_snippet().to_string();
-    let missing = message.strip_prefix("missing field `").and_then(|rest| rest.split_once('`'));
-    let what = missing
-        .map_or("invalid YAML, or a value of the wrong type".to_owned(), |(key, _)| format!("missing field `{key}`"));
+    let missing = message
+        .strip_prefix("missing field `")
+        .and_then(|rest| rest.split_once('`'));
+    let what = missing.map_or("invalid YAML, or a value of the wrong type".to_owned(), |(key, _)| {
+        format!("missing field `{key}`")
+    });
     match error.location() {
         Some(at) => format!("{what} at line {}, column {}", at.line(), at.column()),
         None => what,

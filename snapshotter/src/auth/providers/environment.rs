@@ -44,7 +44,9 @@ fn read(pid: i32) -> io::Result<Option<Variables>> {
     let mut all = Vec::new();
     io::copy(&mut file, &mut all)?;
     let variable = |entry: &[u8]| {
-        let mut parts = entry.splitn(2, |byte| *byte == b'=').map(|part| OsStr::from_bytes(part).to_owned());
+        let mut parts = entry
+            .splitn(2, |byte| *byte == b'=')
+            .map(|part| OsStr::from_bytes(part).to_owned());
         parts.next().zip(parts.next())
     };
     Ok(Some(all.split(|byte| *byte == 0).filter_map(variable).collect()))
@@ -74,7 +76,11 @@ mod tests {
         let environment = Environment::default();
         for (user, wanted) in [(65_534, Variables::new()), (0, vec![("PROXY".into(), "a=b".into())])] {
             let mut command = Command::new(&program);
-            command.args(["-c", "echo; read line"]).uid(user).env_clear().env("PROXY", "a=b");
+            command
+                .args(["-c", "echo; read line"])
+                .uid(user)
+                .env_clear()
+                .env("PROXY", "a=b");
             let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
             child.stdout.take().expect("it is piped").read_exact(&mut [0])?;
             assert_eq!(environment.of(&[&name]), wanted);

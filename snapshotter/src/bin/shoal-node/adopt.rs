@@ -1,7 +1,9 @@
-//! Gives the snapshotter the layers that overlayfs has unpacked, so that images run without their compressed layers or a registry.
+//! Gives the snapshotter the layers that overlayfs has unpacked, so that images run without their compressed layers or
+//! a registry.
 //!
-//! An adopted layer is a snapshot whose directory is a symbolic link to overlayfs's. It takes no space, the files keep their link counts,
-//! and removing it removes only the link. Its label [`SNAPSHOT_REF`] makes containerd keep overlayfs's layer for as long as it exists.
+//! An adopted layer is a snapshot whose directory is a symbolic link to overlayfs's. It takes no space, the files keep
+//! their link counts, and removing it removes only the link. Its label [`SNAPSHOT_REF`] makes containerd keep
+//! overlayfs's layer for as long as it exists.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -30,14 +32,18 @@ pub(crate) async fn run(node: &Node) -> Result<()> {
         Some(socket) => Client::at(socket),
         None => Containerd::find(node).await?.client(),
     };
-    ensure!(client.has_snapshotter(NYDUS).await?, "containerd has no snapshotter nydus: run `shoal-node install`");
+    ensure!(
+        client.has_snapshotter(NYDUS).await?,
+        "containerd has no snapshotter nydus: run `shoal-node install`"
+    );
     if all(&client).await? == 0 {
         say!("no layers to adopt");
     }
     Ok(())
 }
 
-/// Whether pods could fail on the snapshotter before the adoption. Otherwise containerd unpacks what they need meanwhile.
+/// Whether pods could fail on the snapshotter before the adoption. Otherwise containerd unpacks what they need
+/// meanwhile.
 pub(crate) async fn must_come_first(client: &Client, dump: &Dump, root: &Path) -> Result<bool> {
     // An earlier installation may have left snapshots or their records, which have to be cleared.
     let label = format!("{SNAPSHOT_REF}{NYDUS}");
@@ -45,7 +51,10 @@ pub(crate) async fn must_come_first(client: &Client, dump: &Dump, root: &Path) -
         || client.blobs().await?.values().any(|labels| labels.contains_key(&label));
     Ok(has_leftovers
         || dump.cri_switch("discard_unpacked_layers") == Some(true)
-        || images::stranded(client, NYDUS).await?.iter().any(|image| image.holders.contains(OVERLAYFS)))
+        || images::stranded(client, NYDUS)
+            .await?
+            .iter()
+            .any(|image| image.holders.contains(OVERLAYFS)))
 }
 
 /// Adopts the layers of all unpacked images, and returns their number.
@@ -66,12 +75,15 @@ pub(crate) async fn all(client: &Client) -> Result<usize> {
     Ok(count)
 }
 
-/// Returns the configurations whose snapshots containerd remembers and the snapshotter has lost, as after a forced purge.
+/// Returns the configurations whose snapshots containerd remembers and the snapshotter has lost, as after a forced
+/// purge.
 pub(crate) async fn lost(client: &Client) -> Result<Vec<String>> {
     // In this order: a pull commits the snapshot before it sets the label.
     let (blobs, ours) = (client.blobs().await?, client.snapshots(NYDUS).await?);
     let label = format!("{SNAPSHOT_REF}{NYDUS}");
-    let lost = blobs.into_iter().filter(|(_, labels)| labels.get(&label).is_some_and(|top| !ours.contains_key(top)));
+    let lost = blobs
+        .into_iter()
+        .filter(|(_, labels)| labels.get(&label).is_some_and(|top| !ours.contains_key(top)));
     Ok(lost.map(|(digest, _)| digest).collect())
 }
 
@@ -81,7 +93,11 @@ async fn forget_lost(client: &Client) -> Result<()> {
     if lost.is_empty() {
         return Ok(());
     }
-    say!("the snapshotter has lost {} images of namespace {}: clearing their records", lost.len(), client.namespace);
+    say!(
+        "the snapshotter has lost {} images of namespace {}: clearing their records",
+        lost.len(),
+        client.namespace
+    );
     let ours = client.snapshots(NYDUS).await?;
     client.unlease(NYDUS, |key| ours.contains_key(key)).await?;
     for container in client.containers().await? {
@@ -96,10 +112,16 @@ async fn forget_lost(client: &Client) -> Result<()> {
     client.lease().await?.release().await
 }
 
-/// Makes a containerd that was wiped delete its earlier snapshots, whose names it would use again. It looks for them only after a removal.
+/// Makes a containerd that was wiped delete its earlier snapshots, whose names it would use again. It looks for them
+/// only after a removal.
 pub(crate) async fn collect_unknown(client: &Client, root: &Path) -> Result<()> {
-    let Some(client) = client.namespaces().await?.pop() else { return Ok(()) };
-    let known = service::retry(RECONNECT, client::is_unavailable, async || client.snapshots(NYDUS).await).await?;
+    let Some(client) = client.namespaces().await?.pop() else {
+        return Ok(());
+    };
+    let known = service::retry(RECONNECT, client::is_unavailable, async || {
+        client.snapshots(NYDUS).await
+    })
+    .await?;
     if !known.is_empty() || purge::user_of(root)?.is_some() {
         return Ok(());
     }
@@ -117,7 +139,11 @@ async fn namespace(client: &Client) -> Result<usize> {
             .find(|end| labels.contains_key(&format!("{their_label}{end}")))
             .filter(|end| !labels.contains_key(&format!("{own_label}{end}")))
     };
-    let blobs = Vec::from_iter(blobs.iter().filter_map(|(config, labels)| Some((config, labels, pending(labels)?))));
+    let blobs = Vec::from_iter(
+        blobs
+            .iter()
+            .filter_map(|(config, labels)| Some((config, labels, pending(labels)?))),
+    );
     if blobs.is_empty() {
         // A killed run may have left its lease.
         return client.release().await.map(|()| 0);
@@ -129,13 +155,20 @@ async fn namespace(client: &Client) -> Result<usize> {
         for (index, (config, labels, end)) in blobs.iter().enumerate() {
             let top = &labels[&format!("{their_label}{end}")];
             // The view also keeps the layers, should the image be removed meanwhile.
-            let view = leased.create("View", OVERLAYFS, &format!("shoal-adopt-{index}"), top).await;
+            let view = leased
+                .create("View", OVERLAYFS, &format!("shoal-adopt-{index}"), top)
+                .await;
             let Some(view) = client::found(view)? else { continue };
             let (layers, directories) = (chain(&theirs, top), lower_directories(&view));
-            ensure!(layers.len() == directories.len(), "overlayfs mounts {top} in an unknown way: {view:?}");
+            ensure!(
+                layers.len() == directories.len(),
+                "overlayfs mounts {top} in an unknown way: {view:?}"
+            );
             for (layer, directory) in layers.into_iter().zip(directories).rev() {
                 if !ours.contains_key(layer) {
-                    link(&leased, layer, &theirs[layer], &directory).await.with_context(|| format!("layer {layer}"))?;
+                    link(&leased, layer, &theirs[layer], &directory)
+                        .await
+                        .with_context(|| format!("layer {layer}"))?;
                     ours.insert(layer.to_owned(), theirs[layer].clone());
                     count += 1;
                 }
@@ -158,7 +191,11 @@ fn chain<'a>(parents: &'a HashMap<String, String>, top: &'a str) -> Vec<&'a str>
 fn lower_directories(mounts: &[Mount]) -> Vec<PathBuf> {
     match mounts {
         [mount] if mount.r#type == "bind" => vec![mount.source.clone().into()],
-        [mount] => option(mount, "lowerdir=").into_iter().flat_map(|list| list.split(':')).map(PathBuf::from).collect(),
+        [mount] => option(mount, "lowerdir=")
+            .into_iter()
+            .flat_map(|list| list.split(':'))
+            .map(PathBuf::from)
+            .collect(),
         _ => Vec::new(),
     }
 }
@@ -181,7 +218,11 @@ async fn link(client: &Client, layer: &str, parent: &str, directory: &Path) -> R
         fs::remove_dir(upper)?;
         std::os::unix::fs::symlink(directory, upper)?;
         // After a power cut, a committed snapshot without its link would be an empty layer.
-        upper.ancestors().skip(1).take(2).try_for_each(|above| File::open(above)?.sync_all())
+        upper
+            .ancestors()
+            .skip(1)
+            .take(2)
+            .try_for_each(|above| File::open(above)?.sync_all())
     };
     replace().with_context(|| format!("linking {} to {}", upper.display(), directory.display()))?;
     let labels = [(format!("{SNAPSHOT_REF}{OVERLAYFS}"), layer.to_owned())].into();

@@ -26,7 +26,12 @@ pub(crate) fn list(
     if dump.cri_switch("discard_unpacked_layers") == Some(true) {
         caveats.push("discard_unpacked_layers does not apply: new images keep their compressed layers, so that they can return to overlayfs".to_owned());
     }
-    if dump.0.get(PARALLEL_UNPACKS).and_then(Item::as_integer).is_some_and(|count| count > 1) {
+    if dump
+        .0
+        .get(PARALLEL_UNPACKS)
+        .and_then(Item::as_integer)
+        .is_some_and(|count| count > 1)
+    {
         caveats.push("max_concurrent_unpacks does not apply: the snapshotter has no parallel unpack, because it needs a layer's parent to skip it".to_owned());
     }
     if dump.0.holds(SLOW_CHOWN, &true.into()) {
@@ -34,8 +39,9 @@ pub(crate) fn list(
             "slow_chown does not apply: files are always copied where the kernel cannot map their owners".to_owned(),
         );
     }
-    let headers =
-        CRI.iter().find_map(|plugin| dump.0.get(&["plugins", plugin, "registry", "headers"])?.as_table_like());
+    let headers = CRI
+        .iter()
+        .find_map(|plugin| dump.0.get(&["plugins", plugin, "registry", "headers"])?.as_table_like());
     if headers.is_some_and(|headers| !headers.is_empty()) {
         caveats.push(
             "lazy reads do not send registry.headers: if a registry demands one, put it into its hosts.toml".to_owned(),
@@ -47,7 +53,10 @@ pub(crate) fn list(
              cannot run Nydus images"
         ));
     }
-    if let Some(root) = containerd.custom_root(dump).filter(|root| device(root.as_ref()) != device(&snapshotter.root)) {
+    if let Some(root) = containerd
+        .custom_root(dump)
+        .filter(|root| device(root.as_ref()) != device(&snapshotter.root))
+    {
         caveats.push(format!(
             "containerd's root or overlayfs's root_path does not apply: new layers go to {}, which is not on the disk of {root}",
             snapshotter.root.display()

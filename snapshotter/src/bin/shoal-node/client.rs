@@ -79,16 +79,30 @@ impl Client {
     /// Returns a client for each namespace.
     pub(crate) async fn namespaces(&self) -> Result<Vec<Self>> {
         let names: Names = self.own("namespaces.v1.Namespaces/List", ()).await?;
-        Ok(names.all.into_iter().map(|named| Self { namespace: named.name, ..self.clone() }).collect())
+        Ok(names
+            .all
+            .into_iter()
+            .map(|named| Self {
+                namespace: named.name,
+                ..self.clone()
+            })
+            .collect())
     }
 
     pub(crate) async fn plugins(&self) -> Result<Vec<Plugin>> {
-        Ok(self.own::<Plugins>("introspection.v1.Introspection/Plugins", ()).await?.all)
+        Ok(self
+            .own::<Plugins>("introspection.v1.Introspection/Plugins", ())
+            .await?
+            .all)
     }
 
     pub(crate) async fn has_snapshotter(&self, name: &str) -> Result<bool> {
         let is_it = |plugin: &Plugin| plugin.kind == "io.containerd.snapshotter.v1" && plugin.id == name;
-        Ok(self.plugins().await?.iter().any(|plugin| is_it(plugin) && plugin.error.is_none()))
+        Ok(self
+            .plugins()
+            .await?
+            .iter()
+            .any(|plugin| is_it(plugin) && plugin.error.is_none()))
     }
 
     pub(crate) async fn images(&self) -> Result<Vec<Image>> {
@@ -96,7 +110,10 @@ impl Client {
     }
 
     pub(crate) async fn remove_image(&self, name: &str) -> Result<()> {
-        let request = Delete { name: name.to_owned(), sync: false };
+        let request = Delete {
+            name: name.to_owned(),
+            sync: false,
+        };
         found(self.own::<()>("images.v1.Images/Delete", request).await).map(drop)
     }
 
@@ -117,20 +134,39 @@ impl Client {
 
     /// Sets a label of a blob, if that still exists. An empty value removes the label.
     pub(crate) async fn label(&self, digest: &str, key: &str, value: &str) -> Result<()> {
-        let blob =
-            Blob { digest: digest.to_owned(), labels: [(key.to_owned(), value.to_owned())].into(), ..Blob::default() };
-        let request = UpdateBlob { blob: Some(blob), mask: Some(Mask { paths: vec![format!("labels.{key}")] }) };
+        let blob = Blob {
+            digest: digest.to_owned(),
+            labels: [(key.to_owned(), value.to_owned())].into(),
+            ..Blob::default()
+        };
+        let request = UpdateBlob {
+            blob: Some(blob),
+            mask: Some(Mask {
+                paths: vec![format!("labels.{key}")],
+            }),
+        };
         found(self.own::<()>("content.v1.Content/Update", request).await).map(drop)
     }
 
     pub(crate) async fn containers(&self) -> Result<Vec<Container>> {
-        Ok(self.own::<Containers>("containers.v1.Containers/ListStream", ()).await?.all)
+        Ok(self
+            .own::<Containers>("containers.v1.Containers/ListStream", ())
+            .await?
+            .all)
     }
 
     /// Makes a container forget its snapshot, so that it can be deleted without the snapshotter.
     pub(crate) async fn detach(&self, id: &str) -> Result<()> {
-        let container = Some(Container { id: id.to_owned(), ..Container::default() });
-        let request = UpdateContainer { container, mask: Some(Mask { paths: vec!["snapshotkey".to_owned()] }) };
+        let container = Some(Container {
+            id: id.to_owned(),
+            ..Container::default()
+        });
+        let request = UpdateContainer {
+            container,
+            mask: Some(Mask {
+                paths: vec!["snapshotkey".to_owned()],
+            }),
+        };
         found(self.own::<()>("containers.v1.Containers/Update", request).await).map(drop)
     }
 
@@ -142,8 +178,13 @@ impl Client {
     }
 
     pub(crate) async fn snapshot(&self, snapshotter: &str, key: &str) -> Result<Option<snapshots::Info>> {
-        let request = snapshots::StatSnapshotRequest { snapshotter: snapshotter.to_owned(), key: key.to_owned() };
-        let response = self.own::<snapshots::StatSnapshotResponse>("snapshots.v1.Snapshots/Stat", request).await;
+        let request = snapshots::StatSnapshotRequest {
+            snapshotter: snapshotter.to_owned(),
+            key: key.to_owned(),
+        };
+        let response = self
+            .own::<snapshots::StatSnapshotResponse>("snapshots.v1.Snapshots/Stat", request)
+            .await;
         Ok(found(response)?.and_then(|response| response.info))
     }
 
@@ -153,9 +194,14 @@ impl Client {
         let list: snapshots::ListSnapshotsResponse =
             self.own("snapshots.v1.Snapshots/List", named(snapshotter)).await?;
         for info in list.info.iter().filter(|info| info.labels.contains_key(ROOT)) {
-            let mask = Some(Mask { paths: vec![format!("labels.{ROOT}")] });
-            let request =
-                UpdateSnapshot { snapshotter: snapshotter.to_owned(), snapshot: Some(named(&info.name)), mask };
+            let mask = Some(Mask {
+                paths: vec![format!("labels.{ROOT}")],
+            });
+            let request = UpdateSnapshot {
+                snapshotter: snapshotter.to_owned(),
+                snapshot: Some(named(&info.name)),
+                mask,
+            };
             found(self.own::<()>("snapshots.v1.Snapshots/Update", request).await)?;
         }
         Ok(())
@@ -163,26 +209,48 @@ impl Client {
 
     /// Succeeds if a snapshotter serves this socket.
     pub(crate) async fn ping_snapshotter(&self) -> Result<()> {
-        let request = snapshots::StatSnapshotRequest { snapshotter: String::new(), key: LEASE.to_owned() };
+        let request = snapshots::StatSnapshotRequest {
+            snapshotter: String::new(),
+            key: LEASE.to_owned(),
+        };
         found(self.own::<()>("snapshots.v1.Snapshots/Stat", request).await).map(drop)
     }
 
     /// Calls `Prepare` or `View`, which have the same messages.
     pub(crate) async fn create(&self, method: &str, snapshotter: &str, key: &str, parent: &str) -> Result<Vec<Mount>> {
         let (snapshotter, key, parent) = (snapshotter.to_owned(), key.to_owned(), parent.to_owned());
-        let request = snapshots::PrepareSnapshotRequest { snapshotter, key, parent, labels: Labels::new() };
+        let request = snapshots::PrepareSnapshotRequest {
+            snapshotter,
+            key,
+            parent,
+            labels: Labels::new(),
+        };
         let method = format!("snapshots.v1.Snapshots/{method}");
-        Ok(self.own::<snapshots::PrepareSnapshotResponse>(&method, request).await?.mounts)
+        Ok(self
+            .own::<snapshots::PrepareSnapshotResponse>(&method, request)
+            .await?
+            .mounts)
     }
 
     pub(crate) async fn commit(&self, snapshotter: &str, name: &str, key: &str, labels: Labels) -> Result<()> {
         let (snapshotter, name, key) = (snapshotter.to_owned(), name.to_owned(), key.to_owned());
-        self.own("snapshots.v1.Snapshots/Commit", snapshots::CommitSnapshotRequest { snapshotter, name, key, labels })
-            .await
+        self.own(
+            "snapshots.v1.Snapshots/Commit",
+            snapshots::CommitSnapshotRequest {
+                snapshotter,
+                name,
+                key,
+                labels,
+            },
+        )
+        .await
     }
 
     pub(crate) async fn remove_snapshot(&self, snapshotter: &str, key: &str) -> Result<()> {
-        let request = snapshots::RemoveSnapshotRequest { snapshotter: snapshotter.to_owned(), key: key.to_owned() };
+        let request = snapshots::RemoveSnapshotRequest {
+            snapshotter: snapshotter.to_owned(),
+            key: key.to_owned(),
+        };
         found(self.own::<()>("snapshots.v1.Snapshots/Remove", request).await).map(drop)
     }
 
@@ -191,7 +259,14 @@ impl Client {
         self.release().await?;
         let expiry = humantime::format_rfc3339_seconds(SystemTime::now() + Duration::from_secs(86_400));
         let labels = [("containerd.io/gc.expire".to_owned(), expiry.to_string())].into();
-        self.own::<()>("leases.v1.Leases/Create", Lease { id: LEASE.to_owned(), labels }).await?;
+        self.own::<()>(
+            "leases.v1.Leases/Create",
+            Lease {
+                id: LEASE.to_owned(),
+                labels,
+            },
+        )
+        .await?;
         let mut leased = self.clone();
         leased.connection.lease = Some(LEASE);
         Ok(leased)
@@ -199,7 +274,10 @@ impl Client {
 
     /// Deletes the lease, if there is one, and waits for a collection of garbage.
     pub(crate) async fn release(&self) -> Result<()> {
-        let request = Delete { name: LEASE.to_owned(), sync: true };
+        let request = Delete {
+            name: LEASE.to_owned(),
+            sync: true,
+        };
         found(self.own::<()>("leases.v1.Leases/Delete", request).await).map(drop)
     }
 
@@ -210,7 +288,10 @@ impl Client {
             let held: Option<Resources> = found(self.own("leases.v1.Leases/ListResources", lease.clone()).await)?;
             for resource in held.into_iter().flat_map(|held| held.all) {
                 if resource.kind == kind && !keep(&resource.id) {
-                    let request = DeleteResource { lease: lease.name.clone(), resource: Some(resource) };
+                    let request = DeleteResource {
+                        lease: lease.name.clone(),
+                        resource: Some(resource),
+                    };
                     found(self.own::<()>("leases.v1.Leases/DeleteResource", request).await)?;
                 }
             }
@@ -231,8 +312,16 @@ impl Client {
         const SANDBOX_NOT_READY: i32 = 1;
         let containers: CriContainers = self.call("/runtime.v1.RuntimeService/ListContainers", ()).await?;
         let sandboxes: Sandboxes = self.call("/runtime.v1.RuntimeService/ListPodSandbox", ()).await?;
-        let containers = containers.all.into_iter().filter(|one| one.state != CONTAINER_EXITED).map(|one| one.id);
-        let sandboxes = sandboxes.all.into_iter().filter(|one| one.state != SANDBOX_NOT_READY).map(|one| one.id);
+        let containers = containers
+            .all
+            .into_iter()
+            .filter(|one| one.state != CONTAINER_EXITED)
+            .map(|one| one.id);
+        let sandboxes = sandboxes
+            .all
+            .into_iter()
+            .filter(|one| one.state != SANDBOX_NOT_READY)
+            .map(|one| one.id);
         Ok(containers.chain(sandboxes).collect())
     }
 
@@ -245,12 +334,20 @@ impl Client {
         path: &str,
         request: impl Message + 'static,
     ) -> Result<A> {
-        self.connection.call(path, Some(&self.namespace), request).await.map_err(|status| self.failed(path, &status))
+        self.connection
+            .call(path, Some(&self.namespace), request)
+            .await
+            .map_err(|status| self.failed(path, &status))
     }
 
     fn failed(&self, path: &str, status: &Status) -> anyhow::Error {
         let call = path.rsplit('.').next().unwrap_or(path).to_owned();
-        CallError { call, socket: self.socket.clone(), code: status.code(), message: status.message().to_owned() }
-            .into()
+        CallError {
+            call,
+            socket: self.socket.clone(),
+            code: status.code(),
+            message: status.message().to_owned(),
+        }
+        .into()
     }
 }

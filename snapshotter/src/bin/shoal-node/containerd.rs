@@ -81,8 +81,14 @@ impl Containerd {
         };
         // A file that containerd rejects is reported by the step that needs it.
         if let (None, Ok(Dump(dump))) = (socket, found.dump()) {
-            let paths = [&["plugins", "io.containerd.server.v1.grpc", "address"][..], &["grpc", "address"]];
-            let address = paths.into_iter().filter_map(|path| dump.string(path)).find(|address| !address.is_empty());
+            let paths = [
+                &["plugins", "io.containerd.server.v1.grpc", "address"][..],
+                &["grpc", "address"],
+            ];
+            let address = paths
+                .into_iter()
+                .filter_map(|path| dump.string(path))
+                .find(|address| !address.is_empty());
             found.socket = address.unwrap_or(SOCKET).into();
         }
         Ok(found)
@@ -90,7 +96,10 @@ impl Containerd {
 
     pub(crate) fn check_version(&self) -> Result<()> {
         let (major, minor) = self.version;
-        ensure!(self.version >= (1, 6), "containerd {major}.{minor} is too old: Shoal needs 1.6 or newer");
+        ensure!(
+            self.version >= (1, 6),
+            "containerd {major}.{minor} is too old: Shoal needs 1.6 or newer"
+        );
         Ok(())
     }
 
@@ -101,12 +110,16 @@ impl Containerd {
     /// Returns it as it will be with these changes, which are not written.
     pub(crate) fn after(&self, changes: &[Change]) -> Self {
         let mut later = self.clone();
-        later.planned.extend(changes.iter().map(|change| (change.path.clone(), change.after.clone())));
+        later
+            .planned
+            .extend(changes.iter().map(|change| (change.path.clone(), change.after.clone())));
         later
     }
 
     pub(crate) fn read(&self, path: &Path) -> Result<Option<String>> {
-        self.planned.get(path).map_or_else(|| journal::read(path), |text| Ok(text.clone()))
+        self.planned
+            .get(path)
+            .map_or_else(|| journal::read(path), |text| Ok(text.clone()))
     }
 
     /// Returns the newest version of the configuration that it reads, which is also that of its dump.
@@ -118,8 +131,8 @@ impl Containerd {
         }
     }
 
-    /// Returns the start of a new file. NVIDIA's toolkit gives its drop-in the version of the dump, and containerd 2.3 does not start
-    /// with an import that is newer than the main file.
+    /// Returns the start of a new file. NVIDIA's toolkit gives its drop-in the version of the dump, and containerd 2.3
+    /// does not start with an import that is newer than the main file.
     fn new_file(&self) -> String {
         match self.layout {
             Layout::Plain => format!("version = {}\n", self.config_version()),
@@ -127,16 +140,22 @@ impl Containerd {
         }
     }
 
-    /// Returns the change that gives a main file which Shoal has created the version of its newest import, as far as containerd reads that.
+    /// Returns the change that gives a main file which Shoal has created the version of its newest import, as far as
+    /// containerd reads that.
     pub(crate) fn version_change(&self, journal: &Journal) -> Result<Option<Change>> {
-        let is_created =
-            journal.history(Reader::Containerd, &self.config).is_some_and(|history| history.original.is_none());
-        let (Some(before), mut main) = self.load(&self.config)? else { return Ok(None) };
+        let is_created = journal
+            .history(Reader::Containerd, &self.config)
+            .is_some_and(|history| history.original.is_none());
+        let (Some(before), mut main) = self.load(&self.config)? else {
+            return Ok(None);
+        };
         // The operator's keys may lose their meaning in another version.
         if !is_created || drop_ins::has_other_settings(&before)? {
             return Ok(None);
         }
-        let Some(mut newest) = version_of(&main) else { return Ok(None) };
+        let Some(mut newest) = version_of(&main) else {
+            return Ok(None);
+        };
         for path in self.files()? {
             let (_, file) = self.load(&path)?;
             newest = newest.max(version_of(&file).unwrap_or(1));
@@ -148,7 +167,10 @@ impl Containerd {
     pub(crate) fn load(&self, path: &Path) -> Result<(Option<String>, Document)> {
         let text = self.read(path)?;
         let file = Document::parse(text.as_deref().unwrap_or(&self.new_file()));
-        Ok((text, file.with_context(|| format!("{} is not valid TOML", path.display()))?))
+        Ok((
+            text,
+            file.with_context(|| format!("{} is not valid TOML", path.display()))?,
+        ))
     }
 
     /// Has containerd's program load its files, or copies of them with the planned changes.
@@ -179,19 +201,30 @@ impl Containerd {
         }
         let printed = service::output(command.args(["config", "dump"]));
         let printed = printed.with_context(|| format!("containerd rejects {} or an import", self.config.display()))?;
-        Ok(Dump(Document::parse(&printed).context("reading `containerd config dump`")?))
+        Ok(Dump(
+            Document::parse(&printed).context("reading `containerd config dump`")?,
+        ))
     }
 
     /// Returns the directory below which it keeps the layers of overlayfs, unless that is the default.
     pub(crate) fn custom_root(&self, Dump(dump): &Dump) -> Option<String> {
         let of_overlayfs = dump.string(&["plugins", "io.containerd.snapshotter.v1.overlayfs", "root_path"]);
         let of_containerd = self.service.flag(&["root"]).or(dump.string(&["root"]));
-        let named =
-            of_overlayfs.filter(|path| !path.is_empty()).or(of_containerd).map(|root| root.trim_end_matches('/'));
+        let named = of_overlayfs
+            .filter(|path| !path.is_empty())
+            .or(of_containerd)
+            .map(|root| root.trim_end_matches('/'));
         // k3s may pass it in a flag, which it hides.
-        let agent = self.config.ancestors().nth(3).filter(|_| self.layout == Layout::Rancher);
+        let agent = self
+            .config
+            .ancestors()
+            .nth(3)
+            .filter(|_| self.layout == Layout::Rancher);
         let of_rancher = agent.map(|agent| format!("{}/containerd", agent.display()));
-        named.filter(|root| *root != "/var/lib/containerd").map(str::to_owned).or(of_rancher)
+        named
+            .filter(|root| *root != "/var/lib/containerd")
+            .map(str::to_owned)
+            .or(of_rancher)
     }
 
     /// Says what the operator has to do with the lines, if the file cannot be changed here.
@@ -285,7 +318,8 @@ impl Containerd {
         })
     }
 
-    /// Returns the changes that take out what Shoal has written for a newer containerd. After a downgrade, CRI would not start with that.
+    /// Returns the changes that take out what Shoal has written for a newer containerd. After a downgrade, CRI would
+    /// not start with that.
     pub(crate) fn unknown_settings(&self) -> Result<Vec<Change>> {
         self.edit(drop_ins::SNAPSHOTTER, |files| {
             if self.version < KNOWS_EROFS_IMAGES {
@@ -295,14 +329,20 @@ impl Containerd {
         })
     }
 
-    /// Returns the changes that `edit` makes to the files, in the order in which they are loaded. Those of a distribution go to `drop_in`.
+    /// Returns the changes that `edit` makes to the files, in the order in which they are loaded. Those of a
+    /// distribution go to `drop_in`.
     pub(crate) fn edit(&self, drop_in: &str, edit: impl FnOnce(&mut [Document]) -> Result<()>) -> Result<Vec<Change>> {
         let paths = self.files()?;
         let (texts, mut files): (Vec<_>, Vec<_>) = paths.iter().map(|path| self.load(path)).collect::<Result<_>>()?;
         edit(&mut files).with_context(|| format!("editing {}", self.config.display()))?;
-        let edits = paths.iter().zip(texts).zip(files).filter(|(_, file)| file.text() != self.new_file());
-        let changes: Vec<_> =
-            edits.filter_map(|((path, before), file)| Change::new(path, before, Some(file.text()))).collect();
+        let edits = paths
+            .iter()
+            .zip(texts)
+            .zip(files)
+            .filter(|(_, file)| file.text() != self.new_file());
+        let changes: Vec<_> = edits
+            .filter_map(|((path, before), file)| Change::new(path, before, Some(file.text())))
+            .collect();
         match DropIns::of(self)? {
             Some(drop_ins) => drop_ins.collect(drop_in, &changes),
             None => Ok(changes),
@@ -320,7 +360,10 @@ impl Containerd {
         if let Some(drop_ins) = DropIns::of(self)? {
             changes.extend(drop_ins.removal(stage)?);
             // A new template can change the directory that is imported.
-            for left in paths.iter().filter(|path| path.ends_with(drop_ins::SNAPSHOTTER) && !drop_ins.contains(path)) {
+            for left in paths
+                .iter()
+                .filter(|path| path.ends_with(drop_ins::SNAPSHOTTER) && !drop_ins.contains(path))
+            {
                 changes.extend(Change::new(left, journal::read(left)?, None));
             }
             // The operator may have configured the snapshotter in another.
@@ -329,7 +372,9 @@ impl Containerd {
             paths.retain(|path| *path != drop_ins.path(drop_ins::SNAPSHOTTER) && has_snapshotter(path));
         }
         for path in paths {
-            let (Some(before), mut file) = self.load(&path)? else { continue };
+            let (Some(before), mut file) = self.load(&path)? else {
+                continue;
+            };
             let after = match journal.history(Reader::Containerd, &path) {
                 Some(history) if may_restore && history.is_restorable(Some(&before)) => history.original.clone(),
                 history => {
@@ -372,21 +417,36 @@ impl Containerd {
     /// Returns why CRI has failed; `None` if it runs or is disabled.
     pub(crate) async fn cri_error(&self) -> Result<Option<String>> {
         let plugins = self.client().impatient().plugins().await?;
-        let mut all = plugins.into_iter().filter(|plugin| plugin.kind == "io.containerd.grpc.v1" && plugin.id == "cri");
+        let mut all = plugins
+            .into_iter()
+            .filter(|plugin| plugin.kind == "io.containerd.grpc.v1" && plugin.id == "cri");
         Ok(all.find_map(|plugin| Some(plugin.error?.message)))
     }
 
     /// Restarts containerd, and waits for it, for CRI if that ran before, and for a kubelet in the same unit.
     pub(crate) async fn restart(&self, had_cri: bool) -> Result<()> {
-        let unit = self.service.own_unit("containerd").context("containerd has no systemd unit of its own")?;
+        let unit = self
+            .service
+            .own_unit("containerd")
+            .context("containerd has no systemd unit of its own")?;
         let client = self.client().impatient();
-        let kubelet = if self.service.distribution().is_some() { Kubelet::find()? } else { None };
-        let health = if let Some(kubelet) = kubelet { kubelet.health().await? } else { None };
+        let kubelet = if self.service.distribution().is_some() {
+            Kubelet::find()?
+        } else {
+            None
+        };
+        let health = if let Some(kubelet) = kubelet {
+            kubelet.health().await?
+        } else {
+            None
+        };
         let is_ready = async || {
             if self.has_cri().await? {
                 client.image_directory().await?;
                 if let Some(address) = &health {
-                    http::get_tcp(address, "/healthz").await.context("kubelet is not healthy")?;
+                    http::get_tcp(address, "/healthz")
+                        .await
+                        .context("kubelet is not healthy")?;
                 }
             }
             Ok(())
@@ -394,7 +454,10 @@ impl Containerd {
         starts::wait(&client).await;
         service::restart(unit, is_ready).await?;
         if had_cri && !self.has_cri().await? {
-            bail!("containerd's CRI did not start: {}", self.cri_error().await?.unwrap_or_default());
+            bail!(
+                "containerd's CRI did not start: {}",
+                self.cri_error().await?.unwrap_or_default()
+            );
         }
         Ok(())
     }
@@ -410,8 +473,14 @@ fn version_of(file: &Document) -> Option<i64> {
 }
 
 fn imports(file: &Document) -> Vec<PathBuf> {
-    let list = file.get(&["imports"]).or(file.get(&[template::IMPORTS])).and_then(Item::as_array);
-    list.into_iter().flatten().filter_map(|path| path.as_str().map(PathBuf::from)).collect()
+    let list = file
+        .get(&["imports"])
+        .or(file.get(&[template::IMPORTS]))
+        .and_then(Item::as_array);
+    list.into_iter()
+        .flatten()
+        .filter_map(|path| path.as_str().map(PathBuf::from))
+        .collect()
 }
 
 fn command(service: &Service) -> Command {
@@ -448,7 +517,9 @@ fn matches(pattern: &[u8], name: &[u8]) -> bool {
         ([b'*', rest @ ..], _) => (0..=name.len()).any(|skipped| matches(rest, &name[skipped..])),
         ([b'[', rest @ ..], [byte, name @ ..]) => rest.iter().position(|byte| *byte == b']').is_some_and(|end| {
             let class = &rest[..end];
-            let in_range = class.windows(3).any(|range| range[1] == b'-' && (range[0]..=range[2]).contains(byte));
+            let in_range = class
+                .windows(3)
+                .any(|range| range[1] == b'-' && (range[0]..=range[2]).contains(byte));
             (in_range || class.contains(byte)) != class.starts_with(b"^") && matches(&rest[end + 1..], name)
         }),
         ([first, rest @ ..], [byte, name @ ..]) => (*first == b'?' || first == byte) && matches(rest, name),

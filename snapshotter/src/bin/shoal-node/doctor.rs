@@ -64,7 +64,11 @@ impl Findings {
 
 /// Names a setting as the operator changes it: by its key in a file, or by its value if the chart writes that file.
 fn setting(key: &str, value: &str) -> String {
-    if has_chart() { format!("the chart's value {value}") } else { key.to_owned() }
+    if has_chart() {
+        format!("the chart's value {value}")
+    } else {
+        key.to_owned()
+    }
 }
 
 pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
@@ -80,7 +84,10 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     host::selinux(found);
     count += found.print("kernel");
 
-    let settings = found.check(node.settings(), format!("correct {}, or install Shoal again", node.config.display()));
+    let settings = found.check(
+        node.settings(),
+        format!("correct {}, or install Shoal again", node.config.display()),
+    );
     let Some(settings) = settings else {
         found.print("snapshotter");
         anyhow::bail!("the other checks need the snapshotter's configuration");
@@ -90,18 +97,28 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     services::snapshotter(found, config).await;
     count += found.print("snapshotter");
     runtime::containerd(found, node, config).await;
-    for problem in nydus_registry::hosts::of_node().iter().flat_map(|hosts| &hosts.problems) {
+    for problem in nydus_registry::hosts::of_node()
+        .iter()
+        .flat_map(|hosts| &hosts.problems)
+    {
         found.problem(problem, "correct that file; no restart is needed");
     }
     count += found.print("containerd");
-    let kubelet = found.check(Kubelet::find(), "stop the kubelet that is not this node's").flatten();
+    let kubelet = found
+        .check(Kubelet::find(), "stop the kubelet that is not this node's")
+        .flatten();
     runtime::kubelet(found, kubelet.as_ref(), node, config).await;
     count += found.print("kubelet");
     let template = services::nydusd(found, config).await;
     count += found.print("nydusd");
 
-    let path = options.mirror_config.clone().unwrap_or(node.config.with_file_name("nydus-p2p.toml"));
-    let mirror = found.check(MirrorConfig::load(&path), format!("correct {}", path.display())).flatten();
+    let path = options
+        .mirror_config
+        .clone()
+        .unwrap_or(node.config.with_file_name("nydus-p2p.toml"));
+    let mirror = found
+        .check(MirrorConfig::load(&path), format!("correct {}", path.display()))
+        .flatten();
     let has_mirror = services::mirror(found, template.as_ref(), config).await;
     count += found.print("mirror");
     let is_in_cluster = services::cluster(found, mirror.as_ref().filter(|_| has_mirror)).await;
@@ -112,7 +129,11 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     }
     host::credentials(found, &settings, template.as_ref());
     count += found.print("credentials");
-    let directories = [Some(config.root.clone()), config.cache.clone(), mirror.map(|mirror| mirror.data_dir)];
+    let directories = [
+        Some(config.root.clone()),
+        config.cache.clone(),
+        mirror.map(|mirror| mirror.data_dir),
+    ];
     host::disk(found, directories.iter().flatten(), kubelet.is_some());
     count += found.print("disk");
 

@@ -22,7 +22,11 @@ impl Document {
         // The message of this parser does not quote the file, which may hold a password.
         text::from_toml::<toml::Table>(source)?;
         let tree: DocumentMut = text::without_bom(source).replace("\r\n", "\n").parse()?;
-        Ok(Self { source: source.to_owned(), printed: tree.to_string(), tree })
+        Ok(Self {
+            source: source.to_owned(),
+            printed: tree.to_string(),
+            tree,
+        })
     }
 
     pub(crate) fn root(&self) -> &Item {
@@ -34,7 +38,9 @@ impl Document {
     }
 
     pub(crate) fn get_mut(&mut self, path: &[&str]) -> Option<&mut Item> {
-        path.iter().try_fold(self.tree.as_item_mut(), |item, key| item.as_table_like_mut()?.get_mut(key))
+        path.iter().try_fold(self.tree.as_item_mut(), |item, key| {
+            item.as_table_like_mut()?.get_mut(key)
+        })
     }
 
     pub(crate) fn string(&self, path: &[&str]) -> Option<&str> {
@@ -80,8 +86,16 @@ impl Document {
             item = table_of(item, path)?.entry(name).or_insert(child);
         }
         let is_inline = item.as_table().is_none_or(Table::is_dotted);
-        let new = if is_inline { new.into_value().map_or_else(|item| item, Item::Value) } else { new };
-        let indent = item.as_table().filter(|_| new.is_value() && !is_inline).and_then(indent_of).map(str::to_owned);
+        let new = if is_inline {
+            new.into_value().map_or_else(|item| item, Item::Value)
+        } else {
+            new
+        };
+        let indent = item
+            .as_table()
+            .filter(|_| new.is_value() && !is_inline)
+            .and_then(indent_of)
+            .map(str::to_owned);
         let table = table_of(item, path)?;
         table.insert(key, new);
         if let Some((mut key, indent)) = table.key_mut(key).zip(indent) {
@@ -101,7 +115,10 @@ impl Document {
     /// Removes the tables along `path` that are empty and that `original` lacks, and headers that it did not have.
     pub(crate) fn prune(&mut self, path: &[&str], original: Option<&Self>) {
         for path in (1..=path.len()).rev().map(|length| &path[..length]) {
-            let is_empty = self.get(path).and_then(Item::as_table_like).is_some_and(TableLike::is_empty);
+            let is_empty = self
+                .get(path)
+                .and_then(Item::as_table_like)
+                .is_some_and(TableLike::is_empty);
             match original.and_then(|original| original.get(path)) {
                 None if is_empty => self.remove(path),
                 Some(Item::Table(before)) if before.is_implicit() => {
@@ -172,5 +189,8 @@ fn merge(source: &str, printed: &str, edited: &str) -> String {
         }
     }
     let end = line_end(source);
-    lines.into_iter().flat_map(|line| [line, if line.ends_with('\n') { "" } else { end }]).collect()
+    lines
+        .into_iter()
+        .flat_map(|line| [line, if line.ends_with('\n') { "" } else { end }])
+        .collect()
 }

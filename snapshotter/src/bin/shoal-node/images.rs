@@ -9,7 +9,8 @@ use nydus_registry::image::{Configuration, Descriptor, Manifest};
 use crate::client::{Client, Labels};
 use crate::settings::NYDUS;
 
-/// With a snapshotter's name appended: the label that keeps a snapshot alive. An image's configuration names its top layer in it.
+/// With a snapshotter's name appended: the label that keeps a snapshot alive. An image's configuration names its top
+/// layer in it.
 pub(crate) const SNAPSHOT_REF: &str = "containerd.io/gc.ref.snapshot.";
 /// Ends such a label if the snapshot has only the lower layers of the image.
 pub(crate) const BASE: &str = "/base";
@@ -29,17 +30,28 @@ pub(crate) struct Stranded {
 }
 
 impl Stranded {
-    /// Returns whether `snapshotter` has unpacked the missing layers for another image, and makes containerd keep them for this one.
+    /// Returns whether `snapshotter` has unpacked the missing layers for another image, and makes containerd keep them
+    /// for this one.
     pub(crate) async fn hold_base(&self, client: &Client, snapshotter: &str) -> Result<bool> {
         for (config, count) in &self.gaps {
-            let Some(bytes) = client.read(config).await? else { continue };
+            let Some(bytes) = client.read(config).await? else {
+                continue;
+            };
             let parsed: Configuration = serde_json::from_slice(&bytes)
                 .with_context(|| format!("reading the configuration of {}", self.name))?;
-            let link =
-                |below, layer| format!("sha256:{}", Algorithm::Sha256.digest(format!("{below} {layer}").as_bytes()));
-            let Some(base) = parsed.rootfs.diff_ids.into_iter().take(*count).reduce(link) else { continue };
+            let link = |below, layer| {
+                format!(
+                    "sha256:{}",
+                    Algorithm::Sha256.digest(format!("{below} {layer}").as_bytes())
+                )
+            };
+            let Some(base) = parsed.rootfs.diff_ids.into_iter().take(*count).reduce(link) else {
+                continue;
+            };
             if client.snapshot(snapshotter, &base).await?.is_some() {
-                client.label(config, &format!("{SNAPSHOT_REF}{snapshotter}{BASE}"), &base).await?;
+                client
+                    .label(config, &format!("{SNAPSHOT_REF}{snapshotter}{BASE}"), &base)
+                    .await?;
                 return Ok(true);
             }
         }
@@ -55,11 +67,17 @@ pub(crate) async fn stranded(client: &Client, snapshotter: &str) -> Result<Vec<S
     for image in images {
         let Some(target) = image.target else { continue };
         if !verdicts.contains_key(&target.digest) {
-            verdicts.insert(target.digest.clone(), judge(client, &blobs, &target.digest, snapshotter).await?);
+            verdicts.insert(
+                target.digest.clone(),
+                judge(client, &blobs, &target.digest, snapshotter).await?,
+            );
         }
         let verdict: &Stranded = &verdicts[&target.digest];
         if !verdict.holders.is_empty() {
-            stranded.push(Stranded { name: image.name, ..verdict.clone() });
+            stranded.push(Stranded {
+                name: image.name,
+                ..verdict.clone()
+            });
         }
     }
     Ok(stranded)
@@ -75,20 +93,36 @@ async fn judge(client: &Client, blobs: &HashMap<String, Labels>, target: &str, s
             continue;
         }
         // An artifact need not be a manifest, and then it was not unpacked.
-        let manifest = client.read(&digest).await?.and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        let Some(Manifest { manifests, config, layers }) = manifest else { continue };
+        let manifest = client
+            .read(&digest)
+            .await?
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let Some(Manifest {
+            manifests,
+            config,
+            layers,
+        }) = manifest
+        else {
+            continue;
+        };
         waiting.extend(manifests.into_iter().map(|child| child.digest));
         let Some(config) = config else { continue };
         let labels = blobs.get(&config.digest).into_iter().flat_map(Labels::keys);
-        let own: Vec<&str> =
-            labels.filter_map(|key| key.strip_prefix(SNAPSHOT_REF)).filter(|name| !name.ends_with(BASE)).collect();
+        let own: Vec<&str> = labels
+            .filter_map(|key| key.strip_prefix(SNAPSHOT_REF))
+            .filter(|name| !name.ends_with(BASE))
+            .collect();
         let is_usable = |layer: &Descriptor| {
             blobs.contains_key(&layer.digest) && (snapshotter == NYDUS || !layer.media_type.contains(NYDUS))
         };
         if own.contains(&snapshotter) || (!own.is_empty() && layers.iter().all(is_usable)) {
             return Ok(Stranded::default());
         }
-        if let Some(last) = layers.iter().rposition(|layer| !is_usable(layer)).filter(|_| !own.is_empty()) {
+        if let Some(last) = layers
+            .iter()
+            .rposition(|layer| !is_usable(layer))
+            .filter(|_| !own.is_empty())
+        {
             verdict.gaps.push((config.digest, last + 1));
         }
         verdict.holders.extend(own.into_iter().map(str::to_owned));

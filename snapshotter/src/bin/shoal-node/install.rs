@@ -1,4 +1,5 @@
-//! `install`: plans all changes, and then makes the snapshotter that of pods, with as few restarts as the node's images allow.
+//! `install`: plans all changes, and then makes the snapshotter that of pods, with as few restarts as the node's images
+//! allow.
 
 pub(crate) mod refusals;
 
@@ -56,7 +57,14 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
 
 /// Installs again. The caller holds the lock.
 pub(crate) async fn repeat(node: &Node, kubelet: bool) -> Result<()> {
-    configure(node, &Options { kubelet, ..Options::default() }).await
+    configure(
+        node,
+        &Options {
+            kubelet,
+            ..Options::default()
+        },
+    )
+    .await
 }
 
 async fn configure(node: &Node, options: &Options) -> Result<()> {
@@ -107,7 +115,9 @@ impl<'a> Plan<'a> {
         request.check(&containerd, &dump, journal).await?;
 
         let edits = Edits::install(&containerd, journal, &snapshotter, Stage::Selected)?;
-        let by_request = options.no_containerd.then(|| "make these changes, and restart containerd".to_owned());
+        let by_request = options
+            .no_containerd
+            .then(|| "make these changes, and restart containerd".to_owned());
         let manual_step = containerd.manual_step().or(by_request);
         if manual_step.is_none() {
             edits.rehearse(&containerd, reaches(&snapshotter, Stage::Selected))?;
@@ -120,7 +130,11 @@ impl<'a> Plan<'a> {
         }
         let endpoint = if options.kubelet {
             set_image_service(&mut file, &snapshotter, Some(&containerd.socket))?;
-            kubelet.as_ref().map(|kubelet| kubelet.additions(&snapshotter.address)).transpose()?.flatten()
+            kubelet
+                .as_ref()
+                .map(|kubelet| kubelet.additions(&snapshotter.address))
+                .transpose()?
+                .flatten()
         } else if options.no_kubelet {
             // A kubelet that is built into another program may still depend on the image service.
             if kubelet.is_some() {
@@ -131,7 +145,17 @@ impl<'a> Plan<'a> {
             Some(Vec::new())
         };
         let keychain = Change::new(&node.config, before, Some(file.text()));
-        Ok(Self { options, snapshotter, containerd, dump, edits, manual_step, keychain, kubelet, endpoint })
+        Ok(Self {
+            options,
+            snapshotter,
+            containerd,
+            dump,
+            edits,
+            manual_step,
+            keychain,
+            kubelet,
+            endpoint,
+        })
     }
 
     fn kubelet_changes(&self) -> &[Change] {
@@ -140,11 +164,20 @@ impl<'a> Plan<'a> {
 
     /// Whether containerd's restart also brings kubelet's changes into force.
     fn restarts_both(&self) -> bool {
-        self.manual_step.is_none() && self.kubelet.as_ref().is_some_and(|kubelet| kubelet.shares_unit(&self.containerd))
+        self.manual_step.is_none()
+            && self
+                .kubelet
+                .as_ref()
+                .is_some_and(|kubelet| kubelet.shares_unit(&self.containerd))
     }
 
     fn print(&self) {
-        let changes = self.edits.changes.iter().chain(&self.keychain).chain(self.kubelet_changes());
+        let changes = self
+            .edits
+            .changes
+            .iter()
+            .chain(&self.keychain)
+            .chain(self.kubelet_changes());
         let diffs: String = changes.map(Change::diff).collect();
         say!("{}", if diffs.is_empty() { NO_CHANGE } else { diffs.trim_end() });
         if (self.manual_step.is_some() && self.edits.needs_restart) || self.endpoint.is_none() {
@@ -155,7 +188,12 @@ impl<'a> Plan<'a> {
     }
 
     async fn carry_out(&self, journal: &mut Journal) -> Result<()> {
-        let Self { options, snapshotter, containerd, .. } = self;
+        let Self {
+            options,
+            snapshotter,
+            containerd,
+            ..
+        } = self;
         retire::cancel()?;
         start_snapshotter(snapshotter).await?;
         if let Some((what, fix)) = proxy::missing(&containerd.service)? {
@@ -201,7 +239,11 @@ impl<'a> Plan<'a> {
     }
 
     async fn switch(&self, change: &mut Transaction<'_>) -> Result<()> {
-        let Self { snapshotter, containerd, .. } = self;
+        let Self {
+            snapshotter,
+            containerd,
+            ..
+        } = self;
         let client = containerd.client();
         let stage = async || containerd.running_stage(&snapshotter.root).await;
         // One that does not answer is restarted. Its images are unknown until then.
@@ -220,8 +262,15 @@ impl<'a> Plan<'a> {
         let mut rest = None;
         if registers_first {
             let edits = Edits::install(containerd, change.journal, snapshotter, Stage::Registered)?;
-            change.apply(&edits, true, reaches(snapshotter, Stage::Registered)).await?;
-            rest = Some(Edits::install(containerd, change.journal, snapshotter, Stage::Selected)?);
+            change
+                .apply(&edits, true, reaches(snapshotter, Stage::Registered))
+                .await?;
+            rest = Some(Edits::install(
+                containerd,
+                change.journal,
+                snapshotter,
+                Stage::Selected,
+            )?);
         }
         if reaches_snapshotter || registers_first {
             adopt::collect_unknown(&client, &snapshotter.root).await?;
@@ -232,9 +281,15 @@ impl<'a> Plan<'a> {
             self.await_image_service().await?;
             change.include_kubelet(self.kubelet_changes())?;
         }
-        let wanted = if containerd.has_cri().await? { Stage::Selected } else { Stage::Registered };
+        let wanted = if containerd.has_cri().await? {
+            Stage::Selected
+        } else {
+            Stage::Registered
+        };
         let edits = rest.as_ref().unwrap_or(&self.edits);
-        change.apply(edits, stage().await? < wanted, reaches(snapshotter, Stage::Selected)).await?;
+        change
+            .apply(edits, stage().await? < wanted, reaches(snapshotter, Stage::Selected))
+            .await?;
         ensure!(
             stage().await? >= wanted,
             "CRI does not use the snapshotter after the restart: does containerd read {}?",
@@ -244,7 +299,8 @@ impl<'a> Plan<'a> {
         adopt::all(&client).await.map(drop)
     }
 
-    /// Prints what the operator has to do next. No pod starts from discarded layers that were not adopted, so those take two rounds.
+    /// Prints what the operator has to do next. No pod starts from discarded layers that were not adopted, so those
+    /// take two rounds.
     async fn advise(&self, journal: &Journal, step: &str) -> Result<()> {
         let client = self.containerd.client();
         let is_registered =
@@ -257,8 +313,15 @@ impl<'a> Plan<'a> {
         }
         let is_early = !is_registered && self.dump.cri_switch("discard_unpacked_layers") == Some(true);
         let stage = if is_early { Stage::Registered } else { Stage::Selected };
-        say!("{}{step}", Edits::install(&self.containerd, journal, &self.snapshotter, stage)?.diff());
-        let rest = if is_early { "; it then prints the remaining changes" } else { "" };
+        say!(
+            "{}{step}",
+            Edits::install(&self.containerd, journal, &self.snapshotter, stage)?.diff()
+        );
+        let rest = if is_early {
+            "; it then prints the remaining changes"
+        } else {
+            ""
+        };
         say!("then run this command again, so that the images on the node keep working{rest}");
         ensure!(self.options.no_containerd, "containerd is not configured yet");
         Ok(())
@@ -304,7 +367,10 @@ impl<'a> Plan<'a> {
 fn reaches(snapshotter: &Config, stage: Stage) -> impl Fn(&Dump) -> Result<()> {
     move |dump| match &dump.missing(&snapshotter.address, stage)[..] {
         [] => Ok(()),
-        missing => bail!("containerd does not take {} from its files: set that by hand", missing.join(", ")),
+        missing => bail!(
+            "containerd does not take {} from its files: set that by hand",
+            missing.join(", ")
+        ),
     }
 }
 
@@ -317,14 +383,21 @@ async fn start_snapshotter(snapshotter: &Config) -> Result<()> {
     if client.ping_snapshotter().await.is_ok() {
         return Ok(());
     }
-    ensure!(service::has_systemd(), "the snapshotter does not answer on {}: start it", snapshotter.address.display());
+    ensure!(
+        service::has_systemd(),
+        "the snapshotter does not answer on {}: start it",
+        snapshotter.address.display()
+    );
     service::restart(SNAPSHOTTER_UNIT, async || client.ping_snapshotter().await).await
 }
 
 /// Only for a node whose image service answers, because kubelet exits without it.
 fn flag_advice(has_kubelet: bool, socket: &Path) -> String {
-    let obstacle =
-        if has_kubelet { "this kubelet's image endpoint cannot be set from here" } else { "found no kubelet" };
+    let obstacle = if has_kubelet {
+        "this kubelet's image endpoint cannot be set from here"
+    } else {
+        "found no kubelet"
+    };
     let endpoint = kubelet::endpoint(socket);
     format!("{obstacle}: start it with --image-service-endpoint={endpoint}, or lazy images get no pull secrets")
 }
@@ -334,7 +407,10 @@ fn set_image_service(file: &mut Document, snapshotter: &Config, containerd: Opti
     if containerd.is_some() != snapshotter.image_service.is_some() {
         file.set(&["remote", "auth", "enable_cri_keychain"], containerd.is_some().into())?;
     }
-    let current = snapshotter.image_service.as_deref().unwrap_or(Path::new(containerd::SOCKET));
+    let current = snapshotter
+        .image_service
+        .as_deref()
+        .unwrap_or(Path::new(containerd::SOCKET));
     if let Some(socket) = containerd.filter(|socket| current.canonicalize().ok() != socket.canonicalize().ok()) {
         file.set(IMAGE_SERVICE, (&*socket.to_string_lossy()).into())?;
     }

@@ -1,7 +1,7 @@
 //! Changes configuration files so that a failure, a kill or a retirement can undo it.
 //!
-//! The journal is on disk before a file changes. A change stays pending until its service has restarted with it, so the run after a kill
-//! knows that a restart is due and what to return to.
+//! The journal is on disk before a file changes. A change stays pending until its service has restarted with it, so the
+//! run after a kill knows that a restart is due and what to return to.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, TryLockError};
@@ -71,15 +71,26 @@ pub(crate) struct Change {
 impl Change {
     /// Returns `None` if the texts are equal.
     pub(crate) fn new(path: &Path, before: Option<String>, after: Option<String>) -> Option<Self> {
-        (before != after).then(|| Self { path: path.to_owned(), before, after })
+        (before != after).then(|| Self {
+            path: path.to_owned(),
+            before,
+            after,
+        })
     }
 
     pub(crate) fn diff(&self) -> String {
-        let name =
-            |text: &Option<String>| if text.is_some() { self.path.to_string_lossy() } else { "/dev/null".into() };
+        let name = |text: &Option<String>| {
+            if text.is_some() {
+                self.path.to_string_lossy()
+            } else {
+                "/dev/null".into()
+            }
+        };
         let [before, after] = [&self.before, &self.after].map(|text| text.as_deref().unwrap_or_default());
         let diff = similar::TextDiff::from_lines(before, after);
-        diff.unified_diff().header(&name(&self.before), &name(&self.after)).to_string()
+        diff.unified_diff()
+            .header(&name(&self.before), &name(&self.after))
+            .to_string()
     }
 }
 
@@ -103,7 +114,9 @@ impl History {
 }
 
 fn is_configured(text: Option<&str>) -> bool {
-    text.unwrap_or_default().lines().any(|line| line.split('#').next().is_some_and(|code| code.contains("nydus")))
+    text.unwrap_or_default()
+        .lines()
+        .any(|line| line.split('#').next().is_some_and(|code| code.contains("nydus")))
 }
 
 /// What the second phase of a retirement does.
@@ -142,7 +155,8 @@ pub(crate) struct Kept {
     pub(crate) socket: PathBuf,
     /// Pods use overlayfs until the snapshotter answers.
     pub(crate) is_falling_back: bool,
-    /// By a retirement, even a cancelled one. Only `install` undoes that, because it adopts the layers that have come since.
+    /// By a retirement, even a cancelled one. Only `install` undoes that, because it adopts the layers that have come
+    /// since.
     pub(crate) is_deselected: bool,
 }
 
@@ -200,16 +214,36 @@ impl Journal {
 
     pub(crate) fn apply(&mut self, reader: Reader, changes: &[Change]) -> Result<()> {
         for change in changes {
-            let fresh = History { original: change.before.clone(), derived: BTreeSet::new() };
-            let history = self.files.entry(reader).or_default().entry(change.path.clone()).or_insert(fresh.clone());
-            let is_derived = change.before.as_ref().is_some_and(|text| history.derived.contains(text));
+            let fresh = History {
+                original: change.before.clone(),
+                derived: BTreeSet::new(),
+            };
+            let history = self
+                .files
+                .entry(reader)
+                .or_default()
+                .entry(change.path.clone())
+                .or_insert(fresh.clone());
+            let is_derived = change
+                .before
+                .as_ref()
+                .is_some_and(|text| history.derived.contains(text));
             if !is_derived && !is_configured(change.before.as_deref()) {
                 *history = fresh;
             }
             if is_derived || history.original == change.before {
-                history.derived.extend(change.after.clone().filter(|text| Some(text) != history.original.as_ref()));
+                history.derived.extend(
+                    change
+                        .after
+                        .clone()
+                        .filter(|text| Some(text) != history.original.as_ref()),
+                );
             }
-            let missing = change.path.ancestors().skip(1).take_while(|directory| !directory.exists());
+            let missing = change
+                .path
+                .ancestors()
+                .skip(1)
+                .take_while(|directory| !directory.exists());
             self.directories.extend(missing.map(Path::to_owned));
             self.pending.entry(reader).or_default().push(change.clone());
             self.save()?;
@@ -234,7 +268,9 @@ impl Journal {
         for directory in self.directories.clone().iter().rev() {
             let remove = || {
                 for entry in fs::read_dir(directory)? {
-                    Some(entry?.path()).filter(|path| is_draft(path)).map_or(Ok(()), fs::remove_file)?;
+                    Some(entry?.path())
+                        .filter(|path| is_draft(path))
+                        .map_or(Ok(()), fs::remove_file)?;
                 }
                 fs::remove_dir(directory)
             };
@@ -254,7 +290,11 @@ impl Journal {
 
     /// Notes that the service runs with its files as they are.
     pub(crate) fn settle(&mut self, reader: Reader) -> Result<()> {
-        if self.pending.remove(&reader).is_some() { self.save() } else { Ok(()) }
+        if self.pending.remove(&reader).is_some() {
+            self.save()
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -275,27 +315,44 @@ pub(crate) fn read(path: &Path) -> Result<Option<String>> {
     }
 }
 
-/// Replaces or deletes a file, durably and in one step. Keeps its owner, its mode and a link to it; a new one gets `mode`.
+/// Replaces or deletes a file, durably and in one step. Keeps its owner, its mode and a link to it; a new one gets
+/// `mode`.
 pub(crate) fn replace(path: &Path, text: Option<&str>, mode: u32) -> Result<()> {
     let write = || {
         let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let directory = path.parent().unwrap_or(Path::new("/"));
-        let Some(text) = text else { return fs::remove_file(&path).and_then(|()| File::open(directory)?.sync_all()) };
+        let Some(text) = text else {
+            return fs::remove_file(&path).and_then(|()| File::open(directory)?.sync_all());
+        };
         fs::create_dir_all(directory)?;
         let temporary = path.with_extension(DRAFT);
-        let mut file = private::options().write(true).create(true).truncate(true).open(&temporary)?;
+        let mut file = private::options()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(&temporary)?;
         let mut fill = || {
             let old = fs::metadata(&path).ok();
-            std::os::unix::fs::fchown(&file, old.as_ref().map(|old| old.uid()), old.as_ref().map(|old| old.gid()))?;
+            std::os::unix::fs::fchown(
+                &file,
+                old.as_ref().map(|old| old.uid()),
+                old.as_ref().map(|old| old.gid()),
+            )?;
             file.set_permissions(fs::Permissions::from_mode(old.map_or(mode, |old| old.mode())))?;
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
             fs::rename(&temporary, &path)
         };
-        let Err(error) = fill() else { return File::open(directory)?.sync_all() };
+        let Err(error) = fill() else {
+            return File::open(directory)?.sync_all();
+        };
         fs::remove_file(&temporary)?;
         // The file is a mountpoint, as in nodes that are containers.
-        if error.kind() == io::ErrorKind::ResourceBusy { fs::write(&path, text) } else { Err(error) }
+        if error.kind() == io::ErrorKind::ResourceBusy {
+            fs::write(&path, text)
+        } else {
+            Err(error)
+        }
     };
     write().with_context(|| format!("writing {}", path.display()))
 }

@@ -45,7 +45,12 @@ impl Kubelet {
 
     pub(crate) fn of(service: Service) -> Self {
         let default = Some(PathBuf::from(KUBEADM_CONFIG)).filter(|path| service.pid.is_none() && path.exists());
-        let entries = service.path_flag(&["config-dir"]).into_iter().flat_map(fs::read_dir).flatten().flatten();
+        let entries = service
+            .path_flag(&["config-dir"])
+            .into_iter()
+            .flat_map(fs::read_dir)
+            .flatten()
+            .flatten();
         let mut files: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
         files.retain(|path| path.extension().is_some_and(|ending| ending == "conf"));
         files.sort();
@@ -70,7 +75,9 @@ impl Kubelet {
             Some(endpoint) => names(endpoint, socket),
             // No process shows the flags of that one.
             None if self.service.distribution() == Some(Distribution::K3s) && self.has_own_flag() => true,
-            None => self.setting(KEY)?.is_some_and(|(_, value)| names(value.as_str().unwrap_or_default(), socket)),
+            None => self
+                .setting(KEY)?
+                .is_some_and(|(_, value)| names(value.as_str().unwrap_or_default(), socket)),
         })
     }
 
@@ -85,7 +92,9 @@ impl Kubelet {
         if self.service.flag(&[FLAG]).is_some() || !self.has_endpoint()? {
             return Ok(None);
         }
-        let endpoint = self.setting(KEY)?.and_then(|(_, value)| value.as_str().map(str::to_owned));
+        let endpoint = self
+            .setting(KEY)?
+            .and_then(|(_, value)| value.as_str().map(str::to_owned));
         Ok(endpoint.filter(|endpoint| !known.iter().any(|socket| names(endpoint, socket))))
     }
 
@@ -96,7 +105,9 @@ impl Kubelet {
 
     /// Whether its unit has the flag from `shoal-node`.
     pub(crate) fn has_own_flag(&self) -> bool {
-        self.service.own_unit("kubelet").is_some_and(|unit| unit::drop_in(unit).exists())
+        self.service
+            .own_unit("kubelet")
+            .is_some_and(|unit| unit::drop_in(unit).exists())
     }
 
     /// Returns the changes that make it use `socket`; `None` if only the operator can do that.
@@ -109,7 +120,10 @@ impl Kubelet {
             Some(unit) if self.service.flag(&[FLAG]).is_none() => unit,
             _ => return Ok(None),
         };
-        let path = self.setting(KEY)?.map(|(path, _)| path).or(self.files.first().map(PathBuf::as_path));
+        let path = self
+            .setting(KEY)?
+            .map(|(path, _)| path)
+            .or(self.files.first().map(PathBuf::as_path));
         match (self.service.distribution(), path) {
             (Some(Distribution::K0s), _) => by_flag(unit),
             (Some(Distribution::K3s | Distribution::Rke2), _) => match self.service.path_flag(&["config-dir"]) {
@@ -130,7 +144,11 @@ impl Kubelet {
 
     fn by_drop_in(directory: &Path, endpoint: &str) -> Result<Vec<Change>> {
         let path = directory.join(DROP_IN);
-        Ok(Vec::from_iter(Change::new(&path, journal::read(&path)?, Some(edit(EMPTY, Some(endpoint))?))))
+        Ok(Vec::from_iter(Change::new(
+            &path,
+            journal::read(&path)?,
+            Some(edit(EMPTY, Some(endpoint))?),
+        )))
     }
 
     fn by_edit(path: &Path, endpoint: &str) -> Result<Vec<Change>> {
@@ -141,7 +159,9 @@ impl Kubelet {
 
     /// Restarts a running kubelet, and waits until it is healthy, which it is only with a working image endpoint.
     async fn restart(&self, health: Option<&str>) -> Result<()> {
-        let Some(unit) = self.service.own_unit("kubelet").filter(|_| self.service.pid.is_some()) else { return Ok(()) };
+        let Some(unit) = self.service.own_unit("kubelet").filter(|_| self.service.pid.is_some()) else {
+            return Ok(());
+        };
         let begin = Instant::now();
         service::restart(unit, async || match health {
             Some(address) => http::get_tcp(address, "/healthz").await.map(drop),
@@ -154,7 +174,13 @@ impl Kubelet {
     pub(crate) async fn health(&self) -> Result<Option<String>> {
         let value = |flag: &str, key: &str, default: &str| {
             let set = self.setting(key)?.map(|(_, value)| value.to_string().replace('"', ""));
-            anyhow::Ok(self.service.flag(&[flag]).map(str::to_owned).or(set).unwrap_or(default.to_owned()))
+            anyhow::Ok(
+                self.service
+                    .flag(&[flag])
+                    .map(str::to_owned)
+                    .or(set)
+                    .unwrap_or(default.to_owned()),
+            )
         };
         let host = value("healthz-bind-address", "healthzBindAddress", "127.0.0.1")?;
         let address = format!("{host}:{}", value("healthz-port", "healthzPort", "10248")?);
@@ -162,19 +188,31 @@ impl Kubelet {
     }
 }
 
-/// Returns the kubelet within k3s, which from 1.32 on reads a directory beside containerd's. The process is that of containerd.
+/// Returns the kubelet within k3s, which from 1.32 on reads a directory beside containerd's. The process is that of
+/// containerd.
 fn built_in() -> Result<Option<Service>> {
-    let Some(sibling) = Service::of_distribution("containerd")? else { return Ok(None) };
+    let Some(sibling) = Service::of_distribution("containerd")? else {
+        return Ok(None);
+    };
     let (_, config) = Layout::find(&sibling)?;
     let directory = config.parent().map(|own| own.with_file_name("kubelet.conf.d"));
-    let flag = directory.filter(|path| path.is_dir()).map(|path| format!("--config-dir={}", path.display()));
+    let flag = directory
+        .filter(|path| path.is_dir())
+        .map(|path| format!("--config-dir={}", path.display()));
     let is_known = flag.is_some() || sibling.distribution() == Some(Distribution::K3s);
-    Ok(is_known.then(|| Service { args: Vec::from_iter(flag), ..sibling }))
+    Ok(is_known.then(|| Service {
+        args: Vec::from_iter(flag),
+        ..sibling
+    }))
 }
 
 /// Has systemd read a drop-in that has come or gone.
 pub(crate) fn reload_unit(journal: &Journal) -> Result<()> {
-    if journal.with_edited(Reader::Kubelet, Vec::new()).iter().any(|path| path.ends_with(unit::DROP_IN)) {
+    if journal
+        .with_edited(Reader::Kubelet, Vec::new())
+        .iter()
+        .any(|path| path.ends_with(unit::DROP_IN))
+    {
         service::systemctl(&["daemon-reload"])?;
     }
     Ok(())
@@ -184,11 +222,15 @@ pub(crate) fn reload_unit(journal: &Journal) -> Result<()> {
 pub(crate) fn removals(kubelet: Option<&Kubelet>, journal: &Journal, socket: &Path) -> Result<Vec<Change>> {
     let flag = kubelet.and_then(|kubelet| kubelet.service.flag(&[FLAG]));
     let mut paths = kubelet.map(|kubelet| kubelet.files.clone()).unwrap_or_default();
-    let drop_in = kubelet.and_then(|kubelet| kubelet.service.own_unit("kubelet")).map(unit::drop_in);
+    let drop_in = kubelet
+        .and_then(|kubelet| kubelet.service.own_unit("kubelet"))
+        .map(unit::drop_in);
     // A killed run may have deleted it before the restart.
     let is_being_removed =
         |path: &Path| journal.is_pending(Reader::Kubelet) && journal.history(Reader::Kubelet, path).is_some();
-    let is_own_flag = drop_in.as_deref().is_some_and(|path| path.exists() || is_being_removed(path));
+    let is_own_flag = drop_in
+        .as_deref()
+        .is_some_and(|path| path.exists() || is_being_removed(path));
     paths.extend(drop_in);
     ensure!(
         is_own_flag || !flag.is_some_and(|endpoint| names(endpoint, socket)),
@@ -203,13 +245,20 @@ pub(crate) fn removals(kubelet: Option<&Kubelet>, journal: &Journal, socket: &Pa
         }
         let context = || format!("editing {}", path.display());
         let value = |text: &str| anyhow::Ok(parse(text)?.get(KEY).and_then(Value::as_str).map(str::to_owned));
-        if !value(&before).with_context(context)?.is_some_and(|endpoint| names(&endpoint, socket)) {
+        if !value(&before)
+            .with_context(context)?
+            .is_some_and(|endpoint| names(&endpoint, socket))
+        {
             continue;
         }
         let after = match journal.history(Reader::Kubelet, &path) {
             Some(history) if history.is_restorable(Some(&before)) => history.original.clone(),
             history => {
-                let old = value(history.and_then(|history| history.original.as_deref()).unwrap_or_default())?;
+                let old = value(
+                    history
+                        .and_then(|history| history.original.as_deref())
+                        .unwrap_or_default(),
+                )?;
                 Some(edit(&before, old.as_deref().filter(|old| !names(old, socket))).with_context(context)?)
             }
         };
@@ -228,10 +277,18 @@ pub(crate) async fn apply(
     if changes.is_empty() && !journal.is_pending(Reader::Kubelet) {
         return Ok(());
     }
-    let health = if let Some(kubelet) = kubelet { kubelet.health().await? } else { None };
+    let health = if let Some(kubelet) = kubelet {
+        kubelet.health().await?
+    } else {
+        None
+    };
     let restart = async |journal: &Journal| {
         reload_unit(journal)?;
-        if let Some(kubelet) = kubelet { kubelet.restart(health.as_deref()).await } else { Ok(()) }
+        if let Some(kubelet) = kubelet {
+            kubelet.restart(health.as_deref()).await
+        } else {
+            Ok(())
+        }
     };
     let mut outcome = journal.apply(Reader::Kubelet, changes);
     if outcome.is_ok() {
@@ -240,7 +297,9 @@ pub(crate) async fn apply(
     }
     if let Err(error) = &outcome {
         journal.roll_back(Reader::Kubelet)?;
-        restart(journal).await.with_context(|| format!("{error:#}; with its earlier configuration"))?;
+        restart(journal)
+            .await
+            .with_context(|| format!("{error:#}; with its earlier configuration"))?;
     }
     journal.settle(Reader::Kubelet)?;
     outcome.context("kubelet's configuration was restored")
@@ -272,13 +331,21 @@ fn edit(text: &str, endpoint: Option<&str>) -> Result<String> {
     let mut wanted = parse(text)?;
     let splice = |range: Range<usize>, new: &str| [&text[..range.start], new, &text[range.end..]].concat();
     let (end, mut candidates) = (line_end(text), Vec::new());
-    let line_start = |at: usize| text[..at].rfind('\n').map_or(text.len() - text::without_bom(text).len(), |at| at + 1);
+    let line_start = |at: usize| {
+        text[..at]
+            .rfind('\n')
+            .map_or(text.len() - text::without_bom(text).len(), |at| at + 1)
+    };
     let quoted = endpoint.map(|endpoint| Value::from(endpoint).to_string());
 
     for (at, _) in text.match_indices(KEY) {
-        let Some(colon) = text[at..].find(':').map(|offset| at + offset + 1) else { continue };
+        let Some(colon) = text[at..].find(':').map(|offset| at + offset + 1) else {
+            continue;
+        };
         let start = text.len() - text[colon..].trim_start().len();
-        let stop = text[start..].find([' ', '\t', ',', '}', '\r', '\n']).map_or(text.len(), |offset| start + offset);
+        let stop = text[start..]
+            .find([' ', '\t', ',', '}', '\r', '\n'])
+            .map_or(text.len(), |offset| start + offset);
         if let Some(quoted) = &quoted {
             candidates.extend([splice(start..stop, quoted), splice(colon..colon, &format!(" {quoted}"))]);
             continue;

@@ -88,7 +88,10 @@ impl Node {
     /// Loads the snapshotter's configuration, with the flags of its unit.
     fn settings(&self) -> Result<Settings> {
         let path = self.config.display();
-        ensure!(self.config.exists(), "{path} does not exist: install Shoal's package or tarball first");
+        ensure!(
+            self.config.exists(),
+            "{path} does not exist: install Shoal's package or tarball first"
+        );
         let unit = service::Service::of_unit(install::SNAPSHOTTER_UNIT)?;
         let unit = unit.filter(|unit| unit.path_flag(&["config"]).as_ref() == Some(&self.config));
         let flag = |name| unit.as_ref().and_then(|unit| unit.path_flag(&[name]));

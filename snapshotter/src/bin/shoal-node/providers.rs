@@ -1,4 +1,5 @@
-//! Hands kubelet's credential providers to the snapshotter, which needs them when a password expires under a running container.
+//! Hands kubelet's credential providers to the snapshotter, which needs them when a password expires under a running
+//! container.
 
 use std::path::{Path, PathBuf};
 
@@ -26,10 +27,15 @@ pub(crate) struct ProviderPaths {
 impl ProviderPaths {
     /// Only reports a kubelet that cannot be inspected, because the node works without providers.
     pub(crate) fn find() -> Option<Self> {
-        Service::find("kubelet").and_then(|kubelet| Self::of(kubelet.as_ref())).unwrap_or_else(|error| {
-            say!("cannot look for kubelet's credential providers: {}", text::report(&*error));
-            None
-        })
+        Service::find("kubelet")
+            .and_then(|kubelet| Self::of(kubelet.as_ref()))
+            .unwrap_or_else(|error| {
+                say!(
+                    "cannot look for kubelet's credential providers: {}",
+                    text::report(&*error)
+                );
+                None
+            })
     }
 
     pub(crate) fn of(kubelet: Option<&Service>) -> Result<Option<Self>> {
@@ -40,7 +46,10 @@ impl ProviderPaths {
                 let flag = |name: &str| kubelet.path_flag(&[name, &name.replace('-', "_")]);
                 flag("image-credential-provider-config").zip(flag("image-credential-provider-bin-dir"))
             }
-            None => Some((Path::new(K3S_DIRECTORY).join("config.yaml"), Path::new(K3S_DIRECTORY).join("bin"))),
+            None => Some((
+                Path::new(K3S_DIRECTORY).join("config.yaml"),
+                Path::new(K3S_DIRECTORY).join("bin"),
+            )),
         };
         // The command of a stopped unit may have variables in place of paths.
         let paths = paths.filter(|(config, programs)| config.exists() && programs.exists());
@@ -82,19 +91,34 @@ mod tests {
         let path = dir.path().join("config.toml");
         let mut journal = Journal::open(dir.path())?;
         let mut install = |before: &str, programs: &str| {
-            let args = ["--image_credential_provider_config=etc", "--image-credential-provider-bin-dir", programs];
+            let args = [
+                "--image_credential_provider_config=etc",
+                "--image-credential-provider-bin-dir",
+                programs,
+            ];
             let args = args.map(String::from).into();
-            let kubelet = Service { program: "kubelet".into(), args, pid: None, unit: None, directory: "/".into() };
+            let kubelet = Service {
+                program: "kubelet".into(),
+                args,
+                pid: None,
+                unit: None,
+                directory: "/".into(),
+            };
             let mut file = Document::parse(before)?;
             if let Some(paths) = ProviderPaths::of(Some(&kubelet))? {
                 paths.add_to(&mut file, journal.history(Reader::Snapshotter, &path))?;
             }
-            journal
-                .apply(Reader::Snapshotter, Change::new(&path, Some(before.into()), Some(file.text())).as_slice())?;
+            journal.apply(
+                Reader::Snapshotter,
+                Change::new(&path, Some(before.into()), Some(file.text())).as_slice(),
+            )?;
             anyhow::Ok(file.text())
         };
         let first = install("version = 1\n", "/bin")?;
-        assert!(first.contains("providers = true") && first.contains("config = \"/etc\""), "{first}");
+        assert!(
+            first.contains("providers = true") && first.contains("config = \"/etc\""),
+            "{first}"
+        );
         assert_eq!(install(&first, "/bin")?, first);
         assert_eq!(install(&first, "${DIRECTORY}")?, first);
         assert_eq!(install(&first, "/usr")?, first.replace("/bin", "/usr"));

@@ -11,7 +11,9 @@ use crate::service::{self, Service};
 
 /// Returns the problem and its fix. They leave out the proxy's URL, which may have a password.
 pub(crate) fn missing(containerd: &Service) -> Result<Option<(&'static str, &'static str)>> {
-    let Some(pid) = containerd.pid.filter(|_| service::has_systemd()) else { return Ok(None) };
+    let Some(pid) = containerd.pid.filter(|_| service::has_systemd()) else {
+        return Ok(None);
+    };
     if !variables(&pid.to_string())?.has_foreign_kind() {
         return Ok(None);
     }
@@ -26,6 +28,8 @@ pub(crate) fn missing(containerd: &Service) -> Result<Option<(&'static str, &'st
 fn variables(pid: &str) -> Result<ProxyVariables> {
     match fs::read(format!("/proc/{pid}/environ")) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(ProxyVariables::default()),
-        other => Ok(ProxyVariables::of_environ(&other.with_context(|| format!("inspecting process {pid}"))?)),
+        other => Ok(ProxyVariables::of_environ(
+            &other.with_context(|| format!("inspecting process {pid}"))?,
+        )),
     }
 }

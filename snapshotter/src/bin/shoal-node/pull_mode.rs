@@ -1,7 +1,7 @@
 //! Whether CRI pulls by itself or through the transfer service, and how a node keeps that.
 //!
-//! Only the transfer service asks image verifiers, and each of the two has its own tuning. containerd chooses by several unrelated keys,
-//! among them the one without which a local pull tells the snapshotter nothing about the image.
+//! Only the transfer service asks image verifiers, and each of the two has its own tuning. containerd chooses by
+//! several unrelated keys, among them the one without which a local pull tells the snapshotter nothing about the image.
 
 use std::path::Path;
 
@@ -35,7 +35,8 @@ impl PullMode {
         if !operators_causes(containerd, dump, journal)?.is_empty() {
             return Ok(Self::Local);
         }
-        // A boot or a fallback may have taken Shoal's settings out. Releases that recorded no mode always pulled locally from a list.
+        // A boot or a fallback may have taken Shoal's settings out. Releases that recorded no mode always pulled
+        // locally from a list.
         let was_local = match journal.kept.pull_mode {
             Some(mode) => mode == Self::LocalForHosts,
             None => journal.kept.has_snapshotter || !journal.pulls.config.is_empty(),
@@ -49,7 +50,8 @@ impl PullMode {
 
     /// Whether [`NO_ANNOTATIONS`] has the value that the snapshotter needs in this mode.
     pub(crate) fn has_its_annotations(self, dump: &Dump) -> bool {
-        dump.cri_switch(NO_ANNOTATIONS).is_none_or(|are_off| are_off == (self == Self::Transfer))
+        dump.cri_switch(NO_ANNOTATIONS)
+            .is_none_or(|are_off| are_off == (self == Self::Transfer))
     }
 }
 
@@ -79,7 +81,9 @@ fn has_enabled_annotations(containerd: &Containerd, journal: &Journal) -> Result
         return Ok(false);
     }
     for path in containerd.files()? {
-        let Some(history) = journal.history(Reader::Containerd, &path) else { continue };
+        let Some(history) = journal.history(Reader::Containerd, &path) else {
+            continue;
+        };
         let original = Document::parse(history.original.as_deref().unwrap_or_default())?;
         if settings::has_annotations(&containerd.load(&path)?.1) && !settings::has_annotations(&original) {
             return Ok(true);
@@ -111,7 +115,9 @@ pub(crate) struct Idle {
 }
 
 pub(crate) fn idle_verifiers(containerd: &Containerd, dump: &Dump, journal: &Journal) -> Result<Option<Idle>> {
-    let Some(directory) = verifiers(dump)?.filter(|_| is_local(dump)) else { return Ok(None) };
+    let Some(directory) = verifiers(dump)?.filter(|_| is_local(dump)) else {
+        return Ok(None);
+    };
     let mut what =
         format!("the image verifiers in {directory} are idle, because CRI pulls without the transfer service");
     let fix = match PullMode::choose(containerd, dump, journal)? {
@@ -137,9 +143,18 @@ pub(crate) fn idle_verifiers(containerd: &Containerd, dump: &Dump, journal: &Jou
 
 /// Returns the directory of the node's image verifiers, if the transfer service would run any.
 pub(crate) fn verifiers(Dump(dump): &Dump) -> Result<Option<&str>> {
-    let Some(directory) = dump.string(&["plugins", VERIFIER, "bin_dir"]) else { return Ok(None) };
-    let mut disabled = dump.get(&["disabled_plugins"]).and_then(Item::as_array).into_iter().flatten();
+    let Some(directory) = dump.string(&["plugins", VERIFIER, "bin_dir"]) else {
+        return Ok(None);
+    };
+    let mut disabled = dump
+        .get(&["disabled_plugins"])
+        .and_then(Item::as_array)
+        .into_iter()
+        .flatten();
     let is_off = disabled.any(|name| name.as_str() == Some(VERIFIER))
-        || dump.get(&["plugins", VERIFIER, "max_verifiers"]).and_then(Item::as_integer) == Some(0);
+        || dump
+            .get(&["plugins", VERIFIER, "max_verifiers"])
+            .and_then(Item::as_integer)
+            == Some(0);
     Ok((!is_off && !folders::list(Path::new(directory))?.is_empty()).then_some(directory))
 }

@@ -44,7 +44,8 @@ pub(crate) struct Options {
     /// Print the changes as a diff, and make none
     #[arg(long)]
     dry_run: bool,
-    /// Write each hosts.toml, but neither edit containerd's configuration nor restart it: print the changes that it needs
+    /// Write each hosts.toml, but neither edit containerd's configuration nor restart it: print the changes that it
+    /// needs
     #[arg(long)]
     no_containerd: bool,
 }
@@ -52,8 +53,14 @@ pub(crate) struct Options {
 /// The name becomes that of a folder.
 fn registry_name(text: &str) -> Result<String, &'static str> {
     let is_name = text.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '[')
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-:[]".contains(&byte));
-    if is_name { Ok(text.to_owned()) } else { Err("give a host and an optional port, or --all") }
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b".-:[]".contains(&byte));
+    if is_name {
+        Ok(text.to_owned())
+    } else {
+        Err("give a host and an optional port, or --all")
+    }
 }
 
 /// The pulls that go through the mirror. The default is none.
@@ -67,7 +74,11 @@ pub(crate) struct Selection {
 
 impl Default for Selection {
     fn default() -> Self {
-        Self { all: false, named: BTreeMap::new(), mirror: ADDRESS }
+        Self {
+            all: false,
+            named: BTreeMap::new(),
+            mirror: ADDRESS,
+        }
     }
 }
 
@@ -83,14 +94,24 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let containerd = Containerd::find(node).await?;
     containerd.check_version()?;
     let named = options.registries.iter().map(|name| (name.clone(), None)).collect();
-    let selection = Selection { all: options.all, named, mirror: options.address };
+    let selection = Selection {
+        all: options.all,
+        named,
+        mirror: options.address,
+    };
     let mut plan = Plan::new(&selection, Some((&containerd, &containerd.dump()?)), &journal)?;
     // Otherwise an earlier run has sent containerd there, which this one takes back.
     if options.dry_run || plan.hosts.is_empty() {
         plan.port.take().map_or(Ok(()), Err)?;
     }
     if options.dry_run {
-        let diffs: String = plan.config.changes.iter().chain(&plan.hosts).map(Change::diff).collect();
+        let diffs: String = plan
+            .config
+            .changes
+            .iter()
+            .chain(&plan.hosts)
+            .map(Change::diff)
+            .collect();
         say!("{}", if diffs.is_empty() { NO_CHANGE } else { diffs.trim_end() });
         return Ok(());
     }
@@ -144,8 +165,16 @@ impl<'a> Plan<'a> {
             }
         }
         let mut hosts_journal = Journal::open(&Path::new(journal::DIRECTORY).join("hosts"))?;
-        let port = if selection.is_empty() { None } else { port::ensure_not_taken(selection.mirror).err() };
-        let routed = if port.is_some() { &Selection::default() } else { selection };
+        let port = if selection.is_empty() {
+            None
+        } else {
+            port::ensure_not_taken(selection.mirror).err()
+        };
+        let routed = if port.is_some() {
+            &Selection::default()
+        } else {
+            selection
+        };
         let hosts = folders::changes(&setting.directories(), routed, &mut hosts_journal)?;
         Ok(Self {
             containerd: containerd.map(|found| found.0),
@@ -181,10 +210,15 @@ impl<'a> Plan<'a> {
     }
 
     async fn configure(&self, journal: &mut Journal, may_configure: bool) -> Result<Option<String>> {
-        let Some(containerd) = self.containerd else { return Ok(None) };
+        let Some(containerd) = self.containerd else {
+            return Ok(None);
+        };
         let by_request = (!may_configure).then(|| "make these changes, and restart containerd".to_owned());
         if let Some(step) = containerd.manual_step().or(by_request) {
-            return Ok(self.config.needs_restart.then(|| format!("{}{step}", self.config.diff())));
+            return Ok(self
+                .config
+                .needs_restart
+                .then(|| format!("{}{step}", self.config.diff())));
         }
         if journal.pulls.config.is_empty() && self.config.changes.is_empty() {
             return Ok(None);
@@ -197,12 +231,16 @@ impl<'a> Plan<'a> {
             Ok(())
         };
         journal.kept.containerd = Some(containerd.service.clone());
-        Transaction::run(containerd, journal, async |change| change.apply(&self.config, false, goal).await).await?;
+        Transaction::run(containerd, journal, async |change| {
+            change.apply(&self.config, false, goal).await
+        })
+        .await?;
         Ok(None)
     }
 }
 
-/// Returns the mode for a change of sharing alone. The snapshotter's key keeps pulls local until `install` or `reapply` takes it back.
+/// Returns the mode for a change of sharing alone. The snapshotter's key keeps pulls local until `install` or `reapply`
+/// takes it back.
 pub(crate) fn sharing_mode(containerd: &Containerd, dump: &Dump, journal: &Journal) -> Result<PullMode> {
     Ok(match PullMode::choose(containerd, dump, journal)? {
         PullMode::Transfer if dump.cri_switch(NO_ANNOTATIONS) == Some(false) => PullMode::LocalForHosts,

@@ -16,7 +16,11 @@ use nydus_host::mounts::{self, Mount};
 use crate::service::{self, systemctl};
 use crate::{journal, retire};
 
-const UNITS: [&str; 3] = ["nydus-snapshotter.socket", "nydus-snapshotter.service", "nydus-p2p.service"];
+const UNITS: [&str; 3] = [
+    "nydus-snapshotter.socket",
+    "nydus-snapshotter.service",
+    "nydus-p2p.service",
+];
 const STATE: [&str; 4] = [
     "/var/lib/containerd/io.containerd.snapshotter.v1.nydus",
     "/var/lib/nydus-p2p",
@@ -53,8 +57,11 @@ fn on_units(words: &[&str]) -> Result<()> {
 pub(crate) async fn stop(root: &Path) -> Result<()> {
     on_units(&["stop"])?;
     let real = root.canonicalize().unwrap_or_else(|_| root.to_owned());
-    for mountpoint in
-        mounts()?.iter().rev().map(|mount| &mount.path).filter(|path| path.starts_with(&real) && **path != real)
+    for mountpoint in mounts()?
+        .iter()
+        .rev()
+        .map(|mount| &mount.path)
+        .filter(|path| path.starts_with(&real) && **path != real)
     {
         match umount2(mountpoint, MntFlags::MNT_DETACH) {
             // It went with another mount.
@@ -72,7 +79,10 @@ pub(crate) async fn stop(root: &Path) -> Result<()> {
     };
     let are_gone = async || daemons()?.is_empty().then_some(()).context("nydusd does not exit");
     // nydusd ends with its mount, unless a pod that has mounted the host's directories holds a copy of it.
-    if service::retry(Duration::from_secs(5), |_| true, are_gone).await.is_err() {
+    if service::retry(Duration::from_secs(5), |_| true, are_gone)
+        .await
+        .is_err()
+    {
         for pid in daemons()? {
             kill(Pid::from_raw(pid), Signal::SIGKILL)
                 .or_else(|error| if error == nix::Error::ESRCH { Ok(()) } else { Err(error) })?;
@@ -83,7 +93,12 @@ pub(crate) async fn stop(root: &Path) -> Result<()> {
 
 /// Deletes the state, the configuration, the programs, the `extra` directories and that of the `journal`.
 pub(crate) fn delete(extra: &[PathBuf], journal: Option<PathBuf>) -> Result<()> {
-    for directory in extra.iter().map(PathBuf::as_path).chain(STATE.map(Path::new)).chain(journal.as_deref()) {
+    for directory in extra
+        .iter()
+        .map(PathBuf::as_path)
+        .chain(STATE.map(Path::new))
+        .chain(journal.as_deref())
+    {
         remove_tree(directory)?;
     }
     if Path::new(DEBIAN).exists() {
@@ -104,7 +119,9 @@ pub(crate) fn delete(extra: &[PathBuf], journal: Option<PathBuf>) -> Result<()> 
     for directory in directories.filter(|path| path.to_string_lossy().ends_with(".service.d")) {
         remove_if_empty(&prefix.join(directory))?;
     }
-    ["share/shoal", "share/doc/shoal"].iter().try_for_each(|directory| remove_tree(&prefix.join(directory)))?;
+    ["share/shoal", "share/doc/shoal"]
+        .iter()
+        .try_for_each(|directory| remove_tree(&prefix.join(directory)))?;
     retire::unschedule()?;
     remove_file(&prefix.join(PROGRAM))?;
     remove_tree(&prefix.join("lib/shoal"))
@@ -127,8 +144,16 @@ fn remove_file(path: &Path) -> Result<()> {
 /// Follows no link, so the layers of overlayfs stay. A directory that is a mountpoint stays, empty.
 fn remove_tree(path: &Path) -> Result<()> {
     let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let inner = mounts()?.into_iter().map(|mount| mount.path).find(|inner| inner.starts_with(&real) && *inner != real);
-    ensure!(inner.is_none(), "cannot delete {}: unmount {}", path.display(), inner.unwrap_or_default().display());
+    let inner = mounts()?
+        .into_iter()
+        .map(|mount| mount.path)
+        .find(|inner| inner.starts_with(&real) && *inner != real);
+    ensure!(
+        inner.is_none(),
+        "cannot delete {}: unmount {}",
+        path.display(),
+        inner.unwrap_or_default().display()
+    );
     match fs::remove_dir_all(path) {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ResourceBusy) => Ok(()),
         other => other.with_context(|| format!("deleting {}", path.display())),

@@ -1,7 +1,7 @@
 //! `reapply`: puts Shoal's settings back into files that were generated anew, as at each boot of EKS and GKE.
 //!
-//! The units of containerd and kubelet run it when they start, and ignore its failure. If the snapshotter is down it takes the settings out
-//! instead: see [`fallback`].
+//! The units of containerd and kubelet run it when they start, and ignore its failure. If the snapshotter is down it
+//! takes the settings out instead: see [`fallback`].
 
 mod fallback;
 
@@ -52,7 +52,10 @@ fn open() -> Result<Journal> {
 }
 
 fn node(journal: &Journal) -> Node {
-    Node { containerd: None, config: journal.kept.config.clone() }
+    Node {
+        containerd: None,
+        config: journal.kept.config.clone(),
+    }
 }
 
 fn is_leaving(journal: &Journal) -> bool {
@@ -61,8 +64,14 @@ fn is_leaving(journal: &Journal) -> bool {
 
 async fn edit(reader: Reader, steps: impl AsyncFnOnce(&mut Journal) -> Result<()>) -> Result<()> {
     let journal = open()?;
-    let kept = if reader == Reader::Kubelet { &journal.kept.kubelet } else { &journal.kept.containerd };
-    let is_being_changed = [Reader::Containerd, Reader::Kubelet].into_iter().any(|reader| journal.is_pending(reader));
+    let kept = if reader == Reader::Kubelet {
+        &journal.kept.kubelet
+    } else {
+        &journal.kept.containerd
+    };
+    let is_being_changed = [Reader::Containerd, Reader::Kubelet]
+        .into_iter()
+        .any(|reader| journal.is_pending(reader));
     // The run that holds the lock is waiting for this start.
     if kept.is_none() || (is_being_changed && Lock::try_take().is_err()) {
         return Ok(());
@@ -72,11 +81,17 @@ async fn edit(reader: Reader, steps: impl AsyncFnOnce(&mut Journal) -> Result<()
     let was_pending = journal.is_pending(reader);
     let outcome = steps(&mut journal).await;
     // The rest of a killed run is for its repetition.
-    if was_pending { outcome } else { journal.settle(reader).and(outcome) }
+    if was_pending {
+        outcome
+    } else {
+        journal.settle(reader).and(outcome)
+    }
 }
 
 async fn containerd(journal: &mut Journal) -> Result<()> {
-    let Some(mut service) = journal.kept.containerd.clone() else { return Ok(()) };
+    let Some(mut service) = journal.kept.containerd.clone() else {
+        return Ok(());
+    };
     // An upgrade may have pointed the unit, or a link in its command, to another program than the one that ran last.
     if let Some(next) = service.unit.as_deref().map(Service::of_unit).transpose()?.flatten()
         && next.program.ends_with("containerd")
@@ -94,7 +109,8 @@ async fn containerd(journal: &mut Journal) -> Result<()> {
     checked.and(edited)
 }
 
-/// Whether the selection has gone with its file or section. One key that names another snapshotter was changed on purpose.
+/// Whether the selection has gone with its file or section. One key that names another snapshotter was changed on
+/// purpose.
 pub(crate) fn has_lost_snapshotter(containerd: &Containerd, journal: &Journal, dump: &Dump) -> Result<bool> {
     let has_other = dump.other_snapshotter().is_some() || dump.other_plugin(&[&journal.kept.socket]).is_some();
     if has_other || !journal.kept.has_snapshotter {
@@ -110,7 +126,8 @@ pub(crate) fn has_lost_snapshotter(containerd: &Containerd, journal: &Journal, d
     }
 }
 
-/// With the transfer service Shoal changes no second value in CRI's section, so only the files show whether that was replaced.
+/// With the transfer service Shoal changes no second value in CRI's section, so only the files show whether that was
+/// replaced.
 fn has_lost_section(containerd: &Containerd, journal: &Journal) -> Result<bool> {
     for path in containerd.files()?.iter().rev() {
         let (text, file) = containerd.load(path)?;
@@ -125,7 +142,8 @@ fn has_lost_section(containerd: &Containerd, journal: &Journal) -> Result<bool> 
     Ok(true)
 }
 
-/// Follows a containerd that was upgraded, or a key by which the operator has changed the way of pulling. Returns whether files changed.
+/// Follows a containerd that was upgraded, or a key by which the operator has changed the way of pulling. Returns
+/// whether files changed.
 fn follow_mode(containerd: &Containerd, journal: &mut Journal) -> Result<bool> {
     let dump = containerd.dump()?;
     if !journal.kept.has_snapshotter || dump.stage() < Stage::Selected {
@@ -142,23 +160,34 @@ fn follow_mode(containerd: &Containerd, journal: &mut Journal) -> Result<bool> {
 async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()> {
     let containerd = Containerd::of(service, None)?;
     if let Some(change) = containerd.version_change(journal)? {
-        write(&containerd, journal, |journal| journal.apply(Reader::Containerd, &[change]))?;
+        write(&containerd, journal, |journal| {
+            journal.apply(Reader::Containerd, &[change])
+        })?;
     }
     let outdated = containerd.unknown_settings()?;
     if !outdated.is_empty() {
-        write(&containerd, journal, |journal| journal.apply(Reader::Containerd, &outdated))?;
+        write(&containerd, journal, |journal| {
+            journal.apply(Reader::Containerd, &outdated)
+        })?;
     }
     let dump = containerd.dump()?;
     let is_lost = has_lost_snapshotter(&containerd, journal, &dump)?;
     if !journal.pulls.config.is_empty() && config_path::is_missing(&dump) {
         let mut edits = Edits::default();
         edits.share(&containerd, &dump, pulls::sharing_mode(&containerd, &dump, journal)?)?;
-        journal.pulls.config.retain(|earlier| edits.changes.iter().all(|change| change.path != earlier.path));
+        journal
+            .pulls
+            .config
+            .retain(|earlier| edits.changes.iter().all(|change| change.path != earlier.path));
         write(&containerd, journal, |journal| edits.write(journal))?;
     }
     if is_lost && !journal.kept.is_falling_back {
         // A retirement needs the plugin to remove its snapshots.
-        let stage = if is_leaving(journal) { Stage::Registered } else { Stage::Selected };
+        let stage = if is_leaving(journal) {
+            Stage::Registered
+        } else {
+            Stage::Selected
+        };
         let edits = Edits::install(&containerd, journal, &node(journal).snapshotter()?, stage)?;
         write(&containerd, journal, |journal| edits.write(journal))?;
     } else {
@@ -169,26 +198,40 @@ async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()
 
 /// An upgraded k0s has not unpacked its containerd yet, but tells its version.
 fn before_k0s(journal: &mut Journal, containerd: &Service, config: &Path) -> Result<()> {
-    let Some(k0s) = containerd.unit.as_deref().map(Service::of_unit).transpose()?.flatten() else { return Ok(()) };
+    let Some(k0s) = containerd.unit.as_deref().map(Service::of_unit).transpose()?.flatten() else {
+        return Ok(());
+    };
     let parts: serde_json::Value =
         text::from_json(service::output(Command::new(k0s.program).args(["version", "--json"]))?)?;
-    let (major, _) =
-        parts["containerd"].as_str().and_then(service::version).context("k0s names no version of containerd")?;
+    let (major, _) = parts["containerd"]
+        .as_str()
+        .and_then(service::version)
+        .context("k0s names no version of containerd")?;
     let changes = drop_ins::for_k0s(config, major)?;
-    journal.pulls.config.extend(changes.iter().filter(|change| change.path.ends_with(drop_ins::PULLS)).cloned());
+    journal.pulls.config.extend(
+        changes
+            .iter()
+            .filter(|change| change.path.ends_with(drop_ins::PULLS))
+            .cloned(),
+    );
     journal.apply(Reader::Containerd, &changes)
 }
 
 fn before_rancher(journal: &mut Journal, service: Service) -> Result<()> {
     let edited = journal.with_edited(Reader::Containerd, Vec::new());
     if journal.kept.has_snapshotter && edited.iter().any(|path| template::is_template(path)) {
-        journal.apply(Reader::Containerd, &template::renewals(&Containerd::of(service, None)?)?)?;
+        journal.apply(
+            Reader::Containerd,
+            &template::renewals(&Containerd::of(service, None)?)?,
+        )?;
     }
     Ok(())
 }
 
 async fn generated(journal: &mut Journal) -> Result<()> {
-    let Some(service) = Service::of_distribution("containerd")? else { return Ok(()) };
+    let Some(service) = Service::of_distribution("containerd")? else {
+        return Ok(());
+    };
     // Each release has its programs in another directory.
     journal.kept.containerd = Some(service.clone());
     journal.save()?;
@@ -208,16 +251,22 @@ async fn generated(journal: &mut Journal) -> Result<()> {
 
 /// Returns whether it has changed.
 fn renew_drop_in(containerd: &Containerd, journal: &mut Journal) -> Result<bool> {
-    let Some(drop_ins) = DropIns::of(containerd)? else { return Ok(false) };
+    let Some(drop_ins) = DropIns::of(containerd)? else {
+        return Ok(false);
+    };
     let renewal = drop_ins.renewal(containerd)?;
     if renewal.is_some() {
-        write(containerd, journal, |journal| journal.apply(Reader::Containerd, renewal.as_slice()))?;
+        write(containerd, journal, |journal| {
+            journal.apply(Reader::Containerd, renewal.as_slice())
+        })?;
     }
     Ok(follow_mode(containerd, journal)? || renewal.is_some())
 }
 
 async fn hosts(containerd: &Containerd, journal: &mut Journal) -> Result<()> {
-    let Some(selection) = journal.kept.pulls.clone() else { return Ok(()) };
+    let Some(selection) = journal.kept.pulls.clone() else {
+        return Ok(());
+    };
     let plan = Plan::new(&selection, Some((containerd, &containerd.dump()?)), journal)?;
     plan.apply(journal, false).await?.inspect(|step| say!("{step}"));
     Ok(())
@@ -233,7 +282,9 @@ fn write(containerd: &Containerd, journal: &mut Journal, edit: impl FnOnce(&mut 
 }
 
 async fn kubelet(journal: &mut Journal) -> Result<()> {
-    let Some(kubelet) = journal.kept.kubelet.clone().map(Kubelet::of) else { return Ok(()) };
+    let Some(kubelet) = journal.kept.kubelet.clone().map(Kubelet::of) else {
+        return Ok(());
+    };
     if journal.kept.is_falling_back {
         return fallback::release_kubelet(journal, &kubelet);
     }

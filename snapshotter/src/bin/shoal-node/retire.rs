@@ -1,7 +1,7 @@
 //! `retire`, in two phases, because running containers have their files on the snapshotter.
 //!
-//! The first sends new pods to overlayfs. The second is a unit that waits for the last container, and removes Shoal. A retirement is under
-//! way exactly while that unit's file exists.
+//! The first sends new pods to overlayfs. The second is a unit that waits for the last container, and removes Shoal. A
+//! retirement is under way exactly while that unit's file exists.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -82,13 +82,20 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     );
 
     let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
-    journal.retirement = Retirement { no_containerd: options.no_containerd, remove: options.remove.clone() };
+    journal.retirement = Retirement {
+        no_containerd: options.no_containerd,
+        remove: options.remove.clone(),
+    };
     journal.save()?;
     // The unit waits for the lock, and so completes this run if it is killed.
     let was_under_way = is_under_way();
     schedule(node)?;
     if let Err(error) = deselect(node, &mut journal).await {
-        return if was_under_way { Err(error) } else { cancel().and(Err(error)) };
+        return if was_under_way {
+            Err(error)
+        } else {
+            cancel().and(Err(error))
+        };
     }
     say!("{UNIT} removes Shoal when its last container has gone; `shoal-node install` cancels that");
     drop(lock);
@@ -100,12 +107,19 @@ pub(crate) fn is_under_way() -> bool {
 }
 
 fn schedule(node: &Node) -> Result<()> {
-    let mut words = vec![std::env::current_exe().context("finding this program")?, "retire".into(), "--finish".into()];
+    let mut words = vec![
+        std::env::current_exe().context("finding this program")?,
+        "retire".into(),
+        "--finish".into(),
+    ];
     words.extend(["--config".into(), std::path::absolute(&node.config)?]);
     if let Some(socket) = &node.containerd {
         words.extend(["--containerd".into(), std::path::absolute(socket)?]);
     }
-    let words: Vec<String> = words.iter().map(|word| format!("{word:?}").replace('%', "%%")).collect();
+    let words: Vec<String> = words
+        .iter()
+        .map(|word| format!("{word:?}").replace('%', "%%"))
+        .collect();
     let unit = format!(
         "[Unit]\nDescription=Removes Shoal when its last container has gone\nDocumentation=man:shoal-node(1)\n\n\
          [Service]\nExecStart={}\nRestart=on-failure\nRestartSec=30\n\n[Install]\nWantedBy=multi-user.target\n",
@@ -143,7 +157,10 @@ async fn deselect(node: &Node, journal: &mut Journal) -> Result<()> {
         return Ok(());
     }
     let (snapshotter, containerd, kubelet) = (node.snapshotter()?, Containerd::find(node).await?, Kubelet::find()?);
-    if let Some(address) = containerd.dump()?.other_plugin(&[&snapshotter.address, &journal.kept.socket]) {
+    if let Some(address) = containerd
+        .dump()?
+        .other_plugin(&[&snapshotter.address, &journal.kept.socket])
+    {
         bail!(
             "containerd's proxy_plugins.nydus is another product's, at {address}, and would lose its snapshots: run \
              `shoal-node mirror --off`, and purge Shoal's package instead"
@@ -171,11 +188,15 @@ async fn deselect(node: &Node, journal: &mut Journal) -> Result<()> {
 }
 
 fn manual_step(containerd: &Containerd, journal: &Journal) -> Option<String> {
-    let by_request = journal.retirement.no_containerd.then(|| "make these changes, and restart containerd".to_owned());
+    let by_request = journal
+        .retirement
+        .no_containerd
+        .then(|| "make these changes, and restart containerd".to_owned());
     containerd.manual_step().or(by_request)
 }
 
-/// Takes containerd back to `stage`, with the changes of a kubelet in its unit. Returns what the operator has to do instead, if anything.
+/// Takes containerd back to `stage`, with the changes of a kubelet in its unit. Returns what the operator has to do
+/// instead, if anything.
 async fn step_back(
     containerd: &Containerd,
     snapshotter: &Config,
@@ -196,7 +217,10 @@ async fn step_back(
         edits.needs_restart = false;
     }
     let check = |dump: &Dump| {
-        ensure!(dump.stage() <= stage, "containerd's files still name nydus: remove it from them by hand");
+        ensure!(
+            dump.stage() <= stage,
+            "containerd's files still name nydus: remove it from them by hand"
+        );
         Ok(())
     };
     let steps = Transaction::run(containerd, journal, async |change| {
@@ -208,10 +232,14 @@ async fn step_back(
     steps.await.map(|()| None)
 }
 
-/// Removes the images of pods that only the snapshotter can run, so that kubelet pulls them again. Containers keep their files.
+/// Removes the images of pods that only the snapshotter can run, so that kubelet pulls them again. Containers keep
+/// their files.
 async fn remove_stranded(containerd: &Containerd) -> Result<()> {
     let (client, dump) = (containerd.client(), containerd.dump()?);
-    let next = dump.cri_snapshotter().filter(|name| !name.is_empty()).unwrap_or(OVERLAYFS);
+    let next = dump
+        .cri_snapshotter()
+        .filter(|name| !name.is_empty())
+        .unwrap_or(OVERLAYFS);
     let mut stranded = Vec::new();
     for image in images::stranded(&client, next).await? {
         // containerd has not downloaded the base of an image if that was adopted.
@@ -239,15 +267,27 @@ async fn finish(node: &Node) -> Result<()> {
     if node.config.exists() {
         // At boot, and without the lock, which containerd's unit needs for `reapply`.
         let answers = async || Containerd::find(node).await?.has_cri().await;
-        service::retry(Duration::from_secs(60), |_| true, answers).await.context("waiting for containerd")?;
+        service::retry(Duration::from_secs(60), |_| true, answers)
+            .await
+            .context("waiting for containerd")?;
     }
     let (mut reported, mut found) = (String::new(), None);
-    let mut watch = Watch { has_removed_images: false, last_use: Instant::now() };
+    let mut watch = Watch {
+        has_removed_images: false,
+        last_use: Instant::now(),
+    };
     loop {
         let lock = Lock::take()?;
         if !is_under_way() {
             // Another run has ended the removal. With `--wait`, that is usually the unit.
-            say!("{}", if node.config.exists() { "the removal was canceled" } else { "Shoal is removed" });
+            say!(
+                "{}",
+                if node.config.exists() {
+                    "the removal was canceled"
+                } else {
+                    "Shoal is removed"
+                }
+            );
             return Ok(());
         }
         let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
@@ -270,8 +310,14 @@ async fn finish(node: &Node) -> Result<()> {
             }
             if !journal.pulls.are_the_charts {
                 let may_configure = !journal.retirement.no_containerd;
-                let plan = Plan::new(&Selection::default(), Some((&containerd, &containerd.dump()?)), &journal)?;
-                plan.apply(&mut journal, may_configure).await?.inspect(|step| say!("{step}"));
+                let plan = Plan::new(
+                    &Selection::default(),
+                    Some((&containerd, &containerd.dump()?)),
+                    &journal,
+                )?;
+                plan.apply(&mut journal, may_configure)
+                    .await?
+                    .inspect(|step| say!("{step}"));
             }
             journal.remove_empty_directories()?;
             purge::stop(&snapshotter.root).await?;
@@ -301,7 +347,11 @@ async fn unregister(
             remove_stranded(containerd).await?;
             watch.has_removed_images = true;
         }
-        let in_cri = if containerd.has_cri().await? { Some(client.living_in_cri().await?) } else { None };
+        let in_cri = if containerd.has_cri().await? {
+            Some(client.living_in_cri().await?)
+        } else {
+            None
+        };
         let mut living = Vec::new();
         for client in client.namespaces().await? {
             let ours = client
@@ -329,12 +379,18 @@ async fn unregister(
         }
         anyhow::Ok(match living.first() {
             None if !ended.is_empty() && watch.last_use.elapsed() < GRACE => Some("kubelet to clean up".to_owned()),
-            Some(first) => Some(format!("{} containers on the snapshotter, such as {first}", living.len())),
+            Some(first) => Some(format!(
+                "{} containers on the snapshotter, such as {first}",
+                living.len()
+            )),
             None => purge::user_of(&snapshotter.root)?.map(|mount| format!("the mount {}", mount.display())),
         })
     };
     // containerd may be restarting.
-    if let Some(reason) = look.await.unwrap_or_else(|error| Some(format!("containerd: {error:#}"))) {
+    if let Some(reason) = look
+        .await
+        .unwrap_or_else(|error| Some(format!("containerd: {error:#}")))
+    {
         return Ok(Some(reason));
     }
 
@@ -348,7 +404,10 @@ async fn unregister(
         && (journal.kept.has_snapshotter || containerd.dump()?.stage() > Stage::Absent);
     for client in client.namespaces().await? {
         if let Some(name) = remove_snapshots(&client, NYDUS, is_registered).await? {
-            return Ok(Some(format!("whatever still refers to the snapshot {name} of namespace {}", client.namespace)));
+            return Ok(Some(format!(
+                "whatever still refers to the snapshot {name} of namespace {}",
+                client.namespace
+            )));
         }
     }
     if std::mem::take(&mut journal.kept.has_snapshotter) {
@@ -357,10 +416,11 @@ async fn unregister(
     step_back(containerd, snapshotter, journal, Stage::Absent, None).await
 }
 
-/// Leaves no trace of the snapshots in containerd, which would break a later installation. Returns one that has to stay for now.
+/// Leaves no trace of the snapshots in containerd, which would break a later installation. Returns one that has to stay
+/// for now.
 ///
-/// containerd's collector leaves the names of the snapshots that it removes in their parent, and `Remove` refuses that parent for good.
-/// So the references go, and the collector does the work.
+/// containerd's collector leaves the names of the snapshots that it removes in their parent, and `Remove` refuses that
+/// parent for good. So the references go, and the collector does the work.
 async fn remove_snapshots(client: &Client, snapshotter: &str, is_registered: bool) -> Result<Option<String>> {
     let label = format!("{SNAPSHOT_REF}{snapshotter}");
     for (digest, labels) in client.blobs().await? {
@@ -375,7 +435,11 @@ async fn remove_snapshots(client: &Client, snapshotter: &str, is_registered: boo
     }
     loop {
         client.lease().await?.release().await?;
-        let left = if is_registered { client.snapshots(snapshotter).await? } else { Default::default() };
+        let left = if is_registered {
+            client.snapshots(snapshotter).await?
+        } else {
+            Default::default()
+        };
         if left.is_empty() {
             return Ok(None);
         }

@@ -33,7 +33,13 @@ pub(crate) fn label_for_pods(path: &Path) -> Result<()> {
         return Ok(());
     }
     // It follows no link, and comes to the top last.
-    service::output(Command::new("chcon").env("PATH", service::PATH).args(["-R", POD_LABEL]).arg(path)).map(drop)
+    service::output(
+        Command::new("chcon")
+            .env("PATH", service::PATH)
+            .args(["-R", POD_LABEL])
+            .arg(path),
+    )
+    .map(drop)
 }
 
 /// Describes the recent denials that concern Shoal's programs, or files on FUSE and EROFS.
@@ -59,7 +65,9 @@ fn denial(record: &str, since: u64) -> Option<String> {
     let between = |start: &str, end: char| record.split_once(start)?.1.split(end).next();
     let field = |name: &str| Some(between(&format!(" {name}="), ' ')?.trim_matches('"'));
     let kind = |context: &str| field(context)?.split(':').nth(2);
-    let is_ours = ["nydu", "shoal", "dev=\"fuse\"", "dev=\"erofs\""].iter().any(|word| record.contains(word));
+    let is_ours = ["nydu", "shoal", "dev=\"fuse\"", "dev=\"erofs\""]
+        .iter()
+        .any(|word| record.contains(word));
     if !is_ours || !record.contains(" permissive=0") || between("audit(", '.')?.parse::<u64>().ok()? < since {
         return None;
     }
@@ -81,7 +89,10 @@ mod tests {
     fn only_recent_enforced_denials_of_ours_count() {
         let record = "type=AVC msg=audit(1000.5:7): avc:  denied  { read } for  pid=9 comm=\"cat\" name=\"a\" dev=\"fuse\" \
                       scontext=system_u:system_r:container_t:s0 tcontext=system_u:object_r:fusefs_t:s0 tclass=file permissive=0";
-        assert_eq!(denial(record, 1000).unwrap(), "cat (container_t) may not read a file of fusefs_t");
+        assert_eq!(
+            denial(record, 1000).unwrap(),
+            "cat (container_t) may not read a file of fusefs_t"
+        );
         assert_eq!(denial(record, 1001), None);
         assert_eq!(denial(&record.replace("permissive=0", "permissive=1"), 0), None);
         assert_eq!(denial(&record.replace("fuse", "vda"), 0), None);

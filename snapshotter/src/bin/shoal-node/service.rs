@@ -59,18 +59,28 @@ impl Service {
             "{} processes are named {name}, and none is {unit}: stop the others, or name containerd's socket with --containerd",
             found.len()
         );
-        if found.is_empty() { Self::of_unit(&unit) } else { Ok(found.pop()) }
+        if found.is_empty() {
+            Self::of_unit(&unit)
+        } else {
+            Ok(found.pop())
+        }
     }
 
     fn running(name: &str) -> Result<Vec<Self>> {
         let named = processes::named(&[name]).context("reading /proc")?;
         // A process that has exited since it was listed is skipped.
-        Ok(named.into_iter().flat_map(Self::of_process).filter(|found| !found.is_query()).collect())
+        Ok(named
+            .into_iter()
+            .flat_map(Self::of_process)
+            .filter(|found| !found.is_query())
+            .collect())
     }
 
     /// Whether it only prints its version or settings, as it does for another `shoal-node`.
     fn is_query(&self) -> bool {
-        self.args.last().is_some_and(|last| ["--version", "dump"].contains(&last.as_str()))
+        self.args
+            .last()
+            .is_some_and(|last| ["--version", "dump"].contains(&last.as_str()))
             || self.unit.as_ref().is_some_and(|unit| unit.starts_with("shoal-"))
     }
 
@@ -89,7 +99,12 @@ impl Service {
         let field = |name: &str| Some(start.split_once(name)?.1.split(" ;").next()?.to_owned());
         Ok(field("path=").map(|program| Self {
             program: program.into(),
-            args: field("argv[]=").unwrap_or_default().split_whitespace().skip(1).map(str::to_owned).collect(),
+            args: field("argv[]=")
+                .unwrap_or_default()
+                .split_whitespace()
+                .skip(1)
+                .map(str::to_owned)
+                .collect(),
             pid: None,
             unit: Some(unit.to_owned()),
             directory: "/".into(),
@@ -98,7 +113,9 @@ impl Service {
 
     pub(crate) fn of_process(pid: i32) -> Result<Self> {
         let read = || {
-            let program = fs::read_link(format!("/proc/{pid}/exe"))?.to_string_lossy().into_owned();
+            let program = fs::read_link(format!("/proc/{pid}/exe"))?
+                .to_string_lossy()
+                .into_owned();
             let groups = fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
             let unit = groups.split(['/', '\n']).rfind(|name| name.ends_with(".service"));
             std::io::Result::Ok(Self {
@@ -119,13 +136,19 @@ impl Service {
             let flag = arg.strip_prefix('-')?.trim_start_matches('-');
             match flag.split_once('=') {
                 Some((name, value)) => names.contains(&name).then_some(value),
-                None => self.args.get(index + 1).filter(|_| names.contains(&flag)).map(String::as_str),
+                None => self
+                    .args
+                    .get(index + 1)
+                    .filter(|_| names.contains(&flag))
+                    .map(String::as_str),
             }
         })
     }
 
     pub(crate) fn path_flag(&self, names: &[&str]) -> Option<PathBuf> {
-        self.flag(names).filter(|path| !path.is_empty()).map(|path| self.directory.join(path))
+        self.flag(names)
+            .filter(|path| !path.is_empty())
+            .map(|path| self.directory.join(path))
     }
 
     /// Whether root has chosen its arguments.
@@ -136,12 +159,17 @@ impl Service {
 
     pub(crate) fn distribution(&self) -> Option<Distribution> {
         let unit = self.unit.as_deref()?;
-        [Distribution::K3s, Distribution::Rke2, Distribution::K0s].into_iter().find(|one| unit.starts_with(one.name()))
+        [Distribution::K3s, Distribution::Rke2, Distribution::K0s]
+            .into_iter()
+            .find(|one| unit.starts_with(one.name()))
     }
 
-    /// Returns the unit that restarts it: its own or its distribution's, but not that of a shell from which it was started.
+    /// Returns the unit that restarts it: its own or its distribution's, but not that of a shell from which it was
+    /// started.
     pub(crate) fn own_unit(&self, name: &str) -> Option<&str> {
-        self.unit.as_deref().filter(|unit| (unit.contains(name) || self.distribution().is_some()) && has_systemd())
+        self.unit
+            .as_deref()
+            .filter(|unit| (unit.contains(name) || self.distribution().is_some()) && has_systemd())
     }
 }
 
@@ -151,7 +179,11 @@ pub(crate) fn arguments(pid: i32) -> std::io::Result<Vec<String>> {
     if line.is_empty() {
         return Err(std::io::Error::other("the process is just starting or ending"));
     }
-    Ok(String::from_utf8_lossy(&line).split_terminator('\0').skip(1).map(str::to_owned).collect())
+    Ok(String::from_utf8_lossy(&line)
+        .split_terminator('\0')
+        .skip(1)
+        .map(str::to_owned)
+        .collect())
 }
 
 pub(crate) fn has_systemd() -> bool {
@@ -164,7 +196,10 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
     let line = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
     let output = input::run(command, &[], TIMEOUT).with_context(|| format!("running `{line}`"))?;
     let complaint = String::from_utf8_lossy(&output.stderr);
-    let complaint: Vec<&str> = complaint.lines().filter(|line| !line.contains("level=warning")).collect();
+    let complaint: Vec<&str> = complaint
+        .lines()
+        .filter(|line| !line.contains("level=warning"))
+        .collect();
     ensure!(output.status.success(), "`{line}` failed: {}", complaint.join(" "));
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
@@ -228,7 +263,10 @@ pub(crate) fn kernel() -> Result<(u32, u32)> {
 pub(crate) fn version(text: &str) -> Option<(u32, u32)> {
     text.split_whitespace().find_map(|word| {
         let (major, rest) = word.trim_start_matches('v').split_once('.')?;
-        Some((major.parse().ok()?, rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()?))
+        Some((
+            major.parse().ok()?,
+            rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()?,
+        ))
     })
 }
 

@@ -1,7 +1,8 @@
-//! The settings that Shoal needs from containerd: where they go in its files, how they come out again, and whether they are in force.
+//! The settings that Shoal needs from containerd: where they go in its files, how they come out again, and whether they
+//! are in force.
 //!
-//! On containerd 1.x an import replaces a plugin's whole section, and on any version a later import wins, so each setting goes into the
-//! file that has the last word on it.
+//! On containerd 1.x an import replaces a plugin's whole section, and on any version a later import wins, so each
+//! setting goes into the file that has the last word on it.
 
 use std::path::Path;
 
@@ -17,7 +18,8 @@ pub(crate) const OVERLAYFS: &str = "overlayfs";
 
 pub(crate) const PLUGIN: &[&str] = &["proxy_plugins", NYDUS];
 const ANNOTATIONS: &[&str] = &["proxy_plugins", NYDUS, "exports", "enable_remote_snapshot_annotations"];
-/// Local pulls name the image to the snapshotter only if this key of CRI is false, and that value makes all pulls local.
+/// Local pulls name the image to the snapshotter only if this key of CRI is false, and that value makes all pulls
+/// local.
 pub(crate) const NO_ANNOTATIONS: &str = "disable_snapshot_annotations";
 /// The platform of the entry for EROFS images in the default `unpack_config`.
 const EROFS_PLATFORM: &str = "linux(+erofs)";
@@ -30,13 +32,19 @@ const CRI: [&[&str]; 3] = [
 ];
 
 fn cri_keys() -> [(&'static str, Value); 3] {
-    [("snapshotter", NYDUS.into()), (NO_ANNOTATIONS, false.into()), ("discard_unpacked_layers", false.into())]
+    [
+        ("snapshotter", NYDUS.into()),
+        (NO_ANNOTATIONS, false.into()),
+        ("discard_unpacked_layers", false.into()),
+    ]
 }
 
 /// Whether `add` may set this key.
 pub(crate) fn is_own_key(key: &[String]) -> bool {
     let key: Vec<&str> = key.iter().map(String::as_str).collect();
-    let is_of_cri = CRI.iter().any(|section| cri_keys().iter().any(|(name, _)| key == below(section, name)));
+    let is_of_cri = CRI
+        .iter()
+        .any(|section| cri_keys().iter().any(|(name, _)| key == below(section, name)));
     is_of_cri || key.starts_with(PLUGIN) || key.starts_with(UNPACK)
 }
 
@@ -48,7 +56,10 @@ fn below<'a>(table: &[&'a str], key: &'a str) -> Vec<&'a str> {
 pub(crate) fn names(address: &str, socket: &Path) -> bool {
     let path = Path::new(address.trim_start_matches("unix://"));
     // `/var/run` is a link to `/run`.
-    path == socket || path.strip_prefix("/var").is_ok_and(|rest| Path::new("/").join(rest) == socket)
+    path == socket
+        || path
+            .strip_prefix("/var")
+            .is_ok_and(|rest| Path::new("/").join(rest) == socket)
 }
 
 /// How far containerd uses the snapshotter.
@@ -112,7 +123,8 @@ pub(crate) fn set_annotations(files: &mut [Document], major: u32, mode: PullMode
 }
 
 pub(crate) fn has_annotations(file: &Document) -> bool {
-    CRI.iter().any(|section| file.holds(&below(section, NO_ANNOTATIONS), &false.into()))
+    CRI.iter()
+        .any(|section| file.holds(&below(section, NO_ANNOTATIONS), &false.into()))
 }
 
 /// Makes [`remove`] take the annotations that `file` enables for a part of the `original`.
@@ -140,7 +152,11 @@ fn owner(files: &[Document], major: u32, path: &[&str]) -> Option<usize> {
 
 /// Says for each of [`CRI`] whether it needs the settings.
 fn wanted_sections(files: &[Document], major: u32) -> [bool; 3] {
-    let version = files.iter().rev().find_map(|file| file.get(&["version"])?.as_integer()).unwrap_or(1);
+    let version = files
+        .iter()
+        .rev()
+        .find_map(|file| file.get(&["version"])?.as_integer())
+        .unwrap_or(1);
     // A file of version 2 also gets the section that containerd 2.x will read after an upgrade.
     match (major, version) {
         (1, ..=1) => [true, false, false],
@@ -178,7 +194,9 @@ fn add_unpacker(file: &mut Document, plugin: Plugin<'_>) -> Result<()> {
     }
     // The operator's platforms, differ and layer types for overlayfs hold for the snapshotter too.
     for theirs in unpack_entries(file).filter(|entry| unpacker(*entry) == OVERLAYFS) {
-        let values = theirs.iter().filter_map(|(key, item)| Some((key, item.as_value()?.clone().decorated(" ", ""))));
+        let values = theirs
+            .iter()
+            .filter_map(|(key, item)| Some((key, item.as_value()?.clone().decorated(" ", ""))));
         let mut copy = Table::from_iter(values);
         copy.insert("snapshotter", NYDUS.into());
         added.push(copy);
@@ -241,7 +259,8 @@ fn unpackers(file: &Document) -> Vec<&str> {
     unpack_entries(file).map(unpacker).collect()
 }
 
-/// Takes the settings beyond `stage` out of a file, with the values of `original`, the file before the first installation.
+/// Takes the settings beyond `stage` out of a file, with the values of `original`, the file before the first
+/// installation.
 pub(crate) fn remove(file: &mut Document, original: &Document, stage: Stage) -> Result<()> {
     for section in CRI {
         // Configured by hand: the earlier values are unknown, so the defaults return.
@@ -295,12 +314,15 @@ impl Dump {
 
     /// Returns CRI's snapshotter, unless it is overlayfs or Shoal's.
     pub(crate) fn other_snapshotter(&self) -> Option<&str> {
-        self.cri_snapshotter().filter(|name| ![NYDUS, OVERLAYFS, ""].contains(name))
+        self.cri_snapshotter()
+            .filter(|name| ![NYDUS, OVERLAYFS, ""].contains(name))
     }
 
     /// Returns the socket of a plugin `nydus` that is none of `ours`.
     pub(crate) fn other_plugin(&self, ours: &[&Path]) -> Option<&str> {
-        self.0.string(&below(PLUGIN, "address")).filter(|address| !ours.iter().any(|socket| names(address, socket)))
+        self.0
+            .string(&below(PLUGIN, "address"))
+            .filter(|address| !ours.iter().any(|socket| names(address, socket)))
     }
 
     pub(crate) fn stage(&self) -> Stage {
@@ -319,7 +341,9 @@ impl Dump {
         ];
         let mut missing = Vec::new();
         if let Some(section) = self.cri().filter(|_| stage == Stage::Selected) {
-            let keys = cri_keys().into_iter().filter(|(key, _)| *key != NO_ANNOTATIONS || pull_mode::is_local(self));
+            let keys = cri_keys()
+                .into_iter()
+                .filter(|(key, _)| *key != NO_ANNOTATIONS || pull_mode::is_local(self));
             wanted.extend(keys.map(|(key, value)| (below(section, key), value)));
             if section == CRI[2] {
                 wanted.push((ANNOTATIONS.to_vec(), "true".into()));
@@ -327,6 +351,10 @@ impl Dump {
             }
         }
         wanted.retain(|(path, value)| !self.0.holds(path, value));
-        wanted.iter().map(|(path, value)| format!("{} = {value}", path.join("."))).chain(missing).collect()
+        wanted
+            .iter()
+            .map(|(path, value)| format!("{} = {value}", path.join(".")))
+            .chain(missing)
+            .collect()
     }
 }

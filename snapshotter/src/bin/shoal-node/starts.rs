@@ -1,7 +1,7 @@
 //! Waits for a moment at which a restart of containerd or kubelet interrupts no container's start.
 //!
-//! An interrupted start fails a pod that runs only once. So does a container that ends while containerd is away, because containerd then
-//! loses its exit status, and young containers are the likeliest to end.
+//! An interrupted start fails a pod that runs only once. So does a container that ends while containerd is away,
+//! because containerd then loses its exit status, and young containers are the likeliest to end.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -11,7 +11,8 @@ use nydus_host::text;
 use crate::client::{self, Client};
 
 const MAX_WAIT: Duration = Duration::from_secs(30);
-/// How long a running container counts as starting. This shrinks to nothing during the wait, so that a busy node offers its best gap.
+/// How long a running container counts as starting. This shrinks to nothing during the wait, so that a busy node offers
+/// its best gap.
 const YOUTH: Duration = Duration::from_secs(5);
 /// kubelet's default timeout for a call. It has given up on a container that it has not started by then.
 const ABANDONED: Duration = Duration::from_secs(120);
@@ -67,7 +68,10 @@ pub(crate) async fn wait(containerd: &Client) {
             Err(error) => return say!("cannot wait for starting containers: {}", text::report(&*error)),
         }
         if !std::mem::replace(&mut has_reported, true) {
-            say!("waiting up to {} s for containers that are starting", MAX_WAIT.as_secs());
+            say!(
+                "waiting up to {} s for containers that are starting",
+                MAX_WAIT.as_secs()
+            );
         }
         tokio::time::sleep(POLL).await;
     }

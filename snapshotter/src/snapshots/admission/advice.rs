@@ -16,7 +16,9 @@ pub(super) type Names<'i> = BTreeSet<(&'i str, &'i str)>;
 
 /// Returns the images that have a layer, each with its description of it.
 pub(super) fn holders<'i>(images: &'i [ScannedImage], chain_id: &str) -> Vec<(&'i ScannedImage, &'i Description)> {
-    let layers = images.iter().flat_map(|image| image.layers.iter().map(move |layer| (image, layer)));
+    let layers = images
+        .iter()
+        .flat_map(|image| image.layers.iter().map(move |layer| (image, layer)));
     layers.filter(|(_, layer)| layer.chain_id == chain_id).collect()
 }
 
@@ -40,7 +42,10 @@ pub(super) fn removal(holders: &[&Names<'_>]) -> String {
 }
 
 pub(super) fn list(names: &Names<'_>) -> Option<String> {
-    let first = names.iter().take(MAX_NAMED).map(|(namespace, name)| format!("{name} (namespace {namespace})"));
+    let first = names
+        .iter()
+        .take(MAX_NAMED)
+        .map(|(namespace, name)| format!("{name} (namespace {namespace})"));
     let first = Vec::from_iter(first).join(", ");
     match names.len() {
         0 => None,

@@ -69,14 +69,24 @@ mod tests {
     const TABLE: [(Basis, [Decision; 6]); 4] = [
         (Basis::Image, [Admit, Check, Check, Check, Check, Check]),
         (Basis::RemovedKey, [Check; 6]),
-        (Basis::Registry { has_layers: true }, [Admit, Admit, Unpack, Unpack, TryAgain, Admit]),
-        (Basis::Registry { has_layers: false }, [Admit, Admit, Refuse, Refuse, TryAgain, Admit]),
+        (
+            Basis::Registry { has_layers: true },
+            [Admit, Admit, Unpack, Unpack, TryAgain, Admit],
+        ),
+        (
+            Basis::Registry { has_layers: false },
+            [Admit, Admit, Refuse, Refuse, TryAgain, Admit],
+        ),
     ];
 
     #[test]
     fn unchecked_layer_follows_table() {
         for (basis, expected) in TABLE {
-            assert_eq!(TESTIMONIES.map(|testimony| decide(basis, None, testimony)), expected, "{basis:?}");
+            assert_eq!(
+                TESTIMONIES.map(|testimony| decide(basis, None, testimony)),
+                expected,
+                "{basis:?}"
+            );
         }
     }
 
@@ -84,7 +94,10 @@ mod tests {
     fn verdict_outweighs_all_images() {
         for (verdict, expected) in [(Verdict::Matches, Admit), (Verdict::Differs(String::new()), Refuse)] {
             for (basis, _) in TABLE {
-                assert_eq!(TESTIMONIES.map(|testimony| decide(basis, Some(&verdict), testimony)), [expected; 6]);
+                assert_eq!(
+                    TESTIMONIES.map(|testimony| decide(basis, Some(&verdict), testimony)),
+                    [expected; 6]
+                );
             }
         }
     }

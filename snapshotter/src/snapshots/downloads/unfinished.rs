@@ -1,8 +1,9 @@
 //! Marks the names that containerd has, or soon will, while their data is still missing.
 //!
-//! kubelet would start such an image without another pull, so the image service calls it absent, also after a crash. A name that kubelet
-//! may have seen is never marked: kubelet asks again for the image's user, and takes root if the image is absent then.
-//! A moved tag and a digest thus lead to the new snapshot, which is marked too, and refuses containers.
+//! kubelet would start such an image without another pull, so the image service calls it absent, also after a crash. A
+//! name that kubelet may have seen is never marked: kubelet asks again for the image's user, and takes root if the
+//! image is absent then. A moved tag and a digest thus lead to the new snapshot, which is marked too, and refuses
+//! containers.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -38,14 +39,23 @@ pub(crate) struct Unfinished {
 
 impl Unfinished {
     pub(super) fn new(layout: Layout, meta: Arc<Meta>, daemons: Daemons) -> Self {
-        Self { layout, meta, daemons, marking: tokio::sync::Mutex::default() }
+        Self {
+            layout,
+            meta,
+            daemons,
+            marking: tokio::sync::Mutex::default(),
+        }
     }
 
     /// Marks `image`, unless containerd has it.
     pub(super) async fn mark(self: &Arc<Self>, image: &Reference) -> Result<()> {
         let _turn = self.marking.lock().await;
         let images = self.daemons.repositories().require_images().await?;
-        let present: HashSet<_> = images.iter().filter_map(cri_name).map(|name| self.mark_of(&name)).collect();
+        let present: HashSet<_> = images
+            .iter()
+            .filter_map(cri_name)
+            .map(|name| self.mark_of(&name))
+            .collect();
         let mark = self.mark_of(image);
         if present.contains(&mark) {
             return Ok(());
@@ -70,18 +80,25 @@ impl Unfinished {
             return Ok(());
         }
         let mark = self.mark_of(image);
-        tokio::fs::remove_file(&mark).await.map_err(SnapshotError::io("removing", &mark))
+        tokio::fs::remove_file(&mark)
+            .await
+            .map_err(SnapshotError::io("removing", &mark))
     }
 
     pub(crate) async fn is_marked(&self, image: &Reference) -> Result<bool> {
         let mark = self.mark_of(image);
-        tokio::fs::try_exists(&mark).await.map_err(SnapshotError::io("inspecting", &mark))
+        tokio::fs::try_exists(&mark)
+            .await
+            .map_err(SnapshotError::io("inspecting", &mark))
     }
 
     /// Marks the snapshot of a bootstrap.
     pub(super) async fn hold_containers(self: &Arc<Self>, top: u64) -> Result<()> {
         let mark = self.layout.download_mark(top);
-        blocking::on(self, move |_| private::write(&mark, "").map_err(SnapshotError::io("creating", &mark))).await
+        blocking::on(self, move |_| {
+            private::write(&mark, "").map_err(SnapshotError::io("creating", &mark))
+        })
+        .await
     }
 
     pub(super) async fn release_containers(&self, top: u64) -> Result<()> {
@@ -105,7 +122,11 @@ impl Unfinished {
             if this.meta.repositories(top)?.iter().any(is_renewable) {
                 return Ok(());
             }
-            match this.meta.by_id(top)?.and_then(|record| labels::reference(&record.labels)) {
+            match this
+                .meta
+                .by_id(top)?
+                .and_then(|record| labels::reference(&record.labels))
+            {
                 Some(image) if unrenewable.contains(&image) => Err(SnapshotError::Image(format!(
                     "the download of {image} has not ended: wait for its pull, or pull it again if that has failed"
                 ))),
@@ -117,7 +138,9 @@ impl Unfinished {
 
     fn mark_of(&self, image: &Reference) -> PathBuf {
         let name = format!("{} {}", name_of(image), image.target());
-        self.layout.unfinished().join(Algorithm::Sha256.digest(name.as_bytes()).to_string())
+        self.layout
+            .unfinished()
+            .join(Algorithm::Sha256.digest(name.as_bytes()).to_string())
     }
 }
 

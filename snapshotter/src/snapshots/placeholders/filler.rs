@@ -1,7 +1,8 @@
 //! Gives placeholders the files of their layers, from one manifest.
 //!
-//! containerd unpacks the layer, so the files are those of any other pull. They are put in place only if the diff ID is right. No lock is
-//! held while a blob arrives from another source, because one tenant's slow registry must not hold up the next tenant.
+//! containerd unpacks the layer, so the files are those of any other pull. They are put in place only if the diff ID is
+//! right. No lock is held while a blob arrives from another source, because one tenant's slow registry must not hold up
+//! the next tenant.
 
 use std::fs::{self, File};
 use std::io;
@@ -70,10 +71,20 @@ impl Filler {
     pub(super) fn new(directories: Directories, images: LazyImages) -> Self {
         let Directories { layout, meta } = directories.clone();
         let (sources, blobs, placing, changes) = Default::default();
-        Self { layout, meta, directories, images, sources, blobs, placing, changes }
+        Self {
+            layout,
+            meta,
+            directories,
+            images,
+            sources,
+            blobs,
+            placing,
+            changes,
+        }
     }
 
-    /// Fills the placeholders among the visible layers of the snapshot `top`. With `reads_data`, also from blobs of the type of Nydus data.
+    /// Fills the placeholders among the visible layers of the snapshot `top`. With `reads_data`, also from blobs of the
+    /// type of Nydus data.
     ///
     /// It also succeeds if `top` is removed meanwhile: a pull that is repeated then unpacks its layers itself.
     pub(super) async fn fill(self: Arc<Self>, top: String, source: Source, reads_data: bool) -> Result<()> {
@@ -118,23 +129,39 @@ impl Filler {
         let layers = source.origin.layers[..count].iter().map(placeholder).collect();
         let key = link.key.clone();
         let insert = move |this: &Self| {
-            this.meta.insert_below(&key, layers, |id| this.directories.make_directories(id, false, None))
+            this.meta
+                .insert_below(&key, layers, |id| this.directories.make_directories(id, false, None))
         };
         Ok(blocking::on(self, insert).await?)
     }
 
     /// Also succeeds if another source has filled the placeholder meanwhile, or it was removed.
     async fn fill_one(self: &Arc<Self>, link: &Link, layer: &Description, source: &Source) -> Result<()> {
-        let Source { containerd, namespace, origin, .. } = source;
+        let Source {
+            containerd,
+            namespace,
+            origin,
+            ..
+        } = source;
         let id = link.record.id;
-        let (blob, size) = layer.blob.clone().zip(layer.size).context("its manifest lacks a layer's digest or size")?;
+        let (blob, size) = layer
+            .blob
+            .clone()
+            .zip(layer.size)
+            .context("its manifest lacks a layer's digest or size")?;
         let digest = format!("sha256:{blob}");
         let scratch = TempBootstrap::new(&self.layout.index())?;
         let file = scratch.path().join(&blob);
         let download = async {
-            let turn = self.sources.take((id, origin.image.as_ref().map(name_of), blob.clone())).await;
+            let turn = self
+                .sources
+                .take((id, origin.image.as_ref().map(name_of), blob.clone()))
+                .await;
             if self.is_placeholder(id).await? && !containerd.has_blob(namespace, &digest).await? {
-                let image = origin.image.as_ref().with_context(|| format!("containerd lacks its layer {digest}"))?;
+                let image = origin
+                    .image
+                    .as_ref()
+                    .with_context(|| format!("containerd lacks its layer {digest}"))?;
                 tracing::info!(%image, layer = blob, size, "fetching a layer that another image has announced as Nydus data");
                 let routes = self.images.daemons.routes();
                 let route = routes.route_to_repository(source.labels_of(layer)).await?;
@@ -157,13 +184,18 @@ impl Filler {
         let mount = self.mount(&files, &below).await?;
         let unpack = async {
             if tokio::fs::try_exists(&file).await? {
-                containerd.write_blob(namespace, &digest, tokio::fs::File::open(&file).await?).await?;
+                containerd
+                    .write_blob(namespace, &digest, tokio::fs::File::open(&file).await?)
+                    .await?;
                 tokio::fs::remove_file(&file).await?;
             }
             anyhow::Ok(containerd.unpack(namespace, &digest, size, mount).await?)
         };
         let diff_id = containerd.holding(namespace, &digest, unpack).await??;
-        ensure!(diff_id == layer.diff_id, "its layer {digest} does not match its diff ID");
+        ensure!(
+            diff_id == layer.diff_id,
+            "its layer {digest} does not match its diff ID"
+        );
 
         let _placing = self.placing.take(id).await;
         if self.is_placeholder(id).await? {
@@ -195,7 +227,10 @@ impl Filler {
         let mut lowers = Vec::from_iter(chain.local.iter().map(|id| self.layout.upper(*id)));
         let mut served = None;
         if let Some(image) = chain.image {
-            let (owner, lower) = self.images.serve(image, &below.records(), None, Use::New(&Labels::new())).await?;
+            let (owner, lower) = self
+                .images
+                .serve(image, &below.records(), None, Use::New(&Labels::new()))
+                .await?;
             served = Some(owner);
             lowers.push(lower.directory);
         }
@@ -203,7 +238,9 @@ impl Filler {
         let work = files.with_file_name("work");
         let directories = [upper.clone(), work.clone()];
         blocking::on(self, move |this| {
-            directories.iter().try_for_each(|directory| make_directory(directory, 0o755))?;
+            directories
+                .iter()
+                .try_for_each(|directory| make_directory(directory, 0o755))?;
             let (user, group) = this.directories.root_owner(None, &chain, served)?.unzip();
             std::os::unix::fs::lchown(&upper, user, group).map_err(SnapshotError::io("changing the owner of", &upper))
         })
@@ -213,12 +250,25 @@ impl Filler {
         let files = text(&files.to_owned());
         if lowers.is_empty() {
             let options = vec!["rw".to_owned(), "rbind".to_owned()];
-            return Ok(Mount { r#type: "bind".to_owned(), source: files, options, ..Mount::default() });
+            return Ok(Mount {
+                r#type: "bind".to_owned(),
+                source: files,
+                options,
+                ..Mount::default()
+            });
         }
         let lowers = Vec::from_iter(lowers.iter().map(text)).join(":");
-        let options =
-            vec![format!("workdir={}", text(&work)), format!("upperdir={files}"), format!("lowerdir={lowers}")];
-        Ok(Mount { r#type: "overlay".to_owned(), source: "overlay".to_owned(), options, ..Mount::default() })
+        let options = vec![
+            format!("workdir={}", text(&work)),
+            format!("upperdir={files}"),
+            format!("lowerdir={lowers}"),
+        ];
+        Ok(Mount {
+            r#type: "overlay".to_owned(),
+            source: "overlay".to_owned(),
+            options,
+            ..Mount::default()
+        })
     }
 
     /// Moves the unpacked `files` into the placeholder, and gives it the `labels` of their source. Blocks.

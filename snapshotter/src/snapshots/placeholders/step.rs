@@ -13,7 +13,8 @@ pub(super) enum Step {
         layer: usize,
         position: usize,
     },
-    /// An image has stated this chain ID as the diff ID of its lowest layer, so the placeholder lacks the layers below `position`.
+    /// An image has stated this chain ID as the diff ID of its lowest layer, so the placeholder lacks the layers below
+    /// `position`.
     Extend {
         layer: usize,
         position: usize,
@@ -26,12 +27,19 @@ pub(super) enum Step {
 
 /// Plans for the `visible` layers of a snapshot, with the layers of a `manifest`.
 ///
-/// A layer is unpacked on the files of those below it, so the lowest placeholder comes first. But if the manifest announces one as a
-/// bootstrap, those below it are not needed.
+/// A layer is unpacked on the files of those below it, so the lowest placeholder comes first. But if the manifest
+/// announces one as a bootstrap, those below it are not needed.
 pub(super) fn next(visible: &[Link], manifest: &[Description]) -> Step {
     let mut step = Step::Done;
-    for (layer, link) in visible.iter().enumerate().filter(|(_, link)| link.content() == Content::Data) {
-        let Some(position) = manifest.iter().position(|described| described.chain_id == link.chain_id) else {
+    for (layer, link) in visible
+        .iter()
+        .enumerate()
+        .filter(|(_, link)| link.content() == Content::Data)
+    {
+        let Some(position) = manifest
+            .iter()
+            .position(|described| described.chain_id == link.chain_id)
+        else {
             return Step::Lacking { layer };
         };
         if link.record.parent.is_empty() && position > 0 {
@@ -56,8 +64,20 @@ mod tests {
         let link = |(at, letter): (usize, char)| {
             let labels = Labels::from_iter((letter == 'D').then(|| (labels::NYDUS_BLOB.to_owned(), String::new())));
             let parent = if at == 0 { "" } else { "parent" }.to_owned();
-            let record = Record { id: 0, kind: Kind::Committed, parent, labels, created: 0, updated: 0, usage: None };
-            Link { key: String::new(), chain_id: (first + at).to_string(), record }
+            let record = Record {
+                id: 0,
+                kind: Kind::Committed,
+                parent,
+                labels,
+                created: 0,
+                updated: 0,
+                usage: None,
+            };
+            Link {
+                key: String::new(),
+                chain_id: (first + at).to_string(),
+                record,
+            }
         };
         layers.char_indices().rev().map(link).collect()
     }
@@ -68,7 +88,11 @@ mod tests {
             chain_id: at.to_string(),
             parent: None,
             diff_id: String::new(),
-            content: if letter == 'B' { Content::Bootstrap } else { Content::Files },
+            content: if letter == 'B' {
+                Content::Bootstrap
+            } else {
+                Content::Files
+            },
             is_nydus_blob: false,
             blob: None,
             size: None,
@@ -83,14 +107,48 @@ mod tests {
     fn each_stack_has_a_next_step() {
         for (name, stored, first, described, expected) in [
             ("no placeholder", "FF", 0, "FFF", Step::Done),
-            ("the lowest comes first", "DFD", 0, "FFFF", Step::Unpack { layer: 2, position: 0 }),
-            ("then the next", "FFD", 0, "FFFF", Step::Unpack { layer: 0, position: 2 }),
-            ("a bootstrap needs no data", "DDD", 0, "DDB", Step::Unpack { layer: 0, position: 2 }),
-            ("and comes before the files above it", "DDD", 0, "DBF", Step::Unpack { layer: 1, position: 1 }),
-            ("a chain ID as the lowest diff ID", "DD", 2, "FFFF", Step::Extend { layer: 1, position: 2 }),
+            (
+                "the lowest comes first",
+                "DFD",
+                0,
+                "FFFF",
+                Step::Unpack { layer: 2, position: 0 },
+            ),
+            (
+                "then the next",
+                "FFD",
+                0,
+                "FFFF",
+                Step::Unpack { layer: 0, position: 2 },
+            ),
+            (
+                "a bootstrap needs no data",
+                "DDD",
+                0,
+                "DDB",
+                Step::Unpack { layer: 0, position: 2 },
+            ),
+            (
+                "and comes before the files above it",
+                "DDD",
+                0,
+                "DBF",
+                Step::Unpack { layer: 1, position: 1 },
+            ),
+            (
+                "a chain ID as the lowest diff ID",
+                "DD",
+                2,
+                "FFFF",
+                Step::Extend { layer: 1, position: 2 },
+            ),
             ("another image's manifest", "FD", 0, "F", Step::Lacking { layer: 0 }),
         ] {
-            assert_eq!(next(&snapshots(stored, first), &manifest(described)), expected, "{name}");
+            assert_eq!(
+                next(&snapshots(stored, first), &manifest(described)),
+                expected,
+                "{name}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Runs `nydus-image index`. It is a process of its own, because layers and indexes are untrusted, and it limits its own memory.
+//! Runs `nydus-image index`. It is a process of its own, because layers and indexes are untrusted, and it limits its
+//! own memory.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -42,7 +43,9 @@ pub(super) struct Built {
 impl Built {
     /// Returns the diff ID, or why the layer has no index.
     pub(super) fn require_index(&self) -> Result<&str> {
-        self.diff_id.as_deref().ok_or_else(|| anyhow!("{}", self.refusal.as_deref().unwrap_or_default()))
+        self.diff_id
+            .as_deref()
+            .ok_or_else(|| anyhow!("{}", self.refusal.as_deref().unwrap_or_default()))
     }
 }
 
@@ -50,7 +53,11 @@ impl PlainImages {
     fn command(&self, verb: &str) -> Result<Command> {
         let mut command = Command::new(self.tools.builder.as_ref().ok_or(IndexError::NoBuilder)?);
         command.args(["index", verb]);
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true);
         Ok(command)
     }
 
@@ -85,7 +92,15 @@ impl PlainImages {
     /// Writes the files of a bootstrap layer into `output`.
     pub(super) async fn extract(&self, route: &Route, digest: &str, size: u64, output: &Path) -> Result<()> {
         let blob = (route, digest, size, Urgency::Demand);
-        run(self.command("extract")?.arg("--output").arg(output).args(["--digest", digest]), &[blob]).await.map(drop)
+        run(
+            self.command("extract")?
+                .arg("--output")
+                .arg(output)
+                .args(["--digest", digest]),
+            &[blob],
+        )
+        .await
+        .map(drop)
     }
 
     /// Returns the first difference, unless `layers` have this chain ID and the files of `bootstrap`.
@@ -130,7 +145,9 @@ async fn run(command: &mut Command, blobs: &[Blob<'_>]) -> Result<Vec<u8>> {
 async fn feed(stdin: &mut ChildStdin, (route, digest, size, urgency): Blob<'_>) -> Result<()> {
     let blob: &BlobId = &digest.parse()?;
     let read = move |start: u64| route.read(blob, start..size.min(start + READ), urgency);
-    let mut parts = futures::stream::iter((0..size).step_by(READ as usize)).map(read).buffered(CONCURRENT);
+    let mut parts = futures::stream::iter((0..size).step_by(READ as usize))
+        .map(read)
+        .buffered(CONCURRENT);
     while let Some(bytes) = parts.try_next().await? {
         // The child has ended, and says why.
         if stdin.write_all(&bytes).await.is_err() {

@@ -1,4 +1,5 @@
-//! Checks the bootstrap of an eStargz layer, of a detected image or of a removed key against its chain ID, by reading all layers up to it.
+//! Checks the bootstrap of an eStargz layer, of a detected image or of a removed key against its chain ID, by reading
+//! all layers up to it.
 
 use std::io;
 use std::path::PathBuf;
@@ -55,7 +56,9 @@ impl PlainImages {
     /// Checks a snapshot once. The work goes on if the caller leaves, and its next call joins it.
     pub(crate) async fn check(self: &Arc<Self>, record: &Record, why: String) -> Result<Verdict> {
         let task = jobs::spawn(self.clone().check_in_turn(record.clone(), why));
-        tokio::time::timeout(PATIENCE, task).await.context("it is still being read")??
+        tokio::time::timeout(PATIENCE, task)
+            .await
+            .context("it is still being read")??
     }
 
     async fn check_in_turn(self: Arc<Self>, record: Record, why: String) -> Result<Verdict> {
@@ -93,8 +96,11 @@ impl PlainImages {
     ) -> Result<Option<String>> {
         let bootstrap = &self.layout.upper(id).join(bootstrap::PATH);
         let compare = |copies: Vec<LayerCopy>| async move {
-            let layers =
-                Vec::from_iter(copies.iter().map(|copy| (&copy.route, &*copy.digest, copy.size, Urgency::Demand)));
+            let layers = Vec::from_iter(
+                copies
+                    .iter()
+                    .map(|copy| (&copy.route, &*copy.digest, copy.size, Urgency::Demand)),
+            );
             match self.compare(&layers, chain_id, bootstrap).await? {
                 // A false equivalent must not condemn the layer.
                 Some(difference) if copies.iter().map(|copy| &copy.digest).ne(blobs) => {
@@ -103,7 +109,10 @@ impl PlainImages {
                 difference => Ok(difference),
             }
         };
-        let own = join_all(Vec::from_iter(blobs.iter().map(|blob| LayerCopy::at(route.clone(), blob.clone())))).await;
+        let own = join_all(Vec::from_iter(
+            blobs.iter().map(|blob| LayerCopy::at(route.clone(), blob.clone())),
+        ))
+        .await;
         let mut candidates = Vec::from_iter(own.iter().map(|copy| Vec::from_iter(copy.iter().cloned())));
         let (mut outcome, tried) = match own.into_iter().collect() {
             Ok(copies) => (compare(copies).await, 1),
@@ -116,8 +125,13 @@ impl PlainImages {
             copies.extend(LayerCopy::others(route, blob).await?);
         }
         for attempt in tried..candidates.iter().map(Vec::len).max().unwrap_or(0) {
-            let copies = candidates.iter().map(|copies| copies.get(attempt).or(copies.first()).cloned()).collect();
-            let (Err(error), Some(copies)) = (&outcome, copies) else { break };
+            let copies = candidates
+                .iter()
+                .map(|copies| copies.get(attempt).or(copies.first()).cloned())
+                .collect();
+            let (Err(error), Some(copies)) = (&outcome, copies) else {
+                break;
+            };
             tracing::info!(chain_id, error = text::report(&**error), "trying other sources");
             outcome = compare(copies).await.or(outcome);
         }
@@ -128,8 +142,18 @@ impl PlainImages {
 /// Returns the blobs of the layers up to a snapshot's, lowest first. Blocks.
 fn blobs_of(meta: &Meta, layout: &Layout, record: Record) -> Result<Vec<String>> {
     if labels::is_skipped(&record.labels) {
-        return Ok(layers_of(layout, &record)?.into_iter().map(|layer| layer.digest).collect());
+        return Ok(layers_of(layout, &record)?
+            .into_iter()
+            .map(|layer| layer.digest)
+            .collect());
     }
-    let below = meta.ancestors(&record.parent)?.into_iter().rev().map(|(_, below)| below);
-    below.chain([record]).map(|record| labels::indexed_blob(&record.labels).context("a layer has no digest")).collect()
+    let below = meta
+        .ancestors(&record.parent)?
+        .into_iter()
+        .rev()
+        .map(|(_, below)| below);
+    below
+        .chain([record])
+        .map(|record| labels::indexed_blob(&record.labels).context("a layer has no digest"))
+        .collect()
 }

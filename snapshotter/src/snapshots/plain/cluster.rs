@@ -35,13 +35,21 @@ pub(super) async fn find_claims(
         pulled.remaining(pulled.plain) >= MIN_REMAINING,
         NotLazy::NotGzip(pulled.layers[pulled.plain].digest.clone())
     );
-    let digests = pulled.layers[..pulled.plain].iter().map(|layer| layer.digest.clone()).collect();
+    let digests = pulled.layers[..pulled.plain]
+        .iter()
+        .map(|layer| layer.digest.clone())
+        .collect();
     mirror.find_for_pull(digests, image.registry()).await
 }
 
 /// Returns the layers to skip, each with its claim.
 pub(super) fn indexed_layers(pulled: &Pulled, claims: Vec<Option<Claim>>) -> Result<Vec<Layer>, NotLazy> {
-    let claimed = |(layer, claim): (&Layer, Option<Claim>)| Some(Layer { claim: Some(claim?), ..layer.clone() });
+    let claimed = |(layer, claim): (&Layer, Option<Claim>)| {
+        Some(Layer {
+            claim: Some(claim?),
+            ..layer.clone()
+        })
+    };
     let layers: Vec<Layer> = pulled.layers.iter().zip(claims).map_while(claimed).collect();
     if pulled.remaining(layers.len()) >= MIN_REMAINING.max(transfer_size(&layers) * MIN_SAVING) {
         return Ok(layers);
@@ -51,12 +59,20 @@ pub(super) fn indexed_layers(pulled: &Pulled, claims: Vec<Option<Claim>>) -> Res
 }
 
 pub(super) fn claims_of(layers: &[Layer]) -> BTreeMap<&String, &Claim> {
-    layers.iter().flat_map(|layer| &layer.claim).map(|claim| (&claim.layer, claim)).collect()
+    layers
+        .iter()
+        .flat_map(|layer| &layer.claim)
+        .map(|claim| (&claim.layer, claim))
+        .collect()
 }
 
 /// Returns the bytes of the indexes that the node's mirror lacks.
 fn transfer_size(layers: &[Layer]) -> u64 {
-    claims_of(layers).values().filter(|claim| !claim.is_held).map(|claim| claim.size).sum()
+    claims_of(layers)
+        .values()
+        .filter(|claim| !claim.is_held)
+        .map(|claim| claim.size)
+        .sum()
 }
 
 impl PlainImages {
@@ -72,8 +88,10 @@ impl PlainImages {
         self.daemons.start_ahead();
         let staged = Staged::new(&self.tools.scratch, &layers).await?;
         let fetch = async {
-            let fetches: Vec<_> =
-                claims.values().map(|claim| self.mirror.fetch(claim, staged.index(&claim.layer))).collect();
+            let fetches: Vec<_> = claims
+                .values()
+                .map(|claim| self.mirror.fetch(claim, staged.index(&claim.layer)))
+                .collect();
             let limit = TRANSFER_TIMEOUT + Duration::from_secs(size / MIN_RATE);
             let fetched = tokio::time::timeout(limit, try_join_all(fetches)).await;
             fetched
@@ -81,7 +99,8 @@ impl PlainImages {
                 .context("fetching a layer index")
                 .map(drop)
         };
-        self.merge_fetched(&staged, &layers, fetch, self.route(labels, READ_TIMEOUT)).await?;
+        self.merge_fetched(&staged, &layers, fetch, self.route(labels, READ_TIMEOUT))
+            .await?;
         staged.sync().await
     }
 

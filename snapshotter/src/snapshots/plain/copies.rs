@@ -33,10 +33,13 @@ impl LayerCopy {
         Ok(Self { route, digest, size })
     }
 
-    /// Returns the blob at each alternative of `route`, because one that sends wrong bytes must not block the others; then its equivalents.
+    /// Returns the blob at each alternative of `route`, because one that sends wrong bytes must not block the others;
+    /// then its equivalents.
     pub(super) async fn others(route: &Route, digest: &str) -> Result<Vec<Self>> {
         let blob: BlobId = digest.parse()?;
-        let routes = route.other_routes(&blob, tokio::time::Instant::now() + LOOKUP_TIMEOUT).await;
+        let routes = route
+            .other_routes(&blob, tokio::time::Instant::now() + LOOKUP_TIMEOUT)
+            .await;
         let same = join_all(routes.into_iter().map(|route| Self::at(route, digest.to_owned())));
         let sources = route.equivalents(&blob).into_iter();
         let equivalent =
@@ -44,7 +47,11 @@ impl LayerCopy {
         let (same, equivalent) = tokio::join!(same, equivalent);
         let log =
             |error: &anyhow::Error| tracing::debug!(digest, error = text::report(&**error), "a source lacks a layer");
-        Ok(same.into_iter().chain(equivalent).filter_map(|copy| copy.inspect_err(log).ok()).collect())
+        Ok(same
+            .into_iter()
+            .chain(equivalent)
+            .filter_map(|copy| copy.inspect_err(log).ok())
+            .collect())
     }
 }
 
@@ -66,8 +73,11 @@ impl PlainImages {
         unlisted: Option<LayerCopy>,
     ) -> Result<Built> {
         let digest = &job.layer.digest;
-        let mut outcome =
-            async { self.index_copy(job, &LayerCopy::at(route.clone(), digest.clone()).await?).await }.await;
+        let mut outcome = async {
+            self.index_copy(job, &LayerCopy::at(route.clone(), digest.clone()).await?)
+                .await
+        }
+        .await;
         if outcome.is_err() {
             for copy in unlisted.into_iter().chain(LayerCopy::others(route, digest).await?) {
                 let Err(error) = &outcome else { break };
@@ -87,10 +97,14 @@ impl PlainImages {
         let LayerCopy { route, digest, .. } = copy;
         let is_equivalent = *digest != job.layer.digest;
         if is_equivalent {
-            let magic = route.read(&digest.parse()?, 0..GZIP_MAGIC.len() as u64, job.urgency).await?;
+            let magic = route
+                .read(&digest.parse()?, 0..GZIP_MAGIC.len() as u64, job.urgency)
+                .await?;
             ensure!(magic[..] == GZIP_MAGIC, "sha256:{digest} is not gzip");
         }
-        let built = self.build(Input::Blob(copy, job.urgency), job.output, job.other).await?;
+        let built = self
+            .build(Input::Blob(copy, job.urgency), job.output, job.other)
+            .await?;
         ensure!(built.layer == *digest, "sha256:{digest} has arrived damaged");
         ensure!(
             !is_equivalent || built.require_index()? == job.layer.diff_id,

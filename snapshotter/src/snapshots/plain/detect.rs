@@ -1,6 +1,7 @@
 //! Stages an image from the Nydus image that its index lists beside it, or that refers to it.
 //!
-//! The bootstrap describes the whole image, so only the topmost layer gets it. The lower ones are indexed if another image needs them.
+//! The bootstrap describes the whole image, so only the topmost layer gets it. The lower ones are indexed if another
+//! image needs them.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -41,7 +42,9 @@ impl PlainImages {
         }
         let route = self.route(labels, READ_TIMEOUT).await?;
         let found = tokio::time::timeout(READ_TIMEOUT, find(&self.options, &route, pulled, reference)).await;
-        let Some((layer, index)) = found.context("its registry has not answered in time")?? else { return Ok(None) };
+        let Some((layer, index)) = found.context("its registry has not answered in time")?? else {
+            return Ok(None);
+        };
         self.daemons.start_ahead();
         let mut staged = Staged::new(&self.tools.scratch, &pulled.layers).await?;
         staged.found_in = index;
@@ -54,7 +57,10 @@ impl PlainImages {
         let directory = staged.path().to_owned();
         let blobs = blocking(move || {
             // containerd would verify the plain layers.
-            ensure!(!bootstrap::Outline::read(&directory)?.is_unverified, "its Nydus image has no chunk digests");
+            ensure!(
+                !bootstrap::Outline::read(&directory)?.is_unverified,
+                "its Nydus image has no chunk digests"
+            );
             Ok(bootstrap::find(&directory)?.blobs)
         })
         .await?;
@@ -72,13 +78,31 @@ pub(super) async fn find(
 ) -> Result<Option<(Descriptor, Option<String>)>> {
     let in_index = async {
         let wanted = options.index_detect && reference.target() != pulled.digest;
-        let index = if wanted { route.manifest(reference.target()).await? } else { None };
-        let Some(index) = index.filter(|index| index.is_index()) else { return Ok(Vec::new()) };
-        let listed = beside(serde_json::from_slice::<Manifest>(&index.bytes)?.manifests, &pulled.digest);
-        anyhow::Ok(listed.into_iter().map(|manifest| (manifest, Some(index.digest.clone()))).collect())
+        let index = if wanted {
+            route.manifest(reference.target()).await?
+        } else {
+            None
+        };
+        let Some(index) = index.filter(|index| index.is_index()) else {
+            return Ok(Vec::new());
+        };
+        let listed = beside(
+            serde_json::from_slice::<Manifest>(&index.bytes)?.manifests,
+            &pulled.digest,
+        );
+        anyhow::Ok(
+            listed
+                .into_iter()
+                .map(|manifest| (manifest, Some(index.digest.clone())))
+                .collect(),
+        )
     };
     let referring = async {
-        let index = if options.referrer_detect { route.referrers(&pulled.digest).await? } else { None };
+        let index = if options.referrer_detect {
+            route.referrers(&pulled.digest).await?
+        } else {
+            None
+        };
         let Some(index) = index else { return Ok(Vec::new()) };
         let mut referrers = serde_json::from_value::<Manifest>(serde_json::to_value(index)?)?.manifests;
         // Without an artifact type, registries state that of the configuration.
@@ -91,21 +115,36 @@ pub(super) async fn find(
     };
     let (in_index, referring) = tokio::join!(in_index, referring);
     for (candidate, index) in Vec::from_iter(in_index.iter().chain(&referring).flatten().take(MAX_CANDIDATES)) {
-        let Some(manifest) = route.manifest(&candidate.digest).await?.filter(|it| !it.is_index()) else { continue };
-        let top = serde_json::from_slice::<Manifest>(&manifest.bytes).ok().and_then(|mut it| it.layers.pop());
+        let Some(manifest) = route.manifest(&candidate.digest).await?.filter(|it| !it.is_index()) else {
+            continue;
+        };
+        let top = serde_json::from_slice::<Manifest>(&manifest.bytes)
+            .ok()
+            .and_then(|mut it| it.layers.pop());
         if let Some(top) = top.filter(|layer| layer.annotations.contains_key(labels::NYDUS_BOOTSTRAP)) {
-            ensure!(top.media_type.ends_with("gzip"), "its bootstrap layer is a {:?}", top.media_type);
+            ensure!(
+                top.media_type.ends_with("gzip"),
+                "its bootstrap layer is a {:?}",
+                top.media_type
+            );
             return Ok(Some((top, index.clone())));
         }
     }
     in_index.and(referring).map(|_| None)
 }
 
-/// Returns the Nydus manifests for the platform of the manifest `digest`; none if the index does not list that, because the tag has moved.
+/// Returns the Nydus manifests for the platform of the manifest `digest`; none if the index does not list that, because
+/// the tag has moved.
 fn beside(mut manifests: Vec<Descriptor>, digest: &str) -> Vec<Descriptor> {
-    let platform =
-        |it: &Descriptor| it.platform.as_ref().map(|it| (it.os.clone(), it.architecture.clone(), it.variant.clone()));
-    let own = manifests.iter().find(|manifest| manifest.digest == digest).map(platform);
+    let platform = |it: &Descriptor| {
+        it.platform
+            .as_ref()
+            .map(|it| (it.os.clone(), it.architecture.clone(), it.variant.clone()))
+    };
+    let own = manifests
+        .iter()
+        .find(|manifest| manifest.digest == digest)
+        .map(platform);
     manifests.retain(|manifest| {
         Some(platform(manifest)) == own
             && (manifest.artifact_type == NYDUS_MANIFEST || manifest.features().any(|it| it == NYDUS_FEATURE))

@@ -36,7 +36,13 @@ pub(super) struct Queue {
 impl Queue {
     pub(super) fn new() -> (Self, mpsc::Receiver<Waiting>) {
         let (sender, receiver) = mpsc::channel(MAX_WAITING);
-        (Self { sender, known: Mutex::default() }, receiver)
+        (
+            Self {
+                sender,
+                known: Mutex::default(),
+            },
+            receiver,
+        )
     }
 
     fn push(&self, digest: String, file: File) {
@@ -62,7 +68,11 @@ impl PlainImages {
     /// Queues the layer of a snapshot that was just committed. The cluster's index has not served, if it has one.
     pub(crate) async fn index_unpacked(&self, record: &Record) {
         let is_wanted = self.options.cluster_index && labels::content(&record.labels) == Content::Files;
-        let digest = record.labels.get(labels::LAYER_DIGEST).filter(|_| is_wanted).and_then(|it| labels::hex_of(it));
+        let digest = record
+            .labels
+            .get(labels::LAYER_DIGEST)
+            .filter(|_| is_wanted)
+            .and_then(|it| labels::hex_of(it));
         let Some(digest) = digest else { return };
         let meta = self.meta.clone();
         // Not through containerd's API, which waits for this commit.
@@ -74,7 +84,8 @@ impl PlainImages {
         }
     }
 
-    /// Queues a blob of the content store, unless the cluster has its index. An own one that the mirror has lost is built again.
+    /// Queues a blob of the content store, unless the cluster has its index. An own one that the mirror has lost is
+    /// built again.
     pub(crate) async fn index_if_unknown(&self, digest: &str, store: &Path) -> Result<()> {
         if self.options.cluster_index
             && let Some(file) = open_gzip(store, digest).await
@@ -97,7 +108,11 @@ impl PlainImages {
                 Ok(false) => continue,
                 Ok(true) => {}
                 Err(error) => {
-                    tracing::warn!(layer, error = text::report(&*error), "cannot index a layer for the cluster");
+                    tracing::warn!(
+                        layer,
+                        error = text::report(&*error),
+                        "cannot index a layer for the cluster"
+                    );
                 }
             }
             lock(&self.queue.known).remove(&layer);
@@ -132,7 +147,11 @@ impl PlainImages {
                 Ok(true)
             }
             Err(error) => {
-                tracing::info!(layer, reason = text::report(&*error), "a layer gets no index, so nodes unpack it");
+                tracing::info!(
+                    layer,
+                    reason = text::report(&*error),
+                    "a layer gets no index, so nodes unpack it"
+                );
                 Ok(false)
             }
         }

@@ -15,8 +15,10 @@ use super::stack::Layer;
 use crate::labels::{self, Labels};
 use crate::names::chain;
 
-const GZIP: [&str; 2] =
-    ["application/vnd.oci.image.layer.v1.tar+gzip", "application/vnd.docker.image.rootfs.diff.tar.gzip"];
+const GZIP: [&str; 2] = [
+    "application/vnd.oci.image.layer.v1.tar+gzip",
+    "application/vnd.docker.image.rootfs.diff.tar.gzip",
+];
 
 /// The environment of Shoal's own image, in every release.
 const OWN_PATH: &str = "PATH=/opt/shoal/bin";
@@ -24,7 +26,9 @@ const OWN_PATH: &str = "PATH=/opt/shoal/bin";
 fn is_plain(layer: &Descriptor) -> bool {
     GZIP.contains(&layer.media_type.as_str())
         && layer.urls.is_empty()
-        && [labels::NYDUS_BLOB, labels::NYDUS_BOOTSTRAP].iter().all(|key| layer.annotation(key).is_none())
+        && [labels::NYDUS_BLOB, labels::NYDUS_BOOTSTRAP]
+            .iter()
+            .all(|key| layer.annotation(key).is_none())
 }
 
 #[derive(Debug)]
@@ -47,40 +51,72 @@ impl Pulled {
         let label = |key: &str| labels.get(key).with_context(|| format!("the label {key} is missing"));
         let digest = label(labels::MANIFEST_DIGEST)?.clone();
         let manifest: Manifest = document(store, &digest)?;
-        let config = manifest.config.as_ref().context("its manifest names no configuration")?;
+        let config = manifest
+            .config
+            .as_ref()
+            .context("its manifest names no configuration")?;
         let config: serde_json::Value = document(store, &config.digest)?;
-        let is_shoal = config["config"]["Env"].as_array().is_some_and(|all| all.iter().any(|one| one == OWN_PATH));
-        let diff_ids =
-            serde_json::from_value::<Configuration>(config).context("reading its configuration")?.rootfs.diff_ids;
-        ensure!(diff_ids.len() == manifest.layers.len(), "its manifest and its configuration differ in their layers");
+        let is_shoal = config["config"]["Env"]
+            .as_array()
+            .is_some_and(|all| all.iter().any(|one| one == OWN_PATH));
+        let diff_ids = serde_json::from_value::<Configuration>(config)
+            .context("reading its configuration")?
+            .rootfs
+            .diff_ids;
+        ensure!(
+            diff_ids.len() == manifest.layers.len(),
+            "its manifest and its configuration differ in their layers"
+        );
         let mut pulled = Self::of_manifest(&digest, &manifest)?;
         for (layer, diff_id) in pulled.layers.iter_mut().zip(&diff_ids) {
             layer.diff_id = hex(diff_id)?;
         }
         let target = label(labels::TARGET)?;
-        let position =
-            chain(diff_ids).iter().position(|id| id == target).context("the layer is not in its manifest")?;
+        let position = chain(diff_ids)
+            .iter()
+            .position(|id| id == target)
+            .context("the layer is not in its manifest")?;
         ensure!(
             manifest.layers[position].digest == *label(labels::LAYER_DIGEST)?,
             "the layer is not that of its manifest"
         );
-        Ok(Self { position, is_shoal, ..pulled })
+        Ok(Self {
+            position,
+            is_shoal,
+            ..pulled
+        })
     }
 
     /// Returns the image at its lowest layer, without diff IDs.
     pub(super) fn of_manifest(digest: &str, manifest: &Manifest) -> Result<Self> {
         let layer = |layer: &Descriptor| {
             let size = layer.size.context("its manifest lacks the size of a layer")?;
-            Ok(Layer { digest: hex(&layer.digest)?, size, diff_id: String::new(), claim: None, chunks: None })
+            Ok(Layer {
+                digest: hex(&layer.digest)?,
+                size,
+                diff_id: String::new(),
+                claim: None,
+                chunks: None,
+            })
         };
         let layers = manifest.layers.iter().map(layer).collect::<Result<_>>()?;
         let plain = manifest.layers.iter().take_while(|layer| is_plain(layer)).count();
-        Ok(Self { digest: digest.to_owned(), layers, plain, position: 0, is_shoal: false })
+        Ok(Self {
+            digest: digest.to_owned(),
+            layers,
+            plain,
+            position: 0,
+            is_shoal: false,
+        })
     }
 
     /// Returns the bytes that containerd would download of the lowest `count` layers.
     pub(super) fn remaining(&self, count: usize) -> u64 {
-        self.layers.iter().take(count).skip(self.position).fold(0, |sum, layer| layer.size.saturating_add(sum))
+        self.layers
+            .iter()
+            .take(count)
+            .skip(self.position)
+            .fold(0, |sum, layer| layer.size.saturating_add(sum))
     }
 }
 
@@ -91,6 +127,9 @@ pub(super) fn hex(digest: &str) -> Result<String> {
 fn document<T: DeserializeOwned>(store: &Path, digest: &str) -> Result<T> {
     let (hex, context) = (hex(digest)?, || format!("reading {digest} in {}", store.display()));
     let bytes = input::read(&store.join(&hex), MAX_MANIFEST as u64).with_context(context)?;
-    ensure!(Algorithm::Sha256.digest(&bytes).to_string() == hex, "{digest} is damaged");
+    ensure!(
+        Algorithm::Sha256.digest(&bytes).to_string() == hex,
+        "{digest} is damaged"
+    );
     serde_json::from_slice(&bytes).with_context(context)
 }

@@ -31,7 +31,10 @@ pub(crate) struct Mirror {
 
 impl Mirror {
     pub(crate) fn at(data_dir: &Path) -> Self {
-        Self { client: Client::mirror(data_dir).with_timeout(LONG_TIMEOUT), data_dir: data_dir.to_owned() }
+        Self {
+            client: Client::mirror(data_dir).with_timeout(LONG_TIMEOUT),
+            data_dir: data_dir.to_owned(),
+        }
     }
 
     /// Whether an error only says that no mirror runs, or one of an earlier release.
@@ -44,15 +47,21 @@ impl Mirror {
 
     async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes> {
         let answer = self.client.call(method, path, body).await;
-        Ok(answer.with_context(|| format!("{path} on the control socket in {}", self.data_dir.display()))?.1)
+        Ok(answer
+            .with_context(|| format!("{path} on the control socket in {}", self.data_dir.display()))?
+            .1)
     }
 
     async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
-        Ok(serde_json::from_slice(&self.call(Method::POST, path, json(body)?).await?)?)
+        Ok(serde_json::from_slice(
+            &self.call(Method::POST, path, json(body)?).await?,
+        )?)
     }
 
     pub(super) async fn set_registries(&self, registries: &BTreeSet<String>) -> Result<()> {
-        self.call(Method::PUT, "/status/registries", json(registries)?).await.map(drop)
+        self.call(Method::PUT, "/status/registries", json(registries)?)
+            .await
+            .map(drop)
     }
 
     pub(super) async fn set_pulls(&self, pulls: &[&Pull]) -> Result<()> {
@@ -64,13 +73,18 @@ impl Mirror {
         self.find_at("/indexes/find", layers, is_urgent).await
     }
 
-    /// The same for a pull from `registry`. An index has file contents, so not every registry that names a layer gets it.
+    /// The same for a pull from `registry`. An index has file contents, so not every registry that names a layer gets
+    /// it.
     pub(crate) async fn find_for_pull(&self, layers: Vec<String>, registry: &str) -> Result<Vec<Option<Claim>>> {
-        self.find_at(&format!("/indexes/find?registry={registry}"), layers, true).await
+        self.find_at(&format!("/indexes/find?registry={registry}"), layers, true)
+            .await
     }
 
     async fn find_at(&self, route: &str, layers: Vec<String>, is_urgent: bool) -> Result<Vec<Option<Claim>>> {
-        let (asked, limit) = (Layers { layers, is_urgent }, if is_urgent { LOOKUP_TIMEOUT } else { LONG_TIMEOUT });
+        let (asked, limit) = (
+            Layers { layers, is_urgent },
+            if is_urgent { LOOKUP_TIMEOUT } else { LONG_TIMEOUT },
+        );
         match tokio::time::timeout(limit, self.post(route, &asked)).await {
             Ok(found) => found.context("asking the mirror for layer indexes (see mirror.data_dir)"),
             Err(_) => bail!("the lookup of layer indexes has timed out after {limit:?}; the node is busy"),
@@ -86,13 +100,21 @@ impl Mirror {
             hash.update(&bytes);
             file.write_all(&bytes).await?;
         }
-        ensure!(hash.finish().to_string() == claim.sha256, "the layer index of sha256:{} is damaged", claim.layer);
+        ensure!(
+            hash.finish().to_string() == claim.sha256,
+            "the layer index of sha256:{} is damaged",
+            claim.layer
+        );
         Ok(file.flush().await?)
     }
 
     /// Hands over an index that this node has built.
     pub(crate) async fn publish(&self, layer: &str, diff_id: &str, index: Vec<u8>) -> Result<()> {
-        let route = format!("/indexes/{layer}/{diff_id}/{}/{}", Algorithm::Sha256.digest(&index), index.len());
+        let route = format!(
+            "/indexes/{layer}/{diff_id}/{}/{}",
+            Algorithm::Sha256.digest(&index),
+            index.len()
+        );
         self.call(Method::PUT, &route, index.into()).await.map(drop)
     }
 

@@ -1,6 +1,8 @@
-//! Checks the indexes of other nodes: when an image is due for completion, this node reads each layer whole and indexes it too.
+//! Checks the indexes of other nodes: when an image is due for completion, this node reads each layer whole and indexes
+//! it too.
 //!
-//! It does not wait for nydusd to complete the image, which a false index would prevent. Both read through the mirror's cache.
+//! It does not wait for nydusd to complete the image, which a false index would prevent. Both read through the mirror's
+//! cache.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher as _, RandomState};
@@ -34,7 +36,9 @@ pub(super) type Unproved = Mutex<HashMap<u64, Option<Instant>>>;
 
 /// Returns the claims of other nodes.
 fn foreign(layers: &[Layer]) -> impl Iterator<Item = (&Layer, &Claim)> {
-    layers.iter().filter_map(|layer| Some((layer, layer.claim.as_ref().filter(|claim| claim.signer.is_some())?)))
+    layers
+        .iter()
+        .filter_map(|layer| Some((layer, layer.claim.as_ref().filter(|claim| claim.signer.is_some())?)))
 }
 
 /// Blocks.
@@ -47,7 +51,11 @@ fn write_verdict(layout: &Layout, id: u64, verdict: &str) -> Result<()> {
 /// Marks all snapshots that rest on a false index, and returns their containers by image. Blocks.
 fn condemn(meta: &Meta, layout: &Layout, lie: &Claim) -> Result<Vec<(String, Vec<String>)>> {
     let mut found = Vec::new();
-    for (_, record) in meta.list()?.into_iter().filter(|(_, record)| labels::is_skipped(&record.labels)) {
+    for (_, record) in meta
+        .list()?
+        .into_iter()
+        .filter(|(_, record)| labels::is_skipped(&record.labels))
+    {
         // It may just have been removed.
         if layers_of(layout, &record).is_ok_and(|layers| foreign(&layers).any(|(_, claim)| claim.sha256 == lie.sha256))
         {
@@ -61,10 +69,12 @@ fn condemn(meta: &Meta, layout: &Layout, lie: &Claim) -> Result<Vec<(String, Vec
 }
 
 impl PlainImages {
-    /// Returns whether a skipped layer rests on no other node's word. `is_new` if it is for a new container, which a false index refuses.
+    /// Returns whether a skipped layer rests on no other node's word. `is_new` if it is for a new container, which a
+    /// false index refuses.
     pub(crate) async fn is_proved(&self, record: &Record, is_new: bool) -> Result<bool, SnapshotError> {
-        let verdict =
-            tokio::fs::read_to_string(self.layout.snapshot(record.id).join(VERDICT)).await.unwrap_or_default();
+        let verdict = tokio::fs::read_to_string(self.layout.snapshot(record.id).join(VERDICT))
+            .await
+            .unwrap_or_default();
         match verdict.as_str() {
             PROVED => return Ok(true),
             REFUTED if !is_new => return Ok(false),
@@ -72,13 +82,18 @@ impl PlainImages {
                 return Err(SnapshotError::Image(format!(
                     "a node of the cluster has signed a false layer index for a layer of {}: remove its containers and all images \
                      with that layer, and pull them again",
-                    record.labels.get(labels::IMAGE_REF).map_or("this image", String::as_str)
+                    record
+                        .labels
+                        .get(labels::IMAGE_REF)
+                        .map_or("this image", String::as_str)
                 )));
             }
             _ => {}
         }
         let (layout, own) = (self.layout.clone(), record.clone());
-        let is_own = blocking(move || Ok(foreign(&layers_of(&layout, &own)?).next().is_none())).await.unwrap_or(false);
+        let is_own = blocking(move || Ok(foreign(&layers_of(&layout, &own)?).next().is_none()))
+            .await
+            .unwrap_or(false);
         if !is_own {
             lock(&self.unproved).entry(record.id).or_default();
         }
@@ -92,7 +107,12 @@ impl PlainImages {
                 "cannot list the images whose layer indexes are to be checked"
             );
         }
-        let after = self.tools.template.extensions().complete_after.map(|seconds| Duration::from_secs(seconds.into()));
+        let after = self
+            .tools
+            .template
+            .extensions()
+            .complete_after
+            .map(|seconds| Duration::from_secs(seconds.into()));
         loop {
             jobs::idle(tokio::time::sleep(POLL_INTERVAL)).await;
             self.forget_old();
@@ -119,9 +139,18 @@ impl PlainImages {
     async fn find_unproved(&self) -> Result<()> {
         let meta = self.meta.clone();
         let mounted = blocking(move || {
-            Ok(meta.instances()?.iter().map(|it| meta.by_id(it.id)).collect::<Result<Vec<_>, _>>()?)
+            Ok(meta
+                .instances()?
+                .iter()
+                .map(|it| meta.by_id(it.id))
+                .collect::<Result<Vec<_>, _>>()?)
         });
-        for record in mounted.await?.into_iter().flatten().filter(|record| labels::is_skipped(&record.labels)) {
+        for record in mounted
+            .await?
+            .into_iter()
+            .flatten()
+            .filter(|record| labels::is_skipped(&record.labels))
+        {
             self.is_proved(&record, false).await?;
         }
         Ok(())
@@ -131,7 +160,9 @@ impl PlainImages {
     async fn follow(&self, id: u64, due: Option<Instant>) -> Result<Option<Option<Instant>>> {
         let meta = self.meta.clone();
         let found = blocking(move || Ok((meta.by_id(id)?, meta.containers(&[id])?.concat()))).await?;
-        let (Some(record), containers) = found else { return Ok(None) };
+        let (Some(record), containers) = found else {
+            return Ok(None);
+        };
         let daemons = self.daemons.clone();
         let Some(after) = blocking(move || Ok(daemons.caches().complete_after(id)?)).await? else {
             return Ok(Some(None));
@@ -147,20 +178,39 @@ impl PlainImages {
 
     async fn prove(&self, record: Record) -> Result<()> {
         let (layout, own, snapshot) = (self.layout.clone(), record.clone(), self.layout.snapshot(record.id));
-        if tokio::fs::read(snapshot.join(VERDICT)).await.is_ok_and(|verdict| verdict == REFUTED.as_bytes()) {
+        if tokio::fs::read(snapshot.join(VERDICT))
+            .await
+            .is_ok_and(|verdict| verdict == REFUTED.as_bytes())
+        {
             return Ok(());
         }
         let (layers, mut seen) = (blocking(move || layers_of(&layout, &own)).await?, BTreeSet::new());
         let route = self.daemons.routes().route(&record, within(READ_TIMEOUT)).await?;
-        for (layer, claim) in foreign(&layers).filter(|(layer, _)| seen.insert(&layer.digest)).collect::<Vec<_>>() {
+        for (layer, claim) in foreign(&layers)
+            .filter(|(layer, _)| seen.insert(&layer.digest))
+            .collect::<Vec<_>>()
+        {
             // Without the mirror the layer is read from the registry.
-            let known = self.mirror.find(vec![layer.digest.clone()], true).await.unwrap_or_default();
-            if known.iter().flatten().any(|own| own.signer.is_none() && own.sha256 == claim.sha256) {
+            let known = self
+                .mirror
+                .find(vec![layer.digest.clone()], true)
+                .await
+                .unwrap_or_default();
+            if known
+                .iter()
+                .flatten()
+                .any(|own| own.signer.is_none() && own.sha256 == claim.sha256)
+            {
                 continue;
             }
             let scratch = TempBootstrap::new(&self.tools.scratch)?;
             let (index, theirs) = (scratch.path().join("index"), index_in(&snapshot, &layer.digest));
-            let job = IndexJob { layer, urgency: Urgency::Prefetch, output: &index, other: Some(&theirs) };
+            let job = IndexJob {
+                layer,
+                urgency: Urgency::Prefetch,
+                output: &index,
+                other: Some(&theirs),
+            };
             let built = self.index_any_copy(&job, &route, None).await?;
             if !built.is_equal {
                 self.refute(claim).await?;

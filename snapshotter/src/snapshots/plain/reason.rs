@@ -59,7 +59,9 @@ pub enum NotLazy {
 
 impl From<anyhow::Error> for NotLazy {
     fn from(error: anyhow::Error) -> Self {
-        error.downcast().unwrap_or_else(|error| Self::Failed(text::report(&*error)))
+        error
+            .downcast()
+            .unwrap_or_else(|error| Self::Failed(text::report(&*error)))
     }
 }
 
@@ -113,7 +115,8 @@ pub struct Forecaster {
 }
 
 impl Forecaster {
-    /// Returns by what a pull of a plain image would be lazy now, on a node without its layers. Without a `route`, its registry is not asked.
+    /// Returns by what a pull of a plain image would be lazy now, on a node without its layers. Without a `route`, its
+    /// registry is not asked.
     pub async fn forecast(
         &self,
         route: Option<&Route>,
@@ -130,8 +133,12 @@ impl Forecaster {
             let route = route.context(NotLazy::Unasked)?;
             signed::forecast(&self.options.index_keys, route, &pulled).await
         };
-        let Err(unsigned) = by_signature.await else { return Ok("by its signed layer indexes") };
-        self.forecast_unsigned(route, image, &pulled).await.map_err(|other| NotLazy::from(unsigned).or(other))
+        let Err(unsigned) = by_signature.await else {
+            return Ok("by its signed layer indexes");
+        };
+        self.forecast_unsigned(route, image, &pulled)
+            .await
+            .map_err(|other| NotLazy::from(unsigned).or(other))
     }
 
     async fn forecast_unsigned(

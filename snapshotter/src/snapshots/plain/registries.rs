@@ -1,5 +1,5 @@
-//! Tells the mirror from which registries containerd has pulled, and what recently, so that `nydusctl top` and `shoal-node doctor` can name those that are
-//! not shared.
+//! Tells the mirror from which registries containerd has pulled, and what recently, so that `nydusctl top` and
+//! `shoal-node doctor` can name those that are not shared.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -34,7 +34,11 @@ struct Pulled {
 impl Pulled {
     async fn send(&self, mirror: &Mirror) -> Result<()> {
         mirror.set_registries(&self.registries).await?;
-        mirror.set_pulls(&Vec::from_iter(self.recent.values().filter(|pull| is_recent(pull.time)))).await
+        mirror
+            .set_pulls(&Vec::from_iter(
+                self.recent.values().filter(|pull| is_recent(pull.time)),
+            ))
+            .await
     }
 }
 
@@ -53,7 +57,9 @@ pub(crate) async fn keep_reporting(mirror: Mirror, mut changes: watch::Receiver<
             Err(_) => {}
         }
         tokio::time::sleep(DELAY).await;
-        let Some(containerd) = changes.borrow().clone() else { continue };
+        let Some(containerd) = changes.borrow().clone() else {
+            continue;
+        };
         let report = async {
             // Nothing is listed on a node without a mirror.
             mirror.epoch().await?;
@@ -64,7 +70,10 @@ pub(crate) async fn keep_reporting(mirror: Mirror, mut changes: watch::Receiver<
             known.insert(pulled).send(&mirror).await
         };
         if let Err(error) = report.await {
-            tracing::debug!(error = text::report(&*error), "cannot tell the mirror containerd's registries yet");
+            tracing::debug!(
+                error = text::report(&*error),
+                "cannot tell the mirror containerd's registries yet"
+            );
         }
     }
 }
@@ -81,23 +90,37 @@ pub async fn report(containerd: &Path, data_dir: &Path) -> Result<()> {
 async fn pulled_from(containerd: &Containerd) -> Result<Pulled> {
     let mut pulled = Pulled::default();
     for Image { name, target } in containerd.images().await? {
-        let Some(reference) = name.parse::<Reference>().ok().filter(|_| !name.starts_with("sha256:")) else { continue };
+        let Some(reference) = name.parse::<Reference>().ok().filter(|_| !name.starts_with("sha256:")) else {
+            continue;
+        };
         let registry = reference.registry().to_owned();
         if pulled.registries.contains(&registry) && !target.updated().is_some_and(is_recent) {
             continue;
         }
-        let Some(manifest) = containerd.blob(&target.namespace, &target.digest).await? else { continue };
+        let Some(manifest) = containerd.blob(&target.namespace, &target.digest).await? else {
+            continue;
+        };
         if !was_pulled(&name, &reference, &manifest.labels) {
             continue;
         }
         pulled.registries.insert(registry.clone());
 
         // The record also changes without a download.
-        let Some(time) = time_of(&manifest.created_at).filter(|time| is_recent(*time)) else { continue };
+        let Some(time) = time_of(&manifest.created_at).filter(|time| is_recent(*time)) else {
+            continue;
+        };
         let repository = reference.repository().to_owned();
         let place = format!("{registry}/{repository}");
         if pulled.recent.get(&place).is_none_or(|other| other.time < time) {
-            pulled.recent.insert(place, Pull { registry, repository, digest: target.digest, time });
+            pulled.recent.insert(
+                place,
+                Pull {
+                    registry,
+                    repository,
+                    digest: target.digest,
+                    time,
+                },
+            );
         }
     }
     Ok(pulled)

@@ -1,7 +1,7 @@
 //! Hands the images of containerd's content store to the mirror, which may not read that directory.
 //!
-//! The mirror gets names and sums, and reads the bytes from this process ([`nydus_control::offload`]). Only what was pulled is shared,
-//! and of that what containerd's labels keep from its garbage collection.
+//! The mirror gets names and sums, and reads the bytes from this process ([`nydus_control::offload`]). Only what was
+//! pulled is shared, and of that what containerd's labels keep from its garbage collection.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
@@ -55,7 +55,11 @@ struct Done {
 
 impl Done {
     fn since(epoch: u64) -> Self {
-        Self { since: Instant::now(), epoch, images: HashSet::new() }
+        Self {
+            since: Instant::now(),
+            epoch,
+            images: HashSet::new(),
+        }
     }
 }
 
@@ -75,7 +79,9 @@ impl Sharing {
             }
             tokio::time::sleep(DELAY).await;
             is_complete &= !changes.has_changed().unwrap_or(false);
-            let Some(containerd) = changes.borrow_and_update().clone() else { continue };
+            let Some(containerd) = changes.borrow_and_update().clone() else {
+                continue;
+            };
             let round = async {
                 // Nothing is read on a node without a mirror.
                 let epoch = self.mirror.epoch().await?;
@@ -95,7 +101,9 @@ impl Sharing {
 
     /// Returns whether nothing is left to do.
     async fn share_all(&self, containerd: &Containerd, done: &mut Done) -> Result<bool> {
-        let Some(store) = containerd.blob_directory().await? else { return Ok(true) };
+        let Some(store) = containerd.blob_directory().await? else {
+            return Ok(true);
+        };
         let (mut is_complete, mut silent) = (true, HashSet::new());
         for Image { name, target } in containerd.images().await? {
             let key = (name, target);
@@ -124,12 +132,24 @@ impl Sharing {
         for (digest, size) in &image.blobs {
             self.plain.index_if_unknown(digest, store).await?;
             let Some(daemon) = self.name else { continue };
-            let (blob, path) =
-                (StoredBlob { digest: digest.clone(), size: *size, daemon, sums: None }, store.join(digest));
+            let (blob, path) = (
+                StoredBlob {
+                    digest: digest.clone(),
+                    size: *size,
+                    daemon,
+                    sums: None,
+                },
+                store.join(digest),
+            );
             let share = async {
                 if self.mirror.share_blob(&blob).await? {
                     let sums = blocking::spawn(move || sums(&path)).await??;
-                    self.mirror.share_blob(&StoredBlob { sums: Some(sums), ..blob }).await?;
+                    self.mirror
+                        .share_blob(&StoredBlob {
+                            sums: Some(sums),
+                            ..blob
+                        })
+                        .await?;
                 }
                 anyhow::Ok(())
             };
@@ -158,8 +178,12 @@ async fn describe(
     let (mut manifests, mut blobs, mut seen) = (Vec::new(), BTreeMap::new(), HashSet::new());
     let mut waiting = vec![(target.digest.clone(), Some(labels))];
     while let Some((digest, labels)) = waiting.pop().filter(|_| seen.len() < MAX_PARTS) {
-        let Some(hex) = crate::labels::hex_of(&digest).filter(|hex| seen.insert(hex.clone())) else { continue };
-        let Ok(found) = tokio::fs::metadata(store.join(&hex)).await else { continue };
+        let Some(hex) = crate::labels::hex_of(&digest).filter(|hex| seen.insert(hex.clone())) else {
+            continue;
+        };
+        let Ok(found) = tokio::fs::metadata(store.join(&hex)).await else {
+            continue;
+        };
         let labels = match labels {
             Some(labels) => labels,
             None => containerd.labels(&target.namespace, &digest).await?,
@@ -175,7 +199,10 @@ async fn describe(
     Ok(StoredImage {
         registry: reference.registry().to_owned(),
         repository: reference.repository().to_owned(),
-        tag: reference.tag().filter(|_| reference.digest().is_none()).map(str::to_owned),
+        tag: reference
+            .tag()
+            .filter(|_| reference.digest().is_none())
+            .map(str::to_owned),
         manifests,
         blobs: blobs.into_iter().collect(),
     })
@@ -191,13 +218,18 @@ fn read_piece((file, size): &(File, u64), piece: u64) -> io::Result<Vec<u8>> {
 
 fn sums(path: &Path) -> io::Result<Vec<[u8; 32]>> {
     let file = input::open(path)?;
-    (0..file.1.div_ceil(PIECE)).map(|piece| Ok(Algorithm::Blake3.digest(&read_piece(&file, piece)?).0)).collect()
+    (0..file.1.div_ceil(PIECE))
+        .map(|piece| Ok(Algorithm::Blake3.digest(&read_piece(&file, piece)?).0))
+        .collect()
 }
 
 fn respond(meta: &Meta, request: Request) -> io::Result<Vec<u8>> {
     let (Request::List { blob, .. } | Request::Read { blob, .. }) = &request;
     let digest: Digest = blob.parse().map_err(io::Error::other)?;
-    let store: Option<PathBuf> = meta.containerd().map_err(io::Error::other)?.and_then(|location| location.blobs);
+    let store: Option<PathBuf> = meta
+        .containerd()
+        .map_err(io::Error::other)?
+        .and_then(|location| location.blobs);
     let file = match input::open(&store.ok_or(io::ErrorKind::Unsupported)?.join(digest.to_string())) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         file => Some(file?),
@@ -206,11 +238,17 @@ fn respond(meta: &Meta, request: Request) -> io::Result<Vec<u8>> {
         Request::List { .. } => {
             let pieces = Vec::from_iter(file.map(|(_, size)| 0..size.div_ceil(PIECE)));
             // `evicts` keeps the mirror from freeing pieces whose sums this process has not confirmed.
-            Ok(serde_json::to_vec(&Listing { version: 0, pieces: Some(pieces), evicts: true })?)
+            Ok(serde_json::to_vec(&Listing {
+                version: 0,
+                pieces: Some(pieces),
+                evicts: true,
+            })?)
         }
         Request::Read { piece, sum, .. } => {
             let bytes = file.map(|file| read_piece(&file, piece)).transpose()?;
-            Ok(bytes.filter(|bytes| Algorithm::Blake3.digest(bytes).0 == sum).unwrap_or_default())
+            Ok(bytes
+                .filter(|bytes| Algorithm::Blake3.digest(bytes).0 == sum)
+                .unwrap_or_default())
         }
     }
 }

@@ -1,6 +1,8 @@
-//! Stages an image from the layer indexes that its publisher has attached to it, if a key of `image.index_keys` has signed them.
+//! Stages an image from the layer indexes that its publisher has attached to it, if a key of `image.index_keys` has
+//! signed them.
 //!
-//! They count as this node's own while it has that key, and so need no proof. No index is parsed before it has matched the digest that the signature covers.
+//! They count as this node's own while it has that key, and so need no proof. No index is parsed before it has matched
+//! the digest that the signature covers.
 
 use std::path::PathBuf;
 use std::pin::pin;
@@ -32,7 +34,8 @@ const MIN_RATE: u64 = 256 << 10;
 const CONCURRENCY: usize = 16;
 /// Keys whose artifacts are looked for by their tags.
 const MAX_TAGS: usize = 4;
-/// A base that has to be downloaded again may be this fraction of the new layers. A large update on a small base is still worth its lazy start.
+/// A base that has to be downloaded again may be this fraction of the new layers. A large update on a small base is
+/// still worth its lazy start.
 const DISCARDED_FRACTION: u64 = 10;
 const CHECKING_BLOBS: &str = "checking its blobs; `nydusify index` restores those of its artifact";
 
@@ -55,14 +58,25 @@ pub(super) async fn stage(
     let remaining = pulled.remaining(pulled.layers.len());
     ensure!(parent.is_none() || remaining >= MIN_REMAINING, NotLazy::Small);
     let route = images.route(labels, TRANSFER_TIMEOUT).await?;
-    let Signed { layers, signers, startup_files, profile } = find(keys, &route, pulled).await?;
+    let Signed {
+        layers,
+        signers,
+        startup_files,
+        profile,
+    } = find(keys, &route, pulled).await?;
     if parent.is_some_and(|parent| labels::content(&parent.labels) == Content::Files) {
-        ensure!(discarded_bytes(images, pulled).await? <= remaining / DISCARDED_FRACTION, NotLazy::DiscardedBase);
+        ensure!(
+            discarded_bytes(images, pulled).await? <= remaining / DISCARDED_FRACTION,
+            NotLazy::DiscardedBase
+        );
     }
     let staged = Staged::signed(&images.tools.scratch, &layers, &signers).await?;
     let mut missing = claims_of(&layers);
     for (held, path) in held_indexes(images, parent).await? {
-        if missing.get(&held.layer).is_some_and(|wanted| wanted.sha256 == held.sha256) {
+        if missing
+            .get(&held.layer)
+            .is_some_and(|wanted| wanted.sha256 == held.sha256)
+        {
             tokio::fs::hard_link(&path, staged.index(&held.layer))
                 .await
                 .with_context(|| format!("linking {}", path.display()))?;
@@ -74,28 +88,47 @@ pub(super) async fn stage(
     images.daemons.start_ahead();
     let fetch = async {
         let fetches = Vec::from_iter(missing.values().map(|claim| fetch_index(&route, claim, &staged)));
-        let all = futures::stream::iter(fetches).buffer_unordered(CONCURRENCY).try_collect::<()>();
+        let all = futures::stream::iter(fetches)
+            .buffer_unordered(CONCURRENCY)
+            .try_collect::<()>();
         let limit = TRANSFER_TIMEOUT + Duration::from_secs(size / MIN_RATE);
         tokio::time::timeout(limit, all)
             .await
             .with_context(|| format!("its signed indexes have not arrived within {limit:?}"))?
     };
-    let list = fetch_hint(&route, startup_files, startup_files_in(staged.path()), "list of startup files");
-    let profile = fetch_hint(&route, profile, staged.image().join(profile::FILE_NAME), "startup profile");
+    let list = fetch_hint(
+        &route,
+        startup_files,
+        startup_files_in(staged.path()),
+        "list of startup files",
+    );
+    let profile = fetch_hint(
+        &route,
+        profile,
+        staged.image().join(profile::FILE_NAME),
+        "startup profile",
+    );
     let fetch = async { tokio::try_join!(fetch, list, profile).map(drop) };
-    match images.merge_fetched(&staged, &layers, fetch, std::future::ready(Ok(route.clone()))).await {
+    match images
+        .merge_fetched(&staged, &layers, fetch, std::future::ready(Ok(route.clone())))
+        .await
+    {
         Ok(()) => staged.sync().await,
         Err(error) => Err(explain_missing(error)),
     }
 }
 
-/// Returns the size of the layers below this one that containerd's content store lacks. nydusd cannot read their unpacked files.
+/// Returns the size of the layers below this one that containerd's content store lacks. nydusd cannot read their
+/// unpacked files.
 async fn discarded_bytes(images: &PlainImages, pulled: &Pulled) -> Result<u64> {
     let store = images.daemons.repositories().blob_directory().await?;
     let base = pulled.layers[..pulled.position].to_vec();
     blocking(move || {
         let is_stored = |layer: &Layer| store.as_ref().is_some_and(|store| store.join(&layer.digest).is_file());
-        Ok(base.iter().filter(|layer| !is_stored(layer)).fold(0, |sum, layer| layer.size.saturating_add(sum)))
+        Ok(base
+            .iter()
+            .filter(|layer| !is_stored(layer))
+            .fold(0, |sum, layer| layer.size.saturating_add(sum)))
     })
     .await
 }
@@ -107,10 +140,17 @@ async fn fetch_index(route: &Route, claim: &Claim, staged: &Staged) -> Result<()
 
 /// The image is lazy without a hint too.
 async fn fetch_hint(route: &Route, hint: Option<Blob>, path: PathBuf, name: &str) -> Result<()> {
-    let Some(Blob { digest, size }) = hint else { return Ok(()) };
+    let Some(Blob { digest, size }) = hint else {
+        return Ok(());
+    };
     let partial = path.with_extension("partial");
-    match promptly(Box::pin(fetch_sized(route, &digest.into(), size, &partial))).await.flatten() {
-        Ok(()) => tokio::fs::rename(partial, &path).await.with_context(|| format!("writing {}", path.display()))?,
+    match promptly(Box::pin(fetch_sized(route, &digest.into(), size, &partial)))
+        .await
+        .flatten()
+    {
+        Ok(()) => tokio::fs::rename(partial, &path)
+            .await
+            .with_context(|| format!("writing {}", path.display()))?,
         Err(error) => {
             tracing::warn!(error = text::report(&*error), "an image starts without its {name}");
         }
@@ -122,14 +162,20 @@ async fn fetch_hint(route: &Route, hint: Option<Blob>, path: PathBuf, name: &str
 pub(super) async fn forecast(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> Result<()> {
     let layers = find(keys, route, pulled).await?.layers;
     let checks = Vec::from_iter(claims_of(&layers).into_values().map(|claim| check_index(route, claim)));
-    let indexes = futures::stream::iter(checks).buffer_unordered(CONCURRENCY).try_collect::<()>();
+    let indexes = futures::stream::iter(checks)
+        .buffer_unordered(CONCURRENCY)
+        .try_collect::<()>();
     let indexes = async { indexes.await.context(CHECKING_BLOBS) };
     let layers = async { check_readable(route, blobs_of(&layers)).await.map_err(explain_missing) };
     tokio::try_join!(indexes, layers).map(drop)
 }
 
 fn explain_missing(error: anyhow::Error) -> anyhow::Error {
-    if error.downcast_ref().is_some_and(SourceError::is_missing) { error.context(CHECKING_BLOBS) } else { error }
+    if error.downcast_ref().is_some_and(SourceError::is_missing) {
+        error.context(CHECKING_BLOBS)
+    } else {
+        error
+    }
 }
 
 async fn check_index(route: &Route, claim: &Claim) -> Result<()> {
@@ -160,12 +206,17 @@ async fn held_indexes(images: &PlainImages, parent: Option<&Record>) -> Result<V
     blocking(move || {
         let claims = layers_of(&layout, &parent)?.into_iter().filter_map(|layer| layer.claim);
         let with_path = |claim: Claim| (claim.clone(), index_in(&layout.snapshot(parent.id), &claim.layer));
-        Ok(claims.filter(|claim| claim.signer.is_none()).map(with_path).filter(|(_, path)| path.exists()).collect())
+        Ok(claims
+            .filter(|claim| claim.signer.is_none())
+            .map(with_path)
+            .filter(|(_, path)| path.exists())
+            .collect())
     })
     .await
 }
 
-/// Returns all layers of an image with their signed indexes. An image without any costs two requests, or three without the referrers API.
+/// Returns all layers of an image with their signed indexes. An image without any costs two requests, or three without
+/// the referrers API.
 ///
 /// The tag of the first key is the quicker way, and works also where a registry refuses or loses the list of referrers.
 pub(super) async fn find(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> Result<Signed> {
@@ -174,11 +225,20 @@ pub(super) async fn find(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> 
     let tagged = pin!(first_signed(first, NotLazy::Unsigned, keys, route, pulled));
     let listed = pin!(async {
         let listed = promptly(Box::pin(route.signed_indexes(&pulled.digest))).await?;
-        let listed = listed.context("looking for its signed index")?.context(NotLazy::Unsigned)?;
+        let listed = listed
+            .context("looking for its signed index")?
+            .context(NotLazy::Unsigned)?;
         let Candidates { mut digests, other_key } = Candidates::among(&listed, keys);
         // The list under the fallback tag keeps only one of two that were added at once.
         digests.extend(others.iter().filter(|_| other_key.is_some()).cloned());
-        first_signed(&digests, other_key.map_or(NotLazy::Unsigned, NotLazy::OtherKey), keys, route, pulled).await
+        first_signed(
+            &digests,
+            other_key.map_or(NotLazy::Unsigned, NotLazy::OtherKey),
+            keys,
+            route,
+            pulled,
+        )
+        .await
     });
     match select(tagged, listed).await {
         Either::Left((Ok(found), _)) | Either::Right((Ok(found), _)) => Ok(found),
@@ -189,7 +249,11 @@ pub(super) async fn find(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> 
 
 /// The list knows all keys, and so has the better reason unless it is empty.
 fn reason(of_list: anyhow::Error, of_tag: anyhow::Error) -> anyhow::Error {
-    if of_list.downcast_ref() == Some(&NotLazy::Unsigned) { of_tag } else { of_list }
+    if of_list.downcast_ref() == Some(&NotLazy::Unsigned) {
+        of_tag
+    } else {
+        of_list
+    }
 }
 
 async fn promptly<T>(request: impl Future<Output = T>) -> Result<T> {
@@ -197,8 +261,8 @@ async fn promptly<T>(request: impl Future<Output = T>) -> Result<T> {
     tokio::time::timeout(READ_TIMEOUT, request).await.with_context(late)
 }
 
-/// Reads the artifacts with these tags or digests until one has all signatures. Fails with the fault of the first one, or with `absent`
-/// if none exists.
+/// Reads the artifacts with these tags or digests until one has all signatures. Fails with the fault of the first one,
+/// or with `absent` if none exists.
 async fn first_signed(
     targets: &[String],
     absent: NotLazy,
@@ -208,7 +272,9 @@ async fn first_signed(
 ) -> Result<Signed> {
     let mut first_fault = None;
     for target in targets {
-        let read = promptly(Box::pin(route.signed_index(target))).await?.context("reading its signed index");
+        let read = promptly(Box::pin(route.signed_index(target)))
+            .await?
+            .context("reading its signed index");
         // The list under the fallback tag outlives its entries.
         let Some(read) = read.transpose() else { continue };
         match read.and_then(|artifact| verified(&artifact.bytes, keys, pulled)) {
@@ -221,20 +287,38 @@ async fn first_signed(
 
 fn verified(artifact: &[u8], keys: &[PublicKey], pulled: &Pulled) -> Result<Signed> {
     let artifact = serde_json::from_slice(artifact).context("the manifest of its signed index is malformed")?;
-    let (layers, signers) =
-        pulled.layers.iter().map(|layer| signed(layer, &artifact, keys)).collect::<Result<_, _>>()?;
+    let (layers, signers) = pulled
+        .layers
+        .iter()
+        .map(|layer| signed(layer, &artifact, keys))
+        .collect::<Result<_, _>>()?;
     let startup_files = StartupFiles::verified(&artifact, &pulled.digest, keys).map(|files| files.list);
     let profile = StartupProfile::verified(&artifact, &pulled.digest, keys).map(|profile| profile.blob);
-    Ok(Signed { layers, signers, startup_files, profile })
+    Ok(Signed {
+        layers,
+        signers,
+        startup_files,
+        profile,
+    })
 }
 
 /// Returns a layer with its signed index, and the ID of the key.
 fn signed(layer: &Layer, artifact: &Manifest, keys: &[PublicKey]) -> Result<(Layer, String), NotLazy> {
     let by_key = |key: &PublicKey| {
-        Some((Statement::verified(artifact, layer.digest.parse().ok()?, std::slice::from_ref(key))?, key.id()))
+        Some((
+            Statement::verified(artifact, layer.digest.parse().ok()?, std::slice::from_ref(key))?,
+            key.id(),
+        ))
     };
-    let (Statement { diff_id, index, chunks, .. }, signer) =
-        keys.iter().find_map(by_key).ok_or_else(|| NotLazy::BadSignature(layer.digest.clone()))?;
+    let (
+        Statement {
+            diff_id, index, chunks, ..
+        },
+        signer,
+    ) = keys
+        .iter()
+        .find_map(by_key)
+        .ok_or_else(|| NotLazy::BadSignature(layer.digest.clone()))?;
     let diff_id = diff_id.to_string();
     // A forecast knows none.
     if !layer.diff_id.is_empty() && layer.diff_id != diff_id {
@@ -244,6 +328,20 @@ fn signed(layer: &Layer, artifact: &Manifest, keys: &[PublicKey]) -> Result<(Lay
         )));
     }
     let sha256 = index.digest.to_string();
-    let claim = Claim { layer: layer.digest.clone(), diff_id, sha256, size: index.size, signer: None, is_held: false };
-    Ok((Layer { claim: Some(claim), chunks: chunks.map(|chunks| chunks.digest.to_string()), ..layer.clone() }, signer))
+    let claim = Claim {
+        layer: layer.digest.clone(),
+        diff_id,
+        sha256,
+        size: index.size,
+        signer: None,
+        is_held: false,
+    };
+    Ok((
+        Layer {
+            claim: Some(claim),
+            chunks: chunks.map(|chunks| chunks.digest.to_string()),
+            ..layer.clone()
+        },
+        signer,
+    ))
 }

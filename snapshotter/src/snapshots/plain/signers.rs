@@ -53,7 +53,11 @@ pub(super) fn removed(layout: &Layout, id: u64, keys: &[PublicKey]) -> Result<Ve
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         read => read.map_err(SnapshotError::io("reading", &path))?,
     };
-    Ok(text.lines().filter(|signer| keys.iter().all(|key| key.id() != *signer)).map(str::to_owned).collect())
+    Ok(text
+        .lines()
+        .filter(|signer| keys.iter().all(|key| key.id() != *signer))
+        .map(str::to_owned)
+        .collect())
 }
 
 /// Lets the layers of an earlier release, which has recorded no key, rest on all keys that the node has now. Blocks.
@@ -63,8 +67,12 @@ pub(super) fn adopt(meta: &Meta, layout: &Layout, options: &Options) -> Result<(
     if keys.is_empty() && !options.cluster_index {
         keys.insert(UNKNOWN.to_owned());
     }
-    let may_be_signed =
-        |layer: &Layer| layer.claim.as_ref().is_some_and(|claim| claim.signer.is_none() && !claim.is_held);
+    let may_be_signed = |layer: &Layer| {
+        layer
+            .claim
+            .as_ref()
+            .is_some_and(|claim| claim.signer.is_none() && !claim.is_held)
+    };
     let mut outcome = Ok(());
     for (_, record) in meta.list()? {
         let path = path(layout, record.id);
@@ -80,13 +88,31 @@ pub(super) fn adopt(meta: &Meta, layout: &Layout, options: &Options) -> Result<(
 /// Lets a snapshot rest on `keys`, if they have signed the same indexes for its image.
 pub(super) async fn renew(layout: &Layout, record: &Record, keys: &[PublicKey], route: &Route) -> Result<()> {
     ensure!(!keys.is_empty(), "the node has no key");
-    let digest = record.labels.get(labels::MANIFEST_DIGEST).context("its manifest is not known")?.clone();
+    let digest = record
+        .labels
+        .get(labels::MANIFEST_DIGEST)
+        .context("its manifest is not known")?
+        .clone();
     let path = path(layout, record.id);
     let (layout, record) = (layout.clone(), record.clone());
     let layers = blocking(move || layers_of(&layout, &record)).await?;
-    let pulled = Pulled { digest, plain: layers.len(), layers, position: 0, is_shoal: false };
+    let pulled = Pulled {
+        digest,
+        plain: layers.len(),
+        layers,
+        position: 0,
+        is_shoal: false,
+    };
     let signed = signed::find(keys, route, &pulled).await?;
-    let index = |layer: &Layer| (layer.claim.as_ref().map(|claim| claim.sha256.clone()), layer.chunks.clone());
-    ensure!(signed.layers.iter().map(index).eq(pulled.layers.iter().map(index)), "other indexes are signed for it");
+    let index = |layer: &Layer| {
+        (
+            layer.claim.as_ref().map(|claim| claim.sha256.clone()),
+            layer.chunks.clone(),
+        )
+    };
+    ensure!(
+        signed.layers.iter().map(index).eq(pulled.layers.iter().map(index)),
+        "other indexes are signed for it"
+    );
     blocking(move || write(&path, &signed.signers)).await
 }

@@ -56,10 +56,14 @@ pub(super) struct Layer {
 
 /// Returns the blobs that nydusd reads for these layers, each once.
 pub(super) fn blobs_of(layers: &[Layer]) -> Vec<String> {
-    BTreeSet::from_iter(layers.iter().map(|layer| layer.chunks.as_ref().unwrap_or(&layer.digest)))
-        .into_iter()
-        .cloned()
-        .collect()
+    BTreeSet::from_iter(
+        layers
+            .iter()
+            .map(|layer| layer.chunks.as_ref().unwrap_or(&layer.digest)),
+    )
+    .into_iter()
+    .cloned()
+    .collect()
 }
 
 pub(super) fn index_in(directory: &Path, layer: &str) -> PathBuf {
@@ -85,7 +89,10 @@ fn image_of(layout: &Layout, record: &Record) -> Result<(Vec<Layer>, usize)> {
     let layers: Vec<Layer> = serde_json::from_slice(&bytes).with_context(|| format!("reading {}", path.display()))?;
     let ids = chain(layers.iter().map(|layer| format!("sha256:{}", layer.diff_id)).collect());
     let own = ids.iter().position(|id| Some(id) == record.labels.get(labels::TARGET));
-    Ok((layers, own.with_context(|| format!("{} lacks the snapshot's layer", path.display()))?))
+    Ok((
+        layers,
+        own.with_context(|| format!("{} lacks the snapshot's layer", path.display()))?,
+    ))
 }
 
 /// A skipped layer that has the bootstrap of a Nydus image.
@@ -131,12 +138,19 @@ impl Staged {
         let digests = layers.iter().map(|layer| layer.digest.clone()).collect();
         let directory = blocking(move || {
             let directory = TempBootstrap::new(&scratch)?;
-            [INDEXES, IMAGE].iter().try_for_each(|name| private::create_dir(&directory.path().join(name)))?;
+            [INDEXES, IMAGE]
+                .iter()
+                .try_for_each(|name| private::create_dir(&directory.path().join(name)))?;
             private::write(&directory.path().join(LAYERS), text)?;
             private::write(&directory.path().join(SIGNED_BY), signers)?;
             Ok(directory)
         });
-        Ok(Self { directory: directory.await?, digests, count: layers.len(), found_in: None })
+        Ok(Self {
+            directory: directory.await?,
+            digests,
+            count: layers.len(),
+            found_in: None,
+        })
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -151,7 +165,8 @@ impl Staged {
         self.path().join(IMAGE)
     }
 
-    /// A power cut must not leave a snapshot with partial files. They are synced together, which the file system does in one commit.
+    /// A power cut must not leave a snapshot with partial files. They are synced together, which the file system does
+    /// in one commit.
     pub(super) async fn sync(self) -> Result<Self> {
         let mut files = vec![self.path().join(LAYERS), self.path().join(SIGNED_BY)];
         for name in [INDEXES, IMAGE] {
@@ -160,7 +175,12 @@ impl Staged {
                 files.push(entry.path());
             }
         }
-        try_join_all(files.into_iter().map(|path| blocking(move || Ok(fs::File::open(path)?.sync_data()?)))).await?;
+        try_join_all(
+            files
+                .into_iter()
+                .map(|path| blocking(move || Ok(fs::File::open(path)?.sync_data()?))),
+        )
+        .await?;
         Ok(self)
     }
 
@@ -190,26 +210,42 @@ impl Staged {
 }
 
 impl PlainImages {
-    /// Makes the bootstrap of a skipped layer, unless it has one. The work goes on if the caller leaves, and its next call joins it.
-    /// `above` are the labels of a new snapshot on it.
+    /// Makes the bootstrap of a skipped layer, unless it has one. The work goes on if the caller leaves, and its next
+    /// call joins it. `above` are the labels of a new snapshot on it.
     pub(crate) async fn complete(self: &Arc<Self>, record: &Record, above: Option<&Labels>) -> Result<()> {
         let path = self.layout.upper(record.id).join(bootstrap::PATH);
         if tokio::fs::try_exists(&path).await.unwrap_or(false) {
             return Ok(());
         }
         let (own, record) = (self.clone(), record.clone());
-        let pull = above.filter(|labels| labels.contains_key(labels::MANIFEST_DIGEST)).cloned();
+        let pull = above
+            .filter(|labels| labels.contains_key(labels::MANIFEST_DIGEST))
+            .cloned();
         let task = jobs::spawn(async move {
             let _turn = own.merges.take(record.id).await;
-            if tokio::fs::try_exists(&path).await? { Ok(()) } else { own.make_bootstrap(record, pull).await }
+            if tokio::fs::try_exists(&path).await? {
+                Ok(())
+            } else {
+                own.make_bootstrap(record, pull).await
+            }
         });
         task.await?
     }
 
     /// Returns a layer of the image that is being pulled with these labels. containerd lists that only afterwards.
     async fn copy_in_pull(&self, labels: &Labels, position: usize) -> Result<LayerCopy> {
-        let layer = self.pulled(labels).await?.layers.into_iter().nth(position).context("its manifest is too short")?;
-        Ok(LayerCopy { route: self.route(labels, READ_TIMEOUT).await?, digest: layer.digest, size: layer.size })
+        let layer = self
+            .pulled(labels)
+            .await?
+            .layers
+            .into_iter()
+            .nth(position)
+            .context("its manifest is too short")?;
+        Ok(LayerCopy {
+            route: self.route(labels, READ_TIMEOUT).await?,
+            digest: layer.digest,
+            size: layer.size,
+        })
     }
 
     async fn make_bootstrap(&self, record: Record, pull: Option<Labels>) -> Result<()> {
@@ -236,7 +272,12 @@ impl PlainImages {
                     }
                 }
             }
-            let job = IndexJob { layer, urgency: Urgency::Demand, output: &new, other: None };
+            let job = IndexJob {
+                layer,
+                urgency: Urgency::Demand,
+                output: &new,
+                other: None,
+            };
             let built = self.index_any_copy(&job, &route, pulled).await?;
             built.require_index()?;
             tokio::fs::File::open(&new).await?.sync_data().await?;

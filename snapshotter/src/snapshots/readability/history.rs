@@ -70,7 +70,10 @@ mod tests {
         let [one, two] = ["r.example/one", "r.example/two"].map(|name| name.parse().expect("a reference"));
         let mut history = History::default();
         history.note(&one, true);
-        assert_eq!([history.wait_for(&one), history.wait_for(&two)], [Wait::BrieflyAtCommit, Wait::AtCommit]);
+        assert_eq!(
+            [history.wait_for(&one), history.wait_for(&two)],
+            [Wait::BrieflyAtCommit, Wait::AtCommit]
+        );
         history.note(&one, false);
         assert_eq!([history.wait_for(&one), history.wait_for(&two)], [Wait::AtPrepare; 2]);
     }

@@ -64,7 +64,9 @@ impl SickNode {
         let disk = self.disk.as_ref().context("the node has no disk of its own");
         match self.fault {
             Fault::SlowRoute { megabits } => {
-                crowd.net.shape_route(self.node, &format!("{megabits}mbit"), &format!("{link}mbit"))?;
+                crowd
+                    .net
+                    .shape_route(self.node, &format!("{megabits}mbit"), &format!("{link}mbit"))?;
             }
             Fault::Slow { megabits } | Fault::SlowHolder { megabits } => {
                 crowd.net.shape(self.node, &format!("{megabits}mbit"))?;
@@ -98,7 +100,14 @@ impl SickNode {
 
     /// Returns the share of the blobs' bytes whose home node it is.
     pub(super) fn share(&self, crowd: &Crowd, blobs: &[Blob]) -> Result<f64> {
-        let member = |node| Ok(Member { peer: peer(crowd, node)?, zone: Zone(0), since: Time(0), home: true });
+        let member = |node| {
+            Ok(Member {
+                peer: peer(crowd, node)?,
+                zone: Zone(0),
+                since: Time(0),
+                home: true,
+            })
+        };
         let view = View::new(crowd.nodes().into_iter().map(member).collect::<Result<_>>()?, Time(0));
         let sick = peer(crowd, self.node)?;
         let mut own = 0;
@@ -118,7 +127,12 @@ fn peer(crowd: &Crowd, node: usize) -> Result<Peer> {
     let mirror = crowd.mirror(node)?;
     let status: Status =
         serde_json::from_slice(&mirror.ask(&mirror.metrics_listen, "GET", "/swarm/status", &[])?.body)?;
-    Ok(Peer(*bs58::decode(status.peer).into_vec()?.last_chunk().context("a peer id ends in its key")?))
+    Ok(Peer(
+        *bs58::decode(status.peer)
+            .into_vec()?
+            .last_chunk()
+            .context("a peer id ends in its key")?,
+    ))
 }
 
 fn stuttering<T>(pid: Pid, work: impl FnOnce() -> Result<T>) -> Result<T> {

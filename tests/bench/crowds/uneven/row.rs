@@ -106,7 +106,11 @@ fn table() -> Vec<String> {
 pub(super) fn select(list: &str) -> Result<Vec<Row>> {
     let mut names = Vec::new();
     for entry in list.split(',') {
-        let matches = |name: &String| entry.split_terminator('+').all(|word| name.split('+').any(|own| own == word));
+        let matches = |name: &String| {
+            entry
+                .split_terminator('+')
+                .all(|word| name.split('+').any(|own| own == word))
+        };
         let found = match Row::parse(entry) {
             Some(row) => vec![row.name],
             None => table().into_iter().filter(matches).collect(),
@@ -118,7 +122,10 @@ pub(super) fn select(list: &str) -> Result<Vec<Row>> {
         );
         names.extend(found);
     }
-    names.iter().map(|name| Row::parse(name).with_context(|| format!("`{name}` is no row"))).collect()
+    names
+        .iter()
+        .map(|name| Row::parse(name).with_context(|| format!("`{name}` is no row")))
+        .collect()
 }
 
 #[cfg(test)]
@@ -127,7 +134,12 @@ mod tests {
 
     #[test]
     fn entries_name_or_select_rows() {
-        for (list, rows) in [("", 98), ("4x200+hung", 1), ("hung+lone,5x9+far+small", 5), ("16x100", 44)] {
+        for (list, rows) in [
+            ("", 98),
+            ("4x200+hung", 1),
+            ("hung+lone,5x9+far+small", 5),
+            ("16x100", 44),
+        ] {
             assert_eq!(select(list).unwrap().len(), rows, "{list}");
         }
         for list in ["tired", "2x100+hung", "4x0+hung", "4x200+hung+full"] {

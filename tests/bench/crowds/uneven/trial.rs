@@ -67,12 +67,25 @@ pub(super) struct Trial<'r> {
 
 impl<'r> Trial<'r> {
     pub(super) fn run(row: &'r Row, options: Options, programs: &Path) -> Result<Outcome> {
-        let crowd = Crowd::prepare(vec![Member { programs: programs.to_owned(), zone: "" }; row.nodes])?;
+        let crowd = Crowd::prepare(vec![
+            Member {
+                programs: programs.to_owned(),
+                zone: ""
+            };
+            row.nodes
+        ])?;
         crowd.shape(row.megabits)?;
         if row.kind != Kind::Healthy || row.is_lone {
             crowd.net.shape_gateway(&format!("{}mbit", row.megabits))?;
         }
-        let mut trial = Self { row, options, crowd, seed: 0.into(), progress: 0.into(), failure: OnceLock::new() };
+        let mut trial = Self {
+            row,
+            options,
+            crowd,
+            seed: 0.into(),
+            progress: 0.into(),
+            failure: OnceLock::new(),
+        };
         let outcome = match row.kind {
             Kind::Healthy => trial.against_direct(Mode::Plain),
             Kind::Far => trial.with_far_peers(),
@@ -82,13 +95,20 @@ impl<'r> Trial<'r> {
             Kind::LateSeeds => trial.with_late_seeds(),
             Kind::Churn => trial.with_churn(),
         }?;
-        Ok(Outcome { failure: trial.failure.take(), ..outcome })
+        Ok(Outcome {
+            failure: trial.failure.take(),
+            ..outcome
+        })
     }
 
     fn against_direct(&mut self, mode: Mode) -> Result<Outcome> {
         let nodes = self.crowd.nodes();
         self.start(&nodes)?;
-        let aftermath = if mode == Mode::Plain { Duration::ZERO } else { self.options.delay };
+        let aftermath = if mode == Mode::Plain {
+            Duration::ZERO
+        } else {
+            self.options.delay
+        };
         self.crowd.registry.set(mode);
         let control = self.control(&nodes, Route::Direct)?;
         let blobs = self.publish();
@@ -98,7 +118,11 @@ impl<'r> Trial<'r> {
             std::thread::sleep(aftermath);
             seconds
         })?;
-        Ok(Outcome { round, control, ..Outcome::default() })
+        Ok(Outcome {
+            round,
+            control,
+            ..Outcome::default()
+        })
     }
 
     fn with_far_peers(&mut self) -> Result<Outcome> {
@@ -130,7 +154,12 @@ impl<'r> Trial<'r> {
         }
         let measure = || self.measure(&healthy, &blobs, || self.pull_on(&healthy, Route::Mirror, &blobs));
         let round = sick.during(&self.crowd, self.row.megabits, measure)?;
-        Ok(Outcome { round, control, sick_share, failure: None })
+        Ok(Outcome {
+            round,
+            control,
+            sick_share,
+            failure: None,
+        })
     }
 
     fn with_late_seeds(&mut self) -> Result<Outcome> {
@@ -149,11 +178,18 @@ impl<'r> Trial<'r> {
             (mirrors, seconds) = in_parallel(&nodes, boot)?.into_iter().unzip();
             Ok(seconds)
         })?;
-        mirrors.into_iter().enumerate().for_each(|(node, mirror)| self.crowd.adopt(node, mirror));
+        mirrors
+            .into_iter()
+            .enumerate()
+            .for_each(|(node, mirror)| self.crowd.adopt(node, mirror));
         round.causes = self.crowd.counters(&nodes, "nydus_p2p_registry_pieces_total")?;
         round.incidents = self.crowd.counters(&nodes, "nydus_p2p_swarm_decisions_total")?;
         self.start(&nodes)?;
-        Ok(Outcome { round, control: self.control(&nodes, Route::Mirror)?, ..Outcome::default() })
+        Ok(Outcome {
+            round,
+            control: self.control(&nodes, Route::Mirror)?,
+            ..Outcome::default()
+        })
     }
 
     fn with_churn(&mut self) -> Result<Outcome> {
@@ -169,15 +205,24 @@ impl<'r> Trial<'r> {
             round.egress += part.egress / WAVES as f64;
             round.seconds.extend(part.seconds);
             for (sums, counts) in [(&mut round.causes, part.causes), (&mut round.incidents, part.incidents)] {
-                counts.into_iter().for_each(|(label, count)| *sums.entry(label).or_default() += count);
+                counts
+                    .into_iter()
+                    .for_each(|(label, count)| *sums.entry(label).or_default() += count);
             }
         }
-        Ok(Outcome { round, control, ..Outcome::default() })
+        Ok(Outcome {
+            round,
+            control,
+            ..Outcome::default()
+        })
     }
 
     /// Kills `victims` when the others have read a quarter. New nodes take their addresses, and read too.
     fn replace_during_pull(&mut self, victims: &[usize], survivors: &[usize]) -> Result<Round> {
-        let mut mirrors = victims.iter().map(|node| self.crowd.take(*node)).collect::<Result<Vec<_>>>()?;
+        let mut mirrors = victims
+            .iter()
+            .map(|node| self.crowd.take(*node))
+            .collect::<Result<Vec<_>>>()?;
         let blobs = self.publish();
         let quarter = self.progress.load(Ordering::Relaxed) + self.readers(survivors).len() * size(&blobs) / 4;
         let replace = |node| {
@@ -197,7 +242,10 @@ impl<'r> Trial<'r> {
                 Ok(seconds)
             })
         })?;
-        victims.iter().zip(mirrors).for_each(|(node, mirror)| self.crowd.adopt(*node, mirror));
+        victims
+            .iter()
+            .zip(mirrors)
+            .for_each(|(node, mirror)| self.crowd.adopt(*node, mirror));
         Ok(round)
     }
 
@@ -231,11 +279,18 @@ impl<'r> Trial<'r> {
     fn measure(&self, counted: &[usize], blobs: &[Blob], work: impl FnOnce() -> Result<Vec<f64>>) -> Result<Round> {
         self.crowd.registry.take_sent();
         let (round, sent) = Round::counting(&self.crowd, counted, work)?;
-        Ok(Round { egress: total(&sent) as f64 / size(blobs) as f64, ..round })
+        Ok(Round {
+            egress: total(&sent) as f64 / size(blobs) as f64,
+            ..round
+        })
     }
 
     fn readers(&self, nodes: &[usize]) -> Vec<usize> {
-        nodes.iter().copied().take(if self.row.is_lone { 1 } else { nodes.len() }).collect()
+        nodes
+            .iter()
+            .copied()
+            .take(if self.row.is_lone { 1 } else { nodes.len() })
+            .collect()
     }
 
     /// Returns the seconds of each reader among `nodes`.
@@ -250,7 +305,9 @@ impl<'r> Trial<'r> {
         let next = AtomicUsize::new(0);
         let lane = |_| {
             while let Some(blob) = blobs.get(next.fetch_add(1, Ordering::Relaxed)) {
-                let read = self.crowd.read_by(node, route, blob, &self.progress, Some(begin + limit));
+                let read = self
+                    .crowd
+                    .read_by(node, route, blob, &self.progress, Some(begin + limit));
                 ensure!(begin.elapsed() < limit, "over {limit:?}");
                 read?;
             }

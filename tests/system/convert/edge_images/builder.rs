@@ -28,7 +28,9 @@ fn digest(bytes: &[u8]) -> String {
 
 pub(crate) fn gzip(bytes: &[u8]) -> Vec<u8> {
     let mut gzip = GzBuilder::new().mtime(0).write(Vec::new(), Compression::fast());
-    gzip.write_all(bytes).and_then(|()| gzip.finish()).expect("writing to memory succeeds")
+    gzip.write_all(bytes)
+        .and_then(|()| gzip.finish())
+        .expect("writing to memory succeeds")
 }
 
 impl Layer {
@@ -43,13 +45,25 @@ impl Layer {
 
     pub(crate) fn stored(media_type: &str, stored: Vec<u8>, tar: &[u8]) -> Self {
         let media_type = format!("{OCI}.{media_type}");
-        Self { media_type, stored, diff_id: digest(tar), size_off_by: 0, corrupt: false }
+        Self {
+            media_type,
+            stored,
+            diff_id: digest(tar),
+            size_off_by: 0,
+            corrupt: false,
+        }
     }
 
     /// A gzip layer with a precomputed diff ID.
     pub(crate) fn streamed(stored: Vec<u8>, diff_id: &Digest) -> Self {
         let media_type = format!("{OCI}.layer.v1.tar+gzip");
-        Self { media_type, stored, diff_id: format!("sha256:{diff_id}"), size_off_by: 0, corrupt: false }
+        Self {
+            media_type,
+            stored,
+            diff_id: format!("sha256:{diff_id}"),
+            size_off_by: 0,
+            corrupt: false,
+        }
     }
 
     /// A gzip layer of several members.
@@ -63,7 +77,11 @@ impl Layer {
     }
 
     pub(crate) fn zstd(tar: &[u8]) -> Self {
-        Self::stored("layer.v1.tar+zstd", zstd::encode_all(tar, 3).expect("compressing in memory succeeds"), tar)
+        Self::stored(
+            "layer.v1.tar+zstd",
+            zstd::encode_all(tar, 3).expect("compressing in memory succeeds"),
+            tar,
+        )
     }
 
     /// A zstd layer of several frames.
@@ -117,7 +135,11 @@ pub(crate) struct Image {
 
 impl Image {
     pub(crate) fn new(layers: Vec<Layer>) -> Self {
-        Self { layers, docker: false, config: |_| () }
+        Self {
+            layers,
+            docker: false,
+            config: |_| (),
+        }
     }
 
     /// Uses Docker's media types.
@@ -144,7 +166,11 @@ impl Image {
     /// Pushes the image; `data` is where the registry keeps its files.
     pub(crate) async fn push(&self, client: &Client, repo: &str, data: &Path) -> Result<()> {
         let diff_ids: Vec<&str> = self.layers.iter().map(|layer| layer.diff_id.as_str()).collect();
-        let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+        let architecture = if cfg!(target_arch = "aarch64") {
+            "arm64"
+        } else {
+            "amd64"
+        };
         let mut config = json!({
             "architecture": architecture, "os": "linux", "config": {},
             "rootfs": {"type": "layers", "diff_ids": diff_ids},
@@ -155,8 +181,11 @@ impl Image {
         for layer in &self.layers {
             let digest = put(client, repo, &layer.stored).await?;
             let size = i64::try_from(layer.stored.len())? + layer.size_off_by;
-            let media_type =
-                if self.docker { "application/vnd.docker.image.rootfs.diff.tar.gzip" } else { &layer.media_type };
+            let media_type = if self.docker {
+                "application/vnd.docker.image.rootfs.diff.tar.gzip"
+            } else {
+                &layer.media_type
+            };
             layers.push(json!({"mediaType": media_type, "digest": digest, "size": size}));
         }
         let kind = |oci: &str, docker: &str| match self.docker {
@@ -171,7 +200,10 @@ impl Image {
                 "digest": put(client, repo, &config).await?, "size": config.len(),
             },
         }))?;
-        client.put_manifest(repo, "oci", &media_type, manifest.into()).await.context("pushing the manifest")?;
+        client
+            .put_manifest(repo, "oci", &media_type, manifest.into())
+            .await
+            .context("pushing the manifest")?;
         for layer in self.layers.iter().filter(|layer| layer.corrupt) {
             let name = digest(&layer.stored);
             let hex = name.trim_start_matches("sha256:");
@@ -187,6 +219,9 @@ impl Image {
 
 async fn put(client: &Client, repo: &str, bytes: &[u8]) -> Result<String> {
     let digest = digest(bytes);
-    client.push_blob(repo, &digest, bytes.to_vec().into()).await.context("pushing a blob")?;
+    client
+        .push_blob(repo, &digest, bytes.to_vec().into())
+        .await
+        .context("pushing a blob")?;
     Ok(digest)
 }

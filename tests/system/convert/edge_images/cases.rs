@@ -41,12 +41,21 @@ pub(crate) enum Source {
 }
 
 fn of(name: &'static str, verdict: Verdict, image: Image) -> Case {
-    Case { name, verdict, source: Source::Pushed(image), arguments: &[] }
+    Case {
+        name,
+        verdict,
+        source: Source::Pushed(image),
+        arguments: &[],
+    }
 }
 
 /// An image of layers that are lists of entries.
 fn case(name: &'static str, verdict: Verdict, layers: &[&[Entry]]) -> Case {
-    of(name, verdict, Image::new(layers.iter().map(|entries| Layer::of(entries)).collect()))
+    of(
+        name,
+        verdict,
+        Image::new(layers.iter().map(|entries| Layer::of(entries)).collect()),
+    )
 }
 
 pub(crate) fn all() -> Vec<Case> {

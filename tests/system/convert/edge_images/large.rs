@@ -47,7 +47,10 @@ fn many(entries: usize) -> Image {
             }
         }));
     }
-    let mut upper: Vec<Entry> = (0..entries / 2).step_by(7).map(|i| empty(format!("flat/.wh.{i:07}"))).collect();
+    let mut upper: Vec<Entry> = (0..entries / 2)
+        .step_by(7)
+        .map(|i| empty(format!("flat/.wh.{i:07}")))
+        .collect();
     upper.extend([dir("deep/0"), empty("deep/0/.wh..wh..opq"), empty("deep/.wh.1")]);
     upper.extend((0..entries / 20).map(|i| file(format!("deep/0/{i}"), i.to_string())));
     Image::new(vec![Layer::of(&lower), Layer::of(&upper)])
@@ -56,10 +59,19 @@ fn many(entries: usize) -> Image {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: takes minutes"]
 async fn many_entries_match_containerd() -> Result<()> {
-    let Some(fixture) = Fixture::open("many").await? else { return Ok(()) };
+    let Some(fixture) = Fixture::open("many").await? else {
+        return Ok(());
+    };
     let entries = if soak() { 1_000_000 } else { 100_000 };
     let source = Source::Pushed(many(entries));
-    fixture.check_case(&Case { name: "many entries", verdict: Verdict::Same, source, arguments: &[] }).await
+    fixture
+        .check_case(&Case {
+            name: "many entries",
+            verdict: Verdict::Same,
+            source,
+            arguments: &[],
+        })
+        .await
 }
 
 /// The documented limit is 100 MB including the binary's pages, of which a debug build has more.
@@ -78,19 +90,34 @@ async fn many_entries_convert_within_100_mb() -> Result<()> {
     let mut entries: Vec<Entry> = (0..200).map(|group| dir(format!("d{group:03}"))).collect();
     entries.extend((0..number - 200).map(|i| file(format!("d{:03}/file-{i:06}", i % 200), i.to_string())));
     let data = scratch.path().join("registry/data");
-    Image::new(vec![Layer::of(&entries)]).push(&image::client(&registry.host)?, "memory", &data).await?;
+    Image::new(vec![Layer::of(&entries)])
+        .push(&image::client(&registry.host)?, "memory", &data)
+        .await?;
     let mut convert = Command::new(bin("nydusify")?);
-    convert.args(["--log-level", "warn", "convert", "--source", &format!("{}/memory:oci", registry.host)]);
+    convert.args([
+        "--log-level",
+        "warn",
+        "convert",
+        "--source",
+        &format!("{}/memory:oci", registry.host),
+    ]);
     convert.args(["--target", &format!("{}/memory:nydus", registry.host)]);
     convert.arg("--work-dir").arg(scratch.dir("work")?);
     let peak = tokio::task::block_in_place(|| peak_anonymous(&mut convert))?;
-    ensure!(peak <= MAX_MEMORY, "nydusify used {peak} bytes; the limit is {MAX_MEMORY}");
+    ensure!(
+        peak <= MAX_MEMORY,
+        "nydusify used {peak} bytes; the limit is {MAX_MEMORY}"
+    );
     Ok(())
 }
 
 /// The data of a sparse file, on both sides of the limits of 32 bits and of eleven octal digits.
-const EXTENTS: [(u64, &[u8]); 4] =
-    [(0, b"head"), (4 * GIB - 2, b"four"), (8 * GIB - 3, b"eight!"), (8 * GIB + 70_000, b"tail")];
+const EXTENTS: [(u64, &[u8]); 4] = [
+    (0, b"head"),
+    (4 * GIB - 2, b"four"),
+    (8 * GIB - 3, b"eight!"),
+    (8 * GIB + 70_000, b"tail"),
+];
 
 fn sparse() -> Entry {
     let mut body = format!("{}\n", EXTENTS.len());
@@ -109,20 +136,37 @@ fn sparse() -> Entry {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sparse_8_gib_file_keeps_offsets() -> Result<()> {
-    let Some(fixture) = Fixture::open("sparse").await? else { return Ok(()) };
+    let Some(fixture) = Fixture::open("sparse").await? else {
+        return Ok(());
+    };
     let work = fixture.scratch.dir("image")?;
     let layers = vec![Layer::of(&[sparse(), file("after", "1")])];
-    Image::new(layers).push(&fixture.client, "sparse", &fixture.scratch.path().join("registry/data")).await?;
+    Image::new(layers)
+        .push(&fixture.client, "sparse", &fixture.scratch.path().join("registry/data"))
+        .await?;
     let source = format!("{}/sparse:oci", fixture.registry.host);
-    let case = Case { name: "sparse", verdict: Verdict::Same, source: Source::Static(|_| ()), arguments: &[] };
+    let case = Case {
+        name: "sparse",
+        verdict: Verdict::Same,
+        source: Source::Static(|_| ()),
+        arguments: &[],
+    };
     tokio::task::block_in_place(|| fixture.convert(&case, &source, "sparse", &work))?;
     let image = Converted::pull(&fixture.client, "sparse", "nydus", &work).await?;
     tokio::task::block_in_place(|| {
-        let erofs = Erofs::mount(&image.bootstrap, &image.devices(&work.join("devices"))?, &work.join("erofs"))?;
+        let erofs = Erofs::mount(
+            &image.bootstrap,
+            &image.devices(&work.join("devices"))?,
+            &work.join("erofs"),
+        )?;
         let fuse = Mounted::localfs(&image.bootstrap, &image.blobs, &work)?;
         for root in [&fuse.path, &erofs.path] {
             let mut opened = std::fs::File::open(root.join("s"))?;
-            ensure!(opened.metadata()?.len() == 8 * GIB + 70_004, "the size is {}", opened.metadata()?.len());
+            ensure!(
+                opened.metadata()?.len() == 8 * GIB + 70_004,
+                "the size is {}",
+                opened.metadata()?.len()
+            );
             for (offset, bytes) in EXTENTS {
                 // Include the preceding byte of the hole, if there is one.
                 let from = offset.saturating_sub(1);
@@ -133,7 +177,10 @@ async fn sparse_8_gib_file_keeps_offsets() -> Result<()> {
                 opened.read_exact(&mut found)?;
                 ensure!(found == want, "at {from} of {} there is {found:?}", root.display());
             }
-            ensure!(std::fs::read(root.join("after"))? == b"1", "the file after the sparse one is wrong");
+            ensure!(
+                std::fs::read(root.join("after"))? == b"1",
+                "the file after the sparse one is wrong"
+            );
         }
         Ok(())
     })
@@ -149,8 +196,9 @@ fn full() -> Layer {
     hash.update(before);
     stored.extend(gzip(before));
     for gib in 0..8_u64 {
-        let mut block: Vec<u8> =
-            (0..16 * MIB).map(|i| (i.wrapping_mul(2_654_435_761) >> (gib + 9)).to_le_bytes()[0]).collect();
+        let mut block: Vec<u8> = (0..16 * MIB)
+            .map(|i| (i.wrapping_mul(2_654_435_761) >> (gib + 9)).to_le_bytes()[0])
+            .collect();
         let member = gzip(&block);
         for _ in 0..GIB / (16 * MIB) - 1 {
             hash.update(&block);
@@ -176,7 +224,16 @@ async fn full_8_gib_file_matches_containerd() -> Result<()> {
         skip_optional("SHOAL_SOAK=1");
         return Ok(());
     }
-    let Some(fixture) = Fixture::open("full").await? else { return Ok(()) };
+    let Some(fixture) = Fixture::open("full").await? else {
+        return Ok(());
+    };
     let source = Source::Pushed(Image::new(vec![full()]));
-    fixture.check_case(&Case { name: "full", verdict: Verdict::Same, source, arguments: &[] }).await
+    fixture
+        .check_case(&Case {
+            name: "full",
+            verdict: Verdict::Same,
+            source,
+            arguments: &[],
+        })
+        .await
 }

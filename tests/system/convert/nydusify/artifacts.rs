@@ -33,7 +33,10 @@ struct Blob {
 
 impl Blob {
     fn new(media_type: &str, bytes: impl AsRef<[u8]>) -> Self {
-        Self { descriptor: descriptor(media_type, bytes.as_ref()), bytes: bytes.as_ref().to_vec() }
+        Self {
+            descriptor: descriptor(media_type, bytes.as_ref()),
+            bytes: bytes.as_ref().to_vec(),
+        }
     }
 
     fn with(mut self, key: &str, value: &str) -> Self {
@@ -67,11 +70,17 @@ impl Artifact {
     fn model(layers: Vec<Blob>) -> Self {
         let ids: Vec<_> = layers.iter().map(Blob::digest).collect();
         let config = json!({"descriptor": {}, "config": {}, "modelfs": {"type": "layers", "diffIds": ids}});
-        Self { config: Blob::new("application/vnd.cncf.model.config.v1+json", config.to_string()), layers }
+        Self {
+            config: Blob::new("application/vnd.cncf.model.config.v1+json", config.to_string()),
+            layers,
+        }
     }
 
     fn oras(layers: Vec<Blob>) -> Self {
-        Self { config: Blob::new("application/vnd.oci.empty.v1+json", "{}"), layers }
+        Self {
+            config: Blob::new("application/vnd.oci.empty.v1+json", "{}"),
+            layers,
+        }
     }
 
     fn manifest(&self) -> Value {
@@ -98,7 +107,10 @@ struct Conversion {
 
 impl Conversion {
     async fn new(purpose: &str) -> Result<Self> {
-        Ok(Self { source: MockRegistry::start(), fixture: Fixture::new(purpose).await? })
+        Ok(Self {
+            source: MockRegistry::start(),
+            fixture: Fixture::new(purpose).await?,
+        })
     }
 
     /// Makes `artifact` the source, and returns its descriptor.
@@ -129,12 +141,18 @@ impl Conversion {
     }
 
     async fn manifest(&self, target: &str) -> Result<Value> {
-        Ok(serde_json::from_slice(&self.fixture.client.manifest("model", target).await?.bytes)?)
+        Ok(serde_json::from_slice(
+            &self.fixture.client.manifest("model", target).await?.bytes,
+        )?)
     }
 
     async fn config(&self, manifest: &Value) -> Result<Value> {
         let digest = manifest["config"]["digest"].as_str().context("a digest")?;
-        let blob = self.fixture.client.blob("model", digest, &BlobRequest::default()).await?;
+        let blob = self
+            .fixture
+            .client
+            .blob("model", digest, &BlobRequest::default())
+            .await?;
         Ok(serde_json::from_slice(&blob.read(1 << 20).await?)?)
     }
 
@@ -145,11 +163,18 @@ impl Conversion {
 
 /// Compares the regular files of `table` by path, mode and content, and checks that root owns everything.
 fn ensure_files(table: &Table, expected: &[(&str, u32, &[u8])]) -> Result<()> {
-    let found: BTreeMap<PathBuf, (u32, Digest)> =
-        table.iter().filter_map(|(path, record)| Some((path.clone(), (record.permissions, record.content?)))).collect();
-    let expected = expected.iter().map(|&(path, mode, bytes)| (path.into(), (mode, Algorithm::Sha256.digest(bytes))));
+    let found: BTreeMap<PathBuf, (u32, Digest)> = table
+        .iter()
+        .filter_map(|(path, record)| Some((path.clone(), (record.permissions, record.content?))))
+        .collect();
+    let expected = expected
+        .iter()
+        .map(|&(path, mode, bytes)| (path.into(), (mode, Algorithm::Sha256.digest(bytes))));
     ensure!(found == expected.collect(), "the files are {found:#?}");
-    ensure!(table.values().all(|record| (record.uid, record.gid) == (0, 0)), "root does not own all of {table:#?}");
+    ensure!(
+        table.values().all(|record| (record.uid, record.gid) == (0, 0)),
+        "root does not own all of {table:#?}"
+    );
     Ok(())
 }
 
@@ -168,9 +193,15 @@ async fn model_becomes_image_of_its_files() -> Result<()> {
         raw(&long, "long").with(METADATA, r#"{"mode":0}"#),
         raw("run.sh", "run").with(METADATA, &json!({"mode": 0o4755, "uid": 1000}).to_string()),
         raw("kept.tar.gz", &gzip),
-        tarred(&[file("code/a.py", "a").mode(0o6750).owner(1000, 1000), symlink("code/link", "a.py")]),
+        tarred(&[
+            file("code/a.py", "a").mode(0o6750).owner(1000, 1000),
+            symlink("code/link", "a.py"),
+        ]),
         model_layer("weight.config.v1.tar+gzip", &gzip),
-        model_layer("doc.v1.tar+zstd", zstd::encode_all(&tar(&[file("README.md", "read")])[..], 1)?),
+        model_layer(
+            "doc.v1.tar+zstd",
+            zstd::encode_all(&tar(&[file("README.md", "read")])[..], 1)?,
+        ),
     ]);
     conversion.serve(&model);
     conversion.run("convert", &[])?;
@@ -189,19 +220,31 @@ async fn model_becomes_image_of_its_files() -> Result<()> {
             ("README.md", 0o644, b"read"),
         ],
     )?;
-    ensure!(table[Path::new("code/link")].target.as_deref() == Some(b"a.py"), "the link differs");
+    ensure!(
+        table[Path::new("code/link")].target.as_deref() == Some(b"a.py"),
+        "the link differs"
+    );
 
     let first = conversion.manifest("nydus").await?;
     let layout = conversion.fixture.scratch.dir("layout")?;
     model.write_layout(&layout)?;
-    conversion.run("convert", &["--source-archive", layout.to_str().context("a UTF-8 path")?])?;
-    ensure!(conversion.manifest("nydus").await? == first, "the same model in a layout gives another image");
+    conversion.run(
+        "convert",
+        &["--source-archive", layout.to_str().context("a UTF-8 path")?],
+    )?;
+    ensure!(
+        conversion.manifest("nydus").await? == first,
+        "the same model in a layout gives another image"
+    );
 
     conversion.run("check", &[])?;
     model.layers[4] = raw("run.sh", "RUN").with(METADATA, r#"{"mode":493}"#);
     conversion.serve(&model);
     let message = conversion.refusal("check", &[])?;
-    ensure!(message.contains("differs") && message.contains("run.sh"), "a changed file is not reported: {message}");
+    ensure!(
+        message.contains("differs") && message.contains("run.sh"),
+        "a changed file is not reported: {message}"
+    );
     Ok(())
 }
 
@@ -218,12 +261,19 @@ async fn oras_unpacks_only_directories() -> Result<()> {
         archive.clone().with(TITLE, "data.tgz"),
         archive.with(TITLE, "data").with("io.deis.oras.content.unpack", "true"),
     ];
-    conversion.serve(&Artifact { config: Blob::new("application/vnd.example.config", "no JSON"), layers });
+    conversion.serve(&Artifact {
+        config: Blob::new("application/vnd.example.config", "no JSON"),
+        layers,
+    });
     conversion.run("convert", &[])?;
     conversion.run("check", &[])?;
     ensure_files(
         &conversion.mounted().await?,
-        &[("model.gguf", 0o644, b"no tar"), ("data.tgz", 0o644, &gzip), ("data/rows.csv", 0o644, b"1,2")],
+        &[
+            ("model.gguf", 0o644, b"no tar"),
+            ("data.tgz", 0o644, &gzip),
+            ("data/rows.csv", 0o644, b"1,2"),
+        ],
     )
 }
 
@@ -248,12 +298,23 @@ async fn containerd_mounts_more_files_than_blobs() -> Result<()> {
     let volume = scratch.dir("volume")?;
     let config = conversion.config(&conversion.manifest("nydus").await?).await?;
     let diff_ids: Vec<String> = serde_json::from_value(config["rootfs"]["diff_ids"].clone())?;
-    let link = |chain, id| format!("sha256:{}", Algorithm::Sha256.digest(format!("{chain} {id}").as_bytes()));
+    let link = |chain, id| {
+        format!(
+            "sha256:{}",
+            Algorithm::Sha256.digest(format!("{chain} {id}").as_bytes())
+        )
+    };
     let chain_id = diff_ids.into_iter().reduce(link).context("a diff ID")?;
     stack.mount_volume(&chain_id, "volume", &volume)?;
     let table = tree::read(&volume)?;
     run(Command::new("umount").arg(&volume))?;
-    ensure_files(&table, &names.iter().map(|name| (name.as_str(), 0o644, name.as_bytes())).collect::<Vec<_>>())
+    ensure_files(
+        &table,
+        &names
+            .iter()
+            .map(|name| (name.as_str(), 0o644, name.as_bytes()))
+            .collect::<Vec<_>>(),
+    )
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -262,7 +323,9 @@ async fn platforms_come_from_flag_or_index() -> Result<()> {
         return Ok(());
     }
     let conversion = Conversion::new("model-platforms").await?;
-    let signature = conversion.serve(&Artifact::oras(vec![Blob::new("text/plain", "signed").with(TITLE, "sig")]));
+    let signature = conversion.serve(&Artifact::oras(vec![
+        Blob::new("text/plain", "signed").with(TITLE, "sig"),
+    ]));
     let mut model = conversion.serve(&Artifact::model(vec![raw("weights", "w")]));
     model["artifactType"] = MODEL.into();
     let serve_index = |entries: &[&Value]| {
@@ -272,13 +335,24 @@ async fn platforms_come_from_flag_or_index() -> Result<()> {
     serve_index(&[&signature, &model]);
     conversion.run("convert", &["--platform", "linux/s390x,linux/arm/v7"])?;
     let index = conversion.manifest("nydus").await?;
-    ensure!(index["manifests"].as_array().map(Vec::len) == Some(2), "the index is {index}");
+    ensure!(
+        index["manifests"].as_array().map(Vec::len) == Some(2),
+        "the index is {index}"
+    );
     for (number, architecture) in ["s390x", "arm"].into_iter().enumerate() {
         let entry = &index["manifests"][number];
-        let manifest = conversion.manifest(entry["digest"].as_str().context("a digest")?).await?;
+        let manifest = conversion
+            .manifest(entry["digest"].as_str().context("a digest")?)
+            .await?;
         let config = conversion.config(&manifest).await?;
-        ensure!(entry["platform"]["architecture"] == architecture, "the index is {index}");
-        ensure!(config["architecture"] == architecture && config["os"] == "linux", "the configuration is {config}");
+        ensure!(
+            entry["platform"]["architecture"] == architecture,
+            "the index is {index}"
+        );
+        ensure!(
+            config["architecture"] == architecture && config["os"] == "linux",
+            "the configuration is {config}"
+        );
         ensure!(config["rootfs"]["type"] == "layers", "the configuration is {config}");
     }
 
@@ -320,21 +394,47 @@ async fn bad_artifacts_and_flags_are_refused() -> Result<()> {
         (tarred(&[file("dir/taken", "x")]), "collides"),
         (tarred(&[symlink("link", "dir"), file("link/taken", "x")]), "collides"),
         (tarred(&[Entry::new(b'3', "device")]), "is a device"),
-        (Blob { bytes: b"wrong".to_vec(), ..raw("corrupt", "right") }, "digest mismatch"),
-        (Blob { bytes: b"sh".to_vec(), ..raw("short", "short") }, "size mismatch"),
+        (
+            Blob {
+                bytes: b"wrong".to_vec(),
+                ..raw("corrupt", "right")
+            },
+            "digest mismatch",
+        ),
+        (
+            Blob {
+                bytes: b"sh".to_vec(),
+                ..raw("short", "short")
+            },
+            "size mismatch",
+        ),
         (huge, "impossible size"),
     ];
     for (layer, expected) in cases {
         let name = format!("layer {}", layer.digest());
         conversion.serve(&Artifact::oras(vec![raw("dir/taken", "first"), layer]));
         let message = conversion.refusal("convert", &[]).context(expected)?;
-        ensure!(message.contains(expected) && message.contains(&name), "no `{expected}` or `{name}` in: {message}");
+        ensure!(
+            message.contains(expected) && message.contains(&name),
+            "no `{expected}` or `{name}` in: {message}"
+        );
     }
     conversion.serve(&Artifact::model(vec![raw("weights", "w")]));
-    for flag in ["--oci-ref", "--merge-platform", "--all-platforms", "--platform=windows/amd64"] {
+    for flag in [
+        "--oci-ref",
+        "--merge-platform",
+        "--all-platforms",
+        "--platform=windows/amd64",
+    ] {
         let message = conversion.refusal("convert", &[flag]).context(flag)?;
-        ensure!(flag.split('=').all(|word| message.contains(word)), "{flag} is not named: {message}");
+        ensure!(
+            flag.split('=').all(|word| message.contains(word)),
+            "{flag} is not named: {message}"
+        );
     }
-    ensure!(conversion.manifest("nydus").await.is_err(), "a refused artifact was tagged");
+    ensure!(
+        conversion.manifest("nydus").await.is_err(),
+        "a refused artifact was tagged"
+    );
     Ok(())
 }

@@ -26,9 +26,19 @@ async fn damage_of_builders_is_explained_or_repaired() -> Result<()> {
     fixture.push("plain:1", &layers).await?;
     let edit = async |repository: &str, change: &dyn Fn(&mut Value)| {
         let mut manifest = fixture.document(repository, "nydus").await?;
-        manifest["layers"].as_array_mut().context("layers")?.iter_mut().for_each(change);
+        manifest["layers"]
+            .as_array_mut()
+            .context("layers")?
+            .iter_mut()
+            .for_each(change);
         let kind = manifest["mediaType"].as_str().context("a media type")?;
-        anyhow::Ok(fixture.client.put_manifest(repository, "nydus", kind, manifest.to_string().into()).await.map(drop)?)
+        anyhow::Ok(
+            fixture
+                .client
+                .put_manifest(repository, "nydus", kind, manifest.to_string().into())
+                .await
+                .map(drop)?,
+        )
     };
     for (name, top, original) in [("bare", None, "lower:1"), ("linked", layers.last(), "plain:1")] {
         fixture.convert_from("lower:1", name, &[])?;
@@ -42,12 +52,22 @@ async fn damage_of_builders_is_explained_or_repaired() -> Result<()> {
     }
 
     let (saved, work) = (fixture.scratch.dir("saved")?, fixture.scratch.path().join("work"));
-    let (image, archive) = (format!("{}/repaired:nydus", fixture.registry.host), format!("file://{}", saved.display()));
+    let (image, archive) = (
+        format!("{}/repaired:nydus", fixture.registry.host),
+        format!("file://{}", saved.display()),
+    );
     run(&mut nydusify("copy", &image, &archive, &work)?)?;
     let lowest = fixture.document("repaired", "nydus").await?["layers"][0]["digest"].take();
-    fs::remove_file(saved.join("blobs").join(lowest.as_str().context("a digest")?.replace(':', "/")))?;
+    fs::remove_file(
+        saved
+            .join("blobs")
+            .join(lowest.as_str().context("a digest")?.replace(':', "/")),
+    )?;
     let elsewhere = format!("{}/loaded:1", fixture.registry.host);
-    fails_with(run(&mut nydusify("copy", &archive, &elsewhere, &work)?), &["`docker save` omits"])?;
+    fails_with(
+        run(&mut nydusify("copy", &archive, &elsewhere, &work)?),
+        &["`docker save` omits"],
+    )?;
 
     edit("repaired", &|layer| {
         if layer["digest"] == lowest {
@@ -56,7 +76,10 @@ async fn damage_of_builders_is_explained_or_repaired() -> Result<()> {
         }
     })
     .await?;
-    fails_with(fixture.convert_from("repaired:nydus", "mixed", &[]), &["force-compression=true"])
+    fails_with(
+        fixture.convert_from("repaired:nydus", "mixed", &[]),
+        &["force-compression=true"],
+    )
 }
 
 /// Runs the commands of the manual's section on builders.
@@ -73,11 +96,18 @@ async fn builders_work_as_the_manual_says() -> Result<()> {
     let fixture = Fixture::new("builders").await?;
     fixture.convert("app", &[])?;
     let (host, scratch) = (&fixture.registry.host, fixture.scratch.path());
-    let (address, context) = (format!("unix://{}/buildkit.sock", scratch.display()), fixture.scratch.dir("context")?);
+    let (address, context) = (
+        format!("unix://{}/buildkit.sock", scratch.display()),
+        fixture.scratch.dir("context")?,
+    );
     let verifies_diff_ids = !run(Command::new(&buildkitd).arg("--version"))?.contains(" v0.32.");
     let mut daemon = Command::new(buildkitd);
     daemon.args(["--addr", &address, "--containerd-worker=false", "--oci-worker-net=host"]);
-    daemon.arg("--root").arg(scratch.join("buildkit")).arg("--otel-socket-path").arg(scratch.join("otel.sock"));
+    daemon
+        .arg("--root")
+        .arg(scratch.join("buildkit"))
+        .arg("--otel-socket-path")
+        .arg(scratch.join("otel.sock"));
     daemon
         .env("NYDUS_BUILDER", nydus_tests::process::bin("nydus-image")?)
         .env("NYDUS_WORKDIR", fixture.scratch.dir("tmp")?);
@@ -86,7 +116,11 @@ async fn builders_work_as_the_manual_says() -> Result<()> {
 
     let containerd = Containerd::start(&fixture.scratch.dir("ctd")?, &Options::plain(host))?;
     let nerdctl = Nerdctl::find(&containerd).map(|nerdctl| nerdctl.command("overlayfs", &[]));
-    let path = format!("{}:{}", nydus_tests::process::programs()?.display(), std::env::var("PATH")?);
+    let path = format!(
+        "{}:{}",
+        nydus_tests::process::programs()?.display(),
+        std::env::var("PATH")?
+    );
     let sh = |repository: &str, dockerfile: &str, script: &str| {
         fs::write(context.join("Dockerfile"), format!("FROM {host}/{dockerfile}\n"))?;
         let mut shell = Command::new("bash");
@@ -95,7 +129,9 @@ async fn builders_work_as_the_manual_says() -> Result<()> {
             &format!("nerdctl() {{ command nerdctl \"${{OPTIONS[@]}}\" \"$@\"; }}; OPTIONS=(\"$@\")\n{script}"),
             "bash",
         ]);
-        shell.args(nerdctl.iter().flat_map(Command::get_args)).env("CONTAINERD_ADDRESS", &containerd.socket);
+        shell
+            .args(nerdctl.iter().flat_map(Command::get_args))
+            .env("CONTAINERD_ADDRESS", &containerd.socket);
         logged(
             shell
                 .current_dir(&context)
@@ -105,10 +141,18 @@ async fn builders_work_as_the_manual_says() -> Result<()> {
         )
     };
     let manual = include_str!("../../../../docs/reference/conversion.md");
-    let section = manual.split("\n## ").find(|section| section.starts_with("Builders")).context("no such section")?;
-    let blocks = section.split("```console\n").skip(1).filter_map(|rest| rest.split("```").next());
+    let section = manual
+        .split("\n## ")
+        .find(|section| section.starts_with("Builders"))
+        .context("no such section")?;
+    let blocks = section
+        .split("```console\n")
+        .skip(1)
+        .filter_map(|rest| rest.split("```").next());
     let blocks: Vec<String> = blocks.map(|block| block.replace("$ ", "")).collect();
-    let [with_nerdctl, with_archive, with_exporter] = &blocks[..] else { anyhow::bail!("unknown blocks: {blocks:?}") };
+    let [with_nerdctl, with_archive, with_exporter] = &blocks[..] else {
+        anyhow::bail!("unknown blocks: {blocks:?}")
+    };
 
     let dockerfile = "app:1\nRUN echo built > /built";
     sh("archive", dockerfile, with_archive)?;
@@ -131,12 +175,17 @@ async fn builders_work_as_the_manual_says() -> Result<()> {
             fails_with(fixture.check("linked", None), &["`nydusify convert` repairs"])?;
             skip_optional("BuildKit with the build tag nydus");
         }
-        exported => drop((exported?, fixture.nydusify("check", "archive:1-nydus", "exported:1-nydus", &[])?)),
+        exported => drop((
+            exported?,
+            fixture.nydusify("check", "archive:1-nydus", "exported:1-nydus", &[])?,
+        )),
     }
     fixture.convert_from("linked:nydus", "repaired", &[])?;
     let files = fixture.mounted(&fixture.pulled("repaired").await?, "repaired")?;
     ensure!(
-        ["built", "data/text"].iter().all(|name| files.contains_key(std::path::Path::new(name))),
+        ["built", "data/text"]
+            .iter()
+            .all(|name| files.contains_key(std::path::Path::new(name))),
         "files are missing"
     );
     Ok(())

@@ -36,15 +36,29 @@ async fn cached_layers_give_the_same_image() -> Result<()> {
     }
     let fixture = Fixture::new("cache").await?;
     // The prediction of startup files reads the script, which is in a cached layer.
-    let script = [dir("bin"), file("bin/sh", "#!/bin/shell\n").mode(0o755), file("bin/shell", "text").mode(0o755)];
+    let script = [
+        dir("bin"),
+        file("bin/sh", "#!/bin/shell\n").mode(0o755),
+        file("bin/shell", "text").mode(0o755),
+    ];
     let noise = smoke::random();
-    let lower = [dir("d").pax("SCHILY.xattr.user.a", "b"), file("d/noise", &noise[..700_000]), file("d/gone", "gone")];
-    let lower = [Layer::of(&script)?, Layer::of(&lower)?, Layer::of(&[file("d/.wh.gone", "")])?];
+    let lower = [
+        dir("d").pax("SCHILY.xattr.user.a", "b"),
+        file("d/noise", &noise[..700_000]),
+        file("d/gone", "gone"),
+    ];
+    let lower = [
+        Layer::of(&script)?,
+        Layer::of(&lower)?,
+        Layer::of(&[file("d/.wh.gone", "")])?,
+    ];
     // A bootstrap cannot say that this directory inherits attributes, so the layer is never cached.
     let late = Layer::of(&[file("d/first", "first"), dir("d")])?;
     for tag in ["1", "2"] {
         let top = [late.clone(), Layer::of(&[file("version", tag)])?];
-        fixture.push(&format!("source:{tag}"), &[&lower[..], &top].concat()).await?;
+        fixture
+            .push(&format!("source:{tag}"), &[&lower[..], &top].concat())
+            .await?;
     }
     fixture.push("words:1", &lower[1..2]).await?;
     fixture.convert_from("words:1", "words", &[])?;
@@ -65,7 +79,10 @@ async fn cached_layers_give_the_same_image() -> Result<()> {
         ensure!(cached == 3, "{name}: {cached} layers were cached");
         fixture.convert_from("source:2", name, arguments)?;
         let found = fixture.document(&format!("{name}-cached"), "nydus").await?;
-        ensure!(found == fixture.document(name, "nydus").await?, "{name}: the cache has changed the image");
+        ensure!(
+            found == fixture.document(name, "nydus").await?,
+            "{name}: the cache has changed the image"
+        );
     }
     let predicted = opened(&fixture.pulled("six-cached").await?.bootstrap)?.prefetch()?;
     ensure!(predicted.len() == 2, "the prefetch table has {predicted:?}");
@@ -82,18 +99,36 @@ async fn cache_replaces_reads_and_tolerates_damage() -> Result<()> {
     fixture.push("source:1", &layers).await?;
     ensure!(fixture.cached("source:1", "first:1", &[])? == 0);
     fixture.delete_lowest("cache", "1").await?;
-    ensure!(fixture.cached("source:1", "second:1", &[])? == 1, "a blob that is gone counts as cached");
+    ensure!(
+        fixture.cached("source:1", "second:1", &[])? == 1,
+        "a blob that is gone counts as cached"
+    );
     fixture.delete_lowest("source", "1").await?;
-    ensure!(fixture.cached("source:1", "third:1", &[])? == 2, "the cache was not repaired");
+    ensure!(
+        fixture.cached("source:1", "third:1", &[])? == 2,
+        "the cache was not repaired"
+    );
 
     fixture.push("source:1", &layers).await?;
-    ensure!(fixture.cached("source:1", "first:1", &["--build-cache-version=2", "--build-cache-max-records=1"])? == 0);
+    ensure!(
+        fixture.cached(
+            "source:1",
+            "first:1",
+            &["--build-cache-version=2", "--build-cache-max-records=1"]
+        )? == 0
+    );
     ensure!(
         fixture.document("cache", "1").await?["layers"].as_array().map(Vec::len) == Some(1),
         "the limit is ignored"
     );
-    fails_with(fixture.nydusify("convert", "source:1", "app:2", &["--build-cache-tag=1"]), &["not a build cache"])?;
-    fails_with(fixture.nydusify("convert", "source:1", "app:2", &["--build-cache-tag=2"]), &["other than the target's"])
+    fails_with(
+        fixture.nydusify("convert", "source:1", "app:2", &["--build-cache-tag=1"]),
+        &["not a build cache"],
+    )?;
+    fails_with(
+        fixture.nydusify("convert", "source:1", "app:2", &["--build-cache-tag=2"]),
+        &["other than the target's"],
+    )
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -107,19 +142,34 @@ async fn second_conversion_takes_a_quarter() -> Result<()> {
     let (mut layers, noise) = (smoke::layers()?, smoke::random());
     for number in 0..3_u8 {
         // 60 MB in 500 files, which compress to a half.
-        let body =
-            |at: usize| noise[at * 1000..][..120_000].iter().map(|byte| b'a' + number + byte % 16).collect::<Vec<_>>();
-        layers.push(Layer::of(&(0..500).map(|at| file(format!("{number}/{at}"), body(at))).collect::<Vec<_>>())?);
+        let body = |at: usize| {
+            noise[at * 1000..][..120_000]
+                .iter()
+                .map(|byte| b'a' + number + byte % 16)
+                .collect::<Vec<_>>()
+        };
+        layers.push(Layer::of(
+            &(0..500)
+                .map(|at| file(format!("{number}/{at}"), body(at)))
+                .collect::<Vec<_>>(),
+        )?);
     }
     let mut times = Vec::new();
     for tag in ["1", "2"] {
         let top = Layer::of(&[file("version", tag), file("application", &noise[..1 << 20])])?;
-        fixture.push(&format!("source:{tag}"), &[&layers[..], &[top]].concat()).await?;
+        fixture
+            .push(&format!("source:{tag}"), &[&layers[..], &[top]].concat())
+            .await?;
         let start = Instant::now();
         fixture.cached(&format!("source:{tag}"), &format!("target:{tag}"), &[])?;
         times.push(start.elapsed().as_secs_f64());
     }
-    println!("first {:.2} s, second {:.2} s, ratio {:.3}", times[0], times[1], times[1] / times[0]);
+    println!(
+        "first {:.2} s, second {:.2} s, ratio {:.3}",
+        times[0],
+        times[1],
+        times[1] / times[0]
+    );
     ensure!(times[1] <= times[0] / 4.0, "the conversions took {times:?} s");
     Ok(())
 }

@@ -26,22 +26,36 @@ async fn dictionary_blobs_are_reused_and_copied() -> Result<()> {
     let derived = fixture.pulled("derived").await?;
     let found = tokio::task::block_in_place(|| fixture.mounted(&derived, "derived"))?;
     let lines = tree::differences(&found, &expected, |_, _, _| ());
-    ensure!(lines.is_empty(), "the tree differs with a dictionary:\n  {}", lines.join("\n  "));
+    ensure!(
+        lines.is_empty(),
+        "the tree differs with a dictionary:\n  {}",
+        lines.join("\n  ")
+    );
     let (known, used) = (blob_names(&base)?, blob_names(&derived)?);
-    ensure!(used == known, "the same image was stored again: {used:?}, not {known:?}");
+    ensure!(
+        used == known,
+        "the same image was stored again: {used:?}, not {known:?}"
+    );
     let local = format!("bootstrap:local:{}", base.bootstrap.display());
     let output = fixture
         .convert("elsewhere", &["--chunk-dict", &local])
         .err()
         .context("missing dictionary blobs were accepted")?;
-    ensure!(format!("{output:#}").contains("of the chunk dictionary is not in"), "{output:#}");
+    ensure!(
+        format!("{output:#}").contains("of the chunk dictionary is not in"),
+        "{output:#}"
+    );
     fixture.convert("base", &["--chunk-dict", &local])?;
     Ok(())
 }
 
 /// Returns the sorted blob IDs of an image.
 fn blob_names(image: &Converted) -> Result<Vec<String>> {
-    let mut names: Vec<_> = opened(&image.bootstrap)?.blobs().iter().map(|blob| blob.id.to_string()).collect();
+    let mut names: Vec<_> = opened(&image.bootstrap)?
+        .blobs()
+        .iter()
+        .map(|blob| blob.id.to_string())
+        .collect();
     names.sort();
     Ok(names)
 }
@@ -58,7 +72,14 @@ async fn generated_dictionary_holds_shared_chunks() -> Result<()> {
         for number in 1..=3 {
             let (source, target) = (format!("app:v{number}"), format!("app{number}-{version}"));
             let layers = [&smoke::layers()?[..], &[own(&format!("own{number}"))?]].concat();
-            image::push(&fixture.client, "app", &format!("v{number}"), &layers, json!({"Cmd": ["/bin/sh"]})).await?;
+            image::push(
+                &fixture.client,
+                "app",
+                &format!("v{number}"),
+                &layers,
+                json!({"Cmd": ["/bin/sh"]}),
+            )
+            .await?;
             fixture.convert_from(&source, &target, &["--fs-version", version])?;
             names.push(blob_names(&fixture.pulled(&target).await?)?);
         }
@@ -77,12 +98,26 @@ async fn generated_dictionary_holds_shared_chunks() -> Result<()> {
         run(command.arg("--work-dir").arg(fixture.scratch.path().join("work")))?;
         fixture.check(&dictionary, None)?;
         let made = fixture.pulled(&dictionary).await?;
-        let shared: Vec<_> = names[0].iter().filter(|name| names[1].contains(name)).cloned().collect();
-        ensure!(names[0].len() > shared.len() && !shared.is_empty(), "the images must share some blobs, but not all");
-        ensure!(blob_names(&made)? == shared, "v{version}: the dictionary has other blobs than the images share");
+        let shared: Vec<_> = names[0]
+            .iter()
+            .filter(|name| names[1].contains(name))
+            .cloned()
+            .collect();
+        ensure!(
+            names[0].len() > shared.len() && !shared.is_empty(),
+            "the images must share some blobs, but not all"
+        );
+        ensure!(
+            blob_names(&made)? == shared,
+            "v{version}: the dictionary has other blobs than the images share"
+        );
         // Each file is one chunk, so reading it verifies the digest.
         let files = tokio::task::block_in_place(|| fixture.mounted(&made, &dictionary))?;
-        ensure!(files.len() > 10, "v{version}: the dictionary has {} entries", files.len());
+        ensure!(
+            files.len() > 10,
+            "v{version}: the dictionary has {} entries",
+            files.len()
+        );
 
         let plain = fixture.pulled(&format!("app3-{version}")).await?;
         let expected = tokio::task::block_in_place(|| fixture.mounted(&plain, "wanted"))?;
@@ -90,10 +125,17 @@ async fn generated_dictionary_holds_shared_chunks() -> Result<()> {
         let named = format!("bootstrap:registry:{host}/{dictionary}:nydus");
         fixture.convert_from("app:v3", &target, &["--fs-version", version, "--chunk-dict", &named])?;
         let third = fixture.pulled(&target).await?;
-        ensure!(blob_names(&third)? == names[2], "v{version}: dictionary chunks were stored again");
+        ensure!(
+            blob_names(&third)? == names[2],
+            "v{version}: dictionary chunks were stored again"
+        );
         let found = tokio::task::block_in_place(|| fixture.mounted(&third, &target))?;
         let lines = tree::differences(&found, &expected, |_, _, _| ());
-        ensure!(lines.is_empty(), "v{version}: the tree differs with the dictionary:\n  {}", lines.join("\n  "));
+        ensure!(
+            lines.is_empty(),
+            "v{version}: the tree differs with the dictionary:\n  {}",
+            lines.join("\n  ")
+        );
         let data = third.manifest["layers"].as_array().map_or(0, Vec::len) - 1;
         ensure!(data >= names[2].len(), "v{version}: the manifest names {data} blobs");
     }

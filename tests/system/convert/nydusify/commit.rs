@@ -30,19 +30,26 @@ impl<'s> Sleeper<'s> {
         stack.cri().await?.pull(image).await?;
         let id = format!("commit-{}-{name}-container", std::process::id());
         let mut command = stack.ctr();
-        command.args(["run", "-d", "--null-io", "--snapshotter", "nydus"]).args(options);
+        command
+            .args(["run", "-d", "--null-io", "--snapshotter", "nydus"])
+            .args(options);
         run(command.args([image, &id, "/bin/sleep", "1000"]))?;
         Ok(Self { stack, id })
     }
 
     /// Runs a script, which fails if the container is paused.
     fn sh(&self, script: &str) -> Result<String> {
-        run(self.stack.ctr().args(["tasks", "exec", "--exec-id", "sh", &self.id, "/bin/sh", "-c", script]))
+        run(self
+            .stack
+            .ctr()
+            .args(["tasks", "exec", "--exec-id", "sh", &self.id, "/bin/sh", "-c", script]))
     }
 
     fn commit(&self, id: &str, target: &str, arguments: &[&str]) -> Result<String> {
         let mut command = Command::new(bin("nydusify")?);
-        command.args(["commit", "-n", "k8s.io", "--container", id, "--target", target]).args(arguments);
+        command
+            .args(["commit", "-n", "k8s.io", "--container", id, "--target", target])
+            .args(arguments);
         command.arg("--containerd-address").arg(&self.stack.containerd.socket);
         logged(command.arg("--work-dir").arg(self.stack.dir.join("work")))
     }
@@ -60,20 +67,35 @@ async fn committed_changes_run_on_another_node() -> Result<()> {
     let two = Stack::start(&fixture.scratch.dir("two")?, &fixture.registry.host, "nydus", None)?;
     let mut mounts = Vec::new();
     for at in ["opaque", "other"] {
-        mounts.push(format!("--mount=type=bind,src={},dst=/{at},options=rbind:rw", fixture.scratch.dir(at)?.display()));
+        mounts.push(format!(
+            "--mount=type=bind,src={},dst=/{at},options=rbind:rw",
+            fixture.scratch.dir(at)?.display()
+        ));
     }
     let first = Sleeper::start(&one, &name("base"), "first", &mounts).await?;
     first.sh(CHANGE)?;
     // The tag moves on, and the commit still builds on what the container runs.
     fixture.convert("base", &["--fs-version", "5"])?;
-    fails_with(first.commit(&first.id, &name("once"), &["--with-path", "/absent"]), &["--with-path /absent"])?;
+    fails_with(
+        first.commit(&first.id, &name("once"), &["--with-path", "/absent"]),
+        &["--with-path /absent"],
+    )?;
     fails_with(first.commit("absent", &name("once"), &[]), &["no container absent"])?;
     first.sh("true")?;
     let short = first.id.trim_end_matches("-container");
-    let log =
-        first.commit(short, &name("once"), &["--with-path", "/opaque", "--with-path", "!/tmp", "--with-path=!/t*"])?;
-    ensure!(log.contains("'!/t*' leaves nothing out") && !log.contains("'!/tmp'"), "{log}");
-    ensure!(log.contains("container paused") && log.contains("pushed image verified"), "{log}");
+    let log = first.commit(
+        short,
+        &name("once"),
+        &["--with-path", "/opaque", "--with-path", "!/tmp", "--with-path=!/t*"],
+    )?;
+    ensure!(
+        log.contains("'!/t*' leaves nothing out") && !log.contains("'!/tmp'"),
+        "{log}"
+    );
+    ensure!(
+        log.contains("container paused") && log.contains("pushed image verified"),
+        "{log}"
+    );
     first.sh("true")?;
     let config = format!("-config={}", serde_json::json!({"dir": fixture.scratch.dir("store")?}));
     let paths = ["--with-path", "/opaque", "--with-path", "!/tmp"];
@@ -92,8 +114,14 @@ async fn committed_changes_run_on_another_node() -> Result<()> {
     // A stopped container, whose image is a commit.
     second.sh("/bin/busybox rm /new; echo again > /again")?;
     run(two.ctr().args(["tasks", "delete", "--force", &second.id]))?;
-    fails_with(second.commit(&second.id, &name("twice"), &["--maximum-times", "1"]), &["--maximum-times"])?;
-    fails_with(second.commit(&second.id, &name("twice"), &["--with-path", "/data"]), &["needs a running container"])?;
+    fails_with(
+        second.commit(&second.id, &name("twice"), &["--maximum-times", "1"]),
+        &["--maximum-times"],
+    )?;
+    fails_with(
+        second.commit(&second.id, &name("twice"), &["--with-path", "/data"]),
+        &["needs a running container"],
+    )?;
     second.commit(&second.id, &name("twice"), &[])?;
     let third = Sleeper::start(&one, &name("twice"), "third", &[]).await?;
     third.sh("test ! -e /new && test \"$(cat /twin /again)\" = 'new\nagain'")?;
@@ -115,5 +143,8 @@ async fn container_of_plain_image_is_converted() -> Result<()> {
     let target = format!("{}/lazy:nydus", fixture.registry.host);
     plain.commit(&plain.id, &target, &[])?;
     fixture.pulled("lazy").await?;
-    Sleeper::start(&stack, &target, "lazy", &[]).await?.sh(&format!("test -s /new && {}", smoke::CHECK)).map(drop)
+    Sleeper::start(&stack, &target, "lazy", &[])
+        .await?
+        .sh(&format!("test -s /new && {}", smoke::CHECK))
+        .map(drop)
 }

@@ -18,12 +18,19 @@ impl Fixture {
         for architecture in [HOST, OTHER] {
             let mut manifest = manifest.clone();
             let digest = manifest["config"]["digest"].as_str().context("a digest")?;
-            let bytes = self.client.blob("app", digest, &BlobRequest::default()).await?.read(1 << 20).await?;
+            let bytes = self
+                .client
+                .blob("app", digest, &BlobRequest::default())
+                .await?
+                .read(1 << 20)
+                .await?;
             let mut config: Value = serde_json::from_slice(&bytes)?;
             config["architecture"] = architecture.into();
             let bytes = serde_json::to_vec(&config)?;
             let config = descriptor(CONFIG, &bytes);
-            self.client.push_blob("app", config["digest"].as_str().unwrap_or_default(), bytes.into()).await?;
+            self.client
+                .push_blob("app", config["digest"].as_str().unwrap_or_default(), bytes.into())
+                .await?;
             manifest["config"] = config;
             let bytes = serde_json::to_vec(&manifest)?;
             let mut entry = descriptor(MANIFEST, &bytes);
@@ -32,9 +39,14 @@ impl Fixture {
             entry["platform"] = json!({"architecture": architecture, "os": "linux"});
             entries.push(entry);
         }
-        let digests = entries.iter().map(|entry| entry["digest"].as_str().unwrap_or_default().to_owned()).collect();
+        let digests = entries
+            .iter()
+            .map(|entry| entry["digest"].as_str().unwrap_or_default().to_owned())
+            .collect();
         let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries});
-        self.client.put_manifest("app", "both", INDEX, serde_json::to_vec(&index)?.into()).await?;
+        self.client
+            .put_manifest("app", "both", INDEX, serde_json::to_vec(&index)?.into())
+            .await?;
         Ok(digests)
     }
 
@@ -43,24 +55,31 @@ impl Fixture {
         let (mut index, mut digests) = (self.document("app", "both").await?, Vec::new());
         for image in images {
             let mut blobs = Vec::new();
-            for (kind, text) in
-                [(CONFIG, "{}".to_owned()), ("application/vnd.in-toto+json", json!([image]).to_string())]
-            {
+            for (kind, text) in [
+                (CONFIG, "{}".to_owned()),
+                ("application/vnd.in-toto+json", json!([image]).to_string()),
+            ] {
                 let blob = descriptor(kind, text.as_bytes());
-                self.client.push_blob("app", blob["digest"].as_str().context("a digest")?, text.into()).await?;
+                self.client
+                    .push_blob("app", blob["digest"].as_str().context("a digest")?, text.into())
+                    .await?;
                 blobs.push(blob);
             }
             let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": blobs[0], "layers": blobs[1..]});
             let mut entry = descriptor(MANIFEST, manifest.to_string().as_bytes());
             let digest = entry["digest"].as_str().context("a digest")?.to_owned();
-            self.client.put_manifest("app", &digest, MANIFEST, manifest.to_string().into()).await?;
+            self.client
+                .put_manifest("app", &digest, MANIFEST, manifest.to_string().into())
+                .await?;
             entry["platform"] = json!({"architecture": "unknown", "os": "unknown"});
             entry["annotations"] =
                 json!({"vnd.docker.reference.type": "attestation-manifest", "vnd.docker.reference.digest": image});
             index["manifests"].as_array_mut().context("entries")?.push(entry);
             digests.push(digest);
         }
-        self.client.put_manifest("app", "attested", INDEX, serde_json::to_vec_pretty(&index)?.into()).await?;
+        self.client
+            .put_manifest("app", "attested", INDEX, serde_json::to_vec_pretty(&index)?.into())
+            .await?;
         Ok(digests)
     }
 }
@@ -68,7 +87,11 @@ impl Fixture {
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
-const HOST: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+const HOST: &str = if cfg!(target_arch = "aarch64") {
+    "arm64"
+} else {
+    "amd64"
+};
 const OTHER: &str = "s390x";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -82,7 +105,9 @@ async fn index_converts_all_one_or_merged() -> Result<()> {
     let all = fixture.document("all", "nydus").await?;
     let platforms = |index: &Value| -> Vec<String> {
         let entries = index["manifests"].as_array().into_iter().flatten();
-        entries.map(|entry| entry["platform"]["architecture"].as_str().unwrap_or("none").to_owned()).collect()
+        entries
+            .map(|entry| entry["platform"]["architecture"].as_str().unwrap_or("none").to_owned())
+            .collect()
     };
     ensure!(platforms(&all) == [HOST, OTHER], "the index is {all}");
 
@@ -94,15 +119,23 @@ async fn index_converts_all_one_or_merged() -> Result<()> {
     fixture.convert_from("app:both", "merged", &["--merge-platform"])?;
     let merged = fixture.document("merged", "nydus").await?;
     ensure!(platforms(&merged) == [HOST, HOST], "the merged index is {merged}");
-    ensure!(merged["manifests"][0]["digest"] == sources[0].as_str(), "the first manifest is not the original");
+    ensure!(
+        merged["manifests"][0]["digest"] == sources[0].as_str(),
+        "the first manifest is not the original"
+    );
     let kind = "application/vnd.nydus.image.manifest.v1+json";
-    ensure!(merged["manifests"][1]["artifactType"] == kind, "the converted manifest has no artifactType: {merged}");
+    ensure!(
+        merged["manifests"][1]["artifactType"] == kind,
+        "the converted manifest has no artifactType: {merged}"
+    );
 
     // A client without nydus support still gets the original.
     let options = Options::plain(&fixture.registry.host);
     let containerd = Containerd::start(&fixture.scratch.dir("ctd")?, &options)?;
     let name = format!("{}/merged:nydus", fixture.registry.host);
-    run(containerd.ctr().args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", &name]))?;
+    run(containerd
+        .ctr()
+        .args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", &name]))?;
     Ok(())
 }
 
@@ -116,16 +149,28 @@ async fn attestations_are_kept_or_named() -> Result<()> {
     let attestations = fixture.push_attestations(&images).await?;
     let inner = fixture.client.manifest("app", "attested").await?;
     let outer = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": [descriptor(INDEX, &inner.bytes)]});
-    fixture.client.put_manifest("app", "nested", INDEX, outer.to_string().into()).await?;
+    fixture
+        .client
+        .put_manifest("app", "nested", INDEX, outer.to_string().into())
+        .await?;
     for tag in ["nested", "attested"] {
         let log = fixture.nydusify("copy", &format!("app:{tag}"), &format!("{tag}:1"), &["--all-platforms"])?;
-        let (copy, source) = (fixture.client.manifest(tag, "1").await?, fixture.client.manifest("app", tag).await?);
-        ensure!(copy.digest == source.digest && !log.contains("left out"), "{tag} was changed: {log}");
+        let (copy, source) = (
+            fixture.client.manifest(tag, "1").await?,
+            fixture.client.manifest("app", tag).await?,
+        );
+        ensure!(
+            copy.digest == source.digest && !log.contains("left out"),
+            "{tag} was changed: {log}"
+        );
         fixture.document(tag, &attestations[1]).await?;
     }
 
     let signature = format!("{}.sig", inner.digest.replace(':', "-"));
-    fixture.client.put_manifest("app", &signature, INDEX, outer.to_string().into()).await?;
+    fixture
+        .client
+        .put_manifest("app", &signature, INDEX, outer.to_string().into())
+        .await?;
     let log = fixture.nydusify("copy", "app:attested", "one:1", &[])?;
     for omitted in [&images[1], &attestations[0], &attestations[1], &signature] {
         ensure!(log.contains(omitted), "{omitted} is not named: {log}");
@@ -133,11 +178,20 @@ async fn attestations_are_kept_or_named() -> Result<()> {
 
     let log = fixture.nydusify("convert", "app:attested", "merged:1", &["--merge-platform"])?;
     let merged = fixture.document("merged", "1").await?;
-    ensure!(merged["manifests"][2]["digest"] == attestations[0].as_str(), "the merged index is {merged}");
-    ensure!(log.contains(&attestations[1]) && !log.contains(&attestations[0]), "{log}");
+    ensure!(
+        merged["manifests"][2]["digest"] == attestations[0].as_str(),
+        "the merged index is {merged}"
+    );
+    ensure!(
+        log.contains(&attestations[1]) && !log.contains(&attestations[0]),
+        "{log}"
+    );
 
     let log = fixture.nydusify("check", "app:attested", "one:1", &[])?;
-    ensure!(log.contains("not compared in the source's") && log.contains(&images[1]), "{log}");
+    ensure!(
+        log.contains("not compared in the source's") && log.contains(&images[1]),
+        "{log}"
+    );
     Ok(())
 }
 
@@ -151,9 +205,17 @@ async fn referrer_links_source_to_target() -> Result<()> {
     let source = fixture.client.manifest("app", "1").await?;
     let made = fixture.client.manifest("app", "nydus").await?;
     let manifest: Value = serde_json::from_slice(&made.bytes)?;
-    ensure!(manifest["subject"]["digest"] == source.digest.as_str(), "the subject is {}", manifest["subject"]);
+    ensure!(
+        manifest["subject"]["digest"] == source.digest.as_str(),
+        "the subject is {}",
+        manifest["subject"]
+    );
     let known = fixture.client.referrers("app", &source.digest, None).await?;
-    let found: Vec<_> = known.manifests().iter().map(|entry| entry.digest().to_string()).collect();
+    let found: Vec<_> = known
+        .manifests()
+        .iter()
+        .map(|entry| entry.digest().to_string())
+        .collect();
     ensure!(found == [made.digest], "the referrers are {found:?}");
     Ok(())
 }

@@ -24,11 +24,17 @@ async fn optimize_adds_one_startup_blob() -> Result<()> {
     let optimize = |from: &str, to: &str, list: &Path| {
         let host = &fixture.registry.host;
         let (source, target) = (format!("{host}/{from}"), format!("{host}/{to}:nydus"));
-        run(nydusify("optimize", &source, &target, &fixture.scratch.path().join("work"))?
-            .arg("--prefetch-files")
-            .arg(list))
+        run(
+            nydusify("optimize", &source, &target, &fixture.scratch.path().join("work"))?
+                .arg("--prefetch-files")
+                .arg(list),
+        )
     };
-    for (name, arguments) in [("six", &[][..]), ("five", &["--fs-version", "5"]), ("original", &["--oci-ref"])] {
+    for (name, arguments) in [
+        ("six", &[][..]),
+        ("five", &["--fs-version", "5"]),
+        ("original", &["--oci-ref"]),
+    ] {
         fixture.convert(name, arguments)?;
         let target = format!("hot-{name}");
         optimize(&format!("{name}:nydus"), &target, &list).context(name)?;
@@ -42,19 +48,33 @@ async fn optimize_adds_one_startup_blob() -> Result<()> {
         );
         let info = opened(&after.bootstrap)?.blobs().last().cloned().context("blobs")?;
         let (id, digest) = (info.id.to_string(), &new[old.len() - 1]["digest"]);
-        ensure!(*digest == format!("sha256:{id}").as_str(), "{name}: {digest} is not the blob {id}");
+        ensure!(
+            *digest == format!("sha256:{id}").as_str(),
+            "{name}: {digest} is not the blob {id}"
+        );
         let annotation =
             &new[old.len()]["annotations"]["containerd.io/snapshot/nydus-separated-blob-with-prefetch-files"];
-        ensure!(*annotation == id.as_str(), "{name}: the bootstrap layer names {annotation}");
+        ensure!(
+            *annotation == id.as_str(),
+            "{name}: the bootstrap layer names {annotation}"
+        );
         let layer = new[old.len()]["digest"].as_str().context("a digest")?;
-        let layer = fixture.client.blob(&target, layer, &BlobRequest::default()).await?.read(1 << 30).await?;
+        let layer = fixture
+            .client
+            .blob(&target, layer, &BlobRequest::default())
+            .await?
+            .read(1 << 30)
+            .await?;
         let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(&layer[..]));
         let mut names = Vec::new();
         for entry in archive.entries()? {
             names.push(entry?.path()?.display().to_string());
         }
         let tables = names.iter().filter(|name| name.ends_with(".blob.meta")).count();
-        ensure!(names.iter().any(|name| name == "image/prefetch.files"), "{name}: {names:?}");
+        ensure!(
+            names.iter().any(|name| name == "image/prefetch.files"),
+            "{name}: {names:?}"
+        );
         let blobs = opened(&after.bootstrap)?.blobs().len();
         ensure!(tables == if name == "five" { 0 } else { blobs }, "{name}: {names:?}");
     }
@@ -66,6 +86,9 @@ async fn optimize_adds_one_startup_blob() -> Result<()> {
     ensure!(text.contains("is not a nydus image"), "{text}");
     let text = error_of(optimize("six:nydus", "none", &list.join("nowhere")));
     ensure!(text.contains("reading the prefetch files"), "{text}");
-    ensure!(fixture.client.manifest("none", "nydus").await.is_err(), "a failed run left a tag");
+    ensure!(
+        fixture.client.manifest("none", "nydus").await.is_err(),
+        "a failed run left a tag"
+    );
     Ok(())
 }

@@ -25,18 +25,40 @@ async fn copy_keeps_digest_and_referenced_layers() -> Result<()> {
     let archive = fixture.scratch.path().join("copy.tar");
     let work = fixture.scratch.path().join("work");
     let copy = |from: String, to: String| run(&mut nydusify("copy", &from, &to, &work)?);
-    copy(format!("{}/ref:nydus", fixture.registry.host), format!("file://{}", archive.display()))?;
-    copy(format!("file://{}", archive.display()), format!("{}/far:copied", other.host))?;
-    let refusal = copy(archive.display().to_string(), format!("{}/far:bare", other.host)).err().context("no error")?;
-    ensure!(format!("{refusal:#}").contains(&format!("write `file://{}`", archive.display())), "{refusal:#}");
+    copy(
+        format!("{}/ref:nydus", fixture.registry.host),
+        format!("file://{}", archive.display()),
+    )?;
+    copy(
+        format!("file://{}", archive.display()),
+        format!("{}/far:copied", other.host),
+    )?;
+    let refusal = copy(archive.display().to_string(), format!("{}/far:bare", other.host))
+        .err()
+        .context("no error")?;
+    ensure!(
+        format!("{refusal:#}").contains(&format!("write `file://{}`", archive.display())),
+        "{refusal:#}"
+    );
     let client = image::client(&other.host)?;
-    ensure!(client.manifest("far", "copied").await?.digest == made.digest, "the copy has another digest");
+    ensure!(
+        client.manifest("far", "copied").await?.digest == made.digest,
+        "the copy has another digest"
+    );
     // The copy includes the referenced layers.
     Converted::pull(&client, "far", "copied", &fixture.scratch.dir("pulled")?).await?;
     // Converting a nydus image copies it.
     let target = format!("{}/near:passed", other.host);
-    run(&mut nydusify("convert", &format!("{}/ref:nydus", fixture.registry.host), &target, &work)?)?;
-    ensure!(client.manifest("near", "passed").await?.digest == made.digest, "a nydus image was changed");
+    run(&mut nydusify(
+        "convert",
+        &format!("{}/ref:nydus", fixture.registry.host),
+        &target,
+        &work,
+    )?)?;
+    ensure!(
+        client.manifest("near", "passed").await?.digest == made.digest,
+        "a nydus image was changed"
+    );
     Ok(())
 }
 
@@ -47,12 +69,22 @@ async fn referenced_layers_survive_collection_and_skopeo() -> Result<()> {
     }
     let fixture = Fixture::new("collection").await?;
     let other = Registry::start(&fixture.scratch.dir("other")?)?;
-    let (source, target) = (format!("{}/app:1", fixture.registry.host), format!("{}/ref:nydus", other.host));
+    let (source, target) = (
+        format!("{}/app:1", fixture.registry.host),
+        format!("{}/ref:nydus", other.host),
+    );
     run(nydusify("convert", &source, &target, &fixture.scratch.path().join("work"))?.arg("--oci-ref"))?;
     other.collect_garbage()?;
     let mut skopeo = Command::new("skopeo");
-    skopeo.args(["--insecure-policy", "copy", "--src-tls-verify=false", "--dest-tls-verify=false"]);
-    run(skopeo.arg(format!("docker://{target}")).arg(format!("docker://{}/carried:nydus", fixture.registry.host)))?;
+    skopeo.args([
+        "--insecure-policy",
+        "copy",
+        "--src-tls-verify=false",
+        "--dest-tls-verify=false",
+    ]);
+    run(skopeo
+        .arg(format!("docker://{target}"))
+        .arg(format!("docker://{}/carried:nydus", fixture.registry.host)))?;
     fixture.check("carried", Some("app:1")).map(drop)
 }
 
@@ -68,8 +100,15 @@ async fn failed_login_is_explained() -> Result<()> {
     let config = docker.join("config.json");
     let refused = || -> Result<String> {
         let source = format!("{}/app:1", proxy.host);
-        let mut command = nydusify("convert", &source, "localhost:1/x:1", &fixture.scratch.path().join("work"))?;
-        command.env("DOCKER_CONFIG", &docker).env("SSL_CERT_FILE", authority.ca());
+        let mut command = nydusify(
+            "convert",
+            &source,
+            "localhost:1/x:1",
+            &fixture.scratch.path().join("work"),
+        )?;
+        command
+            .env("DOCKER_CONFIG", &docker)
+            .env("SSL_CERT_FILE", authority.ca());
         Ok(format!("{:#}", run(&mut command).err().context("the login succeeded")?))
     };
     let contains_all = |output: &str, words: &[&str]| -> Result<()> {
@@ -78,13 +117,33 @@ async fn failed_login_is_explained() -> Result<()> {
         }
         Ok(())
     };
-    contains_all(&refused()?, &["no Docker configuration", &format!("docker login {}", proxy.host), "401"])?;
-    std::fs::write(&config, "{}")?;
-    contains_all(&refused()?, &["has no entry", &config.display().to_string(), "docker login", "401"])?;
-    std::fs::write(&config, proxy.docker_config().replace("\"auth\":\"", "\"auth\":\"eDp5\", \"was\":\""))?;
     contains_all(
         &refused()?,
-        &[&format!("used entry `{}`", proxy.host), &config.display().to_string(), "/token", "401"],
+        &[
+            "no Docker configuration",
+            &format!("docker login {}", proxy.host),
+            "401",
+        ],
+    )?;
+    std::fs::write(&config, "{}")?;
+    contains_all(
+        &refused()?,
+        &["has no entry", &config.display().to_string(), "docker login", "401"],
+    )?;
+    std::fs::write(
+        &config,
+        proxy
+            .docker_config()
+            .replace("\"auth\":\"", "\"auth\":\"eDp5\", \"was\":\""),
+    )?;
+    contains_all(
+        &refused()?,
+        &[
+            &format!("used entry `{}`", proxy.host),
+            &config.display().to_string(),
+            "/token",
+            "401",
+        ],
     )?;
     Ok(())
 }

@@ -34,7 +34,11 @@ async fn unwritable_work_dir_is_reported() -> Result<()> {
         ensure!(!has_tag(&other.host).await?, "it left a tag ({why})");
     }
     let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &other.host)?).await?;
-    ensure!(output.status.success(), "the conversion still fails on a good disk:\n{}", stderr(&output));
+    ensure!(
+        output.status.success(),
+        "the conversion still fails on a good disk:\n{}",
+        stderr(&output)
+    );
     Ok(())
 }
 
@@ -63,7 +67,10 @@ async fn failing_work_disk_aborts_conversion() -> Result<()> {
     let text = stderr(&output);
     ensure!(powered_off.load(Ordering::Relaxed), "nothing was pushed:\n{text}");
     ensure!(!output.status.success(), "the conversion succeeded without its disk");
-    ensure!(text.contains("Input/output error") && text.contains("work directory"), "the disk is not named:\n{text}");
+    ensure!(
+        text.contains("Input/output error") && text.contains("work directory"),
+        "the disk is not named:\n{text}"
+    );
     ensure!(!has_tag(&other.host).await?, "it left a tag");
     Ok(())
 }

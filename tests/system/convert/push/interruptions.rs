@@ -35,8 +35,16 @@ async fn push_survives_registry_restart() -> Result<()> {
     tokio::time::sleep(Duration::from_secs(1)).await;
     other.restart()?;
     let output = converting.await??;
-    ensure!(output.status.success(), "the conversion did not survive:\n{}", stderr(&output));
-    ensure!(stderr(&output).contains("upload interrupted"), "the interruption was not logged:\n{}", stderr(&output));
+    ensure!(
+        output.status.success(),
+        "the conversion did not survive:\n{}",
+        stderr(&output)
+    );
+    ensure!(
+        stderr(&output).contains("upload interrupted"),
+        "the interruption was not logged:\n{}",
+        stderr(&output)
+    );
     fixture.verify(&other.host).await
 }
 
@@ -56,23 +64,46 @@ async fn broken_upload_resumes() -> Result<()> {
         async move { run_to_end(&mut command).await }
     });
     for (minimum, next_limit) in [(5_800_000, 10_000_000), (9_500_000, u64::MAX)] {
-        wait::until_async("the upload to stall", async || throttle.is_stalled() && resumable.received() >= minimum)
-            .await?;
+        wait::until_async("the upload to stall", async || {
+            throttle.is_stalled() && resumable.received() >= minimum
+        })
+        .await?;
         throttle.cut(Disconnect::Reset)?;
         throttle.limit_uploads(next_limit);
     }
     let output = converting.await??;
-    ensure!(output.status.success(), "the conversion did not survive:\n{}", stderr(&output));
-    ensure!(stderr(&output).contains("resuming upload"), "the upload was not resumed:\n{}", stderr(&output));
+    ensure!(
+        output.status.success(),
+        "the conversion did not survive:\n{}",
+        stderr(&output)
+    );
+    ensure!(
+        stderr(&output).contains("resuming upload"),
+        "the upload was not resumed:\n{}",
+        stderr(&output)
+    );
     fixture.verify(&other.host).await?;
-    let image =
-        Converted::pull(&image::client(&other.host)?, "target", "nydus", &fixture.scratch.dir("sizes")?).await?;
-    let sizes = image.manifest["layers"].as_array().into_iter().flatten().filter_map(|layer| layer["size"].as_u64());
+    let image = Converted::pull(
+        &image::client(&other.host)?,
+        "target",
+        "nydus",
+        &fixture.scratch.dir("sizes")?,
+    )
+    .await?;
+    let sizes = image.manifest["layers"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|layer| layer["size"].as_u64());
     let data = sizes.clone().max().context("an image has layers")?;
     let whole = sizes.sum::<u64>() + image.manifest["config"]["size"].as_u64().unwrap_or_default();
     // The bootstrap and the configuration, a few kB, are sent again if a cut hits their last request.
     let allowed = whole..=whole + 2 * (whole - data);
-    ensure!(allowed.contains(&resumable.received()), "{} bytes were sent for blobs of {whole}", resumable.received());
+    ensure!(
+        allowed.contains(&resumable.received()),
+        "{} bytes were sent for blobs of {whole}",
+        resumable.received()
+    );
     Ok(())
 }
 
@@ -85,7 +116,11 @@ async fn broken_download_resumes_with_range() -> Result<()> {
     let scripted = ScriptedRegistry::start(&fixture.registry.host, |_| Action::Truncate).await?;
     let output = run_to_end(&mut fixture.convert(&scripted.host, &fixture.registry.host)?).await?;
     ensure!(output.status.success(), "the conversion failed:\n{}", stderr(&output));
-    ensure!(stderr(&output).contains("download interrupted"), "nothing was truncated:\n{}", stderr(&output));
+    ensure!(
+        stderr(&output).contains("download interrupted"),
+        "nothing was truncated:\n{}",
+        stderr(&output)
+    );
     Ok(())
 }
 
@@ -113,7 +148,10 @@ async fn upload_is_cancelled_after_five_tries() -> Result<()> {
     let log = stderr(&output);
     ensure!(!output.status.success(), "the conversion succeeded without its blobs");
     // The fifth failure is the error itself.
-    ensure!(log.contains("attempt=4") && !log.contains("attempt=5"), "not five tries:\n{log}");
+    ensure!(
+        log.contains("attempt=4") && !log.contains("attempt=5"),
+        "not five tries:\n{log}"
+    );
     ensure!(counter.get("cancel") > 0, "the upload was left open:\n{log}");
     Ok(())
 }

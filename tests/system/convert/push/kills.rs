@@ -26,8 +26,15 @@ use serde_json::Value;
 use super::{Counter, Fixture, NEEDS, has_tag, run_to_end, stderr, step};
 
 /// Where the converter is killed: at the n-th request (from 0) of a kind.
-const KILL_POINTS: [(&str, usize); 7] =
-    [("ask", 0), ("open", 1), ("send", 0), ("close", 0), ("close", 2), ("read", 1), ("manifest", 0)];
+const KILL_POINTS: [(&str, usize); 7] = [
+    ("ask", 0),
+    ("open", 1),
+    ("send", 0),
+    ("close", 0),
+    ("close", 2),
+    ("read", 1),
+    ("manifest", 0),
+];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kill_at_each_step_is_recoverable() -> Result<()> {
@@ -58,7 +65,11 @@ async fn kill_at_each_step_is_recoverable() -> Result<()> {
         let scripted = ScriptedRegistry::start(&other.host, script).await?;
         let mut command = fixture.convert(&fixture.registry.host, &scripted.host)?;
         let output_json = fixture.scratch.path().join("output.json");
-        command.arg("--output-json").arg(&output_json).stdin(Stdio::null()).stderr(Stdio::null());
+        command
+            .arg("--output-json")
+            .arg(&output_json)
+            .stdin(Stdio::null())
+            .stderr(Stdio::null());
         let status = {
             let mut held = victim.lock().expect("the lock is not poisoned");
             let child = command.spawn()?;
@@ -70,22 +81,38 @@ async fn kill_at_each_step_is_recoverable() -> Result<()> {
             child.wait()
         })
         .await??;
-        ensure!(status.code().is_none(), "it was not killed at {at} {number}: {status}, {counter:?}");
+        ensure!(
+            status.code().is_none(),
+            "it was not killed at {at} {number}: {status}, {counter:?}"
+        );
         ensure!(!has_tag(&other.host).await?, "killed at {at} {number}, it left a tag");
-        let left: Vec<_> = std::fs::read_dir(fixture.work())?.flatten().map(|entry| entry.file_name()).collect();
+        let left: Vec<_> = std::fs::read_dir(fixture.work())?
+            .flatten()
+            .map(|entry| entry.file_name())
+            .collect();
         // The marker records that the target may have blobs but no tag.
         let [note] = &left[..] else {
             bail!("killed at {at} {number}, it left {left:?} in the work directory");
         };
-        ensure!(note.to_string_lossy().starts_with("unfinished-"), "killed at {at} {number}, it left {note:?}");
+        ensure!(
+            note.to_string_lossy().starts_with("unfinished-"),
+            "killed at {at} {number}, it left {note:?}"
+        );
         ensure!(!output_json.exists(), "killed at {at} {number}, it left a report");
 
         *victim.lock().expect("the lock is not poisoned") = None;
         let before = ["send", "close"].map(|step| counter.get(step));
         let output = run_to_end(&mut fixture.convert(&fixture.registry.host, &scripted.host)?).await?;
-        ensure!(output.status.success(), "the conversion after {at} {number} failed:\n{}", stderr(&output));
+        ensure!(
+            output.status.success(),
+            "the conversion after {at} {number} failed:\n{}",
+            stderr(&output)
+        );
         let left = std::fs::read_dir(fixture.work())?.count();
-        ensure!(left == 0, "the conversion after {at} {number} left {left} files in the work directory");
+        ensure!(
+            left == 0,
+            "the conversion after {at} {number} left {left} files in the work directory"
+        );
         if at == "manifest" {
             // All blobs had been uploaded.
             ensure!(
@@ -126,12 +153,15 @@ impl Target<'_> {
                 tar::Archive::new(std::fs::File::open(path)?).unpack(&dir)?;
                 let read = |path: PathBuf| -> Result<Value> { Ok(serde_json::from_slice(&std::fs::read(path)?)?) };
                 let blob = |descriptor: &Value| {
-                    dir.join("blobs").join(descriptor["digest"].as_str().unwrap_or_default().replace(':', "/"))
+                    dir.join("blobs")
+                        .join(descriptor["digest"].as_str().unwrap_or_default().replace(':', "/"))
                 };
                 let manifest = read(blob(&read(dir.join("index.json"))?["manifests"][0]))?;
                 for layer in manifest["layers"].as_array().into_iter().flatten() {
-                    let digest =
-                        format!("sha256:{}", nydus_rafs::Algorithm::Sha256.digest(&std::fs::read(blob(layer))?));
+                    let digest = format!(
+                        "sha256:{}",
+                        nydus_rafs::Algorithm::Sha256.digest(&std::fs::read(blob(layer))?)
+                    );
                     ensure!(layer["digest"] == digest.as_str(), "digest mismatch for {layer}");
                 }
                 std::fs::remove_dir_all(&dir)?;
@@ -149,11 +179,17 @@ impl Fixture {
         command.args(["convert", "--source", &format!("{source}/source:oci")]);
         match target {
             Target::Repository { host, name } => command.args(["--target", &format!("{host}/{name}:nydus")]),
-            Target::Archive(path) => {
-                command.arg("--target").arg("example.org/target:nydus").arg("--target-archive").arg(path)
-            }
+            Target::Archive(path) => command
+                .arg("--target")
+                .arg("example.org/target:nydus")
+                .arg("--target-archive")
+                .arg(path),
         };
-        command.arg("--work-dir").arg(self.work()).env_remove("DOCKER_CONFIG").env("HOME", self.scratch.path());
+        command
+            .arg("--work-dir")
+            .arg(self.work())
+            .env_remove("DOCKER_CONFIG")
+            .env("HOME", self.scratch.path());
         command.stdin(Stdio::null());
         Ok(command)
     }
@@ -178,13 +214,21 @@ async fn random_kill_leaves_no_partial_image() -> Result<()> {
     let fixture = Fixture::new("random").await?;
     let other = Registry::start(&fixture.scratch.dir("other")?)?;
     // Make pulling and pushing take about as long as converting.
-    let speed = LinkSpeed { bits_per_second: 150_000_000, round_trip: Duration::from_millis(5) };
-    let (from, to) =
-        (ThrottlingProxy::open(&fixture.registry.host, speed)?, ThrottlingProxy::open(&other.host, speed)?);
+    let speed = LinkSpeed {
+        bits_per_second: 150_000_000,
+        round_trip: Duration::from_millis(5),
+    };
+    let (from, to) = (
+        ThrottlingProxy::open(&fixture.registry.host, speed)?,
+        ThrottlingProxy::open(&other.host, speed)?,
+    );
     let archives = fixture.scratch.dir("archives")?;
     let target = |number: usize| match number % 3 {
         2 => Target::Archive(archives.join(format!("{number}.tar"))),
-        _ => Target::Repository { host: &to.host, name: format!("target-{number}") },
+        _ => Target::Repository {
+            host: &to.host,
+            name: format!("target-{number}"),
+        },
     };
     let mut wanted = None;
     let mut whole = [Duration::ZERO; 3];
@@ -192,10 +236,20 @@ async fn random_kill_leaves_no_partial_image() -> Result<()> {
         let quiet = target(kind);
         let started = Instant::now();
         let output = run_to_end(&mut fixture.convert_into(&from.host, &quiet)?).await?;
-        ensure!(output.status.success(), "without a kill it failed:\n{}", stderr(&output));
+        ensure!(
+            output.status.success(),
+            "without a kill it failed:\n{}",
+            stderr(&output)
+        );
         whole[kind] = started.elapsed();
-        let layers = quiet.layers(fixture.scratch.path()).await?.context("without a kill the image is missing")?;
-        ensure!(*wanted.get_or_insert_with(|| layers.clone()) == layers, "an archive holds another image");
+        let layers = quiet
+            .layers(fixture.scratch.path())
+            .await?
+            .context("without a kill the image is missing")?;
+        ensure!(
+            *wanted.get_or_insert_with(|| layers.clone()) == layers,
+            "an archive holds another image"
+        );
     }
     whole[0] = whole[1];
 
@@ -209,24 +263,50 @@ async fn random_kill_leaves_no_partial_image() -> Result<()> {
         command.arg("--output-json").arg(&report);
         let status = killed_after(moment, command).await?;
         kills += usize::from(status.code().is_none());
-        println!("killed after {moment:.2?} of {:.2?}, target {target:?}: {status}", whole[number % 3]);
+        println!(
+            "killed after {moment:.2?} of {:.2?}, target {target:?}: {status}",
+            whole[number % 3]
+        );
         // After a late kill the image may exist, and must then be complete.
-        let found = target.layers(fixture.scratch.path()).await.with_context(|| format!("killed after {moment:?}"))?;
-        ensure!(found.is_none() || found == wanted, "killed after {moment:?}, it left {found:?}");
+        let found = target
+            .layers(fixture.scratch.path())
+            .await
+            .with_context(|| format!("killed after {moment:?}"))?;
+        ensure!(
+            found.is_none() || found == wanted,
+            "killed after {moment:?}, it left {found:?}"
+        );
         // After an early kill the work directory does not exist.
         if fixture.work().exists() {
-            let names = std::fs::read_dir(fixture.work())?.flatten().map(|entry| entry.file_name());
-            let left: Vec<_> = names.filter(|name| !name.to_string_lossy().starts_with("unfinished-")).collect();
-            ensure!(left.is_empty(), "killed after {moment:?}, it left {left:?} in the work directory");
+            let names = std::fs::read_dir(fixture.work())?
+                .flatten()
+                .map(|entry| entry.file_name());
+            let left: Vec<_> = names
+                .filter(|name| !name.to_string_lossy().starts_with("unfinished-"))
+                .collect();
+            ensure!(
+                left.is_empty(),
+                "killed after {moment:?}, it left {left:?} in the work directory"
+            );
         }
         if report.exists() {
-            ensure!(found.is_some(), "killed after {moment:?}, it left a report of an image that is not there");
+            ensure!(
+                found.is_some(),
+                "killed after {moment:?}, it left a report of an image that is not there"
+            );
             serde_json::from_slice::<Value>(&std::fs::read(&report)?).context("the report is truncated")?;
         }
         let output = run_to_end(&mut fixture.convert_into(&fixture.registry.host, &target)?).await?;
-        ensure!(output.status.success(), "killed after {moment:?}, the next run failed:\n{}", stderr(&output));
+        ensure!(
+            output.status.success(),
+            "killed after {moment:?}, the next run failed:\n{}",
+            stderr(&output)
+        );
         let found = target.layers(fixture.scratch.path()).await?;
-        ensure!(found == wanted, "killed after {moment:?}, the next run built another image: {found:?}");
+        ensure!(
+            found == wanted,
+            "killed after {moment:?}, the next run built another image: {found:?}"
+        );
     }
     ensure!(kills > 0, "it was never killed");
     Ok(())

@@ -32,7 +32,10 @@ pub(crate) struct FaultyNode {
 impl FaultyNode {
     pub(crate) async fn start(fixture: &Fixture) -> Result<Self> {
         let dir = fixture.scratch.dir("n")?;
-        let (cache, root) = (Disk::mount(&dir.join("cache"), DISK_MIB)?, Disk::mount(&dir.join("snap"), DISK_MIB)?);
+        let (cache, root) = (
+            Disk::mount(&dir.join("cache"), DISK_MIB)?,
+            Disk::mount(&dir.join("snap"), DISK_MIB)?,
+        );
         let clock = dir.join("clock");
         std::fs::write(&clock, "+0")?;
         // Setting the clock changes neither the monotonic clock nor file times.
@@ -43,9 +46,24 @@ impl FaultyNode {
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
             ("NO_FAKE_STAT", "1"),
         ];
-        let environment = environment.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
-        let probe = Probe::start(fixture, "n", &Setup { environment, ..Probe::setup(fixture) }).await?;
-        Ok(Self { probe, cache, root, clock })
+        let environment = environment
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .to_vec();
+        let probe = Probe::start(
+            fixture,
+            "n",
+            &Setup {
+                environment,
+                ..Probe::setup(fixture)
+            },
+        )
+        .await?;
+        Ok(Self {
+            probe,
+            cache,
+            root,
+            clock,
+        })
     }
 
     /// Reads three uncached files.
@@ -61,15 +79,22 @@ impl FaultyNode {
 
     fn expect_warning(&self, fault: &str, word: &str) -> Result<()> {
         let recent_log = self.probe.recent_log();
-        let logged = recent_log.lines().any(|line| line.contains("WARN") && line.contains(word));
-        ensure!(logged, "{fault:?} was not hit: no warning with {word:?} in\n{recent_log}");
+        let logged = recent_log
+            .lines()
+            .any(|line| line.contains("WARN") && line.contains(word));
+        ensure!(
+            logged,
+            "{fault:?} was not hit: no warning with {word:?} in\n{recent_log}"
+        );
         Ok(())
     }
 
     /// Fills the cache disk, and frees it again.
     pub(crate) async fn full_cache(&mut self) -> Result<()> {
         self.probe.mark_log();
-        cache::data_files(&self.probe.cache()).iter().for_each(|path| cache::truncate(path));
+        cache::data_files(&self.probe.cache())
+            .iter()
+            .for_each(|path| cache::truncate(path));
         let filler = self.cache.fill()?;
         for _ in 0..3 {
             let file = self.probe.next();
@@ -110,7 +135,9 @@ impl FaultyNode {
     async fn expect_start_error(&mut self, fault: &str, words: &[&str]) -> Result<()> {
         let name = fault.replace([' ', '\''], "-");
         let started = tokio::time::timeout(Duration::from_secs(40), self.probe.start_container(&name)).await?;
-        let refusal = started.err().with_context(|| format!("{fault}: a container was started"))?;
+        let refusal = started
+            .err()
+            .with_context(|| format!("{fault}: a container was started"))?;
         let refusal = format!("{refusal:#}");
         ensure!(words.iter().any(|word| refusal.contains(word)), "{fault}: {refusal}");
         println!("{fault}: a new container fails with the cause");
@@ -122,7 +149,8 @@ impl FaultyNode {
         // Space of deleted files is free only after a journal commit.
         self.sync_root()?;
         let filler = self.root.fill()?;
-        self.expect_start_error("snapshotter's disk full", &["No space left on device"]).await?;
+        self.expect_start_error("snapshotter's disk full", &["No space left on device"])
+            .await?;
         self.read_cold("snapshotter's disk full").await?;
         std::fs::remove_file(filler)?;
         self.new_container("room").await?;
@@ -143,12 +171,18 @@ impl FaultyNode {
             self.probe.mark_log();
             std::fs::write(&self.clock, jump)?;
             self.read_cold(&format!("clock at {jump}")).await?;
-            self.probe.start_container(&format!("clock{jump}")).await.with_context(|| format!("at {jump}"))?;
+            self.probe
+                .start_container(&format!("clock{jump}"))
+                .await
+                .with_context(|| format!("at {jump}"))?;
         }
         // Check that the fake clock was in effect.
         let log = self.probe.node.nydusd_log();
-        let days: std::collections::BTreeSet<&str> =
-            log.lines().filter(|line| line.starts_with('[')).filter_map(|line| line.get(1..11)).collect();
+        let days: std::collections::BTreeSet<&str> = log
+            .lines()
+            .filter(|line| line.starts_with('['))
+            .filter_map(|line| line.get(1..11))
+            .collect();
         ensure!(days.len() >= 2, "nydusd never saw another day: {days:?}");
         Ok(())
     }
@@ -170,7 +204,11 @@ impl FaultyNode {
         self.cache.cut_power()?;
         expect_ok(self.probe.read(warm).await?, &self.probe)?;
         self.read_cold("cache disk gone").await?;
-        ensure!(self.probe.recent_log().contains("WARN"), "no warning was logged:\n{}", self.probe.recent_log());
+        ensure!(
+            self.probe.recent_log().contains("WARN"),
+            "no warning was logged:\n{}",
+            self.probe.recent_log()
+        );
 
         self.kill_nydusd()?;
         self.cache.replace(DISK_MIB)?;
@@ -183,29 +221,42 @@ impl FaultyNode {
         self.sync_root()?;
         self.root.find_error()?;
         self.read_cold("snapshotter's disk read-only").await?;
-        self.expect_start_error("snapshotter's disk read-only", &["Read-only file system"]).await?;
+        self.expect_start_error("snapshotter's disk read-only", &["Read-only file system"])
+            .await?;
         self.reboot("read-only").await?;
 
         self.sync_root()?;
         self.root.hide_all_behind(2)?;
         let snapshots = std::fs::read_dir(self.probe.node.dir.join("snap/snapshots"))?.flatten();
-        let images = snapshots.map(|snapshot| snapshot.path().join("fs/image/image.boot")).filter(|path| path.exists());
+        let images = snapshots
+            .map(|snapshot| snapshot.path().join("fs/image/image.boot"))
+            .filter(|path| path.exists());
         for path in images.chain([self.probe.node.dir.join("snap/metadata.redb")]) {
             drop_pages(&path)?;
         }
         self.read_cold("snapshotter's disk unreadable").await?;
         self.probe.node.snapshotter.crash()?;
-        let refusal = format!("{:#}", self.probe.node.restart_snapshotter().expect_err("the disk is unreadable"));
-        // ext4 becomes read-only if it has tried to write its journal meanwhile. Earlier lines of the log are about earlier faults.
+        let refusal = format!(
+            "{:#}",
+            self.probe
+                .node
+                .restart_snapshotter()
+                .expect_err("the disk is unreadable")
+        );
+        // ext4 becomes read-only if it has tried to write its journal meanwhile. Earlier lines of the log are about
+        // earlier faults.
         let last_line = refusal.lines().last().unwrap_or_default();
-        let names_cause = ["Input/output error", "Read-only file system"].iter().any(|cause| last_line.contains(cause));
+        let names_cause = ["Input/output error", "Read-only file system"]
+            .iter()
+            .any(|cause| last_line.contains(cause));
         ensure!(names_cause && last_line.contains("metadata.redb"), "{refusal}");
         println!("snapshotter's disk unreadable: the start fails with the cause");
         self.reboot("unreadable").await?;
 
         self.sync_root()?;
         self.root.cut_power()?;
-        self.expect_start_error("snapshotter's disk without power", &["Input/output error"]).await?;
+        self.expect_start_error("snapshotter's disk without power", &["Input/output error"])
+            .await?;
         self.reboot("powerless").await
     }
 
@@ -217,8 +268,10 @@ impl FaultyNode {
     /// Stops all users of the snapshotter's disk, remounts it and restarts them.
     async fn reboot(&mut self, name: &str) -> Result<()> {
         // Removing a task fails if it exits at the same moment.
-        wait::until_ok_async("the removal of all containers", async || self.probe.node.containerd.remove_containers())
-            .await?;
+        wait::until_ok_async("the removal of all containers", async || {
+            self.probe.node.containerd.remove_containers()
+        })
+        .await?;
         self.probe.node.snapshotter.crash()?;
         self.kill_nydusd()?;
         for point in nydus_tests::scratch::mounts_below(&self.probe.node.dir.join("snap")) {
@@ -283,7 +336,12 @@ impl FailingSyscall {
 
 fn drop_pages(path: &Path) -> Result<()> {
     use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-    Ok(posix_fadvise(&std::fs::File::open(path)?, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)
+    Ok(posix_fadvise(
+        &std::fs::File::open(path)?,
+        0,
+        0,
+        PosixFadviseAdvice::POSIX_FADV_DONTNEED,
+    )?)
 }
 
 /// Converts in a full work directory, and again after freeing space.
@@ -291,7 +349,9 @@ pub(crate) fn full_work(fixture: &Fixture) -> Result<()> {
     let work = fixture.scratch.dir("small")?;
     let disk = Disk::mount(&work, DISK_MIB)?;
     let filler = disk.fill()?;
-    let expect_start_error = run(&mut fixture.convert("docker", &work)?).expect_err("the disk is full").to_string();
+    let expect_start_error = run(&mut fixture.convert("docker", &work)?)
+        .expect_err("the disk is full")
+        .to_string();
     ensure!(
         expect_start_error.contains("No space left on device") && expect_start_error.contains("/small"),
         "{expect_start_error}"

@@ -1,4 +1,5 @@
-//! Hosts that reject HEAD or omit the length. Mirrors use HEAD to authorize cached blobs, and `nydusify` to skip existing ones.
+//! Hosts that reject HEAD or omit the length. Mirrors use HEAD to authorize cached blobs, and `nydusify` to skip
+//! existing ones.
 
 use anyhow::{Context, Result, ensure};
 use nydus_tests::process::run;
@@ -25,7 +26,10 @@ pub(crate) async fn mirror(fixture: &Fixture, probe: &mut Probe) -> Result<()> {
         let read = probe.read_cold(held).await;
         injector.set(ResponseFault::None);
         expect_ok(read?, probe).with_context(|| format!("during {quirk:?}"))?;
-        ensure!(injector.mirror_hits() > before, "{quirk:?} of the registry: the mirror never hit it");
+        ensure!(
+            injector.mirror_hits() > before,
+            "{quirk:?} of the registry: the mirror never hit it"
+        );
         ensure!(
             !probe.recent_log().contains("mirror refuses"),
             "{quirk:?}: reads bypassed the mirror\n{}",
@@ -39,7 +43,10 @@ pub(crate) async fn mirror(fixture: &Fixture, probe: &mut Probe) -> Result<()> {
 /// `nydusify` finds existing blobs and uploads missing ones.
 pub(crate) fn converter(fixture: &Fixture) -> Result<()> {
     let work = fixture.scratch.path().join("work");
-    for (host, injector) in [("registry", fixture.proxy.registry_faults()), ("store", fixture.proxy.store_faults())] {
+    for (host, injector) in [
+        ("registry", fixture.proxy.registry_faults()),
+        ("store", fixture.proxy.store_faults()),
+    ] {
         for (quirk, chunk) in QUIRKS.into_iter().zip(["0x20000", "0x40000"]) {
             let before = injector.hits();
             injector.set(ResponseFault::Quirk(quirk));
@@ -48,7 +55,10 @@ pub(crate) fn converter(fixture: &Fixture) -> Result<()> {
             let outcome = run(convert.args(["--fs-chunk-size", chunk]));
             injector.set(ResponseFault::None);
             outcome.with_context(|| format!("during {quirk:?} of the {host}"))?;
-            ensure!(injector.hits() > before, "{quirk:?} of the {host}: nydusify never hit it");
+            ensure!(
+                injector.hits() > before,
+                "{quirk:?} of the {host}: nydusify never hit it"
+            );
             println!("{quirk:?} of the {host}: converted");
         }
     }

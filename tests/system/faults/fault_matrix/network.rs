@@ -25,7 +25,13 @@ pub(crate) const NAME: &str = "registry.shoal.test";
 pub(crate) fn private_hosts(hosts: &Path) -> Result<()> {
     File::create(hosts)?;
     unshare(CloneFlags::CLONE_NEWNS).context("making a mount namespace")?;
-    mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)?;
+    mount(
+        None::<&str>,
+        "/",
+        None::<&str>,
+        MsFlags::MS_REC | MsFlags::MS_PRIVATE,
+        None::<&str>,
+    )?;
     mount(Some(hosts), "/etc/hosts", None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
     resolve_to(&["127.0.0.1"])
 }
@@ -49,8 +55,13 @@ impl Blackhole {
         // Fill the smallest possible backlog.
         nix::sys::socket::listen(&listener, nix::sys::socket::Backlog::new(0)?)?;
         let limit = Duration::from_millis(300);
-        let queue = std::iter::from_fn(|| TcpStream::connect_timeout(&address, limit).ok()).take(64).collect();
-        Ok(Self { _listener: listener, _queue: queue })
+        let queue = std::iter::from_fn(|| TcpStream::connect_timeout(&address, limit).ok())
+            .take(64)
+            .collect();
+        Ok(Self {
+            _listener: listener,
+            _queue: queue,
+        })
     }
 }
 
@@ -133,7 +144,10 @@ impl NamedRegistry<'_> {
             let reads =
                 futures::future::join_all(probes.iter().zip(&files).map(|(probe, file)| probe.read_cold(*file)));
             let reads = reads.await.into_iter().collect::<Result<Vec<_>>>()?;
-            let warm = probes.iter().zip(&reads).find(|(_, read)| !matches!(read, Read::Failed(_)));
+            let warm = probes
+                .iter()
+                .zip(&reads)
+                .find(|(_, read)| !matches!(read, Read::Failed(_)));
             let Some((probe, _)) = warm else { break files };
             tries -= 1;
             ensure!(tries > 0, "{} read during {what:?}", probe.name);
@@ -152,17 +166,33 @@ impl NamedRegistry<'_> {
     }
 
     pub(crate) async fn dns_faults(&self, probes: &mut [Probe]) -> Result<()> {
-        let port = self.fixture.proxy.host.rsplit_once(':').context("a host has a port")?.1.parse::<u16>()?;
+        let port = self
+            .fixture
+            .proxy
+            .host
+            .rsplit_once(':')
+            .context("a host has a port")?
+            .1
+            .parse::<u16>()?;
         self.expect_success("name known", probes).await?;
         resolve_to(&[])?;
-        self.expect_failure("name unknown", "could not connect", probes, || resolve_to(&["127.0.0.1"])).await?;
+        self.expect_failure("name unknown", "could not connect", probes, || {
+            resolve_to(&["127.0.0.1"])
+        })
+        .await?;
         without_mirror(probes)?;
         resolve_to(&[])?;
-        self.expect_failure("name unknown, without mirror", "DNS", probes, || resolve_to(&["127.0.0.1"])).await?;
+        self.expect_failure("name unknown, without mirror", "DNS", probes, || {
+            resolve_to(&["127.0.0.1"])
+        })
+        .await?;
         probes.iter_mut().try_for_each(|probe| probe.node.mirror.restart())?;
 
-        let elsewhere =
-            ThrottlingProxy::open_at(&format!("127.0.0.3:{port}"), &format!("127.0.0.1:{port}"), LinkSpeed::default())?;
+        let elsewhere = ThrottlingProxy::open_at(
+            &format!("127.0.0.3:{port}"),
+            &format!("127.0.0.1:{port}"),
+            LinkSpeed::default(),
+        )?;
         resolve_to(&["127.0.0.3"])?;
         self.expect_success("address changed", probes).await?;
         ensure!(elsewhere.traffic().bytes > 0, "the new address was not used");
@@ -179,9 +209,15 @@ impl NamedRegistry<'_> {
 
         let plain = PlainServer::at(SocketAddr::from(([127, 0, 0, 4], port)))?;
         resolve_to(&["127.0.0.4"])?;
-        self.expect_failure("server without TLS", "could not connect", probes, || resolve_to(&["127.0.0.1"])).await?;
+        self.expect_failure("server without TLS", "could not connect", probes, || {
+            resolve_to(&["127.0.0.1"])
+        })
+        .await?;
         let received = String::from_utf8_lossy(&plain.received()).into_owned();
-        ensure!(!received.is_empty() && !received.contains("HTTP/"), "a request was sent in plaintext:\n{received}");
+        ensure!(
+            !received.is_empty() && !received.contains("HTTP/"),
+            "a request was sent in plaintext:\n{received}"
+        );
         Ok(())
     }
 
@@ -194,10 +230,16 @@ impl NamedRegistry<'_> {
             shortest = shortest.min(begin.elapsed());
             longest = longest.max(begin.elapsed());
         }
-        // An attempt may reuse a pooled connection. Otherwise it takes at most twice 300 ms, because nydusd tries the mirror at most once;
-        // waiting for the address would cost 1.5 s or more.
-        ensure!(longest > Duration::from_millis(300), "the dead address was not tried first: {longest:?}");
-        ensure!(shortest < Duration::from_millis(1400), "the dead address delayed the read: {shortest:?}");
+        // An attempt may reuse a pooled connection. Otherwise it takes at most twice 300 ms, because nydusd tries the
+        // mirror at most once; waiting for the address would cost 1.5 s or more.
+        ensure!(
+            longest > Duration::from_millis(300),
+            "the dead address was not tried first: {longest:?}"
+        );
+        ensure!(
+            shortest < Duration::from_millis(1400),
+            "the dead address delayed the read: {shortest:?}"
+        );
         Ok(())
     }
 
@@ -206,18 +248,24 @@ impl NamedRegistry<'_> {
         self.expect_success("proxy", probes).await?;
         let hosts = http_proxy.requested_hosts();
         ensure!(hosts.len() > before, "the proxy was not asked");
-        ensure!(hosts.iter().all(|hosts| *hosts == self.fixture.proxy.host), "the proxy was asked for {hosts:?}");
+        ensure!(
+            hosts.iter().all(|hosts| *hosts == self.fixture.proxy.host),
+            "the proxy was asked for {hosts:?}"
+        );
         let works = || {
             http_proxy.set(State::Up);
             Ok(())
         };
         http_proxy.set(State::Refuses);
-        self.expect_failure("proxy refuses", "through the proxy", probes, works).await?;
+        self.expect_failure("proxy refuses", "through the proxy", probes, works)
+            .await?;
         without_mirror(probes)?;
         self.expect_success("proxy, without mirror", probes).await?;
         http_proxy.set(State::Refuses);
-        self.expect_failure("proxy refuses, without mirror", "check HTTPS_PROXY", probes, works).await?;
+        self.expect_failure("proxy refuses, without mirror", "check HTTPS_PROXY", probes, works)
+            .await?;
         http_proxy.set(State::Down);
-        self.expect_failure("proxy dead, without mirror", "check HTTPS_PROXY", probes, works).await
+        self.expect_failure("proxy dead, without mirror", "check HTTPS_PROXY", probes, works)
+            .await
     }
 }

@@ -13,8 +13,9 @@ use nydus_tests::registry::fixture::Fixture;
 
 use super::image;
 
-/// nydusd's `read_deadline` in seconds. A read through the page cache gets half of it, twice, and a mirror half of that. This is
-/// the least that leaves a mirror the 5 s which it has by default, of which it needs 3.8 s to find that a connection is dead.
+/// nydusd's `read_deadline` in seconds. A read through the page cache gets half of it, twice, and a mirror half of
+/// that. This is the least that leaves a mirror the 5 s which it has by default, of which it needs 3.8 s to find that a
+/// connection is dead.
 pub(crate) const READ_DEADLINE: u64 = 20;
 /// The deadline plus a margin for a loaded machine.
 const READ_LIMIT: Duration = Duration::from_secs(READ_DEADLINE + 6);
@@ -42,14 +43,26 @@ pub(crate) struct Probe {
 
 impl Probe {
     pub(crate) fn setup(fixture: &Fixture) -> Setup {
-        Setup { read_deadline: Some(READ_DEADLINE), mirror_quota: Some(MIRROR_QUOTA), ..fixture.setup() }
+        Setup {
+            read_deadline: Some(READ_DEADLINE),
+            mirror_quota: Some(MIRROR_QUOTA),
+            ..fixture.setup()
+        }
     }
 
     /// Starts the node in the directory `name`, and a container on it.
     pub(crate) async fn start(fixture: &Fixture, name: &'static str, setup: &Setup) -> Result<Self> {
         let node = Node::start(&fixture.scratch.dir(name)?, setup)?;
         let cri = fixture.pull(&node).await?;
-        let mut probe = Self { name, node, cri, image: fixture.image(), root: PathBuf::new(), next: 0, log: 0 };
+        let mut probe = Self {
+            name,
+            node,
+            cri,
+            image: fixture.image(),
+            root: PathBuf::new(),
+            next: 0,
+            log: 0,
+        };
         probe.start_container("first").await?;
         Ok(probe)
     }
@@ -57,12 +70,17 @@ impl Probe {
     /// Starts a container, in which all further reads run.
     pub(crate) async fn start_container(&mut self, name: &str) -> Result<()> {
         let container = self.cri.start(name, &self.image, &["/bin/sleep", "1000000"]).await?;
-        let tasks = self.node.containerd.dir.join("state/io.containerd.runtime.v2.task/k8s.io");
+        let tasks = self
+            .node
+            .containerd
+            .dir
+            .join("state/io.containerd.runtime.v2.task/k8s.io");
         self.root = tasks.join(container.id()).join("rootfs");
         Ok(())
     }
 
-    /// Kills the mirror, and reads until nydusd has given it up, so that this is not taken for the effect of a later fault.
+    /// Kills the mirror, and reads until nydusd has given it up, so that this is not taken for the effect of a later
+    /// fault.
     pub(crate) async fn lose_mirror(&mut self) -> Result<()> {
         self.node.mirror.crash()?;
         let is_given_up = async || {
@@ -102,7 +120,9 @@ impl Probe {
 
     /// Truncates nydusd's cache and reads a file.
     pub(crate) async fn read_cold(&self, number: usize) -> Result<Read> {
-        cache::data_files(&self.cache()).iter().for_each(|path| cache::truncate(path));
+        cache::data_files(&self.cache())
+            .iter()
+            .for_each(|path| cache::truncate(path));
         self.read(number).await
     }
 
@@ -110,8 +130,14 @@ impl Probe {
     pub(crate) async fn recovers(&self, number: usize) -> Result<Duration> {
         let begin = Instant::now();
         let has_recovered = async || {
-            let Read::Failed(error) = self.read_cold(number).await? else { return Ok(true) };
-            ensure!(begin.elapsed() < RECOVERY_LIMIT, "{}: file {number} did not recover: {error}", self.name);
+            let Read::Failed(error) = self.read_cold(number).await? else {
+                return Ok(true);
+            };
+            ensure!(
+                begin.elapsed() < RECOVERY_LIMIT,
+                "{}: file {number} did not recover: {error}",
+                self.name
+            );
             Ok(false)
         };
         wait::until_async("the recovery", has_recovered).await?;
@@ -132,7 +158,9 @@ impl Probe {
     pub(crate) fn expect_logged(&self, words: &[&str], blobs: &[String]) -> Result<()> {
         let recent_log = self.recent_log();
         let logged = recent_log.lines().any(|line| {
-            let names_blob = blobs.iter().any(|blob| line.contains(blob.trim_start_matches("sha256:")));
+            let names_blob = blobs
+                .iter()
+                .any(|blob| line.contains(blob.trim_start_matches("sha256:")));
             [" WARN ", " ERROR "].iter().any(|level| line.contains(level))
                 && names_blob
                 && words.iter().all(|word| line.contains(word))

@@ -76,43 +76,115 @@ pub(crate) const CASES: &[Case] = &[
     ("store URL answers 403", RevokedUrls(status(403)), Correct),
     ("store URL answers 404", RevokedUrls(status(404)), Correct),
     ("store URL answers 410", RevokedUrls(status(410)), Correct),
-    ("store answers 403", Store(ResponseFault::Status(status(403))), Fails("403")),
-    ("store answers 416", Store(ResponseFault::Status(status(416))), Fails("416")),
-    ("registry answers 404", Registry(ResponseFault::Status(status(404))), Fails("404")),
-    ("registry answers 403", Registry(ResponseFault::Status(status(403))), Fails("403")),
+    (
+        "store answers 403",
+        Store(ResponseFault::Status(status(403))),
+        Fails("403"),
+    ),
+    (
+        "store answers 416",
+        Store(ResponseFault::Status(status(416))),
+        Fails("416"),
+    ),
+    (
+        "registry answers 404",
+        Registry(ResponseFault::Status(status(404))),
+        Fails("404"),
+    ),
+    (
+        "registry answers 403",
+        Registry(ResponseFault::Status(status(403))),
+        Fails("403"),
+    ),
     ("HTML with 200", with_quirk(ResponseQuirk::Html), Fails("login page")),
     ("Content-Encoding", with_quirk(ResponseQuirk::Encoded), Fails("ncod")),
     // Without a usable range response, the client reads the whole blob.
     ("no Content-Range", with_quirk(ResponseQuirk::NoContentRange), Correct),
-    ("wrong Content-Range", with_quirk(ResponseQuirk::OtherContentRange), Fails("were asked for")),
+    (
+        "wrong Content-Range",
+        with_quirk(ResponseQuirk::OtherContentRange),
+        Fails("were asked for"),
+    ),
     ("chunked body", with_quirk(ResponseQuirk::Chunked), Correct),
-    ("body until the end of the connection", with_quirk(ResponseQuirk::UntilClose), Correct),
-    ("endless body", with_quirk(ResponseQuirk::Endless), Fails("push the image again")),
+    (
+        "body until the end of the connection",
+        with_quirk(ResponseQuirk::UntilClose),
+        Correct,
+    ),
+    (
+        "endless body",
+        with_quirk(ResponseQuirk::Endless),
+        Fails("push the image again"),
+    ),
     ("ranges ignored", with_quirk(ResponseQuirk::Whole), Correct),
-    ("wrong Docker-Content-Digest", with_quirk(ResponseQuirk::OtherDigest), Correct),
+    (
+        "wrong Docker-Content-Digest",
+        with_quirk(ResponseQuirk::OtherDigest),
+        Correct,
+    ),
     ("no Docker-Content-Digest", with_quirk(ResponseQuirk::NoDigest), Correct),
     ("401 without challenge", Auth(AuthQuirk::NoChallenge), Correct),
-    ("401 with several challenges", Auth(AuthQuirk::SeveralChallenges), Correct),
+    (
+        "401 with several challenges",
+        Auth(AuthQuirk::SeveralChallenges),
+        Correct,
+    ),
     ("401 without quotes", Auth(AuthQuirk::Unquoted), Correct),
     ("401 with several scopes", Auth(AuthQuirk::SeveralScopes), Correct),
     ("user and password instead of tokens", Auth(AuthQuirk::Basic), Correct),
     ("token service refuses POST", Auth(AuthQuirk::NoPosts), Correct),
     ("tokens without expires_in", Auth(AuthQuirk::NoExpiry), Correct),
     ("tokens with an old issued_at", Auth(AuthQuirk::IssuedLongAgo), Correct),
-    ("429 until a date from the token service", Auth(AuthQuirk::TokensLimited), Waits),
-    ("429 until a date from the store", Store(ResponseFault::RetryAfterDate), Waits),
-    ("429 until a date from the registry", Registry(ResponseFault::RetryAfterDate), Waits),
-    ("429 for some seconds from the store", Store(ResponseFault::RetryAfter(2)), Waits),
-    ("429 for some seconds from the registry", Registry(ResponseFault::RetryAfter(2)), Waits),
+    (
+        "429 until a date from the token service",
+        Auth(AuthQuirk::TokensLimited),
+        Waits,
+    ),
+    (
+        "429 until a date from the store",
+        Store(ResponseFault::RetryAfterDate),
+        Waits,
+    ),
+    (
+        "429 until a date from the registry",
+        Registry(ResponseFault::RetryAfterDate),
+        Waits,
+    ),
+    (
+        "429 for some seconds from the store",
+        Store(ResponseFault::RetryAfter(2)),
+        Waits,
+    ),
+    (
+        "429 for some seconds from the registry",
+        Registry(ResponseFault::RetryAfter(2)),
+        Waits,
+    ),
     ("429 alone", Store(ResponseFault::Status(status(429))), Waits),
     ("503 from the store", Store(ResponseFault::Status(status(503))), Waits),
-    ("502 from the registry", Registry(ResponseFault::Status(status(502))), Waits),
+    (
+        "502 from the registry",
+        Registry(ResponseFault::Status(status(502))),
+        Waits,
+    ),
     ("bodies truncated", Store(ResponseFault::Truncated(70_000)), Waits),
     ("HTTP/2", Auth(AuthQuirk::Http2(H2Fault::None)), Correct),
     ("HTTP/2 with GOAWAY", Auth(AuthQuirk::Http2(H2Fault::GoAway)), Correct),
-    ("HTTP/2 with RST_STREAM", Auth(AuthQuirk::Http2(H2Fault::ResetStream)), Correct),
-    ("HTTP/2 with RST_STREAM in bodies", Auth(AuthQuirk::Http2(H2Fault::ResetBody)), Correct),
-    ("HTTP/2 that is silent", Auth(AuthQuirk::Http2(H2Fault::Silent)), MayFail),
+    (
+        "HTTP/2 with RST_STREAM",
+        Auth(AuthQuirk::Http2(H2Fault::ResetStream)),
+        Correct,
+    ),
+    (
+        "HTTP/2 with RST_STREAM in bodies",
+        Auth(AuthQuirk::Http2(H2Fault::ResetBody)),
+        Correct,
+    ),
+    (
+        "HTTP/2 that is silent",
+        Auth(AuthQuirk::Http2(H2Fault::Silent)),
+        MayFail,
+    ),
     ("idle connections reset", Cut(Disconnect::Reset), Quick),
     ("idle connections closed", Cut(Disconnect::Closed), Quick),
     ("idle connections silent", Cut(Disconnect::Silent), Quick),
@@ -168,9 +240,10 @@ impl Fault {
         match self {
             Store(_) => (proxy.store_faults().hits(), proxy.store_faults().mirror_hits()),
             Registry(_) => (proxy.registry_faults().hits(), proxy.registry_faults().mirror_hits()),
-            Auth(_) | RevokedUrls(_) => {
-                (counters.quirks.load(Ordering::Relaxed), counters.mirror_quirks.load(Ordering::Relaxed))
-            }
+            Auth(_) | RevokedUrls(_) => (
+                counters.quirks.load(Ordering::Relaxed),
+                counters.mirror_quirks.load(Ordering::Relaxed),
+            ),
             Cut(_) => (counters.blobs.load(Ordering::Relaxed), 0),
         }
     }
@@ -221,7 +294,9 @@ async fn inject_and_read(
         if matches!(expect, Waits) {
             // A fault for mirrors may never be hit.
             let is_over = async || fault.hits(proxy) != before || begin.elapsed() >= Duration::from_secs(10);
-            wait::until_async("a hit", is_over).await.expect("it has a limit of its own");
+            wait::until_async("a hit", is_over)
+                .await
+                .expect("it has a limit of its own");
             // The length of the fault.
             tokio::time::sleep(Duration::from_millis(300)).await;
             fault.end(proxy);
@@ -236,14 +311,28 @@ async fn inject_and_read(
     let mut outcome = String::new();
     for ((probe, read), file) in probes.iter().zip(reads).zip(files) {
         let read = read?;
-        outcome += &format!("{} {}, ", probe.name, if matches!(read, Read::Correct) { "ok" } else { "failed" });
+        outcome += &format!(
+            "{} {}, ",
+            probe.name,
+            if matches!(read, Read::Correct) { "ok" } else { "failed" }
+        );
         match (expect, read) {
             (Fails(word), Read::Failed(_)) => probe.expect_logged(&[&proxy.host, word], blobs)?,
             (Fails(_), Read::Correct) => bail!("{}: the read should have failed\n{}", probe.name, probe.recent_log()),
             (Quick, Read::Correct) => {
-                ensure!(took < QUICK_LIMIT, "{}: it took {took:.1?}\n{}", probe.name, probe.recent_log());
+                ensure!(
+                    took < QUICK_LIMIT,
+                    "{}: it took {took:.1?}\n{}",
+                    probe.name,
+                    probe.recent_log()
+                );
                 let blamed = probe.recent_log().contains("blob source unreachable");
-                ensure!(!blamed, "{}: a source was marked unreachable:\n{}", probe.name, probe.recent_log());
+                ensure!(
+                    !blamed,
+                    "{}: a source was marked unreachable:\n{}",
+                    probe.name,
+                    probe.recent_log()
+                );
             }
             (MayFail, Read::Failed(_)) => drop(probe.recovers(*file).await?),
             (_, read) => expect_ok(read, probe)?,

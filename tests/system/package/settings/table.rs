@@ -52,7 +52,15 @@ pub(super) struct Row {
 }
 
 const fn row(section: Section, key: &'static str, value: &'static str, profile: Profile, fate: Fate) -> Row {
-    Row { section, key, value, since: (1, 7), profile, fate, effect: None }
+    Row {
+        section,
+        key,
+        value,
+        since: (1, 7),
+        profile,
+        fate,
+        effect: None,
+    }
 }
 
 pub(super) const ROWS: &[Row] = &[
@@ -62,29 +70,63 @@ pub(super) const ROWS: &[Row] = &[
     row(Images, "discard_unpacked_layers", "true", Discarding, Noted).shows("policy: ignored"),
     row(Images, "use_local_image_pull", "true", Handler, Kept).since(2, 1),
     row(Images, "max_concurrent_downloads", "5", Older, Kept).shows("at once: 5"),
-    row(Images, "concurrent_layer_fetch_buffer", "1048576", Discarding, Kept).since(2, 1).shows("in parts: True"),
+    row(Images, "concurrent_layer_fetch_buffer", "1048576", Discarding, Kept)
+        .since(2, 1)
+        .shows("in parts: True"),
     row(Images, "image_pull_progress_timeout", "'7m0s'", Tuned, Kept),
     row(Images, "image_pull_with_sync_fs", "true", Older, Kept),
     row(Images, "stats_collect_period", "7", Tuned, Kept),
     row(Images, "pinned_images.own", "'registry.example.com/app:2'", Tuned, Kept).since(2, 0),
     row(Images, "image_decryption.key_model", "''", Older, Kept),
-    row(Images, "runtime_platforms.guarded.snapshotter", "'native'", Handler, Kept).since(2, 0),
+    row(
+        Images,
+        "runtime_platforms.guarded.snapshotter",
+        "'native'",
+        Handler,
+        Kept,
+    )
+    .since(2, 0),
     row(Images, "registry.config_path", "'/srv/hosts.d'", Tuned, Kept).shows("hosts: 127.0.0.1:5101"),
     row(Images, "registry.config_path", "'/srv/hosts.d'", Handler, Kept),
-    row(Images, "registry.config_path", "'/srv/empty.d:/srv/hosts.d'", Discarding, Kept).shows("hosts: 127.0.0.1:5101"),
+    row(
+        Images,
+        "registry.config_path",
+        "'/srv/empty.d:/srv/hosts.d'",
+        Discarding,
+        Kept,
+    )
+    .shows("hosts: 127.0.0.1:5101"),
     row(Images, "registry.headers.X-Site", "['one']", Tuned, Kept).shows("5101/one"),
-    row(Images, "registry.mirrors", "{'site.example'.endpoint = ['http://127.0.0.1:5102']}", Older, Kept)
-        .shows("hosts: 127.0.0.1:5102"),
+    row(
+        Images,
+        "registry.mirrors",
+        "{'site.example'.endpoint = ['http://127.0.0.1:5102']}",
+        Older,
+        Kept,
+    )
+    .shows("hosts: 127.0.0.1:5102"),
     row(Images, "registry.configs.other.auth.username", "'user'", Older, Kept),
     row(Images, "registry.auths.third.username", "'user'", Older, Kept),
-    row(Transfer, "max_concurrent_downloads", "6", Tuned, Kept).since(2, 1).shows("at once: 6"),
-    row(Transfer, "concurrent_layer_fetch_buffer", "1048576", Tuned, Kept).since(2, 1).shows("in parts: True"),
+    row(Transfer, "max_concurrent_downloads", "6", Tuned, Kept)
+        .since(2, 1)
+        .shows("at once: 6"),
+    row(Transfer, "concurrent_layer_fetch_buffer", "1048576", Tuned, Kept)
+        .since(2, 1)
+        .shows("in parts: True"),
     row(Transfer, "max_concurrent_uploaded_layers", "7", Tuned, Kept),
     row(Transfer, "max_concurrent_unpacks", "4", Tuned, Noted).since(2, 2),
     row(Transfer, "check_platform_supported", "true", Tuned, Kept).since(2, 1),
     row(Transfer, "config_path", "'/srv/empty.d'", Tuned, Kept),
-    row(Transfer, "unpack_config", "[{platform = 'linux', snapshotter = 'native'}]", Handler, Changed),
-    row(Verifier, "bin_dir", "'/srv/verifiers'", Tuned, Kept).since(2, 1).shows("policy: enforced"),
+    row(
+        Transfer,
+        "unpack_config",
+        "[{platform = 'linux', snapshotter = 'native'}]",
+        Handler,
+        Changed,
+    ),
+    row(Verifier, "bin_dir", "'/srv/verifiers'", Tuned, Kept)
+        .since(2, 1)
+        .shows("policy: enforced"),
     row(Verifier, "bin_dir", "'/srv/verifiers'", Discarding, Kept).since(2, 1),
     row(Verifier, "max_verifiers", "2", Tuned, Kept).since(2, 1),
     row(Verifier, "per_verifier_timeout", "'1m0s'", Tuned, Kept).since(2, 1),
@@ -93,16 +135,29 @@ pub(super) const ROWS: &[Row] = &[
     row(Overlayfs, "sync_remove", "true", Tuned, Kept),
     row(Overlayfs, "slow_chown", "true", Older, Noted).since(2, 0),
     row(Overlayfs, "root_path", "'/srv/other-disk'", Older, Noted),
-    row(Runtime, "containerd.runtimes.guarded.snapshotter", "'native'", Handler, Kept).shows("handler: native"),
+    row(
+        Runtime,
+        "containerd.runtimes.guarded.snapshotter",
+        "'native'",
+        Handler,
+        Kept,
+    )
+    .shows("handler: native"),
 ];
 
 impl Row {
     const fn since(self, major: u32, minor: u32) -> Self {
-        Self { since: (major, minor), ..self }
+        Self {
+            since: (major, minor),
+            ..self
+        }
     }
 
     const fn shows(self, effect: &'static str) -> Self {
-        Self { effect: Some(effect), ..self }
+        Self {
+            effect: Some(effect),
+            ..self
+        }
     }
 
     /// Returns its place below `plugins`.

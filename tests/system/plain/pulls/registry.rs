@@ -33,10 +33,26 @@ pub(super) struct Repository {
 }
 
 pub(super) const REPOSITORIES: [Repository; 4] = [
-    Repository { name: "open", is_private: false, has_tokens: false },
-    Repository { name: "public", is_private: false, has_tokens: true },
-    Repository { name: "basic", is_private: true, has_tokens: false },
-    Repository { name: "private", is_private: true, has_tokens: true },
+    Repository {
+        name: "open",
+        is_private: false,
+        has_tokens: false,
+    },
+    Repository {
+        name: "public",
+        is_private: false,
+        has_tokens: true,
+    },
+    Repository {
+        name: "basic",
+        is_private: true,
+        has_tokens: false,
+    },
+    Repository {
+        name: "private",
+        is_private: true,
+        has_tokens: true,
+    },
 ];
 
 /// Without a status, the connection is dropped.
@@ -90,7 +106,12 @@ impl Registry {
     pub(super) async fn start([good, bad]: &[Authority; 2]) -> Result<Self> {
         let acceptors = [good.acceptor(&[])?, bad.acceptor(&[])?];
         let address = ([127, 0, 0, 1], free_port()?).into();
-        let mut registry = Self { address, acceptors, state: Arc::default(), listener: None };
+        let mut registry = Self {
+            address,
+            acceptors,
+            state: Arc::default(),
+            listener: None,
+        };
         registry.set(Fault::None).await?;
         Ok(registry)
     }
@@ -101,7 +122,10 @@ impl Registry {
             drop(listener.await);
         }
         // A program that another test is starting holds a copy of the socket for a moment.
-        wait::until_async("the port to close", async || TcpStream::connect(self.address).await.is_err()).await?;
+        wait::until_async("the port to close", async || {
+            TcpStream::connect(self.address).await.is_err()
+        })
+        .await?;
         lock(&self.state).fault = fault;
         if fault == Fault::Refused {
             return Ok(());
@@ -122,7 +146,11 @@ impl Registry {
         let mut state = lock(&self.state);
         state.versions += 1;
         let layer = Layer::of(&[file("version", state.versions.to_string())])?;
-        let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+        let architecture = if cfg!(target_arch = "aarch64") {
+            "arm64"
+        } else {
+            "amd64"
+        };
         let rootfs = json!({"type": "layers", "diff_ids": [format!("sha256:{}", layer.diff_id)]});
         let config = json!({"architecture": architecture, "os": "linux", "rootfs": rootfs});
         let mut add = |kind: &str, bytes: Vec<u8>| {
@@ -135,7 +163,10 @@ impl Registry {
         let layer = add("layer.v1.tar+gzip", layer.gzip);
         let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": [layer]});
         let manifest = add("manifest.v1+json", manifest.to_string().into());
-        state.tags.insert(repository.name, manifest["digest"].as_str().context("a digest")?.to_owned());
+        state.tags.insert(
+            repository.name,
+            manifest["digest"].as_str().context("a digest")?.to_owned(),
+        );
         Ok(())
     }
 
@@ -171,7 +202,9 @@ async fn serve(stream: TcpStream, acceptor: TlsAcceptor, state: Arc<Mutex<State>
     }
     let mut words = head.split([' ', '?']).map(str::to_owned);
     let pairs = head.lines().filter_map(|line| line.split_once(": "));
-    let headers: HashMap<_, _> = pairs.map(|(name, value)| (name.to_lowercase(), value.to_owned())).collect();
+    let headers: HashMap<_, _> = pairs
+        .map(|(name, value)| (name.to_lowercase(), value.to_owned()))
+        .collect();
     let mut body = vec![0; headers.get("content-length").map_or(Ok(0), |length| length.parse())?];
     stream.read_exact(&mut body).await?;
     let request = Request {
@@ -186,8 +219,10 @@ async fn serve(stream: TcpStream, acceptor: TlsAcceptor, state: Arc<Mutex<State>
     }
     let answer = lock(&state).answer(&request);
     if let Some((status, lines, body)) = answer {
-        let head =
-            format!("HTTP/1.1 {status} Status\r\nConnection: close\r\nContent-Length: {}\r\n{lines}\r\n", body.len());
+        let head = format!(
+            "HTTP/1.1 {status} Status\r\nConnection: close\r\nContent-Length: {}\r\n{lines}\r\n",
+            body.len()
+        );
         let body = if request.method == "HEAD" { &[][..] } else { &body };
         stream.write_all(&[head.as_bytes(), body].concat()).await?;
     }
@@ -218,16 +253,26 @@ impl State {
             Fault::DropsMirror if request.header("user-agent").starts_with("nydus-p2p") => return None,
             _ => {}
         }
-        Some(if request.path == "/token" { token(request) } else { self.read(request).unwrap_or(bare(404)) })
+        Some(if request.path == "/token" {
+            token(request)
+        } else {
+            self.read(request).unwrap_or(bare(404))
+        })
     }
 
     fn read(&mut self, request: &Request) -> Option<Answer> {
-        let ["", "v2", name, kind, reference] = request.path.split('/').collect::<Vec<_>>()[..] else { return None };
+        let ["", "v2", name, kind, reference] = request.path.split('/').collect::<Vec<_>>()[..] else {
+            return None;
+        };
         let repository = REPOSITORIES.into_iter().find(|repository| repository.name == name)?;
         if let Some(challenge) = challenge(request, repository) {
             return Some((401, format!("WWW-Authenticate: {challenge}\r\n"), Vec::new()));
         }
-        let digest = if reference.starts_with("sha256:") { reference } else { self.tags.get(name)? };
+        let digest = if reference.starts_with("sha256:") {
+            reference
+        } else {
+            self.tags.get(name)?
+        };
         let bytes = self.content.get(digest)?.clone();
         let is_download = request.method == "GET";
         let lines = format!("Docker-Content-Digest: {digest}\r\n");
@@ -263,7 +308,9 @@ fn challenge(request: &Request, repository: Repository) -> Option<String> {
     let challenge = format!("Bearer realm=\"https://{host}/token\",service=\"test\",scope=\"repository:{name}:pull\"");
     match request.header("authorization") {
         "Bearer account" => None,
-        "Bearer anonymous" => repository.is_private.then(|| format!("{challenge},error=\"insufficient_scope\"")),
+        "Bearer anonymous" => repository
+            .is_private
+            .then(|| format!("{challenge},error=\"insufficient_scope\"")),
         _ => Some(challenge),
     }
 }

@@ -69,7 +69,11 @@ impl Side {
     ) -> Result<Self> {
         let registry = Registry::start(authorities).await?;
         let address = registry.address.to_string();
-        let name = if kind == Kind::Proxy { "registry.example.com".to_owned() } else { address.clone() };
+        let name = if kind == Kind::Proxy {
+            "registry.example.com".to_owned()
+        } else {
+            address.clone()
+        };
         let ca = authorities[0].ca();
         let mut hosts = format!("server = \"https://{name}\"\n");
         let mut environment = Vec::new();
@@ -89,11 +93,14 @@ impl Side {
             environment: environment.clone(),
             ..Options::plain("")
         };
-        let proxy = (kind == Kind::Proxy).then(|| ConnectProxy::start(&address)).transpose()?;
+        let proxy = (kind == Kind::Proxy)
+            .then(|| ConnectProxy::start(&address))
+            .transpose()?;
         if let Some(proxy) = &proxy {
-            options
-                .environment
-                .push(("HTTPS_PROXY".to_owned(), format!("http://node:{PROXY_PASSWORD}@{}", proxy.host)));
+            options.environment.push((
+                "HTTPS_PROXY".to_owned(),
+                format!("http://node:{PROXY_PASSWORD}@{}", proxy.host),
+            ));
         }
         if kind.has_account() {
             options.more_config = format!(
@@ -116,11 +123,15 @@ impl Side {
 
     /// Starts the mirror and the snapshotter, and sends containerd's pulls through the mirror.
     pub(super) async fn share(&mut self) -> Result<()> {
-        let config =
-            Config::stable_ports()?.set("stale_tags", true).text(&format!("[[registry]]\nname = {:?}", self.name));
+        let config = Config::stable_ports()?
+            .set("stale_tags", true)
+            .text(&format!("[[registry]]\nname = {:?}", self.name));
         let mirror = start_mirror(&self.dir, config, &self.environment)?;
         let dir = self.dir.display();
-        std::fs::write(self.dir.join("template.json"), template::shipped(Some(&mirror))?.to_string())?;
+        std::fs::write(
+            self.dir.join("template.json"),
+            template::shipped(Some(&mirror))?.to_string(),
+        )?;
         let settings = format!(
             "version = 1\nroot = '{dir}/snap'\naddress = '{dir}/snap.sock'\n[log]\nlevel = 'debug'\nlog_to_stdout = true\n\
              [daemon]\nnydusd_config = '{dir}/template.json'\nnydusd_path = {:?}\n[mirror]\ndata_dir = '{dir}/p2p'\nlend_hosts = {}\n",
@@ -129,18 +140,34 @@ impl Side {
         );
         std::fs::write(self.dir.join("config.toml"), settings)?;
         let mut command = Command::new(bin("containerd-nydus-grpc")?);
-        command.arg("--config").arg(self.dir.join("config.toml")).envs(self.environment.clone());
+        command
+            .arg("--config")
+            .arg(self.dir.join("config.toml"))
+            .envs(self.environment.clone());
         let mut snapshotter = Process::start("containerd-nydus-grpc", command, &self.dir.join("snapshotter.log"))?;
         snapshotter.wait_until(|| std::os::unix::net::UnixStream::connect(self.dir.join("snap.sock")).is_ok())?;
 
         // Its journal is in /var/lib.
         let mut node = Command::new("unshare");
-        node.args(["--mount", "sh", "-ec", "mount -t tmpfs journal /var/lib; exec \"$@\"", "sh"])
-            .arg(bin("shoal-node")?);
+        node.args([
+            "--mount",
+            "sh",
+            "-ec",
+            "mount -t tmpfs journal /var/lib; exec \"$@\"",
+            "sh",
+        ])
+        .arg(bin("shoal-node")?);
         node.args(["mirror", &self.name, "--no-containerd", "--address", &mirror.listen]);
-        run(node.arg("--containerd").arg(&self.containerd.socket).arg("--config").arg(self.dir.join("config.toml")))?;
+        run(node
+            .arg("--containerd")
+            .arg(&self.containerd.socket)
+            .arg("--config")
+            .arg(self.dir.join("config.toml")))?;
         // With its first call, containerd makes itself known to the snapshotter.
-        run(self.containerd.ctr().args(["snapshots", "--snapshotter", "nydus", "prepare", "first"]))?;
+        run(self
+            .containerd
+            .ctr()
+            .args(["snapshots", "--snapshotter", "nydus", "prepare", "first"]))?;
         let table = self.dir.join("p2p/hosts.json");
         mirror.until("containerd's hosts", || {
             std::fs::read_to_string(&table).is_ok_and(|text| text.contains(&mirror.listen))
@@ -179,7 +206,10 @@ impl Side {
     }
 
     pub(super) fn stale_tags(&self) -> Result<u64> {
-        self.mirror.as_ref().context("this side has a mirror")?.metric("nydus_p2p_stale_tags_total")
+        self.mirror
+            .as_ref()
+            .context("this side has a mirror")?
+            .metric("nydus_p2p_stale_tags_total")
     }
 
     pub(super) async fn pull(&mut self, step: Step) -> Result<Pulled> {
@@ -202,17 +232,30 @@ impl Side {
         let outcome = match outcome {
             Ok(()) => {
                 let listed =
-                    run(self.containerd.ctr().args(["-n", "k8s.io", "images", "ls", &format!("name=={image}")]))?;
-                Ok(listed.split_whitespace().find(|word| word.starts_with("sha256:")).context("no digest")?.to_owned())
+                    run(self
+                        .containerd
+                        .ctr()
+                        .args(["-n", "k8s.io", "images", "ls", &format!("name=={image}")]))?;
+                Ok(listed
+                    .split_whitespace()
+                    .find(|word| word.starts_with("sha256:"))
+                    .context("no digest")?
+                    .to_owned())
             }
             Err(error) => Err(format!("{error:#}")),
         };
-        Ok(Pulled { outcome, counted: self.registry.take_counted() })
+        Ok(Pulled {
+            outcome,
+            counted: self.registry.take_counted(),
+        })
     }
 
     pub(super) fn top(&self) -> Result<String> {
         let places = ["--mirror-dir", "p2p", "--root", "snap"];
-        run(Command::new(bin("nydusctl")?).current_dir(&self.dir).args(["top", "--once"]).args(places))
+        run(Command::new(bin("nydusctl")?)
+            .current_dir(&self.dir)
+            .args(["top", "--once"])
+            .args(places))
     }
 
     /// Returns what `doctor` would say about sharing.
@@ -220,8 +263,10 @@ impl Side {
         let data_dir = self.dir.join("p2p");
         nydus_snapshotter::snapshots::plain::registries::report(&self.containerd.socket, &data_dir).await?;
         let ask = async || {
-            let body =
-                Client::mirror(&data_dir).call(axum::http::Method::POST, "/status/unshared", "[]".into()).await?.1;
+            let body = Client::mirror(&data_dir)
+                .call(axum::http::Method::POST, "/status/unshared", "[]".into())
+                .await?
+                .1;
             let reasons = serde_json::from_slice::<Unshared>(&body)?.explain(false);
             anyhow::Ok((reasons.is_empty() != expects_any).then(|| format!("{reasons:?}")))
         };
@@ -230,7 +275,11 @@ impl Side {
 
     pub(super) fn logs(&self) -> String {
         let snapshotter = std::fs::read_to_string(self.dir.join("snapshotter.log")).unwrap_or_default();
-        self.mirror.iter().map(mirror::Mirror::log).chain([snapshotter]).collect()
+        self.mirror
+            .iter()
+            .map(mirror::Mirror::log)
+            .chain([snapshotter])
+            .collect()
     }
 }
 

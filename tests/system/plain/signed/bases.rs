@@ -12,13 +12,26 @@ const FETCHED: &str = "the base of an ordinary image is on the node";
 
 /// Pushes the common base, with a small layer of the repository's own.
 async fn push_on_base(site: &Site, repository: &str) -> Result<String> {
-    site.push(repository, &[shell()?, noise("data", 1, BASE)?, Layer::of(&[empty(repository)])?]).await
+    site.push(
+        repository,
+        &[shell()?, noise("data", 1, BASE)?, Layer::of(&[empty(repository)])?],
+    )
+    .await
 }
 
 /// Starts a node whose cache keeps nothing, as on a full disk.
 fn cacheless(site: &Site, key: &Key) -> Result<Node> {
     let containerd = custom_binaries().pop();
-    lone(site, "n", &Setup { cache_quota: Some(0), read_deadline: Some(10), containerd, ..trusting(site, &[key]) })
+    lone(
+        site,
+        "n",
+        &Setup {
+            cache_quota: Some(0),
+            read_deadline: Some(10),
+            containerd,
+            ..trusting(site, &[key])
+        },
+    )
 }
 
 async fn pull_signed(node: &Node, key: &Key, image: &str) -> Result<()> {
@@ -32,13 +45,20 @@ fn check_reads(node: &Node, image: &str) -> Result<()> {
 }
 
 fn export(node: &Node, image: &str) -> Result<()> {
-    run(node.containerd.ctr().args(["-n", "k8s.io", "images", "export"]).arg(node.dir.join("image.tar")).arg(image))
-        .map(drop)
+    run(node
+        .containerd
+        .ctr()
+        .args(["-n", "k8s.io", "images", "export"])
+        .arg(node.dir.join("image.tar"))
+        .arg(image))
+    .map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn base_is_downloaded_once_and_only_for_an_ordinary_image() -> Result<()> {
-    let Some(site) = Site::new("base-once")? else { return Ok(()) };
+    let Some(site) = Site::new("base-once")? else {
+        return Ok(());
+    };
     let key = key(&site, "key")?;
     let node = cacheless(&site, &key)?;
     for repository in ["signed", "update"] {
@@ -61,14 +81,19 @@ async fn base_is_downloaded_once_and_only_for_an_ordinary_image() -> Result<()> 
 #[tokio::test(flavor = "multi_thread")]
 async fn ordinary_image_survives_an_outage() -> Result<()> {
     for case in ["same", "bare", "discarded", "chunks", "lost", "ctr"] {
-        let Some(site) = Site::new("base-outage")? else { return Ok(()) };
+        let Some(site) = Site::new("base-outage")? else {
+            return Ok(());
+        };
         let key = key(&site, "key")?;
         let mut node = cacheless(&site, &key)?;
         if case == "discarded" {
             let path = node.containerd.dir.join("config.toml");
             let line = "snapshotter = \"nydus\"\n";
             let config = std::fs::read_to_string(&path)?;
-            std::fs::write(path, config.replace(line, &format!("{line}discard_unpacked_layers = true\n")))?;
+            std::fs::write(
+                path,
+                config.replace(line, &format!("{line}discard_unpacked_layers = true\n")),
+            )?;
             node.containerd.process.crash()?;
             node.containerd.restart()?;
         }
@@ -111,12 +136,21 @@ async fn ordinary_image_survives_an_outage() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ordinary_image_on_an_attached_one_survives_an_outage() -> Result<()> {
-    let Some(site) = Site::new("base-attached")? else { return Ok(()) };
+    let Some(site) = Site::new("base-attached")? else {
+        return Ok(());
+    };
     let layers = [shell()?, noise("data", 1, BASE)?];
     let base = site.push("base", &layers).await?;
     let [source, target] = ["1", "nydus"].map(|tag| format!("{}/base:{tag}", site.registry.host));
     run(nydusify("convert", &source, &target, &site.scratch.path().join("work"))?.arg("--with-referrer"))?;
-    let node = lone(&site, "n", &Setup { direct: true, ..site.setup(&["enable_referrer_detect"]) })?;
+    let node = lone(
+        &site,
+        "n",
+        &Setup {
+            direct: true,
+            ..site.setup(&["enable_referrer_detect"])
+        },
+    )?;
     pull_lazily(&node, &base, &layers[1]).await?;
 
     let image = push_on_base(&site, "ordinary").await?;
@@ -129,7 +163,9 @@ async fn ordinary_image_on_an_attached_one_survives_an_outage() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn download_outlasts_a_failure_and_a_restart() -> Result<()> {
-    let Some(site) = Site::new("base-restart")? else { return Ok(()) };
+    let Some(site) = Site::new("base-restart")? else {
+        return Ok(());
+    };
     let key = key(&site, "key")?;
     let mut node = cacheless(&site, &key)?;
     pull_signed(&node, &key, &push_on_base(&site, "signed").await?).await?;
@@ -153,9 +189,18 @@ async fn download_outlasts_a_failure_and_a_restart() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kubelet_is_told_what_a_removal_frees() -> Result<()> {
-    let Some(site) = Site::new("base-sizes")? else { return Ok(()) };
+    let Some(site) = Site::new("base-sizes")? else {
+        return Ok(());
+    };
     let key = key(&site, "key")?;
-    let node = lone(&site, "n", &Setup { image_service: true, ..trusting(&site, &[&key]) })?;
+    let node = lone(
+        &site,
+        "n",
+        &Setup {
+            image_service: true,
+            ..trusting(&site, &[&key])
+        },
+    )?;
     let kubelet = Cri::connect(&node.dir.join("snap.sock"), &node.dir.join("pods")).await?;
     let image = site.push("signed", &[shell()?, noise("data", 1, 12 * MIB)?]).await?;
     pull_signed(&node, &key, &image).await?;
@@ -168,6 +213,10 @@ async fn kubelet_is_told_what_a_removal_frees() -> Result<()> {
 
     kubelet.remove_image(&image).await?;
     node.settle()?;
-    ensure!(data_files(&node.dir.join("cache")).is_empty(), "{}", node.snapshotter.log());
+    ensure!(
+        data_files(&node.dir.join("cache")).is_empty(),
+        "{}",
+        node.snapshotter.log()
+    );
     Ok(())
 }

@@ -9,8 +9,12 @@ const DIFF_ID: &str = "vnd.shoal.index.diff-id";
 async fn attach(client: &Client, artifact: &Value) -> Result<()> {
     let bytes = artifact.to_string();
     let tag = client.manifest("app", "1").await?.digest.replace(':', "-");
-    let key = artifact["annotations"]["vnd.shoal.index.key"].as_str().context("a key")?;
-    let digest = client.put_manifest("app", &format!("{tag}.{key}.index"), MANIFEST, bytes.clone().into()).await?;
+    let key = artifact["annotations"]["vnd.shoal.index.key"]
+        .as_str()
+        .context("a key")?;
+    let digest = client
+        .put_manifest("app", &format!("{tag}.{key}.index"), MANIFEST, bytes.clone().into())
+        .await?;
     let entry =
         json!({"mediaType": MANIFEST, "digest": digest, "size": bytes.len(), "artifactType": artifact["artifactType"]});
     let list = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": [entry]});
@@ -20,12 +24,17 @@ async fn attach(client: &Client, artifact: &Value) -> Result<()> {
 
 fn stored(site: &Site, digest: &str) -> std::path::PathBuf {
     let hex = digest.trim_start_matches("sha256:");
-    site.scratch.path().join(format!("registry/data/docker/registry/v2/blobs/sha256/{}/{hex}/data", &hex[..2]))
+    site.scratch.path().join(format!(
+        "registry/data/docker/registry/v2/blobs/sha256/{}/{hex}/data",
+        &hex[..2]
+    ))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn image_without_a_valid_index_is_unpacked_with_one_reason() -> Result<()> {
-    let Some(site) = Site::new("signed-forged")? else { return Ok(()) };
+    let Some(site) = Site::new("signed-forged")? else {
+        return Ok(());
+    };
     let [trusted, stranger] = [key(&site, "trusted")?, key(&site, "stranger")?];
     let client = client(&site)?;
     let node = lone(&site, "n", &trusting(&site, &[&trusted]))?;
@@ -42,7 +51,12 @@ async fn image_without_a_valid_index_is_unpacked_with_one_reason() -> Result<()>
         let layers = [Layer::of(&[file("name", case)])?];
         let image = site.push("app", &layers).await?;
         if case != "unsigned" {
-            if case.starts_with("wrong key") { &stranger } else { &trusted }.index(&image)?;
+            if case.starts_with("wrong key") {
+                &stranger
+            } else {
+                &trusted
+            }
+            .index(&image)?;
             let (_, mut own) = artifact(&client, "app", "1").await?;
             let mut index = evil["layers"][0].clone();
             let honest = own["layers"][0].clone();
@@ -68,13 +82,19 @@ async fn image_without_a_valid_index_is_unpacked_with_one_reason() -> Result<()>
         node.cri().await?.pull(&image).await?;
         let log = node.snapshotter.log();
         let lines = Vec::from_iter(log.lines().filter(|line| line.contains("not read lazily")));
-        ensure!(has(&node, &layers[0])? && lines.len() == count && lines[count - 1].contains(reason), "{case}: {log}");
+        ensure!(
+            has(&node, &layers[0])? && lines.len() == count && lines[count - 1].contains(reason),
+            "{case}: {log}"
+        );
         let report = doctor(&node, Some(&image))?;
         ensure!(report.contains(reason), "{case}: {report}");
         if case == "unsigned" {
             trusted.index(&image)?;
             let report = doctor(&node, Some(&image))?;
-            ensure!(report.contains("it has one now") && !report.contains("nydusify index"), "{report}");
+            ensure!(
+                report.contains("it has one now") && !report.contains("nydusify index"),
+                "{report}"
+            );
         }
     }
     ensure!(!node.snapshotter.log().contains(LAZY));
@@ -83,15 +103,31 @@ async fn image_without_a_valid_index_is_unpacked_with_one_reason() -> Result<()>
 
 #[tokio::test(flavor = "multi_thread")]
 async fn image_that_claims_another_diff_id_is_neither_signed_nor_skipped() -> Result<()> {
-    let Some(site) = Site::new("signed-claim")? else { return Ok(()) };
+    let Some(site) = Site::new("signed-claim")? else {
+        return Ok(());
+    };
     let key = key(&site, "key")?;
     let client = client(&site)?;
     let honest = [Layer::of(&[file("name", "honest")])?, shell()?];
     let evil = Layer::of(&[file("name", "evil")])?;
     key.index(&site.push("app", &[evil.clone(), shell()?]).await?)?;
     let (_, signed) = artifact(&client, "app", "1").await?;
-    let liar = site.push("app", &[Layer { diff_id: honest[0].diff_id, ..evil }, shell()?]).await?;
-    ensure!(key.index(&liar).is_err_and(|error| error.to_string().contains("nothing was signed")));
+    let liar = site
+        .push(
+            "app",
+            &[
+                Layer {
+                    diff_id: honest[0].diff_id,
+                    ..evil
+                },
+                shell()?,
+            ],
+        )
+        .await?;
+    ensure!(
+        key.index(&liar)
+            .is_err_and(|error| error.to_string().contains("nothing was signed"))
+    );
     ensure!(artifact(&client, "app", "1").await.is_err());
 
     attach(&client, &signed).await?;
@@ -105,16 +141,28 @@ async fn image_that_claims_another_diff_id_is_neither_signed_nor_skipped() -> Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lookup_without_an_index_takes_at_most_three_requests() -> Result<()> {
-    let Some(site) = Site::new("signed-lookup")? else { return Ok(()) };
+    let Some(site) = Site::new("signed-lookup")? else {
+        return Ok(());
+    };
     let keys = [key(&site, "a")?, key(&site, "b")?];
     let image = site.push("app", &smoke::layers()?).await?;
     let mut requests = Vec::new();
     for (name, keys) in [("without", &[][..]), ("with", &keys.each_ref())] {
-        let node = lone(&site, name, &Setup { direct: false, ..trusting(&site, keys) })?;
+        let node = lone(
+            &site,
+            name,
+            &Setup {
+                direct: false,
+                ..trusting(&site, keys)
+            },
+        )?;
         let before = site.link.traffic();
         node.cri().await?.pull(&image).await?;
         requests.push((site.link.traffic() - before).requests);
     }
-    ensure!((requests[0] + 1..=requests[0] + 3).contains(&requests[1]), "{requests:?}");
+    ensure!(
+        (requests[0] + 1..=requests[0] + 3).contains(&requests[1]),
+        "{requests:?}"
+    );
     Ok(())
 }

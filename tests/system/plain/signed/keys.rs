@@ -18,12 +18,18 @@ fn replace_key(node: &mut Node, old: &Key, new: &Key) -> Result<()> {
 /// Returns the files of this name in all snapshots.
 fn in_snapshots(node: &Node, name: &str) -> Result<Vec<std::path::PathBuf>> {
     let snapshots = std::fs::read_dir(node.dir.join("snap/snapshots"))?.collect::<Result<Vec<_>, _>>()?;
-    Ok(snapshots.iter().map(|snapshot| snapshot.path().join(name)).filter(|path| path.exists()).collect())
+    Ok(snapshots
+        .iter()
+        .map(|snapshot| snapshot.path().join(name))
+        .filter(|path| path.exists())
+        .collect())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn layer_of_removed_key_is_checked_unless_it_is_signed_again() -> Result<()> {
-    let Some(site) = Site::new("signed-removed")? else { return Ok(()) };
+    let Some(site) = Site::new("signed-removed")? else {
+        return Ok(());
+    };
     let [old, new] = [key(&site, "old")?, key(&site, "new")?];
     let layers = [smoke::layers()?, vec![noise("data", 1, 3 * MIB)?]].concat();
     let dropped = site.push("dropped", &layers).await?;
@@ -52,12 +58,16 @@ async fn layer_of_removed_key_is_checked_unless_it_is_signed_again() -> Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn false_files_of_removed_key_serve_no_new_container() -> Result<()> {
-    let Some(site) = Site::new("signed-stolen")? else { return Ok(()) };
+    let Some(site) = Site::new("signed-stolen")? else {
+        return Ok(());
+    };
     let [stolen, new] = [key(&site, "stolen")?, key(&site, "new")?];
     let mut node = lone(&site, "n", &trusting(&site, &[&stolen]))?;
     let mut images = Vec::new();
     for (repository, text) in [("app", "right"), ("forged", "wrong")] {
-        let image = site.push(repository, &[Layer::of(&[file("name", text)])?, shell()?]).await?;
+        let image = site
+            .push(repository, &[Layer::of(&[file("name", text)])?, shell()?])
+            .await?;
         stolen.index(&image)?;
         node.cri().await?.pull(&image).await?;
         images.push(image);
@@ -73,14 +83,21 @@ async fn false_files_of_removed_key_serve_no_new_container() -> Result<()> {
 
     // A thief's index would have made such a bootstrap. No container may start after the swap, because nydusd
     // refuses to load an idle image again if its bootstrap has changed.
-    let [one, other] = &in_snapshots(&node, "fs/image/image.boot")?[..] else { anyhow::bail!("two images") };
+    let [one, other] = &in_snapshots(&node, "fs/image/image.boot")?[..] else {
+        anyhow::bail!("two images")
+    };
     let swapped = [std::fs::read(other)?, std::fs::read(one)?];
     for (path, bytes) in [one, other].into_iter().zip(swapped) {
         std::fs::remove_file(path)?;
         std::fs::write(path, bytes)?;
     }
     replace_key(&mut node, &stolen, &new)?;
-    let refusal = format!("{:#}", output(&node, &images[0], "true").err().context("it runs on false files")?);
+    let refusal = format!(
+        "{:#}",
+        output(&node, &images[0], "true")
+            .err()
+            .context("it runs on false files")?
+    );
     ensure!(refusal.contains("does not match its diff ID (`/name`"), "{refusal}");
     Ok(())
 }

@@ -8,16 +8,31 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pull_does_not_borrow_a_password_that_is_being_refused() -> Result<()> {
-    let Some(site) = Site::new("signed-passwords")? else { return Ok(()) };
+    let Some(site) = Site::new("signed-passwords")? else {
+        return Ok(());
+    };
     let key = key(&site, "key")?;
     let layers = [shell()?, noise("data", 1, MIB)?];
     key.index(&site.push("app", &layers).await?)?;
     let [source, target] = ["1", "nydus"].map(|tag| format!("{}/app:{tag}", site.registry.host));
-    run(&mut nydusify("convert", &source, &target, &site.scratch.path().join("work"))?)?;
+    run(&mut nydusify(
+        "convert",
+        &source,
+        &target,
+        &site.scratch.path().join("work"),
+    )?)?;
 
-    for (name, tag, is_public) in [("signed", "1", false), ("converted", "nydus", false), ("public", "1", true)] {
+    for (name, tag, is_public) in [
+        ("signed", "1", false),
+        ("converted", "nydus", false),
+        ("public", "1", true),
+    ] {
         let proxy = BasicAuthProxy::start(&site.registry.host, Some("right")).await?;
-        let setup = Setup { registry: proxy.host.clone(), image_service: true, ..trusting(&site, &[&key]) };
+        let setup = Setup {
+            registry: proxy.host.clone(),
+            image_service: true,
+            ..trusting(&site, &[&key])
+        };
         let node = lone(&site, name, &setup)?;
         node.cri().await?;
         let kubelet = Cri::connect(&node.dir.join("snap.sock"), &node.dir.join("pods")).await?;
@@ -38,7 +53,11 @@ async fn pull_does_not_borrow_a_password_that_is_being_refused() -> Result<()> {
         }
         ensure!(!has(&node, &layers[1])?, "{name}: {}", node.snapshotter.log());
         ensure!(read(&node, &start(&node, &image)?)? == Content::noise(1, MIB).bytes());
-        ensure!(proxy.wrong_logins() == 1, "{name}: {} wrong logins", proxy.wrong_logins());
+        ensure!(
+            proxy.wrong_logins() == 1,
+            "{name}: {} wrong logins",
+            proxy.wrong_logins()
+        );
         drop(gate);
         ensure!(stale.await?.is_err(), "{name}");
     }

@@ -22,7 +22,12 @@ async fn push(site: &Site, version: u64, config: Value) -> Result<String> {
         file("etc/passwd", "root:x:0:0::/:/bin/sh\napp:x:12:34::/:/bin/sh\n"),
         file("etc/group", "video:x:44:other,app\naudio:x:45:apps\n"),
     ])?;
-    let layers = [shell()?, noise("hot", version, HOT)?, library, noise("cold", 10 + version, 3 * HOT)?];
+    let layers = [
+        shell()?,
+        noise("hot", version, HOT)?,
+        library,
+        noise("cold", 10 + version, 3 * HOT)?,
+    ];
     image::push(&client(site)?, "app", &version.to_string(), &layers, config).await?;
     Ok(format!("{}/app:{version}", site.link.host))
 }
@@ -41,7 +46,12 @@ fn convert(site: &Site, image: &str, flags: &[&str]) -> Result<String> {
 fn attach(site: &Site, image: &str, flags: &[&str]) -> Result<String> {
     let work = site.scratch.dir("profile")?;
     let mut command = Command::new(bin("nydusify")?);
-    let output = command.env("TMPDIR", &work).args(["profile", image, "--work-dir"]).arg(&work).args(flags).output()?;
+    let output = command
+        .env("TMPDIR", &work)
+        .args(["profile", image, "--work-dir"])
+        .arg(&work)
+        .args(flags)
+        .output()?;
     let log = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(std::fs::read_dir(&work)?.count(), 0, "{log}");
     ensure!(output.status.success(), log);
@@ -59,25 +69,37 @@ async fn prefetched(site: &Site, name: &str, image: &str, setup: &Setup) -> Resu
     node.cri().await?.pull(image).await?;
     output(&node, image, "true")?;
     until(&node, || Ok((site.link.traffic() - before).bytes > HOT))?;
-    let found = run(Command::new("find").arg(&node.dir).args(["-xdev", "-name", profile::FILE_NAME]))?;
+    let found = run(Command::new("find")
+        .arg(&node.dir)
+        .args(["-xdev", "-name", profile::FILE_NAME]))?;
     let path = Path::new(found.trim());
     let ranks = profile::ranks(profile::decode(&std::fs::read(path)?).context("an invalid profile")?);
     let mut files = Vec::new();
-    profile::visit_files(&Bootstrap::open(std::fs::read(path.with_file_name("image.boot"))?)?, |file| {
-        files.extend(file.ranked(&ranks).map(|(rank, _)| (rank, file.path.display().to_string())));
-    })?;
+    profile::visit_files(
+        &Bootstrap::open(std::fs::read(path.with_file_name("image.boot"))?)?,
+        |file| {
+            files.extend(
+                file.ranked(&ranks)
+                    .map(|(rank, _)| (rank, file.path.display().to_string())),
+            );
+        },
+    )?;
     files.sort();
     let is_data = |path: &String| !path.starts_with("/bin/") && !path.starts_with("/etc/");
     Ok(files.into_iter().map(|(_, path)| path).filter(is_data).collect())
 }
 
 async fn manifest(site: &Site, tag: &str) -> Result<Value> {
-    Ok(serde_json::from_slice(&client(site)?.manifest("app", tag).await?.bytes)?)
+    Ok(serde_json::from_slice(
+        &client(site)?.manifest("app", tag).await?.bytes,
+    )?)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn converted_image_brings_its_profile_and_passes_it_on() -> Result<()> {
-    let Some(site) = Site::new("profile")? else { return Ok(()) };
+    let Some(site) = Site::new("profile")? else {
+        return Ok(());
+    };
     let setup = trusting(&site, &[]);
     let old = convert(&site, &push(&site, 1, reading()).await?, &[])?;
     let new = convert(&site, &push(&site, 2, reading()).await?, &["--merge-platform"])?;
@@ -89,16 +111,29 @@ async fn converted_image_brings_its_profile_and_passes_it_on() -> Result<()> {
     let [before, after] = [&before, &after].map(|it| it["layers"].as_array().and_then(|it| it.split_last()).unwrap());
     ensure!(before.1 == after.1 && before.0["annotations"] == after.0["annotations"] && before.0 != after.0);
     assert_eq!(prefetched(&site, "a", &old, &setup).await?, ["/hot", "/lib1.0/a.dat"]);
-    run(Command::new(bin("nydusify")?).args(["check", "--target", &old, "--work-dir"]).arg(site.scratch.dir("work")?))?;
+    run(Command::new(bin("nydusify")?)
+        .args(["check", "--target", &old, "--work-dir"])
+        .arg(site.scratch.dir("work")?))?;
 
     let (index, traffic) = (manifest(&site, "2-nydus").await?, site.link.traffic());
     attach(&site, &new, &["--from-image", &old, "--tag", "next"])?;
     ensure!((site.link.traffic() - traffic).bytes < MIB / 4 && manifest(&site, "2-nydus").await? == index);
     let next = manifest(&site, "next").await?;
-    ensure!(next["manifests"][0] == index["manifests"][0], "the original stays in the index: {next}");
-    let (tagged, detecting) =
-        (new.replace("2-nydus", "next"), Setup { experimental: vec!["enable_index_detect"], ..setup });
-    assert_eq!(prefetched(&site, "b", &tagged, &detecting).await?, ["/hot", "/lib2.0/a.dat"]);
+    ensure!(
+        next["manifests"][0] == index["manifests"][0],
+        "the original stays in the index: {next}"
+    );
+    let (tagged, detecting) = (
+        new.replace("2-nydus", "next"),
+        Setup {
+            experimental: vec!["enable_index_detect"],
+            ..setup
+        },
+    );
+    assert_eq!(
+        prefetched(&site, "b", &tagged, &detecting).await?,
+        ["/hot", "/lib2.0/a.dat"]
+    );
     attach(&site, &tagged, &["--from-image", &old])?;
     ensure!(manifest(&site, "next").await? == next, "a repetition changes nothing");
     Ok(())
@@ -106,7 +141,9 @@ async fn converted_image_brings_its_profile_and_passes_it_on() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn signed_index_brings_a_profile_and_passes_it_on() -> Result<()> {
-    let Some(site) = Site::new("profile-signed")? else { return Ok(()) };
+    let Some(site) = Site::new("profile-signed")? else {
+        return Ok(());
+    };
     let [other, key] = [key(&site, "other")?, key(&site, "key")?];
     // Only the first key's artifact is looked for by its tag, and the referrers list all revisions.
     let (setup, private) = (trusting(&site, &[&other, &key]), key.private.to_str().unwrap());
@@ -123,7 +160,11 @@ async fn signed_index_brings_a_profile_and_passes_it_on() -> Result<()> {
     attach(&site, &new, &["--key", private, "--from-image", &old])?;
     assert_eq!(prefetched(&site, "b", &new, &setup).await?, ["/hot", "/lib2.0/a.dat"]);
 
-    delete_blob(&site, "app", blobs(&artifact(&client(&site)?, "app", "2").await?.1, "profile")[0])?;
+    delete_blob(
+        &site,
+        "app",
+        blobs(&artifact(&client(&site)?, "app", "2").await?.1, "profile")[0],
+    )?;
     let late = lone(&site, "late", &setup)?;
     late.cri().await?.pull(&new).await?;
     let log = late.snapshotter.log();
@@ -133,12 +174,18 @@ async fn signed_index_brings_a_profile_and_passes_it_on() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn profile_is_taken_from_a_node_whose_container_still_runs() -> Result<()> {
-    let Some(site) = Site::new("profile-node")? else { return Ok(()) };
+    let Some(site) = Site::new("profile-node")? else {
+        return Ok(());
+    };
     let setup = trusting(&site, &[]);
     let image = convert(&site, &push(&site, 1, reading()).await?, &[])?;
     let node = lone(&site, "gpu", &setup)?;
     node.cri().await?.pull(&image).await?;
-    let export = || run(Command::new(bin("nydusctl")?).args(["profile", &image, "--root"]).arg(node.dir.join("snap")));
+    let export = || {
+        run(Command::new(bin("nydusctl")?)
+            .args(["profile", &image, "--root"])
+            .arg(node.dir.join("snap")))
+    };
     ensure!(export().is_err_and(|error| error.to_string().contains("run a container of it")));
     read(&node, &start(&node, &image)?.replace("/data", "/hot"))?;
     let list = site.scratch.path().join("list.json");
@@ -148,8 +195,14 @@ async fn profile_is_taken_from_a_node_whose_container_still_runs() -> Result<()>
 
     std::fs::write(&list, "/linked/a.dat\n/absent\n/hot\n")?;
     let log = attach(&site, &image, &["--from-file", list.to_str().unwrap()])?;
-    ensure!(log.contains("lacks 1 of the listed paths") && log.contains("/absent"), log);
-    assert_eq!(prefetched(&site, "listed", &image, &setup).await?, ["/lib1.0/a.dat", "/hot"]);
+    ensure!(
+        log.contains("lacks 1 of the listed paths") && log.contains("/absent"),
+        log
+    );
+    assert_eq!(
+        prefetched(&site, "listed", &image, &setup).await?,
+        ["/lib1.0/a.dat", "/hot"]
+    );
     std::fs::write(&list, "/absent\n")?;
     ensure!(refusal(&site, &image, &["--from-file", list.to_str().unwrap()]).contains("none of the files"));
     Ok(())
@@ -157,7 +210,9 @@ async fn profile_is_taken_from_a_node_whose_container_still_runs() -> Result<()>
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recording_runs_as_configured_and_attaches_no_failed_start() -> Result<()> {
-    let Some(site) = Site::new("profile-server")? else { return Ok(()) };
+    let Some(site) = Site::new("profile-server")? else {
+        return Ok(());
+    };
     let config = json!({"User": "app", "WorkingDir": "/lib1.0", "Env": ["PATH=/bin", "A=image", "B=image"]});
     let image = convert(&site, &push(&site, 1, config).await?, &[])?;
     let before = manifest(&site, "1-nydus").await?;
@@ -169,36 +224,61 @@ async fn recording_runs_as_configured_and_attaches_no_failed_start() -> Result<(
 
     let volume = format!("{}/Cargo.toml:/given:ro", env!("CARGO_MANIFEST_DIR"));
     let server = "test -s /given && echo $(id -u) $(id -G) $PWD $A $B; printf LISTEN; echo ING; sleep 600";
-    let flags = ["--until", "LISTENING", "--env", "B=flag", "--volume", &volume, "--", "sh", "-c", server];
+    let flags = [
+        "--until",
+        "LISTENING",
+        "--env",
+        "B=flag",
+        "--volume",
+        &volume,
+        "--",
+        "sh",
+        "-c",
+        server,
+    ];
     let log = attach(&site, &image, &flags)?;
-    ensure!(log.contains("12 34 44 /lib1.0 image flag\n") && manifest(&site, "1-nydus").await? != before, log);
+    ensure!(
+        log.contains("12 34 44 /lib1.0 image flag\n") && manifest(&site, "1-nydus").await? != before,
+        log
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_recording_leaves_no_container_and_no_mount() -> Result<()> {
-    let Some(site) = Site::new("profile-killed")? else { return Ok(()) };
+    let Some(site) = Site::new("profile-killed")? else {
+        return Ok(());
+    };
     let image = convert(&site, &push(&site, 1, reading()).await?, &[])?;
     let [work, temporary, shared] = ["profile", "temporary", "shared"].map(|name| site.scratch.dir(name).unwrap());
     let mut command = Command::new(bin("nydusify")?);
-    command.env("TMPDIR", &temporary).args(["profile", &image, "--work-dir"]).arg(work);
+    command
+        .env("TMPDIR", &temporary)
+        .args(["profile", &image, "--work-dir"])
+        .arg(work);
     // The pipe has a writer for as long as the container lives.
     let pipe = shared.join("pipe");
     run(Command::new("mkfifo").arg(&pipe))?;
     command.arg("--volume").arg(format!("{}:/shared", shared.display()));
-    let mut nydusify = command.args(["--until", "never", "--", "sh", "-c", "sleep 600 >/shared/pipe"]).spawn()?;
+    let mut nydusify = command
+        .args(["--until", "never", "--", "sh", "-c", "sleep 600 >/shared/pipe"])
+        .spawn()?;
     let mut reader = Command::new("cat").arg(&pipe).spawn()?;
     let opened = || std::fs::read_link(format!("/proc/{}/fd/3", reader.id())).is_ok_and(|path| path == pipe);
     wait::until("the container", opened)?;
     nydusify.kill()?;
     nydusify.wait()?;
     wait::until("the end of the container", || reader.try_wait().unwrap().is_some())?;
-    wait::until("the end of its mounts", || std::fs::read_dir(&temporary).unwrap().next().is_none())
+    wait::until("the end of its mounts", || {
+        std::fs::read_dir(&temporary).unwrap().next().is_none()
+    })
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn platforms_that_are_profiled_at_once_keep_both_profiles() -> Result<()> {
-    let Some(site) = Site::new("profile-platforms")? else { return Ok(()) };
+    let Some(site) = Site::new("profile-platforms")? else {
+        return Ok(());
+    };
     let client = client(&site)?;
     let mut entries = Vec::new();
     for (version, architecture) in [(1, "amd64"), (2, "arm64")] {
@@ -210,19 +290,36 @@ async fn platforms_that_are_profiled_at_once_keep_both_profiles() -> Result<()> 
         );
     }
     let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries});
-    client.put_manifest("app", "both", INDEX, index.to_string().into()).await?;
+    client
+        .put_manifest("app", "both", INDEX, index.to_string().into())
+        .await?;
     let list = site.scratch.path().join("list");
     std::fs::write(&list, "/hot")?;
     let start = |platform| {
         let mut command = Command::new(bin("nydusify")?);
-        command.args(["profile", &format!("{}/app:both", site.link.host), "--platform", platform, "--from-file"]);
-        anyhow::Ok(command.arg(&list).arg("--work-dir").arg(site.scratch.dir(platform)?).spawn()?)
+        command.args([
+            "profile",
+            &format!("{}/app:both", site.link.host),
+            "--platform",
+            platform,
+            "--from-file",
+        ]);
+        anyhow::Ok(
+            command
+                .arg(&list)
+                .arg("--work-dir")
+                .arg(site.scratch.dir(platform)?)
+                .spawn()?,
+        )
     };
     for mut running in [start("amd64")?, start("arm64")?] {
         ensure!(running.wait()?.success());
     }
     let after = manifest(&site, "both").await?;
-    ensure!((0..2).all(|at| after["manifests"][at]["digest"] != index["manifests"][at]["digest"]), "{after}");
+    ensure!(
+        (0..2).all(|at| after["manifests"][at]["digest"] != index["manifests"][at]["digest"]),
+        "{after}"
+    );
     Ok(())
 }
 
@@ -238,7 +335,9 @@ async fn recorded_container_is_like_that_of_an_engine() -> Result<()> {
         test "$(ulimit -n)" = "$(ulimit -Hn)"
         test -d /var/state -a -s /lib1.0/a.dat -a -s /outer/inner -a -z "$UNSET"
         echo logged >/dev/stdout"#;
-    let Some(site) = Site::new("profile-engine")? else { return Ok(()) };
+    let Some(site) = Site::new("profile-engine")? else {
+        return Ok(());
+    };
     let config = json!({
         "User": "app",
         "Entrypoint": [""],
@@ -248,8 +347,14 @@ async fn recorded_container_is_like_that_of_an_engine() -> Result<()> {
     });
     let image = convert(&site, &push(&site, 1, config).await?, &[])?;
     let mut command = Command::new("prlimit");
-    command.arg("--nofile=512:").arg(bin("nydusify")?).args(["profile", &image]);
-    command.arg(format!("--volume={}/Cargo.toml:/outer/inner:ro", env!("CARGO_MANIFEST_DIR")));
+    command
+        .arg("--nofile=512:")
+        .arg(bin("nydusify")?)
+        .args(["profile", &image]);
+    command.arg(format!(
+        "--volume={}/Cargo.toml:/outer/inner:ro",
+        env!("CARGO_MANIFEST_DIR")
+    ));
     command.arg(format!("--volume={}:/outer", site.scratch.dir("outer")?.display()));
     run(command.arg("--work-dir").arg(site.scratch.dir("profile")?)).map(drop)
 }
@@ -258,13 +363,20 @@ async fn recorded_container_is_like_that_of_an_engine() -> Result<()> {
 fn attach_signed(site: &Site, image: &str, key: &Key, flags: &[&str]) -> Result<String> {
     let list = site.scratch.path().join("list");
     std::fs::write(&list, "/hot")?;
-    let source = ["--key", key.private.to_str().unwrap(), "--from-file", list.to_str().unwrap()];
+    let source = [
+        "--key",
+        key.private.to_str().unwrap(),
+        "--from-file",
+        list.to_str().unwrap(),
+    ];
     attach(site, image, &[&source, flags].concat())
 }
 
 /// Runs a command of `nydusify` with a source and a target, and returns its log.
 fn log_of(site: &Site, verb: &str, source: &str, target: &str, flags: &[&str]) -> Result<String> {
-    let output = nydusify(verb, source, target, &site.scratch.dir("work")?)?.args(flags).output()?;
+    let output = nydusify(verb, source, target, &site.scratch.dir("work")?)?
+        .args(flags)
+        .output()?;
     let log = String::from_utf8_lossy(&output.stderr).into_owned();
     ensure!(output.status.success(), log);
     Ok(log)
@@ -272,16 +384,25 @@ fn log_of(site: &Site, verb: &str, source: &str, target: &str, flags: &[&str]) -
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_key_takes_the_profile_over() -> Result<()> {
-    let Some(site) = Site::new("profile-keys")? else { return Ok(()) };
+    let Some(site) = Site::new("profile-keys")? else {
+        return Ok(());
+    };
     let image = push(&site, 1, reading()).await?;
     let early = key(&site, "early")?;
     early.index(&image)?;
     attach_signed(&site, &image, &key(&site, "old")?, &[])?;
-    attach(&site, &image, &["--key", early.private.to_str().unwrap(), "--from-image", &image])?;
+    attach(
+        &site,
+        &image,
+        &["--key", early.private.to_str().unwrap(), "--from-image", &image],
+    )?;
 
     let new = key(&site, "new")?;
     new.index(&image)?;
-    assert_eq!(prefetched(&site, "a", &image, &trusting(&site, &[&new])).await?, ["/hot"]);
+    assert_eq!(
+        prefetched(&site, "a", &image, &trusting(&site, &[&new])).await?,
+        ["/hot"]
+    );
 
     let (_, latest) = artifact(&client(&site)?, "app", "1").await?;
     delete_blob(&site, "app", blobs(&latest, "profile")[0])?;
@@ -292,13 +413,18 @@ async fn new_key_takes_the_profile_over() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn conversion_that_loses_a_profile_names_the_command_that_restores_it() -> Result<()> {
-    let Some(site) = Site::new("profile-lost")? else { return Ok(()) };
+    let Some(site) = Site::new("profile-lost")? else {
+        return Ok(());
+    };
     let key = key(&site, "key")?;
     let image = push(&site, 1, reading()).await?;
     let converted = format!("{image}-nydus");
     let plain = format!("{image}-plain");
     let follow_advice = |log: String| {
-        let command = log.rsplit('`').find_map(|part| part.strip_prefix("nydusify profile ")).context(log.clone())?;
+        let command = log
+            .rsplit('`')
+            .find_map(|part| part.strip_prefix("nydusify profile "))
+            .context(log.clone())?;
         let command = command.replace("FILE", key.private.to_str().unwrap());
         let words = Vec::from_iter(command.split(' '));
         attach(&site, words[0], &words[1..])
@@ -313,27 +439,47 @@ async fn conversion_that_loses_a_profile_names_the_command_that_restores_it() ->
     ensure!(log.contains("replaces an earlier conversion"), log);
     follow_advice(log)?;
     follow_advice(log_of(&site, "convert", &converted, &plain, &["--reverse"])?)?;
-    assert_eq!(prefetched(&site, "a", &plain, &trusting(&site, &[&key])).await?, ["/hot"]);
+    assert_eq!(
+        prefetched(&site, "a", &plain, &trusting(&site, &[&key])).await?,
+        ["/hot"]
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn other_platforms_are_indexed_or_named() -> Result<()> {
-    let Some(site) = Site::new("profile-others")? else { return Ok(()) };
+    let Some(site) = Site::new("profile-others")? else {
+        return Ok(());
+    };
     let client = client(&site)?;
     let mut entries = Vec::new();
     for architecture in ["amd64", "arm64"] {
-        image::push(&client, "app", architecture, &[Layer::of(&[file("hot", architecture)])?], json!({})).await?;
+        image::push(
+            &client,
+            "app",
+            architecture,
+            &[Layer::of(&[file("hot", architecture)])?],
+            json!({}),
+        )
+        .await?;
         let mut entry = descriptor(MANIFEST, &client.manifest("app", architecture).await?.bytes);
         entry["platform"] = json!({"os": "linux", "architecture": architecture});
         entries.push(entry);
     }
     let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries});
-    client.put_manifest("app", "both", INDEX, index.to_string().into()).await?;
+    client
+        .put_manifest("app", "both", INDEX, index.to_string().into())
+        .await?;
     let image = format!("{}/app:both", site.link.host);
     let log = attach_signed(&site, &image, &key(&site, "one")?, &["--platform=linux/amd64"])?;
     ensure!(log.contains("no signed index for linux/arm64"), log);
-    let log = log_of(&site, "copy", &image, &image.replace("app:", "copy:"), &["--all-platforms"])?;
+    let log = log_of(
+        &site,
+        "copy",
+        &image,
+        &image.replace("app:", "copy:"),
+        &["--all-platforms"],
+    )?;
     ensure!(log.contains("startup profile") && log.contains("--referrers"), log);
 
     let key = key(&site, "all")?;
@@ -345,10 +491,18 @@ async fn other_platforms_are_indexed_or_named() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn prefetch_pattern_that_matches_nothing_is_named() -> Result<()> {
-    let Some(site) = Site::new("prefetch-unmatched")? else { return Ok(()) };
+    let Some(site) = Site::new("prefetch-unmatched")? else {
+        return Ok(());
+    };
     let image = site.push("app", &[Layer::of(&[file("lib/a", "a")])?]).await?;
     for (pattern, is_named) in [("/lib", false), ("/lib/*", true)] {
-        let log = log_of(&site, "convert", &image, &format!("{image}-nydus"), &["--prefetch-dir", pattern])?;
+        let log = log_of(
+            &site,
+            "convert",
+            &image,
+            &format!("{image}-nydus"),
+            &["--prefetch-dir", pattern],
+        )?;
         ensure!(log.contains("prefetch pattern matches nothing") == is_named, log);
     }
     Ok(())

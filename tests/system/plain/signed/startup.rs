@@ -8,19 +8,26 @@ use super::*;
 async fn prefetched(node: &Node, image: &str) -> Result<usize> {
     node.cri().await?.pull(image).await?;
     let path =
-        run(std::process::Command::new("find").arg(&node.dir).args(["-xdev", "-path", "*/fs/image/image.boot"]))?;
+        run(std::process::Command::new("find")
+            .arg(&node.dir)
+            .args(["-xdev", "-path", "*/fs/image/image.boot"]))?;
     let bytes = std::fs::read(path.trim()).with_context(|| node.snapshotter.log())?;
     Ok(Bootstrap::open(bytes)?.prefetch()?.len())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn startup_files_are_prefetched_and_may_be_lost() -> Result<()> {
-    let Some(site) = Site::new("signed-startup")? else { return Ok(()) };
+    let Some(site) = Site::new("signed-startup")? else {
+        return Ok(());
+    };
     let key = key(&site, "key")?;
     let client = client(&site)?;
     let script = |name, runs| file(name, format!("#!/bin/sh\n{runs}\n")).mode(0o755);
     // Only the contents of both layers lead to the last file.
-    let lower = [file("data", Content::noise(1, 5 * MIB / 2).bytes()), script("second", "/third")];
+    let lower = [
+        file("data", Content::noise(1, 5 * MIB / 2).bytes()),
+        script("second", "/third"),
+    ];
     let upper = [script("first", "/second"), script("third", ""), script("unused", "")];
     let layers = [Layer::stored(&tar(&lower))?, Layer::of(&upper)?];
     image::push(&client, "app", "1", &layers, json!({"Cmd": ["/first"]})).await?;
@@ -29,8 +36,14 @@ async fn startup_files_are_prefetched_and_may_be_lost() -> Result<()> {
     let image = |tag| format!("{}/app:{tag}", site.link.host);
     for tag in ["1", "zstd"] {
         key.index(&image(tag))?;
-        ensure!(blobs(&artifact(&client, "app", tag).await?.1, "startup") == [&list], "{tag}");
-        ensure!(prefetched(&lone(&site, tag, &trusting(&site, &[&key]))?, &image(tag)).await? == 3, "{tag}");
+        ensure!(
+            blobs(&artifact(&client, "app", tag).await?.1, "startup") == [&list],
+            "{tag}"
+        );
+        ensure!(
+            prefetched(&lone(&site, tag, &trusting(&site, &[&key]))?, &image(tag)).await? == 3,
+            "{tag}"
+        );
     }
     let before = site.link.traffic();
     ensure!(

@@ -7,13 +7,23 @@ const BASE: u64 = 12 * MIB;
 /// Returns how many lists say that a blob is a donor for some repository.
 fn donors(node: &Node, layer: &Layer) -> Result<usize> {
     let prefix = format!("{}.donor.", digest(layer));
-    let names = std::fs::read_dir(node.dir.join("cache"))?.flatten().map(|entry| entry.file_name());
-    Ok(names.filter(|name| name.to_string_lossy().strip_prefix(&prefix).is_some_and(|scope| scope.len() == 64)).count())
+    let names = std::fs::read_dir(node.dir.join("cache"))?
+        .flatten()
+        .map(|entry| entry.file_name());
+    Ok(names
+        .filter(|name| {
+            name.to_string_lossy()
+                .strip_prefix(&prefix)
+                .is_some_and(|scope| scope.len() == 64)
+        })
+        .count())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shared_base_is_a_donor_for_each_repository_that_has_it() -> Result<()> {
-    let Some(site) = Site::new("signed-donors")? else { return Ok(()) };
+    let Some(site) = Site::new("signed-donors")? else {
+        return Ok(());
+    };
     let key = key(&site, "key")?;
     let content = Content::noise(1, BASE);
     let base = |name: &str| Layer::stored(&tar(&[file("data", content.bytes()), empty(name)]));
@@ -50,21 +60,36 @@ async fn shared_base_is_a_donor_for_each_repository_that_has_it() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn discarded_base_is_not_downloaded_again() -> Result<()> {
-    let Some(site) = Site::new("signed-discarded")? else { return Ok(()) };
+    let Some(site) = Site::new("signed-discarded")? else {
+        return Ok(());
+    };
     let key = key(&site, "key")?;
     let content = Content::noise(1, BASE);
     let base = [shell()?, Layer::stored(&tar(&[file("data", content.bytes())]))?];
     let node = lone(&site, "n", &trusting(&site, &[&key]))?;
     node.cri().await?.pull(&site.push("old", &base).await?).await?;
-    run(node.containerd.ctr().args(["content", "rm", &format!("sha256:{}", digest(&base[1]))]))?;
+    run(node
+        .containerd
+        .ctr()
+        .args(["content", "rm", &format!("sha256:{}", digest(&base[1]))]))?;
     // containerd would delete the file only at its next collection.
-    let blob = node.containerd.dir.join("root/io.containerd.content.v1.content/blobs/sha256").join(digest(&base[1]));
+    let blob = node
+        .containerd
+        .dir
+        .join("root/io.containerd.content.v1.content/blobs/sha256")
+        .join(digest(&base[1]));
     std::fs::remove_file(&blob).or_else(|error| if blob.exists() { Err(error) } else { Ok(()) })?;
 
-    let update = site.push("new", &[&base[..], &[noise("own", 2, 9 * MIB)?]].concat()).await?;
+    let update = site
+        .push("new", &[&base[..], &[noise("own", 2, 9 * MIB)?]].concat())
+        .await?;
     key.index(&update)?;
     node.cri().await?.pull(&update).await?;
-    ensure!(node.snapshotter.log().contains("without its compressed layers"), "{}", node.snapshotter.log());
+    ensure!(
+        node.snapshotter.log().contains("without its compressed layers"),
+        "{}",
+        node.snapshotter.log()
+    );
     let before = site.link.traffic();
     ensure!(read(&node, &start(&node, &update)?)? == content.bytes());
     node.settle()?;

@@ -10,23 +10,32 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn copy_without_annotations_changes_nothing_in_either_order() -> Result<()> {
-    let Some(fixture) = Fixture::as_installed("boot-copy")? else { return Ok(()) };
+    let Some(fixture) = Fixture::as_installed("boot-copy")? else {
+        return Ok(());
+    };
     let layers = fixture.convert("app", &[plain("data", "converted")?]).await?;
     fixture.pull("app").await?;
-    fixture.deploy("later", &Vec::from_iter(layers.iter().map(stripped))).await?;
+    fixture
+        .deploy("later", &Vec::from_iter(layers.iter().map(stripped)))
+        .await?;
     ensure!(fixture.read(&layers)? == "converted");
 
     let raw = fixture.raw_image("raw")?;
     fixture.deploy("earlier", &raw.each_ref().map(stripped)).await?;
     fixture.deploy("raw", &raw).await?;
     ensure!(fixture.read(&raw)? == "raw");
-    ensure!(fixture.inspect(&raw, |root| !root.join("image").exists())?, "the bootstrap is taken for files");
+    ensure!(
+        fixture.inspect(&raw, |root| !root.join("image").exists())?,
+        "the bootstrap is taken for files"
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn annotations_change_no_ordinary_layer() -> Result<()> {
-    let Some(fixture) = Fixture::as_installed("boot-false")? else { return Ok(()) };
+    let Some(fixture) = Fixture::as_installed("boot-false")? else {
+        return Ok(());
+    };
     let [_, bootstrap] = fixture.raw_image("wrong")?;
     let mut boot = Vec::new();
     std::io::copy(
@@ -48,7 +57,9 @@ async fn annotations_change_no_ordinary_layer() -> Result<()> {
         ("mapped", plain("data", "right")?, &mapped),
     ] {
         let layers = [plain("base", case)?, top];
-        fixture.deploy(&format!("liar-{case}"), &[layers[0].clone(), forge(&layers[1])]).await?;
+        fixture
+            .deploy(&format!("liar-{case}"), &[layers[0].clone(), forge(&layers[1])])
+            .await?;
         fixture.deploy(case, &layers).await?;
         ensure!(fixture.read(&layers)? == "right", "{case}");
         ensure!(fixture.inspect(&layers, |root| root.metadata())??.uid() == 0, "{case}");
@@ -58,7 +69,9 @@ async fn annotations_change_no_ordinary_layer() -> Result<()> {
     let layers = [plain("data", "below")?, Layer::of(&[])?];
     // Before 1.6.32, containerd may collect what a failed pull has left while the next pull builds on it.
     fixture.shadow("holder", &layers[..1]).await?;
-    let pulled = fixture.deploy("liar", &[as_data(&layers[0]), announced(&layers[1])]).await;
+    let pulled = fixture
+        .deploy("liar", &[as_data(&layers[0]), announced(&layers[1])])
+        .await;
     let error = format!("{:#}", pulled.err().context("an empty bootstrap is pulled")?);
     ensure!(error.contains("announced as a Nydus bootstrap"), "{error}");
     fixture.deploy("app", &layers).await?;
@@ -68,21 +81,35 @@ async fn annotations_change_no_ordinary_layer() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn annotation_chooses_no_repository() -> Result<()> {
-    let Some(mut fixture) = Fixture::new("boot-repository", &[])? else { return Ok(()) };
+    let Some(mut fixture) = Fixture::new("boot-repository", &[])? else {
+        return Ok(());
+    };
     let private = fixture.raw_image("secret")?;
     fixture.deploy("private", &private).await?;
     let manifest = fixture.client.manifest("private", "1").await?.digest;
     // Without labels of its own, containerd passes the annotations on.
     fixture.disable_labels()?;
 
-    for (liar, key, manifest) in
-        [("cri", "cri.image-ref", Some(&manifest)), ("stargz", "remote/stargz.reference", None)]
-    {
-        let mut top = annotated(&private[1], &format!("containerd.io/snapshot/{key}"), &fixture.name("private"));
+    for (liar, key, manifest) in [
+        ("cri", "cri.image-ref", Some(&manifest)),
+        ("stargz", "remote/stargz.reference", None),
+    ] {
+        let mut top = annotated(
+            &private[1],
+            &format!("containerd.io/snapshot/{key}"),
+            &fixture.name("private"),
+        );
         top.annotations
             .extend(manifest.map(|digest| ("containerd.io/snapshot/cri.manifest-digest".to_owned(), digest.clone())));
         let layers = [plain("base", liar)?, top];
-        image::push(&fixture.client, liar, "1", &layers, json!({"Padding": "x".repeat(5 << 20)})).await?;
+        image::push(
+            &fixture.client,
+            liar,
+            "1",
+            &layers,
+            json!({"Padding": "x".repeat(5 << 20)}),
+        )
+        .await?;
         fixture.pull(liar).await?;
         // containerd has kept the false label, and sends it again with an update.
         let forged = format!("containerd.io/snapshot/cri.image-ref={}", fixture.name("private"));
@@ -96,7 +123,13 @@ async fn annotation_chooses_no_repository() -> Result<()> {
     // Nor does a name that is none block the image that really has the layer.
     let layers = fixture.convert("app", &[plain("data", "right")?]).await?;
     fixture
-        .deploy("liar", &[layers[0].clone(), annotated(&layers[1], "containerd.io/snapshot/cri.image-ref", "no name")])
+        .deploy(
+            "liar",
+            &[
+                layers[0].clone(),
+                annotated(&layers[1], "containerd.io/snapshot/cri.image-ref", "no name"),
+            ],
+        )
         .await?;
     fixture.pull("app").await?;
     ensure!(fixture.read(&layers)? == "right");
@@ -105,7 +138,9 @@ async fn annotation_chooses_no_repository() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn first_start_does_not_wait_for_the_list_of_images() -> Result<()> {
-    let Some(mut fixture) = Fixture::new("boot-frozen", &[])? else { return Ok(()) };
+    let Some(mut fixture) = Fixture::new("boot-frozen", &[])? else {
+        return Ok(());
+    };
     fixture.deploy("raw", &fixture.raw_image("unverified")?).await?;
     fixture.convert("converted", &[plain("data", "right")?]).await?;
     fixture.pull("converted").await?;
@@ -114,7 +149,12 @@ async fn first_start_does_not_wait_for_the_list_of_images() -> Result<()> {
     fixture.node.restart_snapshotter()?;
 
     let mut snapshotter = stack::snapshots(&fixture.node.dir.join("snap.sock"));
-    let listed = snapshotter.list(ListSnapshotsRequest::default()).await?.into_inner().message().await?;
+    let listed = snapshotter
+        .list(ListSnapshotsRequest::default())
+        .await?
+        .into_inner()
+        .message()
+        .await?;
     let listed = listed.context("no snapshots")?.info;
     let start = async |image: &str| {
         let is_top = |info: &&containerd_snapshots::api::snapshots::v1::Info| {
@@ -122,7 +162,11 @@ async fn first_start_does_not_wait_for_the_list_of_images() -> Result<()> {
                 && info.labels["containerd.io/snapshot/cri.image-ref"] == fixture.name(image)
         };
         let parent = listed.iter().find(is_top).context("no bootstrap")?.name.clone();
-        let request = PrepareSnapshotRequest { key: image.to_owned(), parent, ..Default::default() };
+        let request = PrepareSnapshotRequest {
+            key: image.to_owned(),
+            parent,
+            ..Default::default()
+        };
         anyhow::Ok(snapshotter.clone().prepare(request).await.map(drop)?)
     };
     // Only an image without chunk digests needs the list, so its call ends when the snapshotter gives up on that.

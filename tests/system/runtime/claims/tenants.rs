@@ -1,4 +1,5 @@
-//! An honest tenant gets the same results with and without a second tenant, whatever that pulls, and with whichever password.
+//! An honest tenant gets the same results with and without a second tenant, whatever that pulls, and with whichever
+//! password.
 #![expect(clippy::print_stdout, reason = "the test runner shows the steps of a failed seed")]
 
 use fastrand::Rng;
@@ -11,7 +12,8 @@ use super::*;
 const HONEST: &str = "honest";
 const STEPS: usize = 40;
 
-/// The honest tenant's images are on a private registry. The other tenant has a public one, and at times a password for the first.
+/// The honest tenant's images are on a private registry. The other tenant has a public one, and at times a password for
+/// the first.
 struct Cluster {
     fixture: Fixture,
     private: BasicAuthProxy,
@@ -21,10 +23,16 @@ struct Cluster {
 
 impl Cluster {
     async fn new(purpose: &str) -> Result<Option<Self>> {
-        let Some(fixture) = Fixture::as_installed(purpose)? else { return Ok(None) };
+        let Some(fixture) = Fixture::as_installed(purpose)? else {
+            return Ok(None);
+        };
         let private = BasicAuthProxy::start(&fixture.registry.host, Some(HONEST)).await?;
-        let base =
-            Layer::of(&[dir("tmp").mode(0o1777), file("data", "base"), file("gone", ""), symlink("link", "data")])?;
+        let base = Layer::of(&[
+            dir("tmp").mode(0o1777),
+            file("data", "base"),
+            file("gone", ""),
+            symlink("link", "data"),
+        ])?;
         let patch = Layer::of(&[file("tmp/patch", "patch"), file("data", "patched"), empty(".wh.gone")])?;
         let raw = fixture.raw_image("raw")?;
         let converted = fixture.convert("converted", &[base.clone(), patch.clone()]).await?;
@@ -35,13 +43,20 @@ impl Cluster {
             ("estargz", vec![lazy("data", "estargz")?]),
             ("original", vec![Layer::new(&raw[0].gzip)?]),
             ("raw", raw.to_vec()),
-            ("extended", [converted.clone(), vec![plain("tmp/top", "extended")?]].concat()),
+            (
+                "extended",
+                [converted.clone(), vec![plain("tmp/top", "extended")?]].concat(),
+            ),
         ];
         for (repository, layers) in &images {
             fixture.push(repository, layers).await?;
         }
         images.push(("converted", converted));
-        Ok(Some(Self { fixture, private, images }))
+        Ok(Some(Self {
+            fixture,
+            private,
+            images,
+        }))
     }
 
     fn name(&self, image: usize) -> String {
@@ -49,7 +64,11 @@ impl Cluster {
     }
 
     async fn pull(&self, image: usize, password: &str) -> Result<()> {
-        self.fixture.images().await?.pull_as(&self.name(image), USER, password).await
+        self.fixture
+            .images()
+            .await?
+            .pull_as(&self.name(image), USER, password)
+            .await
     }
 
     /// Pulls an image as the honest tenant, and starts a container.
@@ -75,7 +94,10 @@ impl Cluster {
         }
         for layer in &mut layers {
             if rng.u8(..4) == 0 {
-                *layer = Layer { annotations: layer.annotations.clone(), ..posing_as(layer)? };
+                *layer = Layer {
+                    annotations: layer.annotations.clone(),
+                    ..posing_as(layer)?
+                };
             }
             *layer = match rng.u8(..8) {
                 0..=3 => as_data(&stripped(layer)),
@@ -91,7 +113,11 @@ impl Cluster {
         }
         // Below a bootstrap, nothing makes the other tenant's own pull fill its layers.
         if rng.bool() {
-            layers.push(annotated(&self.fixture.bootstrap_of(&tar(&[empty("other")]))?, BOOTSTRAP, "true"));
+            layers.push(annotated(
+                &self.fixture.bootstrap_of(&tar(&[empty("other")]))?,
+                BOOTSTRAP,
+                "true",
+            ));
         }
         Ok(layers)
     }
@@ -118,7 +144,8 @@ impl Cluster {
                 fixture.push(&repository, &layers).await?;
                 let pulled = fixture.pull(&repository).await.is_ok();
                 if !pulled {
-                    // Before 1.6.32, containerd may collect what a failed pull has left while the next pull builds on it.
+                    // Before 1.6.32, containerd may collect what a failed pull has left while the next pull builds on
+                    // it.
                     fixture.ctr(CRI, &["leases", "create", "--id", "collection"])?;
                     fixture.ctr(CRI, &["leases", "delete", "--sync", "collection"])?;
                 }
@@ -131,13 +158,19 @@ impl Cluster {
                             .iter()
                             .map(|layer| (&layer.gzip, layer))
                             .collect::<std::collections::BTreeMap<_, _>>();
-                        blobs.values().try_for_each(|layer| fixture.delete_blob(&repository, layer))?;
+                        blobs
+                            .values()
+                            .try_for_each(|layer| fixture.delete_blob(&repository, layer))?;
                     }
                 }
                 let claims = Vec::from_iter(
-                    layers.iter().map(|layer| (format!("{:.8}", layer.diff_id.to_string()), layer.annotations.keys())),
+                    layers
+                        .iter()
+                        .map(|layer| (format!("{:.8}", layer.diff_id.to_string()), layer.annotations.keys())),
                 );
-                Ok(format!("{repository}, pulled: {pulled}, started: {started}, {claims:?}"))
+                Ok(format!(
+                    "{repository}, pulled: {pulled}, started: {started}, {claims:?}"
+                ))
             }
         }
     }
@@ -188,7 +221,9 @@ impl Cluster {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn second_tenant_changes_no_result() -> Result<()> {
-    let Some(control) = Cluster::new("tenant-alone").await? else { return Ok(()) };
+    let Some(control) = Cluster::new("tenant-alone").await? else {
+        return Ok(());
+    };
     let mut alone = Vec::new();
     for image in 0..control.images.len() {
         alone.push(control.finish(&control.run(image).await?).await?);
@@ -198,14 +233,19 @@ async fn second_tenant_changes_no_result() -> Result<()> {
     let first = number("SHOAL_SEED", 1)?;
     for seed in first..first + number("SHOAL_CASES", 2)? {
         let cluster = Cluster::new("tenants").await?.context("the requirements were met")?;
-        cluster.play(seed, &alone).await.with_context(|| format!("SHOAL_SEED={seed}"))?;
+        cluster
+            .play(seed, &alone)
+            .await
+            .with_context(|| format!("SHOAL_SEED={seed}"))?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn valid_password_outlasts_wrong_and_withdrawn_ones() -> Result<()> {
-    let Some(mut cluster) = Cluster::new("tenant-passwords").await? else { return Ok(()) };
+    let Some(mut cluster) = Cluster::new("tenant-passwords").await? else {
+        return Ok(());
+    };
     let converted = cluster.images.len() - 1;
     cluster.private.set_valid("withdrawn", true);
     cluster.pull(converted, "withdrawn").await?;
@@ -216,7 +256,12 @@ async fn valid_password_outlasts_wrong_and_withdrawn_ones() -> Result<()> {
     cluster.private.set_valid("withdrawn", false);
     ensure!(cluster.pull(converted, "wrong").await.is_err());
     // kubelet's list of images waits for a scan, which records the passwords.
-    cluster.fixture.images().await?.image_size(&cluster.name(converted)).await?;
+    cluster
+        .fixture
+        .images()
+        .await?
+        .image_size(&cluster.name(converted))
+        .await?;
     cluster.fixture.restart()?;
     ensure!(cluster.finish(&root).await?.contains_key(Path::new("tmp/patch")));
     Ok(())
@@ -224,9 +269,13 @@ async fn valid_password_outlasts_wrong_and_withdrawn_ones() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn withdrawn_password_stops_no_anonymous_reader() -> Result<()> {
-    let Some(fixture) = Fixture::as_installed("tenant-anonymous")? else { return Ok(()) };
+    let Some(fixture) = Fixture::as_installed("tenant-anonymous")? else {
+        return Ok(());
+    };
     let registry = BasicAuthProxy::start(&fixture.registry.host, Some(HONEST)).await?;
-    let layers = fixture.convert("app", &[plain("first", "1")?, plain("data", "right")?]).await?;
+    let layers = fixture
+        .convert("app", &[plain("first", "1")?, plain("data", "right")?])
+        .await?;
     let image = format!("{}/app:1", registry.host);
     registry.set_valid("withdrawn", true);
     fixture.images().await?.pull_as(&image, USER, "withdrawn").await?;
@@ -236,6 +285,9 @@ async fn withdrawn_password_stops_no_anonymous_reader() -> Result<()> {
     fixture.images().await?.pull(&image).await?;
     registry.set_valid("withdrawn", false);
     ensure!(fixture.read(&layers)? == "right");
-    ensure!(registry.foreign().len() == 1, "the registry has not been asked with the withdrawn password");
+    ensure!(
+        registry.foreign().len() == 1,
+        "the registry has not been asked with the withdrawn password"
+    );
     Ok(())
 }

@@ -18,7 +18,13 @@ impl Site {
 
     /// Starts the only host, which asks for the password.
     async fn private_host(&self, rules: Rules) -> Result<SiteHost> {
-        let host = self.host(Rules { root: "/v2", account: Some(ACCOUNT), ..rules }).await?;
+        let host = self
+            .host(Rules {
+                root: "/v2",
+                account: Some(ACCOUNT),
+                ..rules
+            })
+            .await?;
         self.configure(NAME, &format!("[host.{:?}]\nskip_verify = true", host.url))?;
         Ok(host)
     }
@@ -38,9 +44,18 @@ async fn image_needs_no_registry_after_its_pull_even_if_it_was_lazy() -> Result<
     site.push("running").await?;
     site.mount(NAME, "running").await?;
     let tar = |file: usize| rawtar::tar(&[rawtar::file(file.to_string(), format!("child {file}"))]);
-    let layers = (0..FILES).map(|file| estargz::layer(&tar(file), 1 << 20)).collect::<Result<Vec<_>>>()?;
+    let layers = (0..FILES)
+        .map(|file| estargz::layer(&tar(file), 1 << 20))
+        .collect::<Result<Vec<_>>>()?;
     for (repository, layers) in [("base", &layers[..FILES - 1]), ("child", &layers[..])] {
-        image::push(&image::client(&site.registry.host)?, repository, "lazy", layers, json!({"Cmd": ["x"]})).await?;
+        image::push(
+            &image::client(&site.registry.host)?,
+            repository,
+            "lazy",
+            layers,
+            json!({"Cmd": ["x"]}),
+        )
+        .await?;
     }
     site.mount_converted(NAME, "base").await?;
 
@@ -51,11 +66,16 @@ async fn image_needs_no_registry_after_its_pull_even_if_it_was_lazy() -> Result<
     site.push("original").await?;
     run(site.convert(&site.registry.host, "original")?.arg("--oci-ref"))?;
     site.mount_converted(NAME, "original").await?;
-    assert_eq!(site.node.snapshotter.log().matches("so it is downloaded whole").count(), 3);
+    assert_eq!(
+        site.node.snapshotter.log().matches("so it is downloaded whole").count(),
+        3
+    );
     let report = doctor(&site.node, Some(&running))?;
     assert!(report.contains(&format!("{running} is downloaded whole")), "{report}");
     drop(host);
-    ["running", "child", "original"].into_iter().try_for_each(|repository| site.read_all(repository))
+    ["running", "child", "original"]
+        .into_iter()
+        .try_for_each(|repository| site.read_all(repository))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -67,10 +87,18 @@ async fn image_is_absent_until_a_pull_gets_every_byte() -> Result<()> {
     site.add_provider().await?;
     let corrupt = MockRegistry::start();
     corrupt.answer_any_digest(&vec![7; 100_000]);
-    let _host = site.private_host(Rules { redirect: Some(corrupt.url()), ..Rules::default() }).await?;
+    let _host = site
+        .private_host(Rules {
+            redirect: Some(corrupt.url()),
+            ..Rules::default()
+        })
+        .await?;
     site.push("app").await?;
     let refusal = format!("{:#}", site.mount(NAME, "app").await.expect_err("it is damaged"));
-    assert!(refusal.contains("damaged") && refusal.contains("own identity"), "{refusal}");
+    assert!(
+        refusal.contains("damaged") && refusal.contains("own identity"),
+        "{refusal}"
+    );
 
     let image = format!("{NAME}/app:lazy");
     let rules = Rules::default();
@@ -89,18 +117,42 @@ async fn image_is_absent_until_a_pull_gets_every_byte() -> Result<()> {
     site.reconnect().await?;
     assert!(!site.cri.has_image(&image).await?);
 
-    let prepare = || run(site.node.containerd.ctr().args(["snapshots", "--snapshotter", "nydus", "prepare", "again"]));
+    let prepare = || {
+        run(site
+            .node
+            .containerd
+            .ctr()
+            .args(["snapshots", "--snapshotter", "nydus", "prepare", "again"]))
+    };
     wait::until_ok("containerd's new connection", prepare)?;
-    let create = ["-n", "k8s.io", "containers", "create", "--snapshotter", "nydus", &image, "early"];
-    let refusal = format!("{:#}", run(site.node.containerd.ctr().args(create)).expect_err("its data is missing"));
+    let create = [
+        "-n",
+        "k8s.io",
+        "containers",
+        "create",
+        "--snapshotter",
+        "nydus",
+        &image,
+        "early",
+    ];
+    let refusal = format!(
+        "{:#}",
+        run(site.node.containerd.ctr().args(create)).expect_err("its data is missing")
+    );
     assert!(refusal.contains("has not ended"), "{refusal}");
     host.take_requests();
     site.mount_converted(NAME, "app").await?;
     let requests = host.take_requests();
     let is_whole = |head: &&String| head.starts_with("GET /v2/app/blobs/") && !head.contains("| range: ");
-    assert!(requests.iter().filter(is_whole).count() >= FILES, "a range needs the password anew: {requests:?}");
+    assert!(
+        requests.iter().filter(is_whole).count() >= FILES,
+        "a range needs the password anew: {requests:?}"
+    );
     drop(host);
-    site.cri.pull_as(&image, "u", "p").await.expect_err("its registry is gone");
+    site.cri
+        .pull_as(&image, "u", "p")
+        .await
+        .expect_err("its registry is gone");
     assert!(site.cri.has_image(&image).await?);
     site.read_all("app")
 }

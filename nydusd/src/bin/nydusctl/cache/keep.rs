@@ -13,7 +13,8 @@ use super::{Outcome, ls};
 use crate::filter::Filter;
 use crate::mirror::{Login, Mirror, warn_of};
 
-/// Returns the URL of what a user has typed: an item or an image of `cache ls`, a URL, or the name of an image that is not here.
+/// Returns the URL of what a user has typed: an item or an image of `cache ls`, a URL, or the name of an image that is
+/// not here.
 fn url_of(survey: &Survey, typed: &str) -> anyhow::Result<String> {
     if typed.contains("://") {
         return Ok(typed.to_owned());
@@ -23,8 +24,15 @@ fn url_of(survey: &Survey, typed: &str) -> anyhow::Result<String> {
         .and_then(|found| survey.images.iter().find(|image| found.images.contains(&image.id)))
     {
         // Its tag may have moved.
-        let name = image.names.iter().find(|name| name.contains('@')).or(image.names.first());
-        return Ok(format!("oci://{}", name.with_context(|| format!("{} has no name; give its URL", image.title()))?));
+        let name = image
+            .names
+            .iter()
+            .find(|name| name.contains('@'))
+            .or(image.names.first());
+        return Ok(format!(
+            "oci://{}",
+            name.with_context(|| format!("{} has no name; give its URL", image.title()))?
+        ));
     }
     Ok(select::item(survey, typed)?.map_or_else(|| format!("oci://{typed}"), |item| item.url.clone()))
 }
@@ -47,21 +55,48 @@ pub(super) async fn pin(
         pinned.omissions.warnings.push(warning);
     }
     let item = warn_of(pinned);
-    let text = escape(&format!("{}: {}, {}", item.url, Size(item.size), ls::kept(&item, ls::now())));
-    Ok(Outcome { text, json: json!(item), failure: None })
+    let text = escape(&format!(
+        "{}: {}, {}",
+        item.url,
+        Size(item.size),
+        ls::kept(&item, ls::now())
+    ));
+    Ok(Outcome {
+        text,
+        json: json!(item),
+        failure: None,
+    })
 }
 
 pub(super) async fn unpin(survey: &Survey, mirror: Mirror, typed: &str) -> anyhow::Result<Outcome> {
-    let released: Released = mirror.call("/cache/unpin", &Named { url: url_of(survey, typed)? }).await?;
-    let lines: Vec<String> = released.urls.iter().map(|url| escape(&format!("unpinned {url}"))).collect();
-    Ok(Outcome { text: lines.join("\n"), json: json!(released), failure: None })
+    let released: Released = mirror
+        .call(
+            "/cache/unpin",
+            &Named {
+                url: url_of(survey, typed)?,
+            },
+        )
+        .await?;
+    let lines: Vec<String> = released
+        .urls
+        .iter()
+        .map(|url| escape(&format!("unpinned {url}")))
+        .collect();
+    Ok(Outcome {
+        text: lines.join("\n"),
+        json: json!(released),
+        failure: None,
+    })
 }
 
 /// The mirror releases it and drops its own copy; then nydusd's goes as in `prune`.
 pub(super) async fn remove(survey: &Survey, mirror: Option<Mirror>, typed: &str) -> anyhow::Result<Outcome> {
     let (selection, url) = (select::select(survey, typed), url_of(survey, typed)?);
     let released = match mirror {
-        Some(mirror) => mirror.call::<Removed>("/cache/rm", &Named { url }).await.map_err(anyhow::Error::from),
+        Some(mirror) => mirror
+            .call::<Removed>("/cache/rm", &Named { url })
+            .await
+            .map_err(anyhow::Error::from),
         None => Err(anyhow::anyhow!("there is no mirror")),
     };
     let (mut selection, Removed { released, unreached }) = match (selection, released) {
@@ -70,19 +105,30 @@ pub(super) async fn remove(survey: &Survey, mirror: Option<Mirror>, typed: &str)
         }
         (Err(unknown), Err(_)) if !typed.contains("://") => return Err(unknown),
         (_, Err(error)) => bail!(error),
-        (selection, Ok(released)) => {
-            (selection.unwrap_or(Selection { images: Vec::new(), blobs: Default::default() }), released)
-        }
+        (selection, Ok(released)) => (
+            selection.unwrap_or(Selection {
+                images: Vec::new(),
+                blobs: Default::default(),
+            }),
+            released,
+        ),
     };
     // What it shares with other pinned or put data stays.
-    let kept = survey.items.iter().filter(|item| (item.pinned || item.replica) && !released.urls.contains(&item.url));
+    let kept = survey
+        .items
+        .iter()
+        .filter(|item| (item.pinned || item.replica) && !released.urls.contains(&item.url));
     kept.for_each(|item| selection.blobs.retain(|blob| !item.blobs.contains(blob)));
     let mut outcome = prune::run_after(survey, &Goal::Image(selection), released.freed).await;
     let removed = released.urls.iter().map(|url| format!("removed {url}"));
     let missed = unreached.iter().map(|node| {
         format!("not reached: {node}; it deletes its copy when it is back, unless it runs an older release")
     });
-    outcome.text = removed.chain(missed).map(|line| escape(&line) + "\n").collect::<String>() + &outcome.text;
+    outcome.text = removed
+        .chain(missed)
+        .map(|line| escape(&line) + "\n")
+        .collect::<String>()
+        + &outcome.text;
     outcome.json["unreached"] = json!(unreached);
     outcome.json["removed"] = json!(released.urls);
     Ok(outcome)

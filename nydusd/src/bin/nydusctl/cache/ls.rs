@@ -26,9 +26,17 @@ struct Cached {
 
 impl Cached {
     fn of<'a>(survey: &Survey, blobs: impl IntoIterator<Item = &'a String> + Clone) -> Self {
-        let mut cached = Self { nydusd: None, mirror: None, last_read: None };
+        let mut cached = Self {
+            nydusd: None,
+            mirror: None,
+            last_read: None,
+        };
         for cache in &survey.caches {
-            let used = if cache.kind == Kind::Nydusd { &mut cached.nydusd } else { &mut cached.mirror };
+            let used = if cache.kind == Kind::Nydusd {
+                &mut cached.nydusd
+            } else {
+                &mut cached.mirror
+            };
             let used = used.get_or_insert(0);
             for blob in blobs.clone().into_iter().filter_map(|id| cache.blobs.get(id)) {
                 *used += blob.used;
@@ -53,15 +61,21 @@ pub(super) fn kept(item: &Item, now: u64) -> String {
         .into_iter()
         .filter(|(is, _)| *is)
         .map(|(_, why)| why.to_owned());
-    let words: Vec<String> =
-        why.chain(item.expires.map(|end| format!("{} left", span(end.saturating_sub(now))))).collect();
+    let words: Vec<String> = why
+        .chain(
+            item.expires
+                .map(|end| format!("{} left", span(end.saturating_sub(now)))),
+        )
+        .collect();
     if words.is_empty() { "-".into() } else { words.join(", ") }
 }
 
 /// Names the containers of the images that were made from a peer's false checksums.
 fn refuted(survey: &Survey) -> Option<String> {
-    let images =
-        survey.images.iter().filter(|image| survey.items.iter().any(|item| !item.refuted.is_disjoint(&image.blobs)));
+    let images = survey
+        .images
+        .iter()
+        .filter(|image| survey.items.iter().any(|item| !item.refuted.is_disjoint(&image.blobs)));
     let describe = |image: &Image| format!("{}, with the containers {:?}", image.title(), image.snapshots);
     let images: Vec<String> = images.map(describe).collect();
     (!images.is_empty()).then(|| {
@@ -74,16 +88,26 @@ fn refuted(survey: &Survey) -> Option<String> {
 
 fn list(survey: &Survey, now: u64) -> Outcome {
     let all: BTreeSet<&String> = survey.caches.iter().flat_map(|cache| cache.blobs.keys()).collect();
-    let owned: BTreeSet<&String> =
-        survey.images.iter().map(|image| &image.blobs).chain(survey.sources.values()).flatten().collect();
+    let owned: BTreeSet<&String> = survey
+        .images
+        .iter()
+        .map(|image| &image.blobs)
+        .chain(survey.sources.values())
+        .flatten()
+        .collect();
     let named: BTreeSet<&String> = survey.items.iter().flat_map(|item| &item.blobs).collect();
     let owned = &owned | &named;
-    let mut others: Vec<_> = all.difference(&owned).map(|id| (*id, Cached::of(survey, [*id]))).collect();
+    let mut others: Vec<_> = all
+        .difference(&owned)
+        .map(|id| (*id, Cached::of(survey, [*id])))
+        .collect();
     others.sort_by_key(|(_, cached)| std::cmp::Reverse(cached.nydusd.unwrap_or(0) + cached.mirror.unwrap_or(0)));
     let total = Cached::of(survey, all.iter().copied());
 
     let row = |id: &str, name: &str, size: String, cached: &Cached, [containers, complete, reused]: [String; 3]| {
-        let last_read = cached.last_read.map_or_else(|| "-".into(), |time| ago(now.saturating_sub(time)));
+        let last_read = cached
+            .last_read
+            .map_or_else(|| "-".into(), |time| ago(now.saturating_sub(time)));
         [
             id.into(),
             name.into(),
@@ -98,16 +122,40 @@ fn list(survey: &Survey, now: u64) -> Outcome {
     };
     let blobs_row = |name: &str, cached: &Cached| row("", name, String::new(), cached, Default::default());
     let mut rows = vec![
-        ["ID", "IMAGE", "SIZE", "NYDUSD", "MIRROR", "LAST READ", "CONTAINERS", "COMPLETE", "REUSED"].map(String::from),
+        [
+            "ID",
+            "IMAGE",
+            "SIZE",
+            "NYDUSD",
+            "MIRROR",
+            "LAST READ",
+            "CONTAINERS",
+            "COMPLETE",
+            "REUSED",
+        ]
+        .map(String::from),
     ];
     let mut images = Vec::new();
     for image in &survey.images {
         // CRI adds a name with the digest to each tag.
-        let has_tag = |repository: &str| image.names.iter().any(|name| name.starts_with(&format!("{repository}:")));
-        let mut names = image.names.iter().filter(|name| !name.split_once('@').is_some_and(|(name, _)| has_tag(name)));
+        let has_tag = |repository: &str| {
+            image
+                .names
+                .iter()
+                .any(|name| name.starts_with(&format!("{repository}:")))
+        };
+        let mut names = image
+            .names
+            .iter()
+            .filter(|name| !name.split_once('@').is_some_and(|(name, _)| has_tag(name)));
         let cached = Cached::of(survey, &image.blobs);
-        let containers = image.containers.map_or_else(|| "?".into(), |containers| containers.to_string());
-        let complete = image.complete.map_or("-", |is| if is { "yes" } else { "no" }).to_owned();
+        let containers = image
+            .containers
+            .map_or_else(|| "?".into(), |containers| containers.to_string());
+        let complete = image
+            .complete
+            .map_or("-", |is| if is { "yes" } else { "no" })
+            .to_owned();
         rows.push(row(
             &image.id,
             names.next().map_or("-", String::as_str),
@@ -133,9 +181,17 @@ fn list(survey: &Survey, now: u64) -> Outcome {
         }
         sources.push(json!({ "name": name, "mirror": cached.mirror, "last_read": cached.last_read, "blobs": blobs }));
     }
-    let owner = if survey.hidden_images { "no known image" } else { "no image" };
+    let owner = if survey.hidden_images {
+        "no known image"
+    } else {
+        "no image"
+    };
     let (shown, rest) = others.split_at(others.len().min(MAX_BLOB_ROWS));
-    rows.extend(shown.iter().map(|(id, cached)| blobs_row(&format!("blob {} ({owner})", short_id(id)), cached)));
+    rows.extend(
+        shown
+            .iter()
+            .map(|(id, cached)| blobs_row(&format!("blob {} ({owner})", short_id(id)), cached)),
+    );
     if !rest.is_empty() {
         let name = format!("{} ({owner})", count(rest.len() as u64, "more blob"));
         rows.push(blobs_row(&name, &Cached::of(survey, rest.iter().map(|(id, _)| *id))));
@@ -152,7 +208,11 @@ fn list(survey: &Survey, now: u64) -> Outcome {
     let loose: Vec<&Item> = survey.items.iter().filter(is_loose).collect();
     let folds = loose.len() > MAX_BLOB_ROWS;
     for item in &survey.items {
-        let Cached { nydusd, mirror, last_read } = Cached::of(survey, &item.blobs);
+        let Cached {
+            nydusd,
+            mirror,
+            last_read,
+        } = Cached::of(survey, &item.blobs);
         let read = last_read.map_or_else(|| "-".into(), |time| ago(now.saturating_sub(time)));
         if !(folds && is_loose(&item)) {
             item_rows.push([
@@ -170,13 +230,40 @@ fn list(survey: &Survey, now: u64) -> Outcome {
     }
     if folds {
         let Cached { nydusd, mirror, .. } = Cached::of(survey, loose.iter().flat_map(|item| &item.blobs));
-        let (name, size) =
-            (format!("{} files of servers (see --raw)", loose.len()), loose.iter().map(|item| item.size).sum());
-        item_rows.push([name, bytes(Some(size)), bytes(nydusd), bytes(mirror), "-".into(), "-".into()]);
+        let (name, size) = (
+            format!("{} files of servers (see --raw)", loose.len()),
+            loose.iter().map(|item| item.size).sum(),
+        );
+        item_rows.push([
+            name,
+            bytes(Some(size)),
+            bytes(nydusd),
+            bytes(mirror),
+            "-".into(),
+            "-".into(),
+        ]);
     }
-    let item_table = if items.is_empty() { String::new() } else { table(&item_rows, 1..5) + "\n\n" };
-    let blob = |(id, Cached { nydusd, mirror, last_read }): &(&String, Cached)| json!({"id": id, "nydusd": nydusd, "mirror": mirror, "last_read": last_read});
-    let cache = |Cache { kind, path, used, limits, disk, .. }: &Cache| json!({"cache": kind, "path": path.to_string_lossy(), "used": used, "limits": limits, "disk": disk});
+    let item_table = if items.is_empty() {
+        String::new()
+    } else {
+        table(&item_rows, 1..5) + "\n\n"
+    };
+    let blob = |(
+        id,
+        Cached {
+            nydusd,
+            mirror,
+            last_read,
+        },
+    ): &(&String, Cached)| json!({"id": id, "nydusd": nydusd, "mirror": mirror, "last_read": last_read});
+    let cache = |Cache {
+                     kind,
+                     path,
+                     used,
+                     limits,
+                     disk,
+                     ..
+                 }: &Cache| json!({"cache": kind, "path": path.to_string_lossy(), "used": used, "limits": limits, "disk": disk});
     let json = json!({
         "images": images,
         "items": items,
@@ -192,20 +279,51 @@ fn list(survey: &Survey, now: u64) -> Outcome {
     }
 }
 
-fn cache_row(Cache { kind, path, limits, disk, used, .. }: &Cache) -> [String; 7] {
+fn cache_row(
+    Cache {
+        kind,
+        path,
+        limits,
+        disk,
+        used,
+        ..
+    }: &Cache,
+) -> [String; 7] {
     let [quota, keep_free, min_free] = match limits {
-        Some(limits @ Limits { quota, keep_free, min_free }) => [
+        Some(
+            limits @ Limits {
+                quota,
+                keep_free,
+                min_free,
+            },
+        ) => [
             quota.map_or_else(|| "none".into(), |quota| Size(quota).to_string()),
             keep_free.to_string(),
-            if limits.follows_kubelet() { "auto".into() } else { min_free.to_string() },
+            if limits.follows_kubelet() {
+                "auto".into()
+            } else {
+                min_free.to_string()
+            },
         ],
         None => ["?"; 3].map(String::from),
     };
     let free = match disk.size {
         0 => "-".to_owned(),
-        size => format!("{} ({}%)", Size(disk.available), u128::from(disk.available) * 100 / u128::from(size)),
+        size => format!(
+            "{} ({}%)",
+            Size(disk.available),
+            u128::from(disk.available) * 100 / u128::from(size)
+        ),
     };
-    [kind.to_string(), Size(*used).to_string(), quota, keep_free, min_free, free, path.display().to_string()]
+    [
+        kind.to_string(),
+        Size(*used).to_string(),
+        quota,
+        keep_free,
+        min_free,
+        free,
+        path.display().to_string(),
+    ]
 }
 
 fn bytes(bytes: Option<u64>) -> String {
@@ -252,9 +370,15 @@ mirror  5.0 MiB   none        20%      auto  1.0 GiB (25%)  /mirror";
     #[test]
     fn files_count_for_their_source() {
         let mut survey = Survey::example(&[("one:1", "abc", 0)]);
-        survey.sources.insert("hub".into(), ["d", "e"].map(|blob| blob.repeat(64)).into());
+        survey
+            .sources
+            .insert("hub".into(), ["d", "e"].map(|blob| blob.repeat(64)).into());
         let listed = list(&survey, 1300);
-        assert!(listed.text.contains("source hub (2 files)") && !listed.text.contains("no image"), "{}", listed.text);
+        assert!(
+            listed.text.contains("source hub (2 files)") && !listed.text.contains("no image"),
+            "{}",
+            listed.text
+        );
         assert_eq!(listed.json["sources"][0]["mirror"], 2 << 20);
     }
 }

@@ -60,7 +60,13 @@ pub(super) enum Daemons {
 
 impl Places {
     pub(crate) fn find(flags: Flags, sock: Option<PathBuf>) -> anyhow::Result<Self> {
-        let Flags { snapshotter_config, root, mirror_config, mirror_dir, no_mirror } = flags;
+        let Flags {
+            snapshotter_config,
+            root,
+            mirror_config,
+            mirror_dir,
+            no_mirror,
+        } = flags;
         let mirror = match mirror_dir {
             Some(dir) => Some(dir),
             None if no_mirror || (sock.is_some() && mirror_config.is_none()) => None,
@@ -70,7 +76,11 @@ impl Places {
             (Some(sock), None, None) => Daemons::Single(sock),
             (Some(_), ..) => anyhow::bail!("--sock names a single nydusd: omit it, or --root and --snapshotter-config"),
             // The standard configuration may be that of another snapshotter.
-            (None, Some(root), None) => Daemons::Snapshotter { root, system: None, cache: None },
+            (None, Some(root), None) => Daemons::Snapshotter {
+                root,
+                system: None,
+                cache: None,
+            },
             (None, root, file) => {
                 let is_standard = file.is_none();
                 let config = load(file, SNAPSHOTTER_CONFIG)?;
@@ -93,7 +103,8 @@ pub(crate) fn mirror_dir(config: Option<PathBuf>) -> anyhow::Result<PathBuf> {
     Ok(path(&load(config, MIRROR_CONFIG)?["data_dir"]).unwrap_or_else(default))
 }
 
-/// Returns nydusd's template on this node: the one that the snapshotter's configuration names, or else the one at the default path.
+/// Returns nydusd's template on this node: the one that the snapshotter's configuration names, or else the one at the
+/// default path.
 pub(crate) fn template(config: Option<PathBuf>) -> anyhow::Result<Option<PathBuf>> {
     let named = path(&load(config, SNAPSHOTTER_CONFIG)?["daemon"]["nydusd_config"]);
     if let Some(missing) = named.as_ref().filter(|file| !file.exists()) {
@@ -124,9 +135,14 @@ fn path(value: &Value) -> Option<PathBuf> {
     value.as_str().filter(|text| !text.is_empty()).map(PathBuf::from)
 }
 
-/// An unreadable template is no error: a flag of the snapshotter may name another, and running daemons report their directory.
+/// An unreadable template is no error: a flag of the snapshotter may name another, and running daemons report their
+/// directory.
 fn work_dir(template: &Path) -> Option<PathBuf> {
-    Template::load(template).ok()?.work_dir().map(PathBuf::from).filter(|dir| dir.is_absolute())
+    Template::load(template)
+        .ok()?
+        .work_dir()
+        .map(PathBuf::from)
+        .filter(|dir| dir.is_absolute())
 }
 
 #[cfg(test)]
@@ -140,19 +156,53 @@ mod tests {
             std::fs::write(dir.path().join(name), text).unwrap();
             Some(dir.path().join(name))
         };
-        let snapshotter_config = file("s", "root = '/r'\n[system]\nenable = true\n[cache_manager]\ncache_dir = '/c'");
-        let flags = Flags { snapshotter_config, mirror_config: file("m", "data_dir = '/m'"), ..Flags::default() };
-        let daemons =
-            Daemons::Snapshotter { root: "/r".into(), system: Some(SYSTEM_SOCKET.into()), cache: Some("/c".into()) };
-        assert_eq!(Places::find(flags, None).unwrap(), Places { daemons, mirror: Some("/m".into()) });
+        let snapshotter_config = file(
+            "s",
+            "root = '/r'\n[system]\nenable = true\n[cache_manager]\ncache_dir = '/c'",
+        );
+        let flags = Flags {
+            snapshotter_config,
+            mirror_config: file("m", "data_dir = '/m'"),
+            ..Flags::default()
+        };
+        let daemons = Daemons::Snapshotter {
+            root: "/r".into(),
+            system: Some(SYSTEM_SOCKET.into()),
+            cache: Some("/c".into()),
+        };
+        assert_eq!(
+            Places::find(flags, None).unwrap(),
+            Places {
+                daemons,
+                mirror: Some("/m".into())
+            }
+        );
 
         let own = file("config.json", "{}").unwrap();
-        assert_eq!(template(file("t", &format!("daemon.nydusd_config = {own:?}"))).unwrap(), Some(own));
+        assert_eq!(
+            template(file("t", &format!("daemon.nydusd_config = {own:?}"))).unwrap(),
+            Some(own)
+        );
 
         let single = Places::find(Flags::default(), Some("/s".into())).unwrap();
-        assert_eq!(single, Places { daemons: Daemons::Single("/s".into()), mirror: None });
+        assert_eq!(
+            single,
+            Places {
+                daemons: Daemons::Single("/s".into()),
+                mirror: None
+            }
+        );
         for mirror_config in [Some(dir.path().join("missing")), file("bad", "=")] {
-            assert!(Places::find(Flags { mirror_config, ..Flags::default() }, None).is_err());
+            assert!(
+                Places::find(
+                    Flags {
+                        mirror_config,
+                        ..Flags::default()
+                    },
+                    None
+                )
+                .is_err()
+            );
         }
     }
 }

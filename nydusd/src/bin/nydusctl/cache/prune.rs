@@ -1,6 +1,7 @@
 //! `nydusctl cache prune`: has the daemons evict an image, what is unused, or what exceeds a size.
 //!
-//! Of data in use, the mirror's copy goes first: containers read from nydusd's, which stays if no source has the blob any more.
+//! Of data in use, the mirror's copy goes first: containers read from nydusd's, which stays if no source has the blob
+//! any more.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,23 +50,49 @@ pub(super) async fn run(survey: &Survey, goal: &Goal) -> Outcome {
 /// The mirror has freed `by_mirror` bytes since the survey.
 pub(super) async fn run_after(survey: &Survey, goal: &Goal, by_mirror: u64) -> Outcome {
     let freed = |cache: &Cache| if cache.kind == Kind::Mirror { by_mirror } else { 0 };
-    let start = |cache| Progress { survey, cache, freed: freed(cache), kept: BTreeMap::new(), errors: BTreeSet::new() };
+    let start = |cache| Progress {
+        survey,
+        cache,
+        freed: freed(cache),
+        kept: BTreeMap::new(),
+        errors: BTreeSet::new(),
+    };
     let mut all: Vec<Progress<'_>> = survey.caches.iter().map(start).collect();
-    let in_use = survey.images.iter().filter(|image| image.is_in_use()).flat_map(|image| &image.blobs).collect();
+    let in_use = survey
+        .images
+        .iter()
+        .filter(|image| image.is_in_use())
+        .flat_map(|image| &image.blobs)
+        .collect();
     let (blobs, shared) = match goal {
         Goal::Image(selection) => split_shared(survey, selection),
         Goal::Unused | Goal::Size(_) => Default::default(),
     };
-    let unused = [(Kind::Nydusd, Scope::Unused(&in_use)), (Kind::Mirror, Scope::Unused(&in_use))];
+    let unused = [
+        (Kind::Nydusd, Scope::Unused(&in_use)),
+        (Kind::Mirror, Scope::Unused(&in_use)),
+    ];
     let (steps, size) = match goal {
-        Goal::Image(_) => (vec![(Kind::Mirror, Scope::Blobs(&blobs)), (Kind::Nydusd, Scope::Blobs(&blobs))], 0),
+        Goal::Image(_) => (
+            vec![
+                (Kind::Mirror, Scope::Blobs(&blobs)),
+                (Kind::Nydusd, Scope::Blobs(&blobs)),
+            ],
+            0,
+        ),
         Goal::Unused => (unused.into(), 0),
-        Goal::Size(size) => ([unused, [(Kind::Mirror, Scope::All), (Kind::Nydusd, Scope::All)]].concat(), *size),
+        Goal::Size(size) => (
+            [unused, [(Kind::Mirror, Scope::All), (Kind::Nydusd, Scope::All)]].concat(),
+            *size,
+        ),
     };
     for (kind, scope) in steps {
         let excess = all.iter().map(Progress::used).sum::<u64>().saturating_sub(size);
         let mut caches: Vec<_> = all.iter_mut().filter(|progress| progress.cache.kind == kind).collect();
-        let to = level(&caches.iter().map(|progress| progress.used()).collect::<Vec<_>>(), excess);
+        let to = level(
+            &caches.iter().map(|progress| progress.used()).collect::<Vec<_>>(),
+            excess,
+        );
         for progress in &mut caches {
             // nydusd knows by itself what is unused.
             let is_blind = survey.hidden_images && (kind == Kind::Mirror || progress.cache.servers.is_empty());
@@ -90,13 +117,23 @@ pub(super) async fn run_after(survey: &Survey, goal: &Goal, by_mirror: u64) -> O
 /// Returns the blobs of a selection that may go, and those that stay, each with another image that has containers.
 fn split_shared(survey: &Survey, selection: &Selection) -> (BTreeSet<String>, BTreeMap<String, String>) {
     let (mut blobs, mut shared) = (selection.blobs.clone(), BTreeMap::new());
-    for other in survey.images.iter().filter(|image| image.is_in_use() && !selection.images.contains(&image.id)) {
-        shared.extend(other.blobs.iter().filter_map(|blob| Some((blobs.take(blob)?, other.title()))));
+    for other in survey
+        .images
+        .iter()
+        .filter(|image| image.is_in_use() && !selection.images.contains(&image.id))
+    {
+        shared.extend(
+            other
+                .blobs
+                .iter()
+                .filter_map(|blob| Some((blobs.take(blob)?, other.title()))),
+        );
     }
     (blobs, shared)
 }
 
-/// Returns the largest size to which directories can be cut so that they lose `excess`: a daemon takes one size for all that it has.
+/// Returns the largest size to which directories can be cut so that they lose `excess`: a daemon takes one size for all
+/// that it has.
 fn level(sizes: &[u64], excess: u64) -> u64 {
     let mut sizes = sizes.to_vec();
     sizes.sort_unstable_by(|one, other| other.cmp(one));
@@ -117,8 +154,12 @@ impl Progress<'_> {
     async fn prune(&mut self, scope: Scope<'_>, to: u64) {
         let cache = self.cache;
         let mut blobs: Vec<String> = cache.blobs.keys().cloned().collect();
-        let is_kept =
-            |id: &String| self.survey.items.iter().any(|item| (item.pinned || item.replica) && item.blobs.contains(id));
+        let is_kept = |id: &String| {
+            self.survey
+                .items
+                .iter()
+                .any(|item| (item.pinned || item.replica) && item.blobs.contains(id))
+        };
         blobs.retain(|id| match scope {
             Scope::Blobs(blobs) => blobs.contains(id),
             Scope::Unused(in_use) => !in_use.contains(id) && !is_kept(id),
@@ -129,15 +170,33 @@ impl Progress<'_> {
             return self.delete(&blobs, to);
         }
         let requests = match (scope, cache.kind) {
-            (Scope::All, _) => vec![Prune { blobs: None, unused: false, to }],
-            (Scope::Unused(_), Kind::Nydusd) => vec![Prune { blobs: None, unused: true, to }],
+            (Scope::All, _) => vec![Prune {
+                blobs: None,
+                unused: false,
+                to,
+            }],
+            (Scope::Unused(_), Kind::Nydusd) => vec![Prune {
+                blobs: None,
+                unused: true,
+                to,
+            }],
             _ => {
-                let request = |part: &[String]| Prune { blobs: Some(part.to_vec()), unused: false, to };
+                let request = |part: &[String]| Prune {
+                    blobs: Some(part.to_vec()),
+                    unused: false,
+                    to,
+                };
                 blobs.chunks(BLOBS_PER_REQUEST).map(request).collect()
             }
         };
         let mut servers: Vec<_> = cache.servers.iter().enumerate().collect();
-        servers.sort_by_key(|(_, server)| server.blobs.iter().filter_map(|id| cache.blobs.get(id)?.last_read).max());
+        servers.sort_by_key(|(_, server)| {
+            server
+                .blobs
+                .iter()
+                .filter_map(|id| cache.blobs.get(id)?.last_read)
+                .max()
+        });
         for (index, server) in servers {
             for request in &requests {
                 if self.used() <= to {
@@ -146,7 +205,8 @@ impl Progress<'_> {
                 match send(cache.kind, &server.client, request).await {
                     Ok(Pruned { freed, kept }) => {
                         self.freed += freed;
-                        self.kept.extend(kept.into_iter().filter(|(blob, _)| cache.concerns(index, blob)));
+                        self.kept
+                            .extend(kept.into_iter().filter(|(blob, _)| cache.concerns(index, blob)));
                     }
                     Err(error) => {
                         self.errors.insert(error.to_string());
@@ -157,7 +217,8 @@ impl Progress<'_> {
         }
     }
 
-    /// Deletes whole blobs from a directory that no daemon can prune. Those in use stay: nothing has checked their sources.
+    /// Deletes whole blobs from a directory that no daemon can prune. Those in use stay: nothing has checked their
+    /// sources.
     fn delete(&mut self, blobs: &[String], to: u64) {
         let blobs: BTreeSet<&String> = blobs.iter().collect();
         let listed = nydusd::cache::usage(&self.cache.path).map_err(|error| self.errors.insert(error.to_string()));
@@ -167,7 +228,10 @@ impl Progress<'_> {
             }
             let mut users = self.survey.images.iter().filter(|image| image.is_in_use());
             if self.survey.hidden_images || users.any(|image| image.blobs.contains(&files.blob)) {
-                self.kept.insert(files.blob, "containers may use it, and no nydusd can check its source".to_owned());
+                self.kept.insert(
+                    files.blob,
+                    "containers may use it, and no nydusd can check its source".to_owned(),
+                );
                 continue;
             }
             let reason = match files.is_named_by_digest().then(|| files.remove()) {
@@ -188,7 +252,10 @@ async fn send(kind: Kind, client: &Client, request: &Prune) -> Result<Pruned, Cl
     if kind == Kind::Nydusd {
         return client.prune_cache(request).await;
     }
-    let request = socket::Prune { blobs: request.blobs.clone(), to: request.to };
+    let request = socket::Prune {
+        blobs: request.blobs.clone(),
+        to: request.to,
+    };
     let socket::Pruned { freed, kept } = call(client, "/cache/prune", Some(json!(request))).await?;
     Ok(Pruned { freed, kept })
 }
@@ -199,20 +266,37 @@ const MAX_LISTED: usize = 10;
 fn report(all: &[Progress<'_>], shared: &BTreeMap<String, String>, size: Option<u64>) -> Outcome {
     let mut users: BTreeMap<&String, u64> = BTreeMap::new();
     shared.values().for_each(|image| *users.entry(image).or_default() += 1);
-    let mut lines: Vec<String> =
-        users.iter().map(|(image, blobs)| format!("kept {} that {image} uses", count(*blobs, "blob"))).collect();
+    let mut lines: Vec<String> = users
+        .iter()
+        .map(|(image, blobs)| format!("kept {} that {image} uses", count(*blobs, "blob")))
+        .collect();
     let mut caches = Vec::new();
-    for progress @ Progress { cache: Cache { kind, path, .. }, freed, kept, errors, .. } in all {
+    for progress @ Progress {
+        cache: Cache { kind, path, .. },
+        freed,
+        kept,
+        errors,
+        ..
+    } in all
+    {
         let mut by_reason: BTreeMap<&String, Vec<&String>> = BTreeMap::new();
-        kept.iter().for_each(|(blob, reason)| by_reason.entry(reason).or_default().push(blob));
+        kept.iter()
+            .for_each(|(blob, reason)| by_reason.entry(reason).or_default().push(blob));
         for (reason, blobs) in by_reason {
             lines.extend(
-                blobs.iter().take(MAX_LISTED).map(|blob| format!("{kind}: kept blob {}: {reason}", short_id(blob))),
+                blobs
+                    .iter()
+                    .take(MAX_LISTED)
+                    .map(|blob| format!("{kind}: kept blob {}: {reason}", short_id(blob))),
             );
             lines.extend((blobs.len() > MAX_LISTED).then(|| format!("{kind}: and {} more", blobs.len() - MAX_LISTED)));
         }
         lines.extend(errors.iter().map(|error| format!("{kind}: not pruned: {error}")));
-        lines.push(format!("{kind}: freed {}, {} left", Size(*freed), Size(progress.used())));
+        lines.push(format!(
+            "{kind}: freed {}, {} left",
+            Size(*freed),
+            Size(progress.used())
+        ));
         caches.push(json!({
             "cache": kind, "path": path.to_string_lossy(), "freed": freed, "used": progress.used(), "kept": kept,
             "errors": errors,
@@ -221,11 +305,19 @@ fn report(all: &[Progress<'_>], shared: &BTreeMap<String, String>, size: Option<
     if all.is_empty() {
         lines.push("nothing is cached".to_owned());
     }
-    let (freed, used): (u64, u64) = (all.iter().map(|it| it.freed).sum(), all.iter().map(Progress::used).sum());
-    let is_done = all.iter().all(|progress| progress.kept.is_empty() && progress.errors.is_empty());
+    let (freed, used): (u64, u64) = (
+        all.iter().map(|it| it.freed).sum(),
+        all.iter().map(Progress::used).sum(),
+    );
+    let is_done = all
+        .iter()
+        .all(|progress| progress.kept.is_empty() && progress.errors.is_empty());
     // An empty cache still has directories and an index.
     if is_done && size.is_some_and(|size| used > size) {
-        lines.push(format!("{} cannot be evicted: bookkeeping, or data that is being read", Size(used)));
+        lines.push(format!(
+            "{} cannot be evicted: bookkeeping, or data that is being read",
+            Size(used)
+        ));
     }
     Outcome {
         text: lines.iter().map(|line| escape(line)).collect::<Vec<_>>().join("\n"),
@@ -249,7 +341,10 @@ mod tests {
 
     #[test]
     fn level_cuts_largest_directories_first() {
-        assert_eq!([0, 30, 80, 500].map(|excess| level(&[40, 100], excess)), [100, 70, 30, 0]);
+        assert_eq!(
+            [0, 30, 80, 500].map(|excess| level(&[40, 100], excess)),
+            [100, 70, 30, 0]
+        );
         assert_eq!(level(&[], 1), 0);
     }
 
@@ -257,10 +352,15 @@ mod tests {
     async fn closed_files_go_without_a_daemon() {
         let dir = tempfile::tempdir().unwrap();
         let [used, open, closed] = ["a", "b", "c"].map(|id| dir.path().join(format!("{}.blob.data", id.repeat(64))));
-        [&used, &open, &closed].iter().for_each(|path| std::fs::write(path, "x").unwrap());
+        [&used, &open, &closed]
+            .iter()
+            .for_each(|path| std::fs::write(path, "x").unwrap());
         let lock = std::fs::File::open(&open).unwrap();
         lock.lock().unwrap();
-        let mut survey = Survey { hidden_images: true, ..Survey::example(&[("one", "a", 1)]) };
+        let mut survey = Survey {
+            hidden_images: true,
+            ..Survey::example(&[("one", "a", 1)])
+        };
         survey.caches.truncate(1);
         survey.caches[0].path = dir.path().to_owned();
         assert!(run(&survey, &Goal::Unused).await.failure.is_some() && closed.exists());
@@ -270,6 +370,10 @@ mod tests {
         survey.hidden_images = false;
         let pruned = run(&survey, &Goal::Size(0)).await;
         assert_eq!([used, open, closed].map(|path| path.exists()), [true, true, false]);
-        assert!(pruned.failure.is_some() && pruned.text.contains("kept blob bbbbbbbbbbbb"), "{}", pruned.text);
+        assert!(
+            pruned.failure.is_some() && pruned.text.contains("kept blob bbbbbbbbbbbb"),
+            "{}",
+            pruned.text
+        );
     }
 }

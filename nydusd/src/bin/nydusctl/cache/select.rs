@@ -36,19 +36,39 @@ pub(super) fn select(survey: &Survey, typed: &str) -> anyhow::Result<Selection> 
         let found: Vec<&Image> = survey.images.iter().filter(|image| rule(image)).collect();
         let Some(first) = found.first() else { continue };
         if found.iter().any(|image| image.blobs != first.blobs) {
-            bail!("{typed:?} is ambiguous; use one of these names or IDs: {}", list(found.iter().map(|it| it.title())));
+            bail!(
+                "{typed:?} is ambiguous; use one of these names or IDs: {}",
+                list(found.iter().map(|it| it.title()))
+            );
         }
         let images = found.iter().map(|image| image.id.clone()).collect();
-        return Ok(Selection { images, blobs: first.blobs.clone() });
+        return Ok(Selection {
+            images,
+            blobs: first.blobs.clone(),
+        });
     }
     if let Some(item) = item(survey, typed)? {
-        return Ok(Selection { images: Vec::new(), blobs: item.blobs.clone() });
+        return Ok(Selection {
+            images: Vec::new(),
+            blobs: item.blobs.clone(),
+        });
     }
-    let blobs: BTreeSet<String> =
-        survey.caches.iter().flat_map(|cache| cache.blobs.keys()).filter(|id| is_digest(id)).cloned().collect();
+    let blobs: BTreeSet<String> = survey
+        .caches
+        .iter()
+        .flat_map(|cache| cache.blobs.keys())
+        .filter(|id| is_digest(id))
+        .cloned()
+        .collect();
     match blobs.len() {
-        1 => Ok(Selection { images: Vec::new(), blobs }),
-        2.. => bail!("{typed:?} is ambiguous; it begins these blobs: {}", list(blobs.into_iter())),
+        1 => Ok(Selection {
+            images: Vec::new(),
+            blobs,
+        }),
+        2.. => bail!(
+            "{typed:?} is ambiguous; it begins these blobs: {}",
+            list(blobs.into_iter())
+        ),
         0 if survey.images.is_empty() => bail!("no image {typed:?}: no lazy image is known"),
         0 => {
             // The likeliest candidates first.
@@ -66,7 +86,10 @@ pub(super) fn item<'a>(survey: &'a Survey, typed: &str) -> anyhow::Result<Option
     let is_named = |url: &String| url == typed || abbreviates(typed, url) || url.split('@').next() == Some(typed);
     let found: Vec<&Item> = survey.items.iter().filter(|item| names(item).any(is_named)).collect();
     if found.len() > 1 {
-        bail!("{typed:?} is ambiguous; use one of these URLs: {}", list(found.iter().map(|item| item.url.clone())));
+        bail!(
+            "{typed:?} is ambiguous; use one of these URLs: {}",
+            list(found.iter().map(|item| item.url.clone()))
+        );
     }
     Ok(found.first().copied())
 }
@@ -74,21 +97,27 @@ pub(super) fn item<'a>(survey: &'a Survey, typed: &str) -> anyhow::Result<Option
 /// Whether `typed` is `name` without its first components, its tag or its digest.
 fn abbreviates(typed: &str, name: &str) -> bool {
     let tagged = name.split('@').next().unwrap_or(name);
-    [name, tagged, without_tag(tagged)]
-        .iter()
-        .any(|name| name.strip_suffix(typed).is_some_and(|rest| rest.is_empty() || rest.ends_with('/')))
-        && !typed.is_empty()
+    [name, tagged, without_tag(tagged)].iter().any(|name| {
+        name.strip_suffix(typed)
+            .is_some_and(|rest| rest.is_empty() || rest.ends_with('/'))
+    }) && !typed.is_empty()
 }
 
 fn without_tag(name: &str) -> &str {
     // A colon before the last slash is that of a port.
-    name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name)
+    name.rsplit_once(':')
+        .filter(|(_, tag)| !tag.contains('/'))
+        .map_or(name, |(name, _)| name)
 }
 
 fn list(candidates: impl ExactSizeIterator<Item = String>) -> String {
     let more = candidates.len().saturating_sub(MAX_CANDIDATES);
     let text = escape(&candidates.take(MAX_CANDIDATES).collect::<Vec<_>>().join(", "));
-    if more == 0 { text } else { format!("{text} and {more} more") }
+    if more == 0 {
+        text
+    } else {
+        format!("{text} and {more} more")
+    }
 }
 
 #[cfg(test)]
@@ -104,7 +133,11 @@ mod tests {
             ("r.example:5000/team/app:2", "d", 0),
             ("r.example:5000/team/app:2", "d", 0),
         ]);
-        let found = |typed: &str| select(&survey, typed).map(|found| found.images.join(" ")).map_err(|e| e.to_string());
+        let found = |typed: &str| {
+            select(&survey, typed)
+                .map(|found| found.images.join(" "))
+                .map_err(|e| e.to_string())
+        };
         let pinned = format!("nginx@sha256:{}", "2".repeat(64));
         for (typed, ids) in [
             ("nginx", "1"),

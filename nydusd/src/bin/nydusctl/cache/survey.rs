@@ -68,7 +68,9 @@ impl Image {
 
     /// Returns its first name and its id.
     pub(super) fn title(&self) -> String {
-        self.names.first().map_or_else(|| format!("ID {}", self.id), |name| format!("{name} (ID {})", self.id))
+        self.names
+            .first()
+            .map_or_else(|| format!("ID {}", self.id), |name| format!("{name} (ID {})", self.id))
     }
 }
 
@@ -161,7 +163,10 @@ impl From<ClientError> for Silence {
                 ErrorKind::PermissionDenied => Self::Failed(format!("{error}; run this command as root")),
                 _ => Self::Failed(error.to_string()),
             },
-            ClientError::Refused { status: StatusCode::NOT_FOUND, .. } => Self::Old,
+            ClientError::Refused {
+                status: StatusCode::NOT_FOUND,
+                ..
+            } => Self::Old,
             _ => Self::Failed(error.to_string()),
         }
     }
@@ -176,12 +181,19 @@ pub(super) async fn call<T: DeserializeOwned>(
     let method = if body.is_some() { Method::POST } else { Method::GET };
     let body = body.map_or_else(Bytes::new, |body| body.to_string().into());
     let response = client.raw(method.clone(), path, body).await?;
-    serde_json::from_value(response).map_err(|source| ClientError::Answer { method, path: path.to_owned(), source })
+    serde_json::from_value(response).map_err(|source| ClientError::Answer {
+        method,
+        path: path.to_owned(),
+        source,
+    })
 }
 
 /// Turns nydusd's description of a repository into a name that can be typed.
 fn name_of(source: &str) -> String {
-    match source.strip_prefix("registry ").and_then(|rest| rest.split_once(", repository ")) {
+    match source
+        .strip_prefix("registry ")
+        .and_then(|rest| rest.split_once(", repository "))
+    {
         Some((host, repository)) => format!("{}/{repository}", host.replace("index.docker.io", "docker.io")),
         None => source.to_owned(),
     }
@@ -196,7 +208,9 @@ impl Survey {
                 survey.ask_node(root, system.as_deref(), cache.as_deref()).await;
             }
         }
-        survey.images.sort_by_key(|image| (image.id.parse::<u64>().ok(), image.id.clone()));
+        survey
+            .images
+            .sort_by_key(|image| (image.id.parse::<u64>().ok(), image.id.clone()));
         if let Some(dir) = &places.mirror {
             survey.ask_mirror(dir).await;
         }
@@ -209,13 +223,16 @@ impl Survey {
             Ok(states) => states,
             Err(error) if error.kind() == ErrorKind::NotFound => return,
             Err(error) => {
-                return self
-                    .note(Severity::Failed, format!("cannot list the mounts in {}: {error}", work_dir.display()));
+                return self.note(
+                    Severity::Failed,
+                    format!("cannot list the mounts in {}: {error}", work_dir.display()),
+                );
             }
         };
         // A mount that a reboot has ended hides no image with containers.
         let hidden_images = self.hidden_images;
-        self.ask_daemons(states.iter().map(|state| state.join("api.sock")).collect(), false).await;
+        self.ask_daemons(states.iter().map(|state| state.join("api.sock")).collect(), false)
+            .await;
         self.hidden_images = hidden_images;
         for state in &states {
             self.read_directory(&state.join("cache"), None);
@@ -230,7 +247,10 @@ impl Survey {
         for answer in answers {
             match answer.map_err(Silence::from) {
                 Ok(all) => {
-                    recent.extend(all.into_iter().filter(|failure| failure.age < socket::status::RECENT_FAILURE));
+                    recent.extend(
+                        all.into_iter()
+                            .filter(|failure| failure.age < socket::status::RECENT_FAILURE),
+                    );
                 }
                 Err(Silence::Stopped | Silence::Old) => {}
                 Err(Silence::Failed(why)) => self.note(Severity::Failed, format!("cannot query nydusd: {why}")),
@@ -241,11 +261,27 @@ impl Survey {
 
     /// Returns nydusd's images, each with the bytes that it has cached, and what could not be asked.
     pub(crate) fn into_images(self) -> (Vec<(Image, u64)>, Vec<String>) {
-        let blobs = || self.caches.iter().filter(|cache| cache.kind == Kind::Nydusd).flat_map(|cache| &cache.blobs);
-        let cached =
-            |image: &Image| blobs().filter(|(id, _)| image.blobs.contains(*id)).map(|(_, blob)| blob.used).sum();
-        let notes = self.notes.iter().filter(|note| note.severity > Severity::Remark).map(|note| note.text.clone());
-        (self.images.iter().map(|image| (image.clone(), cached(image))).collect(), notes.collect())
+        let blobs = || {
+            self.caches
+                .iter()
+                .filter(|cache| cache.kind == Kind::Nydusd)
+                .flat_map(|cache| &cache.blobs)
+        };
+        let cached = |image: &Image| {
+            blobs()
+                .filter(|(id, _)| image.blobs.contains(*id))
+                .map(|(_, blob)| blob.used)
+                .sum()
+        };
+        let notes = self
+            .notes
+            .iter()
+            .filter(|note| note.severity > Severity::Remark)
+            .map(|note| note.text.clone());
+        (
+            self.images.iter().map(|image| (image.clone(), cached(image))).collect(),
+            notes.collect(),
+        )
     }
 
     /// Returns the images that a user means by `typed`.
@@ -256,7 +292,9 @@ impl Survey {
 
     /// Prints what could not be asked.
     pub(crate) fn print_notes(&self) {
-        self.notes.iter().for_each(|note| super::terminal::note(&format!("Note: {}", note.text)));
+        self.notes
+            .iter()
+            .for_each(|note| super::terminal::note(&format!("Note: {}", note.text)));
     }
 
     /// Whether there is a note of at least this severity.
@@ -274,16 +312,30 @@ impl Survey {
         if let (Err(_), Some(system)) = (&answer, system) {
             answer = ask(system).await.or(answer);
         }
-        let Inventory { root, cache, limits, images } = match answer {
+        let Inventory {
+            root,
+            cache,
+            limits,
+            images,
+        } = match answer {
             Ok(inventory) => inventory,
             Err(error) => {
-                let (at, effect) = (root.display(), "only mounted images are known, and not by their full names");
+                let (at, effect) = (
+                    root.display(),
+                    "only mounted images are known, and not by their full names",
+                );
                 let (severity, text) = match error.into() {
                     Silence::Stopped if !root.exists() => {
                         (Severity::Remark, format!("no snapshotter at {at} (--root)"))
                     }
-                    Silence::Stopped => (Severity::Remark, format!("the snapshotter of {at} is not running: {effect}")),
-                    Silence::Old => (Severity::Remark, format!("the snapshotter is an older release: {effect}")),
+                    Silence::Stopped => (
+                        Severity::Remark,
+                        format!("the snapshotter of {at} is not running: {effect}"),
+                    ),
+                    Silence::Old => (
+                        Severity::Remark,
+                        format!("the snapshotter is an older release: {effect}"),
+                    ),
                     Silence::Failed(why) => (Severity::Failed, format!("cannot query the snapshotter: {why}")),
                 };
                 self.note(severity, text);
@@ -292,18 +344,26 @@ impl Survey {
             }
         };
         self.answered += 1;
-        self.images.extend(images.into_iter().map(|PulledImage { id, names, digests, blobs, containers }| Image {
-            id: id.to_string(),
-            names,
-            digests,
-            blobs,
-            size: None,
-            complete: None,
-            reused: None,
-            containers: Some(containers.len() as u32),
-            snapshots: containers,
-            mount: None,
-        }));
+        self.images.extend(images.into_iter().map(
+            |PulledImage {
+                 id,
+                 names,
+                 digests,
+                 blobs,
+                 containers,
+             }| Image {
+                id: id.to_string(),
+                names,
+                digests,
+                blobs,
+                size: None,
+                complete: None,
+                reused: None,
+                containers: Some(containers.len() as u32),
+                snapshots: containers,
+                mount: None,
+            },
+        ));
         self.ask_root(&root).await;
         // A daemon that has not answered may have other limits, or none.
         self.read_directory(&cache, (!self.hidden_images).then_some(limits));
@@ -315,12 +375,16 @@ impl Survey {
         match std::fs::read_dir(&directory).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
             Ok(entries) => {
                 let sockets = entries.iter().map(|entry| entry.path().join("api.sock"));
-                self.ask_daemons(sockets.filter(|socket| socket.exists()).collect(), false).await;
+                self.ask_daemons(sockets.filter(|socket| socket.exists()).collect(), false)
+                    .await;
             }
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => {
                 self.hidden_images = true;
-                self.note(Severity::Failed, format!("cannot list the daemons in {}: {error}", directory.display()));
+                self.note(
+                    Severity::Failed,
+                    format!("cannot list the daemons in {}: {error}", directory.display()),
+                );
             }
         }
     }
@@ -358,19 +422,42 @@ impl Survey {
 
     /// Adds one daemon's view of a directory.
     fn add(&mut self, socket: &Path, single: bool, directory: DirectoryReport, reused: &BTreeMap<String, u64>) {
-        let DirectoryReport { path, limits, disk, used, blobs, images, complete, .. } = directory;
-        let mut server = Server { client: Client::new(socket).with_timeout(Duration::MAX), blobs: BTreeSet::new() };
+        let DirectoryReport {
+            path,
+            limits,
+            disk,
+            used,
+            blobs,
+            images,
+            complete,
+            ..
+        } = directory;
+        let mut server = Server {
+            client: Client::new(socket).with_timeout(Duration::MAX),
+            blobs: BTreeSet::new(),
+        };
         for (mountpoint, mounted) in images {
             // The snapshotter mounts image N at `/N`, or at `/` in the daemon `image-N`.
             // A host mount goes by the name of its directory.
             let dedicated = || {
                 let daemon = socket.parent()?.file_name()?.to_str()?;
-                daemon.strip_prefix("image-").or(daemon.starts_with(host::STATE_PREFIX).then_some(daemon))
+                daemon
+                    .strip_prefix("image-")
+                    .or(daemon.starts_with(host::STATE_PREFIX).then_some(daemon))
             };
-            let id = if single { &mountpoint } else { dedicated().unwrap_or(mountpoint.trim_start_matches('/')) };
+            let id = if single {
+                &mountpoint
+            } else {
+                dedicated().unwrap_or(mountpoint.trim_start_matches('/'))
+            };
             let at = self.images.iter().position(|image| image.id == id).unwrap_or_else(|| {
                 let (id, names, containers) = (id.to_owned(), vec![name_of(&mounted.source)], mounted.containers);
-                self.images.push(Image { id, names, containers, ..Image::default() });
+                self.images.push(Image {
+                    id,
+                    names,
+                    containers,
+                    ..Image::default()
+                });
                 self.images.len() - 1
             });
             self.images[at].size = Some(mounted.blobs.values().fold(0, |sum, size| sum.saturating_add(*size)));
@@ -382,7 +469,15 @@ impl Survey {
         }
         let Some(cache) = self.caches.iter_mut().find(|cache| cache.path == path) else {
             let (kind, limits, servers) = (Kind::Nydusd, Some(limits), vec![server]);
-            return self.caches.push(Cache { kind, path, limits, disk, used, blobs, servers });
+            return self.caches.push(Cache {
+                kind,
+                path,
+                limits,
+                disk,
+                used,
+                blobs,
+                servers,
+            });
         };
         for (id, blob) in blobs {
             let known = cache.blobs.entry(id).or_insert_with(|| blob.clone());
@@ -398,14 +493,35 @@ impl Survey {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
                 resolved => resolved?,
             };
-            if self.caches.iter().any(|cache| cache.path.canonicalize().is_ok_and(|known| known == path)) {
+            if self
+                .caches
+                .iter()
+                .any(|cache| cache.path.canonicalize().is_ok_and(|known| known == path))
+            {
                 return Ok(None);
             }
             let files = nydusd::cache::usage(&path)?.into_iter();
-            let blobs: BTreeMap<_, _> =
-                files.map(|files| (files.blob, BlobReport { used: files.bytes, last_read: None })).collect();
+            let blobs: BTreeMap<_, _> = files
+                .map(|files| {
+                    (
+                        files.blob,
+                        BlobReport {
+                            used: files.bytes,
+                            last_read: None,
+                        },
+                    )
+                })
+                .collect();
             let (disk, used) = (Disk::of(&path)?, blobs.values().map(|blob| blob.used).sum());
-            Ok(Some(Cache { kind: Kind::Nydusd, path, limits, disk, used, blobs, servers: Vec::new() }))
+            Ok(Some(Cache {
+                kind: Kind::Nydusd,
+                path,
+                limits,
+                disk,
+                used,
+                blobs,
+                servers: Vec::new(),
+            }))
         };
         match read() {
             Ok(cache) => self.caches.extend(cache),
@@ -417,23 +533,46 @@ impl Survey {
         let client = Client::new(dir.join(socket::SOCKET));
         let at = dir.display();
         let (severity, text) = match call(&client, "/cache", None).await.map_err(Silence::from) {
-            Ok(socket::Cache { path, limits, disk, used, blobs, sources, items }) => {
+            Ok(socket::Cache {
+                path,
+                limits,
+                disk,
+                used,
+                blobs,
+                sources,
+                items,
+            }) => {
                 (self.sources, self.items) = (sources, items);
-                let report = |blob: socket::CachedBlob| BlobReport { used: blob.used, last_read: blob.last_read };
+                let report = |blob: socket::CachedBlob| BlobReport {
+                    used: blob.used,
+                    last_read: blob.last_read,
+                };
                 let blobs = blobs.into_iter().map(|(id, blob)| (id, report(blob))).collect();
-                let servers = vec![Server { client: client.with_timeout(Duration::MAX), blobs: BTreeSet::new() }];
+                let servers = vec![Server {
+                    client: client.with_timeout(Duration::MAX),
+                    blobs: BTreeSet::new(),
+                }];
                 self.answered += 1;
                 let (kind, limits) = (Kind::Mirror, Some(limits));
-                return self.caches.push(Cache { kind, path, limits, disk, used, blobs, servers });
+                return self.caches.push(Cache {
+                    kind,
+                    path,
+                    limits,
+                    disk,
+                    used,
+                    blobs,
+                    servers,
+                });
             }
             Err(Silence::Stopped) if std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) => (
                 Severity::Unchecked,
                 format!("the mirror of {at} is not running, or is an older release: its cache is left out"),
             ),
             Err(Silence::Stopped) => (Severity::Remark, format!("no mirror at {at} (--mirror-dir)")),
-            Err(Silence::Old) => {
-                (Severity::Unchecked, format!("the mirror of {at} is an older release: its cache is left out"))
-            }
+            Err(Silence::Old) => (
+                Severity::Unchecked,
+                format!("the mirror of {at} is an older release: its cache is left out"),
+            ),
             Err(Silence::Failed(why)) => (Severity::Failed, format!("cannot query the mirror: {why}")),
         };
         self.note(severity, text);
@@ -442,7 +581,8 @@ impl Survey {
 
 #[cfg(test)]
 impl Survey {
-    /// Returns images with a name, blobs and containers, and two caches that have 1 MiB of each of the blobs `a` to `e`.
+    /// Returns images with a name, blobs and containers, and two caches that have 1 MiB of each of the blobs `a` to
+    /// `e`.
     pub(super) fn example(images: &[(&str, &str, u32)]) -> Self {
         let images = images.iter().zip(1_u32..).map(|((name, blobs, containers), id)| Image {
             id: id.to_string(),
@@ -452,16 +592,31 @@ impl Survey {
             containers: Some(*containers),
             ..Image::default()
         });
-        let blob = |id: char| (id.to_string().repeat(64), BlobReport { used: 1 << 20, last_read: Some(1000) });
+        let blob = |id: char| {
+            (
+                id.to_string().repeat(64),
+                BlobReport {
+                    used: 1 << 20,
+                    last_read: Some(1000),
+                },
+            )
+        };
         let caches = [Kind::Nydusd, Kind::Mirror].map(|kind| Cache {
             kind,
             path: format!("/{kind}").into(),
             limits: Some(Limits::default()),
-            disk: Disk { size: 4 << 30, available: 1 << 30 },
+            disk: Disk {
+                size: 4 << 30,
+                available: 1 << 30,
+            },
             used: 5 << 20,
             blobs: ('a'..='e').map(blob).collect(),
             servers: Vec::new(),
         });
-        Self { images: images.collect(), caches: caches.into(), ..Self::default() }
+        Self {
+            images: images.collect(),
+            caches: caches.into(),
+            ..Self::default()
+        }
     }
 }

@@ -6,7 +6,9 @@ use nydus_host::text::is_unsafe;
 use serde_json::Value;
 
 fn replace(text: &str, escape: impl Fn(char) -> String) -> String {
-    text.chars().map(|c| if is_unsafe(c) { escape(c) } else { c.to_string() }).collect()
+    text.chars()
+        .map(|c| if is_unsafe(c) { escape(c) } else { c.to_string() })
+        .collect()
 }
 
 /// Escapes the characters that a terminal would interpret.
@@ -21,7 +23,13 @@ pub(crate) fn json(value: &Value) -> String {
 
 /// Escapes the same characters within each line, so that JSON stays valid.
 pub(crate) fn escape_as_json(text: &str) -> String {
-    replace(text, |c| if matches!(c, '\n' | '\t') { c.to_string() } else { format!("\\u{:04x}", u32::from(c)) })
+    replace(text, |c| {
+        if matches!(c, '\n' | '\t') {
+            c.to_string()
+        } else {
+            format!("\\u{:04x}", u32::from(c))
+        }
+    })
 }
 
 /// Aligns the cells of rows, those of the columns `right` to the right.
@@ -30,11 +38,19 @@ pub(crate) fn table<const N: usize>(rows: &[[String; N]], right: impl std::ops::
     const MAX_WIDTH: usize = 100;
     let rows: Vec<[String; N]> = rows.iter().map(|row| row.each_ref().map(|cell| escape(cell))).collect();
     let widths: [usize; N] = std::array::from_fn(|column| {
-        rows.iter().map(|row| row[column].chars().count()).filter(|width| *width <= MAX_WIDTH).max().unwrap_or(0)
+        rows.iter()
+            .map(|row| row[column].chars().count())
+            .filter(|width| *width <= MAX_WIDTH)
+            .max()
+            .unwrap_or(0)
     });
     let line = |row: &[String; N]| {
         let cells = row.iter().zip(widths).enumerate().map(|(column, (cell, width))| {
-            if right.contains(&column) { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
+            if right.contains(&column) {
+                format!("{cell:>width$}")
+            } else {
+                format!("{cell:<width$}")
+            }
         });
         cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
     };

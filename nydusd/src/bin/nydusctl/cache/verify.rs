@@ -21,23 +21,50 @@ pub(super) async fn run(survey: &Survey, selection: Option<&Selection>) -> Outco
     let (mut lines, mut caches) = (Vec::new(), Vec::new());
     let (mut any_corrupt, mut unchecked) = (false, survey.lacks(Severity::Unchecked));
     for cache in &survey.caches {
-        let blobs = cache.blobs.keys().filter(|id| selection.is_none_or(|selection| selection.blobs.contains(*id)));
+        let blobs = cache
+            .blobs
+            .keys()
+            .filter(|id| selection.is_none_or(|selection| selection.blobs.contains(*id)));
         let (files, errors) = verify(cache, &blobs.collect::<Vec<_>>()).await;
         let (kind, unit) = (cache.kind, if cache.kind == Kind::Nydusd { "chunk" } else { "piece" });
-        for Verification { blob, corrupt, error, .. } in files.values() {
+        for Verification {
+            blob, corrupt, error, ..
+        } in files.values()
+        {
             let images = survey.images.iter().filter(|image| image.blobs.contains(blob));
-            let of = || images.clone().take(1).map(|image| format!(" of {}", image.title())).collect::<String>();
+            let of = || {
+                images
+                    .clone()
+                    .take(1)
+                    .map(|image| format!(" of {}", image.title()))
+                    .collect::<String>()
+            };
             if *corrupt > 0 {
-                lines.push(format!("{kind}: blob {}{}: {} corrupt", short_id(blob), of(), count(*corrupt, unit)));
+                lines.push(format!(
+                    "{kind}: blob {}{}: {} corrupt",
+                    short_id(blob),
+                    of(),
+                    count(*corrupt, unit)
+                ));
             }
             lines.extend(
-                error.iter().map(|error| format!("{kind}: blob {}{}: not checked: {error}", short_id(blob), of())),
+                error
+                    .iter()
+                    .map(|error| format!("{kind}: blob {}{}: not checked: {error}", short_id(blob), of())),
             );
         }
         lines.extend(errors.iter().map(|error| format!("{kind}: not checked: {error}")));
         let sum = |field: fn(&Verification) -> u64| files.values().map(field).sum::<u64>();
-        let (chunks, bytes, corrupt) = (sum(|file| file.chunks), sum(|file| file.bytes), sum(|file| file.corrupt));
-        lines.push(format!("{kind}: {} checked ({}), {corrupt} corrupt", count(chunks, unit), Size(bytes)));
+        let (chunks, bytes, corrupt) = (
+            sum(|file| file.chunks),
+            sum(|file| file.bytes),
+            sum(|file| file.corrupt),
+        );
+        lines.push(format!(
+            "{kind}: {} checked ({}), {corrupt} corrupt",
+            count(chunks, unit),
+            Size(bytes)
+        ));
         any_corrupt |= corrupt > 0;
         unchecked |= !errors.is_empty() || files.values().any(|file| file.error.is_some());
         caches.push(json!({
@@ -49,25 +76,43 @@ pub(super) async fn run(survey: &Survey, selection: Option<&Selection>) -> Outco
         any_corrupt.then_some("corrupt data was found and dropped; it is fetched again when it is read"),
         unchecked.then_some("not everything could be checked"),
     ];
-    let failure = failures.into_iter().flatten().map(str::to_owned).reduce(|one, other| format!("{one}; {other}"));
+    let failure = failures
+        .into_iter()
+        .flatten()
+        .map(str::to_owned)
+        .reduce(|one, other| format!("{one}; {other}"));
     if lines.is_empty() {
         lines.push("nothing is cached".to_owned());
     }
     let text = lines.iter().map(|line| escape(line)).collect::<Vec<_>>().join("\n");
-    Outcome { text, json: json!({"ok": failure.is_none(), "caches": caches}), failure }
+    Outcome {
+        text,
+        json: json!({"ok": failure.is_none(), "caches": caches}),
+        failure,
+    }
 }
 
-/// Returns the results, and the errors of whole servers. Each server gets only its own blobs: all would check the others again.
+/// Returns the results, and the errors of whole servers. Each server gets only its own blobs: all would check the
+/// others again.
 async fn verify(cache: &Cache, blobs: &[&String]) -> (Files, Vec<String>) {
     let (mut files, mut errors) = (Files::new(), Vec::new());
     if cache.servers.is_empty() && !blobs.is_empty() {
-        errors.push(format!("no nydusd that can verify has an image mounted from {}", cache.path.display()));
+        errors.push(format!(
+            "no nydusd that can verify has an image mounted from {}",
+            cache.path.display()
+        ));
     }
     for (index, server) in cache.servers.iter().enumerate() {
-        let own: Vec<String> = blobs.iter().filter(|id| cache.concerns(index, id)).map(|id| (*id).clone()).collect();
+        let own: Vec<String> = blobs
+            .iter()
+            .filter(|id| cache.concerns(index, id))
+            .map(|id| (*id).clone())
+            .collect();
         for part in own.chunks(BLOBS_PER_REQUEST) {
             match request(cache.kind, &server.client, part.to_vec()).await {
-                Ok(results) => results.into_iter().for_each(|(name, result)| merge(&mut files, name, result)),
+                Ok(results) => results
+                    .into_iter()
+                    .for_each(|(name, result)| merge(&mut files, name, result)),
                 Err(error) => {
                     errors.push(error.to_string());
                     break;
@@ -78,7 +123,8 @@ async fn verify(cache: &Cache, blobs: &[&String]) -> (Files, Vec<String>) {
     (files, errors)
 }
 
-/// Keeps the most telling result: a daemon cannot check a file that another has open, and a second check finds no corruption.
+/// Keeps the most telling result: a daemon cannot check a file that another has open, and a second check finds no
+/// corruption.
 fn merge(files: &mut Files, name: String, result: Verification) {
     let rank = |result: &Verification| (result.corrupt, result.error.is_none());
     if files.get(&name).is_none_or(|known| rank(&result) > rank(known)) {
@@ -92,8 +138,25 @@ async fn request(kind: Kind, client: &Client, blobs: Vec<String>) -> Result<File
         return client.verify_cache(&Verify { blobs }).await;
     }
     let results: socket::Verified = call(client, "/cache/verify", Some(json!(socket::Verify { blobs }))).await?;
-    let convert = |(blob, VerifiedBlob { pieces, bytes, corrupt, error }): (String, _)| {
-        (blob.clone(), Verification { blob, chunks: pieces, bytes, corrupt, error })
+    let convert = |(
+        blob,
+        VerifiedBlob {
+            pieces,
+            bytes,
+            corrupt,
+            error,
+        },
+    ): (String, _)| {
+        (
+            blob.clone(),
+            Verification {
+                blob,
+                chunks: pieces,
+                bytes,
+                corrupt,
+                error,
+            },
+        )
     };
     Ok(results.into_iter().map(convert).collect())
 }

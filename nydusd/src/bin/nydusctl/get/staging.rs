@@ -1,4 +1,5 @@
-//! Where a download lies until it is whole: a private directory `.NAME.part` beside its target, which a later run continues.
+//! Where a download lies until it is whole: a private directory `.NAME.part` beside its target, which a later run
+//! continues.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -36,10 +37,18 @@ fn target_of(output: Option<PathBuf>, listing: &Listing) -> anyhow::Result<PathB
         }
         Some(path) => path,
     };
-    let (target, shown) = (target.canonicalize().or_else(|_| std::path::absolute(&target))?, target.display());
-    let Ok(found) = fs::symlink_metadata(&target) else { return Ok(target) };
+    let (target, shown) = (
+        target.canonicalize().or_else(|_| std::path::absolute(&target))?,
+        target.display(),
+    );
+    let Ok(found) = fs::symlink_metadata(&target) else {
+        return Ok(target);
+    };
     if listing.is_file {
-        ensure!(found.is_file(), "{shown} exists and is no regular file; give another --output");
+        ensure!(
+            found.is_file(),
+            "{shown} exists and is no regular file; give another --output"
+        );
     } else {
         ensure!(
             found.is_dir() && fs::read_dir(&target)?.next().is_none(),
@@ -60,7 +69,10 @@ fn short_name(name: &OsStr) -> String {
     if name.len() <= 240 && *text == *name {
         return text.into_owned();
     }
-    format!("{text:.50}-{:.16}", Algorithm::Blake3.digest(name.as_bytes()).to_string())
+    format!(
+        "{text:.50}-{:.16}",
+        Algorithm::Blake3.digest(name.as_bytes()).to_string()
+    )
 }
 
 impl Staging {
@@ -69,7 +81,9 @@ impl Staging {
         let target = target_of(output, listing)?;
         let dir = target.with_file_name(format!(".{}.part", short_name(target.file_name().unwrap_or_default())));
         let open = || {
-            dir.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| private::create_dir(&dir))?;
+            dir.parent()
+                .map_or(Ok(()), fs::create_dir_all)
+                .and_then(|()| private::create_dir(&dir))?;
             let found = fs::symlink_metadata(&dir)?;
             ensure!(
                 found.is_dir() && found.uid() == nix::unistd::geteuid().as_raw(),
@@ -77,8 +91,15 @@ impl Staging {
             );
             let handle = File::open(&dir)?;
             ensure!(handle.try_lock().is_ok(), "another `nydusctl get` is writing it");
-            let staging = Self { dir: dir.clone(), handle, target, is_file: listing.is_file };
-            let id = Algorithm::Blake3.digest(&serde_json::to_vec(&(listing.is_file, &listing.files))?).to_string();
+            let staging = Self {
+                dir: dir.clone(),
+                handle,
+                target,
+                is_file: listing.is_file,
+            };
+            let id = Algorithm::Blake3
+                .digest(&serde_json::to_vec(&(listing.is_file, &listing.files))?)
+                .to_string();
             if fs::read(dir.join("id")).ok().as_deref() != Some(id.as_bytes()) {
                 match fs::remove_dir_all(dir.join("files")) {
                     Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
@@ -101,7 +122,9 @@ impl Staging {
 
     /// Gives `new` the owner and mode of what it replaces, which may have been made private for it.
     fn inherit(&self, new: &Path) -> io::Result<()> {
-        let Ok(old) = fs::metadata(&self.target) else { return Ok(()) };
+        let Ok(old) = fs::metadata(&self.target) else {
+            return Ok(());
+        };
         std::os::unix::fs::chown(new, Some(old.uid()), Some(old.gid()))?;
         let special = if old.is_dir() { 0o7000 } else { 0 };
         fs::set_permissions(new, fs::Permissions::from_mode(old.mode() & (0o777 | special)))
@@ -109,13 +132,21 @@ impl Staging {
 
     /// Moves the files to the target, after they have reached the disk.
     pub(super) fn finish(self, listing: &Listing) -> anyhow::Result<PathBuf> {
-        let from = self.path(listing.files.first().filter(|_| self.is_file).map_or("", |file| &file.path));
+        let from = self.path(
+            listing
+                .files
+                .first()
+                .filter(|_| self.is_file)
+                .map_or("", |file| &file.path),
+        );
         let synced = if self.is_file {
             File::open(&from)?.sync_all()
         } else {
             nix::unistd::syncfs(&self.handle).map_err(Into::into)
         };
-        let moved = synced.and_then(|()| self.inherit(&from)).and_then(|()| fs::rename(&from, &self.target));
+        let moved = synced
+            .and_then(|()| self.inherit(&from))
+            .and_then(|()| fs::rename(&from, &self.target));
         moved.with_context(|| format!("could not move {} to {}", from.display(), self.target.display()))?;
         self.discard()?;
         Ok(self.target)

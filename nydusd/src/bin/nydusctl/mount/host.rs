@@ -1,4 +1,5 @@
-//! Mounts for programs outside containers. Each has a nydusd with a holder, which outlives this command and ends with the mount.
+//! Mounts for programs outside containers. Each has a nydusd with a holder, which outlives this command and ends with
+//! the mount.
 //!
 //! ```text
 //!     WORK_DIR/mount-XXXXXX/     mountpoint, image.boot, nydusd.json, api.sock, nydusd.log, cache/
@@ -80,7 +81,10 @@ fn mountpoint_of(state: &Path) -> Option<PathBuf> {
 async fn is_served(state: &Path) -> bool {
     let socket = state.join("api.sock");
     HolderClient::of(&socket).status().is_ok()
-        || !Client::new(socket).info().await.is_err_and(|error| error.is_unreachable())
+        || !Client::new(socket)
+            .info()
+            .await
+            .is_err_and(|error| error.is_unreachable())
 }
 
 fn remove(state: &Path) -> anyhow::Result<()> {
@@ -91,7 +95,10 @@ fn remove(state: &Path) -> anyhow::Result<()> {
 fn resolve(dir: &Path) -> anyhow::Result<PathBuf> {
     let dir = std::path::absolute(dir)?;
     let in_parent = || Some(dir.parent()?.canonicalize().ok()?.join(dir.file_name()?));
-    Ok(in_parent().filter(|dir| nydusd::crashed::is_mountpoint(dir)).or_else(|| dir.canonicalize().ok()).unwrap_or(dir))
+    Ok(in_parent()
+        .filter(|dir| nydusd::crashed::is_mountpoint(dir))
+        .or_else(|| dir.canonicalize().ok())
+        .unwrap_or(dir))
 }
 
 pub(super) async fn mount(
@@ -154,13 +161,21 @@ pub(super) async fn mount(
 /// Returns the named template, else the snapshotter's if that is for registries, else a plain one.
 fn load(named: Option<PathBuf>) -> anyhow::Result<Template> {
     let is_for_registries = |template: &Template| template.backend_type() == Some(BackendKind::Registry);
-    let found = if named.is_some() { named.clone() } else { places::template(None)? };
+    let found = if named.is_some() {
+        named.clone()
+    } else {
+        places::template(None)?
+    };
     if let Some(path) = &found {
         let template = Template::load(path).with_context(|| format!("could not use {}", path.display()))?;
         if is_for_registries(&template) {
             return Ok(template);
         }
-        ensure!(named.is_none(), "{} needs a backend of the type `registry`", path.display());
+        ensure!(
+            named.is_none(),
+            "{} needs a backend of the type `registry`",
+            path.display()
+        );
     }
     let plain = json!({
         "device": {"backend": {"type": "registry", "config": {}}},
@@ -179,12 +194,21 @@ fn configure(
     fits_twice: bool,
 ) -> anyhow::Result<String> {
     let reference: Reference = image.reference.parse()?;
-    ["auth", "registry_token", "proxy"].iter().for_each(|key| template.remove_backend(key));
+    ["auth", "registry_token", "proxy"]
+        .iter()
+        .for_each(|key| template.remove_backend(key));
     template.set_backend("host", reference.host());
     template.set_backend("repo", reference.repository());
     // The cache of this mount ends with it, so the mirror keeps the data for the next one if it can.
-    let headers = if fits_twice { json!({offload::HEADER: offload::OFF}) } else { json!({}) };
-    template.set_backend("mirrors", json!([{"host": format!("http://{}", image.mirror), "headers": headers}]));
+    let headers = if fits_twice {
+        json!({offload::HEADER: offload::OFF})
+    } else {
+        json!({})
+    };
+    template.set_backend(
+        "mirrors",
+        json!([{"host": format!("http://{}", image.mirror), "headers": headers}]),
+    );
     match (credential, credential.basic_header()) {
         (Credential::Bearer(token), _) => template.set_backend("registry_token", token.as_str()),
         (_, Some(header)) => template.set_backend("auth", header.trim_start_matches("Basic ")),
@@ -196,7 +220,9 @@ fn configure(
 }
 
 async fn bootstrap(mirror: &Mirror, image: &Image) -> anyhow::Result<Vec<u8>> {
-    let response = mirror.get("/images/layer", &[("url", &format!("oci://{}", image.reference))], 0).await?;
+    let response = mirror
+        .get("/images/layer", &[("url", &format!("oci://{}", image.reference))], 0)
+        .await?;
     let (mut body, mut layer, mut bootstrap) = (response.into_body(), Vec::new(), Vec::new());
     while let Some(bytes) = mirror::next(&mut body).await? {
         layer.extend_from_slice(&bytes);
@@ -219,29 +245,55 @@ async fn start(state: &Path, dir: &Path) -> anyhow::Result<()> {
 
     let socket = &state.join("api.sock");
     let log = &state.join("nydusd.log");
-    let service = Service { socket, log, log_rotation: LOG_ROTATION, start_timeout: START_TIMEOUT };
+    let service = Service {
+        socket,
+        log,
+        log_rotation: LOG_ROTATION,
+        start_timeout: START_TIMEOUT,
+    };
     // This fails if nydusd has not come as far as to start a holder.
     let stop_holder = async { drop(HolderClient::of(socket).close()) };
-    launch.detached(&service, stop_holder).await.with_context(|| format!("could not start {}", program.display()))?;
+    launch
+        .detached(&service, stop_holder)
+        .await
+        .with_context(|| format!("could not start {}", program.display()))?;
     Ok(())
 }
 
 pub(crate) async fn umount(dir: &Path, work_dir: &Path) -> anyhow::Result<()> {
     let (dir, work_dir) = (resolve(dir)?, WorkDir::open(work_dir).await?);
-    let state = work_dir.states()?.into_iter().find(|state| mountpoint_of(state).as_ref() == Some(&dir));
+    let state = work_dir
+        .states()?
+        .into_iter()
+        .find(|state| mountpoint_of(state).as_ref() == Some(&dir));
     let state = state.with_context(|| {
-        format!("`nydusctl mount` has mounted nothing at {}, unless with another --work-dir", dir.display())
+        format!(
+            "`nydusctl mount` has mounted nothing at {}, unless with another --work-dir",
+            dir.display()
+        )
     })?;
-    // nydusd saves its profile after it has closed its socket, which would make the directory again. A zombie has no `exe`.
-    let pid = HolderClient::of(&state.join("api.sock")).status().ok().and_then(|status| status.pid);
+    // nydusd saves its profile after it has closed its socket, which would make the directory again. A zombie has no
+    // `exe`.
+    let pid = HolderClient::of(&state.join("api.sock"))
+        .status()
+        .ok()
+        .and_then(|status| status.pid);
     let is_running = || pid.is_some_and(|pid| fs::read_link(format!("/proc/{pid}/exe")).is_ok());
     match nix::mount::umount(&dir) {
         Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
-        Err(Errno::EBUSY) => bail!("{0} is in use; end the programs that `fuser -vm {0}` shows", dir.display()),
+        Err(Errno::EBUSY) => bail!(
+            "{0} is in use; end the programs that `fuser -vm {0}` shows",
+            dir.display()
+        ),
         Err(error) => return Err(error).with_context(|| format!("could not unmount {}", dir.display())),
     }
-    fs::remove_file(state.join("mountpoint"))
-        .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
+    fs::remove_file(state.join("mountpoint")).or_else(|error| {
+        if error.kind() == ErrorKind::NotFound {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    })?;
     let begun = Instant::now();
     while is_running() || is_served(&state).await {
         if begun.elapsed() > STOP_TIMEOUT {

@@ -26,33 +26,64 @@ struct Built {
 
 pub(super) async fn build_all(mirror: &Mirror, report: &Report) -> anyhow::Result<()> {
     for layer in &report.plain_blobs {
-        let known: Vec<Option<Claim>> =
-            mirror.call("/indexes/find", &Layers { layers: vec![layer.clone()], is_urgent: false }).await?;
+        let known: Vec<Option<Claim>> = mirror
+            .call(
+                "/indexes/find",
+                &Layers {
+                    layers: vec![layer.clone()],
+                    is_urgent: false,
+                },
+            )
+            .await?;
         // An own one that the mirror has lost is built again.
-        if known.iter().flatten().all(|claim| claim.signer.is_none() && !claim.is_held) {
-            build(mirror, &report.url, layer).await.with_context(|| format!("could not index sha256:{layer}"))?;
+        if known
+            .iter()
+            .flatten()
+            .all(|claim| claim.signer.is_none() && !claim.is_held)
+        {
+            build(mirror, &report.url, layer)
+                .await
+                .with_context(|| format!("could not index sha256:{layer}"))?;
         }
     }
     Ok(())
 }
 
 async fn build(mirror: &Mirror, url: &str, layer: &str) -> anyhow::Result<()> {
-    let mut body = mirror.get("/files/content", &[("url", url), ("object", layer)], 0).await?.into_body();
+    let mut body = mirror
+        .get("/files/content", &[("url", url), ("object", layer)], 0)
+        .await?
+        .into_body();
     let mut bytes = mirror::next(&mut body).await?;
     match bytes.as_deref().and_then(<[u8]>::first) {
         Some(0x1f) => {}
         // The image's configuration.
         Some(b'{') => return Ok(()),
         _ => {
-            terminal::note(&format!("sha256:{layer} gets no index, so nodes unpack it: it is not gzip"));
+            terminal::note(&format!(
+                "sha256:{layer} gets no index, so nodes unpack it: it is not gzip"
+            ));
             return Ok(());
         }
     }
-    let (beside, scratch) = (std::env::current_exe()?.with_file_name("nydus-image"), tempfile::tempdir()?);
-    let (program, index) = (if beside.exists() { beside } else { "nydus-image".into() }, scratch.path().join("index"));
+    let (beside, scratch) = (
+        std::env::current_exe()?.with_file_name("nydus-image"),
+        tempfile::tempdir()?,
+    );
+    let (program, index) = (
+        if beside.exists() { beside } else { "nydus-image".into() },
+        scratch.path().join("index"),
+    );
     let mut command = Command::new(&program);
-    command.args(["index", "build", "--output"]).arg(&index).kill_on_drop(true);
-    let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    command
+        .args(["index", "build", "--output"])
+        .arg(&index)
+        .kill_on_drop(true);
+    let child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn();
     let mut child = child.with_context(|| format!("could not start {}", program.display()))?;
     let mut stdin = child.stdin.take().context("no pipe to nydus-image")?;
     let feed = async move {
@@ -65,7 +96,12 @@ async fn build(mirror: &Mirror, url: &str, layer: &str) -> anyhow::Result<()> {
         anyhow::Ok(())
     };
     let ((), output) = tokio::try_join!(feed, async { Ok(child.wait_with_output().await?) })?;
-    ensure!(output.status.success(), "nydus-image: {}: {}", output.status, String::from_utf8_lossy(&output.stderr));
+    ensure!(
+        output.status.success(),
+        "nydus-image: {}: {}",
+        output.status,
+        String::from_utf8_lossy(&output.stderr)
+    );
     let built: Built = serde_json::from_slice(&output.stdout)?;
     ensure!(built.layer == layer, "it has arrived damaged");
     let Some(diff_id) = built.diff_id else {
@@ -76,8 +112,17 @@ async fn build(mirror: &Mirror, url: &str, layer: &str) -> anyhow::Result<()> {
         return Ok(());
     };
     let index = input::read(&index, MAX_INDEX)?;
-    let route = format!("/indexes/{layer}/{diff_id}/{}/{}", Algorithm::Sha256.digest(&index), index.len());
-    mirror.send(Request::put(route), Full::from(index).map_err(|never| match never {}).boxed_unsync()).await?;
+    let route = format!(
+        "/indexes/{layer}/{diff_id}/{}/{}",
+        Algorithm::Sha256.digest(&index),
+        index.len()
+    );
+    mirror
+        .send(
+            Request::put(route),
+            Full::from(index).map_err(|never| match never {}).boxed_unsync(),
+        )
+        .await?;
     terminal::note(&format!("indexed sha256:{layer}"));
     Ok(())
 }

@@ -21,7 +21,11 @@ fn want_all(urgency: Urgency) -> Event {
         pieces: 0..1000,
         urgency,
         order: Order::InOrder,
-        reader: Reader { authorized: true, verifies: true, ..Reader::default() },
+        reader: Reader {
+            authorized: true,
+            verifies: true,
+            ..Reader::default()
+        },
     }
 }
 
@@ -34,7 +38,11 @@ fn open_requests(mut scheduler: Scheduler, is_bulk: bool, urgency: Urgency) -> u
         open += reads(&commands).len();
         for (outgoing, _, request) in asks(&std::mem::take(&mut commands)) {
             open += 1;
-            let frame = Frame::Pending { mask: request.mask, depth: Some(0), retry_after: 0 };
+            let frame = Frame::Pending {
+                mask: request.mask,
+                depth: Some(0),
+                retry_after: 0,
+            };
             commands.extend(scheduler.step(NOW, Event::Framed { outgoing, frame }));
         }
     }
@@ -52,8 +60,17 @@ fn waits_for_the_registry_take_no_room() {
 #[test]
 fn prefetch_is_not_widened_beside_demand() {
     let mut scheduler = among(100);
-    let group = (300..5000).find(|group| scheduler.is_first_home(OBJECT.at(group * GROUP))).unwrap();
-    scheduler.step(NOW, asked(other(10), 1, request(OBJECT, ORIGIN, group, RequestMode::Home, Urgency::Demand)));
+    let group = (300..5000)
+        .find(|group| scheduler.is_first_home(OBJECT.at(group * GROUP)))
+        .unwrap();
+    scheduler.step(
+        NOW,
+        asked(
+            other(10),
+            1,
+            request(OBJECT, ORIGIN, group, RequestMode::Home, Urgency::Demand),
+        ),
+    );
     assert!(open_requests(scheduler, true, Urgency::Prefetch) <= 6);
 }
 
@@ -61,11 +78,26 @@ fn prefetch_is_not_widened_beside_demand() {
 fn paused_preheat_ends_the_reads_of_home_nodes() {
     for (urgency, ends) in [(Urgency::Prefetch, true), (Urgency::Demand, false)] {
         let mut scheduler = among(100);
-        let group = (0..5000).find(|group| scheduler.is_first_home(OBJECT.at(group * GROUP))).unwrap();
+        let group = (0..5000)
+            .find(|group| scheduler.is_first_home(OBJECT.at(group * GROUP)))
+            .unwrap();
         scheduler.mark_as_bulk(IncomingId(1));
-        scheduler.step(NOW, asked(other(10), 1, request(OBJECT, ORIGIN, group, RequestMode::Home, urgency)));
-        let commands = scheduler.step(NOW, Event::Disconnected { incoming: IncomingId(1) });
-        assert_eq!(commands.iter().any(|command| matches!(command, Command::StopRead { .. })), ends);
+        scheduler.step(
+            NOW,
+            asked(other(10), 1, request(OBJECT, ORIGIN, group, RequestMode::Home, urgency)),
+        );
+        let commands = scheduler.step(
+            NOW,
+            Event::Disconnected {
+                incoming: IncomingId(1),
+            },
+        );
+        assert_eq!(
+            commands
+                .iter()
+                .any(|command| matches!(command, Command::StopRead { .. })),
+            ends
+        );
     }
 }
 
@@ -74,9 +106,33 @@ fn operators_limits_hold() {
     let none = FixedLimits::default();
     for (fixed, peers, urgency, most) in [
         (FixedLimits { window: true, ..none }, 100, Urgency::Demand, 6),
-        (FixedLimits { node_window: true, ..none }, 100, Urgency::Demand, 12),
-        (FixedLimits { prefetch_window: true, ..none }, 100, Urgency::Prefetch, 6),
-        (FixedLimits { prefetch_reads: true, ..none }, 0, Urgency::Prefetch, 4),
+        (
+            FixedLimits {
+                node_window: true,
+                ..none
+            },
+            100,
+            Urgency::Demand,
+            12,
+        ),
+        (
+            FixedLimits {
+                prefetch_window: true,
+                ..none
+            },
+            100,
+            Urgency::Prefetch,
+            6,
+        ),
+        (
+            FixedLimits {
+                prefetch_reads: true,
+                ..none
+            },
+            0,
+            Urgency::Prefetch,
+            4,
+        ),
     ] {
         let mut scheduler = among(peers);
         scheduler.fix_limits(fixed);
@@ -88,7 +144,10 @@ fn operators_limits_hold() {
 #[test]
 fn home_node_admits_only_its_share() {
     let mut scheduler = among(200);
-    let own: Vec<u32> = (0..5000).filter(|group| scheduler.is_first_home(OBJECT.at(group * GROUP))).take(9).collect();
+    let own: Vec<u32> = (0..5000)
+        .filter(|group| scheduler.is_first_home(OBJECT.at(group * GROUP)))
+        .take(9)
+        .collect();
     let mut is_read = |group: u32, is_bulk: bool| {
         if is_bulk {
             scheduler.mark_as_bulk(IncomingId(group.into()));
@@ -106,17 +165,29 @@ fn refusal_narrows_and_fails_no_reader() {
     scheduler.set_bulk(NOW, OBJECT, true);
     let begun = scheduler.step(NOW, want_all(Urgency::Demand));
     let mut later = Vec::new();
-    for command in begun.iter().filter(|command| matches!(command, Command::Read(_))).take(60) {
+    for command in begun
+        .iter()
+        .filter(|command| matches!(command, Command::Read(_)))
+        .take(60)
+    {
         let reading = reading(std::slice::from_ref(command));
-        later.extend(
-            scheduler.step(NOW, Event::ReadEnded { reading, end: ReadEnd::RateLimited(Duration::from_secs(1)) }),
-        );
+        later.extend(scheduler.step(
+            NOW,
+            Event::ReadEnded {
+                reading,
+                end: ReadEnd::RateLimited(Duration::from_secs(1)),
+            },
+        ));
     }
     assert!(scheduler.is_throttled(OBJECT));
     later.extend(until(&mut scheduler, NOW + Duration::from_millis(999)));
     assert!(later.is_empty(), "{later:?}");
     let repeated = reads(&until(&mut scheduler, NOW + Duration::from_secs(2)));
-    assert_eq!(Vec::from_iter(repeated.into_iter().map(|read| read.2.start)), [0], "only what the reader waits for");
+    assert_eq!(
+        Vec::from_iter(repeated.into_iter().map(|read| read.2.start)),
+        [0],
+        "only what the reader waits for"
+    );
 }
 
 #[test]
@@ -142,7 +213,11 @@ fn blob_that_lacked_a_connection_goes_on_when_another_frees_one() {
     scheduler.set_bulk(NOW, OBJECT, true);
     let mut open = asks(&scheduler.step(NOW, want_all(Urgency::Prefetch)));
     while let Some((outgoing, _, request)) = open.pop() {
-        let frame = Frame::Pending { mask: request.mask, depth: Some(0), retry_after: 0 };
+        let frame = Frame::Pending {
+            mask: request.mask,
+            depth: Some(0),
+            retry_after: 0,
+        };
         open.extend(asks(&scheduler.step(NOW, Event::Framed { outgoing, frame })));
     }
     let mut others = (20..).map(|number| Object(Digest([number; 32])));
@@ -156,10 +231,17 @@ fn blob_that_lacked_a_connection_goes_on_when_another_frees_one() {
         pieces: 0..1,
         urgency: Urgency::Prefetch,
         order: Order::InOrder,
-        reader: Reader { authorized: true, verifies: true, ..Reader::default() },
+        reader: Reader {
+            authorized: true,
+            verifies: true,
+            ..Reader::default()
+        },
     };
     assert!(asks(&scheduler.step(NOW, want)).is_empty());
     let mut commands = scheduler.step(NOW, Event::Unwant { want: ReaderId(1) });
     commands.extend(scheduler.step(NOW + Duration::from_millis(20), Event::Tick));
-    assert!(asks(&commands).iter().any(|(.., request)| request.object == object), "{commands:?}");
+    assert!(
+        asks(&commands).iter().any(|(.., request)| request.object == object),
+        "{commands:?}"
+    );
 }

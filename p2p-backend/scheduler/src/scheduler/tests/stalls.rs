@@ -6,18 +6,29 @@ const SILENCE: Duration = Duration::from_millis(250);
 
 /// A reader whose piece a peer has promised.
 fn waiting() -> (Scheduler, OutgoingId, Peer, PieceRequest) {
-    let mut scheduler = new_scheduler(Config { peer_timeout: SILENCE, ..Config::default() });
+    let mut scheduler = new_scheduler(Config {
+        peer_timeout: SILENCE,
+        ..Config::default()
+    });
     scheduler.step(at(100_000), view(&[other(1), other(2), other(3)]));
     let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Demand, None));
-    let (outgoing, to, request) =
-        asks(&commands).into_iter().find(|(.., request)| request.mode == RequestMode::Home).expect("a home is asked");
-    let frame = Frame::Pending { mask: request.mask, depth: Some(0), retry_after: 0 };
+    let (outgoing, to, request) = asks(&commands)
+        .into_iter()
+        .find(|(.., request)| request.mode == RequestMode::Home)
+        .expect("a home is asked");
+    let frame = Frame::Pending {
+        mask: request.mask,
+        depth: Some(0),
+        retry_after: 0,
+    };
     scheduler.step(at(100_010), Event::Framed { outgoing, frame });
     (scheduler, outgoing, to, request)
 }
 
 fn left(commands: &[Command], outgoing: OutgoingId) -> bool {
-    commands.iter().any(|command| matches!(command, Command::Cancel { outgoing: left } if *left == outgoing))
+    commands
+        .iter()
+        .any(|command| matches!(command, Command::Cancel { outgoing: left } if *left == outgoing))
 }
 
 #[test]
@@ -35,7 +46,10 @@ fn stalled_node_does_not_time_out_peers() {
 
 #[test]
 fn stalled_home_looks_for_replicas_first() {
-    let mut scheduler = new_scheduler(Config { peer_timeout: SILENCE, ..Config::default() });
+    let mut scheduler = new_scheduler(Config {
+        peer_timeout: SILENCE,
+        ..Config::default()
+    });
     scheduler.step(at(10_000), view(&[other(1), other(2), other(3)]));
     until(&mut scheduler, at(100_000));
     let first = |scheduler: &mut Scheduler, now: u64, group: u32| {
@@ -43,7 +57,9 @@ fn stalled_home_looks_for_replicas_first() {
         let commands = scheduler.step(at(now), asked(other(1), u64::from(group), request));
         (
             !reads(&commands).is_empty(),
-            asks(&commands).iter().any(|(.., request)| request.mode == RequestMode::CachedOnly),
+            asks(&commands)
+                .iter()
+                .any(|(.., request)| request.mode == RequestMode::CachedOnly),
         )
     };
     let mut ours = (0..200).filter(|group| {
@@ -62,8 +78,14 @@ fn contact_revives_unreachable_peer() {
     let (mut scheduler, _, to, question) = waiting();
     until(&mut scheduler, at(101_000));
     assert!(!scheduler.usable(&to));
-    scheduler
-        .step(at(101_000), asked(to, 1, request(OBJECT, ORIGIN, question.group, RequestMode::Holder, Urgency::Demand)));
+    scheduler.step(
+        at(101_000),
+        asked(
+            to,
+            1,
+            request(OBJECT, ORIGIN, question.group, RequestMode::Holder, Urgency::Demand),
+        ),
+    );
     assert!(scheduler.usable(&to));
 }
 
@@ -90,7 +112,10 @@ fn slow_blobs_leave_a_request_for_each_new_one() {
     scheduler.step(at(100_000), view(&[other(1)]));
     let begins = |number: &u8| {
         let commands = scheduler.step(at(100_000), begin(*number, None));
-        asks(&commands).iter().any(|(.., request)| request.mode == RequestMode::Home) || !reads(&commands).is_empty()
+        asks(&commands)
+            .iter()
+            .any(|(.., request)| request.mode == RequestMode::Home)
+            || !reads(&commands).is_empty()
     };
     let begun = (0..100).filter(begins).count();
     assert!((window + 1..=2 * window).contains(&begun), "{begun}");

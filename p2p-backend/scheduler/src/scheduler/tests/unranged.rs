@@ -41,21 +41,41 @@ fn home_requests_unranged_blob_from_keeper() {
     let mut commands = [commands, until(&mut scheduler, at(100_900))].concat();
     assert_eq!(taken(&commands), [(piece..piece + 1, false)], "{commands:?}");
     let reading = reading(&commands);
-    commands = scheduler.step(at(101_000), Event::ReadEnded { reading, end: ReadEnd::RangesIgnored });
+    commands = scheduler.step(
+        at(101_000),
+        Event::ReadEnded {
+            reading,
+            end: ReadEnd::RangesIgnored,
+        },
+    );
     let asked = asks(&commands);
-    assert!(asked.len() == 1 && asked[0].1 == keeper && asked[0].2.group == group, "{commands:?}");
+    assert!(
+        asked.len() == 1 && asked[0].1 == keeper && asked[0].2.group == group,
+        "{commands:?}"
+    );
     // No timeout applies while keepalives arrive.
     let outgoing = asked[0].0;
     for second in 1..60 {
-        let frame = Frame::Pending { mask: Mask::of(piece), depth: Some(0), retry_after: 0 };
+        let frame = Frame::Pending {
+            mask: Mask::of(piece),
+            depth: Some(0),
+            retry_after: 0,
+        };
         let mut commands = scheduler.step(at(101_000 + second * 200), Event::Framed { outgoing, frame });
         commands.extend(until(&mut scheduler, at(101_100 + second * 200)));
-        assert!(taken(&commands).is_empty() && asks(&commands).is_empty(), "{commands:?}");
+        assert!(
+            taken(&commands).is_empty() && asks(&commands).is_empty(),
+            "{commands:?}"
+        );
     }
     // If the keeper's registry read fails, this node's may still succeed.
     let mut commands = Vec::new();
     for time in (114_000..130_000).step_by(200) {
-        let frame = Frame::Pending { mask: Mask::of(piece), depth: Some(0), retry_after: 500 };
+        let frame = Frame::Pending {
+            mask: Mask::of(piece),
+            depth: Some(0),
+            retry_after: 500,
+        };
         commands.extend(scheduler.step(at(time), Event::Framed { outgoing, frame }));
         commands.extend(until(&mut scheduler, at(time + 100)));
     }
@@ -80,7 +100,10 @@ fn keeper_reads_for_home_without_cycle() {
     // The whole blob arrives, so the rest is not requested.
     scheduler.step(at(100_901), Event::RangesIgnored { object: OBJECT });
     let commands = scheduler.step(at(100_902), want(2, 0..24, Urgency::Demand, None));
-    assert!(asks(&commands).is_empty() && !taken(&commands).is_empty(), "{commands:?}");
+    assert!(
+        asks(&commands).is_empty() && !taken(&commands).is_empty(),
+        "{commands:?}"
+    );
 }
 
 #[test]
@@ -92,7 +115,11 @@ fn sizeless_node_waits_while_keeper_reads() {
     let object = Object(Digest([number; 32]));
     scheduler.step(at(100_020), Event::SizeUnknown { object });
     for time in (100_050..112_000).step_by(50) {
-        let frame = Frame::Pending { mask: Mask::of(0), depth: Some(0), retry_after: 0 };
+        let frame = Frame::Pending {
+            mask: Mask::of(0),
+            depth: Some(0),
+            retry_after: 0,
+        };
         let mut commands = scheduler.step(at(time), Event::Framed { outgoing, frame });
         commands.extend(until(&mut scheduler, at(time + 40)));
         let gives_up = |command: &Command| match command {
@@ -111,13 +138,26 @@ fn keeper_gets_full_time_once_sending() {
         scheduler.step(at(99_000), view(&[other(1), other(2)]));
         let (number, commands) = begin_elsewhere(&mut scheduler, &mut (20..60), None);
         let outgoing = asks(&commands).remove(0).0;
-        scheduler.step(at(100_020), Event::SizeUnknown { object: Object(Digest([number; 32])) });
+        scheduler.step(
+            at(100_020),
+            Event::SizeUnknown {
+                object: Object(Digest([number; 32])),
+            },
+        );
         for time in (100_050..begins + 1000_u32).step_by(50) {
             let event = match time.checked_sub(begins) {
-                Some(since) => Event::Bytes { outgoing, piece: 0, got: 1 + since * 1000 },
+                Some(since) => Event::Bytes {
+                    outgoing,
+                    piece: 0,
+                    got: 1 + since * 1000,
+                },
                 None => Event::Framed {
                     outgoing,
-                    frame: Frame::Pending { mask: Mask::of(0), depth: Some(0), retry_after: 0 },
+                    frame: Frame::Pending {
+                        mask: Mask::of(0),
+                        depth: Some(0),
+                        retry_after: 0,
+                    },
                 },
             };
             let mut commands = scheduler.step(at(time.into()), event);
@@ -143,7 +183,13 @@ fn late_search_for_replicas_does_not_take_whole_blob() {
     let (outgoing, _, search) = asks(&commands).remove(0);
     assert_eq!(search.mode, RequestMode::CachedOnly);
     let reading = reading(&commands);
-    let mut commands = scheduler.step(at(110_510), Event::ReadEnded { reading, end: ReadEnd::RangesIgnored });
+    let mut commands = scheduler.step(
+        at(110_510),
+        Event::ReadEnded {
+            reading,
+            end: ReadEnd::RangesIgnored,
+        },
+    );
     // The keeper is alive, and its handshake is slow.
     for time in (110_520..110_800).step_by(20) {
         commands.extend(scheduler.connecting(at(time), outgoing));
@@ -153,7 +199,9 @@ fn late_search_for_replicas_does_not_take_whole_blob() {
     commands.extend(until(&mut scheduler, at(111_400)));
     assert_eq!(taken(&commands), [], "{commands:?}");
     assert!(
-        asks(&commands).iter().any(|(_, to, asked)| *to == keeper && asked.mode == RequestMode::Home),
+        asks(&commands)
+            .iter()
+            .any(|(_, to, asked)| *to == keeper && asked.mode == RequestMode::Home),
         "{commands:?}"
     );
 }

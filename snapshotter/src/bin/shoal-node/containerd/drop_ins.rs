@@ -46,11 +46,21 @@ pub(crate) struct DropIns {
 }
 
 impl DropIns {
-    /// Returns `None` if the main file is the operator's, imports only single files, or has the snapshotter from a template that we cannot edit.
+    /// Returns `None` if the main file is the operator's, imports only single files, or has the snapshotter from a
+    /// template that we cannot edit.
     pub(crate) fn of(containerd: &Containerd) -> Result<Option<Self>> {
         let (_, main) = containerd.load(&containerd.config)?;
-        let version = main.get(&["version"]).and_then(|version| version.as_integer()).unwrap_or(1);
-        let merge = |on_1_x| if containerd.version.0 == 1 { on_1_x } else { Merge::ByContainerd };
+        let version = main
+            .get(&["version"])
+            .and_then(|version| version.as_integer())
+            .unwrap_or(1);
+        let merge = |on_1_x| {
+            if containerd.version.0 == 1 {
+                on_1_x
+            } else {
+                Merge::ByContainerd
+            }
+        };
         if containerd.layout == Layout::K0s {
             let directory = containerd.config.with_file_name(K0S_DIRECTORY);
             return Ok(Some(Self {
@@ -67,12 +77,22 @@ impl DropIns {
             return Ok(None);
         }
         let template = main.get(&["imports"]).is_none().then(|| template::path(containerd));
-        let pattern =
-            imports(&main).into_iter().rfind(|pattern| pattern.ends_with("*.toml") || pattern.ends_with(SNAPSHOTTER));
-        let imported = pattern.as_deref().and_then(Path::parent).map(|path| containerd.config.with_file_name(path));
+        let pattern = imports(&main)
+            .into_iter()
+            .rfind(|pattern| pattern.ends_with("*.toml") || pattern.ends_with(SNAPSHOTTER));
+        let imported = pattern
+            .as_deref()
+            .and_then(Path::parent)
+            .map(|path| containerd.config.with_file_name(path));
         let directory = template.as_deref().map(template::directory).or(imported.clone());
         let acts_at_once = directory == imported && !has_snapshotter;
-        Ok(directory.map(|directory| Self { directory, merge: merge(Merge::Never), version, template, acts_at_once }))
+        Ok(directory.map(|directory| Self {
+            directory,
+            merge: merge(Merge::Never),
+            version,
+            template,
+            acts_at_once,
+        }))
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -113,13 +133,18 @@ impl DropIns {
             }
         }
         let import = self.template.as_deref().map(template::addition).transpose()?.flatten();
-        Ok(Change::new(&path, before, Some(print(own)?)).into_iter().chain(import).collect())
+        Ok(Change::new(&path, before, Some(print(own)?))
+            .into_iter()
+            .chain(import)
+            .collect())
     }
 
     /// Returns the change after which the snapshotter's drop-in hides nothing that the other files say now.
     pub(crate) fn renewal(&self, containerd: &Containerd) -> Result<Option<Change>> {
         let path = self.path(SNAPSHOTTER);
-        let Some(before) = journal::read(&path)? else { return Ok(None) };
+        let Some(before) = journal::read(&path)? else {
+            return Ok(None);
+        };
         let mut own = values(Some(&before))?;
         own.retain(|key, _| key[0] == "version" || settings::is_own_key(key));
         let mut hidden = Values::new();
@@ -130,13 +155,19 @@ impl DropIns {
                 hidden.extend(found.into_iter().filter(|(key, _)| has_section_of(&own, key)));
             }
         }
-        Ok(Change::new(&path, Some(before), Some(print(hidden.into_iter().chain(own).collect())?)))
+        Ok(Change::new(
+            &path,
+            Some(before),
+            Some(print(hidden.into_iter().chain(own).collect())?),
+        ))
     }
 
     /// Returns the change of the snapshotter's drop-in that leads back to `stage`.
     pub(super) fn removal(&self, stage: Stage) -> Result<Option<Change>> {
         let path = self.path(SNAPSHOTTER);
-        let Some(before) = journal::read(&path)? else { return Ok(None) };
+        let Some(before) = journal::read(&path)? else {
+            return Ok(None);
+        };
         let mut own = values(Some(&before))?;
         own.retain(|key, _| key[0] != "plugins");
         let after = (stage != Stage::Absent).then(|| print(own)).transpose()?;
@@ -149,7 +180,8 @@ fn has_section_of(file: &Values, key: &[String]) -> bool {
     key[0] == "plugins" && file.keys().any(|other| other.get(..2) == key.get(..2))
 }
 
-/// Returns the changes that rewrite our drop-ins for a k0s with containerd `major`.x. It does not start with those for another.
+/// Returns the changes that rewrite our drop-ins for a k0s with containerd `major`.x. It does not start with those for
+/// another.
 pub(crate) fn for_k0s(config: &Path, major: u32) -> Result<Vec<Change>> {
     let version = Value::from(if major == 1 { 2 } else { 3 });
     let mut changes = Vec::new();
@@ -190,7 +222,11 @@ pub(super) fn check_other_settings(before: &Dump, after: &Dump) -> Result<()> {
         !value.is_table() && new.get(*key) != Some(value) && !is_ours && !is_for_sharing
     };
     let changed: Vec<String> = old.iter().filter(is_changed).map(|(key, _)| key.join(".")).collect();
-    ensure!(changed.is_empty(), "Shoal's drop-in would also change {}", changed.join(", "));
+    ensure!(
+        changed.is_empty(),
+        "Shoal's drop-in would also change {}",
+        changed.join(", ")
+    );
     Ok(())
 }
 
@@ -199,7 +235,9 @@ pub(super) fn has_other_settings(file: &str) -> Result<bool> {
     let is_known = |key: &[String]| {
         key == ["version"] || key == ["imports"] || settings::is_own_key(key) || config_path::is_own_key(key)
     };
-    Ok(values(Some(file))?.iter().any(|(key, value)| !value.is_table() && !is_known(key)))
+    Ok(values(Some(file))?
+        .iter()
+        .any(|(key, value)| !value.is_table() && !is_known(key)))
 }
 
 fn values(file: Option<&str>) -> Result<Values> {
@@ -224,7 +262,9 @@ fn print(values: Values) -> Result<String> {
         let mut table = &mut file;
         for parent in parents {
             let inner = table.entry(parent).or_insert_with(|| Table::new().into());
-            table = inner.as_table_mut().with_context(|| format!("{parent} is not a table"))?;
+            table = inner
+                .as_table_mut()
+                .with_context(|| format!("{parent} is not a table"))?;
         }
         table.insert(name.clone(), value);
     }

@@ -42,7 +42,10 @@ impl Edits {
         containerd.check_version()?;
         let dump = containerd.dump()?;
         let mode = PullMode::choose(containerd, &dump, journal)?;
-        let mut edits = Self { mode: Some(mode), ..Self::default() };
+        let mut edits = Self {
+            mode: Some(mode),
+            ..Self::default()
+        };
         edits.decides_annotations =
             stage == Stage::Selected && (mode == PullMode::Transfer || !mode.has_its_annotations(&dump));
         if stage == Stage::Selected && journal.has_sharing() {
@@ -55,7 +58,10 @@ impl Edits {
     /// Follows a change of the pull mode on a node that has the snapshotter, and leaves the operator's other edits.
     pub(crate) fn follow_mode(containerd: &Containerd, dump: &Dump, journal: &Journal) -> Result<Self> {
         let mode = PullMode::choose(containerd, dump, journal)?;
-        let mut edits = Self { mode: Some(mode), ..Self::default() };
+        let mut edits = Self {
+            mode: Some(mode),
+            ..Self::default()
+        };
         if !mode.has_its_annotations(dump) {
             edits.decides_annotations = true;
             if journal.has_sharing() {
@@ -63,7 +69,9 @@ impl Edits {
             }
             let major = containerd.version.0;
             let shared = containerd.after(&edits.changes);
-            edits.add(shared.edit(drop_ins::SNAPSHOTTER, |files| settings::set_annotations(files, major, mode))?);
+            edits.add(shared.edit(drop_ins::SNAPSHOTTER, |files| {
+                settings::set_annotations(files, major, mode)
+            })?);
         }
         Ok(edits)
     }
@@ -124,7 +132,11 @@ impl Edits {
         }
         let after = containerd.after(&self.changes).dump()?;
         goal(&after)?;
-        if self.changes.is_empty() { Ok(()) } else { self.check_side_effects(containerd, &containerd.dump()?, &after) }
+        if self.changes.is_empty() {
+            Ok(())
+        } else {
+            self.check_side_effects(containerd, &containerd.dump()?, &after)
+        }
     }
 
     /// Fails if added settings take something away. A removal may well bring back what they have hidden.
@@ -153,7 +165,11 @@ impl Edits {
         for change in &self.changes {
             // Other installers, such as a GPU operator's, edit these files on a new node too.
             let is_unchanged = journal::read(&change.path)? == change.before;
-            ensure!(is_unchanged, "another program has just changed {}: try again", change.path.display());
+            ensure!(
+                is_unchanged,
+                "another program has just changed {}: try again",
+                change.path.display()
+            );
             journal.apply(Reader::Containerd, std::slice::from_ref(change))?;
         }
         if self.decides_annotations {

@@ -26,7 +26,8 @@ pub(crate) enum Layout {
 }
 
 impl Layout {
-    /// Returns the layout and the main file. Runs no program, because a distribution may not have unpacked its containerd yet.
+    /// Returns the layout and the main file. Runs no program, because a distribution may not have unpacked its
+    /// containerd yet.
     pub(crate) fn find(containerd: &Service) -> Result<(Self, PathBuf)> {
         let config = config_file(containerd);
         let is_of_k0s = match journal::read(&config)? {
@@ -47,12 +48,14 @@ impl Layout {
 }
 
 fn config_file(containerd: &Service) -> PathBuf {
-    containerd.path_flag(&["config", "c"]).unwrap_or_else(|| match containerd.distribution() {
-        Some(rancher @ (Distribution::K3s | Distribution::Rke2)) => {
-            let own = processes::rancher_config(&containerd.program);
-            let default = Path::new("/var/lib/rancher").join(rancher.name()).join(RANCHER_CONFIG);
-            own.filter(|path| path.exists()).unwrap_or(default)
-        }
-        Some(Distribution::K0s) | None => CONFIG.into(),
-    })
+    containerd
+        .path_flag(&["config", "c"])
+        .unwrap_or_else(|| match containerd.distribution() {
+            Some(rancher @ (Distribution::K3s | Distribution::Rke2)) => {
+                let own = processes::rancher_config(&containerd.program);
+                let default = Path::new("/var/lib/rancher").join(rancher.name()).join(RANCHER_CONFIG);
+                own.filter(|path| path.exists()).unwrap_or(default)
+            }
+            Some(Distribution::K0s) | None => CONFIG.into(),
+        })
 }

@@ -1,4 +1,5 @@
-//! The template from which k3s and RKE2 generate containerd's file. Releases that import no drop-ins get that import here.
+//! The template from which k3s and RKE2 generate containerd's file. Releases that import no drop-ins get that import
+//! here.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +11,8 @@ use crate::document::Document;
 use crate::journal::{self, Change};
 use crate::settings::{self, Stage};
 
-/// containerd takes this spelling too. The usual one would be there twice after an upgrade, and containerd would not start.
+/// containerd takes this spelling too. The usual one would be there twice after an upgrade, and containerd would not
+/// start.
 pub(super) const IMPORTS: &str = "IMPORTS";
 /// It also keeps a `{{-` of the operator's from taking the end of our line.
 const NOTE: &str = "{{/* shoal-node has added the line above, and also removes it. */}}\n";
@@ -21,7 +23,11 @@ const NAMES: [&str; 2] = ["config-v3.toml.tmpl", "config.toml.tmpl"];
 /// Returns the template in use, or else the one to make.
 pub(super) fn path(containerd: &Containerd) -> PathBuf {
     let [new, old] = NAMES.map(|name| containerd.config.with_file_name(name));
-    if containerd.version.0 == 1 || (old.exists() && !new.exists()) { old } else { new }
+    if containerd.version.0 == 1 || (old.exists() && !new.exists()) {
+        old
+    } else {
+        new
+    }
 }
 
 /// Returns the directory that later releases import by themselves.
@@ -33,20 +39,28 @@ pub(super) fn addition(template: &Path) -> Result<Option<Change>> {
     let before = journal::read(template)?;
     let rest = before.as_deref().map_or(BASE.to_owned(), without_import);
     let pattern = toml::Value::from(format!("{}/*.toml", directory(template).display()));
-    Ok(Change::new(template, before, Some(format!("{IMPORTS} = [{pattern}]\n{NOTE}{rest}"))))
+    Ok(Change::new(
+        template,
+        before,
+        Some(format!("{IMPORTS} = [{pattern}]\n{NOTE}{rest}")),
+    ))
 }
 
 pub(crate) fn is_template(path: &Path) -> bool {
     NAMES.iter().any(|name| path.ends_with(name))
 }
 
-/// Returns the changes after which the template has our line, and nothing of ours hides what the operator has written since.
+/// Returns the changes after which the template has our line, and nothing of ours hides what the operator has written
+/// since.
 pub(crate) fn renewals(containerd: &Containerd) -> Result<Vec<Change>> {
     let used = path(containerd);
     let older = used.with_file_name(NAMES[1]);
     let text = journal::read(&used)?;
     if used != older && older.exists() && text.as_deref().is_some_and(|text| without_import(text) == BASE) {
-        return Ok(Change::new(&used, text, None).into_iter().chain(addition(&older)?).collect());
+        return Ok(Change::new(&used, text, None)
+            .into_iter()
+            .chain(addition(&older)?)
+            .collect());
     }
     Ok(Vec::from_iter(addition(&used)?))
 }
@@ -81,8 +95,16 @@ fn without_snapshotter(copy: &Document, stage: Stage) -> Result<String> {
     let mut file = copy.clone();
     settings::remove(&mut file, copy, stage)?;
     // The dump of containerd 1.x names each file, and it does not start if one is missing.
-    if let Some(imports) = file.get_mut(&["imports"]).and_then(Item::as_array_mut).filter(|_| stage == Stage::Absent) {
-        imports.retain(|import| !import.as_str().is_some_and(|path| path.ends_with(drop_ins::SNAPSHOTTER)));
+    if let Some(imports) = file
+        .get_mut(&["imports"])
+        .and_then(Item::as_array_mut)
+        .filter(|_| stage == Stage::Absent)
+    {
+        imports.retain(|import| {
+            !import
+                .as_str()
+                .is_some_and(|path| path.ends_with(drop_ins::SNAPSHOTTER))
+        });
     }
     Ok(file.text())
 }

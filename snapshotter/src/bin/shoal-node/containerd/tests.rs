@@ -59,24 +59,42 @@ fn all() -> Vec<Fixture> {
         return Vec::new();
     }
     let others = std::env::var_os("SHOAL_CONTAINERD").unwrap_or_default();
-    let programs = program("containerd").into_iter().chain(std::env::split_paths(&others).filter(|path| path.exists()));
+    let programs = program("containerd")
+        .into_iter()
+        .chain(std::env::split_paths(&others).filter(|path| path.exists()));
     let fixture = |program| {
         let directory = tempfile::tempdir()?;
         let args = vec![format!("--config={}/config.toml", directory.path().display())];
-        let service = Service { program, args, pid: None, unit: None, directory: "/".into() };
+        let service = Service {
+            program,
+            args,
+            pid: None,
+            unit: None,
+            directory: "/".into(),
+        };
         let containerd = Containerd::of(service, Some(directory.path().join("unused.sock")))?;
         fs::write(&containerd.config, EMPTY)?;
         let snapshotter = Config::load(&Default::default())?.0;
-        anyhow::Ok(Fixture { containerd, journal: Journal::open(directory.path())?, snapshotter, directory })
+        anyhow::Ok(Fixture {
+            containerd,
+            journal: Journal::open(directory.path())?,
+            snapshotter,
+            directory,
+        })
     };
-    programs.map(|program| fixture(program).expect("containerd runs")).collect()
+    programs
+        .map(|program| fixture(program).expect("containerd runs"))
+        .collect()
 }
 
 impl Fixture {
     /// Finds the layout anew, for a containerd with this main file.
     fn restart_with(&mut self, name: &str) {
         let args = vec![format!("--config={}", self.directory.path().join(name).display())];
-        let service = Service { args, ..self.containerd.service.clone() };
+        let service = Service {
+            args,
+            ..self.containerd.service.clone()
+        };
         self.containerd = Containerd::of(service, Some(self.containerd.socket.clone())).expect("containerd runs");
     }
 
@@ -103,7 +121,11 @@ impl Fixture {
         self.journal.settle(Reader::Containerd).expect("saved");
         let (dump, version) = (self.containerd.dump().expect("accepted"), self.containerd.version);
         let missing = dump.missing(&self.snapshotter.address, Stage::Selected);
-        assert!(missing.is_empty(), "{version:?} lacks {missing:?}:\n{}", self.read("config.toml"));
+        assert!(
+            missing.is_empty(),
+            "{version:?} lacks {missing:?}:\n{}",
+            self.read("config.toml")
+        );
         dump
     }
 
@@ -124,14 +146,23 @@ impl Fixture {
         self.install();
         let installed = self.read("config.toml");
         let is_ours = |line: &&str| {
-            ["snapshotter", "discard_", "disable_snapshot", "{", "unpack_config"].iter().any(|key| line.contains(key))
+            ["snapshotter", "discard_", "disable_snapshot", "{", "unpack_config"]
+                .iter()
+                .any(|key| line.contains(key))
         };
         for line in text.lines().filter(|line| !is_ours(line)) {
-            assert!(installed.lines().any(|kept| kept == line), "lost {line:?}:\n{installed}");
+            assert!(
+                installed.lines().any(|kept| kept == line),
+                "lost {line:?}:\n{installed}"
+            );
         }
         assert_eq!(
             installed.matches('\r').count(),
-            if text.contains('\r') { installed.matches('\n').count() } else { 0 }
+            if text.contains('\r') {
+                installed.matches('\n').count()
+            } else {
+                0
+            }
         );
         self.retire();
         assert_eq!(self.read("config.toml"), text, "{:?}", self.containerd.version);
@@ -142,9 +173,13 @@ impl Fixture {
 fn each_version_returns_to_same_bytes() {
     for mut node in all() {
         let default = service::output(command(&node.containerd.service).args(["config", "default"])).expect("printed");
-        for text in
-            [&*default, DEBIAN, VERSION_1, "", "disabled_plugins = [\"cri\"]\n\n#root = \"/var/lib/containerd\"\n"]
-        {
+        for text in [
+            &*default,
+            DEBIAN,
+            VERSION_1,
+            "",
+            "disabled_plugins = [\"cri\"]\n\n#root = \"/var/lib/containerd\"\n",
+        ] {
             node.round_trip(text);
         }
     }
@@ -166,7 +201,10 @@ fn each_spelling_returns_to_same_bytes() {
 
 #[test]
 fn retire_keeps_later_edits() {
-    let edit = |text: &str| text.replace("/usr/lib/cni", "/opt/cni").replace("version = 2", "# Ours.\nversion = 2");
+    let edit = |text: &str| {
+        text.replace("/usr/lib/cni", "/opt/cni")
+            .replace("version = 2", "# Ours.\nversion = 2")
+    };
     for mut node in all() {
         for text in [DEBIAN, DISCARDING, &DISCARDING.replace('\n', "\r\n")] {
             let edit =
@@ -191,15 +229,29 @@ fn retire_keeps_later_edits() {
 #[test]
 fn imports_do_not_override_settings() {
     for mut node in all() {
-        let main = format!("imports = [\"{}/conf.d/*.toml\"]\n{DEBIAN}", node.directory.path().display());
+        let main = format!(
+            "imports = [\"{}/conf.d/*.toml\"]\n{DEBIAN}",
+            node.directory.path().display()
+        );
         let newer = "[plugins.\"io.containerd.cri.v1.images\"]\nsnapshotter = \"overlayfs\"\n";
-        let files =
-            [("config.toml", &*main), ("conf.d/a.toml", &[DISCARDING, newer].concat()), ("conf.d/b.toml", EMPTY)];
+        let files = [
+            ("config.toml", &*main),
+            ("conf.d/a.toml", &[DISCARDING, newer].concat()),
+            ("conf.d/b.toml", EMPTY),
+        ];
         files.iter().for_each(|(name, text)| node.write(name, text));
-        let rehearsed = node.containerd.after(&node.plan(Stage::Selected).changes).dump().expect("accepted");
+        let rehearsed = node
+            .containerd
+            .after(&node.plan(Stage::Selected).changes)
+            .dump()
+            .expect("accepted");
         let installed = node.install();
         assert!(installed.0.text().contains("/usr/lib/cni"));
-        let plugins = |dump: Dump| toml::from_str::<toml::Table>(&dump.0.text()).expect("valid").remove("plugins");
+        let plugins = |dump: Dump| {
+            toml::from_str::<toml::Table>(&dump.0.text())
+                .expect("valid")
+                .remove("plugins")
+        };
         assert_eq!(plugins(rehearsed), plugins(installed));
         node.retire();
         files.iter().for_each(|(name, text)| assert_eq!(node.read(name), *text));
@@ -232,7 +284,10 @@ fn created_file_is_deleted() {
         };
         settings::add(&mut files, node.containerd.version.0, plugin, Stage::Selected).expect("added");
         node.journal
-            .apply(Reader::Containerd, Change::new(&path, None, Some(files[0].text())).as_slice())
+            .apply(
+                Reader::Containerd,
+                Change::new(&path, None, Some(files[0].text())).as_slice(),
+            )
             .expect("written");
         node.install();
         node.retire();
@@ -246,7 +301,10 @@ fn new_file_has_the_version_of_the_dump() {
         let dumped = version_of(&node.dump().0);
         fs::remove_file(&node.containerd.config).expect("removed");
         let created = |version| {
-            let containerd = Containerd { version, ..node.containerd.clone() };
+            let containerd = Containerd {
+                version,
+                ..node.containerd.clone()
+            };
             assert_eq!(containerd.unknown_settings().expect("planned"), []);
             version_of(&containerd.load(&containerd.config).expect("a new file").1)
         };
@@ -259,7 +317,9 @@ fn new_file_has_the_version_of_the_dump() {
 fn created_file_follows_a_newer_drop_in_and_a_downgrade() {
     for mut node in all() {
         let created = Change::new(&node.containerd.config, None, Some(EMPTY.to_owned()));
-        node.journal.apply(Reader::Containerd, created.as_slice()).expect("written");
+        node.journal
+            .apply(Reader::Containerd, created.as_slice())
+            .expect("written");
         node.set_config_path().expect("planned");
         let dumped = version_of(&node.install().0).expect("a version");
         assert_eq!(node.containerd.version_change(&node.journal).expect("planned"), None);
@@ -269,7 +329,9 @@ fn created_file_follows_a_newer_drop_in_and_a_downgrade() {
         node.write("config.toml", &[imports, node.read("config.toml")].concat());
         node.write("conf.d/99-nvidia.toml", &format!("version = {dumped}\n"));
         let change = node.containerd.version_change(&node.journal).expect("planned");
-        node.journal.apply(Reader::Containerd, change.as_slice()).expect("written");
+        node.journal
+            .apply(Reader::Containerd, change.as_slice())
+            .expect("written");
         node.set_config_path().expect("planned");
         let fitting = node.read("config.toml");
         assert!(fitting.contains(&format!("version = {dumped}\n")), "{fitting}");
@@ -290,7 +352,12 @@ fn version_4_gets_only_new_section() {
     let text = "version = 4\n\n[plugins.'io.containerd.server.v1.grpc']\n  address = '/run/c.sock'\n";
     let original = Document::parse(text).expect("valid");
     let mut files = [original.clone()];
-    let plugin = Plugin { address: Path::new("/s"), root: Path::new("/r"), remap_ids: false, keeps_erofs: true };
+    let plugin = Plugin {
+        address: Path::new("/s"),
+        root: Path::new("/r"),
+        remap_ids: false,
+        keeps_erofs: true,
+    };
     settings::add(&mut files, 2, plugin, Stage::Selected).expect("added");
     settings::set_annotations(&mut files, 2, PullMode::Local).expect("set");
     let installed = files[0].text();
@@ -324,7 +391,11 @@ fn generated_file_stays_and_keeps_its_effect() {
         let default = service::output(command(&node.containerd.service).args(["config", "default"])).expect("printed");
         for text in [DISCARDING, INLINE, &default] {
             let lines = text.split_inclusive('\n').filter(|line| !line.starts_with("imports"));
-            let text = format!("imports = ['{}/*.toml']\n{}", directory.display(), String::from_iter(lines));
+            let text = format!(
+                "imports = ['{}/*.toml']\n{}",
+                directory.display(),
+                String::from_iter(lines)
+            );
             node.write(RANCHER_CONFIG, &text);
             let before = node.containerd.dump().expect("accepted");
             drop_ins::check_other_settings(&before, &node.install()).expect("nothing else changes");
@@ -342,7 +413,10 @@ fn copy_in_a_drop_in_that_k0s_merges_is_cleaned() {
         node.write("config.toml", "# k0s_managed=true\nversion = 2\n");
         node.restart_with("config.toml");
         node.write("containerd.d/other.toml", &DISCARDING.replace("overlayfs", NYDUS));
-        let changes = node.containerd.removals(&node.journal, Stage::Registered).expect("planned");
+        let changes = node
+            .containerd
+            .removals(&node.journal, Stage::Registered)
+            .expect("planned");
         let after = changes[0].after.as_deref().expect("it stays");
         assert!(after.contains("bin_dir") && !after.contains(NYDUS), "{after}");
     }
@@ -351,8 +425,13 @@ fn copy_in_a_drop_in_that_k0s_merges_is_cleaned() {
 #[test]
 fn lost_setting_is_named() {
     let dump = |text: &str| Dump(Document::parse(text).expect("valid"));
-    let error = drop_ins::check_other_settings(&dump(DISCARDING), &dump(EMPTY)).expect_err("refused").to_string();
-    assert!(error.ends_with("change plugins.io.containerd.grpc.v1.cri.cni.bin_dir"), "{error}");
+    let error = drop_ins::check_other_settings(&dump(DISCARDING), &dump(EMPTY))
+        .expect_err("refused")
+        .to_string();
+    assert!(
+        error.ends_with("change plugins.io.containerd.grpc.v1.cri.cni.bin_dir"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -361,7 +440,10 @@ fn list_of_directories_is_shortened_for_the_transfer_service() {
         let text = format!("{EMPTY}[plugins.'io.containerd.grpc.v1.cri'.registry]\nconfig_path = '/a:/b'\n");
         node.write("config.toml", &text);
         let made = node.set_config_path().expect("planned");
-        assert_eq!(config_path::concerns_cri(&made).expect("valid"), node.containerd.version >= (2, 1));
+        assert_eq!(
+            config_path::concerns_cri(&made).expect("valid"),
+            node.containerd.version >= (2, 1)
+        );
         assert!(!config_path::is_missing(&node.dump()));
         assert_eq!(pull_mode::is_local(&node.dump()), node.containerd.version < (2, 1));
         node.write("config.toml", &format!("# Later.\n{}", node.read("config.toml")));
@@ -373,7 +455,9 @@ fn list_of_directories_is_shortened_for_the_transfer_service() {
 impl Fixture {
     /// Writes the main file as k3s does at its start.
     fn generate(&self, base: &str) {
-        let template = journal::read(&template::path(&self.containerd)).expect("read").unwrap_or(base.to_owned());
+        let template = journal::read(&template::path(&self.containerd))
+            .expect("read")
+            .unwrap_or(base.to_owned());
         let text = template.replace("{{ template \"base\" . }}", base);
         let lines: Vec<&str> = text.lines().filter_map(|line| line.split("{{/*").next()).collect();
         self.write(RANCHER_CONFIG, &lines.join("\n"));
@@ -382,7 +466,9 @@ impl Fixture {
     fn renew(&mut self) -> bool {
         let drop_ins = DropIns::of(&self.containerd).expect("read").expect("generated");
         let change = drop_ins.renewal(&self.containerd).expect("planned");
-        self.journal.apply(Reader::Containerd, change.as_slice()).expect("written");
+        self.journal
+            .apply(Reader::Containerd, change.as_slice())
+            .expect("written");
         change.is_some()
     }
 }
@@ -396,7 +482,12 @@ fn template_imports_the_drop_in_through_an_upgrade() {
             own.inspect(|_| journal::replace(&path, own, 0o644).expect("written"));
             node.generate(DISCARDING);
             let before = node.containerd.dump().expect("accepted");
-            assert!(node.containerd.custom_root(&before).expect("not the default").ends_with("/agent/containerd"));
+            assert!(
+                node.containerd
+                    .custom_root(&before)
+                    .expect("not the default")
+                    .ends_with("/agent/containerd")
+            );
             let changes = node.plan(Stage::Registered).changes;
             node.journal.apply(Reader::Containerd, &changes).expect("written");
             node.generate(DISCARDING);
@@ -404,7 +495,10 @@ fn template_imports_the_drop_in_through_an_upgrade() {
             assert!(!node.renew());
 
             let later = DISCARDING.replace("/usr/lib/cni", "/later");
-            node.generate(&format!("imports = ['{}/*.toml']\n{later}", template::directory(&path).display()));
+            node.generate(&format!(
+                "imports = ['{}/*.toml']\n{later}",
+                template::directory(&path).display()
+            ));
             assert_eq!(node.renew(), node.containerd.version.0 == 1);
             let dump = node.containerd.dump().expect("accepted");
             assert!(dump.0.text().contains("/later") && dump.stage() == Stage::Selected);
@@ -420,11 +514,19 @@ fn copy_of_the_settings_in_a_template_is_cleaned() {
     for mut node in all() {
         node.restart_with(RANCHER_CONFIG);
         let path = template::path(&node.containerd);
-        node.generate(&format!("imports = ['{}/*.toml']\n{DEBIAN}", template::directory(&path).display()));
+        node.generate(&format!(
+            "imports = ['{}/*.toml']\n{DEBIAN}",
+            template::directory(&path).display()
+        ));
         journal::replace(&path, Some(&node.install().0.text()), 0o644).expect("written");
         node.generate("");
         for stage in [Stage::Registered, Stage::Absent] {
-            assert!(DropIns::of(&node.containerd).expect("read").expect("generated").need_restart());
+            assert!(
+                DropIns::of(&node.containerd)
+                    .expect("read")
+                    .expect("generated")
+                    .need_restart()
+            );
             let changes = node.containerd.removals(&node.journal, stage).expect("planned");
             node.journal.apply(Reader::Containerd, &changes).expect("written");
             node.generate("");
@@ -439,8 +541,20 @@ fn template_with_other_imports_is_left_to_the_operator() {
     for mut node in all() {
         node.restart_with(RANCHER_CONFIG);
         node.generate("imports = ['one.toml']");
-        assert!(node.containerd.manual_step().expect("a step").contains("imports of its own"));
-        assert!(Containerd { version: (1, 5), ..node.containerd }.check_version().is_err());
+        assert!(
+            node.containerd
+                .manual_step()
+                .expect("a step")
+                .contains("imports of its own")
+        );
+        assert!(
+            Containerd {
+                version: (1, 5),
+                ..node.containerd
+            }
+            .check_version()
+            .is_err()
+        );
     }
 }
 
@@ -450,7 +564,10 @@ fn drop_ins_of_k0s_follow_its_containerd() {
         let major = node.containerd.version.0;
         let version = if major == 1 { 2 } else { 3 };
         let pattern = node.directory.path().join("containerd.d/*.toml");
-        node.write("config.toml", &format!("# k0s_managed=true\nversion = {version}\nimports = [{pattern:?}]\n"));
+        node.write(
+            "config.toml",
+            &format!("# k0s_managed=true\nversion = {version}\nimports = [{pattern:?}]\n"),
+        );
         node.restart_with("config.toml");
         node.set_config_path().expect("planned");
         node.install();
@@ -464,7 +581,10 @@ fn drop_ins_of_k0s_follow_its_containerd() {
         }
         assert_eq!(drop_ins::for_k0s(&node.containerd.config, major).expect("planned"), []);
         assert_eq!(
-            node.containerd.dump().expect("accepted").missing(&node.snapshotter.address, Stage::Selected),
+            node.containerd
+                .dump()
+                .expect("accepted")
+                .missing(&node.snapshotter.address, Stage::Selected),
             [""; 0]
         );
     }
@@ -479,7 +599,11 @@ fn patterns_match_as_in_go() {
         ("[^0-9]*", "1", false),
     ];
     for (pattern, name, expected) in table {
-        assert_eq!(matches(pattern.as_bytes(), name.as_bytes()), expected, "{pattern} {name}");
+        assert_eq!(
+            matches(pattern.as_bytes(), name.as_bytes()),
+            expected,
+            "{pattern} {name}"
+        );
     }
 }
 
@@ -488,7 +612,11 @@ impl Fixture {
     fn set_config_path(&mut self) -> Result<Vec<Change>> {
         let dump = self.containerd.dump()?;
         let mut edits = Edits::default();
-        edits.share(&self.containerd, &dump, pulls::sharing_mode(&self.containerd, &dump, &self.journal)?)?;
+        edits.share(
+            &self.containerd,
+            &dump,
+            pulls::sharing_mode(&self.containerd, &dump, &self.journal)?,
+        )?;
         edits.write(&mut self.journal)?;
         Ok(edits.changes)
     }
@@ -509,9 +637,19 @@ fn config_path_takes_effect_and_leaves_later_edits() {
             node.write("config.toml", text);
             let made = node.set_config_path().expect("planned");
             let (dump, version) = (node.install(), node.containerd.version);
-            assert!(!config_path::is_missing(&dump), "{version:?}:\n{}", node.read("config.toml"));
-            let transfer = dump.0.string(&["plugins", "io.containerd.transfer.v1.local", "config_path"]);
-            assert!(text == VERSION_1 || transfer != Some(""), "{version:?}:\n{}", node.read("config.toml"));
+            assert!(
+                !config_path::is_missing(&dump),
+                "{version:?}:\n{}",
+                node.read("config.toml")
+            );
+            let transfer = dump
+                .0
+                .string(&["plugins", "io.containerd.transfer.v1.local", "config_path"]);
+            assert!(
+                text == VERSION_1 || transfer != Some(""),
+                "{version:?}:\n{}",
+                node.read("config.toml")
+            );
             assert_eq!(node.set_config_path().expect("planned"), []);
             node.unset_config_path(&made);
             let dump = node.containerd.dump().expect("accepted");
@@ -525,15 +663,23 @@ fn config_path_takes_effect_and_leaves_later_edits() {
 #[test]
 fn config_path_is_refused_beside_older_settings() {
     for mut node in all() {
-        for (table, key) in
-            [("mirrors.\"r.example\"", "endpoint = ['https://m']"), ("configs.\"r.example\".tls", "ca_file = '/ca'")]
-        {
+        for (table, key) in [
+            ("mirrors.\"r.example\"", "endpoint = ['https://m']"),
+            ("configs.\"r.example\".tls", "ca_file = '/ca'"),
+        ] {
             node.write(
                 "config.toml",
                 &format!("{EMPTY}[plugins.'io.containerd.grpc.v1.cri'.registry.{table}]\n{key}\n"),
             );
             // containerd 2.x has dropped the second, and reads the file without it.
-            if node.containerd.dump().expect("accepted").0.text().contains(key.split(' ').next().expect("a key")) {
+            if node
+                .containerd
+                .dump()
+                .expect("accepted")
+                .0
+                .text()
+                .contains(key.split(' ').next().expect("a key"))
+            {
                 assert!(format!("{:#}", node.set_config_path().expect_err("refused")).contains(table));
             } else {
                 assert!(node.containerd.version.0 > 1 && table.ends_with("tls"));

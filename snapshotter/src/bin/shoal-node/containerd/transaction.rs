@@ -40,7 +40,9 @@ impl<'a> Transaction<'a> {
             has_restarted: was_killed,
             has_kubelet: false,
         };
-        let Err(error) = steps(&mut this).await else { return this.settle() };
+        let Err(error) = steps(&mut this).await else {
+            return this.settle();
+        };
         this.journal.pulls.config = earlier_sharing;
         this.journal.kept = earlier_kept;
         if !this.journal.is_pending(Reader::Containerd) && !this.has_kubelet {
@@ -48,7 +50,9 @@ impl<'a> Transaction<'a> {
         }
         Err(match this.undo().await {
             Ok(()) => error.context("containerd's configuration was restored"),
-            Err(second) => error.context(format!("containerd also fails with its earlier configuration ({second:#})")),
+            Err(second) => error.context(format!(
+                "containerd also fails with its earlier configuration ({second:#})"
+            )),
         })
     }
 
@@ -63,10 +67,15 @@ impl<'a> Transaction<'a> {
         kubelet::reload_unit(self.journal)
     }
 
-    /// Has `goal` judge containerd's reading of the edits, writes them, and restarts it if they need that or it is `stale`.
+    /// Has `goal` judge containerd's reading of the edits, writes them, and restarts it if they need that or it is
+    /// `stale`.
     pub(crate) async fn apply(&mut self, edits: &Edits, stale: bool, goal: impl Fn(&Dump) -> Result<()>) -> Result<()> {
         edits.rehearse(self.containerd, &goal)?;
-        let unrehearsed = self.containerd.dump_needs_restart()?.then(|| self.containerd.dump()).transpose()?;
+        let unrehearsed = self
+            .containerd
+            .dump_needs_restart()?
+            .then(|| self.containerd.dump())
+            .transpose()?;
         // k0s restarts containerd by itself as soon as a drop-in changes.
         if self.containerd.layout == Layout::K0s && !edits.changes.is_empty() {
             starts::wait(&self.containerd.client().impatient()).await;

@@ -23,10 +23,16 @@ const EVICTION: u64 = 15;
 pub(super) fn kernel(found: &mut Findings, root: &Path) {
     // Opening the device loads its module.
     let fuse = fs::File::options().read(true).write(true).open(root.join("dev/fuse"));
-    found.check(fuse.context("cannot open /dev/fuse"), "run `modprobe fuse`, and add fuse to /etc/modules-load.d");
+    found.check(
+        fuse.context("cannot open /dev/fuse"),
+        "run `modprobe fuse`, and add fuse to /etc/modules-load.d",
+    );
     let known = fs::read_to_string(root.join("proc/filesystems")).unwrap_or_default();
     if !known.split_whitespace().any(|name| name == "overlay") {
-        found.problem("overlayfs is not loaded", "run `modprobe overlay`, and add overlay to /etc/modules-load.d");
+        found.problem(
+            "overlayfs is not loaded",
+            "run `modprobe overlay`, and add overlay to /etc/modules-load.d",
+        );
     }
 }
 
@@ -35,7 +41,10 @@ pub(super) fn selinux(found: &mut Findings) {
         return;
     }
     found.note("SELinux enforces, and has denied Shoal nothing in the last ten minutes");
-    for denial in found.check(selinux::denials(), "look for denials with `ausearch -m avc`").unwrap_or_default() {
+    for denial in found
+        .check(selinux::denials(), "look for denials with `ausearch -m avc`")
+        .unwrap_or_default()
+    {
         let fix = "`ausearch -m avc -ts recent | audit2why` names the label, boolean or rule that is missing";
         found.problem(format!("SELinux: {denial}"), fix);
     }
@@ -45,11 +54,17 @@ pub(super) fn credentials(found: &mut Findings, settings: &Settings, template: O
     let path = settings.config.template.display();
     if template.is_some_and(template::has_unscoped_credential) {
         let what = format!("the credential in {path} is sent to every registry");
-        found.problem(what, "add the `host` that it is for beside it, or use `docker login` instead");
+        found.problem(
+            what,
+            "add the `host` that it is for beside it, or use `docker login` instead",
+        );
     }
     let is_public = fs::metadata(&settings.config.template).is_ok_and(|file| file.mode() & 0o004 != 0);
     if is_public && template.and_then(template::credential).is_some() {
-        found.problem(format!("every user can read the credential in {path}"), format!("chmod 600 {path}"));
+        found.problem(
+            format!("every user can read the credential in {path}"),
+            format!("chmod 600 {path}"),
+        );
     }
     if let Some([config, programs]) = &settings.providers {
         let fix = "correct that, or give remote.auth.credential_provider_config and credential_provider_bin_dir the \
@@ -62,9 +77,16 @@ pub(super) fn credentials(found: &mut Findings, settings: &Settings, template: O
         }
     }
     // The snapshotter's unit sets this home.
-    let docker = std::env::var_os("DOCKER_CONFIG").map_or("/root/.docker".into(), PathBuf::from).join("config.json");
+    let docker = std::env::var_os("DOCKER_CONFIG")
+        .map_or("/root/.docker".into(), PathBuf::from)
+        .join("config.json");
     if docker.exists() {
-        let parse = || anyhow::Ok(text::from_json::<serde_json::Value>(input::read(&docker, input::MAX_LIST)?)?);
+        let parse = || {
+            anyhow::Ok(text::from_json::<serde_json::Value>(input::read(
+                &docker,
+                input::MAX_LIST,
+            )?)?)
+        };
         let parsed = parse().with_context(|| format!("cannot read {}", docker.display()));
         found.check(parsed, "correct that file, or delete it and run `docker login`");
         found.note(docker.display());
@@ -88,7 +110,9 @@ pub(super) fn disk<'a>(found: &mut Findings, directories: impl Iterator<Item = &
         };
         let path = directory.display();
         let disk = disk.with_context(|| format!("cannot measure {path}"));
-        let Some(disk) = found.check(disk, "correct that path, or repair its file system") else { continue };
+        let Some(disk) = found.check(disk, "correct that path, or repair its file system") else {
+            continue;
+        };
         let state = format!("{path} has {} of {} free", Size(disk.available), Size(disk.size));
         let fix = "run `nydusctl cache prune`, remove unused images, or enlarge the disk";
         if disk.is_full() {

@@ -40,7 +40,9 @@ pub(super) async fn check(
         found.note("its blobs in the object store were not read");
     }
     let template = template.without_store();
-    let has_mirror = template.backend("mirrors").is_some_and(|mirrors| mirrors.get(0).is_some());
+    let has_mirror = template
+        .backend("mirrors")
+        .is_some_and(|mirrors| mirrors.get(0).is_some());
     let route = found.check(route(&image, template, settings), format!("correct {path}"))?;
 
     let mut fetched = from_registry(&route, &image).await;
@@ -86,9 +88,21 @@ pub(super) async fn check(
         found.notes.insert(0, format!("{image} is downloaded whole: {why}"));
         return Some(());
     }
-    let format = format(found, &image, &selected, (!is_private).then_some(&route), node, settings).await?;
+    let format = format(
+        found,
+        &image,
+        &selected,
+        (!is_private).then_some(&route),
+        node,
+        settings,
+    )
+    .await?;
     // A Nydus image without files has only its bootstrap, which containerd downloads.
-    let blob = selected.manifest.layers.iter().find(|layer| !layer.annotations.contains_key(NYDUS_BOOTSTRAP));
+    let blob = selected
+        .manifest
+        .layers
+        .iter()
+        .find(|layer| !layer.annotations.contains_key(NYDUS_BOOTSTRAP));
     if let Some(blob) = blob.filter(|_| !is_private) {
         match read_byte(&route, blob).await {
             Ok(served) if has_mirror && !served.from_mirror => found.note(format!(
@@ -119,14 +133,25 @@ async fn format(
     node: &Node,
     settings: &Settings,
 ) -> Option<&'static str> {
-    let Selected { manifest, digest, hides_nydus } = selected;
+    let Selected {
+        manifest,
+        digest,
+        hides_nydus,
+    } = selected;
     let config = &settings.config;
-    if manifest.layers.iter().any(|layer| layer.annotations.contains_key(NYDUS_BOOTSTRAP)) {
+    if manifest
+        .layers
+        .iter()
+        .any(|layer| layer.annotations.contains_key(NYDUS_BOOTSTRAP))
+    {
         return Some("Nydus");
     }
     let has_toc = |layer: &Descriptor| layer.annotations.contains_key(TOC_DIGEST);
     let is_estargz = manifest.layers.first().is_some_and(has_toc);
-    let saved = found.check(NotLazy::saved(&Layout::new(&config.root), digest), "check the snapshotter's root")?;
+    let saved = found.check(
+        NotLazy::saved(&Layout::new(&config.root), digest),
+        "check the snapshotter's root",
+    )?;
     if is_estargz && config.estargz && services::program(config.nydus_image.as_deref(), "nydus-image").is_some() {
         let is_vetoed = matches!(saved, Some(NotLazy::Stored | NotLazy::ForeignHandler(_)))
             || matches!(
@@ -134,7 +159,11 @@ async fn format(
                 Err(NotLazy::ForeignHandler(_))
             );
         if !is_vetoed {
-            return Some(if manifest.layers.iter().all(has_toc) { "eStargz" } else { "its lower layers, eStargz" });
+            return Some(if manifest.layers.iter().all(has_toc) {
+                "eStargz"
+            } else {
+                "its lower layers, eStargz"
+            });
         }
     }
     let (_, detects) = settings.lazy_plain_images();
@@ -158,17 +187,35 @@ async fn format(
         }
         Ok(false) => {}
         // containerd and the snapshotter have their own findings.
-        Err(error) => found.note(format!("its layers on this node were not checked: {}", text::report(&*error))),
+        Err(error) => found.note(format!(
+            "its layers on this node were not checked: {}",
+            text::report(&*error)
+        )),
     }
-    let lacked_index = matches!(reason, NotLazy::Unsigned | NotLazy::OtherKey(_) | NotLazy::BadSignature(_));
-    if was_pulled && lacked_index && settings.forecaster().forecast(route, image, digest, manifest).await.is_ok() {
+    let lacked_index = matches!(
+        reason,
+        NotLazy::Unsigned | NotLazy::OtherKey(_) | NotLazy::BadSignature(_)
+    );
+    if was_pulled
+        && lacked_index
+        && settings
+            .forecaster()
+            .forecast(route, image, digest, manifest)
+            .await
+            .is_ok()
+    {
         let problem = format!("{image} {verdict}, because it had no valid index then");
-        found.problem(problem, "it has one now; remove the image from this node, and pull it again");
+        found.problem(
+            problem,
+            "it has one now; remove the image from this node, and pull it again",
+        );
         return None;
     }
     let convert = format!("run `nydusify convert --source {image} --target-suffix=-nydus`, and use that image");
-    let sign =
-        format!("run `nydusify index {image} --key FILE` with a key of {}", setting("image.index_keys", "indexKeys"));
+    let sign = format!(
+        "run `nydusify index {image} --key FILE` with a key of {}",
+        setting("image.index_keys", "indexKeys")
+    );
     let sign_again = format!("{sign}; a node that has the image must then remove it and pull it again");
     let or_sign = format!("{sign}, or {convert}");
     let or_index = format!(
@@ -178,7 +225,10 @@ async fn format(
     let detect = "experimental.enable_index_detect";
     let detect = setting(detect, &format!("snapshotter.config.{detect}"));
     let detect = format!("set {detect}, or convert it without --merge-platform, to a tag of its own");
-    let estargz = setting("experimental.enable_stargz = true, and restart the snapshotter", "lazyEstargz=true");
+    let estargz = setting(
+        "experimental.enable_stargz = true, and restart the snapshotter",
+        "lazyEstargz=true",
+    );
     let estargz = format!("set {estargz}");
     let mut text = reason.to_string();
     if has_chart() {
@@ -200,10 +250,14 @@ async fn format(
             }
             return None;
         }
-        NotLazy::Off if *hides_nydus => ("containerd takes the original from an image index that has both", &*detect),
-        NotLazy::Off if is_estargz && config.estargz => {
-            ("eStargz needs nydus-image, which is missing", "install Shoal again, or correct daemon.nydusimage_path")
-        }
+        NotLazy::Off if *hides_nydus => (
+            "containerd takes the original from an image index that has both",
+            &*detect,
+        ),
+        NotLazy::Off if is_estargz && config.estargz => (
+            "eStargz needs nydus-image, which is missing",
+            "install Shoal again, or correct daemon.nydusimage_path",
+        ),
         NotLazy::Off if is_estargz => ("eStargz is turned off", &*estargz),
         NotLazy::Off if manifest.layers.iter().any(has_toc) => ("its lowest layer is not eStargz", &*convert),
         // An ordinary image is as it should be.
@@ -219,15 +273,21 @@ async fn format(
         }
         NotLazy::ForeignHandler(_) => (&*text, &*convert),
         NotLazy::OtherKey(_) | NotLazy::BadSignature(_) => (&*text, &*sign_again),
-        _ => (&*text, "correct that; an image that the node has is lazy only after you remove it and pull it again"),
+        _ => (
+            &*text,
+            "correct that; an image that the node has is lazy only after you remove it and pull it again",
+        ),
     };
     found.problem(format!("{image} {verdict}: {why}"), fix);
     None
 }
 
-/// Whether the node has the image on layers that were not downloaded. containerd reuses those of any image with the same files.
+/// Whether the node has the image on layers that were not downloaded. containerd reuses those of any image with the
+/// same files.
 async fn has_lazy_layers(node: &Node, manifest: &Manifest) -> Result<bool> {
-    let Some(config) = &manifest.config else { return Ok(false) };
+    let Some(config) = &manifest.config else {
+        return Ok(false);
+    };
     for client in Containerd::find(node).await?.client().impatient().namespaces().await? {
         let mut labels = client.blobs().await?.remove(&config.digest).unwrap_or_default();
         let mut key = labels.remove(&format!("{SNAPSHOT_REF}{NYDUS}")).unwrap_or_default();
@@ -256,7 +316,10 @@ fn status(error: &anyhow::Error) -> Option<u16> {
 }
 
 fn providers(settings: &Settings) -> Option<Providers> {
-    settings.providers.as_ref().map(|[file, programs]| Providers::new(file, programs))
+    settings
+        .providers
+        .as_ref()
+        .map(|[file, programs]| Providers::new(file, programs))
 }
 
 /// Opens the route that nydusd would get.
@@ -269,14 +332,29 @@ fn route(image: &Reference, template: Template, settings: &Settings) -> Result<R
     }
     let labels = [(IMAGE_REF.to_owned(), image.to_string())].into();
     let filled = template::fill(template, 0, &labels, &config.root, config.skip_verify, &keychain, None)?;
-    let options = RouteOptions { deadline: READ_TIMEOUT, ..RouteOptions::default() };
-    Ok(Route::to(&nydusd::config::parse_any(&filled.text)?.config.backend, options)?)
+    let options = RouteOptions {
+        deadline: READ_TIMEOUT,
+        ..RouteOptions::default()
+    };
+    Ok(Route::to(
+        &nydusd::config::parse_any(&filled.text)?.config.backend,
+        options,
+    )?)
 }
 
 async fn read_byte(route: &Route, layer: &Descriptor) -> Result<Served> {
     let blob = layer.sha256().context("a layer has no sha256 digest")?.into();
     // A prefetch gives up after two rounds.
-    Ok(route.read_with_priority(&blob, 0..1, Urgency::Prefetch, &Priority::high(), Avoid::Nothing, &|_| {}).await?)
+    Ok(route
+        .read_with_priority(
+            &blob,
+            0..1,
+            Urgency::Prefetch,
+            &Priority::high(),
+            Avoid::Nothing,
+            &|_| {},
+        )
+        .await?)
 }
 
 /// The manifest that containerd takes.
@@ -308,27 +386,50 @@ async fn select(target: &str, read: impl AsyncFn(&str) -> Result<Vec<u8>>) -> Re
         let digest = format!("sha256:{}", Algorithm::Sha256.digest(&bytes));
         let mut manifest: Manifest = text::from_json(bytes).context("its manifest is invalid")?;
         if manifest.config.is_some() {
-            return Ok(Some(Selected { manifest, digest, hides_nydus }));
+            return Ok(Some(Selected {
+                manifest,
+                digest,
+                hides_nydus,
+            }));
         }
         manifest.manifests.retain(|child| {
-            child.platform.as_ref().is_none_or(|own| own.os == "linux" && own.architecture == architecture())
+            child
+                .platform
+                .as_ref()
+                .is_none_or(|own| own.os == "linux" && own.architecture == architecture())
         });
         hides_nydus |= manifest.manifests.iter().any(is_nydus);
-        let Some(first) = manifest.manifests.into_iter().next() else { return Ok(None) };
+        let Some(first) = manifest.manifests.into_iter().next() else {
+            return Ok(None);
+        };
         target = first.digest;
     }
 }
 
 async fn from_registry(route: &Route, image: &Reference) -> Result<Option<Selected>> {
     select(image.target(), async |target| {
-        Ok(route.manifest(target).await?.context("the template's backend is no registry")?.bytes.to_vec())
+        Ok(route
+            .manifest(target)
+            .await?
+            .context("the template's backend is no registry")?
+            .bytes
+            .to_vec())
     })
     .await
 }
 
 async fn from_node(node: &Node, image: &Reference) -> Result<Option<Selected>> {
     let client = Containerd::find(node).await?.client();
-    let record = client.images().await?.into_iter().find(|record| record.name == image.to_string());
-    let target = record.and_then(|record| record.target).context("it is not on this node")?;
-    select(&target.digest, async |digest| client.read(digest).await?.context("its manifest is missing")).await
+    let record = client
+        .images()
+        .await?
+        .into_iter()
+        .find(|record| record.name == image.to_string());
+    let target = record
+        .and_then(|record| record.target)
+        .context("it is not on this node")?;
+    select(&target.digest, async |digest| {
+        client.read(digest).await?.context("its manifest is missing")
+    })
+    .await
 }

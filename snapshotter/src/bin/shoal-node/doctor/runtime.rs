@@ -24,10 +24,18 @@ const INSTALL: &str = "run `shoal-node install`";
 
 pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Config) -> Option<()> {
     let containerd = found.check(Containerd::find(node).await, "run `systemctl start containerd`")?;
-    found.note(format!("{}.{}, {}", containerd.version.0, containerd.version.1, containerd.config.display()));
+    found.note(format!(
+        "{}.{}, {}",
+        containerd.version.0,
+        containerd.version.1,
+        containerd.config.display()
+    ));
     found.check(containerd.check_version(), "install a newer containerd")?;
     let journal = found.check(Journal::open(Path::new(journal::DIRECTORY)), INSTALL)?;
-    if [Reader::Containerd, Reader::Kubelet].into_iter().any(|reader| journal.is_pending(reader)) {
+    if [Reader::Containerd, Reader::Kubelet]
+        .into_iter()
+        .any(|reader| journal.is_pending(reader))
+    {
         found.problem("a run of shoal-node has not finished", "wait for it, or repeat it");
     }
     if journal.kept.is_falling_back {
@@ -40,15 +48,24 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
         let fix = "on a host, repeat `shoal-node mirror`, which takes the address out of hosts.toml meanwhile";
         found.check(crate::pulls::port::ensure_not_taken(selection.mirror), fix);
     }
-    if let Some((what, fix)) = found.check(proxy::missing(&containerd.service), "run this command again").flatten() {
+    if let Some((what, fix)) = found
+        .check(proxy::missing(&containerd.service), "run this command again")
+        .flatten()
+    {
         found.problem(what, fix);
     }
-    let dump = found.check(containerd.dump(), "correct that file, or containerd will not start again")?;
+    let dump = found.check(
+        containerd.dump(),
+        "correct that file, or containerd will not start again",
+    )?;
     let lacks_plugin = dump.stage() == Stage::Absent || dump.other_plugin(&[&config.address]).is_some();
     if lacks_plugin && journal.kept.pulls.is_some() && !journal.kept.has_snapshotter {
         found.note("it uses only the mirror");
         if config_path::is_missing(&dump) {
-            found.problem("CRI reads no hosts.toml, and so pulls past the mirror", "repeat `shoal-node mirror`");
+            found.problem(
+                "CRI reads no hosts.toml, and so pulls past the mirror",
+                "repeat `shoal-node mirror`",
+            );
         }
         return verifiers(found, &containerd, &dump, &journal);
     }
@@ -60,15 +77,32 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
     for caveat in found.check(caveats::list(&containerd, &dump, &dump, config), "correct that setting")? {
         found.note(caveat);
     }
-    let running = containerd.running_stage(&config.root).await.context("it does not answer");
-    let unit = containerd.service.own_unit("containerd").unwrap_or("containerd").trim_end_matches(".service");
-    let running = found.check(running, format!("run `systemctl restart {unit}`, and read `journalctl -u {unit}`"))?;
-    let wanted = if containerd.has_cri().await.is_ok_and(|has| has) { Stage::Selected } else { Stage::Registered };
+    let running = containerd
+        .running_stage(&config.root)
+        .await
+        .context("it does not answer");
+    let unit = containerd
+        .service
+        .own_unit("containerd")
+        .unwrap_or("containerd")
+        .trim_end_matches(".service");
+    let running = found.check(
+        running,
+        format!("run `systemctl restart {unit}`, and read `journalctl -u {unit}`"),
+    )?;
+    let wanted = if containerd.has_cri().await.is_ok_and(|has| has) {
+        Stage::Selected
+    } else {
+        Stage::Registered
+    };
     if missing.is_empty() && running < wanted {
         found.problem("it has not loaded its configuration for Shoal", INSTALL);
     }
     if let Ok(Some(error)) = containerd.cri_error().await {
-        found.problem(format!("CRI has not started: {error}"), "correct that, and restart containerd");
+        found.problem(
+            format!("CRI has not started: {error}"),
+            "correct that, and restart containerd",
+        );
     }
     // containerd would wait for a snapshotter that is down, which has its own finding.
     if running != Stage::Absent && Client::at(&config.address).impatient().ping_snapshotter().await.is_ok() {
@@ -79,9 +113,10 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
 }
 
 fn verifiers(found: &mut Findings, containerd: &Containerd, dump: &Dump, journal: &Journal) -> Option<()> {
-    match found
-        .check(pull_mode::idle_verifiers(containerd, dump, journal), "correct that, and run this command again")?
-    {
+    match found.check(
+        pull_mode::idle_verifiers(containerd, dump, journal),
+        "correct that, and run this command again",
+    )? {
         Some(Idle { what, fix: Some(fix) }) => found.problem(what, fix),
         Some(Idle { what, fix: None }) => found.note(what),
         None => {}
@@ -94,24 +129,36 @@ async fn layers(found: &mut Findings, client: &Client, config: &Config, running:
     for client in client.namespaces().await? {
         // containerd takes a moment to connect to a restarted snapshotter.
         let ask = async || adopt::lost(&client).await;
-        lost += service::retry(Duration::from_secs(10), client::is_unavailable, ask).await?.len();
+        lost += service::retry(Duration::from_secs(10), client::is_unavailable, ask)
+            .await?
+            .len();
     }
     if lost > 0 {
         let what = format!("it remembers {lost} images whose snapshots are gone, as after a forced purge");
         found.problem(what, "run `shoal-node adopt`");
     }
-    let stranded = if running == Stage::Selected { images::stranded(client, NYDUS).await? } else { Vec::new() };
-    let (adoptable, others): (Vec<_>, Vec<_>) =
-        stranded.into_iter().partition(|image| image.holders.contains(OVERLAYFS));
+    let stranded = if running == Stage::Selected {
+        images::stranded(client, NYDUS).await?
+    } else {
+        Vec::new()
+    };
+    let (adoptable, others): (Vec<_>, Vec<_>) = stranded
+        .into_iter()
+        .partition(|image| image.holders.contains(OVERLAYFS));
     for (images, fix) in [(adoptable, "run `shoal-node adopt`"), (others, images::RESTORE_LAYERS)] {
         if !images.is_empty() {
             let names = images::summary(&images);
-            found.problem(format!("pods cannot start from {names}: only another snapshotter has their layers"), fix);
+            found.problem(
+                format!("pods cannot start from {names}: only another snapshotter has their layers"),
+                fix,
+            );
         }
     }
     let snapshots = Layout::new(&config.root).snapshots();
     let entries = fs::read_dir(&snapshots).with_context(|| format!("reading {}", snapshots.display()))?;
-    let mut targets = entries.flatten().filter_map(|entry| fs::read_link(entry.path().join("fs")).ok());
+    let mut targets = entries
+        .flatten()
+        .filter_map(|entry| fs::read_link(entry.path().join("fs")).ok());
     if let Some(target) = targets.find(|target| !target.exists()) {
         let fix = "if containerd's root has moved, link its old path to the new one; otherwise remove the images and pull them again";
         found.problem(format!("the adopted layer {} is gone", target.display()), fix);
@@ -121,20 +168,36 @@ async fn layers(found: &mut Findings, client: &Client, config: &Config, running:
 
 pub(super) async fn kubelet(found: &mut Findings, kubelet: Option<&Kubelet>, node: &Node, config: &Config) {
     if found.check(lacks_providers(kubelet, node), "run this command again") == Some(true) {
-        found.problem("the snapshotter lacks its credential providers, so reads fail once a password expires", INSTALL);
+        found.problem(
+            "the snapshotter lacks its credential providers, so reads fail once a password expires",
+            INSTALL,
+        );
     }
-    let Some(kubelet) = kubelet else { return found.note("none on this node") };
-    let Some(uses) = found.check(kubelet.uses(&config.address), "correct that file") else { return };
+    let Some(kubelet) = kubelet else {
+        return found.note("none on this node");
+    };
+    let Some(uses) = found.check(kubelet.uses(&config.address), "correct that file") else {
+        return;
+    };
     let install = "run `shoal-node install --kubelet`";
     match (uses, &config.image_service) {
-        (true, None) => found.problem("its image endpoint is the snapshotter, whose image service is off", install),
+        (true, None) => found.problem(
+            "its image endpoint is the snapshotter, whose image service is off",
+            install,
+        ),
         (true, Some(_)) => {
             let answer = Client::at(&config.address).impatient().image_directory().await;
             found.check(answer.context("its image endpoint does not work"), install);
         }
         (false, Some(_)) => found.problem(
-            format!("its image endpoint is not {}, so nydusd gets no pull secrets", kubelet::endpoint(&config.address)),
-            format!("{install}, or turn enable_cri_keychain off in {}", node.config.display()),
+            format!(
+                "its image endpoint is not {}, so nydusd gets no pull secrets",
+                kubelet::endpoint(&config.address)
+            ),
+            format!(
+                "{install}, or turn enable_cri_keychain off in {}",
+                node.config.display()
+            ),
         ),
         (false, None) => found.note("pull secrets do not reach nydusd: `shoal-node install --kubelet` changes that"),
     }

@@ -29,15 +29,28 @@ const RENEW_CREDENTIAL: &str = "log in again as root; on Kubernetes, pull the im
     `imagePullPolicy: Always`, or set snapshotter.watchSecrets; with a credential provider, read the snapshotter's log";
 
 pub(super) async fn snapshotter(found: &mut Findings, config: &Config) {
-    let answer = Client::at(&config.address).impatient().ping_snapshotter().await.context("it does not answer");
-    found.check(answer, "run `systemctl restart nydus-snapshotter`, and read `journalctl -u nydus-snapshotter`");
+    let answer = Client::at(&config.address)
+        .impatient()
+        .ping_snapshotter()
+        .await
+        .context("it does not answer");
+    found.check(
+        answer,
+        "run `systemctl restart nydus-snapshotter`, and read `journalctl -u nydus-snapshotter`",
+    );
     if found.check(service::is_disabled(SNAPSHOTTER_UNIT), "read `systemctl status`") == Some(true) {
-        found.problem("it will not start at the next boot", "run `systemctl enable nydus-snapshotter`");
+        found.problem(
+            "it will not start at the next boot",
+            "run `systemctl enable nydus-snapshotter`",
+        );
     }
     if config.end_on_close {
         found.problem(
             "its restart takes the files of running containers away",
-            format!("set {}", setting("cleanup_on_close = false", "snapshotter.config.cleanup_on_close=false")),
+            format!(
+                "set {}",
+                setting("cleanup_on_close = false", "snapshotter.config.cleanup_on_close=false")
+            ),
         );
     }
 }
@@ -45,7 +58,11 @@ pub(super) async fn snapshotter(found: &mut Findings, config: &Config) {
 /// Looks where the snapshotter does, which is installed beside this program.
 pub(super) fn program(configured: Option<&Path>, name: &str) -> Option<PathBuf> {
     let own = std::env::current_exe().ok();
-    find_program(configured.unwrap_or(Path::new(name)), own.as_deref(), std::env::var_os("PATH").as_deref())
+    find_program(
+        configured.unwrap_or(Path::new(name)),
+        own.as_deref(),
+        std::env::var_os("PATH").as_deref(),
+    )
 }
 
 /// An entry of the snapshotter's list of daemons.
@@ -67,9 +84,13 @@ struct MountedImage {
 /// Reports the images in use whose completion has failed.
 async fn incomplete_images(found: &mut Findings, daemon: &Daemon) {
     // An earlier release has no such route, and a daemon that is down has its own finding.
-    let Ok(report) = http::get_unix(&daemon.api_socket, "/api/v1/cache?contents=false").await else { return };
+    let Ok(report) = http::get_unix(&daemon.api_socket, "/api/v1/cache?contents=false").await else {
+        return;
+    };
     let report: Result<FullCacheReport> = text::from_json(report).map_err(Into::into);
-    let Some(report) = found.check(report, "restart the snapshotter") else { return };
+    let Some(report) = found.check(report, "restart the snapshotter") else {
+        return;
+    };
     for (mountpoint, why) in &report.cannot_complete {
         // A dedicated daemon has its one image at the root.
         let image = match mountpoint.trim_matches('/') {
@@ -99,22 +120,38 @@ pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Temp
             let answer = http::get_unix(&daemon.api_socket, "/api/v1/daemon").await;
             let log = config.root.join("logs").join(&daemon.id).join("nydusd.log");
             let fix = format!("read {}, and run `systemctl restart nydus-snapshotter`", log.display());
-            found.check(answer.with_context(|| format!("the daemon {} does not answer", daemon.id)), fix);
+            found.check(
+                answer.with_context(|| format!("the daemon {} does not answer", daemon.id)),
+                fix,
+            );
             incomplete_images(found, daemon).await;
             // An earlier release has no such route.
-            let failures = http::get_unix(&daemon.api_socket, "/api/v1/metrics/failures").await.ok();
+            let failures = http::get_unix(&daemon.api_socket, "/api/v1/metrics/failures")
+                .await
+                .ok();
             let failures: Vec<Failure> = failures.and_then(|list| text::from_json(list).ok()).unwrap_or_default();
-            for Failure { cause, count, error, age, .. } in
-                failures.iter().filter(|failure| failure.age < RECENT_FAILURE)
+            for Failure {
+                cause,
+                count,
+                error,
+                age,
+                ..
+            } in failures.iter().filter(|failure| failure.age < RECENT_FAILURE)
             {
                 let fix = match cause.as_str() {
                     "denied" => RENEW_CREDENTIAL.into(),
                     _ => format!("make the registry serve the image again, and read {}", log.display()),
                 };
-                found.problem(format!("containers got {count} I/O errors, the last {age} s ago: {error}"), fix);
+                found.problem(
+                    format!("containers got {count} I/O errors, the last {age} s ago: {error}"),
+                    fix,
+                );
             }
         }
-        found.note(format!("{} images mounted", daemons.iter().map(|daemon| daemon.reference).sum::<usize>()));
+        found.note(format!(
+            "{} images mounted",
+            daemons.iter().map(|daemon| daemon.reference).sum::<usize>()
+        ));
     } else {
         found.note("failed reads were not checked, because the snapshotter did not list its daemons");
     }
@@ -124,12 +161,18 @@ pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Temp
         anyhow::Ok(template)
     };
     let path = config.template.display();
-    found.check(load().context("its template is invalid"), format!("correct {path}, and restart the snapshotter"))
+    found.check(
+        load().context("its template is invalid"),
+        format!("correct {path}, and restart the snapshotter"),
+    )
 }
 
 /// Returns the mirrors of a valid template.
 pub(super) fn mirrors(template: &Template) -> Vec<Mirror> {
-    template.backend("mirrors").and_then(|list| serde_json::from_value(list.clone()).ok()).unwrap_or_default()
+    template
+        .backend("mirrors")
+        .and_then(|list| serde_json::from_value(list.clone()).ok())
+        .unwrap_or_default()
 }
 
 /// Returns whether a mirror is in use and healthy.
@@ -166,7 +209,11 @@ pub(crate) struct MirrorConfig {
 
 impl Default for MirrorConfig {
     fn default() -> Self {
-        Self { metrics_listen: (Ipv4Addr::LOCALHOST, 4002).into(), data_dir: "/var/lib/nydus-p2p".into(), swarm: None }
+        Self {
+            metrics_listen: (Ipv4Addr::LOCALHOST, 4002).into(),
+            data_dir: "/var/lib/nydus-p2p".into(),
+            swarm: None,
+        }
     }
 }
 
@@ -196,9 +243,10 @@ pub(super) async fn cluster(found: &mut Findings, mirror: Option<&MirrorConfig>)
         return false;
     };
     for problem in &problems {
-        let (what, fix) = problem
-            .rsplit_once("; ")
-            .unwrap_or((problem, "check swarm.seeds, the cluster key, and that the ports of swarm.listen are open"));
+        let (what, fix) = problem.rsplit_once("; ").unwrap_or((
+            problem,
+            "check swarm.seeds, the cluster key, and that the ports of swarm.listen are open",
+        ));
         found.problem(what, fix);
     }
     if problems.is_empty() && status.standing != "ready" {

@@ -20,7 +20,10 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn report_pulls(node: &Node, data_dir: &Path) {
     let report = async { registries::report(&Containerd::find(node).await?.socket, data_dir).await };
     if let Err(error) = report.await {
-        say!("note     sharing      the latest pulls were not compared: {}", text::report(&*error));
+        say!(
+            "note     sharing      the latest pulls were not compared: {}",
+            text::report(&*error)
+        );
     }
 }
 
@@ -35,16 +38,24 @@ pub(crate) async fn print(data_dir: &Path, image: Option<&str>) {
     };
     let reasons = unshared.explain(has_chart());
     if reasons.is_empty() {
-        let also = registry.map(|registry| format!(", and for {registry}")).unwrap_or_default();
+        let also = registry
+            .map(|registry| format!(", and for {registry}"))
+            .unwrap_or_default();
         say!("ok       sharing      containerd uses the mirror for the registries of its images{also}");
     }
     for (what, fix) in reasons {
-        say!("note     sharing      {}\n{:<21} fix: {fix}", text::printable(&what), "");
+        say!(
+            "note     sharing      {}\n{:<21} fix: {fix}",
+            text::printable(&what),
+            ""
+        );
     }
 }
 
 async fn ask(data_dir: &Path, registry: Option<&str>) -> Result<Unshared> {
     let body = serde_json::to_vec(registry.as_slice())?;
     let mirror = Client::mirror(data_dir).with_timeout(TIMEOUT);
-    Ok(serde_json::from_slice(&mirror.call(Method::POST, "/status/unshared", body.into()).await?.1)?)
+    Ok(serde_json::from_slice(
+        &mirror.call(Method::POST, "/status/unshared", body.into()).await?.1,
+    )?)
 }

@@ -34,7 +34,9 @@ impl Request<'_> {
         if !self.takes_over && !journal.kept.is_falling_back {
             self.refuse_other_products(containerd, dump, journal)?;
         }
-        let Some(other) = dump.other_snapshotter().filter(|_| self.edits_containerd) else { return Ok(()) };
+        let Some(other) = dump.other_snapshotter().filter(|_| self.edits_containerd) else {
+            return Ok(());
+        };
         let mut stranded = images::stranded(&containerd.client(), NYDUS).await?;
         stranded.retain(|image| image.holders.contains(other) && !image.holders.contains(OVERLAYFS));
         ensure!(
@@ -48,7 +50,11 @@ impl Request<'_> {
 
     fn refuse_other_products(&self, containerd: &Containerd, dump: &Dump, journal: &Journal) -> Result<()> {
         if let Some(other) = dump.other_snapshotter().filter(|_| self.edits_containerd) {
-            let origin = if other == "soci" { " (on EKS, by the feature gate FastImagePull)" } else { "" };
+            let origin = if other == "soci" {
+                " (on EKS, by the feature gate FastImagePull)"
+            } else {
+                ""
+            };
             bail!("pods use the snapshotter {other}{origin}. {MIRROR_ALONE}. To replace it, {TAKE_OVER}");
         }
         if let Some(address) = dump.other_plugin(&[self.socket, &journal.kept.socket]) {
@@ -71,8 +77,12 @@ impl Request<'_> {
 
 /// Each containerd deletes the snapshots that it does not know.
 fn refuse_second(containerd: &Containerd, journal: &Journal) -> Result<()> {
-    let served =
-        journal.kept.containerd.as_ref().filter(|_| journal.kept.has_snapshotter).and_then(|kept| kept.unit.as_ref());
+    let served = journal
+        .kept
+        .containerd
+        .as_ref()
+        .filter(|_| journal.kept.has_snapshotter)
+        .and_then(|kept| kept.unit.as_ref());
     if let Some(unit) = served.filter(|unit| containerd.service.unit.as_ref() != Some(unit)) {
         ensure!(
             service::property(unit, "ActiveState")? != "active",

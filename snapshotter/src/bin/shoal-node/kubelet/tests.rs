@@ -27,7 +27,11 @@ fn existing_endpoint_is_replaced_and_removed() {
         "{\n  \"kind\": \"K\",\n  \"imageServiceEndpoint\": \"\"\n}",
     ] {
         let edited = edit(text, Some(ENDPOINT)).expect(text);
-        assert_eq!((edited.matches(KEY).count(), edited.contains("# why")), (1, text.contains("# why")), "{edited}");
+        assert_eq!(
+            (edited.matches(KEY).count(), edited.contains("# why")),
+            (1, text.contains("# why")),
+            "{edited}"
+        );
         assert!(!edit(&edited, None).expect(&edited).contains(KEY));
     }
 }
@@ -35,15 +39,29 @@ fn existing_endpoint_is_replaced_and_removed() {
 #[test]
 fn later_drop_in_and_flag_win() {
     let directory = tempfile::tempdir().expect("a directory");
-    fs::write(directory.path().join("main.yaml"), format!("kind: K\n{KEY}: {ENDPOINT}\n")).expect("written");
+    fs::write(
+        directory.path().join("main.yaml"),
+        format!("kind: K\n{KEY}: {ENDPOINT}\n"),
+    )
+    .expect("written");
     let uses = |flags: &str| {
         let args = flags.split(' ').map(str::to_owned).collect();
         let directory = directory.path().to_owned();
-        let kubelet = Kubelet::of(Service { program: "kubelet".into(), args, pid: None, unit: None, directory });
+        let kubelet = Kubelet::of(Service {
+            program: "kubelet".into(),
+            args,
+            pid: None,
+            unit: None,
+            directory,
+        });
         kubelet.uses(Path::new("/run/s.sock")).expect("valid")
     };
     assert!(uses("--config main.yaml --config-dir=."));
     assert!(!uses("--config main.yaml --image-service-endpoint=unix:///other"));
-    fs::write(directory.path().join("9.conf"), format!("kind: K\n{KEY}: unix:///other\n")).expect("written");
+    fs::write(
+        directory.path().join("9.conf"),
+        format!("kind: K\n{KEY}: unix:///other\n"),
+    )
+    .expect("written");
     assert!(!uses("--config main.yaml --config-dir=."));
 }

@@ -1,4 +1,5 @@
-//! Gives the image endpoint to a kubelet that has no file for it, in a drop-in that repeats its unit's command with one more flag.
+//! Gives the image endpoint to a kubelet that has no file for it, in a drop-in that repeats its unit's command with one
+//! more flag.
 
 use std::path::{Path, PathBuf};
 
@@ -25,7 +26,11 @@ pub(super) fn passes_flags(unit: &str, kubelet: &Service) -> Result<bool> {
 /// Returns the change that makes the drop-in follow the unit's other files.
 pub(super) fn changes(unit: &str, kubelet: &Service, endpoint: &str) -> Result<Vec<Change>> {
     let own = drop_in(unit);
-    let paths = [service::property(unit, "FragmentPath")?, service::property(unit, "DropInPaths")?].join(" ");
+    let paths = [
+        service::property(unit, "FragmentPath")?,
+        service::property(unit, "DropInPaths")?,
+    ]
+    .join(" ");
     let mut files = Vec::new();
     for path in paths.split_whitespace().map(Path::new).filter(|path| *path != own) {
         files.extend(journal::read(path)?);
@@ -40,17 +45,26 @@ pub(super) fn changes(unit: &str, kubelet: &Service, endpoint: &str) -> Result<V
 
 /// Returns it as written, with its quotes and variables.
 fn last_command(files: &str) -> Option<String> {
-    let lines: Vec<&str> = files.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])).collect();
+    let lines: Vec<&str> = files
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.starts_with(['#', ';']))
+        .collect();
     let joined = format!("{}\n", lines.join("\n")).replace("\\\n", " ");
-    let (_, command) =
-        joined.lines().filter_map(|line| line.split_once('=')).rfind(|(key, _)| key.trim() == "ExecStart")?;
+    let (_, command) = joined
+        .lines()
+        .filter_map(|line| line.split_once('='))
+        .rfind(|(key, _)| key.trim() == "ExecStart")?;
     Some(command.trim().to_owned()).filter(|command| !command.is_empty())
 }
 
 fn with_flag(command: &str, distribution: Option<Distribution>, endpoint: &str) -> String {
     let flag = format!("--{FLAG}={}", endpoint.replace('%', "%%").replace(' ', r"\x20"));
     let has_value = |(_, rest): &(&str, &str)| {
-        !matches!(rest.split_whitespace().next(), None | Some("=" | "=''" | "=\"\"" | "''" | "\"\""))
+        !matches!(
+            rest.split_whitespace().next(),
+            None | Some("=" | "=''" | "=\"\"" | "''" | "\"\"")
+        )
     };
     match (distribution, command.rsplit_once(K0S_FLAG).filter(has_value)) {
         (Some(Distribution::K0s), Some((head, rest))) => {
@@ -86,8 +100,14 @@ mod tests {
             ("k0s EXTRA='' --c", "k0s EXTRA='' --c EXTRA=OURS"),
             ("k0s EXTRA= --c", "k0s EXTRA= --c EXTRA=OURS"),
         ] {
-            let spelled = |text: &str| text.replace("EXTRA", K0S_FLAG).replace("OURS", "--image-service-endpoint=e");
-            assert_eq!(with_flag(&spelled(before), Some(Distribution::K0s), "e"), spelled(after));
+            let spelled = |text: &str| {
+                text.replace("EXTRA", K0S_FLAG)
+                    .replace("OURS", "--image-service-endpoint=e")
+            };
+            assert_eq!(
+                with_flag(&spelled(before), Some(Distribution::K0s), "e"),
+                spelled(after)
+            );
         }
     }
 }

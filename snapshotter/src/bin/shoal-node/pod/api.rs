@@ -40,13 +40,18 @@ pub(super) fn kubeconfig() -> Result<String> {
 }
 
 pub(super) async fn label(node: &str, label: &str) -> Result<Option<String>> {
-    let found = Api::<Node>::all(client()?).get_metadata(node).await.with_context(|| format!("reading node {node}"))?;
+    let found = Api::<Node>::all(client()?)
+        .get_metadata(node)
+        .await
+        .with_context(|| format!("reading node {node}"))?;
     Ok(found.metadata.labels.unwrap_or_default().remove(label))
 }
 
 /// Removes the taints with this key. Fails if another controller changes the node meanwhile.
 pub(super) async fn lift_taint(node: &str, key: &str) -> Result<()> {
-    let (nodes, context) = (Api::<Node>::all(client()?), || format!("lifting the taint {key} of node {node}"));
+    let (nodes, context) = (Api::<Node>::all(client()?), || {
+        format!("lifting the taint {key} of node {node}")
+    });
     // From the API server's cache, because every node keeps asking.
     let found = nodes.get_with(node, &GetParams::any()).await.with_context(context)?;
     let mut taints = found.spec.and_then(|spec| spec.taints).unwrap_or_default();
@@ -54,7 +59,10 @@ pub(super) async fn lift_taint(node: &str, key: &str) -> Result<()> {
         taints.retain(|taint| taint.key != key);
         let patch =
             json!({"metadata": {"resourceVersion": found.metadata.resource_version}, "spec": {"taints": taints}});
-        nodes.patch(node, &PatchParams::default(), &Patch::Merge(patch)).await.with_context(context)?;
+        nodes
+            .patch(node, &PatchParams::default(), &Patch::Merge(patch))
+            .await
+            .with_context(context)?;
         say!("lifted the taint {key}");
     }
     Ok(())

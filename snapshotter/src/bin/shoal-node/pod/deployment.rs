@@ -1,7 +1,7 @@
 //! Replaces the node's programs and configuration, or takes that back.
 //!
-//! Meanwhile the node may be without a snapshotter, and could start no pod to repair that. So the pod only leaves the files on the node, and
-//! a unit there does the rest, whatever becomes of the pod.
+//! Meanwhile the node may be without a snapshotter, and could start no pod to repair that. So the pod only leaves the
+//! files on the node, and a unit there does the rest, whatever becomes of the pod.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -51,12 +51,17 @@ pub(super) fn run() -> Result<()> {
     {
         save(&host::state("package"), &installed, &before)?;
     }
-    let Err(error) = activate(&host::state("next")) else { return files::remove(&before) };
+    let Err(error) = activate(&host::state("next")) else {
+        return files::remove(&before);
+    };
     host::print_log(SNAPSHOTTER_UNIT);
     if !before.join("chart.json").exists() {
         return Err(error);
     }
-    say!("{}; returning to the earlier programs and configuration", text::report(&*error));
+    say!(
+        "{}; returning to the earlier programs and configuration",
+        text::report(&*error)
+    );
     activate(&before)?;
     Err(error.context("the node runs its earlier programs and configuration again"))
 }
@@ -78,7 +83,10 @@ fn activate(directory: &Path) -> Result<()> {
     for (name, content) in serde_json::from_slice::<Configuration>(&saved)? {
         files::write(&Path::new(CONFIGURATION).join(name), content.as_bytes(), 0o600)?;
     }
-    let status = host::command("sh").arg(tree.join("install.sh")).args(["install", "--no-mirror"]).status();
+    let status = host::command("sh")
+        .arg(tree.join("install.sh"))
+        .args(["install", "--no-mirror"])
+        .status();
     ensure!(status.context("running install.sh")?.success(), "install.sh has failed");
     nix::unistd::sync();
     files::write(Path::new(INSTALLED), &saved, 0o600)

@@ -17,7 +17,11 @@ pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> Result<()> {
     let replace = || {
         let draft = path.with_extension("new");
         fs::create_dir_all(path.parent().unwrap_or(path))?;
-        let mut file = private::options().write(true).create(true).truncate(true).open(&draft)?;
+        let mut file = private::options()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(&draft)?;
         file.write_all(content)?;
         file.set_permissions(Permissions::from_mode(mode))?;
         file.sync_all()?;
@@ -41,7 +45,11 @@ pub(super) fn holds(path: &Path, content: &[u8]) -> bool {
 
 /// Removes a file or a tree, if it exists.
 pub(super) fn remove(path: &Path) -> Result<()> {
-    match if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
+    match if path.is_dir() {
+        fs::remove_dir_all(path)
+    } else {
+        fs::remove_file(path)
+    } {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(error).with_context(|| format!("removing {}", path.display()))
         }
@@ -86,7 +94,10 @@ fn list(tree: &Path) -> Result<BTreeMap<PathBuf, u64>> {
         let context = || format!("listing {}", tree.join(&directory).display());
         for entry in fs::read_dir(tree.join(&directory)).with_context(context)? {
             let entry = entry.with_context(context)?;
-            let (name, metadata) = (directory.join(entry.file_name()), entry.metadata().with_context(context)?);
+            let (name, metadata) = (
+                directory.join(entry.file_name()),
+                entry.metadata().with_context(context)?,
+            );
             if metadata.is_dir() {
                 directories.push(name);
             } else {
@@ -123,7 +134,10 @@ mod tests {
             assert!(!is_copy(&tree, &staged).unwrap());
             copy(&tree, &staged).unwrap();
             assert!(is_copy(&tree, &staged).unwrap());
-            assert_eq!(staged.join("bin/nydusd").metadata().unwrap().permissions().mode() & 0o777, 0o755);
+            assert_eq!(
+                staged.join("bin/nydusd").metadata().unwrap().permissions().mode() & 0o777,
+                0o755
+            );
             fs::write(staged.join(name), content).unwrap();
         }
         assert!(!is_copy(&tree, &staged).unwrap());

@@ -54,8 +54,10 @@ impl Release {
 /// Helm runs a hook on one node only, so the installers do the work, as pods with another state.
 pub(super) async fn uninstall(release: &Release, job: Option<&str>) -> Result<()> {
     let (client, installers) = (api::client()?, release.object("node"));
-    let (sets, pods) =
-        (Api::<DaemonSet>::default_namespaced(client.clone()), Api::<Pod>::default_namespaced(client.clone()));
+    let (sets, pods) = (
+        Api::<DaemonSet>::default_namespaced(client.clone()),
+        Api::<Pod>::default_namespaced(client.clone()),
+    );
     if let Some(job) = job
         && !release.until(async || confirm(&client, job, &installers).await).await?
     {
@@ -84,20 +86,34 @@ pub(super) async fn uninstall(release: &Release, job: Option<&str>) -> Result<()
     Ok(())
 }
 
-/// Returns whether the release is being uninstalled. If not, deletes the Job, which the next `kubectl apply` could not change.
+/// Returns whether the release is being uninstalled. If not, deletes the Job, which the next `kubectl apply` could not
+/// change.
 async fn confirm(client: &Client, name: &str, installers: &str) -> Result<bool> {
     let jobs = Api::<Job>::default_namespaced(client.clone());
     let sets = Api::<DaemonSet>::default_namespaced(client.clone());
-    let job = jobs.get_opt(name).await.with_context(|| format!("reading Job {name}"))?;
-    let set = sets.get_opt(installers).await.with_context(|| format!("reading DaemonSet {installers}"))?;
+    let job = jobs
+        .get_opt(name)
+        .await
+        .with_context(|| format!("reading Job {name}"))?;
+    let set = sets
+        .get_opt(installers)
+        .await
+        .with_context(|| format!("reading DaemonSet {installers}"))?;
     let Some((job, set)) = job.zip(set) else {
         say!("nothing to do: {name} or {installers} does not exist");
         return Ok(false);
     };
-    let Some(reason) = intent::objection(&job.metadata, &set.metadata) else { return Ok(true) };
+    let Some(reason) = intent::objection(&job.metadata, &set.metadata) else {
+        return Ok(true);
+    };
     say!("Shoal stays, because {reason}; to remove it, set the value state=absent");
-    let same_job = Preconditions { uid: job.metadata.uid, resource_version: None };
-    let deleted = jobs.delete(name, &DeleteParams::background().preconditions(same_job)).await;
+    let same_job = Preconditions {
+        uid: job.metadata.uid,
+        resource_version: None,
+    };
+    let deleted = jobs
+        .delete(name, &DeleteParams::background().preconditions(same_job))
+        .await;
     unless_missing(deleted).with_context(|| format!("deleting Job {name}"))?;
     Ok(false)
 }
@@ -106,7 +122,10 @@ pub(super) async fn test(release: &Release, settings: &Settings) -> Result<()> {
     let client = api::client()?;
     let check = async || {
         rolled_out(&client, &release.object("node")).await?;
-        let (nodes, members) = (rolled_out(&client, &release.object("mirror")).await?, mirror::members().await?);
+        let (nodes, members) = (
+            rolled_out(&client, &release.object("mirror")).await?,
+            mirror::members().await?,
+        );
         ensure!(
             members >= nodes,
             "this node's mirror knows {members} of {nodes} mirrors: open 4011/TCP, 4011/UDP and 4012/TCP between the \
@@ -114,8 +133,15 @@ pub(super) async fn test(release: &Release, settings: &Settings) -> Result<()> {
         );
         Ok(nodes)
     };
-    say!("{} nodes are ready, and their mirrors are one cluster", release.until(check).await?);
-    if settings.snapshotter.is_some() { installer::doctor(settings, None).await } else { Ok(()) }
+    say!(
+        "{} nodes are ready, and their mirrors are one cluster",
+        release.until(check).await?
+    );
+    if settings.snapshotter.is_some() {
+        installer::doctor(settings, None).await
+    } else {
+        Ok(())
+    }
 }
 
 fn unless_missing<T>(result: kube::Result<T>) -> kube::Result<Option<T>> {
@@ -130,18 +156,37 @@ async fn rolled_out(client: &Client, name: &str) -> Result<i32> {
     let set = Api::<DaemonSet>::default_namespaced(client.clone()).get(name).await;
     let set = set.with_context(|| format!("reading DaemonSet {name}"))?;
     let status = set.status.unwrap_or_default();
-    let (wanted, updated) = (status.desired_number_scheduled, status.updated_number_scheduled.unwrap_or(0));
-    ensure!(status.observed_generation >= set.metadata.generation, "{name} has not begun its rollout");
+    let (wanted, updated) = (
+        status.desired_number_scheduled,
+        status.updated_number_scheduled.unwrap_or(0),
+    );
+    ensure!(
+        status.observed_generation >= set.metadata.generation,
+        "{name} has not begun its rollout"
+    );
     if updated == wanted && status.number_available.unwrap_or(0) == wanted {
         return Ok(wanted);
     }
     let labels = set.spec.and_then(|spec| spec.selector.match_labels).unwrap_or_default();
-    let selector = labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",");
-    let pods = Api::<Pod>::default_namespaced(client.clone()).list(&ListParams::default().labels(&selector)).await;
+    let selector = labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect::<Vec<_>>()
+        .join(",");
+    let pods = Api::<Pod>::default_namespaced(client.clone())
+        .list(&ListParams::default().labels(&selector))
+        .await;
     let pods = pods.with_context(|| format!("listing the pods of {name}"))?;
-    let late: BTreeSet<_> =
-        pods.into_iter().filter(|pod| !is_ready(pod)).filter_map(|pod| pod.spec?.node_name).take(20).collect();
-    anyhow::bail!("{name} has {updated} of {wanted} pods up to date; not ready on: {}", Vec::from_iter(late).join(", "))
+    let late: BTreeSet<_> = pods
+        .into_iter()
+        .filter(|pod| !is_ready(pod))
+        .filter_map(|pod| pod.spec?.node_name)
+        .take(20)
+        .collect();
+    anyhow::bail!(
+        "{name} has {updated} of {wanted} pods up to date; not ready on: {}",
+        Vec::from_iter(late).join(", ")
+    )
 }
 
 fn is_ready(pod: &Pod) -> bool {

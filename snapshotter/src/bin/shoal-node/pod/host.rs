@@ -38,14 +38,21 @@ pub(super) async fn enter<T: Send + 'static>(work: impl FnOnce() -> Result<T> + 
 /// Runs `work` to its end from within [`enter`]. The threads of the pod's runtime do not see the node's sockets.
 pub(super) fn block_on<T: Send>(work: impl AsyncFnOnce() -> Result<T> + Send) -> Result<T> {
     // A new thread shares the namespace of this one, which may be in a runtime already.
-    let run = || tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work());
+    let run = || {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?
+            .block_on(work())
+    };
     std::thread::scope(|scope| scope.spawn(run).join())
         .map_err(|_| anyhow!("the thread that calls containerd has ended"))?
 }
 
 /// Returns the path by which the pod's other threads reach a file of the node. Runs on the node.
 pub(super) fn from_pod(path: &Path) -> Result<PathBuf> {
-    let real = path.canonicalize().with_context(|| format!("finding {}", path.display()))?;
+    let real = path
+        .canonicalize()
+        .with_context(|| format!("finding {}", path.display()))?;
     Ok(Path::new("/proc/1/root").join(real.strip_prefix("/")?))
 }
 
@@ -67,14 +74,23 @@ pub(super) fn unit_state(unit: &str) -> Result<String> {
     let output =
         output.context("running systemctl; the chart needs nodes with systemd, or snapshotter.enabled=false")?;
     let state = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    ensure!(!state.is_empty(), "systemctl failed: {}", String::from_utf8_lossy(&output.stderr).trim());
+    ensure!(
+        !state.is_empty(),
+        "systemctl failed: {}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
     Ok(state)
 }
 
 /// Prints the end of a unit's log, which kubectl does not show.
 pub(super) fn print_log(unit: &str) {
-    match command("journalctl").args(["--quiet", "--no-pager", "--output=cat", "--lines=12", "--unit", unit]).output() {
-        Ok(output) => String::from_utf8_lossy(&output.stdout).lines().for_each(|line| say!("{unit}: {line}")),
+    match command("journalctl")
+        .args(["--quiet", "--no-pager", "--output=cat", "--lines=12", "--unit", unit])
+        .output()
+    {
+        Ok(output) => String::from_utf8_lossy(&output.stdout)
+            .lines()
+            .for_each(|line| say!("{unit}: {line}")),
         Err(error) => say!("cannot read the log of {unit}: {error}"),
     }
 }
@@ -93,14 +109,23 @@ pub(super) fn await_earlier_step() -> Result<()> {
 
 /// Runs a command as a transient unit, which goes on if this pod or containerd ends, and prints its output.
 pub(super) fn step(program: &Path, arguments: &[OsString]) -> Result<()> {
-    let words = [program.as_os_str()].into_iter().chain(arguments.iter().map(OsString::as_os_str));
+    let words = [program.as_os_str()]
+        .into_iter()
+        .chain(arguments.iter().map(OsString::as_os_str));
     let line = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
     say!("running {line}");
     // In memory, so that a full disk cannot hide its own error.
     let log = Path::new("/run/shoal-chart.log");
     private::write(log, "").with_context(|| format!("writing {}", log.display()))?;
     let started = command("systemd-run")
-        .args(["--quiet", "--collect", "--unit", UNIT, "--property=Type=oneshot", "--property=StandardError=inherit"])
+        .args([
+            "--quiet",
+            "--collect",
+            "--unit",
+            UNIT,
+            "--property=Type=oneshot",
+            "--property=StandardError=inherit",
+        ])
         .arg(format!("--property=StandardOutput=append:{}", log.display()))
         .arg(program)
         .args(arguments)
@@ -111,7 +136,10 @@ pub(super) fn step(program: &Path, arguments: &[OsString]) -> Result<()> {
     // systemd-run has something to say only if the command never ran.
     let output = String::from_utf8_lossy(if output.is_empty() { &started.stderr } else { &output });
     output.lines().for_each(|line| say!("{line}"));
-    ensure!(started.status.success(), "`{line}` failed on the node; its output is above");
+    ensure!(
+        started.status.success(),
+        "`{line}` failed on the node; its output is above"
+    );
     Ok(())
 }
 

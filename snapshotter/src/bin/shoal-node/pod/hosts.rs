@@ -41,7 +41,9 @@ impl Courier {
             self.inspected = Some(Instant::now());
             let containerd = settings.containerd.clone();
             let inspect = move || {
-                let Some((found, dump)) = containerd.inspect() else { return Ok(None) };
+                let Some((found, dump)) = containerd.inspect() else {
+                    return Ok(None);
+                };
                 let cri = Cri::of_dump(&dump.0.text())?.with_proxy_of(found.service.pid)?;
                 Ok(Some((cri, host::from_pod(&found.socket)?)))
             };
@@ -56,9 +58,14 @@ impl Courier {
         let hosts = Arc::new(host::enter(move || Ok(Survey::take("", &cri, &earlier))).await?.hosts);
         lock(&self.view).hosts = hosts.clone();
         let handover = Handover::of(&hosts, settings.lends_hosts);
-        handover.send(&data_dir).await.context("handing containerd's hosts to the mirror")?;
+        handover
+            .send(&data_dir)
+            .await
+            .context("handing containerd's hosts to the mirror")?;
         if let Some(socket) = socket {
-            registries::report(&socket, &data_dir).await.context("telling the mirror containerd's registries")?;
+            registries::report(&socket, &data_dir)
+                .await
+                .context("telling the mirror containerd's registries")?;
         }
         anyhow::ensure!(hosts.problems.is_empty(), hosts.problems.join("; "));
         Ok(())

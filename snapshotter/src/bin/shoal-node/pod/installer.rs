@@ -53,12 +53,19 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
     let mut compared = started;
     let mut unshared = share_pulls(&settings).await;
     let mut drift = find_drift(&settings).await;
-    let mut stage = if settings.containerd.configure { Stage::Selected } else { Stage::Absent };
+    let mut stage = if settings.containerd.configure {
+        Stage::Selected
+    } else {
+        Stage::Absent
+    };
     loop {
         if let Some(snapshotter) = settings.snapshotter.clone().filter(|_| stage < Stage::Selected) {
             let containerd = settings.containerd.clone();
             let reached = host::enter(move || package::follow_operator(&snapshotter, &containerd, stage)).await;
-            drift = reached.map(|reached| stage = reached).err().map(|error| text::report(&*error));
+            drift = reached
+                .map(|reached| stage = reached)
+                .err()
+                .map(|error| text::report(&*error));
         }
         if compared.elapsed() > DRIFT_INTERVAL {
             compared = Instant::now();
@@ -75,7 +82,9 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
             && lifted.is_none_or(|at| at.elapsed() > TAINT_INTERVAL)
             && (started.elapsed() > MIRROR_WAIT || mirror::members().await.is_ok())
         {
-            outcome = api::lift_taint(node, key).await.inspect(|()| lifted = Some(Instant::now()));
+            outcome = api::lift_taint(node, key)
+                .await
+                .inspect(|()| lifted = Some(Instant::now()));
         }
         set_ready(is_in_order && (settings.taint.is_none() || lifted.is_some()))?;
         let problem = outcome
@@ -95,13 +104,25 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
 
 /// Leaves the node, and keeps it clean until the pod ends.
 async fn retire(settings: Settings) -> Result<()> {
-    let Settings { containerd, mirror_directory, .. } = settings;
+    let Settings {
+        containerd,
+        mirror_directory,
+        ..
+    } = settings;
     host::enter(move || leave(&containerd)).await?;
     say!("the node has retired");
     loop {
-        // Each start of a container that mounts it makes it: the mirror's on a refused node, or a preheat that tries again.
+        // Each start of a container that mounts it makes it: the mirror's on a refused node, or a preheat that tries
+        // again.
         let directory = mirror_directory.clone();
-        host::enter(move || if directory.exists() { purge::remove_if_empty(&directory) } else { Ok(()) }).await?;
+        host::enter(move || {
+            if directory.exists() {
+                purge::remove_if_empty(&directory)
+            } else {
+                Ok(())
+            }
+        })
+        .await?;
         set_ready(true)?;
         tokio::time::sleep(SWEEP_INTERVAL).await;
     }
@@ -121,7 +142,8 @@ fn set_up(settings: &Settings, node: &str) -> Result<()> {
     pulls::set_boot_hook(settings.snapshotter.is_none())
 }
 
-/// Removes what the chart has put on the node; the snapshotter stays until its last container has gone. Runs on the node.
+/// Removes what the chart has put on the node; the snapshotter stays until its last container has gone. Runs on the
+/// node.
 pub(super) fn leave(containerd: &Containerd) -> Result<()> {
     pulls::remove(containerd)?;
     files::remove(&host::state("kubeconfig"))?;
@@ -131,8 +153,14 @@ pub(super) fn leave(containerd: &Containerd) -> Result<()> {
 
 /// Renews what can expire or be deleted: the snapshotter's token, and the mirror's directory.
 async fn provide(settings: &Settings) -> Result<()> {
-    let has_access = settings.snapshotter.as_ref().is_some_and(|snapshotter| snapshotter.api_access);
-    let (kubeconfig, directory) = (has_access.then(api::kubeconfig).transpose()?, settings.mirror_directory.clone());
+    let has_access = settings
+        .snapshotter
+        .as_ref()
+        .is_some_and(|snapshotter| snapshotter.api_access);
+    let (kubeconfig, directory) = (
+        has_access.then(api::kubeconfig).transpose()?,
+        settings.mirror_directory.clone(),
+    );
     host::enter(move || {
         match kubeconfig {
             Some(text) => files::write(&host::state("kubeconfig"), text.as_bytes(), 0o600)?,
@@ -152,7 +180,10 @@ async fn label(settings: &Settings) -> Result<()> {
 async fn check(settings: &Settings) -> Result<()> {
     if settings.snapshotter.is_some() {
         let state = host::enter(|| host::unit_state("nydus-snapshotter.service")).await?;
-        ensure!(state == "active", "the snapshotter is {state}: see `journalctl -u nydus-snapshotter` on the node");
+        ensure!(
+            state == "active",
+            "the snapshotter is {state}: see `journalctl -u nydus-snapshotter` on the node"
+        );
     }
     Ok(())
 }
@@ -165,19 +196,32 @@ fn fail_with(problem: Option<&str>) -> Result<()> {
 async fn share_pulls(settings: &Settings) -> Option<String> {
     let selection =
         Some(settings.pulls()).filter(|selection| settings.containerd.configure && !selection.is_empty())?;
-    let containerd = Containerd { configure: false, ..settings.containerd.clone() };
-    host::enter(move || pulls::set(&selection, &containerd)).await.err().map(|error| text::report(&*error))
+    let containerd = Containerd {
+        configure: false,
+        ..settings.containerd.clone()
+    };
+    host::enter(move || pulls::set(&selection, &containerd))
+        .await
+        .err()
+        .map(|error| text::report(&*error))
 }
 
 /// Only reports lost settings: to restart containerd after each run of a configuration manager would harm more.
 async fn find_drift(settings: &Settings) -> Option<String> {
     let snapshotter = settings.snapshotter.clone().filter(|_| settings.containerd.configure)?;
     let containerd = settings.containerd.clone();
-    host::enter(move || package::check_files(&snapshotter, &containerd)).await.err().map(|error| text::report(&*error))
+    host::enter(move || package::check_files(&snapshotter, &containerd))
+        .await
+        .err()
+        .map(|error| text::report(&*error))
 }
 
 fn set_ready(ready: bool) -> Result<()> {
-    if ready { files::write(Path::new(READY), b"", 0o600) } else { files::remove(Path::new(READY)) }
+    if ready {
+        files::write(Path::new(READY), b"", 0o600)
+    } else {
+        files::remove(Path::new(READY))
+    }
 }
 
 pub(super) fn ready() -> Result<()> {
@@ -187,7 +231,9 @@ pub(super) fn ready() -> Result<()> {
 
 /// Runs on a node that has no `shoal-node` of its own.
 fn check_verifiers(containerd: &Containerd) -> Result<()> {
-    let Some((containerd, dump)) = containerd.inspect() else { return Ok(()) };
+    let Some((containerd, dump)) = containerd.inspect() else {
+        return Ok(());
+    };
     match pull_mode::idle_verifiers(&containerd, &dump, &Journal::open(Path::new(journal::DIRECTORY))?)? {
         Some(Idle { what, fix: Some(fix) }) => bail!("{what}: {fix}. In place of that command, delete this pod"),
         Some(Idle { what, fix: None }) => say!("{what}"),
@@ -198,7 +244,10 @@ fn check_verifiers(containerd: &Containerd) -> Result<()> {
 
 pub(super) async fn doctor(settings: &Settings, image: Option<String>) -> Result<()> {
     if settings.snapshotter.is_none() {
-        say!("this node runs only the mirror, which counts {} members", mirror::members().await?);
+        say!(
+            "this node runs only the mirror, which counts {} members",
+            mirror::members().await?
+        );
         let containerd = settings.containerd.clone();
         host::enter(move || check_verifiers(&containerd)).await?;
         doctor::sharing::print(&mirror::data_dir(settings).await?, image.as_deref()).await;
@@ -206,7 +255,11 @@ pub(super) async fn doctor(settings: &Settings, image: Option<String>) -> Result
     }
     let containerd = settings.containerd.clone();
     let status = host::enter(move || {
-        let status = host::command(package::PROGRAM).arg("doctor").args(containerd.address()).args(image).status();
+        let status = host::command(package::PROGRAM)
+            .arg("doctor")
+            .args(containerd.address())
+            .args(image)
+            .status();
         status.with_context(|| format!("running {} on the node; see the installer's log", package::PROGRAM))
     });
     ensure!(

@@ -1,4 +1,5 @@
-//! Tells a real uninstall from a hook that was applied with the rest of a rendered chart, or that an earlier release has left.
+//! Tells a real uninstall from a hook that was applied with the rest of a rendered chart, or that an earlier release
+//! has left.
 //!
 //! Helm's record of the release would say it too, but that holds the cluster key.
 
@@ -29,9 +30,18 @@ pub(super) fn objection(job: &ObjectMeta, installers: &ObjectMeta) -> Option<Str
 /// Returns the programs that have set an annotation, as the API server has recorded them.
 fn writers<'a>(object: &'a ObjectMeta, field: &str) -> Vec<&'a str> {
     let has_set = |entry: &&ManagedFieldsEntry| {
-        entry.fields_v1.as_ref().is_some_and(|fields| fields.0["f:metadata"]["f:annotations"].get(field).is_some())
+        entry
+            .fields_v1
+            .as_ref()
+            .is_some_and(|fields| fields.0["f:metadata"]["f:annotations"].get(field).is_some())
     };
-    object.managed_fields.iter().flatten().filter(has_set).filter_map(|entry| entry.manager.as_deref()).collect()
+    object
+        .managed_fields
+        .iter()
+        .flatten()
+        .filter(has_set)
+        .filter_map(|entry| entry.manager.as_deref())
+        .collect()
 }
 
 #[cfg(test)]
@@ -54,7 +64,13 @@ mod tests {
             ("fleetagent", RELEASE_FIELD, "fleetagent", 3, true),
             ("argocd-controller", "f:other", "argocd-controller", 3, true),
             ("argocd-controller", "f:other", "argocd-application-controller", 3, true),
-            ("argocd-controller", "f:other", "argocd-application-controller", 1, false),
+            (
+                "argocd-controller",
+                "f:other",
+                "argocd-application-controller",
+                1,
+                false,
+            ),
             ("helm", RELEASE_FIELD, "helm", 1, false),
             ("helm", RELEASE_FIELD, "kubectl-client-side-apply", 3, false),
             ("kustomize-controller", "f:other", "kustomize-controller", 3, false),

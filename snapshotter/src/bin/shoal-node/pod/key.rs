@@ -12,12 +12,16 @@ use serde_json::json;
 
 const FIELD: &str = "cluster.key";
 
-/// Returns the key in the Secret `MIRRORS-key`, and fills that if it is empty. Of pods that try at once, the API server lets one succeed.
+/// Returns the key in the Secret `MIRRORS-key`, and fills that if it is empty. Of pods that try at once, the API server
+/// lets one succeed.
 pub(super) async fn obtain(client: Client, mirrors: &str) -> Result<Vec<u8>> {
     let secrets = Api::<Secret>::default_namespaced(client.clone());
     let name = format!("{mirrors}-key");
     loop {
-        let secret = secrets.get(&name).await.with_context(|| format!("reading Secret {name}"))?;
+        let secret = secrets
+            .get(&name)
+            .await
+            .with_context(|| format!("reading Secret {name}"))?;
         let unchanged = json!({"resourceVersion": secret.metadata.resource_version});
         if let Some(key) = key_of(secret) {
             return Ok(key.0);
@@ -35,13 +39,21 @@ pub(super) async fn obtain(client: Client, mirrors: &str) -> Result<Vec<u8>> {
     }
 }
 
-/// Returns the key of an earlier installation. No manifest has its Secret any more, so it is made to go with the mirrors' ConfigMap.
+/// Returns the key of an earlier installation. No manifest has its Secret any more, so it is made to go with the
+/// mirrors' ConfigMap.
 async fn inherit(client: &Client, name: &str) -> Result<Option<ByteString>> {
     let secrets = Api::<Secret>::default_namespaced(client.clone());
-    let earlier = secrets.get_opt(name).await.with_context(|| format!("reading Secret {name}"))?;
-    let Some(key) = earlier.and_then(key_of) else { return Ok(None) };
+    let earlier = secrets
+        .get_opt(name)
+        .await
+        .with_context(|| format!("reading Secret {name}"))?;
+    let Some(key) = earlier.and_then(key_of) else {
+        return Ok(None);
+    };
     let owner = Api::<ConfigMap>::default_namespaced(client.clone()).get(name).await;
-    let owner = owner.with_context(|| format!("reading ConfigMap {name}"))?.owner_ref(&());
+    let owner = owner
+        .with_context(|| format!("reading ConfigMap {name}"))?
+        .owner_ref(&());
     let patch = Patch::Strategic(json!({"metadata": {"ownerReferences": owner.as_slice()}}));
     let owned = secrets.patch(name, &PatchParams::default(), &patch).await;
     owned.with_context(|| format!("setting the owner of Secret {name}"))?;
@@ -54,6 +66,10 @@ fn key_of(secret: Secret) -> Option<ByteString> {
 
 fn random() -> Result<ByteString> {
     let mut bytes = [0_u8; 32];
-    File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut bytes)).context("reading /dev/urandom")?;
-    Ok(ByteString(bytes.map(|byte| format!("{byte:02x}")).concat().into_bytes()))
+    File::open("/dev/urandom")
+        .and_then(|mut file| file.read_exact(&mut bytes))
+        .context("reading /dev/urandom")?;
+    Ok(ByteString(
+        bytes.map(|byte| format!("{byte:02x}")).concat().into_bytes(),
+    ))
 }

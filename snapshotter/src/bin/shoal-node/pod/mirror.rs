@@ -1,6 +1,7 @@
 //! The mirror's pod: its directory on the node, and its configuration.
 //!
-//! The directory is root's, so that the mirror cannot put a link where the installer writes. Only `data` in it is the mirror's.
+//! The directory is root's, so that the mirror cannot put a link where the installer writes. Only `data` in it is the
+//! mirror's.
 
 use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;
@@ -28,8 +29,11 @@ const DIRECTORIES: Directories = Directories("mirror-directories");
 const MOUNTED_KEY: &str = "/etc/shoal-key/cluster.key";
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Where Debian and Alpine, Red Hat, and SUSE keep the trusted CAs.
-const CA_BUNDLES: [&str; 3] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem"];
+const CA_BUNDLES: [&str; 3] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+];
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -53,7 +57,11 @@ pub(super) fn prepare(directory: &Path) -> Result<()> {
     DIRECTORIES.add(directory)?;
     let bundle = CA_BUNDLES.iter().map(Path::new).find(|path| path.exists());
     let bundle = bundle.map(|path| fs::read(path).with_context(|| format!("reading {}", path.display())));
-    files::write(&directory.join("node-ca.crt"), &bundle.transpose()?.unwrap_or_default(), 0o644)?;
+    files::write(
+        &directory.join("node-ca.crt"),
+        &bundle.transpose()?.unwrap_or_default(),
+        0o644,
+    )?;
     let servers = match fs::read(RESOLV_CONF) {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         other => other.with_context(|| format!("reading {RESOLV_CONF}"))?,
@@ -86,7 +94,9 @@ pub(super) fn remove() -> Result<()> {
         let path = directory.join("data/lock");
         if path.is_file() {
             say!("waiting for the mirror's pod to end");
-            File::open(&path).and_then(|file| file.lock()).with_context(|| format!("locking {}", path.display()))?;
+            File::open(&path)
+                .and_then(|file| file.lock())
+                .with_context(|| format!("locking {}", path.display()))?;
         }
         files::remove(&directory)?;
     }
@@ -124,14 +134,20 @@ pub(super) async fn configure(options: &Options) -> Result<()> {
 }
 
 fn complete(config: &mut Value, address: IpAddr, zone: Option<String>) -> Result<()> {
-    let swarm = config.get_mut("swarm").and_then(Value::as_object_mut).context("mirror.json has no swarm")?;
+    let swarm = config
+        .get_mut("swarm")
+        .and_then(Value::as_object_mut)
+        .context("mirror.json has no swarm")?;
     if let Some(zone) = zone {
         swarm.insert("zone".into(), zone.into());
     }
     if address.is_ipv6() {
         swarm.entry("listen").or_insert("[::]:4011".into());
         for key in ["metrics_listen", "pod_listen"] {
-            if let Some(port) = config[key].as_str().and_then(|address| address.strip_prefix("0.0.0.0:")) {
+            if let Some(port) = config[key]
+                .as_str()
+                .and_then(|address| address.strip_prefix("0.0.0.0:"))
+            {
                 config[key] = format!("[::]:{port}").into();
             }
         }
@@ -143,8 +159,13 @@ fn complete(config: &mut Value, address: IpAddr, zone: Option<String>) -> Result
 pub(super) async fn members() -> Result<i32> {
     let metrics = format!("127.0.0.1:{}", Settings::load()?.first_port + 1);
     let ask = async {
-        let response = Client::tcp(&metrics).with_timeout(METRICS_TIMEOUT).get("/metrics").await?;
-        let count = response.lines().find_map(|line| line.strip_prefix("nydus_p2p_swarm_members "));
+        let response = Client::tcp(&metrics)
+            .with_timeout(METRICS_TIMEOUT)
+            .get("/metrics")
+            .await?;
+        let count = response
+            .lines()
+            .find_map(|line| line.strip_prefix("nydus_p2p_swarm_members "));
         anyhow::Ok(count.context("it reports no members")?.parse()?)
     };
     ask.await.with_context(|| format!("asking the mirror at {metrics}"))
@@ -163,7 +184,10 @@ mod tests {
             complete(&mut config, address.parse().unwrap(), Some("a".into())).unwrap();
             config
         };
-        assert_eq!(completed("10.0.0.1"), json!({"metrics_listen": "0.0.0.0:4002", "swarm": {"zone": "a"}}));
+        assert_eq!(
+            completed("10.0.0.1"),
+            json!({"metrics_listen": "0.0.0.0:4002", "swarm": {"zone": "a"}})
+        );
         let both = json!({"metrics_listen": "[::]:4002", "swarm": {"listen": "[::]:4011", "zone": "a"}});
         assert_eq!(completed("fd00::1"), both);
     }

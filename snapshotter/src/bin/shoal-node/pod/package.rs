@@ -41,7 +41,10 @@ pub(super) fn check_node(snapshotter: &Snapshotter, containerd: &Containerd) -> 
     if is_ours() {
         return Ok(());
     }
-    let address = snapshotter.files.get("config.toml").and_then(|file| file["address"].as_str());
+    let address = snapshotter
+        .files
+        .get("config.toml")
+        .and_then(|file| file["address"].as_str());
     let socket = Path::new(address.unwrap_or(ADDRESS));
     // A snapshotter that has only lost its configuration is still the chart's.
     let has_other = !host::state("package").exists() && UnixStream::connect(socket).is_ok();
@@ -51,7 +54,9 @@ pub(super) fn check_node(snapshotter: &Snapshotter, containerd: &Containerd) -> 
          with nodeSelector, or run only the mirror with snapshotter.enabled=false"
     );
     // `install` reports a containerd that cannot be inspected.
-    let Some((found, dump)) = containerd.inspect() else { return Ok(()) };
+    let Some((found, dump)) = containerd.inspect() else {
+        return Ok(());
+    };
     let kubelet = if snapshotter.kubelet { Kubelet::find()? } else { None };
     let request = Request {
         socket,
@@ -73,7 +78,10 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
         if let Some(providers) = ProviderPaths::find() {
             providers.add_to(&mut file, None)?;
         }
-        let socket = containerd.inspect().map(|(found, _)| found.socket).filter(|socket| socket != Path::new(SOCKET));
+        let socket = containerd
+            .inspect()
+            .map(|(found, _)| found.socket)
+            .filter(|socket| socket != Path::new(SOCKET));
         if let Some(socket) = socket.filter(|_| file.get(IMAGE_SERVICE).is_none()) {
             file.set(IMAGE_SERVICE, (&*socket.to_string_lossy()).into())?;
         }
@@ -85,19 +93,28 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
     }
     check(&configuration, &host::state("draft")).context("the values are wrong, and the node is left as it is")?;
     let directories = [snapshotter.cache_directory.as_deref(), root.as_deref().map(Path::new)];
-    directories.into_iter().flatten().try_for_each(|directory| CACHES.add(directory))?;
+    directories
+        .into_iter()
+        .flatten()
+        .try_for_each(|directory| CACHES.add(directory))?;
     deployment::request(&configuration)?;
     host::step(Path::new(PROGRAM), &install_arguments(snapshotter, containerd))
 }
 
-/// Returns the snapshotter's root, unless it is the default. All layers go there, so it belongs on containerd's disk; and it never moves.
+/// Returns the snapshotter's root, unless it is the default. All layers go there, so it belongs on containerd's disk;
+/// and it never moves.
 fn own_root(containerd: &Containerd) -> Result<Option<String>> {
     if let Some(text) = journal::read(&Path::new(CONFIGURATION).join("config.toml"))? {
         // Any other is the operator's, and must not be deleted with the chart.
-        return Ok(Document::parse(&text)?.string(&["root"]).filter(|root| root.ends_with(ROOT)).map(str::to_owned));
+        return Ok(Document::parse(&text)?
+            .string(&["root"])
+            .filter(|root| root.ends_with(ROOT))
+            .map(str::to_owned));
     }
     // `install` reports a containerd that cannot be inspected.
-    let Some((found, dump)) = containerd.inspect() else { return Ok(None) };
+    let Some((found, dump)) = containerd.inspect() else {
+        return Ok(None);
+    };
     Ok(found.custom_root(&dump).map(|root| format!("{root}{ROOT}")))
 }
 
@@ -108,18 +125,32 @@ fn has_lazy_estargz(installed: Option<&str>) -> Result<bool> {
 }
 
 fn install_arguments(snapshotter: &Snapshotter, containerd: &Containerd) -> Vec<OsString> {
-    let kubelet = if snapshotter.kubelet { "--kubelet" } else { "--no-kubelet" };
+    let kubelet = if snapshotter.kubelet {
+        "--kubelet"
+    } else {
+        "--no-kubelet"
+    };
     let take_over = containerd.take_over.then_some("--take-over");
-    ["install", kubelet].into_iter().chain(take_over).map(OsString::from).chain(containerd.flags()).collect()
+    ["install", kubelet]
+        .into_iter()
+        .chain(take_over)
+        .map(OsString::from)
+        .chain(containerd.flags())
+        .collect()
 }
 
-/// Returns how far the operator has configured containerd. If that is beyond `known`, adopts the node's layers and prints the next changes.
-/// Without the adoption a node that discards layers starts no pod, not even a new installer.
+/// Returns how far the operator has configured containerd. If that is beyond `known`, adopts the node's layers and
+/// prints the next changes. Without the adoption a node that discards layers starts no pod, not even a new installer.
 pub(super) fn follow_operator(snapshotter: &Snapshotter, containerd: &Containerd, known: Stage) -> Result<Stage> {
     let stage = containerd.inspect().map_or(known, |(_, dump)| dump.stage());
     if stage > known {
         let adopted = service::output(host::command(PROGRAM).arg("adopt").args(containerd.address()));
-        say!("{}", adopted.context("containerd's file names the snapshotter; has it been restarted?")?.trim_end());
+        say!(
+            "{}",
+            adopted
+                .context("containerd's file names the snapshotter; has it been restarted?")?
+                .trim_end()
+        );
         if stage == Stage::Registered {
             host::step(Path::new(PROGRAM), &install_arguments(snapshotter, containerd))?;
         }
@@ -129,8 +160,11 @@ pub(super) fn follow_operator(snapshotter: &Snapshotter, containerd: &Containerd
 
 /// Fails if something else has rewritten the files of containerd or kubelet.
 pub(super) fn check_files(snapshotter: &Snapshotter, containerd: &Containerd) -> Result<()> {
-    let plan =
-        service::output(host::command(PROGRAM).args(install_arguments(snapshotter, containerd)).arg("--dry-run"))?;
+    let plan = service::output(
+        host::command(PROGRAM)
+            .args(install_arguments(snapshotter, containerd))
+            .arg("--dry-run"),
+    )?;
     let files: Vec<&str> = plan.lines().filter_map(|line| line.strip_prefix("+++ ")).collect();
     ensure!(
         plan.contains(NO_CHANGE),
@@ -142,9 +176,14 @@ pub(super) fn check_files(snapshotter: &Snapshotter, containerd: &Containerd) ->
 
 /// Loads the configuration as the snapshotter would, from a copy in `draft`.
 fn check(configuration: &Configuration, draft: &Path) -> Result<()> {
-    configuration.iter().try_for_each(|(name, text)| files::write(&draft.join(name), text.as_bytes(), 0o600))?;
+    configuration
+        .iter()
+        .try_for_each(|(name, text)| files::write(&draft.join(name), text.as_bytes(), 0o600))?;
     let load = || {
-        let cli = Cli { config: Some(draft.join("config.toml")), ..Cli::default() };
+        let cli = Cli {
+            config: Some(draft.join("config.toml")),
+            ..Cli::default()
+        };
         Settings::load(&cli).context("snapshotter.config")?;
         Template::load(&draft.join("config.json"))
             .and_then(|template| template.resolve_any())
@@ -168,7 +207,9 @@ pub(super) fn retire(containerd: &Containerd, last: PathBuf) -> Result<()> {
         }
         files::remove(Path::new(CONFIGURATION))?;
     }
-    directories.into_iter().try_for_each(|directory| files::remove(&directory))
+    directories
+        .into_iter()
+        .try_for_each(|directory| files::remove(&directory))
 }
 
 pub(super) fn is_installed() -> bool {
@@ -195,7 +236,10 @@ fn render(files: &BTreeMap<String, Value>, node: &str, root: Option<&str>) -> Re
         _ => Ok(format!("{content:#}\n")),
     };
     let file = |(name, content): (&String, &Value)| {
-        Ok((name.clone(), text(name, content.clone()).with_context(|| format!("making {name} from the values"))?))
+        Ok((
+            name.clone(),
+            text(name, content.clone()).with_context(|| format!("making {name} from the values"))?,
+        ))
     };
     files.iter().map(file).collect()
 }
@@ -218,7 +262,10 @@ mod tests {
 
     #[test]
     fn only_an_installed_node_keeps_estargz() {
-        let (on, off) = ("[experimental]\nenable_stargz = true", "[experimental]\nenable_stargz = false");
+        let (on, off) = (
+            "[experimental]\nenable_stargz = true",
+            "[experimental]\nenable_stargz = false",
+        );
         let found = [None, Some("version = 1"), Some(on), Some(off)].map(|text| has_lazy_estargz(text).unwrap());
         assert_eq!(found, [false, true, true, false]);
     }

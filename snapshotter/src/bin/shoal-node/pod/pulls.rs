@@ -20,9 +20,17 @@ pub(super) fn set(selection: &Selection, containerd: &Containerd) -> Result<()> 
     Ok(())
 }
 
-/// Writes only the `hosts.toml` files. The `install` or `retire` that follows changes the rest within its own restart. Runs on the node.
+/// Writes only the `hosts.toml` files. The `install` or `retire` that follows changes the rest within its own restart.
+/// Runs on the node.
 pub(super) fn prepare(selection: &Selection, containerd: &Containerd) -> Result<()> {
-    apply(selection, &Containerd { configure: false, ..containerd.clone() }).map(drop)
+    apply(
+        selection,
+        &Containerd {
+            configure: false,
+            ..containerd.clone()
+        },
+    )
+    .map(drop)
 }
 
 /// Restores containerd's files, and deletes the journal unless a snapshotter needs it. Runs on the node.
@@ -33,13 +41,20 @@ pub(super) fn remove(containerd: &Containerd) -> Result<()> {
         set(&Selection::default(), containerd)?;
     }
     set_boot_hook(false)?;
-    if Path::new("/etc/nydus/config.toml").exists() { Ok(()) } else { files::remove(Path::new(journal::DIRECTORY)) }
+    if Path::new("/etc/nydus/config.toml").exists() {
+        Ok(())
+    } else {
+        files::remove(Path::new(journal::DIRECTORY))
+    }
 }
 
-/// Has containerd's unit run `reapply` on a node without the package, while its configuration has an edit of ours. Runs on the node.
+/// Has containerd's unit run `reapply` on a node without the package, while its configuration has an edit of ours. Runs
+/// on the node.
 pub(super) fn set_boot_hook(is_wanted: bool) -> Result<()> {
     let journal = Journal::open(Path::new(journal::DIRECTORY))?;
-    let Some(unit) = journal.kept.containerd.and_then(|service| service.unit) else { return Ok(()) };
+    let Some(unit) = journal.kept.containerd.and_then(|service| service.unit) else {
+        return Ok(());
+    };
     let directory = PathBuf::from(format!("/etc/systemd/system/{unit}.d"));
     let hook = directory.join("zz-shoal-pulls.conf");
     let program = host::state("shoal-node");

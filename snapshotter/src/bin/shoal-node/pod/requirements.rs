@@ -18,11 +18,15 @@ pub(super) fn check() -> Result<()> {
         obstacles.push("it has no /bin/sh".to_owned());
     }
     let state = host::state("");
-    for (path, has_programs) in
-        [(Path::new("/usr/local/bin"), true), (&state, true), (Path::new("/etc/systemd/system"), false)]
-    {
+    for (path, has_programs) in [
+        (Path::new("/usr/local/bin"), true),
+        (&state, true),
+        (Path::new("/etc/systemd/system"), false),
+    ] {
         let existing = path.ancestors().find(|path| path.exists()).unwrap_or(path);
-        let flags = statvfs(existing).with_context(|| format!("inspecting {}", existing.display()))?.flags();
+        let flags = statvfs(existing)
+            .with_context(|| format!("inspecting {}", existing.display()))?
+            .flags();
         if flags.contains(FsFlags::ST_RDONLY) {
             obstacles.push(format!("{} is read-only", existing.display()));
         } else if has_programs && flags.contains(FsFlags::ST_NOEXEC) {

@@ -79,7 +79,11 @@ impl Settings {
             .iter()
             .map(|(name, url)| (name.clone(), Some(url.clone()).filter(|url| !url.is_empty())))
             .collect();
-        Selection { all: self.mirrors_all_pulls, named, mirror: (Ipv4Addr::LOCALHOST, self.first_port).into() }
+        Selection {
+            all: self.mirrors_all_pulls,
+            named,
+            mirror: (Ipv4Addr::LOCALHOST, self.first_port).into(),
+        }
     }
 }
 
@@ -88,14 +92,18 @@ fn first_port() -> u16 {
 }
 
 impl Containerd {
-    /// Returns the flags of `shoal-node` that name the socket. Runs on the node, which may have Docker's containerd beside that of pods.
+    /// Returns the flags of `shoal-node` that name the socket. Runs on the node, which may have Docker's containerd
+    /// beside that of pods.
     pub(super) fn address(&self) -> Vec<OsString> {
         let of_distribution = || {
             let service = Service::of_distribution("containerd").ok()??;
             Some(crate::containerd::Containerd::of(service, None).ok()?.socket)
         };
         let socket = self.socket.clone().or_else(of_distribution);
-        socket.into_iter().flat_map(|socket| ["--containerd".into(), socket.into()]).collect()
+        socket
+            .into_iter()
+            .flat_map(|socket| ["--containerd".into(), socket.into()])
+            .collect()
     }
 
     /// Returns the node's containerd with its configuration; none if that cannot be found out. Runs on the node.
@@ -112,7 +120,10 @@ impl Containerd {
 
     /// Returns the flags of `install` and `retire`.
     pub(super) fn flags(&self) -> Vec<OsString> {
-        self.address().into_iter().chain((!self.configure).then(|| "--no-containerd".into())).collect()
+        self.address()
+            .into_iter()
+            .chain((!self.configure).then(|| "--no-containerd".into()))
+            .collect()
     }
 }
 

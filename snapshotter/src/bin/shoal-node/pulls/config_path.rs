@@ -47,7 +47,8 @@ pub(crate) fn is_missing(dump: &Dump) -> bool {
     in_force(dump).is_some_and(|(_, value)| value.is_empty() || (value.contains(':') && !pull_mode::is_local(dump)))
 }
 
-/// Whether local pulls find a registry's folder that the transfer service would not. Sharing shortens a list to its first directory.
+/// Whether local pulls find a registry's folder that the transfer service would not. Sharing shortens a list to its
+/// first directory.
 pub(crate) fn has_hosts_beyond_transfer(containerd: &Containerd, dump: &Dump, is_sharing: bool) -> Result<bool> {
     let list = match in_force(dump) {
         Some((_, "")) if containerd.version >= (2, 2) => ConfigPath::usual(),
@@ -78,39 +79,66 @@ impl ConfigPath {
             _ if containerd.version >= (2, 2) && Path::new(DOCKER_DIRECTORY).exists() => Self::usual(),
             _ => Self(DIRECTORY.into()),
         };
-        if mode == PullMode::Transfer { Self(whole.directories()[0].display().to_string()) } else { whole }
+        if mode == PullMode::Transfer {
+            Self(whole.directories()[0].display().to_string())
+        } else {
+            whole
+        }
     }
 
     /// Returns at least one.
     pub(crate) fn directories(&self) -> Vec<PathBuf> {
-        self.0.split(':').filter(|directory| !directory.is_empty()).map(PathBuf::from).collect()
+        self.0
+            .split(':')
+            .filter(|directory| !directory.is_empty())
+            .map(PathBuf::from)
+            .collect()
     }
 
     /// Returns the changes that set it, and keep CRI pulling in `mode`.
     pub(crate) fn additions(&self, containerd: &Containerd, dump: &Dump, mode: PullMode) -> Result<Vec<Change>> {
         // A drop-in cannot take a setting away.
-        let copies = self.directories().into_iter().next().filter(|_| matches!(DropIns::of(containerd), Ok(None)));
+        let copies = self
+            .directories()
+            .into_iter()
+            .next()
+            .filter(|_| matches!(DropIns::of(containerd), Ok(None)));
         refuse_older_settings(dump, copies.as_deref())
             .with_context(|| format!("{} is left as it is", containerd.config.display()))?;
         containerd.edit(drop_ins::PULLS, |files| self.add(files, containerd, dump, mode))
     }
 
     fn add(&self, files: &mut [Document], containerd: &Containerd, dump: &Dump, mode: PullMode) -> Result<()> {
-        let version = files.iter().rev().find_map(|file| file.get(&["version"])?.as_integer()).unwrap_or(1);
+        let version = files
+            .iter()
+            .rev()
+            .find_map(|file| file.get(&["version"])?.as_integer())
+            .unwrap_or(1);
         let is_old = containerd.version.0 == 1;
         // On containerd 1.x an import replaces a plugin's whole section.
         let owner = |files: &[Document], key: Key| {
-            files.iter().rposition(|file| file.get(&key[..if is_old { 2 } else { key.len() - 1 }]).is_some())
+            files
+                .iter()
+                .rposition(|file| file.get(&key[..if is_old { 2 } else { key.len() - 1 }]).is_some())
         };
         let is_new = in_force(dump).is_some_and(|(_, value)| value != self.0);
         for (key, of_version) in CRI.into_iter().zip(1..).filter(|_| is_new) {
             let has_mirrors = |file: &&mut Document| {
-                file.get(&mirrors(key)).and_then(Item::as_table_like).is_some_and(|table| !table.is_empty())
+                file.get(&mirrors(key))
+                    .and_then(Item::as_table_like)
+                    .is_some_and(|table| !table.is_empty())
             };
-            files.iter_mut().filter(has_mirrors).for_each(|file| file.remove(&mirrors(key)));
-            // containerd 2.x may migrate the table of an older version over the new one, but its dump lacks that of version 1.
+            files
+                .iter_mut()
+                .filter(has_mirrors)
+                .for_each(|file| file.remove(&mirrors(key)));
+            // containerd 2.x may migrate the table of an older version over the new one, but its dump lacks that of
+            // version 1.
             let is_wanted = of_version == version.clamp(1, 3) || (version, of_version, is_old) == (1, 3, false);
-            if let Some(index) = owner(files, key).filter(|_| is_wanted || !is_old).or(is_wanted.then_some(0)) {
+            if let Some(index) = owner(files, key)
+                .filter(|_| is_wanted || !is_old)
+                .or(is_wanted.then_some(0))
+            {
                 files[index].set(key, self.0.as_str().into())?;
             }
         }
@@ -141,11 +169,18 @@ fn mirrors(key: Key) -> Vec<&'static str> {
     [&key[..3], &["mirrors"]].concat()
 }
 
-/// Whether a `hosts.toml` in `directory` has all endpoints of an entry of `mirrors`. A boot of GKE brings that entry back.
+/// Whether a `hosts.toml` in `directory` has all endpoints of an entry of `mirrors`. A boot of GKE brings that entry
+/// back.
 fn is_copied(host: &str, entry: &Item, directory: &Path) -> bool {
-    let path = directory.join(if host == "*" { "_default" } else { host }).join("hosts.toml");
-    let mut endpoints =
-        entry.get("endpoint").and_then(Item::as_array).into_iter().flatten().filter_map(|url| url.as_str());
+    let path = directory
+        .join(if host == "*" { "_default" } else { host })
+        .join("hosts.toml");
+    let mut endpoints = entry
+        .get("endpoint")
+        .and_then(Item::as_array)
+        .into_iter()
+        .flatten()
+        .filter_map(|url| url.as_str());
     fs::read_to_string(path).is_ok_and(|text| endpoints.all(|url| text.contains(url.trim_end_matches('/'))))
 }
 
@@ -160,7 +195,9 @@ fn refuse_older_settings(dump: &Dump, copies: Option<&Path>) -> Result<()> {
         .filter(|(host, entry)| !copies.is_some_and(|directory| is_copied(host, entry, directory)))
         .map(|(host, _)| format!("registry.mirrors.{host:?}"));
     let tls = entries("configs").filter(|(_, config)| config.get("tls").is_some());
-    let found: Vec<_> = mirrors.chain(tls.map(|(host, _)| format!("registry.configs.{host:?}.tls"))).collect();
+    let found: Vec<_> = mirrors
+        .chain(tls.map(|(host, _)| format!("registry.configs.{host:?}.tls")))
+        .collect();
     ensure!(
         found.is_empty(),
         "CRI does not start with config_path beside {}: move each to {DIRECTORY}/HOST/hosts.toml, and try again",
@@ -202,14 +239,22 @@ pub(crate) fn removals(containerd: &Containerd, made: &[Change]) -> Result<Vec<C
             *text = Some(file.text());
         }
     }
-    Ok(texts.into_iter().filter_map(|(path, (before, after))| Change::new(path, before, after)).collect())
+    Ok(texts
+        .into_iter()
+        .filter_map(|(path, (before, after))| Change::new(path, before, after))
+        .collect())
 }
 
-/// Whether a key of CRI changes. The other is worth no restart: CRI and `ctr` pass their own directory to the transfer service.
+/// Whether a key of CRI changes. The other is worth no restart: CRI and `ctr` pass their own directory to the transfer
+/// service.
 pub(crate) fn concerns_cri(changes: &[Change]) -> Result<bool> {
     for change in changes {
         let (before, after) = (parse(&change.before)?, parse(&change.after)?);
-        if CRI.into_iter().chain([LOCAL_PULL]).any(|key| value(&before, key) != value(&after, key)) {
+        if CRI
+            .into_iter()
+            .chain([LOCAL_PULL])
+            .any(|key| value(&before, key) != value(&after, key))
+        {
             return Ok(true);
         }
     }

@@ -1,7 +1,8 @@
 //! Which `hosts.toml` gets the mirror.
 //!
-//! For a registry containerd reads one folder: in each directory in turn it looks for `HOST_PORT_`, `HOST:PORT` and `_default`. It reads
-//! the certificates there only if there is no `hosts.toml`. So a new file repeats all that it hides.
+//! For a registry containerd reads one folder: in each directory in turn it looks for `HOST_PORT_`, `HOST:PORT` and
+//! `_default`. It reads the certificates there only if there is no `hosts.toml`. So a new file repeats all that it
+//! hides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -21,7 +22,8 @@ const DEFAULT: &str = "_default";
 /// Begins a file where there was none.
 const HEADER: &str = "# Written by shoal-node, which also removes it.\n";
 
-/// Returns the changes after which exactly the selected registries have the mirror. New files go into the first of `directories`.
+/// Returns the changes after which exactly the selected registries have the mirror. New files go into the first of
+/// `directories`.
 pub(super) fn changes(directories: &[PathBuf], selection: &Selection, journal: &mut Journal) -> Result<Vec<Change>> {
     let mut folders = Vec::new();
     for directory in directories {
@@ -29,7 +31,11 @@ pub(super) fn changes(directories: &[PathBuf], selection: &Selection, journal: &
     }
     let files = folders.iter().map(|folder| real(&folder.join(FILE))).collect();
     let originals = originals(&journal.with_edited(Reader::Hosts, files), journal)?;
-    let operators = Operators { directories, originals, journal };
+    let operators = Operators {
+        directories,
+        originals,
+        journal,
+    };
 
     let mut names = selection.named.clone();
     if selection.all {
@@ -43,14 +49,25 @@ pub(super) fn changes(directories: &[PathBuf], selection: &Selection, journal: &
     let mut wanted = operators.originals.clone();
     for (name, server) in &names {
         let source = operators.folder_of(name)?;
-        let own = source.as_ref().filter(|source| source.starts_with(&directories[0]) && registry_of(source) == *name);
+        let own = source
+            .as_ref()
+            .filter(|source| source.starts_with(&directories[0]) && registry_of(source) == *name);
         let path = real(&own.cloned().unwrap_or_else(|| directories[0].join(name)).join(FILE));
         let mut defaults = source.as_deref().map(certificates).transpose()?.unwrap_or_default();
-        let text = source.as_deref().map(|source| operators.text(source)).transpose()?.flatten();
+        let text = source
+            .as_deref()
+            .map(|source| operators.text(source))
+            .transpose()?
+            .flatten();
         if text.as_deref().is_some_and(hosts_file::rewrites) {
             continue;
         }
-        defaults.extend(server.clone().filter(|_| text.is_none()).map(|url| ("server".to_owned(), url.into())));
+        defaults.extend(
+            server
+                .clone()
+                .filter(|_| text.is_none())
+                .map(|url| ("server".to_owned(), url.into())),
+        );
         let edit = || {
             let text = match text.zip(source.as_ref()) {
                 Some((text, _)) if own.is_some() => text,
@@ -61,8 +78,12 @@ pub(super) fn changes(directories: &[PathBuf], selection: &Selection, journal: &
             hosts_file::with_mirror(&text, selection.mirror, defaults)
         };
         let file = source.as_ref().map_or(path.clone(), |source| source.join(FILE));
-        let context =
-            || format!("adding the mirror to {}, which must be TOML with [host.\"URL\"] tables", file.display());
+        let context = || {
+            format!(
+                "adding the mirror to {}, which must be TOML with [host.\"URL\"] tables",
+                file.display()
+            )
+        };
         wanted.insert(path, Some(edit().with_context(context)?));
     }
 
@@ -83,11 +104,15 @@ fn originals(files: &[PathBuf], journal: &mut Journal) -> Result<BTreeMap<PathBu
         let bytes = input::read(path, input::MAX_CONFIG).with_context(|| format!("reading {}", path.display()))?;
         let text = String::from_utf8_lossy(&bytes);
         let generated = text.strip_prefix(HEADER).or(text.strip_prefix(CHART_HEADER));
-        let is_unedited = journal.history(Reader::Hosts, path).map(|history| history.has_written(&text));
+        let is_unedited = journal
+            .history(Reader::Hosts, path)
+            .map(|history| history.has_written(&text));
         let original = match (generated, is_unedited) {
             // Of a chart that kept no journal.
             (Some(_), None) => {
-                journal.directories.extend(path.ancestors().skip(1).take(2).map(Path::to_owned));
+                journal
+                    .directories
+                    .extend(path.ancestors().skip(1).take(2).map(Path::to_owned));
                 None
             }
             (Some(_), Some(true)) => None,
@@ -116,8 +141,14 @@ impl Operators<'_> {
 
     /// Returns the folder that containerd would read for a registry.
     fn folder_of(&self, name: &str) -> Result<Option<PathBuf>> {
-        let portable = name.rsplit_once(':').map_or(name.to_owned(), |(host, port)| format!("{host}_{port}_"));
-        for folder in self.directories.iter().flat_map(|root| [&portable, name, DEFAULT].map(|name| root.join(name))) {
+        let portable = name
+            .rsplit_once(':')
+            .map_or(name.to_owned(), |(host, port)| format!("{host}_{port}_"));
+        for folder in self
+            .directories
+            .iter()
+            .flat_map(|root| [&portable, name, DEFAULT].map(|name| root.join(name)))
+        {
             if self.has(&folder)? {
                 return Ok(Some(folder));
             }
@@ -127,23 +158,34 @@ impl Operators<'_> {
 
     fn text(&self, folder: &Path) -> Result<Option<String>> {
         let path = real(&folder.join(FILE));
-        self.originals.get(&path).map_or_else(|| journal::read(&path), |text| Ok(text.clone()))
+        self.originals
+            .get(&path)
+            .map_or_else(|| journal::read(&path), |text| Ok(text.clone()))
     }
 }
 
 /// Returns the keys that stand for the certificates in a folder.
 fn certificates(folder: &Path) -> Result<Table> {
     let files = list(folder)?;
-    let ending =
-        |end: &'static str| files.iter().filter(move |path| path.is_file() && path.extension() == Some(end.as_ref()));
+    let ending = |end: &'static str| {
+        files
+            .iter()
+            .filter(move |path| path.is_file() && path.extension() == Some(end.as_ref()))
+    };
     let text = |path: &PathBuf| Value::from(&*path.to_string_lossy());
     let pair = |certificate: &PathBuf| {
         let key = files.get(&certificate.with_extension("key")).unwrap_or(certificate);
         Value::Array(vec![text(certificate), text(key)])
     };
-    let keys: [(_, Vec<_>); 2] =
-        [("ca", ending("crt").map(text).collect()), ("client", ending("cert").map(pair).collect())];
-    Ok(keys.into_iter().filter(|(_, list)| !list.is_empty()).map(|(key, list)| (key.into(), list.into())).collect())
+    let keys: [(_, Vec<_>); 2] = [
+        ("ca", ending("crt").map(text).collect()),
+        ("client", ending("cert").map(pair).collect()),
+    ];
+    Ok(keys
+        .into_iter()
+        .filter(|(_, list)| !list.is_empty())
+        .map(|(key, list)| (key.into(), list.into()))
+        .collect())
 }
 
 /// Lists a directory, which may be missing.
@@ -156,10 +198,11 @@ pub(crate) fn list(directory: &Path) -> Result<BTreeSet<PathBuf>> {
 
 /// Resolves links in the part of a path that exists, so that a file with two names is changed once.
 fn real(path: &Path) -> PathBuf {
-    path.canonicalize().unwrap_or_else(|_| match path.parent().zip(path.file_name()) {
-        Some((parent, name)) => real(parent).join(name),
-        None => path.to_owned(),
-    })
+    path.canonicalize()
+        .unwrap_or_else(|_| match path.parent().zip(path.file_name()) {
+            Some((parent, name)) => real(parent).join(name),
+            None => path.to_owned(),
+        })
 }
 
 #[cfg(test)]

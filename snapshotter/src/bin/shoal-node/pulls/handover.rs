@@ -14,7 +14,9 @@ use crate::doctor::MirrorConfig;
 
 pub(super) async fn send(node: &Node) -> Result<()> {
     let settings = node.config.exists().then(|| node.settings()).transpose()?;
-    let snapshotter = settings.as_ref().map_or(Path::new(ADDRESS), |settings| &settings.config.address);
+    let snapshotter = settings
+        .as_ref()
+        .map_or(Path::new(ADDRESS), |settings| &settings.config.address);
     if UnixStream::connect(snapshotter).is_ok() {
         return Ok(());
     }
@@ -29,5 +31,8 @@ pub(super) async fn send(node: &Node) -> Result<()> {
             "the mirror is not running: start it, and run this command again, so that it learns containerd's hosts and proxy"
         );
     }
-    Handover::of(&hosts, lends).send(&mirror.data_dir).await.context("handing containerd's hosts to the mirror")
+    Handover::of(&hosts, lends)
+        .send(&mirror.data_dir)
+        .await
+        .context("handing containerd's hosts to the mirror")
 }

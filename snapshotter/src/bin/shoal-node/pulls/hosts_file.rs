@@ -1,4 +1,5 @@
-//! The text of one `hosts.toml`. All that is added stands between two comments, so taking it out leaves the bytes that were there.
+//! The text of one `hosts.toml`. All that is added stands between two comments, so taking it out leaves the bytes that
+//! were there.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -11,17 +12,28 @@ use toml_edit::{DocumentMut, Item, TableLike};
 
 pub(super) const BEGIN: &str = "# Begin of Shoal's mirror. shoal-node rewrites these lines.";
 const END: &str = "# End of Shoal's mirror.";
-/// Also limits the connection to a registry to which the mirror redirects. containerd 2.0 and older ignore it, and wait 30 s.
+/// Also limits the connection to a registry to which the mirror redirects. containerd 2.0 and older ignore it, and wait
+/// 30 s.
 const DIAL_TIMEOUT: &str = "dial_timeout = \"5s\"\n";
 
 /// Whether k3s asks a host of this file for repositories under other names, which the mirror cannot.
 pub(super) fn rewrites(text: &str) -> bool {
-    let Ok(file) = text::from_toml::<Table>(text) else { return false };
-    let hosts = file.get("host").and_then(Value::as_table).into_iter().flat_map(Table::values);
-    hosts.filter_map(Value::as_table).chain([&file]).any(|section| section.contains_key("rewrite"))
+    let Ok(file) = text::from_toml::<Table>(text) else {
+        return false;
+    };
+    let hosts = file
+        .get("host")
+        .and_then(Value::as_table)
+        .into_iter()
+        .flat_map(Table::values);
+    hosts
+        .filter_map(Value::as_table)
+        .chain([&file])
+        .any(|section| section.contains_key("rewrite"))
 }
 
-/// Returns `text` with the mirror as its first host. `defaults` are keys for the registry itself, for a file without hosts.
+/// Returns `text` with the mirror as its first host. `defaults` are keys for the registry itself, for a file without
+/// hosts.
 pub(super) fn with_mirror(text: &str, mirror: SocketAddr, mut defaults: Table) -> Result<String> {
     let (file, url) = (text::from_toml::<Table>(text)?, format!("http://{mirror}"));
     let hosts = file.get("host").and_then(Value::as_table);
@@ -32,20 +44,36 @@ pub(super) fn with_mirror(text: &str, mirror: SocketAddr, mut defaults: Table) -
     defaults.retain(|key, _| hosts.is_none() && !file.contains_key(key));
     let mut block = lines(&defaults);
     // An operator's own mirror may be the only one that reaches the registry, or has the tag.
-    let server = file.get("server").and_then(Value::as_str).map(|server| server.trim_end_matches('/'));
-    let has_mirrors = hosts.into_iter().flat_map(Table::keys).any(|host| Some(host.trim_end_matches('/')) != server);
-    let capabilities = if has_mirrors { r#"["pull"]"# } else { r#"["pull", "resolve"]"# };
+    let server = file
+        .get("server")
+        .and_then(Value::as_str)
+        .map(|server| server.trim_end_matches('/'));
+    let has_mirrors = hosts
+        .into_iter()
+        .flat_map(Table::keys)
+        .any(|host| Some(host.trim_end_matches('/')) != server);
+    let capabilities = if has_mirrors {
+        r#"["pull"]"#
+    } else {
+        r#"["pull", "resolve"]"#
+    };
     block += &format!("[host.\"{url}\"]\ncapabilities = {capabilities}\n{DIAL_TIMEOUT}");
 
     // The mirror relays challenges, and containerd asks the token service with the CAs of the mirror's section.
-    let sections = hosts.into_iter().flat_map(Table::values).filter_map(Value::as_table).chain([&file, &defaults]);
+    let sections = hosts
+        .into_iter()
+        .flat_map(Table::values)
+        .filter_map(Value::as_table)
+        .chain([&file, &defaults]);
     let authorities = sections.filter_map(|section| section.get("ca"));
-    let authorities: Vec<_> = authorities.flat_map(|ca| ca.as_array().cloned().unwrap_or(vec![ca.clone()])).collect();
+    let authorities: Vec<_> = authorities
+        .flat_map(|ca| ca.as_array().cloned().unwrap_or(vec![ca.clone()]))
+        .collect();
     if !authorities.is_empty() {
         block += &format!("ca = {}\n", Value::Array(authorities));
     } else if !has_mirrors {
-        // The first entry redirects containerd to a registry that the mirror cannot reach. If that fails too, this one has the record.
-        // It serves nothing else, but containerd resolves only at hosts that may also pull.
+        // The first entry redirects containerd to a registry that the mirror cannot reach. If that fails too, this one
+        // has the record. It serves nothing else, but containerd resolves only at hosts that may also pull.
         block += &format!("[host.\"{url}{OUTAGE_ROUTE}\"]\ncapabilities = {capabilities}\noverride_path = true\n");
     }
 
@@ -70,11 +98,17 @@ fn first_table(text: &str) -> usize {
 }
 
 pub(super) fn without_mirror(text: &str) -> String {
-    let parts = text.split_once(BEGIN).and_then(|(before, rest)| Some((before, rest.split_once(END)?.1)));
-    let Some((before, after)) = parts else { return text.to_owned() };
+    let parts = text
+        .split_once(BEGIN)
+        .and_then(|(before, rest)| Some((before, rest.split_once(END)?.1)));
+    let Some((before, after)) = parts else {
+        return text.to_owned();
+    };
     let after = after.strip_prefix("\r\n").or(after.strip_prefix('\n')).unwrap_or(after);
     // The line end before the block is ours, unless it has come to separate two lines.
-    let own = before.strip_suffix('\n').filter(|own| own.is_empty() || own.ends_with('\n') || after.is_empty());
+    let own = before
+        .strip_suffix('\n')
+        .filter(|own| own.is_empty() || own.ends_with('\n') || after.is_empty());
     [own.unwrap_or(before), after].concat()
 }
 
@@ -88,15 +122,22 @@ pub(super) fn with_absolute_paths(text: &str, folder: &Path) -> Result<String> {
         }
     }
     let resolve_all = |section: &mut dyn TableLike| {
-        let paths = section.iter_mut().filter(|(key, _)| ["ca", "client"].contains(&key.get()));
-        paths.filter_map(|(_, item)| item.as_value_mut()).for_each(|value| resolve(value, folder));
+        let paths = section
+            .iter_mut()
+            .filter(|(key, _)| ["ca", "client"].contains(&key.get()));
+        paths
+            .filter_map(|(_, item)| item.as_value_mut())
+            .for_each(|value| resolve(value, folder));
     };
     // The message of this parser does not quote the file, which may hold a password.
     text::from_toml::<Table>(text)?;
     let mut file: DocumentMut = text.parse()?;
     resolve_all(file.as_table_mut());
     if let Some(hosts) = file.as_table_mut().get_mut("host").and_then(Item::as_table_like_mut) {
-        hosts.iter_mut().filter_map(|(_, host)| host.as_table_like_mut()).for_each(resolve_all);
+        hosts
+            .iter_mut()
+            .filter_map(|(_, host)| host.as_table_like_mut())
+            .for_each(resolve_all);
     }
     Ok(file.to_string())
 }
@@ -120,10 +161,20 @@ mod tests {
             "[host]\n[host.'https://m.example']\nca = 'm.crt'\n",
         ] {
             let edited = added(text).unwrap();
-            assert!(edited.find("4001").unwrap() < edited.find("m.example").unwrap_or(usize::MAX), "{edited}");
+            assert!(
+                edited.find("4001").unwrap() < edited.find("m.example").unwrap_or(usize::MAX),
+                "{edited}"
+            );
             let (mut new, mut old) = (edited.parse::<Table>().unwrap(), text.parse::<Table>().unwrap());
-            let mirror = new["host"].as_table_mut().unwrap().remove("http://127.0.0.1:4001").unwrap();
-            let outage = new["host"].as_table_mut().unwrap().remove("http://127.0.0.1:4001/v2/_outage");
+            let mirror = new["host"]
+                .as_table_mut()
+                .unwrap()
+                .remove("http://127.0.0.1:4001")
+                .unwrap();
+            let outage = new["host"]
+                .as_table_mut()
+                .unwrap()
+                .remove("http://127.0.0.1:4001/v2/_outage");
             assert_eq!(outage.is_none(), text.contains("m.example"));
             assert_eq!(mirror.get("ca").is_some(), text.contains("m.crt"));
             old.entry("host").or_insert(Table::new().into());
@@ -134,7 +185,10 @@ mod tests {
 
     #[test]
     fn later_lines_stay_lines() {
-        assert_eq!(without_mirror(&(added("server = 'a'").unwrap() + "[host.b]\n")), "server = 'a'\n[host.b]\n");
+        assert_eq!(
+            without_mirror(&(added("server = 'a'").unwrap() + "[host.b]\n")),
+            "server = 'a'\n[host.b]\n"
+        );
     }
 
     #[test]

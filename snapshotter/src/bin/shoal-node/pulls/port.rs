@@ -13,9 +13,12 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const SIGNATURE: &str = "\r\n\r\nnydus-p2p: ";
 const MAX_ANSWER: u64 = 16 << 10;
 
-/// Fails if another program has the address. A free one passes, because containerd goes on at once after a refused connection.
+/// Fails if another program has the address. A free one passes, because containerd goes on at once after a refused
+/// connection.
 pub(crate) fn ensure_not_taken(address: SocketAddr) -> Result<()> {
-    let Ok(stream) = TcpStream::connect_timeout(&address, TIMEOUT) else { return Ok(()) };
+    let Ok(stream) = TcpStream::connect_timeout(&address, TIMEOUT) else {
+        return Ok(());
+    };
     let mut answer = Vec::new();
     let outcome = ask(stream, address, &mut answer);
     if String::from_utf8_lossy(&answer).contains(SIGNATURE) {

@@ -1,4 +1,5 @@
-//! Lets a node start on overlayfs while its snapshotter is down. Otherwise kubelet would exit, and no pod could start, not even the installer.
+//! Lets a node start on overlayfs while its snapshotter is down. Otherwise kubelet would exit, and no pod could start,
+//! not even the installer.
 //!
 //! The way back is a whole `install`, because the layers that overlayfs unpacks meanwhile must be adopted.
 
@@ -29,7 +30,13 @@ pub(super) async fn check(journal: &mut Journal, containerd: &Service) -> Result
         return Ok(());
     }
     let client = Client::at(&journal.kept.socket).impatient();
-    let runs = async || if is_active(install::SNAPSHOTTER_UNIT)? { Ok(()) } else { client.ping_snapshotter().await };
+    let runs = async || {
+        if is_active(install::SNAPSHOTTER_UNIT)? {
+            Ok(())
+        } else {
+            client.ping_snapshotter().await
+        }
+    };
     if !journal.kept.is_falling_back && service::retry(MAX_WAIT, |_| true, runs).await.is_ok() {
         return Ok(());
     }
@@ -69,12 +76,15 @@ pub(super) fn release_kubelet(journal: &mut Journal, kubelet: &Kubelet) -> Resul
     if !kubelet.has_own_flag() && !kubelet.has_endpoint()? {
         return Ok(());
     }
-    journal.apply(Reader::Kubelet, &kubelet::removals(Some(kubelet), journal, &journal.kept.socket)?)?;
+    journal.apply(
+        Reader::Kubelet,
+        &kubelet::removals(Some(kubelet), journal, &journal.kept.socket)?,
+    )?;
     kubelet::reload_unit(journal)
 }
 
-/// Waits until the snapshotter answers and the services have started, and installs until that succeeds. Gives way to any other `install`
-/// or `retire`.
+/// Waits until the snapshotter answers and the services have started, and installs until that succeeds. Gives way to
+/// any other `install` or `retire`.
 pub(super) async fn end() -> Result<()> {
     let mut pause = POLL;
     let mut next_try = Instant::now();
@@ -88,28 +98,45 @@ pub(super) async fn end() -> Result<()> {
             continue;
         }
         // The logs of those services say why they are down.
-        let Ok(node) = started_node(&journal).await else { continue };
+        let Ok(node) = started_node(&journal).await else {
+            continue;
+        };
         let _lock = Lock::take()?;
         if open()?.kept.is_falling_back && !retire::is_under_way() {
-            let Err(error) = install::repeat(&node, journal.kept.kubelet.is_some()).await else { return Ok(()) };
+            let Err(error) = install::repeat(&node, journal.kept.kubelet.is_some()).await else {
+                return Ok(());
+            };
             pause = (4 * pause).min(MAX_PAUSE);
             next_try = Instant::now() + pause;
-            say!("{}; trying again in {}", text::report(&*error), humantime::format_duration(pause));
+            say!(
+                "{}; trying again in {}",
+                text::report(&*error),
+                humantime::format_duration(pause)
+            );
         }
     }
 }
 
 async fn started_node(journal: &Journal) -> Result<Node> {
     Client::at(&journal.kept.socket).impatient().ping_snapshotter().await?;
-    for unit in [&journal.kept.containerd, &journal.kept.kubelet].into_iter().flatten().flat_map(|kept| &kept.unit) {
+    for unit in [&journal.kept.containerd, &journal.kept.kubelet]
+        .into_iter()
+        .flatten()
+        .flat_map(|kept| &kept.unit)
+    {
         anyhow::ensure!(is_active(unit)?, "{unit} has not started");
     }
     if journal.kept.kubelet.is_some() {
-        Kubelet::find()?.and_then(|kubelet| kubelet.service.pid).context("kubelet has not started")?;
+        Kubelet::find()?
+            .and_then(|kubelet| kubelet.service.pid)
+            .context("kubelet has not started")?;
     }
     let containerd = Containerd::of(journal.kept.containerd.clone().context("no containerd is known")?, None)?;
     containerd.has_cri().await?;
-    Ok(Node { containerd: Some(containerd.socket), ..node(journal) })
+    Ok(Node {
+        containerd: Some(containerd.socket),
+        ..node(journal)
+    })
 }
 
 fn is_active(unit: &str) -> Result<bool> {

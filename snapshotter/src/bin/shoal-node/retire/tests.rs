@@ -1,4 +1,5 @@
-//! The removal of snapshots, on the `native` snapshotter of the installed containerd and of those in `SHOAL_CONTAINERD`.
+//! The removal of snapshots, on the `native` snapshotter of the installed containerd and of those in
+//! `SHOAL_CONTAINERD`.
 
 use std::fs;
 use std::process::{Child, Command, Stdio};
@@ -25,9 +26,13 @@ async fn parent_of_collected_snapshot_is_removed() -> Result<()> {
         return Ok(());
     }
     let others = std::env::var_os("SHOAL_CONTAINERD").unwrap_or_default();
-    for program in program("containerd").into_iter().chain(std::env::split_paths(&others).filter(|path| path.exists()))
+    for program in program("containerd")
+        .into_iter()
+        .chain(std::env::split_paths(&others).filter(|path| path.exists()))
     {
-        remove_on(&program).await.with_context(|| program.display().to_string())?;
+        remove_on(&program)
+            .await
+            .with_context(|| program.display().to_string())?;
     }
     Ok(())
 }
@@ -40,9 +45,18 @@ async fn remove_on(program: &Path) -> Result<()> {
          disabled_plugins = ['io.containerd.grpc.v1.cri', 'io.containerd.internal.v1.opt', 'io.containerd.nri.v1.nri']\n"
     );
     fs::write(&config, text)?;
-    let _running = Running(Command::new(program).arg("--config").arg(config).stderr(Stdio::null()).spawn()?);
+    let _running = Running(
+        Command::new(program)
+            .arg("--config")
+            .arg(config)
+            .stderr(Stdio::null())
+            .spawn()?,
+    );
     let client = Client::at(&directory.path().join("c.sock"));
-    service::retry(Duration::from_secs(120), client::is_unavailable, async || client.plugins().await).await?;
+    service::retry(Duration::from_secs(120), client::is_unavailable, async || {
+        client.plugins().await
+    })
+    .await?;
 
     let root = ("containerd.io/gc.root".to_owned(), "now".to_owned());
     let commit = async |client: &Client, snapshotter: &str, name: &str, parent: &str, labels: Labels| {
@@ -60,7 +74,14 @@ async fn remove_on(program: &Path) -> Result<()> {
         commit(&leased, NATIVE, name, parent, labels).await?;
     }
     let holds = ["held", "childless"].map(|name| (format!("{SNAPSHOT_REF}{NATIVE}/{name}"), name.to_owned()));
-    commit(&leased, OVERLAYFS, "holder", "", holds.into_iter().chain([root]).collect()).await?;
+    commit(
+        &leased,
+        OVERLAYFS,
+        "holder",
+        "",
+        holds.into_iter().chain([root]).collect(),
+    )
+    .await?;
     client.release().await?;
 
     assert_eq!(remove_snapshots(&client, NATIVE, true).await?.as_deref(), Some("held"));

@@ -58,10 +58,22 @@ pub(super) fn attributes() -> Vec<Case> {
 pub(super) fn kinds() -> Vec<Case> {
     let chunk = 4096;
     let body = |len: usize| (0..len).map(|i| (i * 7 / 5 % 251) as u8).collect::<Vec<_>>();
-    let sizes: Vec<Entry> = [0, 1, chunk - 1, chunk, chunk + 1, 3 * chunk - 1, 3 * chunk, 3 * chunk + 1, 512, 511, 513]
-        .iter()
-        .map(|&len| file(format!("f{len}"), body(len)))
-        .collect();
+    let sizes: Vec<Entry> = [
+        0,
+        1,
+        chunk - 1,
+        chunk,
+        chunk + 1,
+        3 * chunk - 1,
+        3 * chunk,
+        3 * chunk + 1,
+        512,
+        511,
+        513,
+    ]
+    .iter()
+    .map(|&len| file(format!("f{len}"), body(len)))
+    .collect();
     let mut small = case("sizes around a chunk", Same, &[&sizes, &[file("f4096", body(8192))]]);
     small.arguments = &["--fs-chunk-size", "0x1000"];
     let mib = 1 << 20;
@@ -77,7 +89,11 @@ pub(super) fn kinds() -> Vec<Case> {
                 file("zeros", vec![0; mib + 5]),
             ]],
         ),
-        case("nothing but empty files", Same, &[&[file("a", ""), file("b/c", ""), dir("d")]]),
+        case(
+            "nothing but empty files",
+            Same,
+            &[&[file("a", ""), file("b/c", ""), dir("d")]],
+        ),
         case(
             "fifo with blank numbers",
             Same,
@@ -100,11 +116,26 @@ pub(super) fn kinds() -> Vec<Case> {
         case(
             "devices beyond the kernel",
             Same,
-            &[&[Entry::new(b'3', "d").device(Some((4096, 3))), Entry::new(b'4', "e").device(Some((8, 1_048_576)))]],
+            &[&[
+                Entry::new(b'3', "d").device(Some((4096, 3))),
+                Entry::new(b'4', "e").device(Some((8, 1_048_576))),
+            ]],
         ),
-        case("device of the old format", Same, &[&[Entry::new(b'4', "b").v7(), file("f", "1")]]),
-        case("device with a body", Same, &[&[Entry::new(b'3', "c").device(Some((1, 5))).size(512), file("f", "1")]]),
-        case("contiguous file", Refused("type `7`"), &[&[Entry::new(b'7', "f").body("1")]]),
+        case(
+            "device of the old format",
+            Same,
+            &[&[Entry::new(b'4', "b").v7(), file("f", "1")]],
+        ),
+        case(
+            "device with a body",
+            Same,
+            &[&[Entry::new(b'3', "c").device(Some((1, 5))).size(512), file("f", "1")]],
+        ),
+        case(
+            "contiguous file",
+            Refused("type `7`"),
+            &[&[Entry::new(b'7', "f").body("1")]],
+        ),
         case(
             "old format",
             Same,
@@ -122,9 +153,21 @@ pub(super) fn kinds() -> Vec<Case> {
             &[&[Entry::new(0, "d/").body("four"), file("f", "1")]],
         ),
         case("directory with a body", Same, &[&[dir("d").size(1024), file("f", "1")]]),
-        case("unknown types", Refused("type `"), &[&[Entry::new(b'A', "a"), file("f", "1")]]),
-        case("volume header", Refused("type `V`"), &[&[Entry::new(b'V', "label").gnu(), file("f", "1")]]),
-        case("gnu dump directory", Refused("type `D`"), &[&[Entry::new(b'D', "d").gnu(), file("f", "1")]]),
+        case(
+            "unknown types",
+            Refused("type `"),
+            &[&[Entry::new(b'A', "a"), file("f", "1")]],
+        ),
+        case(
+            "volume header",
+            Refused("type `V`"),
+            &[&[Entry::new(b'V', "label").gnu(), file("f", "1")]],
+        ),
+        case(
+            "gnu dump directory",
+            Refused("type `D`"),
+            &[&[Entry::new(b'D', "d").gnu(), file("f", "1")]],
+        ),
         case(
             "gnu names",
             Same,
@@ -165,32 +208,76 @@ pub(super) fn size_fields() -> Vec<Case> {
                 file("f", "1"),
             ]],
         ),
-        case("size below zero", Refused("not a tar header"), &[&[sized("f", &[0xff; 12])]]),
+        case(
+            "size below zero",
+            Refused("not a tar header"),
+            &[&[sized("f", &[0xff; 12])]],
+        ),
         case(
             "size beyond 63 bits",
             Refused("not a tar header"),
             &[&[sized("f", &[0x80, 0, 0, 0, 0x80, 0, 0, 0, 0, 0, 0, 0])]],
         ),
-        case("size beyond 64 bits", Refused("not a tar header"), &[&[sized("f", &[0xbf; 12])]]),
-        case("size that is no number", Refused("not a tar header"), &[&[sized("f", b"00000000x05\0")]]),
-        case("size that is not octal", Refused("not a tar header"), &[&[sized("f", b"00000000008\0")]]),
-        case("size in pax below zero", Refused(""), &[&[file("f", "12345").pax("size", "-5")]]),
-        case("size in pax that is no number", Refused("pax record `size`"), &[&[file("f", "1").pax("size", "1k")]]),
-        case("size just below 8 gib", Refused("truncated"), &[&[sized("f", b"77777777777\0")]]),
-        case("size of 8 gib in twelve digits", Refused("truncated"), &[&[sized("f", b"100000000000")]]),
-        case("size of 8 gib in binary", Refused("truncated"), &[&[sized("f", &binary(8 * gib))]]),
+        case(
+            "size beyond 64 bits",
+            Refused("not a tar header"),
+            &[&[sized("f", &[0xbf; 12])]],
+        ),
+        case(
+            "size that is no number",
+            Refused("not a tar header"),
+            &[&[sized("f", b"00000000x05\0")]],
+        ),
+        case(
+            "size that is not octal",
+            Refused("not a tar header"),
+            &[&[sized("f", b"00000000008\0")]],
+        ),
+        case(
+            "size in pax below zero",
+            Refused(""),
+            &[&[file("f", "12345").pax("size", "-5")]],
+        ),
+        case(
+            "size in pax that is no number",
+            Refused("pax record `size`"),
+            &[&[file("f", "1").pax("size", "1k")]],
+        ),
+        case(
+            "size just below 8 gib",
+            Refused("truncated"),
+            &[&[sized("f", b"77777777777\0")]],
+        ),
+        case(
+            "size of 8 gib in twelve digits",
+            Refused("truncated"),
+            &[&[sized("f", b"100000000000")]],
+        ),
+        case(
+            "size of 8 gib in binary",
+            Refused("truncated"),
+            &[&[sized("f", &binary(8 * gib))]],
+        ),
         case(
             "size of 8 gib in pax",
             Refused("truncated"),
             &[&[file("f", "12345").size(0).pax("size", (8 * gib).to_string())]],
         ),
-        case("size in pax wins", Same, &[&[sized("f", &binary(8 * gib)).pax("size", "5"), file("g", "1")]]),
+        case(
+            "size in pax wins",
+            Same,
+            &[&[sized("f", &binary(8 * gib)).pax("size", "5"), file("g", "1")]],
+        ),
         case(
             "other numbers in binary",
             Same,
             &[&[
-                file("f", "1").patch(100, b"\x80\0\0\0\0\0\x01\xa4").patch(136, binary(1_400_000_000)),
-                Entry::new(b'3', "c").patch(329, b"\x80\0\0\0\0\0\0\x05").patch(337, b"\x80\0\0\0\0\0\0\x01"),
+                file("f", "1")
+                    .patch(100, b"\x80\0\0\0\0\0\x01\xa4")
+                    .patch(136, binary(1_400_000_000)),
+                Entry::new(b'3', "c")
+                    .patch(329, b"\x80\0\0\0\0\0\0\x05")
+                    .patch(337, b"\x80\0\0\0\0\0\0\x01"),
             ]],
         ),
     ]
@@ -198,7 +285,10 @@ pub(super) fn size_fields() -> Vec<Case> {
 
 pub(super) fn sparse() -> Vec<Case> {
     let old = |pieces: &[(u64, u64)], real: u64, body: &[u8]| {
-        let mut entry = Entry::new(b'S', "s").gnu().body(body).patch(483, format!("{real:011o}\0"));
+        let mut entry = Entry::new(b'S', "s")
+            .gnu()
+            .body(body)
+            .patch(483, format!("{real:011o}\0"));
         for (i, (offset, len)) in pieces.iter().enumerate() {
             entry = entry.patch(386 + i * 24, format!("{offset:011o}\0{len:011o}\0"));
         }
@@ -251,37 +341,58 @@ pub(super) fn sparse() -> Vec<Case> {
         case(
             "sparse pax 1 0",
             Same,
-            &[&[one(&map("2\n0\n4\n8192\n3\n", b"headend")).pax("GNU.sparse.realsize", "20000"), file("f", "1")]],
+            &[&[
+                one(&map("2\n0\n4\n8192\n3\n", b"headend")).pax("GNU.sparse.realsize", "20000"),
+                file("f", "1"),
+            ]],
         ),
         case(
             "sparse pax 1 0 only hole",
             Same,
-            &[&[one(&map("1\n3000000\n0\n", b"")).pax("GNU.sparse.realsize", "3000000"), file("f", "1")]],
+            &[&[
+                one(&map("1\n3000000\n0\n", b"")).pax("GNU.sparse.realsize", "3000000"),
+                file("f", "1"),
+            ]],
         ),
         case(
             "sparse map beyond the size",
             Refused("sparse map"),
-            &[&[one(&map("2\n0\n4\n8192\n3\n", b"headend")).pax("GNU.sparse.realsize", "100"), file("f", "1")]],
+            &[&[
+                one(&map("2\n0\n4\n8192\n3\n", b"headend")).pax("GNU.sparse.realsize", "100"),
+                file("f", "1"),
+            ]],
         ),
         case(
             "sparse map out of order",
             Refused("sparse map"),
-            &[&[one(&map("2\n8192\n3\n0\n4\n", b"endhead")).pax("GNU.sparse.realsize", "20000"), file("f", "1")]],
+            &[&[
+                one(&map("2\n8192\n3\n0\n4\n", b"endhead")).pax("GNU.sparse.realsize", "20000"),
+                file("f", "1"),
+            ]],
         ),
         case(
             "sparse map of no numbers",
             Refused("sparse map"),
-            &[&[one(&map("x\n", b"")).pax("GNU.sparse.realsize", "20000"), file("f", "1")]],
+            &[&[
+                one(&map("x\n", b"")).pax("GNU.sparse.realsize", "20000"),
+                file("f", "1"),
+            ]],
         ),
         case(
             "sparse map short of data",
             Refused("sparse map"),
-            &[&[one(&map("1\n0\n400\n", b"short")).pax("GNU.sparse.realsize", "400"), file("f", "1")]],
+            &[&[
+                one(&map("1\n0\n400\n", b"short")).pax("GNU.sparse.realsize", "400"),
+                file("f", "1"),
+            ]],
         ),
         case(
             "sparse map with data left over",
             Refused("sparse map"),
-            &[&[one(&map("1\n0\n4\n", b"headmore")).pax("GNU.sparse.realsize", "400"), file("f", "1")]],
+            &[&[
+                one(&map("1\n0\n4\n", b"headmore")).pax("GNU.sparse.realsize", "400"),
+                file("f", "1"),
+            ]],
         ),
     ]
 }

@@ -17,11 +17,20 @@ const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+j
 const DOCKER_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
 
 /// This machine's architecture, and a different one.
-const HOST: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+const HOST: &str = if cfg!(target_arch = "aarch64") {
+    "arm64"
+} else {
+    "amd64"
+};
 const OTHER: &str = "s390x";
 
 fn static_case(name: &'static str, verdict: Verdict, publish: fn(&Repository)) -> Case {
-    Case { name, verdict, source: Source::Static(publish), arguments: &[] }
+    Case {
+        name,
+        verdict,
+        source: Source::Static(publish),
+        arguments: &[],
+    }
 }
 
 /// Adds the config and the only layer of an image; returns their descriptors.
@@ -106,13 +115,17 @@ fn indexes() -> Vec<Case> {
             lost["digest"] = format!("sha256:{}", "0".repeat(64)).into();
             repo.document_as("oci", INDEX, &index(&[lost]));
         }),
-        static_case("index that names a manifest by another digest", Refused("digest"), |repo| {
-            let mut named = entry(repo, HOST, HOST);
-            let digest = format!("sha256:{}", "1".repeat(64));
-            repo.document_as(&digest, MANIFEST, &manifest(repo, HOST));
-            named["digest"] = digest.into();
-            repo.document_as("oci", INDEX, &index(&[named]));
-        }),
+        static_case(
+            "index that names a manifest by another digest",
+            Refused("digest"),
+            |repo| {
+                let mut named = entry(repo, HOST, HOST);
+                let digest = format!("sha256:{}", "1".repeat(64));
+                repo.document_as(&digest, MANIFEST, &manifest(repo, HOST));
+                named["digest"] = digest.into();
+                repo.document_as("oci", INDEX, &index(&[named]));
+            },
+        ),
         static_case("index that names itself", Refused("digest"), |repo| {
             let digest = format!("sha256:{}", "2".repeat(64));
             let own = json!({"mediaType": INDEX, "digest": digest, "size": 500});
@@ -146,7 +159,9 @@ fn manifests() -> Vec<Case> {
             repo.document_as("oci", DOCKER_MANIFEST, &manifest);
         }),
         static_case("manifest without its own type", Same, |repo| {
-            changed(repo, |manifest| drop(manifest.as_object_mut().map(|manifest| manifest.remove("mediaType"))));
+            changed(repo, |manifest| {
+                drop(manifest.as_object_mut().map(|manifest| manifest.remove("mediaType")))
+            });
         }),
         static_case("manifest with unknown fields", Same, |repo| {
             changed(repo, |manifest| {
@@ -165,7 +180,9 @@ fn manifests() -> Vec<Case> {
             repo.document_as("oci", "application/vnd.docker.distribution.manifest.v1+json", &old);
         }),
         static_case("manifest without config", Refused("config"), |repo| {
-            changed(repo, |manifest| drop(manifest.as_object_mut().map(|manifest| manifest.remove("config"))));
+            changed(repo, |manifest| {
+                drop(manifest.as_object_mut().map(|manifest| manifest.remove("config")))
+            });
         }),
         static_case("manifest of an artifact", Refused("not a container image"), |repo| {
             let config = repo.blob("application/vnd.example.thing+json", b"{}");
@@ -175,10 +192,14 @@ fn manifests() -> Vec<Case> {
             });
         }),
         static_case("config of another type", Same, |repo| {
-            changed(repo, |manifest| manifest["config"]["mediaType"] = "application/vnd.example+json".into());
+            changed(repo, |manifest| {
+                manifest["config"]["mediaType"] = "application/vnd.example+json".into()
+            });
         }),
         static_case("config missing", Refused("configuration"), |repo| {
-            changed(repo, |manifest| manifest["config"]["digest"] = format!("sha256:{}", "3".repeat(64)).into());
+            changed(repo, |manifest| {
+                manifest["config"]["digest"] = format!("sha256:{}", "3".repeat(64)).into()
+            });
         }),
         static_case("config of another digest", Refused("digest"), |repo| {
             let (config, _) = parts(repo, HOST);
@@ -193,16 +214,22 @@ fn manifests() -> Vec<Case> {
             changed(repo, |manifest| manifest["config"] = config);
         }),
         static_case("layer missing", Refused("404"), |repo| {
-            changed(repo, |manifest| manifest["layers"][0]["digest"] = format!("sha256:{}", "4".repeat(64)).into());
+            changed(repo, |manifest| {
+                manifest["layers"][0]["digest"] = format!("sha256:{}", "4".repeat(64)).into()
+            });
         }),
         static_case("layer of no size", Refused("manifest"), |repo| {
             changed(repo, |manifest| manifest["layers"][0]["size"] = json!(-1));
         }),
         static_case("layer with a digest of another kind", Refused("sha512"), |repo| {
-            changed(repo, |manifest| manifest["layers"][0]["digest"] = format!("sha512:{}", "5".repeat(128)).into());
+            changed(repo, |manifest| {
+                manifest["layers"][0]["digest"] = format!("sha512:{}", "5".repeat(128)).into()
+            });
         }),
         static_case("layer with a digest that is none", Refused("digest"), |repo| {
-            changed(repo, |manifest| manifest["layers"][0]["digest"] = "sha256:../../x".into());
+            changed(repo, |manifest| {
+                manifest["layers"][0]["digest"] = "sha256:../../x".into()
+            });
         }),
         static_case("manifest that is a page", Refused("no manifest"), |repo| {
             repo.document_as("oci", "text/html", &json!("<html>"));

@@ -10,29 +10,70 @@ pub(super) fn paths() -> Vec<Case> {
     let deep = format!("{0}/{0}/{0}/f", "d".repeat(120));
     vec![
         case("dot dot first", Same, &[&[file("../x", "1"), file("../../y/z", "2")]]),
-        case("absolute name", Same, &[&[file("/abs", "1"), dir("/d/"), file("//d//f", "2")]]),
-        case("dot dot inside", Same, &[&[dir("a"), file("a/../../b", "1"), file("c/../d/./e", "2")]]),
+        case(
+            "absolute name",
+            Same,
+            &[&[file("/abs", "1"), dir("/d/"), file("//d//f", "2")]],
+        ),
+        case(
+            "dot dot inside",
+            Same,
+            &[&[dir("a"), file("a/../../b", "1"), file("c/../d/./e", "2")]],
+        ),
         case(
             "dots and slashes",
             Same,
-            &[&[dir("./"), dir("./a//"), file("./a//f", "1"), dir("a/."), file("a/./g", "2")]],
+            &[&[
+                dir("./"),
+                dir("./a//"),
+                file("./a//f", "1"),
+                dir("a/."),
+                file("a/./g", "2"),
+            ]],
         ),
         case(
             "the root listed",
             Same,
-            &[&[dir("./").mode(0o700).owner(7, 8), file("f", "1")], &[dir("/").mode(0o1777)]],
+            &[
+                &[dir("./").mode(0o700).owner(7, 8), file("f", "1")],
+                &[dir("/").mode(0o1777)],
+            ],
         ),
-        case("only dots", Same, &[&[dir(".."), dir("."), dir("/"), dir("a/.."), file("f", "1")]]),
-        case("file named as the root", Same, &[&[file("f", "1"), file("./", "2"), file("/", "3")]]),
-        case("file with trailing slash", Same, &[&[file("f/", "1"), file("g//", "2")]]),
+        case(
+            "only dots",
+            Same,
+            &[&[dir(".."), dir("."), dir("/"), dir("a/.."), file("f", "1")]],
+        ),
+        case(
+            "file named as the root",
+            Same,
+            &[&[file("f", "1"), file("./", "2"), file("/", "3")]],
+        ),
+        case(
+            "file with trailing slash",
+            Same,
+            &[&[file("f/", "1"), file("g//", "2")]],
+        ),
         case("empty name", Same, &[&[file("", "1"), file("f", "2")]]),
         case(
             "name of 255 bytes",
             Same,
-            &[&[file(&long, "1"), dir(format!("d/{long}")), file(format!("d/{long}/{long}"), "2")]],
+            &[&[
+                file(&long, "1"),
+                dir(format!("d/{long}")),
+                file(format!("d/{long}/{long}"), "2"),
+            ]],
         ),
-        case("name of 256 bytes", Refused("longer than 255 bytes"), &[&[file(format!("{long}x"), "1")]]),
-        case("deep names", Same, &[&[file(&deep, "1"), symlink("l", &deep), hardlink("h", &deep)]]),
+        case(
+            "name of 256 bytes",
+            Refused("longer than 255 bytes"),
+            &[&[file(format!("{long}x"), "1")]],
+        ),
+        case(
+            "deep names",
+            Same,
+            &[&[file(&deep, "1"), symlink("l", &deep), hardlink("h", &deep)]],
+        ),
         case(
             "names in pax records",
             Same,
@@ -46,19 +87,49 @@ pub(super) fn paths() -> Vec<Case> {
             "names that are not text",
             Same,
             &[
-                &[file(b"\xff\xfe", "1"), dir(b"d\x80"), file(b"d\x80/\xc3\x28", "2"), symlink(b"l\xf0", b"\xff\n")],
+                &[
+                    file(b"\xff\xfe", "1"),
+                    dir(b"d\x80"),
+                    file(b"d\x80/\xc3\x28", "2"),
+                    symlink(b"l\xf0", b"\xff\n"),
+                ],
                 &[empty(b".wh.\xff\xfe"), file(b"d\x80/tab\tnewline\nbackslash\\", "3")],
             ],
         ),
-        case("name with nul in pax", Refused("pax record `path`"), &[&[file("f", "1").pax("path", b"a\0b")]]),
-        case("ustar prefix", Same, &[&[file("name", "1").patch(345, "pre/fix"), file("n", "2").patch(345, "a/../b")]]),
+        case(
+            "name with nul in pax",
+            Refused("pax record `path`"),
+            &[&[file("f", "1").pax("path", b"a\0b")]],
+        ),
+        case(
+            "ustar prefix",
+            Same,
+            &[&[
+                file("name", "1").patch(345, "pre/fix"),
+                file("n", "2").patch(345, "a/../b"),
+            ]],
+        ),
         case(
             "backslash and blanks",
             Same,
-            &[&[file(" ", "1"), file("a\\b", "2"), dir(" /"), file("...", "3"), file("..a/b", "4")]],
+            &[&[
+                file(" ", "1"),
+                file("a\\b", "2"),
+                dir(" /"),
+                file("...", "3"),
+                file("..a/b", "4"),
+            ]],
         ),
-        case("path through a file", Refused("not a directory"), &[&[file("f", "1"), file("f/g", "2")]]),
-        case("path through a lower file", Same, &[&[file("f", "1")], &[file("f/g", "2")]]),
+        case(
+            "path through a file",
+            Refused("not a directory"),
+            &[&[file("f", "1"), file("f/g", "2")]],
+        ),
+        case(
+            "path through a lower file",
+            Same,
+            &[&[file("f", "1")], &[file("f/g", "2")]],
+        ),
         case(
             "deeper path through a lower file",
             Refused("cannot be looked up"),
@@ -81,16 +152,46 @@ pub(super) fn links() -> Vec<Case> {
                 symlink("slash", "a//b/"),
             ]],
         ),
-        case("link target too long", Refused("1 to 4,095 bytes"), &[&[symlink("l", "t".repeat(4096))]]),
-        case("link without target", Refused("1 to 4,095 bytes"), &[&[symlink("l", "")]]),
-        case("through a link of the same layer", Same, &[&[dir("real"), symlink("l", "real"), file("l/f", "1")]]),
-        case("through an absolute link", Same, &[&[dir("real"), symlink("l", "/real"), file("l/f", "1")]]),
-        case("through a link out of the root", Same, &[&[symlink("l", "../../../out"), file("l/f", "1")]]),
-        case("through a dangling link", Same, &[&[symlink("l", "none/at/all"), file("l/f", "1")]]),
+        case(
+            "link target too long",
+            Refused("1 to 4,095 bytes"),
+            &[&[symlink("l", "t".repeat(4096))]],
+        ),
+        case(
+            "link without target",
+            Refused("1 to 4,095 bytes"),
+            &[&[symlink("l", "")]],
+        ),
+        case(
+            "through a link of the same layer",
+            Same,
+            &[&[dir("real"), symlink("l", "real"), file("l/f", "1")]],
+        ),
+        case(
+            "through an absolute link",
+            Same,
+            &[&[dir("real"), symlink("l", "/real"), file("l/f", "1")]],
+        ),
+        case(
+            "through a link out of the root",
+            Same,
+            &[&[symlink("l", "../../../out"), file("l/f", "1")]],
+        ),
+        case(
+            "through a dangling link",
+            Same,
+            &[&[symlink("l", "none/at/all"), file("l/f", "1")]],
+        ),
         case(
             "through a chain of links",
             Same,
-            &[&[symlink("a", "b"), symlink("b", "c/d"), dir("c"), symlink("c/d", "../e"), file("a/f", "1")]],
+            &[&[
+                symlink("a", "b"),
+                symlink("b", "c/d"),
+                dir("c"),
+                symlink("c/d", "../e"),
+                file("a/f", "1"),
+            ]],
         ),
         case(
             "through a loop of links",
@@ -100,9 +201,16 @@ pub(super) fn links() -> Vec<Case> {
         case(
             "through a lower link",
             Same,
-            &[&[dir("real").mode(0o750), symlink("l", "real"), file("real/old", "0")], &[file("l/f", "1")]],
+            &[
+                &[dir("real").mode(0o750), symlink("l", "real"), file("real/old", "0")],
+                &[file("l/f", "1")],
+            ],
         ),
-        case("through a lower link out of the root", Same, &[&[symlink("l", "/../../etc")], &[file("l/f", "1")]]),
+        case(
+            "through a lower link out of the root",
+            Same,
+            &[&[symlink("l", "/../../etc")], &[file("l/f", "1")]],
+        ),
         case(
             "through a link listed as directory above",
             Same,
@@ -111,13 +219,28 @@ pub(super) fn links() -> Vec<Case> {
         case(
             "directory entry on a link of the same layer",
             Same,
-            &[&[dir("real"), symlink("l", "real"), dir("l").mode(0o700), file("l/f", "1")]],
+            &[&[
+                dir("real"),
+                symlink("l", "real"),
+                dir("l").mode(0o700),
+                file("l/f", "1"),
+            ]],
         ),
-        case("file entry on a link", Same, &[&[file("real", "0"), symlink("l", "real"), file("l", "1")]]),
+        case(
+            "file entry on a link",
+            Same,
+            &[&[file("real", "0"), symlink("l", "real"), file("l", "1")]],
+        ),
         case(
             "link replaced by what it leads to",
             Same,
-            &[&[symlink("a", "b"), dir("b"), file("a/x", "1"), dir("a"), file("a/y", "2")]],
+            &[&[
+                symlink("a", "b"),
+                dir("b"),
+                file("a/x", "1"),
+                dir("a"),
+                file("a/y", "2"),
+            ]],
         ),
     ]
 }
@@ -143,13 +266,21 @@ pub(super) fn hard_links() -> Vec<Case> {
             Same,
             &[&[
                 file("a", "1").mode(0o600).pax("SCHILY.xattr.user.a", "1"),
-                hardlink("b", "a").mode(0o4755).owner(1, 2).time(1_400_000_000).pax("SCHILY.xattr.user.b", "2"),
+                hardlink("b", "a")
+                    .mode(0o4755)
+                    .owner(1, 2)
+                    .time(1_400_000_000)
+                    .pax("SCHILY.xattr.user.b", "2"),
             ]],
         ),
         case(
             "hard link to link",
             Same,
-            &[&[symlink("l", "target"), hardlink("h", "l"), hardlink("g", "h").owner(3, 3).time(1_400_000_000)]],
+            &[&[
+                symlink("l", "target"),
+                hardlink("h", "l"),
+                hardlink("g", "h").owner(3, 3).time(1_400_000_000),
+            ]],
         ),
         case(
             "hard link to fifo and device",
@@ -166,24 +297,43 @@ pub(super) fn hard_links() -> Vec<Case> {
             Refused("which this layer does not hold"),
             &[&[hardlink("h", "later"), file("later", "1")]],
         ),
-        case("hard link to nothing", Refused("which this layer does not hold"), &[&[hardlink("h", "none")]]),
+        case(
+            "hard link to nothing",
+            Refused("which this layer does not hold"),
+            &[&[hardlink("h", "none")]],
+        ),
         case(
             "hard link across layers",
             Refused("which this layer does not hold"),
             &[&[file("a", "1")], &[hardlink("h", "a")]],
         ),
-        case("hard link to directory", Refused("hard link to a directory"), &[&[dir("d"), hardlink("h", "d")]]),
+        case(
+            "hard link to directory",
+            Refused("hard link to a directory"),
+            &[&[dir("d"), hardlink("h", "d")]],
+        ),
         case(
             "hard link to itself",
             Refused("which this layer does not hold"),
             &[&[file("a", "1"), hardlink("a", "a")]],
         ),
-        case("hard link over a file", Same, &[&[file("a", "1"), file("b", "2"), hardlink("b", "a")]]),
-        case("hard link over a directory", Same, &[&[file("a", "1"), dir("b"), file("b/c", "2"), hardlink("b", "a")]]),
+        case(
+            "hard link over a file",
+            Same,
+            &[&[file("a", "1"), file("b", "2"), hardlink("b", "a")]],
+        ),
+        case(
+            "hard link over a directory",
+            Same,
+            &[&[file("a", "1"), dir("b"), file("b/c", "2"), hardlink("b", "a")]],
+        ),
         case(
             "hard link over a lower file",
             Same,
-            &[&[file("b", "2"), dir("c"), file("c/x", "3")], &[file("a", "1"), hardlink("b", "a"), hardlink("c", "a")]],
+            &[
+                &[file("b", "2"), dir("c"), file("c/x", "3")],
+                &[file("a", "1"), hardlink("b", "a"), hardlink("c", "a")],
+            ],
         ),
         case(
             "hard link target replaced later",
@@ -193,10 +343,24 @@ pub(super) fn hard_links() -> Vec<Case> {
         case(
             "hard link through a link",
             Same,
-            &[&[dir("d"), file("d/f", "1"), symlink("l", "d"), hardlink("h", "l/f"), hardlink("l/g", "h")]],
+            &[&[
+                dir("d"),
+                file("d/f", "1"),
+                symlink("l", "d"),
+                hardlink("h", "l/f"),
+                hardlink("l/g", "h"),
+            ]],
         ),
-        case("hard link out of the root", Same, &[&[file("f", "1"), hardlink("h", "../../f"), hardlink("i", "/f")]]),
-        case("hard link with a body", Same, &[&[file("a", "1"), hardlink("b", "a").size(4096), file("c", "2")]]),
+        case(
+            "hard link out of the root",
+            Same,
+            &[&[file("f", "1"), hardlink("h", "../../f"), hardlink("i", "/f")]],
+        ),
+        case(
+            "hard link with a body",
+            Same,
+            &[&[file("a", "1"), hardlink("b", "a").size(4096), file("c", "2")]],
+        ),
         case(
             "hard link to a whiteout",
             Refused("which this layer does not hold"),
@@ -213,12 +377,20 @@ pub(super) fn hard_links() -> Vec<Case> {
             &[&[file("a", "1"), hardlink("h", "")]],
         ),
         case("one name whited out", Same, &[base, &[empty(".wh.b")]]),
-        case("two names whited out", Same, &[base, &[empty(".wh.b")], &[empty(".wh.a")]]),
+        case(
+            "two names whited out",
+            Same,
+            &[base, &[empty(".wh.b")], &[empty(".wh.a")]],
+        ),
         case("one name replaced above", Same, &[base, &[file("b", "two")]]),
         case(
             "all names replaced above",
             Same,
-            &[base, &[file("b", "two"), hardlink("a", "b"), hardlink("c", "b")], &[empty(".wh.c")]],
+            &[
+                base,
+                &[file("b", "two"), hardlink("a", "b"), hardlink("c", "b")],
+                &[empty(".wh.c")],
+            ],
         ),
         case(
             "names below an opaque directory",
@@ -236,15 +408,19 @@ pub(super) fn hard_links() -> Vec<Case> {
         case(
             "links to link whited out",
             Same,
-            &[&[symlink("l", "t"), hardlink("m", "l"), hardlink("n", "l")], &[empty(".wh.m")]],
+            &[
+                &[symlink("l", "t"), hardlink("m", "l"), hardlink("n", "l")],
+                &[empty(".wh.m")],
+            ],
         ),
         case(
             "capability on a hard link",
             Same,
             &[&[
-                file("a", "1")
-                    .mode(0o755)
-                    .pax("SCHILY.xattr.security.capability", b"\x01\0\0\x02\x0a\x20\0\0\0\0\0\0\0\0\0\0\0\0\0\0"),
+                file("a", "1").mode(0o755).pax(
+                    "SCHILY.xattr.security.capability",
+                    b"\x01\0\0\x02\x0a\x20\0\0\0\0\0\0\0\0\0\0\0\0\0\0",
+                ),
                 hardlink("b", "a").mode(0o755),
             ]],
         ),

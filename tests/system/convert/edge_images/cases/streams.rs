@@ -25,8 +25,16 @@ pub(super) fn streams() -> Vec<Case> {
     let mut bad_sum = unterminated(&entries("checksum"));
     bad_sum[0] ^= 1;
     vec![
-        of("gzip members", Same, one(Layer::members(&plain("members"), &[10, 1024, 5000]))),
-        of("gzip empty members", Same, one(Layer::members(&plain("empty members"), &[0, 0, 700, 700]))),
+        of(
+            "gzip members",
+            Same,
+            one(Layer::members(&plain("members"), &[10, 1024, 5000])),
+        ),
+        of(
+            "gzip empty members",
+            Same,
+            one(Layer::members(&plain("empty members"), &[0, 0, 700, 700])),
+        ),
         of(
             "gzip trailing zeros",
             Refused("could not read the archive"),
@@ -37,7 +45,11 @@ pub(super) fn streams() -> Vec<Case> {
             Refused("could not read the archive"),
             one(Layer::tar(&plain("gzip garbage")).edit(|bytes| bytes.extend(b"garbage"))),
         ),
-        of("gzip cut", Refused(""), one(Layer::tar(&plain("gzip cut")).edit(|bytes| bytes.truncate(bytes.len() - 20)))),
+        of(
+            "gzip cut",
+            Refused(""),
+            one(Layer::tar(&plain("gzip cut")).edit(|bytes| bytes.truncate(bytes.len() - 20))),
+        ),
         of(
             "gzip without trailer",
             Refused(""),
@@ -52,7 +64,11 @@ pub(super) fn streams() -> Vec<Case> {
             })),
         ),
         of("zstd", Same, one(Layer::zstd(&plain("zstd")))),
-        of("zstd frames", Same, one(Layer::zstd_frames(&plain("zstd frames"), &[700, 700, 5000]))),
+        of(
+            "zstd frames",
+            Same,
+            one(Layer::zstd_frames(&plain("zstd frames"), &[700, 700, 5000])),
+        ),
         of(
             "zstd cut",
             Refused(""),
@@ -101,10 +117,18 @@ pub(super) fn streams() -> Vec<Case> {
         of("cut padding", Same, one(Layer::tar(&short))),
         of("cut body", Refused("truncated"), one(Layer::tar(&cut))),
         of("half a header", Refused("truncated"), one(Layer::tar(&half))),
-        of("wrong checksum of a header", Refused("checksum"), one(Layer::tar(&bad_sum))),
+        of(
+            "wrong checksum of a header",
+            Refused("checksum"),
+            one(Layer::tar(&bad_sum)),
+        ),
         of("garbage after the end", Same, one(Layer::tar(&garbage))),
         of("padding after the end", Same, one(Layer::tar(&padded))),
-        of("not a tar", Refused("not a tar header"), one(Layer::tar(&b"<html>not found</html>".repeat(100)))),
+        of(
+            "not a tar",
+            Refused("not a tar header"),
+            one(Layer::tar(&b"<html>not found</html>".repeat(100))),
+        ),
     ]
 }
 
@@ -117,9 +141,21 @@ pub(super) fn manifests() -> Vec<Case> {
     let one = |layer: Layer| Image::new(vec![layer]);
     vec![
         of("wrong digest", Refused("digest"), one(layer("wrong digest").corrupt())),
-        of("wrong diff id", Refused("digest"), one(layer("wrong diff id").wrong_diff_id())),
-        of("size too large", Refused("size mismatch"), one(layer("size too large").wrong_size(5))),
-        of("size too small", Refused("size mismatch"), one(layer("size too small").wrong_size(-5))),
+        of(
+            "wrong diff id",
+            Refused("digest"),
+            one(layer("wrong diff id").wrong_diff_id()),
+        ),
+        of(
+            "size too large",
+            Refused("size mismatch"),
+            one(layer("size too large").wrong_size(5)),
+        ),
+        of(
+            "size too small",
+            Refused("size mismatch"),
+            one(layer("size too small").wrong_size(-5)),
+        ),
         of(
             "more layers than diff ids",
             Refused("rootfs.diff_ids"),
@@ -148,9 +184,13 @@ pub(super) fn manifests() -> Vec<Case> {
             "config without platform",
             Same,
             one(layer("no platform")).config(|config| {
-                config
-                    .as_object_mut()
-                    .map(|config| (config.remove("architecture"), config.remove("os"), config.remove("config")));
+                config.as_object_mut().map(|config| {
+                    (
+                        config.remove("architecture"),
+                        config.remove("os"),
+                        config.remove("config"),
+                    )
+                });
             }),
         ),
         of(

@@ -3,7 +3,8 @@
 use super::*;
 use crate::pulls::Selection;
 
-/// Returns nodes with a verifier and these keys of CRI's images, in an ordinary and in a generated file. `DIR` stands for the node's folder.
+/// Returns nodes with a verifier and these keys of CRI's images, in an ordinary and in a generated file. `DIR` stands
+/// for the node's folder.
 fn nodes(keys: &str) -> Vec<Fixture> {
     let mut nodes = Vec::new();
     for name in ["config.toml", RANCHER_CONFIG] {
@@ -26,13 +27,20 @@ impl Fixture {
     fn install_as_released(&mut self, shares: bool, has_snapshotter: bool) {
         if shares {
             let mut edits = Edits::default();
-            edits.share(&self.containerd, &self.dump(), PullMode::Local).expect("planned");
+            edits
+                .share(&self.containerd, &self.dump(), PullMode::Local)
+                .expect("planned");
             edits.write(&mut self.journal).expect("written");
-            self.journal.kept.pulls = Some(Selection { all: true, ..Selection::default() });
+            self.journal.kept.pulls = Some(Selection {
+                all: true,
+                ..Selection::default()
+            });
         }
         if has_snapshotter {
-            let changes =
-                self.containerd.additions(&self.snapshotter, Stage::Selected, PullMode::Local).expect("planned");
+            let changes = self
+                .containerd
+                .additions(&self.snapshotter, Stage::Selected, PullMode::Local)
+                .expect("planned");
             self.journal.apply(Reader::Containerd, &changes).expect("written");
         }
         self.journal.kept.has_snapshotter = has_snapshotter;
@@ -41,7 +49,9 @@ impl Fixture {
     }
 
     fn verifier_fix(&self) -> Option<&'static str> {
-        pull_mode::idle_verifiers(&self.containerd, &self.dump(), &self.journal).expect("checked")?.fix
+        pull_mode::idle_verifiers(&self.containerd, &self.dump(), &self.journal)
+            .expect("checked")?
+            .fix
     }
 
     fn follow_mode(&mut self) -> Dump {
@@ -53,9 +63,11 @@ impl Fixture {
 
 #[test]
 fn local_pulls_stay_local() {
-    for keys in
-        ["discard_unpacked_layers = true", "disable_snapshot_annotations = false", "max_concurrent_downloads = 9"]
-    {
+    for keys in [
+        "discard_unpacked_layers = true",
+        "disable_snapshot_annotations = false",
+        "max_concurrent_downloads = 9",
+    ] {
         for mut node in nodes(keys) {
             assert!(pull_mode::is_local(&node.install()), "{keys}");
             assert_eq!(node.plan(Stage::Selected).changes, [], "{keys}");
@@ -68,7 +80,10 @@ fn local_pulls_stay_local() {
 fn key_that_was_set_by_hand_stays_and_is_reported() {
     for mut node in nodes("snapshotter = 'nydus'\ndisable_snapshot_annotations = false") {
         assert!(pull_mode::is_local(&node.install()));
-        assert!(node.verifier_fix().is_some_and(|fix| fix.contains("remove disable_snapshot_annotations")));
+        assert!(
+            node.verifier_fix()
+                .is_some_and(|fix| fix.contains("remove disable_snapshot_annotations"))
+        );
     }
 }
 
@@ -98,7 +113,11 @@ fn upgrade_restores_transfer_unless_hosts_are_lost() {
                 assert_eq!(pull_mode::is_local(&node.dump()), !restores, "{case}");
             }
             assert!(!shares || !config_path::is_missing(&node.dump()), "{case}");
-            assert_eq!(node.verifier_fix().is_some_and(|fix| fix.contains("config_path")), !restores, "{case}");
+            assert_eq!(
+                node.verifier_fix().is_some_and(|fix| fix.contains("config_path")),
+                !restores,
+                "{case}"
+            );
             let edits = Edits::retire(&node.containerd, &node.journal, Stage::Absent).expect("planned");
             edits.write(&mut node.journal).expect("written");
             assert_eq!(node.dump().0.text(), before, "{case}");
@@ -175,7 +194,11 @@ fn unpack_entries_of_overlayfs_are_copied() {
                  snapshotter = 'overlayfs'\nlayer_types = ['own/type']";
     for mut node in nodes(entry) {
         let dump = node.install().0.text();
-        assert_eq!([dump.matches("linux/riscv64").count(), dump.matches("own/type").count()], [2, 2], "{dump}");
+        assert_eq!(
+            [dump.matches("linux/riscv64").count(), dump.matches("own/type").count()],
+            [2, 2],
+            "{dump}"
+        );
     }
 }
 
@@ -184,7 +207,13 @@ fn edit_by_another_program_is_not_overwritten() {
     for mut node in all() {
         let edits = node.plan(Stage::Selected);
         node.write("config.toml", DEBIAN);
-        assert!(edits.write(&mut node.journal).expect_err("refused").to_string().contains("another program"));
+        assert!(
+            edits
+                .write(&mut node.journal)
+                .expect_err("refused")
+                .to_string()
+                .contains("another program")
+        );
         assert_eq!(node.read("config.toml"), DEBIAN);
     }
 }

@@ -6,7 +6,9 @@ struct Fixture(tempfile::TempDir);
 impl Fixture {
     fn with(files: &[(&str, &str)]) -> Self {
         let fixture = Self(tempfile::tempdir().unwrap());
-        files.iter().for_each(|(name, text)| journal::replace(&fixture.path(name), Some(text), 0o644).unwrap());
+        files
+            .iter()
+            .for_each(|(name, text)| journal::replace(&fixture.path(name), Some(text), 0o644).unwrap());
         fixture
     }
 
@@ -16,8 +18,16 @@ impl Fixture {
 
     /// `*` selects all. Makes only the first `limit` changes, and returns how many there are.
     fn select_partly(&self, names: &[&str], limit: usize) -> usize {
-        let named = names.iter().filter(|name| **name != "*").map(|name| ((*name).to_owned(), None)).collect();
-        let selection = Selection { all: names.contains(&"*"), named, ..Selection::default() };
+        let named = names
+            .iter()
+            .filter(|name| **name != "*")
+            .map(|name| ((*name).to_owned(), None))
+            .collect();
+        let selection = Selection {
+            all: names.contains(&"*"),
+            named,
+            ..Selection::default()
+        };
         let mut journal = Journal::open(self.0.path()).unwrap();
         let all = changes(&[self.path("first"), self.path("second")], &selection, &mut journal).unwrap();
         journal.apply(Reader::Hosts, &all[..limit.min(all.len())]).unwrap();
@@ -34,7 +44,10 @@ impl Fixture {
     }
 
     fn hosts(&self, folder: &str) -> Table {
-        let file: Table = fs::read_to_string(self.path(folder).join(FILE)).unwrap().parse().unwrap();
+        let file: Table = fs::read_to_string(self.path(folder).join(FILE))
+            .unwrap()
+            .parse()
+            .unwrap();
         assert!(file["host"].get("http://127.0.0.1:4001").is_some(), "{file}");
         file
     }
@@ -56,7 +69,10 @@ impl Fixture {
 }
 
 const OPERATORS: &[(&str, &str)] = &[
-    ("first/own.example/hosts.toml", "server = 'https://own.example'\r\n[host.'https://nydus.example']"),
+    (
+        "first/own.example/hosts.toml",
+        "server = 'https://own.example'\r\n[host.'https://nydus.example']",
+    ),
     ("first/tls.example_5000_/ca.crt", "PEM"),
     ("first/tls.example_5000_/me.cert", "PEM"),
     ("first/tls.example_5000_/me.key", "PEM"),
@@ -71,11 +87,18 @@ fn every_folder_gets_the_mirror_and_keeps_its_settings() {
     let before = node.tree();
     node.select(&["*"]);
     assert_eq!(node.hosts("first/_default").len(), 1);
-    assert!(node.hosts("first/own.example")["host"].get("https://nydus.example").is_some());
+    assert!(
+        node.hosts("first/own.example")["host"]
+            .get("https://nydus.example")
+            .is_some()
+    );
     let tls = node.hosts("first/tls.example_5000_");
     assert_eq!(tls["ca"][0], node.value("first/tls.example_5000_/ca.crt"));
     assert_eq!(tls["client"][0][1], node.value("first/tls.example_5000_/me.key"));
-    assert_eq!(node.hosts("first/docker.example")["ca"][0], node.value("second/docker.example/ca.crt"));
+    assert_eq!(
+        node.hosts("first/docker.example")["ca"][0],
+        node.value("second/docker.example/ca.crt")
+    );
 
     node.select(&["tls.example:5000", "own.example"]);
     assert_eq!(node.hosts("first/tls.example_5000_"), tls);
@@ -86,12 +109,26 @@ fn every_folder_gets_the_mirror_and_keeps_its_settings() {
 
 #[test]
 fn new_folder_repeats_the_default_that_it_hides() {
-    let node = Fixture::with(&[("first/_default/hosts.toml", "[host.'https://m.example']\nca = 'm.crt'\n")]);
+    let node = Fixture::with(&[(
+        "first/_default/hosts.toml",
+        "[host.'https://m.example']\nca = 'm.crt'\n",
+    )]);
     node.select(&["r.example"]);
-    assert_eq!(node.hosts("first/r.example")["host"]["https://m.example"]["ca"], node.value("first/_default/m.crt"));
-    fs::write(node.path("first/_default/hosts.toml"), "[host.'https://next.example']\n").unwrap();
+    assert_eq!(
+        node.hosts("first/r.example")["host"]["https://m.example"]["ca"],
+        node.value("first/_default/m.crt")
+    );
+    fs::write(
+        node.path("first/_default/hosts.toml"),
+        "[host.'https://next.example']\n",
+    )
+    .unwrap();
     node.select(&["r.example"]);
-    assert!(node.hosts("first/r.example")["host"].get("https://next.example").is_some());
+    assert!(
+        node.hosts("first/r.example")["host"]
+            .get("https://next.example")
+            .is_some()
+    );
 }
 
 #[test]
@@ -113,19 +150,31 @@ fn later_edits_and_certificates_stay() {
     let node = Fixture::with(&[]);
     node.select(&["a.example", "b.example"]);
     let edited = node.path("first/a.example/hosts.toml");
-    fs::write(&edited, fs::read_to_string(&edited).unwrap() + "[host.'https://m.example']\n").unwrap();
+    fs::write(
+        &edited,
+        fs::read_to_string(&edited).unwrap() + "[host.'https://m.example']\n",
+    )
+    .unwrap();
     fs::write(node.path("first/b.example/ca.crt"), "PEM").unwrap();
     node.select(&["a.example", "b.example"]);
-    assert_eq!(node.hosts("first/b.example")["ca"][0], node.value("first/b.example/ca.crt"));
+    assert_eq!(
+        node.hosts("first/b.example")["ca"][0],
+        node.value("first/b.example/ca.crt")
+    );
     node.select(&[]);
     assert_eq!(fs::read_to_string(edited).unwrap(), "[host.'https://m.example']\n");
-    assert_eq!(list(&node.path("first/b.example")).unwrap(), [node.path("first/b.example/ca.crt")].into());
+    assert_eq!(
+        list(&node.path("first/b.example")).unwrap(),
+        [node.path("first/b.example/ca.crt")].into()
+    );
 }
 
 #[test]
 fn files_of_a_chart_without_journal_are_removed() {
-    let node =
-        Fixture::with(&[("first/r.example/hosts.toml", &format!("{CHART_HEADER}server = 'https://r.example'\n"))]);
+    let node = Fixture::with(&[(
+        "first/r.example/hosts.toml",
+        &format!("{CHART_HEADER}server = 'https://r.example'\n"),
+    )]);
     node.select(&[]);
     assert_eq!(node.tree(), BTreeMap::new());
 }
@@ -133,7 +182,10 @@ fn files_of_a_chart_without_journal_are_removed() {
 #[test]
 fn file_with_rewrite_is_left_alone() {
     let text = "[host.'https://harbor.example'.rewrite]\n'(.*)' = 'proxy/$1'\n";
-    let fixture = Fixture::with(&[("first/docker.io/hosts.toml", text), ("first/_default/hosts.toml", text)]);
+    let fixture = Fixture::with(&[
+        ("first/docker.io/hosts.toml", text),
+        ("first/_default/hosts.toml", text),
+    ]);
     let before = fixture.tree();
     for names in [&["docker.io", "quay.io"][..], &["*"]] {
         fixture.select(names);
