@@ -364,7 +364,8 @@ impl Platform {
 
     /// Ranks `offered` for this platform, lower being better; `None` if it does not run here.
     pub(crate) fn distance(&self, offered: &Self) -> Option<u32> {
-        let (wanted, offered) = (self.normalized(), offered.normalized());
+        let wanted = self.normalized();
+        let offered = offered.normalized();
         if wanted.os != offered.os || wanted.architecture != offered.architecture {
             return None;
         }

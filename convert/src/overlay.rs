@@ -185,7 +185,8 @@ fn renumber(kind: &mut NodeKind, index: usize, count: usize) {
 
 /// Removes the whiteouts of the lowest layer, where they have nothing to hide.
 fn drop_whiteouts(layer: &mut Layer) {
-    let (tree, whiteouts) = (&mut layer.tree, layer.whiteouts);
+    let tree = &mut layer.tree;
+    let whiteouts = layer.whiteouts;
     for dir in nodes(tree) {
         let Some(children) = tree.children(dir) else { continue };
         let hiding = children
@@ -225,7 +226,8 @@ impl Merger<'_> {
                 let existing = self.children(lower).get(&name).copied();
                 if let Some(existing) = existing.filter(|&existing| self.tree.children(existing).is_some()) {
                     let Node { stat, xattrs, .. } = self.tree.node_mut(id);
-                    let (stat, xattrs) = (std::mem::take(stat), std::mem::take(xattrs));
+                    let stat = std::mem::take(stat);
+                    let xattrs = std::mem::take(xattrs);
                     let node = self.tree.node_mut(existing);
                     (node.stat, node.xattrs) = (stat, xattrs);
                     self.apply(id, existing, false);

@@ -142,7 +142,9 @@ fn misplaced(info: &BlobInfo, chunk: &Chunk) -> VerifyError {
 ///
 /// Returns `referenced`, with the context from `table` for members of batches and gzip streams.
 pub fn chunks(info: &BlobInfo, referenced: Arc<ChunkTable>, table: &[u8]) -> Result<Arc<ChunkTable>, VerifyError> {
-    let (mut found, mut parts, mut mismatch) = (0, false, None);
+    let mut found = 0;
+    let mut parts = false;
+    let mut mismatch = None;
     let visited = BlobTable::visit(info, table, |own| {
         parts |= own.container.is_some();
         match referenced.at(own.index, own.plain.start) {
@@ -319,7 +321,8 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
                 return Err(differs(path, "device number", attr.rdev, rdev));
             }
             if !lenient && (attr.mtime, attr.mtime_nsec) != (wanted.mtime, wanted.mtime_nsec) {
-                let (found, wanted) = (time(attr.mtime, attr.mtime_nsec), time(wanted.mtime, wanted.mtime_nsec));
+                let found = time(attr.mtime, attr.mtime_nsec);
+                let wanted = time(wanted.mtime, wanted.mtime_nsec);
                 return Err(differs(path, "modification time", found, wanted));
             }
             let mut found = self.image.xattrs(ino).map_err(metadata)?;

@@ -179,7 +179,8 @@ impl<R: Read> Indexer<R> {
         let open = self.open.as_mut().expect("a point was opened for the chunk");
         (open.stored_end, open.plain_end) = (self.at, self.plain_at);
         // Points are closed long before 4 GiB, and there are fewer than chunks.
-        let (context, offset) = (self.points.len() as u32, (plain - open.from.plain) as u32);
+        let context = self.points.len() as u32;
+        let offset = (plain - open.from.plain) as u32;
         (Codec::Zran { context, offset }, stored..self.at)
     }
 
@@ -422,7 +423,8 @@ mod tests {
         ) {
             let texts: Vec<Vec<u8>> = lens.iter().map(|&len| text(len, seed)).collect();
             let members: Vec<&[u8]> = texts.iter().map(Vec::as_slice).collect();
-            let (plain, stream) = (texts.concat(), gzip(&members, level));
+            let plain = texts.concat();
+            let stream = gzip(&members, level);
             let mut indexer = Indexer::new(&stream[..]);
             let mut chunks = Vec::new();
             let mut at = 0;

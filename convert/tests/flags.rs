@@ -278,7 +278,8 @@ fn invalid_or_oversized_inputs_fail_early() {
         std::fs::File::create(&path).unwrap().set_len(size).unwrap();
         path.display().to_string()
     };
-    let (fits, large) = (zeros("fits", 2 << 30), zeros("large", 1 << 40));
+    let fits = zeros("fits", 2 << 30);
+    let large = zeros("large", 1 << 40);
     assert_errors(
         env!("CARGO_BIN_EXE_nydus-image"),
         &[

@@ -101,7 +101,8 @@ impl BackendSource {
         inherited: Responses,
         on_response: OnResponse,
     ) -> CredentialSource {
-        let (mountpoint, inherited) = (mountpoint.to_owned(), Mutex::new(inherited));
+        let mountpoint = mountpoint.to_owned();
+        let inherited = Mutex::new(inherited);
         let mount = Arc::new(ImageClient {
             source: self.clone(),
             mountpoint,
@@ -202,7 +203,9 @@ impl ImageClient {
         let listing = self.clone();
         let name = repository.clone();
         CredentialSource::new(move || {
-            let (mount, repository, answered) = (self.clone(), repository.clone(), answered.clone());
+            let mount = self.clone();
+            let repository = repository.clone();
+            let answered = answered.clone();
             async move {
                 // Every request but the first follows a rejected credential.
                 let refused = if answered.load(Ordering::Relaxed) {

@@ -22,7 +22,8 @@ impl From<SystemTime> for Timestamp {
         let of_day = since.as_secs() % 86_400;
         // Days since 0000-03-01, so that a leap day is the last of its year; then eras of 400 years.
         let shifted = days.cast_signed() + 719_468;
-        let (era, of_era) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
+        let era = shifted.div_euclid(146_097);
+        let of_era = shifted.rem_euclid(146_097);
         let of_era_year = (of_era - of_era / 1_460 + of_era / 36_524 - of_era / 146_096) / 365;
         let of_year = of_era - (365 * of_era_year + of_era_year / 4 - of_era_year / 100);
         let shifted_month = (5 * of_year + 2) / 153;

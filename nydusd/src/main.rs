@@ -100,7 +100,8 @@ fn open_log(global: &cli::Global, role: &Role) -> anyhow::Result<log::LevelContr
 }
 
 async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> anyhow::Result<()> {
-    let (global, fuse) = (&invocation.global, &invocation.fuse);
+    let global = &invocation.global;
+    let fuse = &invocation.fuse;
     if fuse.shared_dir.is_some() {
         bail!("--shared-dir is not supported: this daemon serves images (use --bootstrap)");
     }
@@ -153,7 +154,8 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
     let mut terminate = signal(SignalKind::terminate()).context("could not watch for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("could not watch for SIGINT")?;
     if let Some(inherited) = inherited {
-        let (daemon, apisock) = (daemon.clone(), global.apisock.clone());
+        let daemon = daemon.clone();
+        let apisock = global.apisock.clone();
         tokio::task::spawn_blocking(move || inherited.take_over(&daemon, apisock.as_deref())).await??;
     } else if !wait_for_takeover {
         if let Some((spec, extensions)) = initial_image(invocation)? {
@@ -166,7 +168,8 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
         }
         daemon.run()?;
         if matches!(role, Role::First) || global.supervisor.is_some() {
-            let (daemon, apisock) = (daemon.clone(), global.apisock.clone());
+            let daemon = daemon.clone();
+            let apisock = global.apisock.clone();
             let started = tokio::task::spawn_blocking(move || daemon.start_holder(apisock.as_deref())).await?;
             if let Err(error) = started {
                 tracing::warn!(%error, "cannot start nydus-holder; failover is disabled");
@@ -240,7 +243,8 @@ fn backend_source(global: &cli::Global) -> anyhow::Result<Option<BackendSource>>
 
 /// Returns the image that the command line mounts.
 fn initial_image(invocation: &Invocation) -> anyhow::Result<Option<(AnySpec, config::Extensions)>> {
-    let (global, fuse) = (&invocation.global, &invocation.fuse);
+    let global = &invocation.global;
+    let fuse = &invocation.fuse;
     let Some(bootstrap) = &fuse.bootstrap else {
         return Ok(None);
     };

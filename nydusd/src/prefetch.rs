@@ -89,7 +89,8 @@ impl Prefetcher {
         if let Some(profiles) = image.profiles() {
             // The first read may come before the task runs.
             self.recorder.begin();
-            let (repository, shared) = (image.route.place(), SharedProfile::of(image));
+            let repository = image.route.place();
+            let shared = SharedProfile::of(image);
             let recording = self
                 .recorder
                 .clone()

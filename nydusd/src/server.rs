@@ -205,7 +205,8 @@ impl Call {
                 .ok_or_else(|| ApiError::bad_request(missing))
         };
         let without_body = |call| if body.is_empty() { Ok(call) } else { Err(bad_request()) };
-        let (get, put) = (*method == Method::GET, *method == Method::PUT);
+        let get = *method == Method::GET;
+        let put = *method == Method::PUT;
         match path {
             "/api/v1/daemon" | "/api/v2/daemon" if get => without_body(Self::Info {
                 mounts: path == "/api/v1/daemon",
@@ -290,7 +291,8 @@ fn parse_body<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, ApiError
         return Err(ApiError::bad_request("BadRequest"));
     }
     text::from_json(body).map_err(|error| {
-        let (line, column) = (error.line(), error.column());
+        let line = error.line();
+        let column = error.column();
         let text = error.to_string();
         let text = text.split(" at line ").next().unwrap_or_default();
         ApiError::bad_request(format!("ParseBody(Error({text:?}, line: {line}, column: {column}))"))

@@ -168,7 +168,8 @@ impl Trace {
             return json!({"traceEvents": [], "otherData": {"reads": 0}});
         };
         let began = log.began.unwrap_or_else(Instant::now);
-        let (mut events, mut lanes) = (Vec::new(), Lanes::default());
+        let mut events = Vec::new();
+        let mut lanes = Lanes::default();
         let mut event = |name: &str, group: &'static str, span: &Span| {
             let lane = lanes.of(group, span.from, span.to);
             let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);

@@ -163,7 +163,8 @@ impl Bound {
 
     /// Loads the identity in `data_dir` and the cluster key, and binds the sockets.
     pub async fn bind(config: Config, data_dir: &Path) -> Result<Self, NodeError> {
-        let (dir, key_file) = (data_dir.to_owned(), config.cluster_key_file.clone());
+        let dir = data_dir.to_owned();
+        let key_file = config.cluster_key_file.clone();
         let read = move || {
             let identity = Identity::take_up(&dir)?;
             Ok::<_, NodeError>((identity, ClusterKeys::read(&key_file)?, PeerCache::read(&dir)))
@@ -300,7 +301,8 @@ impl Bound {
         });
         let serving = tokio::spawn(server.run(listener, quit.clone()));
         let joining = tokio::spawn(joining.run());
-        let (started, serving) = (Instant::now(), Mutex::new(Some(serving)));
+        let started = Instant::now();
+        let serving = Mutex::new(Some(serving));
         Ok(Node {
             identity,
             pool,

@@ -190,7 +190,8 @@ impl Mirror {
             source: std::io::Error::other(join),
         });
         let store = store??;
-        let (mut secret, mut id) = ([0; 32], [0; 8]);
+        let mut secret = [0; 32];
+        let mut id = [0; 8];
         let mut random = std::fs::File::open("/dev/urandom").map_err(MirrorError::Random)?;
         random
             .read_exact(&mut secret)

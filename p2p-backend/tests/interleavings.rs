@@ -245,7 +245,9 @@ fn change_during_digest_check_prevents_seal() {
     explore(|| {
         let fixture = fixture();
         fixture.fill(RIGHT);
-        let (liar, prover, other) = (fixture.clone(), fixture.clone(), fixture.clone());
+        let liar = fixture.clone();
+        let prover = fixture.clone();
+        let other = fixture.clone();
         let lying = thread::spawn(move || {
             liar.lose(1);
             for claim in liar.claim(1..2) {

@@ -247,10 +247,8 @@ mod tests {
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         gzip.write_all(&plain).expect("memory");
         let gzip = gzip.finish().expect("memory");
-        let (zstd, lz4) = (
-            encode(Compressor::Zstd, &plain).1,
-            encode(Compressor::Lz4Block, &plain).1,
-        );
+        let zstd = encode(Compressor::Zstd, &plain).1;
+        let lz4 = encode(Compressor::Lz4Block, &plain).1;
         for (codec, stored) in [(Codec::Zstd, &*zstd), (Codec::Lz4Block, &*lz4), (Codec::Gzip, &*gzip)] {
             assert_eq!(decode(codec, stored, 5000).expect("exact"), plain);
             // A chunk may be the beginning of a gzip member.

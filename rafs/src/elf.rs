@@ -52,15 +52,17 @@ pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Need
         return None;
     }
     let table = read_u64(&header, 32)?;
-    let (size, count) = (
-        u16::from_le_bytes(number(&header, 54)?),
-        u16::from_le_bytes(number(&header, 56)?),
-    );
+    let size = u16::from_le_bytes(number(&header, 54)?);
+    let count = u16::from_le_bytes(number(&header, 56)?);
     let length = Some(u64::from(size) * u64::from(count)).filter(|length| *length <= 1 << 16)?;
     let table = read(table..table.checked_add(length)?)?;
-    let (mut needs, mut loaded, mut dynamic) = (Needs::default(), Vec::new(), None);
+    let mut needs = Needs::default();
+    let mut loaded = Vec::new();
+    let mut dynamic = None;
     for entry in table.chunks_exact(usize::from(size).max(56)) {
-        let (offset, address, length) = (read_u64(entry, 8)?, read_u64(entry, 16)?, read_u64(entry, 32)?);
+        let offset = read_u64(entry, 8)?;
+        let address = read_u64(entry, 16)?;
+        let length = read_u64(entry, 32)?;
         let range = offset..offset.checked_add(length)?;
         match u32::from_le_bytes(number(entry, 0)?) {
             PT_LOAD => loaded.push((address, range)),
@@ -99,7 +101,8 @@ pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Need
         .min(first.saturating_add(MAX_STRTAB_READ));
     let strings = read(offset.checked_add(first)?..offset.checked_add(end)?)?;
     let named = |wanted: &'static [u64]| {
-        let (tags, strings) = (&tags, &strings);
+        let tags = &tags;
+        let strings = &strings;
         tags.iter()
             .filter(move |(tag, _)| wanted.contains(tag))
             .filter_map(move |(_, at)| text(strings, usize::try_from(at.checked_sub(first)?).ok()?))

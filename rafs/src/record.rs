@@ -53,7 +53,8 @@ impl ChunkRecord {
     /// position.
     pub(crate) fn chunk(&self, blob: &BlobInfo, at: u64) -> Result<Chunk, FormatError> {
         let bad = |why: String| invalid("chunk record", at, why);
-        let (plain_size, stored_size) = (self.plain_size.get(), self.stored_size.get());
+        let plain_size = self.plain_size.get();
+        let stored_size = self.stored_size.get();
         if plain_size == 0 || plain_size > MAX_CHUNK_SIZE {
             return Err(bad(format!(
                 "a chunk has 1 to {MAX_CHUNK_SIZE} bytes, not {plain_size}"

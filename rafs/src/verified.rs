@@ -84,7 +84,8 @@ impl Decoder {
     }
 
     fn plain(&mut self, chunk: &Chunk, stored: &[u8]) -> Result<Vec<u8>, ChunkError> {
-        let (wanted, found) = (chunk.stored.end - chunk.stored.start, stored.len() as u64);
+        let wanted = chunk.stored.end - chunk.stored.start;
+        let found = stored.len() as u64;
         if found != wanted {
             return Err(ChunkError::StoredLength {
                 chunk: chunk.index,

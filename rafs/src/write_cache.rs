@@ -124,11 +124,13 @@ mod tests {
             puts in prop::collection::vec((0..40 * WINDOW_SIZE, prop_oneof![1usize..200, Just(WINDOW_SIZE as usize + 7)]), 0..80),
             extend_to in 0..50 * WINDOW_SIZE,
         ) {
-            let (mut file, mut expected) = (Cursor::new(Vec::new()), Vec::new());
+            let mut file = Cursor::new(Vec::new());
+            let mut expected = Vec::new();
             let mut cache = WriteCache::new(&mut file);
             for (turn, &(at, len)) in puts.iter().enumerate() {
                 let bytes = vec![turn as u8 + 1; len];
-                let (start, end) = (at as usize, at as usize + len);
+                let start = at as usize;
+                let end = at as usize + len;
                 expected.resize(expected.len().max(end), 0);
                 expected[start..end].copy_from_slice(&bytes);
                 cache.put(at, &bytes).expect("memory");

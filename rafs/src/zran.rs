@@ -114,7 +114,10 @@ fn empty_dynamic(bits: &mut Bits) {
         bits.push(length, 3);
     }
     // Codes count up in the order 0, 1, 17, 18 and are stored with the highest bit first.
-    let (zero, one, few, many) = (0b00, 0b10, 0b01, 0b11);
+    let zero = 0b00;
+    let one = 0b10;
+    let few = 0b01;
+    let many = 0b11;
     bits.push(many, 2);
     bits.push(138 - 11, 7);
     bits.push(many, 2);

@@ -374,7 +374,8 @@ impl Daemons {
     /// needs the image.
     pub fn mount_ahead(&self, record: &Record) {
         if self.inner.premounts() {
-            let (image, attempt) = (record.id, self.inner.attempt(record));
+            let image = record.id;
+            let attempt = self.inner.attempt(record);
             jobs::spawn(async move {
                 if let Err(error) = attempt.await {
                     tracing::info!(image, %error, "cannot mount the pulled image; retrying when a container needs it");
@@ -667,8 +668,10 @@ impl Inner {
     /// Writes the configuration of an image and records the intent to mount it.
     async fn prepare(&self, daemon: &Daemon, record: &Record, stage: Stage) -> Result<Prepared, ServeError> {
         let image = record.id;
-        let (layout, labels) = (self.layout.clone(), record.labels.clone());
-        let (template, settings) = (self.template.clone(), self.settings.clone());
+        let layout = self.layout.clone();
+        let labels = record.labels.clone();
+        let template = self.template.clone();
+        let settings = self.settings.clone();
         let no_reference = local_blobs::lacks_reference(&template, &labels);
         if no_reference {
             self.repositories.refresh_for_loaded().await;
@@ -745,7 +748,8 @@ impl Inner {
         let owner = root_owner(self.layout.rafs(image)).await?;
         instance.stage = Stage::Live;
         let meta = self.meta.clone();
-        let (reference, blobs) = (instance.image.clone(), instance.blobs.as_ref().map_or(0, Vec::len));
+        let reference = instance.image.clone();
+        let blobs = instance.blobs.as_ref().map_or(0, Vec::len);
         let recorded = blocking::spawn(move || meta.set_instance(&instance)).await;
         if let Err(error) = recorded
             .map_err(|error| ServeError::Records(error.to_string()))
@@ -781,7 +785,9 @@ impl Inner {
             .into_iter()
             .filter(|found| found.daemon == daemon.name)
             .map(|found| found.id);
-        let (inner, daemon, present) = (&self, &daemon, &present);
+        let inner = &self;
+        let daemon = &daemon;
+        let present = &present;
         futures::stream::iter(images)
             .for_each_concurrent(MAX_CONCURRENT_REMOUNTS, async |image| {
                 match inner
@@ -966,7 +972,8 @@ impl Inner {
             }
             state.watched = true;
         }
-        let (inner, daemon) = (self.clone(), daemon.clone());
+        let inner = self.clone();
+        let daemon = daemon.clone();
         let reporter = inner.clone();
         let reported = daemon.clone();
         let reporting = jobs::JOBS.track(async move { reporter.caches.keep_reporting(&reported).await });

@@ -394,10 +394,12 @@ impl Meta {
     /// layers above it.
     pub(crate) fn containers(&self, images: &[u64]) -> Result<Vec<Vec<String>>> {
         self.db.read(|txn| {
-            let (snapshots, names) = (txn.open_table(SNAPSHOTS)?, txn.open_table(NAMES)?);
+            let snapshots = txn.open_table(SNAPSHOTS)?;
+            let names = txn.open_table(NAMES)?;
             let children = txn.open_table(CHILDREN)?;
             let of_image = |image: &u64| {
-                let (mut keys, mut parents) = (Vec::new(), vec![*image]);
+                let mut keys = Vec::new();
+                let mut parents = vec![*image];
                 while let Some(parent) = parents.pop() {
                     for row in children.range((parent, 0)..=(parent, u64::MAX))? {
                         let Some(key) = names.get(row?.0.value().1)? else {

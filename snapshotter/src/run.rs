@@ -139,7 +139,8 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         }));
     }
     tokio::spawn(daemons::failures::keep_reporting(daemons.clone(), mirror.clone()));
-    let (repositories, mirror) = (daemons.repositories().clone(), Mirror::at(&mirror));
+    let repositories = daemons.repositories().clone();
+    let mirror = Mirror::at(&mirror);
     let is_indexing = plain.cluster_index;
     let plain = PlainImages::start(
         plain,

@@ -104,7 +104,8 @@ pub(crate) fn run(rounds: usize) -> Result<()> {
     let gib: u64 = std::env::var("GIB")
         .map_or(Ok(2), |text| text.parse())
         .context("`GIB` is not a number")?;
-    let (mut fixture, keys) = (Fixture::new(gib << 30)?, std::env::var("BULK").ok());
+    let mut fixture = Fixture::new(gib << 30)?;
+    let keys = std::env::var("BULK").ok();
     let is_picked = |key: &str| {
         keys.as_ref()
             .is_none_or(|keys| keys.split(',').any(|picked| picked == key))
@@ -160,11 +161,9 @@ pub(crate) fn run(rounds: usize) -> Result<()> {
 impl Fixture {
     fn new(size: u64) -> Result<Self> {
         let scratch = Scratch::new("bulk")?;
-        let (root, blobs, bootstrap) = (
-            scratch.dir("root")?,
-            scratch.dir("blobs")?,
-            scratch.path().join("bootstrap"),
-        );
+        let root = scratch.dir("root")?;
+        let blobs = scratch.dir("blobs")?;
+        let bootstrap = scratch.path().join("bootstrap");
         // A first file of another size shifts the chunks against the mirror's pieces.
         std::fs::write(root.join("config"), noise(0, 5000))?;
         let mut weights = std::fs::File::create(root.join("weights"))?;
@@ -183,7 +182,8 @@ impl Fixture {
             .next()
             .context("nydus-image made no blob")??
             .file_name();
-        let (host, dir) = (format!("127.0.0.1:{}", free_port()?), scratch.path().display());
+        let host = format!("127.0.0.1:{}", free_port()?);
+        let dir = scratch.path().display();
         let kinds = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
         let temporary = kinds.map(|kind| format!("{kind}_temp_path {dir}/tmp;")).concat();
         let config = format!(
@@ -198,10 +198,8 @@ impl Fixture {
             .arg(scratch.path().join("nginx.conf"));
         let mut nginx = Process::start("nginx", command, &scratch.path().join("nginx.log"))?;
         nginx.wait_until(|| TcpStream::connect(&host).is_ok())?;
-        let (blob, far) = (
-            format!("/v2/model/blobs/sha256:{}", id.display()),
-            ThrottlingProxy::open(&host, FAR)?,
-        );
+        let blob = format!("/v2/model/blobs/sha256:{}", id.display());
+        let far = ThrottlingProxy::open(&host, FAR)?;
         Ok(Self {
             size,
             bootstrap,
@@ -240,12 +238,10 @@ impl Fixture {
             .map_or(bin("nydusd")?, PathBuf::from);
         let mount = || Mounted::launch(Command::new(nydusd), &self.bootstrap, &config, dir);
         let mounted = (stack != Stack::Curl).then(mount).transpose()?;
-        let (file, begin) = (
-            mounted
-                .as_ref()
-                .map_or(dir.join("cache/copy"), |it| it.path.join("weights")),
-            Instant::now(),
-        );
+        let file = mounted
+            .as_ref()
+            .map_or(dir.join("cache/copy"), |it| it.path.join("weights"));
+        let begin = Instant::now();
         let children = children_cpu()?;
         match (stack, maps) {
             (Stack::Curl, _) => curl(&format!("http://{registry}{}", self.blob), &file)
@@ -286,7 +282,8 @@ impl Fixture {
     fn compare_hits(&self, rounds: usize) -> Result<()> {
         let mirror = Self::mirror(&self.scratch.dir("hits")?, &self.host)?;
         let address = &mirror.listen;
-        let (mut nginx, mut mirror) = (Series::default(), Series::default());
+        let mut nginx = Series::default();
+        let mut mirror = Series::default();
         let time = |host: &str| {
             let begin = Instant::now();
             curl(&format!("http://{host}{}", self.blob), Path::new("/dev/null")).map(|()| begin.elapsed().as_secs_f64())

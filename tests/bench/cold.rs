@@ -143,7 +143,8 @@ impl Alternative {
         self.cpu.push(process::cpu_seconds(mounted.process.pid())?);
         self.second.push(time_workload(&mounted.path, workload)?);
         if records {
-            let (profiles, again) = (dir.join("cache/profiles"), dir.join("learned"));
+            let profiles = dir.join("cache/profiles");
+            let again = dir.join("learned");
             let learned = || nydus_tests::node::cache::has_profile(&profiles);
             mounted.process.wait_until(learned)?;
             drop(mounted);

@@ -34,7 +34,8 @@ struct Table {
 
 pub(crate) fn run(fixture: &Fixture) -> Result<()> {
     let other = |variable: &str| std::env::var_os(variable).map(PathBuf::from);
-    let (nydusify, nydus_image) = (other("OTHER_NYDUSIFY"), other("OTHER_NYDUS_IMAGE"));
+    let nydusify = other("OTHER_NYDUSIFY");
+    let nydus_image = other("OTHER_NYDUS_IMAGE");
     whole(fixture, nydusify.as_deref(), nydus_image.as_deref())?;
     create(fixture, nydus_image.as_deref())
 }
@@ -131,7 +132,8 @@ fn largest_layer(fixture: &Fixture) -> Result<(PathBuf, PathBuf)> {
     let mut blobs: Vec<_> = std::fs::read_dir(layout.join("blobs/sha256"))?.collect::<std::io::Result<_>>()?;
     blobs.sort_by_key(|blob| blob.metadata().map(|metadata| metadata.len()).unwrap_or_default());
     let largest = blobs.pop().context("an image without layers")?.path();
-    let (directory, tar) = (fixture.dir("layer")?, fixture.dir("tar")?.join("layer.tar"));
+    let directory = fixture.dir("layer")?;
+    let tar = fixture.dir("tar")?.join("layer.tar");
     run_quietly(Command::new("tar").arg("-xf").arg(largest).arg("-C").arg(&directory))?;
     run_quietly(
         Command::new("tar")

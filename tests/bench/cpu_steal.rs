@@ -33,7 +33,8 @@ impl StealMonitor {
             threads: Vec::new(),
         };
         for cpu in (0..CpuSet::count()).filter(|cpu| all.is_set(*cpu).unwrap_or(false)) {
-            let (stop, stolen) = (monitor.stop.clone(), monitor.stolen.clone());
+            let stop = monitor.stop.clone();
+            let stolen = monitor.stolen.clone();
             let (sender, receiver) = std::sync::mpsc::channel();
             monitor.threads.push(std::thread::spawn(move || {
                 let ready = pin_realtime(cpu);

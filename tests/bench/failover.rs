@@ -71,7 +71,8 @@ pub(crate) struct Daemon {
 
 impl Daemon {
     pub(crate) async fn start(dir: &Path, bootstraps: &[PathBuf], blobs: &Path) -> Result<Self> {
-        let (mount, socket) = (dir.join("mnt"), dir.join("api.sock"));
+        let mount = dir.join("mnt");
+        let socket = dir.join("api.sock");
         std::fs::create_dir_all(&mount)?;
         let mut command = Command::new(bin("nydusd")?);
         command
@@ -119,7 +120,8 @@ impl Daemon {
     pub(crate) fn kill(&self) -> Result<f64> {
         let old = self.pid()?.cast_signed();
         kill(Pid::from_raw(old), Signal::SIGKILL)?;
-        let (mut longest, begin) = (Duration::ZERO, Instant::now());
+        let mut longest = Duration::ZERO;
+        let begin = Instant::now();
         // The kernel never answers statfs from its cache.
         while !self
             .holder

@@ -54,9 +54,11 @@ pub(crate) async fn run() -> Result<()> {
 
 /// Returns the packets and bytes per second that each member sends.
 async fn sample(net: &VirtualNet) -> Result<[f64; 2]> {
-    let (begin, before) = (Instant::now(), sent(net)?);
+    let begin = Instant::now();
+    let before = sent(net)?;
     tokio::time::sleep(SAMPLE_TIME).await;
-    let (seconds, after) = (begin.elapsed().as_secs_f64(), sent(net)?);
+    let seconds = begin.elapsed().as_secs_f64();
+    let after = sent(net)?;
     Ok([0, 1].map(|counter| (after[counter] - before[counter]) as f64 / seconds / MEMBERS as f64))
 }
 

@@ -34,12 +34,15 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
         tokio::time::sleep(IDLE).await;
         let anonymous =
             || anyhow::Ok(memory_usage(daemon.pid()?, Memory::Anonymous).context("nydusd runs")? as f64 / 1e6);
-        let (idle, descriptors) = (anonymous()?, descriptors(daemon.pid()?)?);
+        let idle = anonymous()?;
+        let descriptors = descriptors(daemon.pid()?)?;
         let stalls = (0..rounds).map(|_| daemon.kill()).collect::<Result<Series>>()?;
-        let (after, shared) = (anonymous()?, shared_memory(daemon.pid()?)? as f64 / 1e6);
+        let after = anonymous()?;
+        let shared = shared_memory(daemon.pid()?)? as f64 / 1e6;
         let begin = Instant::now();
         std::fs::metadata(daemon.mount.join("0/0/file-0.js"))?;
-        let (lookup, descriptors) = (begin.elapsed().as_secs_f64(), descriptors.len());
+        let lookup = begin.elapsed().as_secs_f64();
+        let descriptors = descriptors.len();
         println!(
             "| {images} | {files} | {idle:.1} | {after:.1} | {shared:.1} | {descriptors} | {stalls} | {lookup:.3} |"
         );
@@ -50,10 +53,12 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
 
 /// Builds an image that shares no chunk with the others, and returns its bootstrap.
 fn build(dir: &Path, blobs: &Path, image: usize, files: usize) -> Result<PathBuf> {
-    let (layer, bootstrap) = (dir.join("layer.tar"), dir.join(format!("{image}.boot")));
+    let layer = dir.join("layer.tar");
+    let bootstrap = dir.join(format!("{image}.boot"));
     let mut tar = tar::Builder::new(std::io::BufWriter::new(std::fs::File::create(&layer)?));
     for file in 0..files {
-        let (mut header, content) = (tar::Header::new_gnu(), format!("{image} {file}"));
+        let mut header = tar::Header::new_gnu();
+        let content = format!("{image} {file}");
         header.set_size(content.len() as u64);
         header.set_mode(0o644);
         header.set_uid(0);

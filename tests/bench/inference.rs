@@ -78,10 +78,8 @@ struct Bench {
 
 pub(crate) async fn run(rounds: usize, interrupted: &AtomicBool) -> Result<()> {
     let rows = select()?;
-    let (first_byte, rate) = (
-        Duration::from_millis(env_amount("FIRST_BYTE_MS", 60)?),
-        env_amount("MBPS", 80)?,
-    );
+    let first_byte = Duration::from_millis(env_amount("FIRST_BYTE_MS", 60)?);
+    let rate = env_amount("MBPS", 80)?;
     ensure!(
         !custom_binaries().is_empty(),
         "set `SHOAL_CONTAINERD` to containerd 2.2 or newer, which pulls in parallel"
@@ -118,11 +116,11 @@ pub(crate) async fn run(rounds: usize, interrupted: &AtomicBool) -> Result<()> {
         },
     ) in rows.iter().zip(&all)
     {
-        let (ratio, target) = (
-            total.ratio(&all[0].again),
-            target.map(|it| format!("{it:.1}")).unwrap_or_default(),
-        );
-        let (again, megabytes, memory) = (again.median(), megabytes.median(), memory.median());
+        let ratio = total.ratio(&all[0].again);
+        let target = target.map(|it| format!("{it:.1}")).unwrap_or_default();
+        let again = again.median();
+        let megabytes = megabytes.median();
+        let memory = memory.median();
         println!("| {key} | {total} | {ratio:.2} | {target} | {again:.2} | {megabytes:.0} | {memory:.0} |");
     }
     println!("\nThe warm start is the second container of `{}`.", rows[0].0);
@@ -173,7 +171,8 @@ impl Bench {
             log_level: "info",
             ..Setup::new(&host, "")
         };
-        let (mut nodes, mut seeds) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut seeds = Vec::new();
         for name in if setup.direct { &["a"][..] } else { &["a", "b"] } {
             let member = if setup.direct {
                 None

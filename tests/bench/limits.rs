@@ -36,7 +36,8 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
 
     println!("\n## Limits, with a registry that never responds\n");
     println!("| | limit, s | seconds |\n| --- | ---: | ---: |");
-    let (mut dead, mut ended) = ([Series::default(), Series::default()], Series::default());
+    let mut dead = [Series::default(), Series::default()];
+    let mut ended = Series::default();
     for round in 0..rounds {
         readers(
             &scratch.dir(&format!("n{round}"))?,
@@ -75,7 +76,8 @@ async fn readers(
     dead: &mut [Series; 2],
     ended: &mut Series,
 ) -> Result<()> {
-    let (mount, socket) = (dir.join("mnt"), dir.join("api.sock"));
+    let mount = dir.join("mnt");
+    let socket = dir.join("api.sock");
     std::fs::create_dir_all(&mount)?;
     let mut command = Command::new(bin("nydusd")?);
     command

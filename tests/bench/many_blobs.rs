@@ -44,10 +44,8 @@ pub(crate) fn run() -> Result<()> {
                     .context("the mirror has ended")? as f64
                     / 1e6)
             };
-        let (descriptors, memory) = (
-            std::fs::read_dir(format!("/proc/{}/fd", mirror.pid()))?.count(),
-            megabytes(&mirror)?,
-        );
+        let descriptors = std::fs::read_dir(format!("/proc/{}/fd", mirror.pid()))?.count();
+        let memory = megabytes(&mirror)?;
         mirror.stop()?;
         let du = run_command(Command::new("du").args(["-s", "-B1"]).arg(dir.join("data")))?;
         let disk: f64 = du.split_whitespace().next().context("du prints a number")?.parse()?;

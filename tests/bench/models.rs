@@ -73,7 +73,8 @@ pub(crate) fn run(rounds: usize) -> Result<()> {
     lab.image = run_command(nydusctl(&dir, &["image", "hf://org/model"])?.arg("--mirror-dir=p2p"))?
         .trim()
         .to_owned();
-    let (proof, mut rows) = (begin.elapsed().as_secs_f64(), Rows::default());
+    let proof = begin.elapsed().as_secs_f64();
+    let mut rows = Rows::default();
     for _ in 0..rounds {
         lab.later(|dir| {
             let begin = Instant::now();
@@ -175,10 +176,8 @@ impl Lab {
     fn volumes(&self, dir: &Path, rows: &mut Rows) -> Result<()> {
         let stack = Stack::of_mirror(&dir.join("stack"), MIRROR)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (cri, volumes) = (
-            runtime.block_on(stack.cri())?,
-            Vec::from_iter((0..CONTAINERS).map(|number| dir.join(format!("volume{number}")))),
-        );
+        let cri = runtime.block_on(stack.cri())?;
+        let volumes = Vec::from_iter((0..CONTAINERS).map(|number| dir.join(format!("volume{number}"))));
         volumes.iter().try_for_each(std::fs::create_dir)?;
         let python = |script: &str, file: &Path, more: &[String]| {
             run_command(Command::new("python3").args(["-c", script]).arg(file).args(more))
@@ -229,9 +228,8 @@ impl Lab {
                     / self.size as f64,
             )
         };
-        let (caches, on_disk) = (["stack/snap/cache", "p2p/blobs"], |file: &Path| {
-            Ok(file.metadata()?.blocks() * 512)
-        });
+        let caches = ["stack/snap/cache", "p2p/blobs"];
+        let on_disk = |file: &Path| Ok(file.metadata()?.blocks() * 512);
         // Every volume shows the pages of the one mount below them.
         rows.memory
             .push(copies(&[caches[0], caches[1], "stack/snap/mnt/1"], resident)?);

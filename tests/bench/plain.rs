@@ -23,7 +23,9 @@ const ROWS: [&str; 4] = [
 const CROWD: usize = 8;
 
 async fn cluster(fixture: &Fixture, setup: &Setup, dir: &Path, size: usize) -> Result<Vec<(Node, Runner)>> {
-    let (mut nodes, mut seeds, rate) = (Vec::new(), Vec::new(), LINK.bits_per_second / 8);
+    let mut nodes = Vec::new();
+    let mut seeds = Vec::new();
+    let rate = LINK.bits_per_second / 8;
     for number in 0..size {
         let member = SwarmSettings {
             upload_rate: rate,
@@ -51,17 +53,16 @@ async fn start(runner: &Runner, image: &str, workload: &Workload, [pull, total]:
     nix::unistd::sync();
     let begin = Instant::now();
     runner.pull(image).await?;
-    let (pulled, took) = (begin.elapsed(), runner.time(image, &workload.command).await?);
+    let pulled = begin.elapsed();
+    let took = runner.time(image, &workload.command).await?;
     pull.push(pulled.as_secs_f64());
     total.push((pulled + took.create + took.run_time).as_secs_f64());
     Ok(())
 }
 
 pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
-    let (image, workload) = (
-        fixture.throttled_name(Variant::Source),
-        &fixture.workloads[fixture.workloads.len() - 1],
-    );
+    let image = fixture.throttled_name(Variant::Source);
+    let workload = &fixture.workloads[fixture.workloads.len() - 1];
     let manifest = nydus_tests::image::client(&fixture.registry.host)?
         .manifest("image", "source")
         .await?;
@@ -84,9 +85,11 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
         .await?;
         drop(containerd);
         for (number, (node, runner)) in cluster(fixture, &setup, &dir, 3).await?.iter_mut().enumerate() {
-            let (log, profiles) = (node.dir.join("snapshotter.log"), node.dir.join("cache/profiles"));
+            let log = node.dir.join("snapshotter.log");
+            let profiles = node.dir.join("cache/profiles");
             start(runner, &image, workload, &mut rows[number + 1]).await?;
-            let (text, ended) = (|| std::fs::read_to_string(&log).unwrap_or_default(), Instant::now());
+            let text = || std::fs::read_to_string(&log).unwrap_or_default();
+            let ended = Instant::now();
             ensure!(
                 text().contains("are read lazily") == (number > 0),
                 "{}: {}",
@@ -127,7 +130,8 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
     );
 
     let nodes = cluster(fixture, &setup, &fixture.dir("plain-crowd")?, CROWD).await?;
-    let (before, runtime) = (fixture.throttle.traffic(), tokio::runtime::Handle::current());
+    let before = fixture.throttle.traffic();
+    let runtime = tokio::runtime::Handle::current();
     std::thread::scope(|scope| {
         let pulls: Vec<_> = nodes
             .iter()

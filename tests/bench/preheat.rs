@@ -31,7 +31,8 @@ const STARTED: usize = 16 << 20;
 
 /// Pushes an image of new bytes, and returns its tag.
 async fn push(cluster: &Cluster, seed: u64, size: usize) -> Result<String> {
-    let (tag, layers) = (seed.to_string(), [smoke::noise("data", &noise(seed, size), 512 << 10)?]);
+    let tag = seed.to_string();
+    let layers = [smoke::noise("data", &noise(seed, size), 512 << 10)?];
     image::push(
         &image::client(&cluster.registry.host)?,
         REPOSITORY,
@@ -45,8 +46,10 @@ async fn push(cluster: &Cluster, seed: u64, size: usize) -> Result<String> {
 
 /// The same with a converted one; returns its bootstrap.
 async fn push_lazy(cluster: &Cluster, seed: u64) -> Result<PathBuf> {
-    let (host, tag) = (&cluster.registry.host, push(cluster, seed, STARTED).await?);
-    let (name, dir) = (format!("{host}/{REPOSITORY}:{tag}"), cluster.scratch.dir(&tag)?);
+    let host = &cluster.registry.host;
+    let tag = push(cluster, seed, STARTED).await?;
+    let name = format!("{host}/{REPOSITORY}:{tag}");
+    let dir = cluster.scratch.dir(&tag)?;
     output(&mut nydusify("convert", &name, &format!("{name}-nydus"), &dir)?)?;
     Ok(
         Converted::pull(&image::client(host)?, REPOSITORY, &format!("{tag}-nydus"), &dir)
@@ -144,13 +147,11 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
     let [mut time, mut egress, mut usual, mut meanwhile] = [(); 4].map(|()| Series::default());
     for round in 0..rounds {
         let seed = 10 * round as u64;
-        let (lazy, tag) = (
-            [
-                push_lazy(&cluster, seed + 1).await?,
-                push_lazy(&cluster, seed + 2).await?,
-            ],
-            push(&cluster, seed + 3, size).await?,
-        );
+        let lazy = [
+            push_lazy(&cluster, seed + 1).await?,
+            push_lazy(&cluster, seed + 2).await?,
+        ];
+        let tag = push(&cluster, seed + 3, size).await?;
         let start = |at: usize| {
             let begin = Instant::now();
             let mounted = cluster.mount(

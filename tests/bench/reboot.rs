@@ -29,7 +29,8 @@ pub(crate) async fn run(rounds: usize) -> Result<()> {
     nodes[0].start().await?;
     nodes[0].pull(&upstream.path("out/merge6/bootstrap")).await?;
     let mut serves = [Series::default(), Series::default()];
-    let (mut first, mut all) = (Series::default(), Series::default());
+    let mut first = Series::default();
+    let mut all = Series::default();
     for _ in 0..rounds {
         for (node, serves) in nodes.iter_mut().zip(&mut serves) {
             node.power_off();
@@ -133,7 +134,8 @@ impl Node {
         let text = String::new;
         for number in 0..IMAGES {
             let labels = HashMap::from([("containerd.io/snapshot/nydus-bootstrap".to_owned(), "true".to_owned())]);
-            let (key, name) = (format!("x{number}"), format!("i{number}"));
+            let key = format!("x{number}");
+            let name = format!("i{number}");
             let request = PrepareSnapshotRequest {
                 snapshotter: text(),
                 key: key.clone(),

@@ -7,21 +7,18 @@ use crate::fixture::{Fixture, Variant};
 use crate::series::Series;
 
 pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
-    let (images, setup) = (
-        [Variant::Source, Variant::Nydus].map(|it| fixture.throttled_name(it)),
-        fixture.setup(),
-    );
+    let images = [Variant::Source, Variant::Nydus].map(|it| fixture.throttled_name(it));
+    let setup = fixture.setup();
     let workload = &fixture.workloads[fixture.workloads.len() - 1];
-    let (images, interrupted) = (images.each_ref().map(String::as_str), &fixture.interrupted);
-    let (starts, mut rows) = (
-        SixStarts {
-            setup: &setup,
-            images,
-            command: &workload.command,
-            interrupted,
-        },
-        [(); 6].map(|()| Series::default()),
-    );
+    let images = images.each_ref().map(String::as_str);
+    let interrupted = &fixture.interrupted;
+    let starts = SixStarts {
+        setup: &setup,
+        images,
+        command: &workload.command,
+        interrupted,
+    };
+    let mut rows = [(); 6].map(|()| Series::default());
     for round in 0..fixture.rounds {
         let seconds = starts.measure(&fixture.dir(&format!("six-{round}"))?).await?;
         rows.iter_mut()
@@ -45,12 +42,11 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
 fn chart(seconds: [f64; 6]) -> String {
     let longest = seconds.into_iter().fold(f64::MIN_POSITIVE, f64::max);
     let bar = |(row, (name, seconds)): (u32, (&str, f64))| {
-        let (top, width, color) = (
-            30 + 26 * row,
-            380.0 * seconds / longest,
-            if row == 0 { "#8892a0" } else { "#2f81f7" },
-        );
-        let (line, end) = (top + 14, 186.0 + width);
+        let top = 30 + 26 * row;
+        let width = 380.0 * seconds / longest;
+        let color = if row == 0 { "#8892a0" } else { "#2f81f7" };
+        let line = top + 14;
+        let end = 186.0 + width;
         format!(
             "<text x=\"172\" y=\"{line}\" text-anchor=\"end\">{name}</text>\
              <rect x=\"180\" y=\"{top}\" width=\"{width:.0}\" height=\"18\" rx=\"2\" fill=\"{color}\"/>\

@@ -94,9 +94,11 @@ impl Lab<'_> {
     fn compare(&self, name: &str, client: Client, files: &Files, rounds: usize) -> Result<()> {
         let size: u64 = files.iter().map(|(_, content)| content.size).sum();
         let direct = |readers| self.download(client, files, readers, false);
-        let (crowd, single) = (direct(NODES)?, direct(1)?);
+        let crowd = direct(NODES)?;
+        let single = direct(1)?;
         for (readers, nodes, baseline) in [(NODES, NODES, crowd), (1, 1, single), (1, NODES, single)] {
-            let (mut seconds, mut egress) = (Series::default(), Series::default());
+            let mut seconds = Series::default();
+            let mut egress = Series::default();
             for _ in 0..rounds {
                 let before = self.hub.sent() + self.index.sent();
                 seconds.push(self.with_mirrors(nodes, || self.download(client, files, readers, true))?);
@@ -129,7 +131,8 @@ impl Lab<'_> {
 
     /// Returns the seconds of the slowest client, and then checks all files.
     fn download(&self, client: Client, files: &Files, readers: usize, is_mirrored: bool) -> Result<f64> {
-        let (endpoint, origin) = (self.endpoint(client, is_mirrored), self.net.address(ORIGIN).to_string());
+        let endpoint = self.endpoint(client, is_mirrored);
+        let origin = self.net.address(ORIGIN).to_string();
         let words = match client {
             Client::Hf => "current/bin/hf download org/model --local-dir .".into(),
             Client::Pip => (0..PARTS).fold(
@@ -176,7 +179,8 @@ impl Lab<'_> {
                 ensure!(answer.status == 200, "{document}: {answer:?}");
             }
             let time = |(path, content): &(String, Content)| {
-                let (begin, mut url) = (Instant::now(), format!("{endpoint}/org/small/resolve/{commit}/{path}"));
+                let begin = Instant::now();
+                let mut url = format!("{endpoint}/org/small/resolve/{commit}/{path}");
                 let head = Answer::to("HEAD", &url, &[])?;
                 if head.status == 307 {
                     url = format!("{endpoint}{}", head.header("location"));
@@ -194,11 +198,9 @@ impl Lab<'_> {
         println!("\n| {count} files of {SMALL_FILE} bytes, HEAD and GET | p50, ms | p99, ms | p99 / p50 | limit |");
         println!("| --- | ---: | ---: | ---: | ---: |");
         for (readers, nodes) in [(NODES, 0), (NODES, NODES), (1, 1), (1, NODES)] {
-            let (endpoint, mut p50, mut p99) = (
-                self.endpoint(Client::Hf, nodes > 0),
-                Series::default(),
-                Series::default(),
-            );
+            let endpoint = self.endpoint(Client::Hf, nodes > 0);
+            let mut p50 = Series::default();
+            let mut p99 = Series::default();
             for _ in 0..if nodes == 0 { 1 } else { rounds } {
                 let times = self.with_mirrors(nodes, || self.on_nodes(readers, || read(&endpoint)))?;
                 let times: Series = times.into_iter().flatten().collect();

@@ -163,10 +163,8 @@ async fn learn(fixture: &Fixture, workload: &Workload, dir: &Path) -> Result<Lea
             ..fixture.setup()
         },
     )?;
-    let (runner, image) = (
-        fixture.runner(&node.containerd, "nydus").await?,
-        fixture.throttled_name(Variant::Nydus),
-    );
+    let runner = fixture.runner(&node.containerd, "nydus").await?;
+    let image = fixture.throttled_name(Variant::Nydus);
     runner.pull(&image).await?;
     runner.time(&image, &workload.command).await?;
     let read = api(&mut node)?.prefetch_metrics(None).await?;
@@ -206,7 +204,8 @@ struct Trial<'t> {
 
 impl Trial<'_> {
     async fn measure(&self, case: &Case, row: &mut Row, dir: &Path) -> Result<()> {
-        let (fixture, image) = (self.fixture, self.fixture.throttled_name(case.variant));
+        let fixture = self.fixture;
+        let image = self.fixture.throttled_name(case.variant);
         let mut setup = Setup {
             direct: matches!(case.stack, Stack::Other | Stack::Direct),
             ..fixture.setup()
@@ -300,7 +299,8 @@ impl Trial<'_> {
         // Dirty pages of the previous row would delay the syncs of this one.
         nix::unistd::sync();
         let throttle = &self.fixture.throttle;
-        let (begin, before) = (Instant::now(), throttle.traffic());
+        let begin = Instant::now();
+        let before = throttle.traffic();
         runner.pull(image).await.with_context(|| format!("pulling {image}"))?;
         let pull = begin.elapsed();
         let took = runner.time(image, &self.workload.command).await?;
@@ -325,7 +325,8 @@ impl Trial<'_> {
 fn print(workload: &Workload, learned: &Learned, cases: &[&Case], rows: &[Row]) {
     let transfer = learned.touched as f64 * 8.0 / LINK.bits_per_second as f64;
     println!("\n## Time until `{}` exits, over 200 Mbit/s and 20 ms\n", workload.name);
-    let (touched, pieces) = (learned.touched as f64 / 1e6, learned.pieces);
+    let touched = learned.touched as f64 / 1e6;
+    let pieces = learned.pieces;
     println!("It reads {touched:.1} MB of chunks ({transfer:.2} s of the link), in {pieces} pieces.\n");
     println!(
         "| seconds | total | of the first row | pull | create | run | first run | target | second run | MB | requests | nydusd's CPU | resident MB: nydusd, snapshotter, mirror |"

@@ -96,7 +96,9 @@ impl Connection {
         let end = begin + length - 1;
         let head = format!("GET {path} HTTP/1.1\r\nHost: x\r\nRange: bytes={begin}-{end}\r\n\r\n");
         self.0.get_mut().write_all(head.as_bytes())?;
-        let (mut line, mut remaining, mut status) = (String::new(), 0, String::new());
+        let mut line = String::new();
+        let mut remaining = 0;
+        let mut status = String::new();
         loop {
             line.clear();
             self.0.read_line(&mut line)?;
@@ -134,7 +136,8 @@ fn file_server(path: PathBuf, listener: std::net::TcpListener) -> Result<()> {
             .and_then(|range| range.to_str().ok())
             .unwrap_or_default();
         let (begin, end) = range.trim_start_matches("bytes=").split_once('-').unwrap_or_default();
-        let (begin, end) = (begin.parse().unwrap_or(0), end.parse::<u64>().unwrap_or(0) + 1);
+        let begin = begin.parse().unwrap_or(0);
+        let end = end.parse::<u64>().unwrap_or(0) + 1;
         let file = std::sync::Arc::new(std::fs::File::open(path)?);
         let size = file.metadata()?.len();
         let parts = stream::try_unfold(begin, move |at| {
@@ -195,8 +198,10 @@ async fn hits(cluster: &Cluster) -> Result<()> {
     let bare = listener.local_addr()?.to_string();
     file_server(file, listener)?;
     let (mirror_ms, bare_ms) = cluster.net.inside(0, || {
-        let (mut bare, mut mirror) = (Connection::open(&bare)?, Connection::open(&format!("{address}:4001"))?);
-        let (mut mirror_ms, mut bare_ms) = (Series::default(), Series::default());
+        let mut bare = Connection::open(&bare)?;
+        let mut mirror = Connection::open(&format!("{address}:4001"))?;
+        let mut mirror_ms = Series::default();
+        let mut bare_ms = Series::default();
         for round in 0..HITS {
             let at = round * HIT % (bytes.len() - HIT);
             bare_ms.push(bare.part("/", at, HIT)?.as_secs_f64() * 1e3);
@@ -306,7 +311,8 @@ async fn crowds(rounds: usize, clusters: &[(&str, &Cluster)]) -> Result<()> {
     for round in 0..rounds as u64 {
         for ((_, cluster), (time, egress)) in clusters.iter().zip(&mut times) {
             let (path, bytes) = cluster.push(500 + round, CROWD).await?;
-            let (before, begin) = (cluster.traffic(), Instant::now());
+            let before = cluster.traffic();
+            let begin = Instant::now();
             cluster.read_in_parallel(&cluster.all_nodes(), Endpoint::Public, &path, &bytes)?;
             time.push(begin.elapsed().as_secs_f64());
             egress.push((cluster.traffic() - before).bytes as f64 / bytes.len() as f64);

@@ -52,10 +52,8 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
         .pull(&fixture.throttled_name(Variant::Source))
         .await?;
     let command = &fixture.workloads.last().context("there is no workload")?.command;
-    let (mut mounts, mut nodes) = (
-        vec![Mount::new(&plain, "overlayfs", &fixture.dir("warm-overlay")?)?],
-        Vec::new(),
-    );
+    let mut mounts = vec![Mount::new(&plain, "overlayfs", &fixture.dir("warm-overlay")?)?];
+    let mut nodes = Vec::new();
     for erofs in [false, true] {
         let node = Node::start(
             &fixture.dir(&format!("warm-{erofs}"))?,
@@ -65,10 +63,8 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
                 ..setup.clone()
             },
         )?;
-        let (runner, image) = (
-            fixture.runner(&node.containerd, "nydus").await?,
-            fixture.throttled_name(Variant::Nydus),
-        );
+        let runner = fixture.runner(&node.containerd, "nydus").await?;
+        let image = fixture.throttled_name(Variant::Nydus);
         runner.pull(&image).await?;
         let is_complete =
             |report: &serde_json::Value| report["directories"][0]["complete"].to_string().contains("true");
@@ -156,7 +152,8 @@ fn largest_chain(listed: &str) -> Option<&str> {
         .skip(1)
         .filter_map(|line| {
             let mut words = line.split_whitespace();
-            let (key, second) = (words.next()?, words.next()?);
+            let key = words.next()?;
+            let second = words.next()?;
             Some((key, if second == "Committed" { "" } else { second }))
         })
         .collect();

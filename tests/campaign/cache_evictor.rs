@@ -37,7 +37,8 @@ impl CacheEvictor {
     /// Starts an idle evictor for a cache directory. Unless it `truncates`, [`Mode::Evict`] does nothing.
     pub(crate) fn start(dir: &Path, seed: u64, truncates: bool) -> Self {
         let mode = Arc::new(Mutex::new(Mode::Idle));
-        let (shared, own) = (Arc::clone(&mode), dir.to_owned());
+        let shared = Arc::clone(&mode);
+        let own = dir.to_owned();
         let thread = std::thread::spawn(move || work(&own, &shared, Rng::new(seed), truncates));
         Self {
             dir: dir.to_owned(),

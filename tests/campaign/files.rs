@@ -62,7 +62,9 @@ pub(crate) fn layers(work: &Path) -> Result<(Vec<Layer>, Vec<File>)> {
 /// Compiles a program that prints the checksum of an embedded table, so that running it reads every page.
 fn program(work: &Path, number: usize) -> Result<(Vec<u8>, String)> {
     let table = noise(1000 + number as u64, TABLE);
-    let (data, source, binary) = (work.join("table"), work.join("program.c"), work.join("program"));
+    let data = work.join("table");
+    let source = work.join("program.c");
+    let binary = work.join("program");
     std::fs::write(&data, &table)?;
     std::fs::write(
         &source,

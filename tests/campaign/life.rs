@@ -96,7 +96,8 @@ impl Life<'_> {
         workers.begin();
         std::thread::scope(|scope| {
             for _ in 0..WORKERS {
-                let (rng, runtime) = (Rng::new(self.rng.next()), &runtime);
+                let rng = Rng::new(self.rng.next());
+                let runtime = &runtime;
                 scope.spawn(move || {
                     let _context = runtime.enter();
                     workers.work(rng);

@@ -145,7 +145,8 @@ async fn campaign(cli: &Cli, seed: u64, logs: &Path) -> Result<()> {
     testbed.evictor.set_mode(Mode::Evict);
 
     let begin = Instant::now();
-    let (mut rounds, mut outcome) = (0, Ok(()));
+    let mut rounds = 0;
+    let mut outcome = Ok(());
     for mut fault in Schedule::new(seed, &kinds) {
         (fault.pause, fault.duration) = (fault.pause * *pace / 100, fault.duration * *pace / 100);
         let ends_round = fault.ends_round;
@@ -183,7 +184,8 @@ async fn stop_on_signal(checker: Arc<Checker>) {
 /// Runs one fault, from the pause before it until recovery.
 async fn run_fault(fault: Fault, testbed: &mut Testbed, checker: &Checker) -> Result<()> {
     wait(checker, fault.pause, || false).await;
-    let (kind, duration) = (fault.kind, fault.duration);
+    let kind = fault.kind;
+    let duration = fault.duration;
     checker.log(&format!(
         "{} for {:.1} s, salt {:#x}",
         kind.name(),

@@ -231,11 +231,9 @@ impl Testbed {
 
     fn start(&mut self) -> impl Future<Output = Result<Container>> + Send + 'static {
         self.started += 1;
-        let (cri, image, name) = (
-            self.cri.clone(),
-            self.fixture.image(),
-            format!("reader-{}", self.started),
-        );
+        let cri = self.cri.clone();
+        let image = self.fixture.image();
+        let name = format!("reader-{}", self.started);
         async move {
             let start = cri.start(&name, &image, &["/bin/sleep", "1000000"]);
             tokio::time::timeout(WAIT_TIMEOUT, start)

@@ -81,12 +81,14 @@ impl Swarm {
         image: &str,
     ) -> Result<Vec<Row>> {
         let runtime = tokio::runtime::Handle::current();
-        let (begin, before) = (Instant::now(), throttle.traffic());
+        let begin = Instant::now();
+        let before = throttle.traffic();
         let ended: Vec<Result<Row>> = std::thread::scope(|scope| {
             let threads: Vec<_> = (1..)
                 .zip(&self.nodes)
                 .map(|(number, (node, runner))| {
-                    let (name, runtime) = (format!("swarm {number} of {NODES}, {label}"), &runtime);
+                    let name = format!("swarm {number} of {NODES}, {label}");
+                    let runtime = &runtime;
                     scope.spawn(move || runtime.block_on(Row::of_member(name, command, runner, node, image)))
                 })
                 .collect();

@@ -49,7 +49,8 @@ impl Row {
         pull: bool,
     ) -> Result<Self> {
         let name = format!("{what}, {label}");
-        let (begin, before) = (Instant::now(), throttle.traffic());
+        let begin = Instant::now();
+        let before = throttle.traffic();
         let lazy_before = node.map(lazy).transpose()?.unwrap_or_default();
         let mut pulled = None;
         if pull {
@@ -92,7 +93,8 @@ impl Row {
             node.mirror
                 .metric(r#"nydus_p2p_upstream_requests_total{source="registry"}"#)
         };
-        let (before, begin) = ((bytes()?, requests()?, lazy(node)?), Instant::now());
+        let before = (bytes()?, requests()?, lazy(node)?);
+        let begin = Instant::now();
         runner.pull(image).await.with_context(|| format!("pulling {image}"))?;
         let pull = begin.elapsed();
         let pull_bytes = bytes()? - before.0;
@@ -190,9 +192,12 @@ impl Table {
                 .pull
                 .map_or_else(|| "-".to_owned(), |time| format!("{:.2}", time.as_secs_f64()));
             let lazy = |pick: fn(Lazy) -> u64| row.lazy.map_or_else(|| "-".to_owned(), |lazy| mb(pick(lazy)));
-            let (answer, requests) = (format!("{:.2}", row.answer.as_secs_f64()), row.requests.to_string());
-            let (at_pull, registry) = (mb(row.pull_bytes), mb(row.bytes));
-            let (demand, prefetch) = (lazy(|lazy| lazy.demand), lazy(|lazy| lazy.prefetch));
+            let answer = format!("{:.2}", row.answer.as_secs_f64());
+            let requests = row.requests.to_string();
+            let at_pull = mb(row.pull_bytes);
+            let registry = mb(row.bytes);
+            let demand = lazy(|lazy| lazy.demand);
+            let prefetch = lazy(|lazy| lazy.prefetch);
             let mirrors = lazy(|lazy| lazy.from_mirrors);
             let cells = [
                 &pull, &answer, &at_pull, &registry, &requests, &demand, &prefetch, &mirrors,

@@ -316,7 +316,8 @@ impl Cluster {
 
     /// Returns the registry's egress so far.
     pub fn traffic(&self) -> Traffic {
-        let (public, private) = (self.throttle.traffic(), self.proxy.traffic());
+        let public = self.throttle.traffic();
+        let private = self.proxy.traffic();
         Traffic {
             requests: public.requests + private.requests,
             bytes: public.bytes + private.bytes,

@@ -166,10 +166,8 @@ impl SwarmSettings {
             nydus_backend::private::write(&key, nydus_rafs::Digest(secret).to_string())
                 .context("writing the cluster's key")?;
         }
-        let (listen, gossip) = (
-            format!("127.0.0.1:{}", free_port()?),
-            format!("127.0.0.1:{}", free_port()?),
-        );
+        let listen = format!("127.0.0.1:{}", free_port()?);
+        let gossip = format!("127.0.0.1:{}", free_port()?);
         Ok(Self {
             key,
             listen,
@@ -464,10 +462,8 @@ impl Node {
 
     /// Waits until the snapshotter has indexed the layers of a manifest, or has found that they get no index.
     pub fn wait_for_indexes(&mut self, layers: &[Value]) -> Result<()> {
-        let (path, digests) = (
-            self.dir.join("snapshotter.log"),
-            layers.iter().filter_map(|it| it["digest"].as_str()),
-        );
+        let path = self.dir.join("snapshotter.log");
+        let digests = layers.iter().filter_map(|it| it["digest"].as_str());
         let digests: Vec<&str> = digests.map(|digest| digest.trim_start_matches("sha256:")).collect();
         self.snapshotter.wait_until(|| {
             let log = std::fs::read_to_string(&path).unwrap_or_default();

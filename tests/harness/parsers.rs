@@ -325,7 +325,8 @@ fn config(bytes: &[u8]) {
 /// too.
 fn api(bytes: &[u8]) {
     let line = bytes.iter().position(|&byte| byte == b'\n').unwrap_or(bytes.len());
-    let (head, body) = (&bytes[..line], bytes.get(line + 1..).unwrap_or_default());
+    let head = &bytes[..line];
+    let body = bytes.get(line + 1..).unwrap_or_default();
     let head = String::from_utf8_lossy(head);
     let (method, target) = head.split_once(' ').unwrap_or((&head, ""));
     let Ok(method) = Method::from_bytes(method.as_bytes()) else {

@@ -54,7 +54,9 @@ impl World<'_> {
             return;
         };
         self.next += 1;
-        let (id, object, group) = (self.next, object_number(&request.object), request.group);
+        let id = self.next;
+        let object = object_number(&request.object);
+        let group = request.group;
         let call = Call {
             from,
             to,
@@ -137,7 +139,8 @@ impl World<'_> {
         let Some(request) = call.request.take().map(|request| *request) else {
             return;
         };
-        let (from, to) = (call.from, call.to);
+        let from = call.from;
+        let to = call.to;
         self.streams.insert(
             id,
             Box::new(Stream::new(Source::Peer(to), from, call.object, self.scenario.segment)),
@@ -228,7 +231,9 @@ impl World<'_> {
         if call.left {
             return;
         }
-        let (from, to, outgoing) = (call.from, call.to, call.outgoing);
+        let from = call.from;
+        let to = call.to;
+        let outgoing = call.outgoing;
         let promised = match &frame {
             Frame::Pending { mask, .. } => {
                 let new = mask.without(call.promised);
@@ -240,7 +245,8 @@ impl World<'_> {
                 Mask::NONE
             }
         };
-        let (object, group) = (call.object, call.group);
+        let object = call.object;
+        let group = call.group;
         if self.reaches(from, to) {
             self.introduce(to, from, outgoing, &frame);
             self.step(from, Event::Framed { outgoing, frame });
@@ -333,10 +339,8 @@ impl World<'_> {
     pub(crate) fn hung(&mut self, id: u64) {
         self.streams.remove(&id);
         let Some(call) = self.calls.get_mut(&id) else { return };
-        let (to, was_open) = (
-            call.to,
-            call.request.is_none() && !std::mem::replace(&mut call.closed, true),
-        );
+        let to = call.to;
+        let was_open = call.request.is_none() && !std::mem::replace(&mut call.closed, true);
         // Otherwise the requester has yet to give up.
         if call.left {
             self.calls.remove(&id);
@@ -357,7 +361,8 @@ impl World<'_> {
         let Some(to) = number_of(&to, self.nodes.len()).filter(|to| self.reaches(from, *to)) else {
             return;
         };
-        let (there, back) = (self.delay(Some(from), Some(to)), self.delay(Some(to), Some(from)));
+        let there = self.delay(Some(from), Some(to));
+        let back = self.delay(Some(to), Some(from));
         let pool = self.nodes[from].pools.entry(to).or_default();
         let begin = self.now.max(pool.reported);
         let arrives = begin

@@ -65,7 +65,8 @@ impl World<'_> {
             edges.insert(node, to);
         }
         if let Some(node) = find_cycle(&edges) {
-            let (now, group) = (self.now, group_of(piece));
+            let now = self.now;
+            let group = group_of(piece);
             let what = format!("{now} us: wait cycle for piece {piece} (group {group}) through node {node}");
             self.outcome.violation(format!("{what}: {edges:?}"));
         }

@@ -90,7 +90,8 @@ impl World<'_> {
     /// Records the bytes that only these nodes hold as unavailable.
     fn count_as_lost(&mut self, with: impl Fn(usize) -> bool) {
         let awake = |number: usize| self.nodes[number].asleep <= self.now;
-        let (before, after) = (self.there(awake), self.there(|number| awake(number) && !with(number)));
+        let before = self.there(awake);
+        let after = self.there(|number| awake(number) && !with(number));
         self.outcome.unavoidable += before
             .iter()
             .zip(&after)

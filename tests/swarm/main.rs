@@ -167,10 +167,8 @@ fn plot(path: &Path, largest: usize, seeds: u64) -> ExitCode {
         let seeds = if nodes > 1000 { 1 } else { seeds };
         let outcomes: Vec<_> = (0..seeds).map(|seed| scenario.run(seed)).collect();
         let worst = |figure: fn(&Outcome) -> f64| outcomes.iter().map(figure).fold(0.0, f64::max);
-        let (median, slowest) = (
-            worst(|outcome| outcome.median as f64 / 1e6),
-            worst(Outcome::slowest_seconds),
-        );
+        let median = worst(|outcome| outcome.median as f64 / 1e6);
+        let slowest = worst(Outcome::slowest_seconds);
         println!(
             "| {nodes} | {:.3}x | {} | {slowest:.2} s | {:.1} s | {:.1} | {} |",
             worst(Outcome::egress_ratio),

@@ -28,7 +28,8 @@ pub fn growth(points: &[Point], least: f64, limit: f64) -> String {
     );
     let mut add = |text: String| svg.push_str(&text);
     for tenths in (0..=24).step_by(5) {
-        let (seconds, at) = (f64::from(tenths) / 10.0, y(f64::from(tenths) / 10.0));
+        let seconds = f64::from(tenths) / 10.0;
+        let at = y(f64::from(tenths) / 10.0);
         add(format!(
             "<line x1=\"{LEFT}\" x2=\"{WIDTH}\" y1=\"{at:.0}\" y2=\"{at:.0}\" stroke=\"#ddd\"/>\n"
         ));
@@ -61,7 +62,8 @@ pub fn growth(points: &[Point], least: f64, limit: f64) -> String {
     for (name, color, seconds) in lines {
         let mut path = String::new();
         for point in points {
-            let (at, up) = (x(point.0), y(seconds(point)));
+            let at = x(point.0);
+            let up = y(seconds(point));
             let _ = write!(path, "{at:.1},{up:.1} ");
             add(format!(
                 "<circle cx=\"{at:.1}\" cy=\"{up:.1}\" r=\"3\" fill=\"{color}\"/>\n"
@@ -71,7 +73,8 @@ pub fn growth(points: &[Point], least: f64, limit: f64) -> String {
             "<polyline points=\"{path}\" fill=\"none\" stroke=\"{color}\" stroke-width=\"1.5\"/>\n"
         ));
         if let Some(last) = points.last() {
-            let (at, up) = (x(last.0) + 8.0, y(seconds(last)) + 4.0);
+            let at = x(last.0) + 8.0;
+            let up = y(seconds(last)) + 4.0;
             add(format!(
                 "<text x=\"{at:.0}\" y=\"{up:.0}\" fill=\"{color}\">{name}</text>\n"
             ));

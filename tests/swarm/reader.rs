@@ -282,7 +282,8 @@ impl World<'_> {
 
     /// Consumes the next pieces and subscribes to further ones.
     pub(crate) fn advance(&mut self, number: usize, name: u32) {
-        let (now, scenario) = (self.now, self.scenario);
+        let now = self.now;
+        let scenario = self.scenario;
         loop {
             let node = &mut self.nodes[number];
             let Some(reader) = node.readers.get_mut(&name).filter(|reader| reader.granted) else {
@@ -299,7 +300,8 @@ impl World<'_> {
                 let waited = reader.progress.replace(now).map_or(0, |before| now - before);
                 self.outcome.longest_blob_stall = self.outcome.longest_blob_stall.max(waited);
             }
-            let (next, received) = (reader.next, &reader.received);
+            let next = reader.next;
+            let received = &reader.received;
             let done: Vec<_> = reader
                 .wants
                 .extract_if(.., |(_, wanted)| wanted.clone().all(|p| received.has(p)))
@@ -336,7 +338,8 @@ impl World<'_> {
     }
 
     fn end_blob(&mut self, number: usize, name: u32) {
-        let (node, scenario) = (&mut self.nodes[number], self.scenario);
+        let node = &mut self.nodes[number];
+        let scenario = self.scenario;
         let ahead = node.readers.remove(&name).and_then(|reader| reader.ahead);
         let ahead = ahead.map(|ahead| ahead.finish(&mut node.windows)).unwrap_or_default();
         if scenario.is_urgent(name) {

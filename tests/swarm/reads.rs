@@ -41,7 +41,9 @@ impl World<'_> {
             credential,
             ..
         } = request;
-        let (object, first, offset) = (object_number(&object), pieces.start, u64::from(offset));
+        let object = object_number(&object);
+        let first = pieces.start;
+        let offset = u64::from(offset);
         let sickness = self.nodes[node].sickness;
         self.nodes[node].open_reads.insert(reading.0);
         self.schedule(self.now + QUIET, SimEvent::Work(node, Job::WatchRead(reading.0)));
@@ -142,7 +144,8 @@ impl World<'_> {
     }
 
     pub(crate) fn registry_bytes(&mut self, node: usize, reading: u64, key: (u32, u32), got: u64, reports: bool) {
-        let (reading, piece) = (RegistryReadId(reading), key.1);
+        let reading = RegistryReadId(reading);
+        let piece = key.1;
         self.nodes[node].coming.insert(key, got);
         if reports {
             self.step(

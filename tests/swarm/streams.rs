@@ -112,7 +112,10 @@ impl World<'_> {
             return;
         };
         stream.writing = false;
-        let (from, object, mut written, mut sent) = (stream.from(), stream.object, 0, Vec::new());
+        let from = stream.from();
+        let object = stream.object;
+        let mut written = 0;
+        let mut sent = Vec::new();
         while written < BATCH
             && let Some(part) = stream.parts.pop_front()
         {
@@ -174,7 +177,8 @@ impl World<'_> {
         while let Some(stream) = self.streams.get_mut(&id)
             && let Some((sequence, length)) = stream.transmit()
         {
-            let (from, to) = (stream.from(), stream.to);
+            let from = stream.from();
+            let to = stream.to;
             let mut segment = Segment {
                 stream: id,
                 to,
@@ -291,7 +295,9 @@ impl World<'_> {
             && let Some(packet) = stream.read()
         {
             read += packet.length();
-            let (source, to, object) = (stream.source, stream.to, stream.object);
+            let source = stream.source;
+            let to = stream.to;
+            let object = stream.object;
             match (packet, source) {
                 (Packet::Frame(frame), _) => self.frame_arrives(id, *frame),
                 (Packet::End(end), Source::Peer(_)) => self.closed(id, end),
@@ -319,7 +325,9 @@ impl World<'_> {
         let Some(call) = self.calls.get(&id).filter(|call| !call.left) else {
             return;
         };
-        let (from, to, outgoing) = (call.to, call.from, call.outgoing);
+        let from = call.to;
+        let to = call.from;
+        let outgoing = call.outgoing;
         if reports {
             self.step(
                 to,

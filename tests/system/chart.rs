@@ -172,7 +172,8 @@ fn default_values_grant_the_cluster_only_events() -> Result<()> {
     if !has_helm() {
         return Ok(());
     }
-    let (default, all) = (helm("template", "")?, helm("template", EVERYTHING)?);
+    let default = helm("template", "")?;
+    let all = helm("template", EVERYTHING)?;
     for word in [
         "- watch",
         "PodMonitor",

@@ -176,7 +176,9 @@ fn snapshotter_keys_have_entries() -> Result<()> {
 
 #[test]
 fn chart_values_have_entries() -> Result<()> {
-    let (text, mut path, mut values) = (read("config/kubernetes/values.yaml")?, Vec::new(), BTreeSet::new());
+    let text = read("config/kubernetes/values.yaml")?;
+    let mut path = Vec::new();
+    let mut values = BTreeSet::new();
     for line in text.lines() {
         let Some((indented, _)) = line.split_once(':') else {
             continue;
@@ -217,7 +219,8 @@ fn snapshotter_metrics_have_entries() -> Result<()> {
 
 #[test]
 fn programs_and_chart_have_one_version() -> Result<()> {
-    let (version, chart) = (env!("CARGO_PKG_VERSION"), read("config/kubernetes/Chart.yaml")?);
+    let version = env!("CARGO_PKG_VERSION");
+    let chart = read("config/kubernetes/Chart.yaml")?;
     for key in ["version", "appVersion"] {
         ensure!(
             chart.contains(&format!("\n{key}: {version}\n")),
@@ -245,9 +248,11 @@ fn has_anchor(page: &str, anchor: &str) -> bool {
 
 #[test]
 fn links_and_anchors_exist() -> Result<()> {
-    let (mut count, mut broken) = (0, Vec::new());
+    let mut count = 0;
+    let mut broken = Vec::new();
     for name in [files(&["."], 1, "md")?, files(&["docs", "config", "systemd"], 9, "md")?].concat() {
-        let (page, text) = (root().join(&name), prose(&read(&name)?));
+        let page = root().join(&name);
+        let text = prose(&read(&name)?);
         let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
         for link in links.filter(|link| !link.contains("://")) {
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));

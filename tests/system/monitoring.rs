@@ -55,7 +55,8 @@ impl Site {
     async fn start() -> Result<Self> {
         let scratch = Scratch::new("monitoring")?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
-        let (host, mut layers) = (&registry.host, smoke::layers()?);
+        let host = &registry.host;
+        let mut layers = smoke::layers()?;
         layers.push(smoke::noise("cold", &noise(1, 6 << 20), 6 << 20)?);
         image::push(
             &image::client(host)?,
@@ -71,12 +72,11 @@ impl Site {
             &format!("{host}/app:1"),
             &scratch.dir("work")?,
         )?)?;
-        let (mut nodes, mut seeds) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut seeds = Vec::new();
         for name in ["a", "b"] {
-            let (member, metrics) = (
-                SwarmSettings::new(scratch.path(), &seeds)?,
-                format!("127.0.0.1:{}", free_port()?),
-            );
+            let member = SwarmSettings::new(scratch.path(), &seeds)?;
+            let metrics = format!("127.0.0.1:{}", free_port()?);
             seeds.push(member.listen.clone());
             let setup = Setup {
                 member: Some(member),
@@ -104,7 +104,8 @@ impl Site {
 
     /// Both nodes pull the image. Then the registry loses its last layer, so the image starts, but a read fails.
     async fn work(&self) -> Result<()> {
-        let (host, name) = (&self.registry.host, format!("{}/app:1", self.registry.host));
+        let host = &self.registry.host;
+        let name = format!("{}/app:1", self.registry.host);
         let shell = |node: &Node, script: &str| {
             let mut ctr = node.containerd.ctr();
             ctr.args([
@@ -177,7 +178,8 @@ async fn dashboard_and_rules_name_existing_metrics() -> Result<()> {
     let missing: Vec<_> = named.difference(&existing).collect();
     ensure!(named.len() > 20 && missing.is_empty(), "no node has {missing:?}");
 
-    let (node, name) = (&site.nodes[1].0, format!("{}/app:1", site.registry.host));
+    let node = &site.nodes[1].0;
+    let name = format!("{}/app:1", site.registry.host);
     let mut top = Command::new(bin("nydusctl")?);
     let top = run(top
         .current_dir(&node.dir)
@@ -232,7 +234,8 @@ async fn each_panel_has_data_and_a_failed_read_alerts() -> Result<()> {
         skip_optional("prometheus");
         return Ok(());
     };
-    let (site, address) = (Site::start().await?, format!("127.0.0.1:{}", free_port()?));
+    let site = Site::start().await?;
+    let address = format!("127.0.0.1:{}", free_port()?);
     let job = |name, path, targets: Vec<String>| json!({"job_name": name, "metrics_path": path, "static_configs": [{"targets": targets}]});
     let (mirrors, snapshotters) = site
         .nodes

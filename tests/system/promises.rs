@@ -11,7 +11,8 @@ pub(crate) fn read(path: &str) -> Result<String> {
 
 #[test]
 fn index_covers_guarantees_with_existing_tests() -> Result<()> {
-    let (semantics, index) = (read("docs/dev/guarantees.md")?, read("tests/promises.txt")?);
+    let semantics = read("docs/dev/guarantees.md")?;
+    let index = read("tests/promises.txt")?;
     let guarantees: BTreeSet<_> = semantics
         .lines()
         .filter_map(|line| Some(line.strip_prefix("- **")?.split_once('.')?.0))

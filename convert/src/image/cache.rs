@@ -13,10 +13,8 @@ use nydus_rafs::{BlobInfo, Chunk, ChunkTable};
 ///
 /// `data` holds the chunks and `object` the table. They are the same file unless the blob is an original layer.
 pub(super) fn persist(dir: &Path, data: &File, object: &File, info: &BlobInfo, chunks: &[Chunk]) -> anyhow::Result<()> {
-    let (data_path, meta_path) = (
-        dir.join(format!("{}.blob.data", info.id)),
-        dir.join(BlobTable::file_name(&info.id)),
-    );
+    let data_path = dir.join(format!("{}.blob.data", info.id));
+    let meta_path = dir.join(BlobTable::file_name(&info.id));
     let context = || format!("writing {}", data_path.display());
     let Some(location) = &info.table else {
         bail!("cannot cache a blob without a chunk table")

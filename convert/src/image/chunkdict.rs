@@ -72,7 +72,8 @@ mod tests {
 
     /// Builds an image of these files, and returns its bootstrap and blob ID.
     fn image(dir: &Path, name: &str, version: Version, files: &[(&str, &[u8])]) -> anyhow::Result<(PathBuf, String)> {
-        let (tree, out) = (dir.join(format!("{name}-files")), dir.join(name));
+        let tree = dir.join(format!("{name}-files"));
+        let out = dir.join(name);
         fs::create_dir(&tree)?;
         fs::create_dir(&out)?;
         for (file, bytes) in files {
@@ -94,7 +95,8 @@ mod tests {
     #[test]
     fn dictionary_selects_fewest_shared_blobs() -> anyhow::Result<()> {
         let dir = tempfile::tempdir()?;
-        let (large, small) = ([7; 20_000], [8; 3000]);
+        let large = [7; 20_000];
+        let small = [8; 3000];
         for version in [Version::V5, Version::V6] {
             let named = |name: &str| format!("{name}{}", version.number());
             let make = |name: &str, files: &[(&str, &[u8])]| image(dir.path(), &named(name), version, files);
@@ -115,7 +117,8 @@ mod tests {
             assert_eq!(report.blobs, [both]);
             let bytes = fs::read(&report.bootstrap)?;
             let dictionary = Bootstrap::open(&bytes[..])?;
-            let (source_chunks, dictionary_chunks) = (open(&one)?.chunks(0)?, dictionary.chunks(0)?);
+            let source_chunks = open(&one)?.chunks(0)?;
+            let dictionary_chunks = dictionary.chunks(0)?;
             assert_eq!(
                 dictionary_chunks, source_chunks,
                 "all chunks of the blob are named, where they are"
@@ -127,7 +130,8 @@ mod tests {
             );
             assert!(generate_from(&[&one, &four])?.blobs.is_empty(), "nothing is shared");
         }
-        let (five, six) = (dir.path().join("both5/bootstrap"), dir.path().join("both6/bootstrap"));
+        let five = dir.path().join("both5/bootstrap");
+        let six = dir.path().join("both6/bootstrap");
         let request = Request {
             sources: vec![five, six],
             ..Request::default()

@@ -145,7 +145,8 @@ pub fn compact(
         .collect();
     let mut used = HashSet::new();
     rewriter.each_chunk(|chunk| _ = used.insert(chunk));
-    let (mut candidates, mut chunks) = (Vec::new(), Vec::new());
+    let mut candidates = Vec::new();
+    let mut chunks = Vec::new();
     for (number, info) in (0..).zip(image.blobs()) {
         let table = image.chunks(number)?;
         let is_used = |chunk: &&Chunk| {

@@ -105,7 +105,8 @@ impl Contents {
         let info = &self.image.blobs()[usize::from(index)];
         if info.has(features::TARFS) {
             // The whole tar, including its headers.
-            let (id, end) = (info.id.clone(), info.plain_size);
+            let id = info.id.clone();
+            let end = info.plain_size;
             for at in (0..end).step_by(READ_SIZE) {
                 visit(at, &self.read(&id, at..end.min(at + READ_SIZE as u64))?)?;
             }

@@ -28,7 +28,8 @@ impl<'c> Copy<'c> {
     /// Starts a blob that is stored in `dir` under its digest.
     pub(super) fn begin(from: &'c mut Contents, options: Options, dir: &Path) -> anyhow::Result<Self> {
         let (out, _) = open_blob(&BlobTarget::Directory(dir.to_owned()))?;
-        let (compressor, algorithm) = (options.compressor, options.algorithm);
+        let compressor = options.compressor;
+        let algorithm = options.algorithm;
         let to = BlobWriter::new(BufWriter::with_capacity(256 << 10, out), options);
         Ok(Self {
             from,

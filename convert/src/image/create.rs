@@ -342,14 +342,16 @@ fn merge_with_parent(
 }
 
 fn read<W: Write>(request: &Request, dictionary: &Arc<Dictionary>, lowest: bool, out: W) -> anyhow::Result<Packed<W>> {
-    let (path, chunk_size) = (&request.path, request.recipe.chunk_size);
+    let path = &request.path;
+    let chunk_size = request.recipe.chunk_size;
     let context = || format!("reading {}", path.display());
     let open = || File::open(path).with_context(|| format!("opening {}", path.display()));
     match request.source {
         Source::Reference => {
             let indexed = reference::read(open()?, Rules::Alone, chunk_size).with_context(context)?;
             let mut sealed = Sealed::reference(out, request.form(), indexed.reference).context("writing the blob")?;
-            let (info, chunks) = (sealed.info().cloned(), sealed.take_chunks());
+            let info = sealed.info().cloned();
+            let chunks = sealed.take_chunks();
             let info = info.map(|info| match info.meta_size {
                 0 => info,
                 _ => BlobInfo {

@@ -219,7 +219,8 @@ impl Inspector {
             return Err(InspectError::Argument("stat expects a file name".to_owned()).into());
         }
         let path = self.resolve(name);
-        let (ino, parent) = (self.find(&path)?, self.find(path.parent().unwrap_or(Path::new("/")))?);
+        let ino = self.find(&path)?;
+        let parent = self.find(path.parent().unwrap_or(Path::new("/")))?;
         let attr = self.image.attr(ino)?;
         let mode = attr.kind.mode() | u32::from(attr.permissions);
         let name = path.file_name().unwrap_or(OsStr::new("/"));

@@ -134,7 +134,9 @@ fn recipe(image: Recipe, encrypt: bool, aligned: bool) -> Recipe {
 
 /// Returns the chunks to prefetch, deduplicated and in list order, and the files that are listed whole.
 fn select_chunks(image: &Rewriter, files: &[PrefetchFile]) -> (Vec<ChunkRef>, Vec<PathBuf>) {
-    let (mut selected, mut seen, mut whole) = (Vec::new(), std::collections::HashSet::new(), Vec::new());
+    let mut selected = Vec::new();
+    let mut seen = std::collections::HashSet::new();
+    let mut whole = Vec::new();
     let chunk_size = u64::from(image.recipe.chunk_size);
     for file in files {
         let node = image.tree.find(&file.path).map(|id| &image.tree.node(id).kind);

@@ -379,7 +379,8 @@ proptest! {
     #[test]
     fn merge_matches_overlay_model(layers in layers(), version in prop_oneof![Just(Version::V5), Just(Version::V6)]) {
         let dir = tempfile::tempdir().unwrap();
-        let (mut expected, mut unresolvable) = (Overlay::new(), false);
+        let mut expected = Overlay::new();
+        let mut unresolvable = false;
         let mut sources = Vec::new();
         for (number, layer) in layers.iter().enumerate() {
             unresolvable |= has_unresolvable_parent(&layers[..number], layer);

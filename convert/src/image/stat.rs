@@ -53,7 +53,8 @@ struct Counts {
 
 /// Counts the contents of the `base` bootstraps and of `target`.
 pub fn stat(base: &[PathBuf], target: Option<&Path>) -> anyhow::Result<Statistics> {
-    let (empty, mut known) = (ChunkSet::new(), ChunkSet::new());
+    let empty = ChunkSet::new();
+    let mut known = ChunkSet::new();
     let mut statistics = Statistics {
         base_image: Counts::new(),
         target_image: Counts::new(),
@@ -115,7 +116,8 @@ impl Counts {
                             .get(usize::from(chunk.blob))
                             .context("a file refers to no blob")?;
                         let chunk = of_blob.get(&chunk.chunk).context("a file refers to no chunk")?;
-                        let (stored, plain) = (chunk.stored.end - chunk.stored.start, chunk.plain_len());
+                        let stored = chunk.stored.end - chunk.stored.start;
+                        let plain = chunk.plain_len();
                         self.chunk(stored, plain);
                         let name = (chunk.digest.unwrap_or(Digest([0; 32])), plain);
                         if base.contains(&name) {

@@ -60,7 +60,8 @@ struct Unpacker<'c, W> {
 impl<W: Write> Unpacker<'_, W> {
     /// Writes everything below the root, depth first.
     fn all(&mut self) -> anyhow::Result<()> {
-        let (mut open, mut again) = (self.children(self.contents.image.root(), Path::new(""))?, Vec::new());
+        let mut open = self.children(self.contents.image.root(), Path::new(""))?;
+        let mut again = Vec::new();
         while let Some((ino, path)) = open.pop() {
             let attr = self.contents.image.attr(ino)?;
             let is_dir = attr.kind == Kind::Directory;

@@ -289,7 +289,9 @@ impl Toc {
                 .unwrap_or(data_size)
         };
         let mut builder = LayerBuilder::new(rules);
-        let (mut chunks, mut bodies, mut plain_size) = (Vec::new(), 0, 0_u64);
+        let mut chunks = Vec::new();
+        let mut bodies = 0;
+        let mut plain_size = 0_u64;
         let mut by_digest: HashMap<Digest, ChunkIndex> = HashMap::new();
         for (number, TocFile { entry, parts }) in self.items.into_iter().enumerate() {
             let name = entry.name();
@@ -431,8 +433,12 @@ fn parse_rfc3339(text: &str) -> Option<(i64, u32)> {
     if marks.iter().any(|&(at, mark)| text.get(at..at + 1) != Some(mark)) {
         return None;
     }
-    let (year, month, day) = (number(0, 4)?, number(5, 7)?, number(8, 10)?);
-    let (hour, minute, second) = (number(11, 13)?, number(14, 16)?, number(17, 19)?);
+    let year = number(0, 4)?;
+    let month = number(5, 7)?;
+    let day = number(8, 10)?;
+    let hour = number(11, 13)?;
+    let minute = number(14, 16)?;
+    let second = number(17, 19)?;
     if !(1..=12).contains(&month) || !(1..=31).contains(&day) || hour > 23 || minute > 59 || second > 60 {
         return None;
     }

@@ -261,7 +261,8 @@ impl<R: Read> Scanner<'_, R> {
             let entry = self.archive.next_entry()?;
             builder.apply_globals(self.archive.take_globals())?;
             let Some(entry) = entry else { break };
-            let (size, name) = (entry.size, entry.name());
+            let size = entry.size;
+            let name = entry.name();
             let body = LayerBuilder::wants_body(&entry).then(|| {
                 self.bodies.push(None);
                 BodyId(self.bodies.len() - 1)
@@ -297,7 +298,8 @@ impl<R: Read> Scanner<'_, R> {
         let mut steps = Vec::new();
         self.bodies.push(None);
         loop {
-            let (entry, mut chunks) = (self.archive.next_entry()?, Vec::new());
+            let entry = self.archive.next_entry()?;
+            let mut chunks = Vec::new();
             if let Some(entry) = entry.as_ref().filter(|entry| LayerBuilder::wants_body(entry)) {
                 if !self.archive.is_whole() && self.store.is_none() {
                     return Err(ReferenceError::Sparse(entry.name()));
@@ -351,7 +353,8 @@ impl<R: Read> Scanner<'_, R> {
             })?,
             None => in_layer,
         };
-        let (start, crc32) = (self.plain_size, Some(crc32c::crc32c(&plain)));
+        let start = self.plain_size;
+        let crc32 = Some(crc32c::crc32c(&plain));
         self.plain_size = (start + len).next_multiple_of(PAGE);
         let index = self.push(Chunk {
             index: ChunkIndex(0),

@@ -63,7 +63,8 @@ impl Base {
             };
             let mut dictionary = Dictionary::default();
             dictionary.add(&image, recipe)?;
-            let (implied, history) = (BTreeMap::new(), History::default());
+            let implied = BTreeMap::new();
+            let history = History::default();
             let layer = Layer {
                 tree,
                 whiteouts: Whiteouts::None,

@@ -50,7 +50,8 @@ impl BlobFile {
     pub(super) fn remote(location: &Blobs, blob: &Descriptor, work_dir: &Path) -> anyhow::Result<Self> {
         let file = tempfile::tempfile_in(work_dir);
         let file = file.with_context(|| format!("writing to the work directory {}", work_dir.display()))?;
-        let (location, digest) = (location.clone(), blob.digest.clone());
+        let location = location.clone();
+        let digest = blob.digest.clone();
         let remote = Remote {
             location,
             digest,

@@ -121,10 +121,8 @@ fn build_files(request: &Request) -> anyhow::Result<(PathBuf, Vec<String>)> {
         .map(|parent| compacted(request, parent))
         .transpose()?;
     // The new bootstrap may replace either file.
-    let (below, shared) = (
-        parent.as_deref().map(open).transpose()?,
-        dictionary.as_deref().map(open).transpose()?,
-    );
+    let below = parent.as_deref().map(open).transpose()?;
+    let shared = dictionary.as_deref().map(open).transpose()?;
     let report = create::create(&create::Request {
         source: Source::Directory(Whiteouts::Oci),
         path: request.source_dir.clone(),
@@ -182,7 +180,8 @@ fn compacted(request: &Request, parent: &Path) -> anyhow::Result<PathBuf> {
         .push
         .as_ref()
         .context("--compact reads the parent's blobs, so it needs --backend-push")?;
-    let (blob_dir, dictionary) = (request.output_dir.as_path(), request.dictionary.as_deref());
+    let blob_dir = request.output_dir.as_path();
+    let dictionary = request.dictionary.as_deref();
     let output = blob_dir.join(format!("{}.compact", request.name));
     let compaction = compact::Request {
         backend: blobs.backend(),

@@ -38,7 +38,8 @@ impl<'m> Member<'m> {
     }
 
     pub(super) fn bootstrap(boot: &'m mut SpooledBootstrap) -> anyhow::Result<Self> {
-        let (name, len) = (BOOTSTRAP.to_owned(), boot.len());
+        let name = BOOTSTRAP.to_owned();
+        let len = boot.len();
         Ok(Self {
             name,
             len,
@@ -146,7 +147,8 @@ pub(super) fn bootstrap(gzip: impl Read) -> anyhow::Result<Vec<u8>> {
 /// total.
 pub(crate) fn members(gzip: impl Read, limit: u64) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     let mut archive = Archive::new(flate2::read::MultiGzDecoder::new(gzip));
-    let (mut members, mut left) = (Vec::new(), limit);
+    let mut members = Vec::new();
+    let mut left = limit;
     while let Some(entry) = archive.next_entry()? {
         if entry.kind == EntryKind::Regular {
             let path: PathBuf = crate::path::clean(&entry.path).into_iter().collect();
@@ -196,7 +198,8 @@ mod tests {
             ];
             pack(members, Vec::new()).unwrap()
         };
-        let (one, two) = (pack(), pack());
+        let one = pack();
+        let two = pack();
         assert_eq!((&one.out, one.diff_id), (&two.out, two.diff_id));
         assert_eq!(bootstrap(&one.out[..]).unwrap(), vec![7; 5000]);
         let named = [

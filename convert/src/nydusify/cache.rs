@@ -190,7 +190,9 @@ impl<'c> Cache<'c> {
                 blob.size
             );
             let file = BlobFile::remote(&target.blobs(), &blob, &build.work_dir)?;
-            let (record, original, build) = (record.clone(), build.refer.then(|| layer.clone()), build.clone());
+            let record = record.clone();
+            let original = build.refer.then(|| layer.clone());
+            let build = build.clone();
             tokio::task::spawn_blocking(move || load(&record, file, original, &build)).await?
         };
         match loading.await {
@@ -299,7 +301,8 @@ fn load(
         &build.dictionary,
         build.recipe.algorithm,
     )?;
-    let (mut info, mut chunks) = (None, Arc::new(ChunkTable::default()));
+    let mut info = None;
+    let mut chunks = Arc::new(ChunkTable::default());
     if let Some((number, own)) = (0..)
         .zip(image.blobs())
         .find(|(_, info)| build.dictionary.find(info).is_none())
@@ -335,7 +338,8 @@ async fn push(cache: &Destination, records: &[Record], version: &str) -> anyhow:
     let layers: Vec<_> = listed
         .map(|record| Descriptor::blob(&record.digest, record.size))
         .collect();
-    let (Platform { architecture, os, .. }, diff_ids) = (Platform::host(), layers.iter().map(|layer| &layer.digest));
+    let Platform { architecture, os, .. } = Platform::host();
+    let diff_ids = layers.iter().map(|layer| &layer.digest);
     let rootfs = json!({"type": "layers", "diff_ids": diff_ids.collect::<Vec<_>>()});
     let bytes =
         Bytes::from(json!({"architecture": architecture, "os": os, "rootfs": rootfs, RECORDS: records}).to_string());

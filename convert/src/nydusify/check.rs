@@ -84,7 +84,9 @@ pub async fn check_with(request: &Request, stores: &Stores, progress: &Progress)
     if let Some(omitted) = copy::omissions(index.as_ref(), &checked) {
         tracing::warn!("not checked in the target's index: {omitted}");
     }
-    let (mut verdict, mut source_index, mut compared) = (Verdict::Plain, None, Vec::new());
+    let mut verdict = Verdict::Plain;
+    let mut source_index = None;
+    let mut compared = Vec::new();
     for image in images {
         let wanted = match &image.descriptor.platform {
             Some(platform) => PlatformFilter::Platforms(vec![platform.clone()]),
@@ -151,7 +153,8 @@ async fn check_image(
     let mut expected = files::of_image(&build, (origin, &source_blobs), &source, progress)
         .await
         .context("reading the source")?;
-    let (algorithm, mode) = (build.recipe.algorithm, CompareMode::Established);
+    let algorithm = build.recipe.algorithm;
+    let mode = CompareMode::Established;
     let is_uniform = |boot: &Bootstrap<_>| boot.blobs().iter().all(|blob| blob.algorithm == algorithm);
     let compared = match boot.filter(|boot| plain.is_empty() && !fetch::is_nydus(&source) && is_uniform(boot)) {
         // The usual case needs no room for the blobs: they are verified as they arrive.
@@ -266,7 +269,8 @@ fn compare_runtime_config(image: &serde_json::Value, source: &serde_json::Value)
         run.as_object_mut().map(|run| run.remove("ArgsEscaped"));
         run
     };
-    let (found, wanted) = (run(image), run(source));
+    let found = run(image);
+    let wanted = run(source);
     if found != wanted {
         bail!("it is {found}, the source's is {wanted}");
     }

@@ -148,11 +148,9 @@ async fn image_of(container: &Container, origin: &Location) -> anyhow::Result<Fe
 /// Writes the container's changes as a tar into an unnamed file.
 async fn spool_changes(request: &Request, root: Option<PathBuf>) -> anyhow::Result<Arc<File>> {
     let context = |dir: &Path| format!("writing to the work directory {} (set by --work-dir)", dir.display());
-    let (upper, paths, work_dir) = (
-        request.container.upper.clone(),
-        request.paths.clone(),
-        request.work_dir.clone(),
-    );
+    let upper = request.container.upper.clone();
+    let paths = request.paths.clone();
+    let work_dir = request.work_dir.clone();
     let work = move || {
         let file = tempfile::tempfile_in(&work_dir).with_context(|| context(&work_dir))?;
         let mut out = BufWriter::with_capacity(256 << 10, file);

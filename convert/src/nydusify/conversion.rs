@@ -244,7 +244,8 @@ impl Conversion<'_> {
         let per_layer = chunks_in_memory(self.build.pool.threads(), self.build.recipe.chunk_size);
         let concurrency = (CHUNK_MEMORY / per_layer).clamp(1, MAX_LAYERS);
         let permits = |count: u64| Semaphore::new(usize::try_from(count).expect("a small number"));
-        let (converting, pushing) = (permits(concurrency), permits(MAX_LAYERS));
+        let converting = permits(concurrency);
+        let pushing = permits(MAX_LAYERS);
         let mut work: Vec<_> = inputs.iter().zip(converted).enumerate().collect();
         work.sort_by_key(|(_, (input, _))| std::cmp::Reverse(input.size()));
         let priorities = std::iter::once(CpuPriority::Normal).chain(std::iter::repeat(CpuPriority::Low));

@@ -172,7 +172,8 @@ pub async fn convert_with(
             .platform
             .as_ref()
             .map_or_else(String::new, Platform::to_string);
-        let (build, cache) = (build.clone(), cache.as_ref());
+        let build = build.clone();
+        let cache = cache.as_ref();
         let conversion = Conversion {
             request,
             build,

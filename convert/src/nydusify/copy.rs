@@ -177,7 +177,9 @@ pub(super) async fn contents(
     work_dir: &Path,
     progress: &Progress,
 ) -> anyhow::Result<()> {
-    let (mut open, mut indexes, mut seen) = (vec![root.clone()], Vec::new(), HashSet::new());
+    let mut open = vec![root.clone()];
+    let mut indexes = Vec::new();
+    let mut seen = HashSet::new();
     while let Some(document) = open.pop() {
         if !document.is_index() {
             image(
@@ -341,7 +343,8 @@ async fn with_blobs(
     let boot = readback::bootstrap(origin, bootstrap)
         .await
         .context("the bootstrap cannot be read")?;
-    let (blobs, mut manifest) = (Blobs::Store(store.clone()), found.manifest.clone());
+    let blobs = Blobs::Store(store.clone());
+    let mut manifest = found.manifest.clone();
     let below = data_layers(&blobs, listed, boot.blobs()).await?;
     data(&blobs, destination, &below, work_dir, progress).await?;
     layers(

@@ -156,7 +156,8 @@ pub(super) async fn convert_layer(
             require_sha256(layer)?;
             let (download, input) = channel();
             let fetching = fetch(location.clone(), Descriptor::clone(layer), download, bar.clone());
-            let (original, weight) = (Descriptor::clone(layer), layer.size);
+            let original = Descriptor::clone(layer);
+            let weight = layer.size;
             let work = move || match build.refer {
                 true => refer(&build, input, out, rules, original),
                 false => convert(&build, (input, out), declared_compression, (rules, weight), check),
@@ -173,7 +174,8 @@ pub(super) async fn convert_layer(
             converted
         }
         Input::Changes { layer, file } => {
-            let (input, weight) = (bar.counting(Arc::clone(file)), layer.size);
+            let input = bar.counting(Arc::clone(file));
+            let weight = layer.size;
             let work = move || {
                 convert(
                     &build,
@@ -383,7 +385,8 @@ impl BuildContext {
         mut sealed: Sealed<Spool>,
         original: Option<Descriptor>,
     ) -> anyhow::Result<ConvertedLayer> {
-        let (info, chunks) = (sealed.info().cloned(), Arc::new(ChunkTable::new(sealed.take_chunks())));
+        let info = sealed.info().cloned();
+        let chunks = Arc::new(ChunkTable::new(sealed.take_chunks()));
         layer.mark_implied();
         let own = info.as_ref().map(|info| Blob {
             info: info.clone(),

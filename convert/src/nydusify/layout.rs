@@ -123,7 +123,8 @@ impl Span {
 
     /// Returns the digest of all bytes.
     fn digest(&self) -> Result<String, LayoutError> {
-        let (mut hash, mut at) = (Sha256::default(), 0);
+        let mut hash = Sha256::default();
+        let mut at = 0;
         loop {
             let bytes = self.read_some(at)?;
             if bytes.is_empty() {

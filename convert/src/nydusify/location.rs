@@ -122,7 +122,8 @@ impl BlobReader {
         match self {
             Self::Stream(stream) => Ok(stream.next().await?),
             Self::Span { span, at } => {
-                let (span, from) = (span.clone(), *at);
+                let span = span.clone();
+                let from = *at;
                 let bytes = blocking(move || span.read_some(from)).await?;
                 *at += bytes.len() as u64;
                 Ok(Some(bytes).filter(|bytes| !bytes.is_empty()))

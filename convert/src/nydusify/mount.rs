@@ -66,10 +66,8 @@ pub async fn mount_from(
     let bytes = readback::bootstrap_bytes(&request.place, bootstrap)
         .await
         .context("the bootstrap cannot be read")?;
-    let (boot, config) = (
-        request.work_dir.join("image.boot"),
-        request.work_dir.join("nydusd.json"),
-    );
+    let boot = request.work_dir.join("image.boot");
+    let config = request.work_dir.join("nydusd.json");
     let backend = match store {
         Some(bucket) => serde_json::to_value(bucket.backend())?,
         None => {

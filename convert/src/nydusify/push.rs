@@ -191,7 +191,9 @@ impl Destination {
         match &self.location {
             Location::Repository { client, name } => self.upload(client, name, (digest, size), file, early).await,
             Location::Layout(layout) => {
-                let (layout, digest, file) = (Arc::clone(layout), digest.to_owned(), Arc::clone(file));
+                let layout = Arc::clone(layout);
+                let digest = digest.to_owned();
+                let file = Arc::clone(file);
                 Ok(blocking(move || layout.add(&digest, size, &file)).await?)
             }
         }
@@ -211,7 +213,8 @@ impl Destination {
         early: Option<EarlyUpload>,
     ) -> anyhow::Result<bool> {
         let mut attempt = 0;
-        let (mut session, mut broken) = (None, None);
+        let mut session = None;
+        let mut broken = None;
         if let Some(EarlyUpload { upload, mut sent }) = early {
             if sent.is_ok() {
                 sent = upload.finish(digest, Bytes::new()).await;
@@ -384,7 +387,8 @@ impl Destination {
                 .await
             }
             Location::Layout(layout) => {
-                let (layout, digest) = (Arc::clone(layout), digest.to_owned());
+                let layout = Arc::clone(layout);
+                let digest = digest.to_owned();
                 blocking(move || layout.add_bytes(&digest, &bytes)).await?;
                 Ok(())
             }
@@ -412,7 +416,8 @@ impl Destination {
         let (Location::Repository { client, name }, Some(subject)) = (&self.location, &manifest.subject) else {
             return Ok(Referral::Done);
         };
-        let (digest, media_type) = (&descriptor.digest, &descriptor.media_type);
+        let digest = &descriptor.digest;
+        let media_type = &descriptor.media_type;
         let listed = with_retry("pushing a referrer", async || {
             Ok(client.put_referrer(name, digest, media_type, bytes.clone()).await?)
         });
@@ -460,8 +465,10 @@ impl Destination {
         match &self.location {
             Location::Repository { .. } => self.put(self.name.tag().unwrap_or("latest"), media_type, bytes).await,
             Location::Layout(layout) => {
-                let (layout, name) = (Arc::clone(layout), self.name.clone());
-                let (media_type, bytes) = (media_type.to_owned(), bytes.clone());
+                let layout = Arc::clone(layout);
+                let name = self.name.clone();
+                let media_type = media_type.to_owned();
+                let bytes = bytes.clone();
                 blocking(move || layout.name(&name, &media_type, &bytes)).await?;
                 Ok(())
             }

@@ -113,7 +113,8 @@ pub(super) async fn compare(
     let before: Duration = checked.values().map(|checked| checked.cpu).sum();
     let blobs = image.blobs().iter().enumerate().map(|(number, info)| {
         let known = checked.remove(&info.id).filter(|known| known.matches(info));
-        let (image, slots) = (Arc::clone(&image), &slots);
+        let image = Arc::clone(&image);
+        let slots = &slots;
         async move {
             let _slot = slots.acquire().await.context("stopped")?;
             let number = u16::try_from(number).unwrap_or(u16::MAX);
@@ -173,7 +174,8 @@ pub(super) async fn blob(blobs: &Blobs, info: &BlobInfo, referenced: Arc<ChunkTa
     let mut attempt = 0;
     loop {
         let (download, input) = download::channel();
-        let (of, read) = (info.clone(), Arc::clone(&table));
+        let of = info.clone();
+        let read = Arc::clone(&table);
         let checking = tokio::spawn(timed(move || verify::check_blob(&of, read, input)));
         let Blobs::Beside(location) = blobs else {
             // The client of a store has its own retries.

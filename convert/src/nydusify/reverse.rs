@@ -114,7 +114,9 @@ async fn image(
     let bar = progress.layer(&bootstrap.digest, bootstrap.size);
     bar.set_status("unpacking");
     let build = BuildContext::for_digests(Recipe::default(), work_dir)?;
-    let (out, recipe, verify) = (build.spool()?, build.recipe, *verify);
+    let out = build.spool()?;
+    let recipe = build.recipe;
+    let verify = *verify;
     let unpacking = downloaded.read(move |contents| {
         let mut listed = verify.then(|| files::list(contents, recipe)).transpose()?;
         match &mut listed {
@@ -150,13 +152,11 @@ async fn image(
 
     if listed.is_some() {
         let start = Instant::now();
-        let (location, pushed) = (
-            &destination.location,
-            [Input::Layer {
-                layer: Box::new(layer.clone()),
-                diff_id,
-            }],
-        );
+        let location = &destination.location;
+        let pushed = [Input::Layer {
+            layer: Box::new(layer.clone()),
+            diff_id,
+        }];
         let mut expected = files::of_layers(&build, location, listed, &[], progress).await?;
         let mut found = files::of_layers(&build, location, None, &pushed, progress)
             .await
@@ -179,7 +179,8 @@ async fn image(
     metrics.target_image_size += layers.iter().map(|layer| layer.size).sum::<u64>();
     let mut annotations = source.manifest.annotations;
     annotations.retain(|key, _| !key.starts_with("containerd.io/snapshot/nydus-"));
-    let (media_type, config) = (media_type.to_owned(), config_descriptor);
+    let media_type = media_type.to_owned();
+    let config = config_descriptor;
     let manifest = Manifest {
         schema_version: 2,
         media_type,

@@ -52,7 +52,8 @@ impl Store {
             if path.is_file() {
                 self.publish_file(id, &path, progress).await?;
             } else {
-                let (place, dir) = (self.bucket.place(), dir.display());
+                let place = self.bucket.place();
+                let dir = dir.display();
                 ensure!(
                     self.bucket.size(id).await?.is_some(),
                     "the image needs blob {id}, which is neither in {place} nor in {dir}"
@@ -139,10 +140,8 @@ impl Blobs {
             Self::Store(bucket) => bucket,
         };
         let name = name_of(&blob.digest);
-        let (found, url) = (
-            stream(&bucket, name, blob.size, &download, &bar).await?,
-            bucket.url(name),
-        );
+        let found = stream(&bucket, name, blob.size, &download, &bar).await?;
+        let url = bucket.url(name);
         ensure!(
             found.to_string() == name,
             "digest mismatch: {url} is corrupt; convert again with --backend-force-push"
@@ -168,7 +167,9 @@ async fn stream(
     download: &DownloadSender,
     bar: &LayerBar,
 ) -> anyhow::Result<Digest> {
-    let (mut pieces, mut hash, mut has_reader) = (pin!(bucket.pieces(name, size)), Sha256::default(), true);
+    let mut pieces = pin!(bucket.pieces(name, size));
+    let mut hash = Sha256::default();
+    let mut has_reader = true;
     while let Some(bytes) = pieces.try_next().await? {
         hash.update(&bytes);
         bar.add(bytes.len() as u64);

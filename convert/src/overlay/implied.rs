@@ -56,8 +56,8 @@ pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Resu
         let default = match created {
             Some(created) => {
                 let default = default(&created);
-                let (explicit_acl, explicit_mtime) =
-                    (layer.history.has_explicit_acl(id), layer.history.has_explicit_mtime(id));
+                let explicit_acl = layer.history.has_explicit_acl(id);
+                let explicit_mtime = layer.history.has_explicit_mtime(id);
                 let node = layer.tree.node_mut(id);
                 if how == Implied::All {
                     let Stat { mtime, mtime_nsec, .. } = if explicit_mtime {

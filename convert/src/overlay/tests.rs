@@ -161,7 +161,8 @@ fn new_implied_directories_inherit_group_and_acl() {
 /// A list that gives user 5 the permissions `bits`, or one that says no more than permissions can.
 fn acl(bits: Option<u8>) -> Vec<u8> {
     let entry = |tag: u8, bits: u8, id: [u8; 4]| [[tag, 0, bits, 0], id].concat();
-    let (no_id, mut list) = ([0xff; 4], vec![2, 0, 0, 0]);
+    let no_id = [0xff; 4];
+    let mut list = vec![2, 0, 0, 0];
     list.extend(entry(0x01, 7, no_id));
     list.extend(bits.map(|bits| entry(0x02, bits, [5, 0, 0, 0])).unwrap_or_default());
     list.extend(entry(0x04, 5, no_id));

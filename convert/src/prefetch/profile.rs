@@ -41,7 +41,8 @@ pub(crate) fn of_list(image: &Bootstrap<Vec<u8>>, list: &[PrefetchFile]) -> Resu
 
 /// Returns a path without symbolic links; `None` if the image lacks it.
 fn resolve(image: &Bootstrap<Vec<u8>>, path: &Path) -> Result<Option<PathBuf>, FormatError> {
-    let (mut resolved, mut directories) = (PathBuf::from("/"), vec![image.root()]);
+    let mut resolved = PathBuf::from("/");
+    let mut directories = vec![image.root()];
     // The next is last.
     let mut names = Vec::from_iter(path.iter().rev().map(OsStr::to_owned));
     let mut links = 0;
@@ -116,7 +117,8 @@ pub(crate) fn inherit(
 /// grows.
 fn counterparts(old: &File, bytes: &Range<u64>, new: &File) -> impl Iterator<Item = ChunkKey> {
     let scaled = |at: u64| (u128::from(at) * u128::from(new.size)).div_ceil(u128::from(old.size.max(1))) as u64;
-    let (start, end) = (scaled(bytes.start), scaled(bytes.end));
+    let start = scaled(bytes.start);
+    let end = scaled(bytes.end);
     let first = new.chunks.partition_point(|(held, _)| held.end <= start);
     new.chunks[first..]
         .iter()

@@ -78,15 +78,15 @@ impl Header<'_> {
         };
         text(0, 100, self.name);
         text(157, 100, self.link);
-        let (seconds, size) = (
-            u64::try_from(self.mtime.0).unwrap_or(0).min(OCTAL_11),
-            self.size.min(OCTAL_11),
-        );
+        let seconds = u64::try_from(self.mtime.0).unwrap_or(0).min(OCTAL_11);
+        let size = self.size.min(OCTAL_11);
         for (at, digits, value) in [(124, 11, size), (136, 11, seconds)] {
             text(at, 12, format!("{value:0digits$o}\0").as_bytes());
         }
-        let (uid, gid) = (u64::from(self.uid).min(OCTAL_7), u64::from(self.gid).min(OCTAL_7));
-        let (major, minor) = (u64::from(self.device.0), u64::from(self.device.1));
+        let uid = u64::from(self.uid).min(OCTAL_7);
+        let gid = u64::from(self.gid).min(OCTAL_7);
+        let major = u64::from(self.device.0);
+        let minor = u64::from(self.device.1);
         for (at, value) in [
             (100, u64::from(self.mode)),
             (108, uid),

@@ -116,7 +116,8 @@ struct InventoryWriter<'t, W> {
 impl<W: Write> InventoryWriter<'_, W> {
     fn entry(&mut self, name: &[u8], id: NodeId) -> io::Result<()> {
         let node = self.tree.node(id);
-        let (stat, names) = (&node.stat, self.names[id.0]);
+        let stat = &node.stat;
+        let names = self.names[id.0];
         let what = match &node.kind {
             NodeKind::Directory(children) => Payload::Directory(children.len() as u64),
             NodeKind::Regular { size, .. } => Payload::Regular {

@@ -16,10 +16,8 @@ pub(crate) fn compare_lists(
     source: &mut Inventory,
     mode: CompareMode,
 ) -> Result<u64, VerifyError> {
-    let (image, source) = (
-        image.read().map_err(VerifyError::Inventory)?,
-        source.read().map_err(VerifyError::Inventory)?,
-    );
+    let image = image.read().map_err(VerifyError::Inventory)?;
+    let source = source.read().map_err(VerifyError::Inventory)?;
     let mut comparison = Comparison {
         image,
         source,
@@ -95,7 +93,8 @@ impl Comparison<'_> {
             }
             // Bytes that are not text may be equal in their printed form only.
             if found.xattrs != wanted.xattrs {
-                let (found, wanted) = (format_xattrs(&found.xattrs), format_xattrs(&wanted.xattrs));
+                let found = format_xattrs(&found.xattrs);
+                let wanted = format_xattrs(&wanted.xattrs);
                 return Err(differs(path, "extended attributes", found, wanted));
             }
             let is_file = matches!(wanted.what, Payload::Regular { .. });

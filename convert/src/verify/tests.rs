@@ -42,7 +42,8 @@ fn part(pool: &Pool, recipe: Recipe, rules: Rules, items: &[Item]) -> Part {
     let packer = Packer::new(pool, recipe, &Default::default(), Form::InlineToc, Vec::new()).unwrap();
     let (layer, bodies, blob) = pack_tar(&tar[..], rules, recipe.chunk_size, packer).unwrap();
     let sealed = blob.seal().unwrap();
-    let (info, chunks) = (sealed.info().cloned(), sealed.chunks().to_vec());
+    let info = sealed.info().cloned();
+    let chunks = sealed.chunks().to_vec();
     let finished = sealed.finish(b"").unwrap();
     let info = info.map(|info| bootstrap::with_id(info, finished.digest.into()));
     Part {
@@ -62,7 +63,9 @@ fn image(recipe: Recipe, layers: &[&[Item]]) -> Image {
         .enumerate()
         .map(|(index, items)| part(&pool, recipe, rules(index), items))
         .collect();
-    let (mut layers, mut bodies_of, mut rest) = (Vec::new(), Vec::new(), Vec::new());
+    let mut layers = Vec::new();
+    let mut bodies_of = Vec::new();
+    let mut rest = Vec::new();
     for Part {
         layer,
         bodies,
@@ -196,7 +199,8 @@ fn bootstrap_with_changed_chunks_is_rejected() {
 fn bootstrap_and_table_mismatch_is_rejected() {
     let image = sample(Compressor::Zstd);
     let boot = Bootstrap::open(&image.boot[..]).unwrap();
-    let (info, named) = (&boot.blobs()[0], boot.chunks(0).unwrap());
+    let info = &boot.blobs()[0];
+    let named = boot.chunks(0).unwrap();
     let range = info.table.as_ref().unwrap().with_header();
     let table = &image.blobs[0][range.start as usize..range.end as usize];
     chunks(info, Arc::new(named.clone()), table).unwrap();
@@ -332,7 +336,8 @@ fn missing_last_entry_is_detected() {
 fn swapped_file_contents_are_detected() {
     let mut image = sample(Compressor::Zstd);
     let find = |path: &str| image.merged.tree.find(std::path::Path::new(path)).unwrap();
-    let (a, text) = (find("/etc/a"), find("/etc/text"));
+    let a = find("/etc/a");
+    let text = find("/etc/text");
     // One is from the lower layer, the other from the upper.
     let place = |layer: usize, id| {
         (
@@ -343,8 +348,10 @@ fn swapped_file_contents_are_detected() {
                 .unwrap(),
         )
     };
-    let (one, other) = (place(0, a), place(1, text));
-    let (of_one, of_other) = (image.bodies[one.0][one.1], image.bodies[other.0][other.1]);
+    let one = place(0, a);
+    let other = place(1, text);
+    let of_one = image.bodies[one.0][one.1];
+    let of_other = image.bodies[other.0][other.1];
     (image.bodies[one.0][one.1], image.bodies[other.0][other.1]) = (of_other, of_one);
     assert!(matches!(
         image.verify(Algorithm::Blake3),

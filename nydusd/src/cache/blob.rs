@@ -255,7 +255,8 @@ impl BlobCache {
             tracing::warn!(blob = %self.blob, %error, "cannot read chunk map");
             Conflict
         })?;
-        let (mut found, mut conflicting) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut conflicting = Vec::new();
         for (chunk, identity, slot) in chunks {
             match records.get(&chunk.plain.start) {
                 Some(one) if one.matches(chunk, identity) => found.push((slot, self.initial_state(one, chunk))),

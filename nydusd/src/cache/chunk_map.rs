@@ -195,7 +195,8 @@ fn decode(blob: &BlobId, bytes: &[u8], at: u64) -> Option<(Record, u32)> {
     if bytes[56..64] == [0; 8] || bytes[56..64] != checksum(blob, &bytes[..56]) {
         return None;
     }
-    let (start, len) = (u64_at(bytes, 0), u64::from(u32_at(bytes, 8)));
+    let start = u64_at(bytes, 0);
+    let len = u64::from(u32_at(bytes, 8));
     let digest = Digest(bytes[16..48].try_into().expect("32 bytes are 32 bytes"));
     let identity = match bytes[48] {
         0 => Identity::Scope(Scope(digest)),
@@ -304,7 +305,8 @@ impl ChunkMap {
         if end <= HEADER as u64 + 2 * live * RECORD as u64 {
             return Ok(());
         }
-        let (mut buffer, mut to) = (vec![0; RECORD * BATCH], HEADER as u64);
+        let mut buffer = vec![0; RECORD * BATCH];
+        let mut to = HEADER as u64;
         for from in (HEADER as u64..end).step_by(buffer.len()) {
             let read = read_full(&self.file, &mut buffer, from)?;
             let records = buffer[..read]

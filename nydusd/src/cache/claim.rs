@@ -380,7 +380,8 @@ mod tests {
 
     #[tokio::test]
     async fn dropped_claim_wakes_waiters() {
-        let (claims, layout) = (Arc::new(Claims::default()), layout(&[ChunkState::Absent]));
+        let claims = Arc::new(Claims::default());
+        let layout = layout(&[ChunkState::Absent]);
         let claim = claimed(claims.claim(&layout, 0, &DemandSignal::default()));
         let ClaimResult::Inflight(chunk) = claims.claim(&layout, 0, &DemandSignal::default()) else {
             panic!("claimed twice")
@@ -394,7 +395,8 @@ mod tests {
 
     #[tokio::test]
     async fn panic_releases_claim() {
-        let (claims, layout) = (Arc::new(Claims::default()), layout(&[ChunkState::Unverified]));
+        let claims = Arc::new(Claims::default());
+        let layout = layout(&[ChunkState::Unverified]);
         let claim = claimed(claims.claim(&layout, 0, &DemandSignal::default()));
         let task = tokio::spawn(async move {
             let _held = claim;
@@ -406,7 +408,8 @@ mod tests {
 
     #[tokio::test]
     async fn waiters_get_bytes_before_commit() {
-        let (claims, layout) = (Arc::new(Claims::default()), layout(&[ChunkState::Absent]));
+        let claims = Arc::new(Claims::default());
+        let layout = layout(&[ChunkState::Absent]);
         let claim = claimed(claims.claim(&layout, 0, &DemandSignal::default()));
         let ClaimResult::Inflight(chunk) = claims.claim(&layout, 0, &DemandSignal::default()) else {
             panic!("claimed twice")
@@ -424,7 +427,8 @@ mod tests {
 
     #[tokio::test]
     async fn waiters_get_bytes_without_commit() {
-        let (claims, layout) = (Arc::new(Claims::default()), layout(&[ChunkState::Absent]));
+        let claims = Arc::new(Claims::default());
+        let layout = layout(&[ChunkState::Absent]);
         let claim = claimed(claims.claim(&layout, 0, &DemandSignal::default()));
         let ClaimResult::Inflight(chunk) = claims.claim(&layout, 0, &DemandSignal::default()) else {
             panic!("claimed twice")
@@ -520,7 +524,8 @@ mod tests {
 
     #[test]
     fn mark_survives_state_changes() {
-        let (claims, layout) = (Arc::new(Claims::default()), layout(&[ChunkState::Absent]));
+        let claims = Arc::new(Claims::default());
+        let layout = layout(&[ChunkState::Absent]);
         let slot = layout.slot(0);
         let claim = claimed(claims.claim(&layout, 0, &DemandSignal::default()));
         slot.mark();

@@ -118,14 +118,13 @@ impl Holdings {
         let mut open = dir.open_files();
         let mut donations = Donors::donations(dir);
         let holding = |(name, entry): (String, Entry)| {
-            let (open, mounted) = (open.remove(&name), mounted.get(&entry.stem));
+            let open = open.remove(&name);
+            let mounted = mounted.get(&entry.stem);
             let is_foreign = open.is_none() && peers.iter().any(|peer| peer.status.files.contains(&name));
             // No image has a numbered copy that is not open.
             let is_stray = open.is_none() && !name.ends_with(file::DATA);
-            let (blob, in_use) = (
-                mounted.map(|(id, _)| id.clone()),
-                mounted.is_some_and(|(_, in_use)| *in_use),
-            );
+            let blob = mounted.map(|(id, _)| id.clone());
+            let in_use = mounted.is_some_and(|(_, in_use)| *in_use);
             let path = dir.path().unwrap_or(Path::new("")).join(&name);
             let is_exported = export::is_exported_at(&path);
             let in_use = is_exported || (in_use && !is_stray);
@@ -341,8 +340,10 @@ impl Holding {
             }
             return;
         };
-        let (layouts, (opened, latest)) = (cache.layouts(), cache.read_times());
-        let (mut seen, mut listed) = (HashSet::new(), 0);
+        let layouts = cache.layouts();
+        let (opened, latest) = cache.read_times();
+        let mut seen = HashSet::new();
+        let mut listed = 0;
         for layout in &layouts {
             for (at, (chunk, slot)) in layout.chunks().iter().zip(layout.slots()).enumerate() {
                 if slot.state() != ChunkState::Absent && (layouts.len() == 1 || seen.insert(chunk.plain.start)) {

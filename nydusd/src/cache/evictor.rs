@@ -99,7 +99,8 @@ pub(super) fn spawn(dir: &Arc<CacheDir>, path: &Path) -> io::Result<()> {
         ..Evictor::default()
     };
     dir.shared.room.track_requests(dir.jobs());
-    let (shared, dir) = (dir.shared.clone(), Arc::downgrade(dir));
+    let shared = dir.shared.clone();
+    let dir = Arc::downgrade(dir);
     std::thread::Builder::new()
         .name("evictor".to_owned())
         .spawn(move || evictor.run(&shared, &dir))
@@ -116,7 +117,8 @@ pub(super) fn disk_of(path: &Path) -> Disk {
 
 impl Evictor {
     fn run(mut self, shared: &Shared, dir: &Weak<CacheDir>) {
-        let (mut ticked, mut written) = (Instant::now(), 0);
+        let mut ticked = Instant::now();
+        let mut written = 0;
         loop {
             let is_busy = self.woken.is_some_and(|at| at.elapsed() < 100 * QUICK_TICK) || self.waiting_since.is_some();
             let tick = if self.has_peers { SHARED_TICK } else { TICK };
@@ -178,8 +180,10 @@ impl Evictor {
     /// Returns `false` if the writers got less credit than they should.
     fn round(&mut self, dir: &CacheDir, request: Request) -> bool {
         let job = dir.jobs().begin();
-        let (pressure, survey) = (self.pressure(dir), self.survey(dir, request));
-        let (mut plan, mut freed) = (survey.plan, 0);
+        let pressure = self.pressure(dir);
+        let survey = self.survey(dir, request);
+        let mut plan = survey.plan;
+        let mut freed = 0;
         if plan.unused > 0 {
             freed = self.evict(dir, survey, request);
             dir.history().displaced.add(freed);
@@ -223,7 +227,8 @@ impl Evictor {
 
     /// Measures the directory, grants credit, and publishes the result to other daemons.
     fn survey(&mut self, dir: &CacheDir, request: Request) -> Survey {
-        let (room, limits) = (&dir.shared.room, dir.shared.room.limits());
+        let room = &dir.shared.room;
+        let limits = dir.shared.room.limits();
         // Without a quota, daemons have nothing to share until the disk fills.
         let is_shared = match limits.quota {
             Some(quota) => quota > 0,
@@ -233,7 +238,9 @@ impl Evictor {
         let peers = lock
             .as_ref()
             .and_then(|_| log_sharing_error(peers::list(&self.path, self.member.as_ref())));
-        let (peers, written, disk) = (peers.unwrap_or_default(), room.written(), disk_of(&self.path));
+        let peers = peers.unwrap_or_default();
+        let written = room.written();
+        let disk = disk_of(&self.path);
         let inventory = Inventory::of(&self.path).unwrap_or_else(|error| {
             self.warn_once(Warning::Unmeasured, &error);
             Inventory {
@@ -309,7 +316,8 @@ impl Evictor {
         }: Survey,
         request: Request,
     ) -> u64 {
-        let (disk, limits) = (measured.disk, dir.shared.room.limits());
+        let disk = measured.disk;
+        let limits = dir.shared.room.limits();
         let recent = millis(SystemTime::now() - GRACE);
         let is_unknown = |holding: &Holding| holding.open.is_none() && file::is_locked(&self.path.join(&holding.name));
         if self.joined.is_some_and(|at| at.elapsed() < JOIN_DELAY)
@@ -391,7 +399,9 @@ fn divide(plan: Plan, recent: u64, candidates: &[Candidate], peers: &[Peer]) -> 
         .chain(steps(peers))
         .collect();
     all.sort_by_key(|(rank, ..)| *rank);
-    let (mut taken, mut own, mut asked) = (0, 0, Vec::new());
+    let mut taken = 0;
+    let mut own = 0;
+    let mut asked = Vec::new();
     for (rank, bytes, peer) in all {
         let goal = if rank.in_use || rank.last_read > recent {
             plan.any

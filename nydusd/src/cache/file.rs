@@ -230,7 +230,9 @@ impl CacheFile {
             data.set_len(plain_size)?;
             size = plain_size;
         }
-        let (unsealed, last_read, saved_read) = (false.into(), read_before.into(), read_before.into());
+        let unsealed = false.into();
+        let last_read = read_before.into();
+        let saved_read = read_before.into();
         let mtime = Mutex::new(data.metadata()?.modified()?);
         let plain_size = if plain_size > 0 { plain_size } else { size };
         Ok(Self {

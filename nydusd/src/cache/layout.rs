@@ -31,7 +31,8 @@ pub(crate) struct Layout {
 pub(super) fn validate(table: &ChunkTable) -> Result<Vec<Chunk>, String> {
     let mut chunks: Vec<Chunk> = Vec::with_capacity(table.all().len());
     for chunk in table.all() {
-        let (plain, stored) = (&chunk.plain, &chunk.stored);
+        let plain = &chunk.plain;
+        let stored = &chunk.stored;
         if plain.start > plain.end || stored.start > stored.end || plain.end > i64::MAX as u64 {
             return Err(format!(
                 "chunk {} has an invalid range: plain bytes {plain:?}, stored bytes {stored:?}",

@@ -23,8 +23,10 @@ pub(crate) struct Contents {
 
 impl CacheDir {
     pub(crate) fn contents(&self) -> io::Result<Contents> {
-        let (path, open) = (self.existing_path()?, self.open_files());
-        let (Inventory { entries, used }, mut blobs) = (Inventory::of(path)?, BTreeMap::new());
+        let path = self.existing_path()?;
+        let open = self.open_files();
+        let Inventory { entries, used } = Inventory::of(path)?;
+        let mut blobs = BTreeMap::new();
         for (name, entry) in entries {
             let last_read = open.get(&name).map_or(entry.last_read, |cache| cache.read_times().1);
             let blob: &mut (u64, _) = blobs.entry(entry.stem).or_insert((0, None));

@@ -70,7 +70,8 @@ pub(super) struct Member {
 pub(super) fn lock(dir: &Path) -> io::Result<File> {
     dir.metadata()?;
     private::create_dir(&dir.join(DIRECTORY))?;
-    let (lock, began) = (File::open(dir.join(DIRECTORY))?, Instant::now());
+    let lock = File::open(dir.join(DIRECTORY))?;
+    let began = Instant::now();
     loop {
         match lock.try_lock() {
             Err(TryLockError::WouldBlock) if began.elapsed() < LOCK_TIMEOUT => {
@@ -125,7 +126,8 @@ impl Member {
 
     /// Writes the status in place, which also works on a full disk unless it has grown.
     pub(super) fn publish(&mut self) -> io::Result<()> {
-        let (file, json) = (self.file.as_file(), serde_json::to_vec(&self.status)?);
+        let file = self.file.as_file();
+        let json = serde_json::to_vec(&self.status)?;
         let written = file
             .write_all_at(&json, 0)
             .and_then(|()| file.set_len(json.len() as u64));

@@ -100,7 +100,8 @@ impl<'b> Pin<'b> {
     /// of an error, as a loop device does whose file was truncated.
     fn zeroed_chunks(&self, buf: &[u8], fetched: &ChunkBytes) -> Vec<usize> {
         let is_zeroed = |at: &usize| {
-            let (chunk, part) = (self.layout.chunk(*at), self.part_of(*at));
+            let chunk = self.layout.chunk(*at);
+            let part = self.part_of(*at);
             !fetched.contains_key(at)
                 && chunk.digest.is_some()
                 && has_zero_block(&buf[self.in_buffer(&part)], part.start)
@@ -124,7 +125,8 @@ impl<'b> Pin<'b> {
     /// Bytes between chunks read as zeros, regardless of the file. The error names the position of the unreadable
     /// chunk.
     fn copy(&self, buf: &mut [u8], fetched: &ChunkBytes) -> Result<(), (usize, io::Error)> {
-        let (mut done, mut chunks) = (self.plain.start, self.chunks().peekable());
+        let mut done = self.plain.start;
+        let mut chunks = self.chunks().peekable();
         while let Some(first) = chunks.next() {
             let mut part = self.part_of(first);
             buf[self.in_buffer(&(done..part.start))].fill(0);

@@ -88,7 +88,9 @@ mod tests {
 
     #[test]
     fn close_chunks_share_request() {
-        let (a, b, c) = (0..1000, 1000 + GAP..2000 + GAP, 2001 + 2 * GAP..3000 + 2 * GAP);
+        let a = 0..1000;
+        let b = 1000 + GAP..2000 + GAP;
+        let c = 2001 + 2 * GAP..3000 + 2 * GAP;
         assert_eq!(
             grouped(&[c.clone(), a.clone(), b.clone()], 1 << 20),
             [vec![a, b], vec![c]]

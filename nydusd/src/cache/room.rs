@@ -358,7 +358,8 @@ fn plan(limits: Limits, measured: Measurement, unmeasured: u64, request: Request
     if request.no_space {
         hard = hard.min(measured.used);
     }
-    let (used, portion) = (measured.used + unmeasured, portion(limits, disk, hard));
+    let used = measured.used + unmeasured;
+    let portion = portion(limits, disk, hard);
     let share = (portion / (writers + 1)).max(request.write);
     let credit = share.min(hard.saturating_sub(used + promised));
     let wanted = if (1..=hard).contains(&request.write) { share } else { 0 };

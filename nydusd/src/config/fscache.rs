@@ -82,7 +82,8 @@ mod tests {
     fn template_keeps_its_settings() {
         let template = Template::parse(&template().to_string()).unwrap();
         let parsed = template.resolve().unwrap();
-        let (cache, rafs) = (parsed.config.cache, parsed.config.rafs);
+        let cache = parsed.config.cache;
+        let rafs = parsed.config.rafs;
         assert_eq!(parsed.ignored, ["config.invented"]);
         assert_eq!(
             (cache.kind, rafs.enable_xattr, rafs.prefetch.threads),

@@ -260,10 +260,8 @@ impl Daemon {
                 .verify(|blob| is_listed(verify.blobs.as_deref(), blob))
                 .map_err(within(&path))?;
             for (name, (blob, result)) in results {
-                let (error, found) = (
-                    result.as_ref().err().map(io::Error::to_string),
-                    result.unwrap_or_default(),
-                );
+                let error = result.as_ref().err().map(io::Error::to_string);
+                let found = result.unwrap_or_default();
                 let file = path.join(name).to_string_lossy().into_owned();
                 if found.corrupt > 0 {
                     tracing::warn!(
@@ -272,7 +270,9 @@ impl Daemon {
                         "corrupt chunks removed from the cache: check the disk"
                     );
                 }
-                let (chunks, bytes, corrupt) = (found.chunks, found.bytes, found.corrupt);
+                let chunks = found.chunks;
+                let bytes = found.bytes;
+                let corrupt = found.corrupt;
                 files.insert(
                     file,
                     Verification {

@@ -103,7 +103,8 @@ impl Daemon {
             .backend_source
             .as_ref()
             .map(|source| self.renewal(source, &spec.mountpoint));
-        let (events, pools) = (self.0.events.clone(), self.0.pools.clone());
+        let events = self.0.events.clone();
+        let pools = self.0.pools.clone();
         let instance =
             Instance::open_from(self.offering_cache(&spec), summary, store, events, pools, renewal)?.described_as(spec);
         lock(&self.0.certificates).save(&instance.description().config);
@@ -113,7 +114,8 @@ impl Daemon {
     /// Returns an image's source of credentials and alternatives. Its responses are saved for a successor.
     fn renewal(&self, source: &BackendSource, mountpoint: &str) -> CredentialSource {
         let inherited = lock(&self.0.responses).get(mountpoint).cloned().unwrap_or_default();
-        let (daemon, image) = (Arc::downgrade(&self.0), mountpoint.to_owned());
+        let daemon = Arc::downgrade(&self.0);
+        let image = mountpoint.to_owned();
         let on_response = move |key: &str, response: &Value| {
             let Some(daemon) = daemon.upgrade().filter(|daemon| daemon.namespace.get(&image).is_some()) else {
                 return;
@@ -131,7 +133,8 @@ impl Daemon {
 
     /// Returns the store of a cache directory, shared by all images that use it.
     pub(super) fn store(&self, config: &AnyConfig) -> Result<Store, DaemonError> {
-        let (dir, verify) = (&config.cache.work_dir, !config.cache.skip_verification);
+        let dir = &config.cache.work_dir;
+        let verify = !config.cache.skip_verification;
         if config.cache.kind == CacheKind::None {
             return Ok(Store::in_memory(verify, self.0.runtime.clone(), self.0.jobs.clone()));
         }

@@ -14,7 +14,8 @@ use crate::instance::{AnySpec, Instance, Loaded};
 impl Daemon {
     /// Returns `spec` with the socket announced to the mirrors of this machine, and listens if there is one.
     pub(super) fn offering_cache(&self, spec: &AnySpec) -> AnySpec {
-        let (name, mut spec) = (Name::of(&self.0.settings.session.mountpoint), spec.clone());
+        let name = Name::of(&self.0.settings.session.mountpoint);
+        let mut spec = spec.clone();
         if name.announce(&mut spec.config.backend) {
             let daemon = Arc::downgrade(&self.0);
             let images = move || {
@@ -91,7 +92,8 @@ fn respond(images: &[Arc<Instance>], request: Request) -> io::Result<Vec<u8>> {
     match request {
         Request::List { unless_version, .. } => {
             let dir = &image.store().context.dir;
-            let (version, evicts) = (dir.allocated(&blob), dir.history().has_evicted(&blob));
+            let version = dir.allocated(&blob);
+            let evicts = dir.history().has_evicted(&blob);
             let mut pieces = None;
             if unless_version != Some(version) {
                 let stored = cached()?.map(|cached| cached.stored_ranges()).unwrap_or_default();

@@ -83,7 +83,8 @@ impl Reopened {
 impl Daemon {
     /// Opens the inherited images in parallel.
     pub(super) fn reopen(&self, images: &[Image]) -> Vec<Reopened> {
-        let (opened, left) = (Mutex::new(Vec::new()), Mutex::new(images.iter()));
+        let opened = Mutex::new(Vec::new());
+        let left = Mutex::new(images.iter());
         let open = || {
             while let Some(image) = { lock(&left).next() } {
                 let (instance, complete) = match self.open_best_effort(image) {

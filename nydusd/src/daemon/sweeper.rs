@@ -26,14 +26,17 @@ pub(super) fn start(daemon: Weak<Inner>) {
 }
 
 fn run(daemon: &Weak<Inner>) {
-    let (mut mounted, mut sweeps_since_release) = (0, u32::MAX);
+    let mut mounted = 0;
+    let mut sweeps_since_release = u32::MAX;
     loop {
         std::thread::sleep(INTERVAL);
         let Some(daemon) = daemon.upgrade().filter(|daemon| !daemon.ending.is_cancelled()) else {
             return;
         };
-        let (table, now) = (daemon.namespace.table(), Instant::now());
-        let (mut released, mut progressed) = (false, false);
+        let table = daemon.namespace.table();
+        let now = Instant::now();
+        let mut released = false;
+        let mut progressed = false;
         let lowers = LazyCell::new(lower_directories);
         for instance in table.images() {
             let path =

@@ -84,13 +84,15 @@ impl Daemon {
         if inherited.extended {
             requests.extend();
         }
-        let (images, left) = (mounts.len(), unanswered.len());
+        let images = mounts.len();
+        let left = unanswered.len();
         // The saved mode overrides the command line, which need not match the mounts.
         options.mode = saved.mode;
         saved.restore(&self.0.namespace, mounts);
         self.enforce_cache_limits();
         let device = inherited.device.try_clone().map_err(failed)?;
-        let (namespace, runtime) = (self.0.namespace.clone(), self.0.runtime.clone());
+        let namespace = self.0.namespace.clone();
+        let runtime = self.0.runtime.clone();
         let session = Session::resume(
             device,
             options.clone(),
@@ -232,7 +234,8 @@ impl Daemon {
 
     /// Saves each change of the mounts for a successor, before the kernel can see it.
     fn save_changes_to(&self, requests: &Arc<Requests>) {
-        let (daemon, requests) = (Arc::downgrade(&self.0), requests.clone());
+        let daemon = Arc::downgrade(&self.0);
+        let requests = requests.clone();
         let mode = self
             .state()
             .session

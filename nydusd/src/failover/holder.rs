@@ -86,7 +86,8 @@ struct Server {
 
 impl Server {
     fn new(pid: i32, process: OwnedFd, socket: OwnedFd) -> Self {
-        let (pid, since) = (Pid::from_raw(pid), Instant::now());
+        let pid = Pid::from_raw(pid);
+        let since = Instant::now();
         Self {
             pid,
             process,

@@ -50,14 +50,17 @@ impl Program {
 /// Returns whether a process runs the program at `path`, or a copy of it. It compares the files, because two builds of
 /// one commit have the same version. Fails if the process has exited.
 pub fn runs(pid: i32, path: &Path) -> io::Result<bool> {
-    let (running, installed) = (File::open(format!("/proc/{pid}/exe"))?, File::open(path)?);
-    let (one, other) = (running.metadata()?, installed.metadata()?);
+    let running = File::open(format!("/proc/{pid}/exe"))?;
+    let installed = File::open(path)?;
+    let one = running.metadata()?;
+    let other = installed.metadata()?;
     if (one.dev(), one.ino()) == (other.dev(), other.ino()) || one.len() != other.len() {
         return Ok(one.len() == other.len());
     }
     let [mut running, mut installed] = [running, installed].map(|file| BufReader::with_capacity(256 << 10, file));
     loop {
-        let (one, other) = (running.fill_buf()?, installed.fill_buf()?);
+        let one = running.fill_buf()?;
+        let other = installed.fill_buf()?;
         let common = one.len().min(other.len());
         if common == 0 || one[..common] != other[..common] {
             return Ok(one.is_empty() && other.is_empty());

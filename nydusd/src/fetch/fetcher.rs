@@ -86,7 +86,8 @@ impl Fetcher {
             ),
             lazy @ Table::Lazy(_) => (lazy, None),
         };
-        let (queue, cached) = (context.queues.of(source.host()), OnceCell::new_with(cached));
+        let queue = context.queues.of(source.host());
+        let cached = OnceCell::new_with(cached);
         Ok(Arc::new_cyclic(|this| Self {
             this: this.clone(),
             info: info.clone(),
@@ -217,7 +218,9 @@ impl Fetcher {
     ) -> Result<ChunkBytes, ReadError> {
         let mut fetched = ChunkBytes::new();
         loop {
-            let (signal, mut claims, mut inflight) = (DemandSignal::default(), Vec::new(), Vec::new());
+            let signal = DemandSignal::default();
+            let mut claims = Vec::new();
+            let mut inflight = Vec::new();
             for at in chunks.clone() {
                 if fetched.contains_key(&at) {
                     continue;
@@ -334,7 +337,8 @@ impl Fetcher {
         group: Vec<usize>,
         permit: Option<Permit>,
     ) -> Result<(), ReadError> {
-        let (cached, priority) = (self.cached().await?, mirror_priority(permit.as_ref()));
+        let cached = self.cached().await?;
+        let priority = mirror_priority(permit.as_ref());
         self.copy_from_donors(
             &group,
             permit.as_ref().map_or(FetchPriority::Bulk, |permit| permit.class),
@@ -354,13 +358,15 @@ impl Fetcher {
             .filter_map(claim)
             .collect();
         if claims.iter().any(Claim::is_unverified) {
-            let (fetcher, cached) = (self.clone(), cached.clone());
+            let fetcher = self.clone();
+            let cached = cached.clone();
             claims = blocking(move || fetcher.revalidate(&cached, claims).1)
                 .await
                 .unwrap_or_default();
         }
         let claims = self.with_rest_of_segments(cached, claims, &signal);
-        let (span, deadline) = (cached.span(claims.iter().map(Claim::at)), self.context.deadline);
+        let span = cached.span(claims.iter().map(Claim::at));
+        let deadline = self.context.deadline;
         // Readers may have fetched chunks in its middle while the request was queued.
         let groups = ranges::group(claims, |claim| claim.chunk().stored.clone(), u64::MAX);
         let transfers = groups
@@ -504,7 +510,9 @@ impl Fetcher {
         } else {
             Urgency::Demand
         };
-        let (context, source, priority) = (&self.context, &*self.source, mirror_priority(permit));
+        let context = &self.context;
+        let source = &*self.source;
+        let priority = mirror_priority(permit);
         let plain = claims.iter().map(|claim| claim.chunk().plain_len()).sum();
         let fill = self.fill(
             permit.map(|permit| permit.class),
@@ -578,7 +586,8 @@ impl Fetcher {
             return;
         }
         tracing::warn!(blob = %self.id(), "source ignores range requests; fetching the whole blob");
-        let (fetcher, cached) = (self.clone(), cached.clone());
+        let fetcher = self.clone();
+        let cached = cached.clone();
         self.context.spawn(async move {
             for group in cached.missing_groups(cached.all(), WHOLE_BLOB_REQUEST) {
                 if let Err(error) = fetcher.prefetch_group(group, None).await {

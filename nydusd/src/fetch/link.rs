@@ -186,7 +186,8 @@ mod tests {
 
     #[test]
     fn product_falls_only_on_a_full_link() {
-        let (mut link, mut now) = (Link::default(), Instant::now());
+        let mut link = Link::default();
+        let mut now = Instant::now();
         request(&mut link, &mut now, FAR, 20 * MIB, true);
         (0..50).for_each(|_| request(&mut link, &mut now, FAR, MIB, false));
         assert_eq!(link.product().div_ceil(MIB), 20);
@@ -196,7 +197,8 @@ mod tests {
 
     #[test]
     fn slow_decoding_lowers_the_product() {
-        let (mut link, now) = (Link::default(), Instant::now());
+        let mut link = Link::default();
+        let now = Instant::now();
         link.note_latency(FAR, now);
         link.note_end(
             Sample {
@@ -213,7 +215,8 @@ mod tests {
     #[test]
     fn hits_of_a_mirror_neither_widen_a_slow_link_nor_hide_a_wide_one() {
         for megabytes in [1, 20] {
-            let (mut link, mut now) = (Link::default(), Instant::now());
+            let mut link = Link::default();
+            let mut now = Instant::now();
             request(&mut link, &mut now, FAR, megabytes * MIB, true);
             (0..1000).for_each(|_| request(&mut link, &mut now, HIT, 3 * MIB, true));
             assert_eq!(link.product().div_ceil(MIB), megabytes);

@@ -394,7 +394,8 @@ impl Permit {
     /// Releases received bytes, and updates the estimates.
     pub(super) fn arrived(&self, bytes: u64) {
         self.queue.change(|state| {
-            let (before, took) = (self.outstanding.load(Ordering::Relaxed), self.since.elapsed());
+            let before = self.outstanding.load(Ordering::Relaxed);
+            let took = self.since.elapsed();
             let bytes = bytes.min(before);
             self.outstanding.store(before - bytes, Ordering::Relaxed);
             if self.is_bulk() {

@@ -27,7 +27,9 @@ pub(crate) struct ChunkRequest {
 impl ChunkRequest {
     /// Spans `chunks`, and the rest of the batches at either end.
     pub(crate) fn new(blob: &Arc<Fetcher>, chunks: impl Iterator<Item = usize> + Clone) -> Option<Self> {
-        let (cached, first, last) = (blob.try_cached()?, chunks.clone().min()?, chunks.max()?);
+        let cached = blob.try_cached()?;
+        let first = chunks.clone().min()?;
+        let last = chunks.max()?;
         let all = cached.layout.chunks();
         let before = all[..first]
             .iter()
@@ -52,7 +54,8 @@ impl ChunkRequest {
         let Some(cached) = self.blob.try_cached().filter(|_| follows) else {
             return false;
         };
-        let (size, end) = (self.blob.queue.request_size(), self.chunks.end.max(next.chunks.end));
+        let size = self.blob.queue.request_size();
+        let end = self.chunks.end.max(next.chunks.end);
         let stored = cached.span_len([self.chunks.start, end - 1]);
         let gap = stored.saturating_sub(self.stored + next.stored);
         let fits = stored == self.stored || (stored <= size && gap <= self.blob.queue.max_gap());
@@ -73,11 +76,13 @@ pub(crate) fn coalesce(requests: impl IntoIterator<Item = ChunkRequest>) -> Vec<
 /// Merges chunks that are close in `wanted` and at most `gap` stored bytes apart. The requests keep the order of the
 /// list.
 pub(crate) fn merge(wanted: &[ChunkRef], gap: u64) -> Vec<ChunkRequest> {
-    let (mut requests, mut covered) = (Vec::new(), HashSet::new());
+    let mut requests = Vec::new();
+    let mut covered = HashSet::new();
     let mut wanted = wanted.iter().enumerate().peekable();
     let mut size = WINDOW.0;
     while wanted.peek().is_some() {
-        let (mut left, mut blobs) = (size, HashMap::new());
+        let mut left = size;
+        let mut blobs = HashMap::new();
         while let Some((rank, (blob, at))) = wanted.next_if(|_| left > 0) {
             if let Some(cached) = blob
                 .try_cached()

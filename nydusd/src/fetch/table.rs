@@ -92,7 +92,8 @@ struct Loader {
 
 impl Loader {
     async fn load(self: Arc<Self>) -> Result<ChunkTable, ReadError> {
-        let (loader, blob) = (self.clone(), || self.info.id.clone());
+        let loader = self.clone();
+        let blob = || self.info.id.clone();
         if let Ok(Some(table)) = tokio::task::spawn_blocking(move || loader.read_files()).await {
             return Ok(table);
         }

@@ -113,7 +113,8 @@ impl Transfer<'_> {
             (served, stream.rest())
         };
         let decode = async {
-            let (mut fetched, mut retry) = (ChunkBytes::new(), Vec::new());
+            let mut fetched = ChunkBytes::new();
+            let mut retry = Vec::new();
             while let Some(Arrived { claims, start, stored }) = early.recv().await {
                 let (valid, invalid) = self.decode_and_store(claims, start, stored).await;
                 fetched.extend(valid);
@@ -140,7 +141,8 @@ impl Transfer<'_> {
 
     async fn refetch(&self, claim: Claim) -> Result<ChunkBytes, ReadError> {
         self.context.counters.corrupt_chunks.add(1);
-        let (at, chunk) = (claim.at(), self.cached.layout.chunk(claim.at()));
+        let at = claim.at();
+        let chunk = self.cached.layout.chunk(claim.at());
         let verify = self.context.dir.verifies() && chunk.digest.is_some();
         let is_valid = |stored: &[u8]| {
             let decode = if verify { Decoder::decode } else { Decoder::trusting };
@@ -174,7 +176,8 @@ impl Transfer<'_> {
         stored: Range<u64>,
         read: impl Future<Output = Result<Served, SourceError>>,
     ) -> Result<Served, ReadError> {
-        let (counters, began) = (&self.context.counters, Instant::now());
+        let counters = &self.context.counters;
+        let began = Instant::now();
         let result = if TRACE.is_on() {
             let steps = Steps::default();
             let result = steps.of(read).await;

@@ -30,7 +30,9 @@ struct Range {
 impl Range {
     fn parse_with(text: &str, separator: char) -> Option<Self> {
         let mut numbers = text.split(separator).map(|number| number.parse::<u32>().ok());
-        let (inner, outer, size) = (numbers.next()??, numbers.next()??, numbers.next()??);
+        let inner = numbers.next()??;
+        let outer = numbers.next()??;
+        let size = numbers.next()??;
         // `u32::MAX` is not a valid id.
         let fits = size > 0 && inner.checked_add(size).is_some() && outer.checked_add(size).is_some();
         (fits && numbers.next().is_none()).then_some(Self { inner, outer, size })
@@ -90,7 +92,8 @@ impl Owners {
                 .map(|Range { inner, outer, size }| format!("{inner}-{outer}-{size}"));
             ranges.collect::<Vec<_>>().join("_")
         };
-        let (users, groups) = (text(&self.users), text(&self.groups));
+        let users = text(&self.users);
+        let groups = text(&self.groups);
         let name = if users == groups {
             format!("{image}~{users}")
         } else {

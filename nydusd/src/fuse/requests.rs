@@ -164,7 +164,8 @@ impl Requests {
         open.sort_unstable_by_key(|block| memory.unique(*block).load(Acquire));
         let requests = Arc::new(Self::with(memory, free));
         let open = open.into_iter().map(|block| {
-            let (memory, mut request) = (&requests.memory, Box::new([0; REQUEST]));
+            let memory = &requests.memory;
+            let mut request = Box::new([0; REQUEST]);
             memory.copy(block, &mut request);
             let death = if by_fault { CRASH_WEIGHT } else { 1 };
             let deaths = memory.word(block, word::DEATHS).fetch_add(death, AcqRel) + death;
@@ -256,11 +257,10 @@ impl Requests {
             .word(0, header::LENGTHS[next])
             .store(bytes.len() as u64, Release);
         current.store(next as u64 + 1, Release);
-        let (old, length) = (DOCUMENTS[1 - next], DOCUMENTS[0]);
-        let (old, length) = (
-            i64::try_from(old).unwrap_or(i64::MAX),
-            i64::try_from(length).unwrap_or(i64::MAX),
-        );
+        let old = DOCUMENTS[1 - next];
+        let length = DOCUMENTS[0];
+        let old = i64::try_from(old).unwrap_or(i64::MAX);
+        let length = i64::try_from(length).unwrap_or(i64::MAX);
         let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
         // The old document takes memory and may hold credentials.
         fallocate(self.file(), flags, old, length).map_err(io::Error::from)
@@ -318,7 +318,8 @@ impl Observer {
     /// not fit, back into the kernel's queue. The latter fails before Linux 6.9, without losing a request.
     pub(crate) fn narrow(&self, mut device: &File) -> io::Result<()> {
         const RESEND: i32 = 7;
-        let (memory, open) = (&self.0, scan_pending(&self.0));
+        let memory = &self.0;
+        let open = scan_pending(&self.0);
         if open.len() <= BASE_SLOTS {
             let unused = (1..=BASE_SLOTS).filter(|block| open.binary_search(block).is_err());
             for (from, to) in open.iter().filter(|block| **block > BASE_SLOTS).zip(unused) {
@@ -425,7 +426,9 @@ fn is_pending(memory: &Shared, block: usize) -> bool {
 /// Processes a dead server's requests that take no reply; returns the blocks of the others, in order.
 fn scan_pending(memory: &Shared) -> Vec<usize> {
     let highest = usize::try_from(memory.word(0, header::HIGHEST).load(Acquire)).unwrap_or(MAX_SLOTS);
-    let (mut open, mut unreplied, mut request) = (Vec::new(), Vec::new(), [0; REQUEST]);
+    let mut open = Vec::new();
+    let mut unreplied = Vec::new();
+    let mut request = [0; REQUEST];
     for block in memory.allocated(1..highest.clamp(BASE_SLOTS, MAX_SLOTS) + 1) {
         if is_pending(memory, block) {
             let unique = memory.unique(block).load(Acquire);

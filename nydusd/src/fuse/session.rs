@@ -218,7 +218,8 @@ impl Session {
 fn invalidation(change: &Changed) -> Vec<u8> {
     const INVALIDATE_INODE: u32 = 2;
     const INVALIDATE_ENTRY: u32 = 3;
-    let (parent, name) = (change.parent.0.to_ne_bytes(), change.name.as_encoded_bytes());
+    let parent = change.parent.0.to_ne_bytes();
+    let name = change.name.as_encoded_bytes();
     let (code, body) = if name.is_empty() {
         // Attributes only, no data.
         (INVALIDATE_INODE, [parent, (-1_i64).to_ne_bytes(), [0; 8]].concat())

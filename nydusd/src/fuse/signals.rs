@@ -61,7 +61,10 @@ mod tests {
 
     #[test]
     fn only_fatal_signals_count() {
-        let (alarm, term, kill, child) = (1 << 13, 1 << 14, 1 << 8, 1 << 16);
+        let alarm = 1 << 13;
+        let term = 1 << 14;
+        let kill = 1 << 8;
+        let child = 1 << 16;
         // Pending, blocked, caught, tracer.
         let table: [([u32; 4], bool); 8] = [
             ([0, 0, 0, 0], false),

@@ -237,7 +237,8 @@ impl Waiting {
         is_local: impl Fn(&Read) -> bool,
         now: Instant,
     ) -> Vec<Step> {
-        let (shed, mut steps) = (self.surplus(), Vec::new());
+        let shed = self.surplus();
+        let mut steps = Vec::new();
         for image in self.images.values_mut() {
             let progress = image.progress;
             let recovery = image.recovery;

@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn superblock_flag_is_ignored() {
-        let (without, with) = (bootstrap(&[]), bootstrap(&[("security.capability", b"value")]));
+        let without = bootstrap(&[]);
+        let with = bootstrap(&[("security.capability", b"value")]);
         assert!(without.has_xattrs() && with.has_xattrs(), "both claim it");
         assert!(!any(&without));
         assert!(any(&with));

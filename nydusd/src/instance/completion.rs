@@ -219,7 +219,9 @@ mod tests {
 
     /// Returns the second at which an image with this use is due.
     fn due(is_used: impl Fn(u64) -> bool) -> Option<u64> {
-        let (mut timer, start, after) = (UseTimer::default(), Instant::now(), Duration::from_secs(300));
+        let mut timer = UseTimer::default();
+        let start = Instant::now();
+        let after = Duration::from_secs(300);
         (0..5000).find(|&second| timer.is_due(start + Duration::from_secs(second), after, || is_used(second)))
     }
 

@@ -52,7 +52,8 @@ impl Instance {
     fn attach(&self, loaded: &Loaded, target: &Path) -> io::Result<()> {
         /// The share of exported files is measured with those of one mount at a time.
         static EXPORTING: Mutex<()> = Mutex::new(());
-        let (image, dir) = (self.summary.fingerprint.number(), &self.store.context.dir);
+        let image = self.summary.fingerprint.number();
+        let dir = &self.store.context.dir;
         let blobs: Vec<&CachedBlob> = loaded.fetchers().filter_map(|blob| blob.try_cached()).collect();
         if mount::mounted(target)?.is_some() && blobs.iter().all(|blob| blob.is_exported_for(image)) {
             // The limits may have fallen. The mount then ends with its containers.
@@ -88,7 +89,8 @@ impl Instance {
 /// EROFS would serve any other bytes too.
 fn has_only_verified_chunks(loaded: &Loaded, blobs: &[&CachedBlob]) -> Result<bool, FormatError> {
     let bootstrap = &loaded.bootstrap;
-    let (mut todo, mut seen) = (vec![bootstrap.root()], HashSet::from([bootstrap.root()]));
+    let mut todo = vec![bootstrap.root()];
+    let mut seen = HashSet::from([bootstrap.root()]);
     while let Some(ino) = todo.pop() {
         let attr = bootstrap.attr(ino)?;
         if attr.kind == Kind::Directory {

@@ -13,7 +13,8 @@ pub(super) struct Paths(HashMap<Ino, (Ino, u64)>);
 impl Paths {
     /// Walks the tree. Blocks.
     pub(super) fn of(bootstrap: &Bootstrap<Vec<u8>>) -> Result<Self, FormatError> {
-        let (mut places, mut directories) = (HashMap::new(), vec![bootstrap.root()]);
+        let mut places = HashMap::new();
+        let mut directories = vec![bootstrap.root()];
         while let Some(directory) = directories.pop() {
             for (position, entry) in (0..).zip(bootstrap.entries(directory, 0)?) {
                 let entry = entry?;

@@ -31,10 +31,8 @@ pub(crate) async fn run(ranges: Vec<BlobRange>, config: Prefetch, stop: Cancella
     };
     let (dir, room, full) = (&dir, &AtomicU64::new(dir.spare_room()), &CancellationToken::new());
     let max = config.batch_size.clamp(MIN_MERGING, MAX_MERGING);
-    let (limiter, failures) = (
-        &tokio::sync::Mutex::new(RateLimiter::new(config.bandwidth_limit)),
-        &Failures::default(),
-    );
+    let limiter = &tokio::sync::Mutex::new(RateLimiter::new(config.bandwidth_limit));
+    let failures = &Failures::default();
     counters.prefetch_began.mark_once();
     let requests = stream::iter(ranges)
         .then(|range| split(range, max))

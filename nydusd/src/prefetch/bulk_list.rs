@@ -14,7 +14,8 @@ const MAX_DEPTH: usize = 2048;
 
 /// Lists the optimized blob, the files `named`, and whole blobs if the configuration asks for them.
 pub(super) fn of(image: &Image, named: &[Ino]) -> Result<Vec<BlobRange>, FormatError> {
-    let (root, wanted) = (image.bootstrap.root(), image.config);
+    let root = image.bootstrap.root();
+    let wanted = image.config;
     let everything = wanted.enable && named == [root];
     let also = wanted.prefetch_all && !named.contains(&root);
     let mut plan = Plan {

@@ -71,8 +71,10 @@ fn append(ranks: &mut Ranks, chunk: &Chunk) {
 
 /// Ranks the chunks of the files `named`. The root is skipped, because it says nothing about a start.
 pub(super) fn ranks(image: &Image, named: &[Ino]) -> Result<Ranks, FormatError> {
-    let (bootstrap, mut ranks) = (&image.bootstrap, Ranks::new());
-    let (mut files, mut seen) = (Vec::new(), HashSet::from([bootstrap.root()]));
+    let bootstrap = &image.bootstrap;
+    let mut ranks = Ranks::new();
+    let mut files = Vec::new();
+    let mut seen = HashSet::from([bootstrap.root()]);
     // A stack.
     let mut todo: Vec<Ino> = named.iter().copied().rev().collect();
     while let Some(ino) = todo
@@ -147,7 +149,8 @@ impl Tables {
 
 /// Returns the image's prefetch table without the files whose read parts the profile knows.
 fn unprofiled(image: &Image, profile: &Ranks) -> Result<Vec<Ino>, FormatError> {
-    let (bootstrap, tables) = (&image.bootstrap, Tables::of(image)?);
+    let bootstrap = &image.bootstrap;
+    let tables = Tables::of(image)?;
     let mut unprofiled = Vec::new();
     for ino in bootstrap.prefetch()? {
         let attr = bootstrap.attr(ino)?;

@@ -91,7 +91,9 @@ impl BlobHistory {
 }
 
 fn count(cached: &CachedBlob, events: &[u8]) -> PrefetchMetrics {
-    let (mut sums, mut events, mut pieces) = (PrefetchMetrics::default(), events.iter(), HashSet::new());
+    let mut sums = PrefetchMetrics::default();
+    let mut events = events.iter();
+    let mut pieces = HashSet::new();
     // The chunks of a batch share their stored bytes, and count as one.
     for batch in cached.layout.chunks().chunk_by(|a, b| a.stored == b.stored) {
         let events = events.by_ref().take(batch.len()).fold(0, |all, events| all | events);

@@ -97,7 +97,9 @@ impl Area {
     fn around(cached: &CachedBlob, at: usize, radius: u64) -> Self {
         let is_in_file = is_in_large_file(cached, at);
         let side = |others: &mut dyn Iterator<Item = usize>| {
-            let (mut taken, mut bytes, mut last) = (Vec::new(), 0, at);
+            let mut taken = Vec::new();
+            let mut bytes = 0;
+            let mut last = at;
             for other in others.take(MAX_CHUNKS) {
                 let has_left_file = is_in_file && !continues_file(cached.layout.chunk(other.min(last)));
                 if has_left_file || bytes >= radius {
@@ -113,7 +115,8 @@ impl Area {
             }
             taken
         };
-        let (before, after) = (side(&mut (0..at).rev()), side(&mut (at + 1..cached.all().end)));
+        let before = side(&mut (0..at).rev());
+        let after = side(&mut (at + 1..cached.all().end));
         Self {
             is_in_file,
             radius,

@@ -100,7 +100,9 @@ impl Recorder {
             let run = self.run();
             if run.len() > saved {
                 saved = run.len();
-                let (profiles, name, own) = (profiles.clone(), repository.clone(), run.clone());
+                let profiles = profiles.clone();
+                let name = repository.clone();
+                let own = run.clone();
                 match blocking(move || profiles.add(&name, own)).await {
                     Some(Err(error)) => tracing::debug!(%error, "cannot save startup profile"),
                     _ => tracing::debug!(repository, chunks = saved, "startup profile saved"),
@@ -124,7 +126,8 @@ impl Recorder {
         }
         loop {
             {
-                let (log, now) = (self.log(), Instant::now());
+                let log = self.log();
+                let now = Instant::now();
                 if !self.is_on() || log.is_over(now) {
                     return false;
                 }

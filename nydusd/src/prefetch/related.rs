@@ -88,7 +88,8 @@ pub(super) enum Access {
 /// Follows the opened files, from the first unexpected miss on.
 pub(super) async fn run(image: Arc<Image>, forecast: Arc<Forecast>, mut opened: mpsc::Receiver<Access>) {
     idle(forecast.first_unexpected_miss()).await;
-    let (mut seen, mut spent) = (Seen::default(), 0);
+    let mut seen = Seen::default();
+    let mut spent = 0;
     while !has_ended(&image, &seen, spent)
         && let Some(first) = idle(opened.recv()).await
     {
@@ -215,10 +216,8 @@ impl Follower<'_> {
         steps: &FuturesUnordered<Step<'f>>,
     ) -> Result<(), FollowError> {
         let (Access::Opened(file) | Access::Missed(file, _)) = access;
-        let (attr, chunk_size) = (
-            self.image.bootstrap.attr(file)?,
-            u64::from(self.image.bootstrap.chunk_size()),
-        );
+        let attr = self.image.bootstrap.attr(file)?;
+        let chunk_size = u64::from(self.image.bootstrap.chunk_size());
         let is_executable = attr.permissions & 0o111 != 0;
         let is_code = is_executable || self.catalog.index.is_library(file);
         match access {
@@ -279,7 +278,8 @@ impl Follower<'_> {
         if !seen.files.insert(file) || self.catalog.table.contains(&file) || self.is_profiled(file)? {
             return Ok(());
         }
-        let (index, attr) = (&self.catalog.index, self.image.bootstrap.attr(file)?);
+        let index = &self.catalog.index;
+        let attr = self.image.bootstrap.attr(file)?;
         if self.catalog.accounts.contains(&file) {
             steps.push(Box::pin(self.basics()));
         }
@@ -349,7 +349,8 @@ impl Follower<'_> {
             helpers.push((self.image.bootstrap.attr(helper)?.size, helper));
         }
         helpers.sort_unstable();
-        let (mut left, mut ranges) = (HELPERS, Vec::new());
+        let mut left = HELPERS;
+        let mut ranges = Vec::new();
         helpers.retain(|(size, _)| *size <= LAUNCHER && left.checked_sub(*size).inspect(|rest| left = *rest).is_some());
         for (size, helper) in &helpers {
             ranges.extend(self.image.ranges(*helper, 0..*size)?);
@@ -366,10 +367,8 @@ impl Follower<'_> {
             basics,
             ..
         } = &self.catalog;
-        let (files, mut ranges) = (
-            accounts.iter().chain(basics).copied().chain(index.c_runtime()),
-            Vec::new(),
-        );
+        let files = accounts.iter().chain(basics).copied().chain(index.c_runtime());
+        let mut ranges = Vec::new();
         let files: Vec<Ino> = files.collect();
         for file in &files {
             ranges.extend(self.image.ranges(*file, 0..1)?);
@@ -413,7 +412,8 @@ impl Follower<'_> {
 
     /// Fetches the headers of the libraries in a directory.
     async fn headers_in(&self, directory: Ino) -> Result<Vec<Ino>, FollowError> {
-        let (bootstrap, mut ranges) = (&self.image.bootstrap, Vec::new());
+        let bootstrap = &self.image.bootstrap;
+        let mut ranges = Vec::new();
         let mut bytes = SIBLINGS * self.image.worth();
         for entry in bootstrap.entries(directory, 0)?.take(MAX_FILES) {
             let file = entry?.ino;
@@ -470,7 +470,8 @@ impl Follower<'_> {
 
     /// Fetches and returns a part of a file; shorter if the budget is exhausted.
     async fn read(&self, file: Ino, range: Range<u64>) -> Result<Vec<u8>, FollowError> {
-        let (ranges, mut bytes) = (self.image.ranges(file, range)?, Vec::new());
+        let ranges = self.image.ranges(file, range)?;
+        let mut bytes = Vec::new();
         self.fetcher.fetch(&ranges, Relation::Headers).await?;
         for range in &ranges {
             let Some(part) = peek(range).await else { break };

@@ -44,7 +44,8 @@ pub(super) async fn run(image: Arc<Image>, forecast: Arc<Forecast>, scope: Scope
 }
 
 async fn fetch(image: Arc<Image>, forecast: Arc<Forecast>, scope: Scope) {
-    let (stop, config) = (image.stop.clone(), image.config);
+    let stop = image.stop.clone();
+    let config = image.config;
     let rest = stop
         .run_until_cancelled(with_shared_profile(&image, &forecast, scope))
         .await;
@@ -80,10 +81,8 @@ async fn prefetch_startup(
     forecast: &Forecast,
     scope: Scope,
 ) -> Result<Vec<BlobRange>, FormatError> {
-    let (config, streams) = (
-        image.config,
-        image.prefetches_startup() && image.blobs.iter().any(is_incomplete),
-    );
+    let config = image.config;
+    let streams = image.prefetches_startup() && image.blobs.iter().any(is_incomplete);
     if !streams && !config.enable {
         return Ok(Vec::new());
     }
@@ -174,7 +173,9 @@ impl Stages<'_> {
             .iter()
             .filter(is_cold)
             .map(|blob| (blob.id().clone(), blob.info.stored_size));
-        let (cold, route, stop) = (cold.collect(), self.image.route.clone(), self.image.stop.clone());
+        let cold = cold.collect();
+        let route = self.image.route.clone();
+        let stop = self.image.stop.clone();
         tokio::spawn(
             self.image
                 .jobs

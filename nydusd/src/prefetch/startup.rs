@@ -94,7 +94,8 @@ impl Queue {
             self.position = *self.requests.range(self.position..).chain(&self.requests).next()?.0;
             let mut request = self.requests.remove(&self.position)?;
             self.extend(&mut request);
-            let (blob, cached) = (&request.blob, request.blob.try_cached()?);
+            let blob = &request.blob;
+            let cached = request.blob.try_cached()?;
             let span = cached.span(request.chunks.clone().filter(|&at| cached.is_missing(at)));
             if span.is_empty() {
                 continue;
@@ -154,7 +155,8 @@ pub(crate) fn plan(wanted: &[ChunkRef], cap: u64) -> Vec<ChunkRequest> {
         .iter()
         .map(|gap| merge(wanted, gap << 10))
         .find(|requests| bytes(requests) <= most);
-    let (mut requests, mut total) = (requests.unwrap_or_else(|| merge(wanted, ranges::GAP)), 0);
+    let mut requests = requests.unwrap_or_else(|| merge(wanted, ranges::GAP));
+    let mut total = 0;
     requests.retain(|request| {
         total += request.stored;
         total <= cap

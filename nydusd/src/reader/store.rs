@@ -83,7 +83,9 @@ impl Store {
             readahead,
             amplify,
         } = Options::default();
-        let (dir, queues, counters) = (Arc::new(dir), Arc::default(), Arc::default());
+        let dir = Arc::new(dir);
+        let queues = Arc::default();
+        let counters = Arc::default();
         let context = FetchContext {
             dir,
             queues,

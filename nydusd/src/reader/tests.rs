@@ -94,7 +94,9 @@ impl Sample {
 
     fn packed_by(compressors: &[Compressor], seed: u64, sizes: &[usize]) -> Self {
         let mut rng = Rng::new(seed);
-        let (mut stored, mut plain, mut chunks) = (Vec::new(), Vec::new(), Vec::new());
+        let mut stored = Vec::new();
+        let mut plain = Vec::new();
+        let mut chunks = Vec::new();
         for (at, &size) in sizes.iter().enumerate() {
             let tone = rng.below(256) as u8;
             let bytes: Vec<u8> = (0..size).map(|_| tone.wrapping_add(rng.below(4) as u8) | 1).collect();

@@ -49,7 +49,8 @@ pub(super) async fn serve(listener: UnixListener, daemon: Daemon, stop: Cancella
         };
         match accepted {
             Ok((stream, _)) => {
-                let (daemon, stop) = (daemon.clone(), stop.clone());
+                let daemon = daemon.clone();
+                let stop = stop.clone();
                 tasks.spawn(async move {
                     serve_connection(stream, daemon, stop).await;
                     drop(permit);
@@ -69,7 +70,8 @@ pub(super) async fn serve(listener: UnixListener, daemon: Daemon, stop: Cancella
 async fn serve_connection(stream: UnixStream, daemon: Daemon, stop: CancellationToken) {
     let running = Arc::new(());
     let service = service_fn(|request: Request<hyper::body::Incoming>| {
-        let (daemon, call) = (daemon.clone(), running.clone());
+        let daemon = daemon.clone();
+        let call = running.clone();
         async move {
             let response = handle(State(daemon), request.map(Body::new)).await;
             drop(call);

@@ -109,7 +109,8 @@ pub(super) fn cache(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError
     let instance = find_image(daemon, "BlobcacheMetrics", by_id, id.is_some())?;
     let store = instance.store();
     let counters = store.counters();
-    let (began, ended) = (counters.prefetch_began.get(), counters.prefetch_ended.get());
+    let began = counters.prefetch_began.get();
+    let ended = counters.prefetch_ended.get();
     let prefetch = instance.description().config.rafs.prefetch;
     Reply::json(&CacheMetrics {
         underlying_files: instance.file_names().collect(),
@@ -138,7 +139,8 @@ pub(super) fn superblock(daemon: &Daemon, mountpoint: &str) -> Result<Reply, Api
         let message = "BackendInfo(MountFilesystem(Other(\"object or filesystem doesn't exist\")))";
         return Err(ApiError::internal(message));
     };
-    let (summary, blobs) = (instance.summary(), instance.blob_sizes().count());
+    let summary = instance.summary();
+    let blobs = instance.blob_sizes().count();
     let is_v6 = summary.version == 6;
     let forever = json!({"secs": 1u64 << 32, "nanos": 0});
     Reply::json(&json!({

@@ -16,7 +16,8 @@ use nix::unistd::Pid;
 /// `/proc/PID/uid_map`.
 pub(crate) fn attach(source: &Path, at: &Path, users: &str, groups: &str) -> io::Result<()> {
     let namespace = namespace(users, groups)?;
-    let (source, at) = (c_path(source)?, c_path(at)?);
+    let source = c_path(source)?;
+    let at = c_path(at)?;
     // SAFETY: the call reads the path, which outlives it, and returns a new descriptor.
     let tree = unsafe {
         let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
@@ -32,7 +33,8 @@ pub(crate) fn attach(source: &Path, at: &Path, users: &str, groups: &str) -> io:
     let empty: &CStr = c"";
     // SAFETY: the calls read the paths and the structure, whose size is passed; all outlive the calls.
     unsafe {
-        let (from, size) = (tree.as_raw_fd(), size_of::<mount_attr>());
+        let from = tree.as_raw_fd();
+        let size = size_of::<mount_attr>();
         check(syscall(
             libc::SYS_mount_setattr,
             from,

@@ -173,7 +173,8 @@ mod tests {
 
     #[test]
     fn topmost_mount_with_escaped_path_is_found() {
-        let (path, escaped) = (Path::new("/mnt/a b\\c"), "/mnt/a\\040b\\134c");
+        let path = Path::new("/mnt/a b\\c");
+        let escaped = "/mnt/a\\040b\\134c";
         let table = format!(
             "36 35 98:0 / {escaped} rw,noatime master:1 - ext4 /dev/root rw\n\
              37 36 0:51 / {escaped} ro - fuse rafs ro,user_id=0\n\

@@ -25,10 +25,8 @@ use nix::unistd::{ForkResult, Pid, fork, read, write};
 pub(crate) fn stat(path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     run_isolated(None, || {
-        let (mask, mut found) = (
-            libc::STATX_BASIC_STATS | libc::STATX_BTIME,
-            std::mem::MaybeUninit::uninit(),
-        );
+        let mask = libc::STATX_BASIC_STATS | libc::STATX_BTIME;
+        let mut found = std::mem::MaybeUninit::uninit();
         // SAFETY: `path` is NUL-terminated, and `found` has room for the result.
         let result = unsafe {
             libc::statx(
@@ -142,7 +140,8 @@ impl Opener {
         let remote = UnixStream::from(remote);
         remote.set_read_timeout(Some(Duration::from_secs(1)))?;
         let child = spawn(Some(remote.as_raw_fd()), || {
-            let (mut path, mut kept) = ([0; libc::PATH_MAX as usize], [const { None }; 512]);
+            let mut path = [0; libc::PATH_MAX as usize];
+            let mut kept = [const { None }; 512];
             set_name(c"nydus-opener")?;
             for index in (0..kept.len()).cycle() {
                 let length = read(&remote, &mut path)?;

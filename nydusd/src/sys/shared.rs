@@ -88,7 +88,8 @@ impl Shared {
     /// allocate them.
     pub(crate) fn allocated(&self, blocks: std::ops::Range<usize>) -> Vec<usize> {
         let seek = |block: usize, whence| lseek(&self.file, (block * BLOCK) as i64, whence).map(|at| at as usize);
-        let (mut found, mut next) = (Vec::new(), blocks.start);
+        let mut found = Vec::new();
+        let mut next = blocks.start;
         while next < blocks.end {
             let first = match seek(next, Whence::SeekData) {
                 Err(Errno::ENXIO) => break,

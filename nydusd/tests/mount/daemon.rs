@@ -134,7 +134,8 @@ impl Sandbox {
     /// The same, through a command that ends in the binary's path.
     pub(crate) fn start_as(&self, command: Command, bootstrap: &Path, config: &Value) -> Daemon<'_> {
         std::fs::write(self.path("config.json"), config.to_string()).unwrap();
-        let (bootstrap, config) = (bootstrap.to_str().unwrap(), self.path("config.json"));
+        let bootstrap = bootstrap.to_str().unwrap();
+        let config = self.path("config.json");
         let daemon = self.spawn_as(
             command,
             &["--bootstrap", bootstrap, "--config", config.to_str().unwrap()],

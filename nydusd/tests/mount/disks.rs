@@ -355,7 +355,8 @@ fn clock_jump_fails_no_read() {
     std::fs::write(&clock, "-1d").unwrap();
     fixture.check("a day ago");
     stop(daemon);
-    let (log, day) = (fixture.sandbox.log(), "[2026-07-20".len());
+    let log = fixture.sandbox.log();
+    let day = "[2026-07-20".len();
     let days = (
         log.lines().next().map(|line| &line[..day]),
         log.lines().last().map(|line| &line[..day]),

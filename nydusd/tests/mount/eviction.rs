@@ -65,10 +65,8 @@ fn limits_and_use_survive_failover() {
         return;
     }
     let (sandbox, mut registry, config) = setup();
-    let (mut first, holder) = (
-        start_with_holder(&sandbox, &[]),
-        HolderClient::of(&sandbox.path("api.sock")),
-    );
+    let mut first = start_with_holder(&sandbox, &[]);
+    let holder = HolderClient::of(&sandbox.path("api.sock"));
     let client = first.client();
     mount(&first, "/1", &config);
     check(&sandbox.mnt().join("1"));
@@ -132,7 +130,8 @@ fn crash_during_eviction_leaves_no_recorded_hole() {
     if !can_mount() || !has_programs(&["strace", "mkfs.ext4", "python3"]) {
         return;
     }
-    let ((sandbox, _registry, config), bootstrap) = (setup(), file("v6-none", "bootstrap"));
+    let (sandbox, _registry, config) = setup();
+    let bootstrap = file("v6-none", "bootstrap");
     let mut disk = Disk::mount(&sandbox.path("cache"), 64).unwrap();
     // Before the erased records are synced, before the first hole, and after the last.
     for call in ["fdatasync", "fallocate", "utimensat"] {
@@ -192,7 +191,8 @@ fn released_cache_is_evicted_and_rolled_back() {
     if !can_mount() || !has_programs(&[&released]) {
         return;
     }
-    let ((sandbox, mut registry, config), bootstrap) = (setup(), file("v6-none", "bootstrap"));
+    let (sandbox, mut registry, config) = setup();
+    let bootstrap = file("v6-none", "bootstrap");
     // A kill leaves a second record of each chunk.
     for is_killed in [true, false] {
         let daemon = sandbox.start_as(Command::new(&released), &bootstrap, &config);

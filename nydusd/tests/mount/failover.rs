@@ -88,12 +88,15 @@ fn readers_survive_daemon_kills() {
     let holder = HolderClient::of(&sandbox.path("api.sock"));
     let config = sandbox.config(backend_of(&registry));
     ["/1", "/deep/er"].iter().for_each(|name| mount(&first, name, &config));
-    let (ended, rounds) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let ended = AtomicBool::new(false);
+    let rounds = AtomicUsize::new(0);
     let expected = manifest("manifest-base.jsonl");
     std::thread::scope(|scope| {
         for name in ["1", "deep/er", "1"] {
             let at = sandbox.mnt().join(name);
-            let (ended, rounds, expected) = (&ended, &rounds, &expected);
+            let ended = &ended;
+            let rounds = &rounds;
+            let expected = &expected;
             scope.spawn(move || {
                 while !ended.load(Ordering::Relaxed) {
                     // Forces new FUSE requests.
@@ -183,7 +186,8 @@ fn kill_during_unmount_fails_over() {
             || lookup.try_wait().unwrap().is_some()
     })
     .unwrap();
-    let (notifications, client) = (sandbox.calls("write"), first.client());
+    let notifications = sandbox.calls("write");
+    let client = first.client();
     let unmounting = std::thread::spawn(move || drop(block_on(client.umount("/2"))));
     wait::until("the unmount's notification", || sandbox.calls("write") > notifications).unwrap();
     kill_and_wait(&holder);
@@ -393,7 +397,8 @@ fn lost_image_fails_until_remounted() {
     let mut first = start_with_holder(&sandbox, &[]);
     let holder = HolderClient::of(&sandbox.path("api.sock"));
     let config = sandbox.localfs(&file("v6-none", "blobs")).to_string();
-    let (good, copy) = (file("v6-none", "bootstrap"), sandbox.path("bootstrap"));
+    let good = file("v6-none", "bootstrap");
+    let copy = sandbox.path("bootstrap");
     std::fs::copy(&good, &copy).unwrap();
     let request = |bootstrap: &Path| MountRequest::rafs(bootstrap.to_str().unwrap(), config.clone());
     block_on(first.client().mount("/1", &request(&copy))).unwrap();

@@ -79,7 +79,8 @@ fn small_inode_numbers_fit_32_bits() {
         return;
     }
     let sandbox = Sandbox::new();
-    let (daemon, mut config) = (sandbox.start(&[]), sandbox.localfs(&file("v6-none", "blobs")));
+    let daemon = sandbox.start(&[]);
+    let mut config = sandbox.localfs(&file("v6-none", "blobs"));
     config["small_inode_numbers"] = true.into();
     mount(&daemon, "/1", &config);
     assert!(!nydusd::fuse::identity::fits_xino(

@@ -56,7 +56,8 @@ fn polled_image_is_unloaded_and_keeps_counters() {
         &file("v6-prefetch", "bootstrap"),
         &sandbox.config(backend_of(&registry)),
     );
-    let (client, root) = (daemon.client(), sandbox.mnt().join("1"));
+    let client = daemon.client();
+    let root = sandbox.mnt().join("1");
     let poll = || {
         nix::sys::statvfs::statvfs(&root).unwrap();
         std::fs::metadata(&root).unwrap();
@@ -97,7 +98,8 @@ fn changed_bootstrap_is_never_served() {
         return;
     }
     let sandbox = Sandbox::new();
-    let (daemon, config) = (sandbox.start(DEBUG), sandbox.localfs(&file("v6-none", "blobs")));
+    let daemon = sandbox.start(DEBUG);
+    let config = sandbox.localfs(&file("v6-none", "blobs"));
     let original = std::fs::read(file("v6-none", "bootstrap")).unwrap();
     let names = ["truncated early", "deleted", "replaced", "truncated", "altered"];
     let [early, deleted, replaced, truncated, altered] = names.map(|name| {
@@ -184,7 +186,8 @@ fn containers_load_image_and_prefetch_start() {
     let registry = registry_of("v6-prefetch", Mode::Plain);
     let sandbox = Sandbox::new();
     let mut first = start_with_holder(&sandbox, DEBUG);
-    let (holder, client) = (HolderClient::of(&sandbox.path("api.sock")), first.client());
+    let holder = HolderClient::of(&sandbox.path("api.sock"));
+    let client = first.client();
     let bootstrap = file("v6-prefetch", "bootstrap");
     let config = sandbox.config(backend_of(&registry));
     let report = |containers| {
@@ -287,7 +290,8 @@ fn idle_images_return_their_memory() {
         let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
         line.trim_end_matches("kB").trim().parse::<usize>().unwrap() << 10
     };
-    let (before, config) = (anonymous(), sandbox.localfs(sandbox.0.path()));
+    let before = anonymous();
+    let config = sandbox.localfs(sandbox.0.path());
     (0..40).for_each(|number| mount_from(&daemon, &format!("/{number}"), &sandbox.path("bootstrap"), &config));
     wait::until("the memory of all images but five", || {
         anonymous() < before + 5 * bootstrap.len()

@@ -106,7 +106,8 @@ fn daemon_kill_leaves_no_bad_state() {
     let mut config = sandbox.config(backend_of(&registry));
     config["fs_prefetch"] = serde_json::json!({"enable": true});
     std::fs::write(sandbox.path("config.json"), config.to_string()).unwrap();
-    let (bootstrap, config) = (file("v6-none", "bootstrap"), sandbox.path("config.json"));
+    let bootstrap = file("v6-none", "bootstrap");
+    let config = sandbox.path("config.json");
     let arguments = [
         "--bootstrap",
         bootstrap.to_str().unwrap(),

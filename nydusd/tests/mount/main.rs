@@ -366,7 +366,8 @@ fn stalled_backend_blocks_only_cold_reads() {
     let sandbox = Sandbox::new();
     let daemon = start_with_registry(&sandbox, &registry);
     let files = large_files(&sandbox.mnt());
-    let (cold, warm) = (&files[0], &files[files.len() - 1]);
+    let cold = &files[0];
+    let warm = &files[files.len() - 1];
     let expected = std::fs::read(warm).unwrap();
     registry.set(Mode::Stall);
     // More readers than initial FUSE threads.

@@ -33,10 +33,8 @@ fn sigterm_fails_over_while_image_is_used() {
         return;
     }
     let sandbox = Sandbox::new();
-    let (mut first, holder) = (
-        start_with_holder(&sandbox, &[]),
-        HolderClient::of(&sandbox.path("api.sock")),
-    );
+    let mut first = start_with_holder(&sandbox, &[]);
+    let holder = HolderClient::of(&sandbox.path("api.sock"));
     mount(&first, "/1", &sandbox.localfs(&file("v6-none", "blobs")));
     let overlay = Overlay::on(&sandbox, &sandbox.mnt().join("1"), "on");
     for (name, both) in [("sizes/m1", false), ("sizes/m3_5", true), ("sizes/m1plus1", true)] {
@@ -64,10 +62,8 @@ fn successor_survives_removed_files() {
     }
     let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
-    let (mut first, holder) = (
-        start_with_holder(&sandbox, &[]),
-        HolderClient::of(&sandbox.path("api.sock")),
-    );
+    let mut first = start_with_holder(&sandbox, &[]);
+    let holder = HolderClient::of(&sandbox.path("api.sock"));
     let mut openssl = Command::new("openssl");
     openssl.args("req -x509 -newkey ed25519 -nodes -keyout ca.key -out ca.pem -subj /CN=ca".split(' '));
     assert!(openssl.current_dir(sandbox.path("")).output().unwrap().status.success());
@@ -111,14 +107,10 @@ fn lost_image_is_retried_or_unmounted() {
         return;
     }
     let sandbox = Sandbox::new();
-    let (mut first, holder) = (
-        start_with_holder(&sandbox, &[]),
-        HolderClient::of(&sandbox.path("api.sock")),
-    );
-    let (config, copy) = (
-        sandbox.localfs(&file("v6-none", "blobs")).to_string(),
-        sandbox.path("bootstrap"),
-    );
+    let mut first = start_with_holder(&sandbox, &[]);
+    let holder = HolderClient::of(&sandbox.path("api.sock"));
+    let config = sandbox.localfs(&file("v6-none", "blobs")).to_string();
+    let copy = sandbox.path("bootstrap");
     std::fs::copy(file("v6-none", "bootstrap"), &copy).unwrap();
     let request = nydusd::api::MountRequest::rafs(copy.to_str().unwrap(), config);
     ["/1", "/2"]

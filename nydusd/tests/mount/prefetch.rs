@@ -29,7 +29,8 @@ fn second_start_prefetches_profile() {
     let profiles = sandbox.path("cache/profiles");
     let list = || block_on(daemon.client().profile(None)).unwrap();
     wait::until("the profile", || list()["files"] != json!([])).unwrap();
-    let (list, first) = (list(), metrics(&daemon));
+    let list = list();
+    let first = metrics(&daemon);
     let paths: Vec<&str> = list["files"]
         .as_array()
         .unwrap()

@@ -62,10 +62,8 @@ fn only_fatal_signal_ends_read() {
     }
     let registry = registry_of("v6-none", Mode::Stall);
     let sandbox = Sandbox::new();
-    let (mut first, holder) = (
-        start_with_holder(&sandbox, &[]),
-        HolderClient::of(&sandbox.path("api.sock")),
-    );
+    let mut first = start_with_holder(&sandbox, &[]);
+    let holder = HolderClient::of(&sandbox.path("api.sock"));
     mount(&first, "/1", &sandbox.config(backend_of(&registry)));
     let start = |way, name: &str| signalled(way, &sandbox.mnt().join("1").join(name));
     let survivors = [start("fault", "sizes/m1"), start("direct", "sizes/m1")];

@@ -46,10 +46,8 @@ fn parked_reads_block_nothing_and_survive_failover() {
     }
     let registry = registry_of("v6-none", Mode::Plain);
     let sandbox = Sandbox::new();
-    let (mut first, holder) = (
-        start_with_holder(&sandbox, &[]),
-        HolderClient::of(&sandbox.path("api.sock")),
-    );
+    let mut first = start_with_holder(&sandbox, &[]);
+    let holder = HolderClient::of(&sandbox.path("api.sock"));
     let mut config = sandbox.config(backend_of(&registry));
     config["amplify_io"] = 0.into();
     ["/1", "/2"].iter().for_each(|name| mount(&first, name, &config));
@@ -89,16 +87,15 @@ fn layout_1_upgrade_and_rollback_lose_no_request() {
     let sandbox = Sandbox::new();
     let mut command = Command::new(&released);
     command.env(VARIABLE, ON);
-    let (mut first, holder) = (
-        sandbox.spawn_as(command, &[]),
-        HolderClient::of(&sandbox.path("api.sock")),
-    );
+    let mut first = sandbox.spawn_as(command, &[]);
+    let holder = HolderClient::of(&sandbox.path("api.sock"));
     wait::until("the API", || block_on(first.client().info()).is_ok()).unwrap();
     ["/1", "/2"]
         .iter()
         .for_each(|name| mount(&first, name, &sandbox.config(backend_of(&registry))));
     let number = || std::os::unix::fs::MetadataExt::ino(&std::fs::metadata(sandbox.mnt().join("1/sizes/m1")).unwrap());
-    let (before, current) = (number(), Path::new(env!("CARGO_BIN_EXE_nydusd")));
+    let before = number();
+    let current = Path::new(env!("CARGO_BIN_EXE_nydusd"));
     let waiting = preload(&sandbox.mnt().join("1"));
     wait_for_reads(&first, 1024);
     holder.upgrade(current).unwrap();

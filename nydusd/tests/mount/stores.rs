@@ -110,7 +110,8 @@ fn images_mount_from_every_store() {
     if !can_mount() {
         return;
     }
-    let (s3, oss) = (bucket("s3"), bucket("oss"));
+    let s3 = bucket("s3");
+    let oss = bucket("oss");
     let server = Server::start(Ipv4Addr::LOCALHOST.into(), |request| {
         let blob = std::fs::read(file(VARIANT, "blobs").join(request.path().trim_start_matches("/a/")));
         blob.map_or(Response::new(404), |blob| Response::file(request, &Content::of(blob)))
@@ -128,7 +129,8 @@ fn images_mount_from_every_store() {
         assert_tree(&sandbox.mnt().join("image"));
         let get = |path| block_on(daemon.client().raw(hyper::Method::GET, path, Default::default())).unwrap();
         assert_eq!(get("/api/v1/metrics/backend?id=/image")["backend_type"], kind);
-        let (info, log) = (get("/api/v1/daemon").to_string(), sandbox.log());
+        let info = get("/api/v1/daemon").to_string();
+        let log = sandbox.log();
         assert!(
             info.contains("bucket_name") && !info.contains("hidden") && !log.contains("hidden"),
             "{info} {log}"
@@ -149,9 +151,11 @@ fn chain_takes_the_first_configured_provider() {
     if !can_mount() {
         return;
     }
-    let (bucket, files) = (bucket("s3"), Sandbox::new());
+    let bucket = bucket("s3");
+    let files = Sandbox::new();
     let roles = Roles::start(&bucket, HOUR).unwrap();
-    let (url, container) = (roles.server.url(), format!("{}/container", roles.server.url()));
+    let url = roles.server.url();
+    let container = format!("{}/container", roles.server.url());
     let [token, profiles] = ["token", "profiles"].map(|name| files.path(name).display().to_string());
     std::fs::write(&token, format!("{TOKEN}\n")).unwrap();
     let key = bucket.state().keys[KEY_ID].clone();
@@ -226,7 +230,8 @@ fn key_is_renewed_before_the_store_refuses_it() {
     if !can_mount() {
         return;
     }
-    let (bucket, sandbox) = (bucket("s3"), Sandbox::new());
+    let bucket = bucket("s3");
+    let sandbox = Sandbox::new();
     let roles = Roles::start(&bucket, Duration::from_secs(1)).unwrap();
     let url = format!("{}/container", roles.server.url());
     let variables = [
@@ -243,7 +248,8 @@ fn valid_key_outlasts_its_provider() {
     if !can_mount() {
         return;
     }
-    let (bucket, sandbox) = (bucket("s3"), Sandbox::new());
+    let bucket = bucket("s3");
+    let sandbox = Sandbox::new();
     let roles = Roles::start(&bucket, HOUR).unwrap();
     let url = roles.server.url();
     let variables = [
@@ -273,9 +279,11 @@ fn missing_or_refused_credentials_are_explained() {
     if !can_mount() {
         return;
     }
-    let (bucket, files) = (bucket("s3"), Sandbox::new());
+    let bucket = bucket("s3");
+    let files = Sandbox::new();
     let roles = Roles::start(&bucket, HOUR).unwrap();
-    let (url, path) = (roles.server.url(), files.path("file").display().to_string());
+    let url = roles.server.url();
+    let path = files.path("file").display().to_string();
     std::fs::write(&path, "[profile sso]\nsso_session = hidden\n").unwrap();
     let cases: [(&[(&str, &str)], &str); 6] = [
         (&[], "no access key was found"),

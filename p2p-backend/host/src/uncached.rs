@@ -300,14 +300,16 @@ mod tests {
     fn any_range_round_trips_beside_ordinary_io() {
         let methods: [(Write, Read); 2] = [(write_behind, read), (write_direct, read_direct)];
         for (write, read) in methods {
-            let (file, mut model) = (tempfile::tempfile().unwrap(), vec![1; 300_001]);
+            let file = tempfile::tempfile().unwrap();
+            let mut model = vec![1; 300_001];
             file.write_all_at(&model, 0).unwrap();
             for (value, range) in (2..).zip([0..8192, 5..17, 4000..200_000, 8192..8192, 290_000..300_001]) {
                 range.clone().for_each(|at| model[at] = (at % 199) as u8 + value);
                 let mut aligned = Buffer::with_capacity(range.len());
                 aligned.extend_from_slice(&model[range.clone()]);
                 write(&file, &Vec::from_iter(aligned.chunks(ALIGNMENT)), range.start as u64).unwrap();
-                let (mut all, mut part) = (vec![0; model.len()], vec![0; range.len()]);
+                let mut all = vec![0; model.len()];
+                let mut part = vec![0; range.len()];
                 file.read_exact_at(&mut all, 0).unwrap();
                 read(&file, &mut part, range.start as u64).unwrap();
                 assert!(all == model && part == model[range]);

@@ -168,10 +168,8 @@ fn run_helper(helper: &str, server: &str) -> Result<Credential, String> {
         _ => format!("the helper {program}: {error}"),
     })?;
     if !output.status.success() {
-        let (stdout, stderr) = (
-            String::from_utf8_lossy(&output.stdout),
-            String::from_utf8_lossy(&output.stderr),
-        );
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         // Helpers print this when they have no credential for the server; it is not a failure.
         if stdout.contains("credentials not found") || stderr.contains("credentials not found") {
             return Ok(Credential::Anonymous);

@@ -46,7 +46,8 @@ impl LocalFs {
 
     /// Reads exactly the bytes `stored`.
     pub async fn read(&self, blob: &BlobId, stored: Range<u64>) -> Result<Bytes, SourceError> {
-        let (this, id) = (self.clone(), blob.clone());
+        let this = self.clone();
+        let id = blob.clone();
         let reading = tokio::task::spawn_blocking(move || {
             let (file, path) = this.find(&id)?;
             let failed = |reason: String| SourceError::File {
@@ -75,7 +76,8 @@ impl LocalFs {
 
     /// Returns the size of a blob.
     pub async fn size(&self, blob: &BlobId) -> Result<u64, SourceError> {
-        let (this, id) = (self.clone(), blob.clone());
+        let this = self.clone();
+        let id = blob.clone();
         let asking = tokio::task::spawn_blocking(move || {
             let (file, path) = this.find(&id)?;
             let meta = file.metadata();

@@ -403,7 +403,8 @@ impl Client {
     }
 
     async fn find_base(&self) -> Result<Url, RegistryError> {
-        let (https, plain) = (base_url("https", &self.0.host)?, base_url("http", &self.0.host)?);
+        let https = base_url("https", &self.0.host)?;
+        let plain = base_url("http", &self.0.host)?;
         match self.0.scheme {
             _ if self.0.endpoint.has_either_scheme => Box::pin(self.prefer_tls(https, plain)).await,
             Scheme::Https => Ok(https),

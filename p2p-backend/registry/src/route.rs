@@ -417,7 +417,8 @@ impl Route {
         urgency: Urgency,
         deadline: Instant,
     ) -> Result<Reply, SourceError> {
-        let (began, length) = (Instant::now(), request.length());
+        let began = Instant::now();
+        let length = request.length();
         let size = |size| (SourceResponse::Size(size), self.place().into(), false);
         let local = match (&self.0.backend, request) {
             (Backend::Remote(sources), _) => {

@@ -72,7 +72,8 @@ impl Blob {
     /// Returns an artifact's blob of this type, if one of `keys` has signed the `message` about it.
     fn verified(artifact: &Manifest, kind: &str, keys: &[PublicKey], message: impl Fn(Self) -> String) -> Option<Self> {
         let descriptor = artifact.layers.iter().find(|blob| blob.media_type == kind)?;
-        let (blob, signature) = (Self::of(descriptor)?, descriptor.annotation(SIGNATURE)?);
+        let blob = Self::of(descriptor)?;
+        let signature = descriptor.annotation(SIGNATURE)?;
         keys.iter()
             .any(|key| key.has_signed(&message(blob), signature))
             .then_some(blob)

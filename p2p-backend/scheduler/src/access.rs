@@ -364,7 +364,8 @@ mod tests {
     }
 
     fn granted(caller: Caller) -> (AuthCache, Access) {
-        let (mut cache, access) = (AuthCache::new(&Config::default()), access(caller, "r/x", 1));
+        let mut cache = AuthCache::new(&Config::default());
+        let access = access(caller, "r/x", 1);
         cache.grant(&access, SIZE, at(0));
         (cache, access)
     }

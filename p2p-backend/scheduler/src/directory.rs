@@ -170,7 +170,8 @@ impl Directory {
     /// This node names them to that peer in a `HaveMap` to spread the load, because the holders that the peer knows
     /// already tend to be the busiest.
     pub(crate) fn idlest(&self, cx: &mut Context, peers: &Peers, object: Object, to: &Peer) -> Vec<Other> {
-        let (now, skip) = (cx.now, cx.rng.usize(..cx.config.neighbours.max(1)));
+        let now = cx.now;
+        let skip = cx.rng.usize(..cx.config.neighbours.max(1));
         let holders = self.neighbours(object).iter().map(|(peer, other)| (*peer, &other.have));
         let holders = holders.filter(|(peer, have)| {
             !have.is_empty() && peers.can_recommend(peer, now) && peers.view().are_near(peer, to)

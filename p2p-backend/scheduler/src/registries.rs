@@ -296,7 +296,9 @@ impl PrefetchBudget {
     ///
     /// `homes` is the number of nodes that may be prefetching, and `running` the number of this node's prefetch reads.
     pub(crate) fn acquire(&mut self, cx: &mut Context, homes: usize, running: usize) -> Option<Time> {
-        let (now, most, pause) = (cx.now, cx.config.prefetch_reads, pause(cx, homes));
+        let now = cx.now;
+        let most = cx.config.prefetch_reads;
+        let pause = pause(cx, homes);
         if running >= (most / homes).max(1) {
             return Some(now + BUSY_RETRY);
         }
@@ -351,7 +353,8 @@ mod tests {
 
     #[test]
     fn backoff_that_ends_first_makes_room() {
-        let (mut registries, long) = (Registries::default(), Origin::from("a.example/r"));
+        let mut registries = Registries::default();
+        let long = Origin::from("a.example/r");
         registries.back_off(&long, MAX_BACKOFF, Time(0));
         for number in 0..2 * MAX_REGISTRIES {
             registries.back_off(&format!("r{number}.example/r").into(), RECOVERY, Time(0));

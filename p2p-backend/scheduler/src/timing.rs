@@ -153,7 +153,8 @@ impl Timing {
     fn delay(&self, now: Time) -> Duration {
         // This approximates an exponential decay: the peak is halved for each full `HALF_LIFE`, and falls linearly in
         // between.
-        let (age, half_life) = (now.since(self.peak_at).as_micros(), HALF_LIFE.as_micros());
+        let age = now.since(self.peak_at).as_micros();
+        let half_life = HALF_LIFE.as_micros();
         let step = self.peak.as_micros() >> (age / half_life).min(64);
         Duration::from_micros((step - step * (age % half_life) / (2 * half_life)) as u64)
     }
@@ -206,7 +207,8 @@ mod tests {
 
     #[test]
     fn delay_lengthens_timeouts_then_decays() {
-        let (mut timing, now) = (Timing::default(), Time(1_000_000));
+        let mut timing = Timing::default();
+        let now = Time(1_000_000);
         timing.sample_delay(MS * 200, now);
         timing.sample_delay(MS, now);
         assert_eq!(timing.message_slack(now), MS * 800);
@@ -218,7 +220,8 @@ mod tests {
 
     #[test]
     fn piece_time_excludes_idle_time() {
-        let (mut timing, mut now) = (Timing::default(), Time(0));
+        let mut timing = Timing::default();
+        let mut now = Time(0);
         assert_eq!(timing.fitting(MS * 150, 2, 6), 6, "nothing is known yet");
         for _ in 0..4 {
             now = now + Duration::from_secs(5);
@@ -234,7 +237,8 @@ mod tests {
 
     #[test]
     fn slow_responses_delay_hedging() {
-        let (mut timing, config) = (Timing::default(), Config::default());
+        let mut timing = Timing::default();
+        let config = Config::default();
         assert_eq!(timing.hedge(&config, Time(0)), config.hedge);
         timing.sample_latency(MS * 40);
         assert_eq!(timing.hedge(&config, Time(0)), MS * 120);

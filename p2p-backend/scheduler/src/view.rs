@@ -176,7 +176,8 @@ impl View {
     pub fn homes(&self, peer: &Peer, object: &Object, group: u32) -> Homes {
         let pool = self.place(peer).map(|at| self.duties[at].pool);
         let key = key(object, group);
-        let (mut zone, mut all) = (Ranks::default(), Ranks::default());
+        let mut zone = Ranks::default();
+        let mut all = Ranks::default();
         for (at, duty) in self.duties.iter().enumerate().filter(|(_, duty)| duty.home) {
             let weight = mix(self.weights[at] ^ key);
             all.offer(weight, at);
@@ -280,10 +281,12 @@ mod tests {
         #[test]
         fn membership_change_moves_only_its_share(numbers in btree_set(0..1_000_000_u64, 12..60), pick in any::<prop::sample::Index>()) {
             let one = *pick.get(&numbers.iter().copied().collect::<Vec<_>>());
-            let (with, without) = (view(numbers.clone()), view(numbers.iter().copied().filter(|number| *number != one)));
+            let with = view(numbers.clone());
+            let without = view(numbers.iter().copied().filter(|number| *number != one));
             let mut moved = 0;
             for group in 0..GROUPS {
-                let (before, after) = (home(&with, group), home(&without, group));
+                let before = home(&with, group);
+                let after = home(&without, group);
                 prop_assert_eq!(before != after, before == peer(one), "other nodes keep their groups");
                 moved += usize::from(before != after);
                 // The next in rank takes over, so all nodes can predict the successor.
@@ -308,7 +311,8 @@ mod tests {
                 .map(|me| view(numbers.iter().enumerate().filter(|(other, _)| *other == me || seen[me] >> other & 1 == 1).map(|(_, number)| *number)))
                 .collect();
             for start in 0..numbers.len() {
-                let (mut now, mut been) = (start, BTreeSet::new());
+                let mut now = start;
+                let mut been = BTreeSet::new();
                 // Each node asks the home in its own view, until one is its own home and reads.
                 while home(&views[now], group) != peer(numbers[now]) {
                     prop_assert!(been.insert(now), "request cycle");

@@ -248,7 +248,9 @@ impl Message for PieceRequest {
     fn take(from: &mut Bytes<'_>) -> Result<Self, WireError> {
         let object = from.object()?;
         let size = Some(from.u64()?).filter(|size| *size != u64::MAX);
-        let (group, mask, offset) = (from.group()?, from.mask()?, from.u32()?);
+        let group = from.group()?;
+        let mask = from.mask()?;
+        let offset = from.u32()?;
         if mask.is_empty() {
             return Err(WireError::Field("mask"));
         }
@@ -270,7 +272,8 @@ impl Message for PieceRequest {
         };
         let can_read = from.flag("can_read")?;
         let origin = from.origin(MAX_ORIGIN)?;
-        let (have, backlog) = (from.pieces()?, from.u8()?);
+        let have = from.pieces()?;
+        let backlog = from.u8()?;
         // Optional: older nodes omit it during a rolling update.
         let unauthorized = !from.is_at_end() && from.flag("unauthorized")?;
         let origin = if object.is_scoped() && !from.is_at_end() {
@@ -352,10 +355,12 @@ impl Message for Frame {
     }
 
     fn take(from: &mut Bytes<'_>) -> Result<Self, WireError> {
-        let (kind, mask) = (from.u8()?, from.mask()?);
+        let kind = from.u8()?;
+        let mask = from.mask()?;
         Ok(match kind {
             0 => {
-                let (depth, retry_after) = (from.u8()?.checked_sub(1), from.u32()?);
+                let depth = from.u8()?.checked_sub(1);
+                let retry_after = from.u32()?;
                 Self::Pending {
                     mask,
                     depth,
@@ -365,7 +370,9 @@ impl Message for Frame {
             1 | 2 => {
                 let count = from.count(MAX_HOLDERS, "holders")?;
                 let holder = |from: &mut Bytes<'_>| {
-                    let (peer, have, coming) = (from.peer()?, from.mask()?, from.mask()?);
+                    let peer = from.peer()?;
+                    let have = from.mask()?;
+                    let coming = from.mask()?;
                     Ok(Holder {
                         peer,
                         have,
@@ -384,7 +391,9 @@ impl Message for Frame {
             4 => Self::Lease { mask },
             5 => Self::Denied { mask },
             6 => {
-                let (have, coming, backlog) = (from.pieces()?, from.pieces()?, from.u8()?);
+                let have = from.pieces()?;
+                let coming = from.pieces()?;
+                let backlog = from.u8()?;
                 let count = from.count(MAX_HOLDERS, "others")?;
                 let other = |from: &mut Bytes<'_>| {
                     Ok(Other {
@@ -433,7 +442,10 @@ impl Message for Report {
         let backlog = from.u8()?;
         let count = from.count(MAX_UPDATES, "updates")?;
         let updates = |from: &mut Bytes<'_>| {
-            let (object, group, have, reading) = (from.object()?, from.group()?, from.mask()?, from.mask()?);
+            let object = from.object()?;
+            let group = from.group()?;
+            let have = from.mask()?;
+            let reading = from.mask()?;
             Ok(HolderUpdate {
                 object,
                 group,
@@ -530,7 +542,8 @@ mod tests {
         (what, how).prop_map(|((object, size, origin, group, (bits, offset)), how)| {
             let (mode, below, urgency, (can_read, unauthorized), have, backlog) = how;
             let mask = Mask::from_bits(bits).unwrap();
-            let (offset, origin) = (if mask.len() == 1 { offset } else { 0 }, origin.into());
+            let offset = if mask.len() == 1 { offset } else { 0 };
+            let origin = origin.into();
             PieceRequest {
                 object,
                 size,

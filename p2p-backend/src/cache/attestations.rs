@@ -118,7 +118,8 @@ impl Attestations {
     ///
     /// This node attests blobs that matched their digest; other pieces need a stored attestation.
     pub(crate) fn restore(&self, pin: &Pin, identity: &Identity) -> Option<Event> {
-        let (digest, (sums, sealed)) = (pin.digest(), pin.inventory());
+        let digest = pin.digest();
+        let (sums, sealed) = pin.inventory();
         let records = if sealed {
             HashMap::new()
         } else {

@@ -128,7 +128,8 @@ mod tests {
             8afa8126f122549ce05df44f8129cd3b26246d3899bfd7a696903d9b05000000000000001f1c00009e4ca8f1b0eff657\
             60f3465052ea546a6755c6f5053db76326b030a36f6c812d";
         let (secret, grants) = decode(&hex::decode(file).unwrap(), SystemTime::UNIX_EPOCH).unwrap();
-        let (keys, object) = (AuthKeys(secret), Object(nydus_rafs::Algorithm::Sha256.digest(b"hello")));
+        let keys = AuthKeys(secret);
+        let object = Object(nydus_rafs::Algorithm::Sha256.digest(b"hello"));
         for (caller, origin) in [
             (None, "r.example/a/open"),
             (Some(keys.caller(b"Bearer t")), "r.example/a/private"),

@@ -70,7 +70,8 @@ impl DataDir {
 
     /// Creates and locks what is missing. Blocks.
     pub(super) fn set_up(&self) -> Result<(), StoreError> {
-        let (blobs, path) = (self.path.join("blobs"), self.path.join("lock"));
+        let blobs = self.path.join("blobs");
+        let path = self.path.join("lock");
         if !self.holds_lock_file() {
             *lock(&self.lock) = None;
         }

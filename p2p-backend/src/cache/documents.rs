@@ -65,7 +65,8 @@ impl AsRef<[u8]> for SharedFile {
 impl DocumentStore {
     /// It is empty until [`DocumentStore::load`].
     pub(crate) fn new(store: Arc<Store>) -> Self {
-        let (dir, allocation) = (store.dir().with_file_name("documents"), store.allocation());
+        let dir = store.dir().with_file_name("documents");
+        let allocation = store.allocation();
         Self {
             store,
             dir,
@@ -260,7 +261,8 @@ mod tests {
 
     #[test]
     fn documents_survive_restart_within_their_share() {
-        let (dir, key) = (tempfile::tempdir().unwrap(), |number| Digest([number; 32]));
+        let dir = tempfile::tempdir().unwrap();
+        let key = |number| Digest([number; 32]);
         let documents = open(dir.path());
         let empty = documents.store.used();
         for number in 0..20 {

@@ -57,7 +57,8 @@ pub(super) struct Load {
 /// 3. of any blob, if the hard limit is still exceeded.
 pub(super) fn choose(mut candidates: Vec<Candidate>, load: Load, budget: Budget, slack: u64) -> Vec<Candidate> {
     candidates.sort_unstable_by_key(|candidate| (candidate.last_read, candidate.piece));
-    let (mut used, mut chosen) = (load.used, Vec::new());
+    let mut used = load.used;
+    let mut chosen = Vec::new();
     let mut take = |used: &mut u64, to: u64, may_go: fn(&Candidate) -> bool| {
         candidates.retain(|candidate| {
             let goes = *used > to && may_go(candidate);

@@ -197,7 +197,8 @@ pub(super) struct BlobFiles {
 impl BlobFiles {
     /// `found` are the allocated bytes of existing files, which the directory counts already.
     pub(super) fn new(dir: Arc<BlobDir>, digest: Digest, size: u64, found: Option<u64>, last_read: Stamp) -> Self {
-        let (exist, allocated) = (Mutex::new(found.is_some()), AtomicU64::new(found.unwrap_or(0)));
+        let exist = Mutex::new(found.is_some());
+        let allocated = AtomicU64::new(found.unwrap_or(0));
         Self {
             dir,
             digest,

@@ -40,7 +40,8 @@ impl Index {
         let mut found = HashMap::<Digest, Summary>::new();
         for entry in std::fs::read_dir(&dir.path)? {
             let entry = entry?;
-            let (name, metadata) = (entry.file_name(), entry.metadata());
+            let name = entry.file_name();
+            let metadata = entry.metadata();
             let Ok(metadata) = metadata else { continue };
             if metadata.mode() & 0o077 != 0 {
                 private::tighten(&entry.path());
@@ -111,7 +112,8 @@ impl Index {
     ///
     /// Retained blobs stay awake, because peers find only those.
     pub(super) fn shrink(&mut self, time: Stamp, retained: &Retained) -> Vec<Digest> {
-        let (mut removed, mut small) = (Vec::new(), Vec::new());
+        let mut removed = Vec::new();
+        let mut small = Vec::new();
         for (digest, blob) in self.awake.iter().filter(|(_, blob)| blob.is_idle()) {
             if blob.is_empty() {
                 removed.push(*digest);

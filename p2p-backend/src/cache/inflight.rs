@@ -204,7 +204,8 @@ impl InflightPiece {
     }
 
     pub(crate) fn sum(&self) -> Sum {
-        let (known, mut hash) = (self.flow().sum, blake3::Hasher::new());
+        let known = self.flow().sum;
+        let mut hash = blake3::Hasher::new();
         known.unwrap_or_else(|| {
             self.segments()
                 .iter()

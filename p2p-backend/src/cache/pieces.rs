@@ -107,7 +107,8 @@ impl Table {
             },
             None => Piece::Absent,
         };
-        let (pieces, ready) = (sums.iter().map(piece).collect(), sums.iter().flatten().count());
+        let pieces = sums.iter().map(piece).collect();
+        let ready = sums.iter().flatten().count();
         let proof = if sealed { Proof::Done } else { Proof::None };
         Self {
             size,
@@ -187,7 +188,8 @@ impl Table {
         launch: &Arc<FetchGroup>,
     ) -> (Vec<Claim>, Vec<PieceSubscription>) {
         let mut state = self.state();
-        let (mut claims, mut subscriptions) = (Vec::new(), Vec::new());
+        let mut claims = Vec::new();
+        let mut subscriptions = Vec::new();
         for piece in within {
             let Some(place @ Piece::Absent) = state.at(piece) else {
                 break;
@@ -299,10 +301,8 @@ impl Table {
                 None
             }
         };
-        let (sources, sums) = (
-            self.sources_in(&state),
-            state.pieces.iter().map(sum).collect::<Vec<_>>(),
-        );
+        let sources = self.sources_in(&state);
+        let sums = state.pieces.iter().map(sum).collect::<Vec<_>>();
         if same {
             state.proof = Proof::Done;
             seal(&sums);

@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn attestation_binds_signer_object_piece_and_sum() {
-        let (a, b) = (Digest([1; 32]), Digest([2; 32]));
+        let a = Digest([1; 32]);
+        let b = Digest([2; 32]);
         let signed = SignedAttestation::sign(&Identity::from_seed([1; 32]), &a, 3, [9; 32]);
         assert!(signed.holds(&a, 3));
         assert!(!signed.holds(&a, 4) && !signed.holds(&b, 3));

@@ -17,7 +17,8 @@ impl Crowd {
     /// Starts one member per socket, each with the full member list.
     pub async fn start(sockets: Vec<UdpSocket>) -> io::Result<Self> {
         let keys: ClusterKeys = ClusterKey::new([7; 32]).into();
-        let (mut all, mut crowd) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut crowd = Vec::new();
         let capacity = sockets.len() * 2;
         for (number, socket) in sockets.into_iter().enumerate() {
             socket.set_nonblocking(true)?;

@@ -21,7 +21,9 @@ fn keys() -> ClusterKeys {
 
 /// A response body, split into parts whose sizes come from the input.
 pub fn records(bytes: &[u8]) {
-    let (mut records, mut rest, mut pieces) = (Records::default(), bytes, 0);
+    let mut records = Records::default();
+    let mut rest = bytes;
+    let mut pieces = 0;
     while let Some((&first, _)) = rest.split_first() {
         let (part, left) = rest.split_at(usize::from(first).clamp(1, rest.len()));
         rest = left;
@@ -50,13 +52,11 @@ pub fn greeting(bytes: &[u8]) {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_time().build() else {
         return;
     };
-    let (us, plain) = (
-        Identity::from_seed([1; 32]),
-        Channel {
-            peer: None,
-            exported: [0; 32],
-        },
-    );
+    let us = Identity::from_seed([1; 32]);
+    let plain = Channel {
+        peer: None,
+        exported: [0; 32],
+    };
     runtime.block_on(async {
         let mut stream = tokio::io::join(Cursor::new(bytes), tokio::io::sink());
         let accepted = proof::accept(&mut stream, &us, &keys(), plain).await;

@@ -398,7 +398,8 @@ impl Task {
 
     /// Dials missing neighbours, and disconnects from former ones.
     fn sync_links(&mut self) {
-        let (table, now) = (self.synced.clone(), Instant::now());
+        let table = self.synced.clone();
+        let now = Instant::now();
         for member in neighbours(&table, &self.me, self.topics.large) {
             let Some(peer) = peer_id(member.peer()) else { continue };
             self.dialled

@@ -172,13 +172,11 @@ impl Identity {
             private::write(&path, &file.cache).map_err(failed(&path))?;
             *new_cache = false;
         }
-        let (path, current) = (
-            data_dir.join("identity"),
-            IdentityFile {
-                boot: self.boot(),
-                ..file.clone()
-            },
-        );
+        let path = data_dir.join("identity");
+        let current = IdentityFile {
+            boot: self.boot(),
+            ..file.clone()
+        };
         if current.boot != file.boot {
             write(&path, &current).map_err(failed(&path))?;
             *file = current;
@@ -384,7 +382,8 @@ mod tests {
 
     #[test]
     fn signature_binds_peer_and_text() {
-        let (ann, bob) = (Identity::from_seed([1; 32]), Identity::from_seed([2; 32]));
+        let ann = Identity::from_seed([1; 32]);
+        let bob = Identity::from_seed([2; 32]);
         let signature = ann.sign(b"text");
         assert!(signature.is_by(&ann.peer(), b"text"));
         assert!(!signature.is_by(&ann.peer(), b"texT"));

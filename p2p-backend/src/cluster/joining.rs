@@ -110,7 +110,8 @@ impl Joining {
     }
 
     async fn repeat_rounds(mut self) {
-        let (mut contact, mut backoff) = (self.members.watch_contact(), RETRY);
+        let mut contact = self.members.watch_contact();
+        let mut backoff = RETRY;
         loop {
             contact.mark_unchanged();
             let has_joined = self.discover().await;
@@ -169,14 +170,17 @@ impl Joining {
 
     /// Whether this node is a member whose address and boot counter are known to work.
     fn is_confirmed(&self) -> bool {
-        let (own, contact) = (self.members.own(), self.members.contact());
+        let own = self.members.own();
+        let contact = self.members.contact();
         own.standing == Standing::Ready && contact.answered && contact.highest_boot <= own.boot
     }
 
     /// Contacts some addresses until one is a member; false if a retry is needed.
     async fn discover(&mut self) -> bool {
-        let (mut candidates, mut tried) = (self.candidates().await, Vec::new());
-        let (mut absent, mut unreachable) = (Vec::new(), None);
+        let mut candidates = self.candidates().await;
+        let mut tried = Vec::new();
+        let mut absent = Vec::new();
+        let mut unreachable = None;
         while tried.len() <= MAX_CANDIDATES + 2 * SAMPLE {
             let mut next = self
                 .members
@@ -217,7 +221,8 @@ impl Joining {
 
     /// Returns the addresses to try: seeds and former members, and current ones if this node needs their confirmation.
     async fn candidates(&mut self) -> VecDeque<SocketAddr> {
-        let (own, table) = (self.members.own(), self.members.table());
+        let own = self.members.own();
+        let table = self.members.table();
         let others = table.iter().filter(|member| member.peer() != own.peer());
         let mut others: Vec<&Member> = others.collect();
         self.peer_cache
@@ -444,7 +449,8 @@ impl Joining {
 
     /// Announces this node to `peer`, and then to other members too, until one answers; false if none does.
     async fn await_answer(&mut self, peer: &Member) -> bool {
-        let (me, mut contact) = (self.identity.peer(), self.members.watch_contact());
+        let me = self.identity.peer();
+        let mut contact = self.members.watch_contact();
         for attempt in 0..ANNOUNCEMENTS {
             self.catch_up(self.members.contact().highest_boot).await;
             let table = self.members.table();
@@ -467,7 +473,8 @@ impl Joining {
     ///
     /// While the port is closed, the member record names none, so that peers choose other neighbours.
     async fn check_gossip(&mut self) -> bool {
-        let (own, table) = (self.members.own(), self.members.table());
+        let own = self.members.own();
+        let table = self.members.table();
         let address = SocketAddr::new(own.address.ip(), self.gossip.port());
         let mut others: Vec<&Member> = table
             .iter()

@@ -158,7 +158,8 @@ mod tests {
 
     #[test]
     fn key_file_holds_one_or_two_keys() {
-        let (a, b) = ("ab".repeat(32), "cd".repeat(32));
+        let a = "ab".repeat(32);
+        let b = "cd".repeat(32);
         let keys = ClusterKeys::parse(&format!("# the new one\n{a}\n\n  {b}\n")).unwrap();
         let other = ClusterKeys::parse(&b).unwrap();
         assert_eq!(

@@ -155,7 +155,8 @@ mod tests {
 
     #[test]
     fn peers_are_filtered_by_key_and_bounded() {
-        let (ours, other) = (ClusterKeys::from(ClusterKey::new([1; 32])), ClusterKey::new([2; 32]));
+        let ours = ClusterKeys::from(ClusterKey::new([1; 32]));
+        let other = ClusterKey::new([2; 32]);
         let key = ours.own().fingerprint().to_string();
         let peers = DiscoveredPeers::default();
         peers.handle(resolved(1, 4011, &key), &ours, "me");

@@ -35,7 +35,8 @@ impl Members {
     pub(super) fn start(start: Start) -> Self {
         let (commands, receiver) = mpsc::channel(64);
         let (sender, table) = watch::channel(Table::new(vec![start.me.clone()]));
-        let (me, contact) = (start.me.peer(), watch::Sender::default());
+        let me = start.me.peer();
+        let contact = watch::Sender::default();
         tokio::spawn(Task::new(start, sender, contact.clone()).run(receiver));
         Self {
             me,

@@ -253,14 +253,16 @@ impl Pool {
         body: Bytes,
     ) -> Result<(Peer, Answer), RequestError> {
         let link = self.linker.connect(address, None).await?;
-        let (peer, mut sender) = (link.peer, self.start_http(link).await?);
+        let peer = link.peer;
+        let mut sender = self.start_http(link).await?;
         let answer = sender.send_request(request(address, path, body)).await?;
         let (head, body) = answer.into_parts();
         Ok((peer, check_status(Answer { body, checkout: None }, head.status).await?))
     }
 
     async fn start_http(self: &Arc<Self>, link: Link) -> Result<Sender, RequestError> {
-        let ((sender, connection), pool) = (handshake(TokioIo::new(link.stream)).await?, Arc::downgrade(self));
+        let (sender, connection) = handshake(TokioIo::new(link.stream)).await?;
+        let pool = Arc::downgrade(self);
         tokio::spawn(async move {
             if let Err(error) = connection.await {
                 tracing::trace!(%error, "peer connection lost");

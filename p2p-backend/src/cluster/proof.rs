@@ -319,8 +319,10 @@ mod tests {
         client: (u8, &[u8], Channel),
     ) -> (Result<Peer, String>, Result<Peer, String>) {
         let (mut near, mut far) = tokio::io::duplex(1024);
-        let (theirs, ours) = (Identity::from_seed([server.0; 32]), Identity::from_seed([client.0; 32]));
-        let (their_keys, our_keys) = (keys(server.1), keys(client.1));
+        let theirs = Identity::from_seed([server.0; 32]);
+        let ours = Identity::from_seed([client.0; 32]);
+        let their_keys = keys(server.1);
+        let our_keys = keys(client.1);
         let serving = async {
             let got = accept(&mut far, &theirs, &their_keys, server.2).await;
             drop(far);
@@ -378,7 +380,8 @@ mod tests {
     #[tokio::test]
     async fn self_connection_is_detected() {
         let (mut near, mut far) = tokio::io::duplex(1024);
-        let (identity, keys) = (Identity::from_seed([1; 32]), keys(&[7]));
+        let identity = Identity::from_seed([1; 32]);
+        let keys = keys(&[7]);
         let serving = async {
             let got = accept(&mut far, &identity, &keys, PLAIN).await;
             drop(far);

@@ -150,7 +150,9 @@ impl Records {
                 }
             }
             2 => {
-                let (piece, offset, length) = (number(1), number(5), number(9));
+                let piece = number(1);
+                let offset = number(5);
+                let length = number(9);
                 if offset > PIECE_BYTES || length > PIECE_BYTES - offset {
                     return Err(RecordError::Length(length));
                 }
@@ -235,7 +237,9 @@ mod tests {
         fn body_parses_in_any_split(records in prop::collection::vec(record(), 0..8), cuts in prop::collection::vec(1..700_usize, 1..9)) {
             let records = records.concat();
             let mut body: Bytes = records.iter().flat_map(Record::encode).collect::<Vec<u8>>().into();
-            let (mut reader, mut read, mut cuts) = (Records::default(), Vec::new(), cuts.iter().cycle());
+            let mut reader = Records::default();
+            let mut read = Vec::new();
+            let mut cuts = cuts.iter().cycle();
             while !body.is_empty() {
                 reader.push(body.split_to((*cuts.next().unwrap()).min(body.len())));
                 while let Some(record) = reader.read().unwrap() {

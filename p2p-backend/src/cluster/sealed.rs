@@ -285,7 +285,8 @@ mod tests {
         let ann = identity(1);
         let mut sealer = Sealer::new(&ann, &keys(7)).unwrap();
         let mut opener = Opener::new(identity(2).peer(), keys(7));
-        let (one, two) = (sealer.seal(b"one"), sealer.seal(b"two"));
+        let one = sealer.seal(b"one");
+        let two = sealer.seal(b"two");
         assert!(!one.windows(3).any(|window| window == b"one"), "it is sealed");
         // Out of order, and then again.
         assert_eq!(opener.open(&mut two.clone()), Ok((ann.peer(), &b"two"[..])));
@@ -317,10 +318,8 @@ mod tests {
 
     #[test]
     fn own_packets_differ_from_clones() {
-        let (mut ours, mut copys) = (
-            Sealer::new(&identity(1), &keys(7)).unwrap(),
-            Sealer::new(&identity(1), &keys(7)).unwrap(),
-        );
+        let mut ours = Sealer::new(&identity(1), &keys(7)).unwrap();
+        let mut copys = Sealer::new(&identity(1), &keys(7)).unwrap();
         let mut opener = Opener::new(identity(1).peer(), keys(7));
         opener.register_own(&ours);
         assert_eq!(opener.open(&mut ours.seal(b"x")), Err(Dropped::Own));
@@ -333,7 +332,8 @@ mod tests {
         let old = Identity::take_up(dir.path()).unwrap();
         let mut sealer = Sealer::new(&old, &keys(7)).unwrap();
         let mut opener = Opener::new(identity(2).peer(), keys(7));
-        let (first, later) = (sealer.seal(b"x"), sealer.seal(b"y"));
+        let first = sealer.seal(b"x");
+        let later = sealer.seal(b"y");
         opener.open(&mut first.clone()).unwrap();
         let new = Identity::take_up(dir.path()).unwrap();
         let mut sealer = Sealer::new(&new, &keys(7)).unwrap();

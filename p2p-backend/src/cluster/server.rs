@@ -185,7 +185,8 @@ impl Server {
             let Some(waiting) = pending.for_handshake(from.ip()) else {
                 continue;
             };
-            let (server, quit) = (self.clone(), quit.clone());
+            let server = self.clone();
+            let quit = quit.clone();
             tasks.spawn(server.serve(stream, from, waiting, permits.clone(), quit));
         }
         tasks.close();

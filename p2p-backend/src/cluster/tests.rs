@@ -103,10 +103,8 @@ fn ready(count: usize) -> impl Fn(&Table) -> bool {
 async fn nodes_join_through_seed_and_exchange_requests() {
     let first = Fixture::new(7, &[]).start().await;
     first.until(ready(1)).await;
-    let (second, third) = (
-        Fixture::new(7, &[&first]).start().await,
-        Fixture::new(7, &[&first]).start().await,
-    );
+    let second = Fixture::new(7, &[&first]).start().await;
+    let third = Fixture::new(7, &[&first]).start().await;
     for node in [&first, &second, &third] {
         node.until(ready(3)).await;
     }
@@ -179,11 +177,9 @@ async fn gossip_reaches_only_members() {
 #[tokio::test(flavor = "multi_thread")]
 async fn new_requester_can_be_introduced() {
     // No seeds, so SWIM cannot connect them.
-    let (home, joiner, third) = (
-        Fixture::new(7, &[]).start().await,
-        Fixture::new(7, &[]).start().await,
-        Fixture::new(7, &[]).start().await,
-    );
+    let home = Fixture::new(7, &[]).start().await;
+    let joiner = Fixture::new(7, &[]).start().await;
+    let third = Fixture::new(7, &[]).start().await;
     for node in [&home, &joiner, &third] {
         node.until(ready(1)).await;
     }

@@ -145,10 +145,8 @@ mod tests {
             "q/m.Q4_K_M.gguf",
         ];
         let selected = |patterns: &[&str]| {
-            let (mut files, patterns) = (
-                all.to_vec(),
-                patterns.iter().map(|it| (*it).to_owned()).collect::<Vec<_>>(),
-            );
+            let mut files = all.to_vec();
+            let patterns = patterns.iter().map(|it| (*it).to_owned()).collect::<Vec<_>>();
             select(&mut files, |path| path, &patterns).then(|| files.join(" "))
         };
         assert_eq!(

@@ -185,7 +185,8 @@ impl Node {
 
 async fn send(request: reqwest::RequestBuilder) -> (u16, HeaderMap, Vec<u8>) {
     let answer = request.send().await.unwrap();
-    let (status, headers) = (answer.status().as_u16(), answer.headers().clone());
+    let status = answer.status().as_u16();
+    let headers = answer.headers().clone();
     (status, headers, answer.bytes().await.unwrap().to_vec())
 }
 
@@ -199,7 +200,9 @@ async fn concurrent_callers_fetch_each_piece_once() {
     let node = Arc::new(Node::start(dir.path(), &origin, "").await);
     let callers: Vec<_> = (0..50_usize)
         .map(|caller| {
-            let (node, path, content) = (node.clone(), path.clone(), content.clone());
+            let node = node.clone();
+            let path = path.clone();
+            let content = content.clone();
             tokio::spawn(async move {
                 let start = caller * 200_000;
                 let end = (start + (1 + caller % 5) * MIB).min(content.len());
@@ -252,13 +255,15 @@ async fn disconnecting_caller_does_not_affect_others() {
     origin.set(Mode::Gated);
     let node = Arc::new(Node::start(dir.path(), &origin, "").await);
     let first = {
-        let (node, path) = (node.clone(), path.clone());
+        let node = node.clone();
+        let path = path.clone();
         tokio::spawn(async move { node.whole(&path).await })
     };
     node.until("nydus_p2p_source_bytes_total{source=\"registry\"}", 64 << 10)
         .await;
     let second = {
-        let (node, path) = (node.clone(), path.clone());
+        let node = node.clone();
+        let path = path.clone();
         tokio::spawn(async move { node.whole(&path).await })
     };
     node.until("nydus_p2p_joins_total", 3).await;

@@ -42,7 +42,8 @@ mod tests {
 
     #[test]
     fn unanswered_challenge_counts_once() {
-        let (mut all, begin) = (Challenged::default(), Instant::now());
+        let mut all = Challenged::default();
+        let begin = Instant::now();
         all.record_challenge("r/a".into(), begin);
         all.record_challenge("r/b".into(), begin);
         all.record_challenge("r/a".into(), begin + TOKEN_TIMEOUT);

@@ -68,7 +68,9 @@ fn request(own: SocketAddr, other: SocketAddr) -> Vec<u8> {
     } else {
         0
     };
-    let (sequence_and_port, all_states, no_cookie) = ([0; 8], [0xff; 4], [0xff; 8]);
+    let sequence_and_port = [0; 8];
+    let all_states = [0xff; 4];
+    let no_cookie = [0xff; 8];
     [
         &((HEADER + REQUEST) as u32).to_ne_bytes()[..],
         &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),

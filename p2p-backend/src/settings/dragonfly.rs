@@ -312,7 +312,8 @@ impl Translation {
             .ok()
             .filter(Url::has_host)
             .ok_or_else(|| invalid(key, "a URL"))?;
-        let (name, mut entry) = (canonical(&authority(&url)), Table::new());
+        let name = canonical(&authority(&url));
+        let mut entry = Table::new();
         self.set("default_registry", name.clone());
         if name != "docker.io" {
             entry.insert("url".into(), url.origin().ascii_serialization().into());
@@ -343,7 +344,9 @@ impl Translation {
             joined => scalar(&joined).split('&').map(str::to_owned).collect(),
         };
         let default_filter = self.take(&["proxy.defaultFilter"]).map(|(_, names)| list(names));
-        let (mut rules, mut origins, mut left) = (Vec::new(), BTreeSet::new(), serde_json::Map::new());
+        let mut rules = Vec::new();
+        let mut origins = BTreeSet::new();
+        let mut left = serde_json::Map::new();
         for (at, mut theirs) in all
             .as_array()
             .ok_or_else(|| invalid(key, "a list"))?
@@ -353,7 +356,8 @@ impl Translation {
         {
             let mut take = |keys: &[&str]| keys.iter().find_map(|key| remove(&mut theirs, key));
             let regex = take(&["regex", "regx"]).ok_or_else(|| invalid(key, "each rule a `regex`"))?;
-            let (regex, redirect) = (scalar(&regex), take(&["redirect"]).map(|it| scalar(&it)));
+            let regex = scalar(&regex);
+            let redirect = take(&["redirect"]).map(|it| scalar(&it));
             let [use_tls, direct] =
                 [&["useTLS", "useHTTPS"][..], &["direct"]].map(|keys| take(keys) == Some(true.into()));
             let filter = take(&["filteredQueryParams"])
@@ -407,7 +411,8 @@ impl Translation {
     }
 
     fn print(self) -> String {
-        let (mut text, mut keys) = (String::new(), Vec::new());
+        let mut text = String::new();
+        let mut keys = Vec::new();
         leaves(&self.left, "", &mut keys);
         let reason = |key: &str| {
             REASONS

@@ -141,10 +141,8 @@ impl SentPrefixes {
         {
             records.remove(&oldest);
         }
-        let (new, bytes) = (
-            self.path.with_extension("new"),
-            postcard::to_allocvec(&*records).expect("numbers can be encoded"),
-        );
+        let new = self.path.with_extension("new");
+        let bytes = postcard::to_allocvec(&*records).expect("numbers can be encoded");
         if let Err(error) = private::write(&new, bytes).and_then(|()| fs::rename(&new, &self.path)) {
             tracing::warn!(path = %self.path.display(), %error, "could not save which downloads broke off; check the disk of data_dir");
         }
@@ -254,7 +252,8 @@ impl ResumeVerifier {
 
 impl Verifier for ResumeVerifier {
     fn verify(&mut self, bytes: &[u8]) -> Result<(), Rejection> {
-        let (start, end) = (self.at, self.at + bytes.len() as u64);
+        let start = self.at;
+        let end = self.at + bytes.len() as u64;
         let differs = |(length, hash): &Prefix| {
             let mut until_there = self.hash.clone();
             until_there.update(&bytes[..(length - start) as usize]);
@@ -319,10 +318,8 @@ mod tests {
     /// Sends these parts after a restart; returns the outcome, and whether the file is then known to have been sent
     /// wrong.
     fn send(dir: &Path, from: u64, parts: &[&[u8]]) -> (Result<(), Rejection>, Option<bool>) {
-        let (sent, digest) = (
-            Arc::new(SentPrefixes::load(dir)),
-            nydus_rafs::Algorithm::Sha256.digest(FILE),
-        );
+        let sent = Arc::new(SentPrefixes::load(dir));
+        let digest = nydus_rafs::Algorithm::Sha256.digest(FILE);
         let mut verifier = ResumeVerifier::new(&sent, digest, from..10).unwrap();
         let outcome = parts.iter().try_for_each(|part| verifier.verify(part));
         drop(verifier);

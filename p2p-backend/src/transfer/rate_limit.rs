@@ -98,7 +98,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn zero_rate_never_waits() {
-        let (pace, begin) = (RateLimit::new(0), Instant::now());
+        let pace = RateLimit::new(0);
+        let begin = Instant::now();
         pace.take(u64::MAX).await;
         assert_eq!(begin.elapsed(), Duration::ZERO);
     }

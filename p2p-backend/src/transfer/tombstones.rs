@@ -192,7 +192,8 @@ mod tests {
     fn tombstones_survive_restart_until_expiry() {
         let dir = tempfile::tempdir().unwrap();
         let begin = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
-        let (one, other) = (Object(Digest([1; 32])), Object(Digest([2; 32])));
+        let one = Object(Digest([1; 32]));
+        let other = Object(Digest([2; 32]));
         let tombstones = Tombstones::new(dir.path());
         assert_eq!(tombstones.read(begin), []);
         *tombstones.kept() = vec![(one, 100), (other, 5)];

@@ -184,7 +184,8 @@ async fn home_node_reads_only_what_it_may() {
         return;
     };
     let (_registry, content) = large_blob(&authority).await;
-    let (any, listed) = (entry("*", &authority), entry("inner.test", &authority));
+    let any = entry("*", &authority);
+    let listed = entry("inner.test", &authority);
     for (registry, reader, other) in [("registry.test", &*any, ""), ("inner.test", &listed, &any)] {
         let [reader, other] = pair(reader, other);
         assert!(

@@ -108,7 +108,8 @@ async fn dropped_target_stays_dropped() {
         _ => Reply::new(403),
     })
     .await;
-    let (target, asked) = (store.url("/x"), AtomicUsize::new(0));
+    let target = store.url("/x");
+    let asked = AtomicUsize::new(0);
     let registry = Server::start(move |seen| match asked.fetch_add(1, SeqCst) {
         0 => Reply::new(307).header("Location", target.clone()),
         _ => Reply::ranged(seen, &sample(100)),

@@ -18,7 +18,8 @@ async fn new_credential_applies_to_all_sources() {
         "Basic dTpw" => good(seen),
         _ => Reply::new(401).header("WWW-Authenticate", "Basic"),
     };
-    let (origin, mirror) = (Server::start(guarded).await, Server::start(guarded).await);
+    let origin = Server::start(guarded).await;
+    let mirror = Server::start(guarded).await;
     let route = route(&origin.host(), json!([{"host": mirror.url("")}]), options());
     assert!(read(&route).await.unwrap_err().is_denied());
     route.set_credential(Credential::from_auth("dTpw").unwrap());
@@ -51,7 +52,8 @@ fn basic(number: usize) -> Credential {
 
 /// Options with a credential source that returns the password `known`, and counts its calls.
 fn renewing(known: &Arc<AtomicUsize>, asked: &Arc<AtomicUsize>) -> RouteOptions {
-    let (known, asked) = (Arc::clone(known), Arc::clone(asked));
+    let known = Arc::clone(known);
+    let asked = Arc::clone(asked);
     let source = CredentialSource::new(move || {
         asked.fetch_add(1, SeqCst);
         let credential = basic(known.load(SeqCst));
@@ -71,10 +73,8 @@ fn renewing(known: &Arc<AtomicUsize>, asked: &Arc<AtomicUsize>) -> RouteOptions 
 #[tokio::test]
 async fn refused_credential_is_renewed_within_read() {
     let [accepted, known, asked] = [1, 1, 0].map(|number| Arc::new(AtomicUsize::new(number)));
-    let (origin, mirror) = (
-        Server::start(rotating_password(&accepted)).await,
-        Server::start(rotating_password(&accepted)).await,
-    );
+    let origin = Server::start(rotating_password(&accepted)).await;
+    let mirror = Server::start(rotating_password(&accepted)).await;
     let route = route(
         &origin.host(),
         json!([{"host": mirror.url("")}]),
@@ -102,7 +102,8 @@ async fn unchanged_credential_fails_without_busy_loop() {
             assert!(outcome.unwrap_err().is_denied());
         }
     }
-    let (questions, seconds) = (asked.load(SeqCst), begun.elapsed().as_secs());
+    let questions = asked.load(SeqCst);
+    let seconds = begun.elapsed().as_secs();
     assert!(questions >= 2, "the second twenty did not ask again");
     assert!(
         questions as u64 <= 1 + seconds,

@@ -196,14 +196,18 @@ async fn read_past(busy: Busy, retry_after: Option<&str>) -> Result<bytes::Bytes
         reply.header("Retry-After", retry_after)
     });
     let at = |place: Busy| {
-        let (once, reply) = (Arc::clone(&once), reply.clone());
+        let once = Arc::clone(&once);
+        let reply = reply.clone();
         move || (busy == place && once.swap(false, SeqCst)).then(|| reply.clone())
     };
-    let (at_store, at_service, at_registry) = (at(Busy::Store), at(Busy::TokenService), at(Busy::Registry));
+    let at_store = at(Busy::Store);
+    let at_service = at(Busy::TokenService);
+    let at_registry = at(Busy::Registry);
     let store = Server::start(move |seen| at_store().unwrap_or_else(|| good(seen))).await;
     let token = || Reply::new(200).body(r#"{"token":"t"}"#);
     let service = Server::start(move |_| at_service().unwrap_or_else(token)).await;
-    let (challenge, target) = (format!("Bearer realm=\"{}\"", service.url("/t")), store.url("/x"));
+    let challenge = format!("Bearer realm=\"{}\"", service.url("/t"));
+    let target = store.url("/x");
     let origin = Server::start(move |seen| match seen.header("authorization") {
         "Bearer t" => at_registry().unwrap_or_else(|| Reply::new(307).header("Location", target.clone())),
         _ => Reply::new(401).header("WWW-Authenticate", challenge.clone()),
@@ -215,7 +219,8 @@ async fn read_past(busy: Busy, retry_after: Option<&str>) -> Result<bytes::Bytes
 #[tokio::test]
 async fn retry_after_is_honoured_within_deadline() {
     let date = |seconds| httpdate::fmt_http_date(std::time::SystemTime::now() + Duration::from_secs(seconds));
-    let (soon, late) = (date(2), date(3600));
+    let soon = date(2);
+    let late = date(3600);
     let mut cases = Vec::new();
     for busy in [Busy::Registry, Busy::TokenService, Busy::Store] {
         for (retry_after, comes) in [

@@ -157,7 +157,8 @@ const SERVICE: &str = "shoal-weather";
 
 /// Starts a token service that the registry trusts: it signs with the key of the CA's server certificate.
 async fn token_service(authority: &Authority) -> Server {
-    let (key, certificate) = (authority.file("server.key"), authority.file("server.pem"));
+    let key = authority.file("server.key");
+    let certificate = authority.file("server.pem");
     Server::start(move |seen: &Seen| {
         // `me:secret`.
         if seen.header("authorization") != "Basic bWU6c2VjcmV0" {
@@ -240,8 +241,10 @@ async fn tls_and_tokens_admit_only_authorized_users() {
     let client = Client::new(&registry.host, options(credential)).unwrap();
     up(&client).await;
 
-    let (blob, other) = (sample(2_000_000), sample(500_000).slice(1..));
-    let (name, other_name) = (digest(&blob), digest(&other));
+    let blob = sample(2_000_000);
+    let other = sample(500_000).slice(1..);
+    let name = digest(&blob);
+    let other_name = digest(&other);
     client.push_blob("from/here", &name, blob.clone()).await.unwrap();
     assert!(matches!(
         client.mount_blob("to/there", &name, "from/here").await.unwrap(),

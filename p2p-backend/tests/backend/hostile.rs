@@ -306,7 +306,9 @@ fn ports_of(process: nix::unistd::Pid) -> Vec<u16> {
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
     let listening = table.lines().filter_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();
-        let (local, state, inode) = (words.get(1)?, words.get(3)?, words.get(9)?);
+        let local = words.get(1)?;
+        let state = words.get(3)?;
+        let inode = words.get(9)?;
         (*state == "0A" && sockets.iter().any(|socket| socket == inode)).then_some(())?;
         u16::from_str_radix(local.split_once(':')?.1, 16).ok()
     });
@@ -336,7 +338,8 @@ impl Raw {
         let mut stream = TcpStream::connect(address).await?;
         let mut hello = [0; 8 + 1 + 32 + 32];
         stream.read_exact(&mut hello).await?;
-        let (nonce, peer) = ([seed; 32], identity.peer().0);
+        let nonce = [seed; 32];
+        let peer = identity.peer().0;
         let mut transcript = blake3::Hasher::new();
         transcript
             .update(&hello[..9])

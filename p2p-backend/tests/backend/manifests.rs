@@ -101,7 +101,8 @@ async fn referrers_use_api_or_tag_and_filter() {
     );
     let subject = digest(b"subject");
     for by_tag in [false, true] {
-        let (index, tag) = (index.clone(), subject.replace(':', "-"));
+        let index = index.clone();
+        let tag = subject.replace(':', "-");
         let registry = Server::start(move |seen: &Seen| {
             let found = if by_tag {
                 seen.path().ends_with(&tag)

@@ -19,7 +19,8 @@ fn status(daemon: &Mirror, label: &str) -> u64 {
 #[cfg(target_env = "gnu")]
 #[test]
 fn memory_is_released_after_load() {
-    let (dir, content) = (tempfile::tempdir().unwrap(), random_bytes(8 << 20));
+    let dir = tempfile::tempdir().unwrap();
+    let content = random_bytes(8 << 20);
     let path = blob_path("some/repo", &content);
     let registry = MockRegistry::with_blob(&content);
     let daemon = standalone(dir.path(), &registry);

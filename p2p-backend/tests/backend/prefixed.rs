@@ -17,10 +17,8 @@ async fn skopeo_reads_a_registry_that_wants_tokens() {
         return;
     }
     let describe = |kind: &str, bytes: &[u8]| json!({"mediaType": format!("application/vnd.oci.image.{kind}"), "digest": digest(bytes), "size": bytes.len()});
-    let (config, layer) = (
-        describe("config.v1+json", b"{}"),
-        describe("layer.v1.tar", &sample(5000)),
-    );
+    let config = describe("config.v1+json", b"{}");
+    let layer = describe("layer.v1.tar", &sample(5000));
     let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": [layer]}).to_string();
     let registry = Server::start(move |seen| match seen.path() {
         "/token" => Reply::new(200).body(r#"{"token": "anonymous"}"#),
@@ -54,7 +52,8 @@ async fn skopeo_reads_a_registry_that_wants_tokens() {
         String::from_utf8(output.stdout).unwrap()
     };
     let prefix = format!("{}/{}", node.listen, registry.host().replace(':', "-"));
-    let (copy, settings) = (node.dir.path().join("copy"), node.dir.path().join("registries.conf"));
+    let copy = node.dir.path().join("copy");
+    let settings = node.dir.path().join("registries.conf");
     // The registry's own address does not resolve, so only the mirror can deliver.
     let text = format!(
         "[[registry]]\nlocation = \"r.invalid\"\n[[registry.mirror]]\nlocation = \"{prefix}\"\ninsecure = true\n"

@@ -78,7 +78,9 @@ fn check_reads_same_files_as_start() {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         path.display().to_string()
     };
-    let (short, page, missing) = (file("short", "abc"), file("page", "<html>"), dir.path().join("missing"));
+    let short = file("short", "abc");
+    let page = file("page", "<html>");
+    let missing = dir.path().join("missing");
     let missing = missing.display().to_string();
     let registry = "[[registry]]\nname = \"a.example\"\nurl = \"https://a.example\"";
     for (part, named) in [
@@ -140,7 +142,8 @@ fn registry_faults_get_timely_attributed_errors() {
     let content = random_bytes(9_000_000);
     let registry = MockRegistry::with_blob(&content);
     let mut daemon = standalone(dir.path(), &registry);
-    let (path, other) = (blob_path("some/repo", &content), blob_path("other/repo", &content));
+    let path = blob_path("some/repo", &content);
+    let other = blob_path("other/repo", &content);
     assert_eq!(
         part(&daemon.listen, &path, 0..10).unwrap(),
         (206, content[..10].to_vec())
@@ -150,7 +153,8 @@ fn registry_faults_get_timely_attributed_errors() {
         registry.set(mode.clone());
         let begin = Instant::now();
         let (status, body) = part(&daemon.listen, &other, 0..10).unwrap();
-        let (took, body) = (begin.elapsed(), String::from_utf8(body).unwrap());
+        let took = begin.elapsed();
+        let body = String::from_utf8(body).unwrap();
         assert!(
             status == 503 && body.contains(&registry.host),
             "{mode:?}: {status} {body}"
@@ -191,8 +195,11 @@ fn kills_under_load_keep_data_intact() {
     let right = Arc::new(AtomicUsize::new(0));
     let readers: Vec<_> = (0..4_usize)
         .map(|reader| {
-            let (address, stop, right) = (address.clone(), stop.clone(), right.clone());
-            let (path, content) = (path.clone(), content.clone());
+            let address = address.clone();
+            let stop = stop.clone();
+            let right = right.clone();
+            let path = path.clone();
+            let content = content.clone();
             std::thread::spawn(move || {
                 let mut at = reader * 2_700_001;
                 while !stop.load(Ordering::SeqCst) {

@@ -51,10 +51,12 @@ async fn proxy(fault: ProxyFault, target: String) -> (String, Arc<AtomicUsize>) 
     let count = Arc::clone(&tunnels);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (target, count) = (target.clone(), Arc::clone(&count));
+            let target = target.clone();
+            let count = Arc::clone(&count);
             tokio::spawn(async move {
                 let mut stream = BufReader::new(stream);
-                let (mut line, mut head) = (String::new(), String::new());
+                let mut line = String::new();
+                let mut head = String::new();
                 while stream.read_line(&mut line).await.is_ok_and(|bytes| bytes > 2) {
                     head += &std::mem::take(&mut line);
                 }
@@ -185,10 +187,8 @@ async fn loopback_bypasses_environment_proxy() {
 async fn mirror_tunnels_use_proxy_unless_exempt() {
     let inner = Server::start(|_| Reply::new(200).body("hello")).await;
     let (strict, tunnels) = proxy(ProxyFault::Strict, inner.host()).await;
-    let (proxy, own) = (
-        format!("http://me:secret@{strict}"),
-        Server::unused_address().to_string(),
-    );
+    let proxy = format!("http://me:secret@{strict}");
+    let own = Server::unused_address().to_string();
     // `.test` never resolves, so only the proxy can reach it.
     for (proxy, exempt, is_proxied) in [
         (&proxy, "registry.test:5000", true),

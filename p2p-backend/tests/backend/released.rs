@@ -23,7 +23,9 @@ fn first_release_messages_are_unchanged() {
     let mut recorded = include_str!("released.hex")
         .lines()
         .map(|line| hex::decode(line).unwrap());
-    let (object, peer, mask) = (Object(Digest([7; 32])), Peer([9; 32]), Mask::of(1));
+    let object = Object(Digest([7; 32]));
+    let peer = Peer([9; 32]);
+    let mask = Mask::of(1);
     let holders = vec![Holder {
         peer,
         have: mask,
@@ -41,7 +43,10 @@ fn first_release_messages_are_unchanged() {
         RequestMode::NoReferral,
         RequestMode::CachedOnly,
     ] {
-        let (size, origin, have, urgency) = (Some(99 << 20), "r.example/a/b".into(), (0..70).into(), Urgency::Demand);
+        let size = Some(99 << 20);
+        let origin = "r.example/a/b".into();
+        let have = (0..70).into();
+        let urgency = Urgency::Demand;
         same(
             recorded.next(),
             &PieceRequest {

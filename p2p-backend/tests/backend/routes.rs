@@ -14,7 +14,8 @@ use crate::server::{Framing, Reply, Seen, Server, sample, short_timeouts};
 
 #[tokio::test]
 async fn mirror_is_tried_first_with_headers() {
-    let (origin, mirror) = (Server::start(good).await, Server::start(good).await);
+    let origin = Server::start(good).await;
+    let mirror = Server::start(good).await;
     let mirrors = json!([{"host": mirror.url(""), "headers": {"X-Own": "1"}}]);
     let route = route(&origin.host(), mirrors, options());
     let served = route
@@ -253,7 +254,8 @@ async fn malformed_responses_fail_before_deadline() {
 
 #[tokio::test]
 async fn avoiding_mirrors_reads_registry_and_sends_hints() {
-    let (origin, mirror) = (Server::start(good).await, Server::start(good).await);
+    let origin = Server::start(good).await;
+    let mirror = Server::start(good).await;
     let route = route(&origin.host(), json!([{"host": mirror.url("")}]), options());
     let served = route
         .read_from(&blob(), 10..20, Urgency::Demand, Avoid::Mirrors)
@@ -432,11 +434,9 @@ async fn every_failure_suggests_fix() {
 #[tokio::test]
 async fn mirrors_are_tried_in_order() {
     let first = Server::start(|_| Reply::new(500)).await;
-    let (second, third, origin) = (
-        Server::start(good).await,
-        Server::start(good).await,
-        Server::start(good).await,
-    );
+    let second = Server::start(good).await;
+    let third = Server::start(good).await;
+    let origin = Server::start(good).await;
     let mirrors = json!([{"host": first.url("")}, {"host": second.url("")}, {"host": third.url("")}]);
     let route = route(&origin.host(), mirrors, RouteOptions::default());
     assert_eq!(read(&route).await.unwrap(), expected());
@@ -450,7 +450,8 @@ async fn mirrors_are_tried_in_order() {
 async fn warm_up_saves_token_and_redirect() {
     let store = Server::start(good).await;
     let service = Server::start(|_| Reply::new(200).body(r#"{"token":"t"}"#)).await;
-    let (challenge, target) = (format!("Bearer realm=\"{}\"", service.url("/t")), store.url("/x"));
+    let challenge = format!("Bearer realm=\"{}\"", service.url("/t"));
+    let target = store.url("/x");
     let origin = Server::start(move |seen| match seen.header("authorization") {
         "Bearer t" => Reply::new(307).header("Location", target.clone()),
         _ => Reply::new(401).header("WWW-Authenticate", challenge.clone()),

@@ -176,7 +176,8 @@ fn model(seed: u64, weights: u64) -> Vec<(&'static str, Content)> {
 
 /// Runs `hf download` of the `current` or `old` client into the folder `model`; returns its error output.
 fn hf_download(user: &User, client: &str, node: &Node, words: &[&str]) -> anyhow::Result<String> {
-    let (program, endpoint) = (format!("{client}/bin/hf"), url(node, "/hf/hub"));
+    let program = format!("{client}/bin/hf");
+    let endpoint = url(node, "/hf/hub");
     let words = [&[&program, "download", "--local-dir", "model"], words].concat();
     Ok(user.run(&words, &[("HF_ENDPOINT", &endpoint)])?.1)
 }

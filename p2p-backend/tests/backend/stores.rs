@@ -44,7 +44,8 @@ async fn read(route: &Route) -> Result<bytes::Bytes, SourceError> {
 }
 
 pub(crate) async fn put(client: &Client, name: &str, bytes: &[u8]) -> Result<(), String> {
-    let (file, stored) = (tempfile::NamedTempFile::new().unwrap(), AtomicU64::new(0));
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let stored = AtomicU64::new(0);
     std::fs::write(&file, bytes).unwrap();
     let count = |bytes| _ = stored.fetch_add(bytes, Ordering::Relaxed);
     client
@@ -202,7 +203,8 @@ async fn bucket_with_object_lock_takes_objects_and_parts() {
 
 #[tokio::test]
 async fn upload_is_retried_or_aborted() {
-    let (bucket, large) = (Bucket::start("s3").unwrap(), Content::noise(2, (16 << 20) + 1).bytes());
+    let bucket = Bucket::start("s3").unwrap();
+    let large = Content::noise(2, (16 << 20) + 1).bytes();
     let client = client("s3", &bucket.config());
     bucket.fail(1, "partNumber=2", 403, "AccessDenied");
     let error = put(&client, "b", &large).await.unwrap_err();
@@ -298,7 +300,8 @@ async fn http_proxy_reads_from_a_url_or_a_socket() {
     })
     .unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let (socket, address) = (dir.path().join("s"), server.address);
+    let socket = dir.path().join("s");
+    let address = server.address;
     let listener = tokio::net::UnixListener::bind(&socket).unwrap();
     tokio::spawn(async move {
         while let Ok((mut caller, _)) = listener.accept().await {

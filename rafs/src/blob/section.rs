@@ -171,7 +171,8 @@ fn check_bootstrap(
         return Ok(());
     }
     blob.seek(SeekFrom::Start(stored.start))?;
-    let (stored, mut head) = (blob.take(stored_size), Vec::new());
+    let stored = blob.take(stored_size);
+    let mut head = Vec::new();
     match codec {
         Codec::Plain => stored.take(HEAD_SIZE).read_to_end(&mut head)?,
         Codec::Zstd => zstd::Decoder::new(stored)?.take(HEAD_SIZE).read_to_end(&mut head)?,

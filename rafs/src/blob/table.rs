@@ -86,10 +86,12 @@ impl BlobTable {
     }
 
     fn read_contexts(&mut self, info: &BlobInfo, header: &TableHeader, view: View<'_>) -> Result<(), FormatError> {
-        let (at, count) = (header.contexts_at.get(), u64::from(header.context_count.get()));
+        let at = header.contexts_at.get();
+        let count = u64::from(header.context_count.get());
         if info.has(features::BATCH) {
             for (index, context) in view.array::<BatchContext>("batches", at, count)?.iter().enumerate() {
-                let (stored_size, plain_size) = (context.stored_size.get(), context.plain_size.get());
+                let stored_size = context.stored_size.get();
+                let plain_size = context.plain_size.get();
                 if stored_size > MAX_CONTEXT || plain_size > MAX_CONTEXT {
                     return Err(invalid("batch", at + 40 * index as u64, "is too large"));
                 }
@@ -255,10 +257,8 @@ fn unpack<'s>(
     let table_size = location.stored.end - location.stored.start;
     let table = view.bytes("chunk table", 0, table_size)?;
     let header = view.bytes("chunk table header", table_size, TABLE_HEADER_SIZE)?;
-    let (table, header) = (
-        decrypt(info.cipher.as_ref(), table)?,
-        decrypt(info.cipher.as_ref(), header)?,
-    );
+    let table = decrypt(info.cipher.as_ref(), table)?;
+    let header = decrypt(info.cipher.as_ref(), header)?;
     View(&header)
         .read::<TableHeader>("chunk table header", 0)?
         .check(info, location, table_size)?;
@@ -357,10 +357,12 @@ impl ChunkInfoV1 {
     }
 
     fn chunk(&self, info: &BlobInfo, index: u32) -> Result<Chunk, FormatError> {
-        let (plain, stored) = (self.plain.get(), self.stored.get());
+        let plain = self.plain.get();
+        let stored = self.stored.get();
         let plain_size = (plain >> 44 | (plain >> 8 & 0xf) << 20) + 1;
         let stored_size = (stored >> 44 | (stored >> 40 & 0xf) << 20) + 1;
-        let (plain_at, stored_at) = (plain & PLAIN_OFFSET, stored & STORED_OFFSET);
+        let plain_at = plain & PLAIN_OFFSET;
+        let stored_at = stored & STORED_OFFSET;
         Ok(Chunk {
             index: ChunkIndex(index),
             plain: plain_at..plain_at + plain_size,
@@ -411,12 +413,15 @@ impl ChunkInfoV2 {
 
     fn chunk(&self, info: &BlobInfo, index: u32, table: &BlobTable) -> Result<Chunk, FormatError> {
         let bad = |why: &str| invalid("chunk table", 24 * u64::from(index), why);
-        let (plain, stored, data) = (self.plain.get(), self.stored.get(), self.data.get());
+        let plain = self.plain.get();
+        let stored = self.stored.get();
+        let data = self.data.get();
         let flags = plain >> 56;
         let plain_size = (plain >> 32 & 0xff_ffff) + 1;
         let plain_at = (plain & 0xffff_ffff) << 12;
         let mut stored_range = stored & STORED_OFFSET..(stored & STORED_OFFSET) + (stored >> 40);
-        let (context, offset) = ((data >> 32) as u32, data as u32);
+        let context = (data >> 32) as u32;
+        let offset = data as u32;
         let inside = |size: u32| u64::from(offset) + plain_size <= u64::from(size);
         let encrypted = flags & V2_ENCRYPTED != 0;
         let mut crc32 = None;

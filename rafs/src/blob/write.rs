@@ -379,7 +379,8 @@ mod tests {
             writer.append(chunk).expect("memory");
         }
         let sealed = writer.seal().expect("memory");
-        let (info, chunks) = (sealed.info().cloned(), sealed.chunks().to_vec());
+        let info = sealed.info().cloned();
+        let chunks = sealed.chunks().to_vec();
         let finished = sealed.finish(bootstrap).expect("memory");
         assert_eq!(finished.digest, Algorithm::Sha256.digest(&finished.out));
         assert_eq!(finished.size, finished.out.len() as u64);

@@ -20,7 +20,8 @@ pub const HEAD_SIZE: u64 = 1 << 20;
 pub fn read(input: impl Read, size: u64) -> io::Result<Vec<u8>> {
     let refused = |error| io::Error::new(io::ErrorKind::InvalidData, error);
     check_size(size).map_err(refused)?;
-    let (mut input, mut bytes) = (input.take(size), Vec::new());
+    let mut input = input.take(size);
+    let mut bytes = Vec::new();
     input.by_ref().take(HEAD_SIZE).read_to_end(&mut bytes)?;
     if size > HEAD_SIZE {
         check_head(&bytes).map_err(refused)?;

@@ -261,7 +261,8 @@ impl<'a> Image<'a> {
         if name == "." || name == ".." {
             return Ok(Some(if name == "." { dir } else { parent }));
         }
-        let (mut low, mut high) = (children.start, children.end);
+        let mut low = children.start;
+        let mut high = children.end;
         while low < high {
             let middle = low + (high - low) / 2;
             let entry = self.child(middle)?;
@@ -365,8 +366,10 @@ impl<'a> Image<'a> {
     ) -> Result<impl Iterator<Item = Result<Extent, FormatError>> + 'a, FormatError> {
         let found = self.inode(ino.0)?;
         let records = self.records(&found)?;
-        let (size, chunk_size) = (found.inode.size.get(), u64::from(self.layout.chunk_size));
-        let (start, end) = (range.start.min(size), range.end.min(size));
+        let size = found.inode.size.get();
+        let chunk_size = u64::from(self.layout.chunk_size);
+        let start = range.start.min(size);
+        let end = range.end.min(size);
         let first = if start < end { start / chunk_size } else { 0 };
         let last = if start < end { end.div_ceil(chunk_size) } else { 0 };
         Ok((first..last).map(move |position| {

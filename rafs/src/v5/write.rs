@@ -302,7 +302,10 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         let xattrs = xattr_pairs(node)?;
         let mut flags = if xattrs.is_empty() { 0 } else { HAS_XATTR };
         let mut links = self.numbers.links[entry.node.0].saturating_add(node.stat.hidden_links);
-        let (mut size, mut children, mut target, mut rdev) = (0, 0, &[][..], 0);
+        let mut size = 0;
+        let mut children = 0;
+        let mut target = &[][..];
+        let mut rdev = 0;
         match &node.kind {
             NodeKind::Directory(names) => {
                 let directories = names

@@ -237,7 +237,8 @@ impl<'a> Image<'a> {
         let mut at = inode.xattrs.start + size_of::<XattrHeader>() as u64;
         while at < inode.xattrs.end {
             let entry: &XattrEntry = self.bytes.read("extended attribute", at)?;
-            let (name_len, value_len) = (u64::from(entry.name_len), u64::from(entry.value_len.get()));
+            let name_len = u64::from(entry.name_len);
+            let value_len = u64::from(entry.value_len.get());
             let end = at + 4 + name_len + value_len;
             if end > inode.xattrs.end {
                 return Err(invalid(
@@ -286,7 +287,8 @@ impl<'a> Image<'a> {
         if inode.kind != Kind::Regular {
             return Err(invalid("inode", inode.at, format!("{:?} has no data", inode.kind)));
         }
-        let (size, chunk_size) = (inode.attr.size, u64::from(self.layout.chunk_size));
+        let size = inode.attr.size;
+        let chunk_size = u64::from(self.layout.chunk_size);
         if inode.layout != CHUNK_BASED && size > 0 {
             return Err(FormatError::Unsupported(format!(
                 "a regular file with data layout {}",
@@ -295,7 +297,8 @@ impl<'a> Image<'a> {
         }
         let list_at = inode.xattrs.end.next_multiple_of(8);
         let list: &[ChunkEntry] = self.bytes.array("chunk list", list_at, size.div_ceil(chunk_size))?;
-        let (start, end) = (range.start.min(size), range.end.min(size));
+        let start = range.start.min(size);
+        let end = range.end.min(size);
         // An empty range has no chunks, even in the middle of one.
         let first = if start < end { start / chunk_size } else { 0 };
         let last = if start < end { end.div_ceil(chunk_size) } else { 0 };

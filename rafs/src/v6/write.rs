@@ -119,7 +119,8 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
     }
 
     fn inode(&mut self, id: NodeId) -> Result<(), WriteError> {
-        let (node, placement) = (self.tree.node(id), self.placement(id));
+        let node = self.tree.node(id);
+        let placement = self.placement(id);
         let links = match &node.kind {
             NodeKind::Directory(children) => {
                 2 + children

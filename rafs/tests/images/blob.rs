@@ -105,7 +105,9 @@ fn rewrite(variant: &str, file: &str, form: Form) {
     for chunk in &in_order {
         let bytes = &blob[chunk.stored.start as usize..chunk.stored.end as usize];
         let digest = chunk.digest.expect("a digest");
-        let (crc32, plain_len, codec) = (chunk.crc32, chunk.plain_len() as u32, chunk.codec);
+        let crc32 = chunk.crc32;
+        let plain_len = chunk.plain_len() as u32;
+        let codec = chunk.codec;
         writer
             .append(StoredChunk {
                 digest,
@@ -149,7 +151,8 @@ fn rewrite(variant: &str, file: &str, form: Form) {
             finished.out[..data + 512 * usize::from(form != Form::Plain)],
             blob[..data + 512 * usize::from(form != Form::Plain)]
         );
-        let (rebuilt, upstream) = (table(&written, &finished.out), table(info, blob));
+        let rebuilt = table(&written, &finished.out);
+        let upstream = table(info, blob);
         assert_eq!(rebuilt, upstream, "{variant}");
     }
 }
@@ -203,7 +206,8 @@ fn batches_match_upstream() {
     let mut writer = BlobWriter::new(Vec::new(), options);
     for chunk in named.all() {
         let stored = &blob[chunk.stored.start as usize..chunk.stored.end as usize];
-        let (digest, crc32) = (chunk.digest.expect("a digest"), chunk.crc32);
+        let digest = chunk.digest.expect("a digest");
+        let crc32 = chunk.crc32;
         match chunk.codec {
             Codec::Batch { .. } => {
                 let plain = nydus_rafs::Verified::decode(chunk, stored).expect("valid").into_bytes();

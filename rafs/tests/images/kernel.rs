@@ -144,7 +144,8 @@ fn disk(bytes: &[u8]) -> Vec<u8> {
     for (index, table) in tables.iter().enumerate() {
         let slot = &bytes[1408 + 128 * index..];
         let word = |at: usize| u32::from_le_bytes(slot[at..at + 4].try_into().expect("4 bytes")) as usize * 4096;
-        let (len, at) = (word(64), word(68));
+        let len = word(64);
+        let at = word(68);
         assert!(at >= disk.len());
         disk.resize(at + len, 0);
         for chunk in table.all() {
@@ -177,10 +178,8 @@ fn list_mount(base: &Path, path: PathBuf, seen: &mut BTreeMap<PathBuf, (Stat, Mo
     };
     let kind = meta.file_type();
     // The device number as the image keeps it: 12 bits of major, 20 of minor.
-    let (major, minor) = (
-        (meta.rdev() >> 8 & 0xfff) as u32,
-        (meta.rdev() & 0xff | meta.rdev() >> 12 & 0xfff00) as u32,
-    );
+    let major = (meta.rdev() >> 8 & 0xfff) as u32;
+    let minor = (meta.rdev() & 0xff | meta.rdev() >> 12 & 0xfff00) as u32;
     let number = minor & 0xff | major << 8 | (minor & 0xfff00) << 12;
     let kind = if kind.is_dir() {
         for entry in fs::read_dir(&full).expect("entries") {

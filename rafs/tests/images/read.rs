@@ -21,7 +21,8 @@ struct Reader<'a> {
 impl<'a> Reader<'a> {
     fn read(bootstrap: &'a Bootstrap<&'a [u8]>, blobs: BTreeMap<&'a str, &'a [u8]>) -> Self {
         let table = |blob: usize| {
-            let (info, referenced) = (&bootstrap.blobs()[blob], bootstrap.chunks(blob as u16).expect("chunks"));
+            let info = &bootstrap.blobs()[blob];
+            let referenced = bootstrap.chunks(blob as u16).expect("chunks");
             if !info.has(features::CHUNK_INFO_V2) {
                 return referenced;
             }
@@ -85,7 +86,8 @@ impl<'a> Reader<'a> {
                 line.insert("target_hex".into(), hex::encode(target.as_bytes()).into());
             }
             Kind::CharDevice | Kind::BlockDevice => {
-                let (major, minor) = (attr.rdev >> 8 & 0xfff, attr.rdev & 0xff | attr.rdev >> 12 & 0xfff00);
+                let major = attr.rdev >> 8 & 0xfff;
+                let minor = attr.rdev & 0xff | attr.rdev >> 12 & 0xfff00;
                 line.insert("rdev".into(), vec![major, minor].into());
             }
             Kind::Directory => self.children(ino, &path),
@@ -212,7 +214,8 @@ fn compare(fixtures: &Fixtures, variant: &str, bootstrap: &str, manifest: &str) 
     );
     assert!(opened.inode_count() <= expected.len() as u64);
     for (path, expected) in &expected {
-        let (found, text) = (&found[path], expected["path"].as_str().expect("text"));
+        let found = &found[path];
+        let text = expected["path"].as_str().expect("text");
         for key in [
             "type",
             "mode",

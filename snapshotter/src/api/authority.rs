@@ -267,7 +267,8 @@ mod tests {
     }
 
     fn sanitize(parts: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
-        let (mut frames, mut output) = (FrameParser::default(), VecDeque::new());
+        let mut frames = FrameParser::default();
+        let mut output = VecDeque::new();
         for part in parts {
             frames.sanitize(&part, &mut output);
         }
@@ -297,10 +298,8 @@ mod tests {
             for (flags, before) in [(4, &b""[..]), (4 | PADDED, b"\x00"), (4 | PRIORITY, b"%%%%\x10")] {
                 let sent = [before, &block(start, b"run%2Fs.sock")].concat();
                 let got = [before, &block(start, b"run.2Fs.sock")].concat();
-                let (sent, got) = (
-                    with_preface(&frame(HEADERS, flags, &sent)),
-                    with_preface(&frame(HEADERS, flags, &got)),
-                );
+                let sent = with_preface(&frame(HEADERS, flags, &sent));
+                let got = with_preface(&frame(HEADERS, flags, &got));
                 assert_eq!(sanitize([sent]), got, "{start:?} with flags {flags}");
             }
         }

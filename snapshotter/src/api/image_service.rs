@@ -163,7 +163,8 @@ async fn correct_sizes(response: Response<BoxBody>, sizes: &ImageSizes) -> Resul
     if is_error(&response) {
         return Ok(response);
     }
-    let ((parts, mut body), mut bytes) = (response.into_parts(), Vec::new());
+    let (parts, mut body) = response.into_parts();
+    let mut bytes = Vec::new();
     while let Some(chunk) = body.data().await {
         bytes.extend_from_slice(&chunk?);
     }

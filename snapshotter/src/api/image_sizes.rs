@@ -70,7 +70,8 @@ impl ImageSizes {
     }
 
     async fn measure(&self) -> Result<Table, SnapshotError> {
-        let (layers, sources) = (self.sources.daemons.repositories().layers().await, self.sources.clone());
+        let layers = self.sources.daemons.repositories().layers().await;
+        let sources = self.sources.clone();
         let parts = blocking::spawn(move || parts(&sources, layers)).await;
         let (images, mut sizes) = parts.map_err(|error| SnapshotError::Task(error.to_string()))??;
         let mut users: HashMap<&Part, u64> = HashMap::new();
@@ -110,7 +111,8 @@ fn parts(sources: &Sources, layers: HashMap<String, BTreeSet<String>>) -> Result
         .for_each(|(key, record)| by_chain.entry(chain_id(key, record)).or_default().push((key, record)));
     let (mut images, mut sizes) = Parts::default();
     'images: for (id, chains) in layers {
-        let (mut parts, mut blobs) = (BTreeSet::new(), Vec::new());
+        let mut parts = BTreeSet::new();
+        let mut blobs = Vec::new();
         for (key, record) in chains.iter().filter_map(|chain| by_chain.get(chain.as_str())).flatten() {
             match (labels::data_blob(&record.labels), sources.meta.instance(record.id)?) {
                 (Some(blob), _) => {
@@ -151,7 +153,8 @@ pub(super) fn correct(mut frames: &[u8], sizes: &Table) -> Option<Vec<u8>> {
         let (mut fields, rest) = rest.split_at_checked(usize::try_from(u32::from_be_bytes(*length)).ok()?)?;
         let mut message = Vec::new();
         while !fields.is_empty() {
-            let (start, (tag, kind)) = (fields, encoding::decode_key(&mut fields).ok()?);
+            let start = fields;
+            let (tag, kind) = encoding::decode_key(&mut fields).ok()?;
             if (tag, kind) == (IMAGE, WireType::LengthDelimited) {
                 let mut image: Vec<u8> = Vec::new();
                 encoding::bytes::merge(kind, &mut image, &mut fields, DecodeContext::default()).ok()?;

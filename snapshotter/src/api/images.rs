@@ -41,7 +41,8 @@ pub(super) fn list(sources: &Sources, mut names: HashMap<u64, BTreeSet<Name>>) -
     let mut records: HashMap<String, Record> = meta.list()?.into_iter().collect();
     records.retain(|_, record| record.kind == Kind::Committed && labels::content(&record.labels).is_image());
     // Each eStargz layer has a bootstrap, but only the topmost is the image of a name.
-    let (mut covered, all_names) = (BTreeSet::new(), names.clone());
+    let mut covered = BTreeSet::new();
+    let all_names = names.clone();
     for record in records.values() {
         let Some(below) = records.get(&record.parent) else {
             continue;
@@ -57,14 +58,13 @@ pub(super) fn list(sources: &Sources, mut names: HashMap<u64, BTreeSet<Name>>) -
 
     let mut images = Vec::new();
     for (Record { id, labels, .. }, containers) in records.into_iter().zip(containers) {
-        let (known, instance) = (names.remove(&id).unwrap_or_default(), meta.instance(id)?);
+        let known = names.remove(&id).unwrap_or_default();
+        let instance = meta.instance(id)?;
         if covered.contains(&id) && known.is_empty() && instance.is_none() {
             continue;
         }
-        let (mut names, mut digests) = (
-            BTreeSet::new(),
-            BTreeSet::from_iter(labels.get(labels::MANIFEST_DIGEST).cloned()),
-        );
+        let mut names = BTreeSet::new();
+        let mut digests = BTreeSet::from_iter(labels.get(labels::MANIFEST_DIGEST).cloned());
         for Name { name, digest } in known {
             digests.insert(digest);
             // CRI also names each image by the digest of its configuration.
@@ -105,7 +105,8 @@ pub(super) fn list(sources: &Sources, mut names: HashMap<u64, BTreeSet<Name>>) -
             containers,
         });
     }
-    let (root, cache) = (layout.root().to_owned(), sources.cache.directory().to_owned());
+    let root = layout.root().to_owned();
+    let cache = sources.cache.directory().to_owned();
     Ok(Inventory {
         root,
         cache,

@@ -282,7 +282,8 @@ mod tests {
         let metrics = Metrics::default();
         metrics.took(Operation::Mounts, Duration::from_millis(7));
         metrics.took(Operation::Mounts, Duration::from_secs(60));
-        let (pid, path) = (Some(std::process::id().cast_signed()), std::path::PathBuf::new());
+        let pid = Some(std::process::id().cast_signed());
+        let path = std::path::PathBuf::new();
         let daemon = Report {
             name: "shared".into(),
             pid,

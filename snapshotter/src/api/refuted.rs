@@ -21,7 +21,8 @@ const MAX_NAMED: usize = 5;
 
 /// Never returns. `events` are the kubeconfig and the Node that gets an Event.
 pub(crate) async fn watch(sources: Sources, events: Option<(PathBuf, String)>) {
-    let (mut mirrors, mut told) = (HashMap::new(), HashSet::new());
+    let mut mirrors = HashMap::new();
+    let mut told = HashSet::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let found = check(&sources, &mut mirrors).await;
@@ -42,7 +43,8 @@ pub(crate) async fn watch(sources: Sources, events: Option<(PathBuf, String)>) {
                 "this image was made from a peer's false checksums; stop its containers, and remove it"
             );
             let Some((kubeconfig, node)) = &events else { continue };
-            let (count, named) = (containers.len(), &containers[..containers.len().min(MAX_NAMED)]);
+            let count = containers.len();
+            let named = &containers[..containers.len().min(MAX_NAMED)];
             let message = format!(
                 "{image} was made from a peer's false checksums; remove it, and stop its {count} containers: {}",
                 named.join(", ")
@@ -102,7 +104,8 @@ async fn check(sources: &Sources, mirrors: &mut HashMap<String, Client>) -> anyh
     if layers.is_empty() {
         return Ok(Vec::new());
     }
-    let (names, sources) = (sources.daemons.repositories().names().await, sources.clone());
+    let names = sources.daemons.repositories().names().await;
+    let sources = sources.clone();
     let images = blocking::spawn(move || images::list(&sources, names)).await??.images;
     let refuted = images.into_iter().filter(|image| !image.blobs.is_disjoint(&layers));
     Ok(refuted

@@ -89,7 +89,8 @@ pub(super) fn lookup_with_timeout(
         return None;
     }
     let (sender, receiver) = mpsc::channel();
-    let (name, done) = (registry.to_owned(), Arc::new(AtomicBool::new(false)));
+    let name = registry.to_owned();
+    let done = Arc::new(AtomicBool::new(false));
     let done_flag = done.clone();
     let job = jobs::JOBS.begin();
     std::thread::spawn(move || {

@@ -225,7 +225,8 @@ impl Keychain {
 
     /// Like [`Self::provided`], but waits only as long as a mount may.
     pub(crate) fn provided_for_mount(&self, image: &Reference) -> Option<ResolvedCredential> {
-        let (keychain, owned) = (self.clone(), image.clone());
+        let keychain = self.clone();
+        let owned = image.clone();
         lookup_with_timeout(image.registry(), LOOKUP_TIMEOUT, move |_: &str| {
             keychain.provided(&owned)
         })

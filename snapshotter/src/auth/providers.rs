@@ -355,7 +355,8 @@ pub(crate) fn matches_image(pattern: &str, image: &str) -> bool {
             .map_or((authority, None), |(host, port)| (host, Some(port.to_owned())));
         (host.to_ascii_lowercase(), port, path.to_owned())
     };
-    let ((host, port, path), (wanted, at, repository)) = (split(pattern), split(image));
+    let (host, port, path) = split(pattern);
+    let (wanted, at, repository) = split(image);
     let (parts, words): (Vec<&str>, Vec<&str>) = (host.split('.').collect(), wanted.split('.').collect());
     parts.len() == words.len()
         && parts.iter().zip(words).all(|(part, word)| glob(part, word))
@@ -521,7 +522,8 @@ mod tests {
     #[test]
     fn provider_runs_and_response_is_cached() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (file, program) = (dir.path().join("config.yaml"), dir.path().join("cloud"));
+        let file = dir.path().join("config.yaml");
+        let program = dir.path().join("cloud");
         let text = "apiVersion: kubelet.config.k8s.io/v1\nkind: CredentialProviderConfig\nproviders:\n  # The cloud's.\n  - name: cloud\n    matchImages: [\"*.cloud.example\"]\n    defaultCacheDuration: \"12h\"\n    apiVersion: credentialprovider.kubelet.k8s.io/v1\n    args:\n      - get\n    env:\n      - {name: WHO, value: me}\n";
         std::fs::write(&file, text).expect("written");
         let script = format!(

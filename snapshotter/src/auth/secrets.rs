@@ -110,7 +110,9 @@ impl Secrets {
     }
 
     async fn watch_type(&self, kubeconfig: &Path, kind: &'static str) {
-        let (mut version, mut delay, mut warned) = (None, RETRY_DELAYS.0, kind != TYPES[0]);
+        let mut version = None;
+        let mut delay = RETRY_DELAYS.0;
+        let mut warned = kind != TYPES[0];
         loop {
             match self.follow(kubeconfig, kind, &mut version).await {
                 Ok(()) => (delay, warned) = (RETRY_DELAYS.0, kind != TYPES[0]),
@@ -130,10 +132,8 @@ impl Secrets {
 
     /// Lists the Secrets unless there is a `version`, and applies changes until the server ends the watch.
     async fn follow(&self, kubeconfig: &Path, kind: &'static str, version: &mut Option<String>) -> anyhow::Result<()> {
-        let (api, selector) = (
-            Api::<Secret>::all(kubernetes::client(kubeconfig).await?),
-            format!("type={kind}"),
-        );
+        let api = Api::<Secret>::all(kubernetes::client(kubeconfig).await?);
+        let selector = format!("type={kind}");
         let from = match version.take() {
             Some(version) => version,
             None => self.list(&api, kind, &selector).await?,
@@ -161,7 +161,8 @@ impl Secrets {
 
     /// Returns the version of the list.
     async fn list(&self, api: &Api<Secret>, kind: &'static str, selector: &str) -> anyhow::Result<String> {
-        let (mut page, mut present) = (ListParams::default().fields(selector).limit(PAGE_SIZE), HashSet::new());
+        let mut page = ListParams::default().fields(selector).limit(PAGE_SIZE);
+        let mut present = HashSet::new();
         loop {
             let list = api.list(&page).await?;
             present.extend(list.items.iter().map(|secret| self.update(kind, secret)));

@@ -60,7 +60,8 @@ struct Request {
 impl Request {
     fn parse(args: impl Iterator<Item = OsString>) -> Result<Self> {
         let usage = "usage: nydus-overlayfs overlay TARGET -o OPTIONS";
-        let (mut positional, mut options) = (Vec::new(), Vec::new());
+        let mut positional = Vec::new();
+        let mut options = Vec::new();
         let mut args = args;
         while let Some(arg) = args.next() {
             match arg.to_str() {

@@ -202,7 +202,8 @@ fn blobs(path: &Path) -> Result<Option<Vec<String>>, BootstrapError> {
         source,
     };
     let (file, size) = input::open(path).map_err(failed)?;
-    let (mut file, mut bytes) = (file.take(size), Vec::new());
+    let mut file = file.take(size);
+    let mut bytes = Vec::new();
     file.by_ref().take(HEAD_SIZE).read_to_end(&mut bytes).map_err(failed)?;
     check_header(&bytes, size).map_err(|why| BootstrapError::Incomplete {
         path: path.to_owned(),

@@ -137,7 +137,8 @@ impl CacheReports {
     pub(super) async fn keep_reporting(self: &Arc<Self>, daemon: &Daemon) {
         let mut unreported = self.unreported.subscribe();
         let mut images = self.repositories.changes();
-        let (mut delay, mut warned) = (RETRY_DELAYS.0, false);
+        let mut delay = RETRY_DELAYS.0;
+        let mut warned = false;
         loop {
             match self.report_changes(daemon).await {
                 Ok(()) => {
@@ -213,7 +214,8 @@ pub(crate) async fn all_counters(daemons: Vec<Report>) -> Vec<(String, FullCache
 
 /// Asks for a report without the files: in dedicated mode, every daemon would list the same directory.
 async fn counters(client: &Client) -> Result<FullCacheReport, ClientError> {
-    let (method, path) = (Method::GET, "/api/v1/cache?contents=false");
+    let method = Method::GET;
+    let path = "/api/v1/cache?contents=false";
     let report = client.raw(method.clone(), path, Bytes::new()).await?;
     serde_json::from_value(report).map_err(|source| ClientError::Answer {
         method,

@@ -383,7 +383,8 @@ impl Daemon {
         if let Err(error) = nydusd::crashed::restore_parent_dir(&layout.daemon_log(&self.name)) {
             tracing::warn!(daemon = self.name, %error, "cannot create the directory of nydusd's log");
         }
-        let (holder, program) = (HolderClient::of(&self.socket), program.to_path_buf());
+        let holder = HolderClient::of(&self.socket);
+        let program = program.to_path_buf();
         let replaced = blocking::spawn(move || holder.upgrade(&program)).await;
         replaced
             .map_err(|error| error.to_string())?

@@ -230,7 +230,8 @@ impl ErofsMounts {
         let stacked = stacked().map_err(SnapshotError::io("listing the mounts in", &self.layout.erofs()))?;
         let mut images = HashMap::new();
         for entry in entries.flatten() {
-            let (name, directory) = (entry.file_name(), entry.path());
+            let name = entry.file_name();
+            let directory = entry.path();
             let Some(image) = name.to_str().and_then(|name| name.split('~').next()?.parse().ok()) else {
                 continue;
             };

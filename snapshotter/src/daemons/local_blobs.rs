@@ -117,7 +117,8 @@ impl LocalBlobs {
         let links = layout.blobs(image);
         let mut found = Vec::new();
         for blob in blobs {
-            let (stored, link) = (store.join(blob), links.join(blob));
+            let stored = store.join(blob);
+            let link = links.join(blob);
             if !link.is_file() {
                 if !stored.is_file() {
                     continue;

@@ -393,7 +393,8 @@ mod tests {
             let config = filled(template, &labels(image, None), Some(&earlier));
             config["device"]["backend"]["config"].get("auth").cloned()
         };
-        let (own, all) = (with(r#""host":"h.invalid","auth":"dTpw""#), with(r#""auth":"dTpw""#));
+        let own = with(r#""host":"h.invalid","auth":"dTpw""#);
+        let all = with(r#""auth":"dTpw""#);
         assert_eq!(auth(&own, "h.invalid/a:1"), Some(json!("dTpw")));
         assert_eq!(auth(&own, "other.invalid/a:1"), None);
         assert_eq!(

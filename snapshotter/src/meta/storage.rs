@@ -132,7 +132,8 @@ impl StorageBackend for Storage {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let (before, real) = (self.len()?, self.file.metadata()?.len());
+        let before = self.len()?;
+        let real = self.file.metadata()?.len();
         self.submit(Operation::Extend(len))?;
         // redb expects zeros in a new part.
         let stale = if self.lock().backlog.is_empty() {
@@ -160,7 +161,8 @@ impl StorageBackend for Storage {
             let Operation::Write(at, data) = operation else {
                 continue;
             };
-            let (from, to) = (offset.max(*at), end.min(at + data.len() as u64));
+            let from = offset.max(*at);
+            let to = end.min(at + data.len() as u64);
             if from < to {
                 let part = |start: u64| (from - start) as usize..(to - start) as usize;
                 out[part(offset)].copy_from_slice(&data[part(*at)]);

@@ -159,7 +159,8 @@ proptest! {
             let (got, expected) = match call {
                 Call::Create { key, parent, view, fails } => {
                     let kind = if view { Kind::View } else { Kind::Active };
-                    let (key, parent) = (name(key), parent.map(name).unwrap_or_default());
+                    let key = name(key);
+                    let parent = parent.map(name).unwrap_or_default();
                     let make = |_| if fails { Err(SnapshotError::Unavailable("no".into())) } else { Ok(()) };
                     let got = outcome(meta.create(&key, &parent, kind, &Labels::new(), make));
                     (got, model.create(&key, &parent, kind, fails))
@@ -184,7 +185,8 @@ proptest! {
                 Call::Supply { target, leftover, parent } => {
                     // Targets have separate names: the database fails if both candidate names are taken, and the model
                     // would not.
-                    let (target, leftover) = (format!("t{target}"), name(leftover));
+                    let target = format!("t{target}");
+                    let leftover = name(leftover);
                     let parent = parent.map(name).filter(|parent| *parent != leftover).unwrap_or_default();
                     let got = outcome(meta.supply(&target, &leftover, &parent, &labelled(&target), |_| Ok(())));
                     (got, model.supply(&target, &leftover, &parent, &labelled(&target)))

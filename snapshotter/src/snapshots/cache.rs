@@ -130,9 +130,11 @@ impl Cache {
     /// files.
     pub(super) async fn reclaim_and_retry(self: &Arc<Self>, meta: &Arc<Meta>) -> Result<(), SnapshotError> {
         // Retries must not keep the database open.
-        let (cache, meta) = (self.clone(), Arc::downgrade(meta));
+        let cache = self.clone();
+        let meta = Arc::downgrade(meta);
         let attempt = move || {
-            let (cache, meta) = (cache.clone(), meta.upgrade());
+            let cache = cache.clone();
+            let meta = meta.upgrade();
             let task = blocking::spawn(move || meta.map_or(Ok(None), |meta| cache.try_reclaim(&meta)));
             async { task.await.map_err(|error| SnapshotError::Task(error.to_string()))? }
         };
@@ -352,10 +354,8 @@ mod tests {
         let stop_clock = |listing: &mut Listing| listing.taken += Duration::from_secs(3600);
         lock(&cache.listing).iter_mut().for_each(stop_clock);
 
-        let (directory, modified) = (
-            fs::File::open(dir.path()).expect("opened"),
-            dir.path().metadata().expect("there"),
-        );
+        let directory = fs::File::open(dir.path()).expect("opened");
+        let modified = dir.path().metadata().expect("there");
         fs::write(dir.path().join(a), vec![1; 100_000]).expect("written");
         touch(dir.path(), &[b]);
         directory

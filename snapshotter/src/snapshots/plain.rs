@@ -300,10 +300,8 @@ impl PlainImages {
 
     async fn pulled(&self, labels: &Labels) -> Result<Pulled> {
         let store = self.daemons.repositories().blob_directory().await?;
-        let (store, labels) = (
-            store.ok_or_else(|| anyhow!("containerd's content store is not known"))?,
-            labels.clone(),
-        );
+        let store = store.ok_or_else(|| anyhow!("containerd's content store is not known"))?;
+        let labels = labels.clone();
         blocking(move || Pulled::read(&store, &labels)).await
     }
 

@@ -176,10 +176,8 @@ mod tests {
     use Content::{Bootstrap as B, Data as D, Files as F, Indexed as I};
 
     fn indexed() -> Layer {
-        let (toc, digest) = (
-            format!("sha256:{}", "a".repeat(64)),
-            format!("sha256:{}", "b".repeat(64)),
-        );
+        let toc = format!("sha256:{}", "a".repeat(64));
+        let digest = format!("sha256:{}", "b".repeat(64));
         layer(&[TARGET, (labels::TOC_DIGEST, &toc), (labels::LAYER_DIGEST, &digest)])
     }
 

@@ -41,7 +41,8 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_calls_share_one_walk() {
-        let (walks, walked) = (Walks::default(), AtomicU64::new(0));
+        let walks = Walks::default();
+        let walked = AtomicU64::new(0);
         let (end, ended) = tokio::sync::watch::channel(false);
         let call = |id| {
             let mut ended = ended.clone();

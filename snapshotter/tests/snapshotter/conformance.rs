@@ -174,10 +174,8 @@ async fn update_honors_field_mask() {
         .expect("updated");
     assert_eq!(one.labels, labels(&[("a", "9"), ("b", "2")]));
     assert_eq!(one.created_at, first.created_at);
-    let (old, new) = (
-        first.updated_at.clone().expect("set"),
-        one.updated_at.clone().expect("set"),
-    );
+    let old = first.updated_at.clone().expect("set");
+    let new = one.updated_at.clone().expect("set");
     assert!(
         (new.seconds, new.nanos) > (old.seconds, old.nanos),
         "the time of a change moves"
@@ -502,10 +500,8 @@ async fn user_namespace_maps_plain_image() {
         fixture.commit(name, &key, none()).await.expect("committed");
     }
     // The lower layer becomes an adopted one.
-    let (layer, adopted) = (
-        fixture.root().join("snapshots/1/fs"),
-        fixture.dir.path().join("overlayfs/fs"),
-    );
+    let layer = fixture.root().join("snapshots/1/fs");
+    let adopted = fixture.dir.path().join("overlayfs/fs");
     fs::create_dir(adopted.parent().expect("a parent")).expect("made");
     fs::rename(&layer, &adopted)
         .and_then(|()| std::os::unix::fs::symlink(&adopted, &layer))

@@ -62,7 +62,8 @@ async fn live_successor_survives_holder_death() {
     };
     let image = pull(&mut fixture, &golden, "one").await;
     let container = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
-    let (old, snapshotter) = (fixture.nydusds(), fixture.pid());
+    let old = fixture.nydusds();
+    let snapshotter = fixture.pid();
     signal(snapshotter, Signal::SIGSTOP);
     signal(old[0], Signal::SIGKILL);
     let holder = HolderClient::of(&fixture.root().join("socket/shared/api.sock"));
@@ -174,7 +175,8 @@ async fn lost_containers_are_logged() {
             .await
             .expect("prepared"),
     );
-    let (old, holders) = (fixture.nydusds(), fixture.holders());
+    let old = fixture.nydusds();
+    let holders = fixture.holders();
     assert_eq!((old.len(), holders.len()), (1, 1));
     // From nydusd's point of view, both die at once.
     signal(old[0], Signal::SIGSTOP);
@@ -258,7 +260,8 @@ async fn restart_and_api_upgrade_nydusd() {
     let Some(nydusd) = fixture::nydusd() else { return };
     let golden = Golden::unpack();
     let mut fixture = Fixture::unstarted(&nydusd, &golden.template(), &[]);
-    let (socket, newer) = (fixture.dir.path().join("system.sock"), fixture.dir.path().join("newer"));
+    let socket = fixture.dir.path().join("system.sock");
+    let newer = fixture.dir.path().join("newer");
     another_build(&nydusd, &newer);
     fixture.configure(&format!("[system]\nenable = true\naddress = \"{}\"", socket.display()));
     fixture.start().await;

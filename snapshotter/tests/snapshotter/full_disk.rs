@@ -27,14 +27,14 @@ struct Filler {
 
 impl Filler {
     fn start(root: &Path) -> Self {
-        let (directory, stop, rounds) = (
-            root.join("filler"),
-            Arc::<AtomicBool>::default(),
-            Arc::<AtomicU64>::default(),
-        );
+        let directory = root.join("filler");
+        let stop = Arc::<AtomicBool>::default();
+        let rounds = Arc::<AtomicU64>::default();
         fs::create_dir(&directory).expect("made");
         let mut file = File::create(directory.join("blocks")).expect("made");
-        let (at, stopped, round) = (directory.clone(), stop.clone(), rounds.clone());
+        let at = directory.clone();
+        let stopped = stop.clone();
+        let round = rounds.clone();
         let thread = std::thread::spawn(move || {
             let mut files = 0;
             while !stopped.load(Ordering::Relaxed) {

@@ -107,7 +107,8 @@ async fn local_layers_stack_on_image() {
 
     // A hard link copies the file up, and the kernel finds the new name's inode number by a file handle.
     let number = |path: &Path| fs::metadata(path).expect("stat").ino();
-    let (file, link) = (at.path().join("m-keep/stay"), at.path().join("link"));
+    let file = at.path().join("m-keep/stay");
+    let link = at.path().join("link");
     let before = number(&file);
     fs::hard_link(&file, &link).expect("linked");
     assert_eq!([number(&file), number(&link)], [before; 2]);
@@ -215,7 +216,8 @@ async fn requests_are_served_during_recovery() {
         signal(pid, Signal::SIGKILL);
     }
     // A nydusd that starts only once a file exists.
-    let (may, slow) = (fixture.dir.path().join("may-begin"), fixture.dir.path().join("slow"));
+    let may = fixture.dir.path().join("may-begin");
+    let slow = fixture.dir.path().join("slow");
     let nydusd = fixture::nydusd().expect("it was there");
     let script = format!(
         "#!/bin/sh\nwhile [ ! -e '{}' ]; do sleep 0.05; done\nexec '{}' \"$@\"\n",
@@ -447,7 +449,8 @@ async fn user_namespace_maps_lazy_image() {
     };
     let image = pull(&mut fixture, &golden, "one").await;
     let plain = mounted(&fixture.prepare("plain", &image, none()).await.expect("prepared"));
-    let (users, groups) = ("0:100000:10,10:300000:65526", "0:200000:65536");
+    let users = "0:100000:10,10:300000:65526";
+    let groups = "0:200000:65536";
     let map = fixture::labels(&[
         ("containerd.io/snapshot/uidmapping", users),
         ("containerd.io/snapshot/gidmapping", groups),

@@ -89,10 +89,8 @@ async fn rotated_secret_heals_reported_failures() {
     tokio::spawn(axum::serve(listener, router.with_state(api.clone())).into_future());
 
     let mut fixture = Fixture::unstarted(&nydusd, &registry.template(), &[]);
-    let (kubeconfig, system) = (
-        fixture.dir.path().join("kubeconfig"),
-        fixture.dir.path().join("system.sock"),
-    );
+    let kubeconfig = fixture.dir.path().join("kubeconfig");
+    let system = fixture.dir.path().join("system.sock");
     fixture.configure(&format!(
         "[remote.auth]\nenable_kubeconfig_keychain = true\nkubeconfig_path = {kubeconfig:?}\n\
          [kubernetes]\nevents = true\nnode_name = \"n1\"\n[system]\nenable = true\naddress = {system:?}\n"

@@ -138,7 +138,8 @@ async fn mount_outlives_its_credential() {
 
     // Replaced in Docker's configuration: reads on the same mount succeed.
     fs::write(docker.join("config.json"), registry.docker_config(2)).expect("written");
-    let (cold, rest) = (all[before].clone(), all[before..].to_vec());
+    let cold = all[before].clone();
+    let rest = all[before..].to_vec();
     assert!(
         blocking(move || fs::read(cold).is_ok()).await,
         "the current credential is not used"

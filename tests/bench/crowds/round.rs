@@ -37,7 +37,8 @@ pub(super) struct Round {
 impl Round {
     /// Measures a row other than [`Kind::Lazy`] with new blobs.
     pub(super) fn of_blob(crowd: &mut Crowd, kind: Kind, seed: u64, size: usize) -> Result<Self> {
-        let (nodes, blob) = (crowd.nodes(), crowd.publish(2 * seed, size));
+        let nodes = crowd.nodes();
+        let blob = crowd.publish(2 * seed, size);
         let round = match kind {
             Kind::Busy => under_load(|| read(crowd, &nodes, &blob))?.0,
             Kind::Kill | Kind::Vanish => {
@@ -45,7 +46,8 @@ impl Round {
                 read_and_kill(crowd, &nodes, &victims, kind == Kind::Vanish, &blob)?
             }
             Kind::Stall => {
-                let (holder, reader) = (nodes.len() - 1, nodes.len() - 2);
+                let holder = nodes.len() - 1;
+                let reader = nodes.len() - 2;
                 let control = crowd.publish(2 * seed + 1, size);
                 read(crowd, &[holder], &control)?;
                 let undisturbed = read(crowd, &[reader], &control)?.0.seconds[0];
@@ -151,7 +153,8 @@ fn longest_pause(timings: &[Timing]) -> (&'static str, f64) {
 }
 
 fn read(crowd: &Crowd, readers: &[usize], blob: &Blob) -> Result<(Round, Vec<Sent>)> {
-    let (progress, mut timings) = (AtomicUsize::new(0), Vec::new());
+    let progress = AtomicUsize::new(0);
+    let mut timings = Vec::new();
     let (round, sent) = Round::counting(crowd, &crowd.nodes(), || {
         timings = in_parallel(readers, |node| crowd.read(node, blob, &progress))?;
         Ok(seconds(&timings))
@@ -178,8 +181,10 @@ fn read_and_kill(crowd: &mut Crowd, readers: &[usize], victims: &[usize], unplug
         .into_iter()
         .filter(|node| !victims.contains(node))
         .collect();
-    let (size, progress) = (blob.bytes.len(), AtomicUsize::new(0));
-    let (mut unsaved, mut timings) = (Vec::new(), Vec::new());
+    let size = blob.bytes.len();
+    let progress = AtomicUsize::new(0);
+    let mut unsaved = Vec::new();
+    let mut timings = Vec::new();
     let shared = &*crowd;
     let read = |node| match shared.read(node, blob, &progress) {
         _ if victims.contains(&node) => Ok(None),
@@ -232,11 +237,14 @@ fn read_and_kill(crowd: &mut Crowd, readers: &[usize], victims: &[usize], unplug
 /// in bytes.
 fn start(crowd: &Crowd, nodes: &[usize], bootstrap: &Path, workload: &Workload) -> Result<(Round, usize)> {
     let mut config: Value = serde_json::from_str(include_str!("../../../config/nydusd-config.json"))?;
-    let (backend, host) = (&mut config["device"]["backend"]["config"], &crowd.registry.host);
+    let backend = &mut config["device"]["backend"]["config"];
+    let host = &crowd.registry.host;
     backend["mirrors"][0]["headers"]["X-Dragonfly-Registry"] = json!(format!("http://{host}"));
     (backend["scheme"], backend["host"], backend["repo"]) = (json!("http"), json!(host), json!("image"));
     let start = |node: usize| {
-        let (dir, mut config, begin) = (crowd.dir(node), config.clone(), Instant::now());
+        let dir = crowd.dir(node);
+        let mut config = config.clone();
+        let begin = Instant::now();
         config["device"]["cache"]["config"]["work_dir"] = json!(dir.join("cache"));
         config["device"]["cache"]["config"]["keep_free"] = json!("0%");
         let nydusd = crowd.net.command(node, crowd.members[node].programs.join("nydusd"));

@@ -130,7 +130,8 @@ impl<'c> Workers<'c> {
         // A container is read when the next one has started, so that it lives through other steps with cold files.
         let mut running = None;
         while self.is_working.load(Ordering::Relaxed) && !self.checker.has_failed() {
-            let (step, slot) = (*rng.pick(&STEPS), rng.pick(&self.slots));
+            let step = *rng.pick(&STEPS);
+            let slot = rng.pick(&self.slots);
             let what = format!("{step:?} {}", slot.image.name);
             self.checker.log(&what);
             if let Some(started) = self.take(step, slot).context(what)?

@@ -226,7 +226,9 @@ impl Crowd {
     ) -> Result<Timing> {
         let begin = Instant::now();
         let mut body = self.get(node, route, &format!("/v2/app/blobs/{}", blob.digest), deadline)?;
-        let (mut offset, mut last, mut longest_pause) = (0, begin, Duration::ZERO);
+        let mut offset = 0;
+        let mut last = begin;
+        let mut longest_pause = Duration::ZERO;
         while offset < blob.bytes.len() {
             set_deadline(body.get_ref(), deadline)?;
             let part = body
@@ -292,7 +294,8 @@ impl Crowd {
         let mut stream = self.net.inside(node, || Ok(TcpStream::connect(address)?))?;
         set_deadline(&stream, deadline)?;
         stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\n{header}Connection: close\r\n\r\n").as_bytes())?;
-        let (mut response, mut head) = (BufReader::with_capacity(256 << 10, stream), String::new());
+        let mut response = BufReader::with_capacity(256 << 10, stream);
+        let mut head = String::new();
         while response.read_line(&mut head)? > "\r\n".len() {}
         ensure!(
             head.starts_with("HTTP/1.1 200"),

@@ -59,7 +59,8 @@ impl VirtualNet {
         ip(&["addr", "add", &format!("{}/24", net.gateway()), "dev", &bridge])?;
         ip(&["link", "set", &bridge, "up"])?;
         for node in 0..nodes {
-            let (namespace, host) = (net.namespace(node), net.host_end(node));
+            let namespace = net.namespace(node);
+            let host = net.host_end(node);
             ip(&["netns", "add", &namespace])?;
             ip(&[
                 "link", "add", &host, "type", "veth", "peer", "name", "eth0", "netns", &namespace,
@@ -197,7 +198,8 @@ impl VirtualNet {
 
     /// Moves nodes to a second bridge, which one link, the trunk, joins to the first.
     pub fn move_behind_trunk(&self, nodes: &[usize]) -> Result<()> {
-        let (name, bridge) = (&self.name, self.bridge());
+        let name = &self.name;
+        let bridge = self.bridge();
         let commands = [
             format!("link add {name}-far up type bridge"),
             format!("link add {name}-t0 up master {bridge} type veth peer name {name}-t1"),

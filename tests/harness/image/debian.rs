@@ -27,7 +27,8 @@ pub fn python(work: &Path) -> Result<Vec<Layer>> {
     run(Command::new(script).arg(&tar)).context("making a Debian system")?;
 
     let owned = python_files(&tar)?;
-    let (mut base, mut python) = (tar::Builder::new(Vec::new()), tar::Builder::new(Vec::new()));
+    let mut base = tar::Builder::new(Vec::new());
+    let mut python = tar::Builder::new(Vec::new());
     let mut archive = tar::Archive::new(fs::File::open(&tar)?);
     for entry in archive.entries()? {
         let mut entry = entry?;

@@ -146,17 +146,17 @@ fn toc_entry(entry: &Entry) -> Value {
 }
 
 fn rfc_3339(seconds: u64) -> String {
-    let (days, second) = (seconds / 86_400, seconds % 86_400);
+    let days = seconds / 86_400;
+    let second = seconds % 86_400;
     // Years start in March, so that the leap day is the last day.
     let shifted = days + 719_468;
-    let (era, day) = (shifted / 146_097, shifted % 146_097);
+    let era = shifted / 146_097;
+    let day = shifted % 146_097;
     let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
     let of_year = day - (365 * year + year / 4 - year / 100);
     let month = (5 * of_year + 2) / 153;
-    let (day, month_number) = (
-        of_year - (153 * month + 2) / 5 + 1,
-        if month < 10 { month + 3 } else { month - 9 },
-    );
+    let day = of_year - (153 * month + 2) / 5 + 1;
+    let month_number = if month < 10 { month + 3 } else { month - 9 };
     let year = era * 400 + year + u64::from(month_number <= 2);
     format!(
         "{year:04}-{month_number:02}-{day:02}T{:02}:{:02}:{:02}Z",

@@ -24,14 +24,16 @@ pub fn build(layer: &Path, index: &Path) -> Result<Value> {
 
 /// Downloads `repo:tag` into `dir`, and indexes and merges its layers. The inner error says why a layer has no index.
 pub async fn pull(client: &Client, repo: &str, tag: &str, dir: &Path) -> Result<Result<Converted, String>> {
-    let (blobs, image) = (dir.join("blobs"), dir.join("image"));
+    let blobs = dir.join("blobs");
+    let image = dir.join("image");
     [&blobs, &image].into_iter().try_for_each(fs::create_dir_all)?;
     let manifest: Value = serde_json::from_slice(&client.manifest(repo, tag).await?.bytes)?;
     let mut merge = Command::new(bin("nydus-image")?);
     merge.args(["index", "merge", "--output"]).arg(&image);
     for layer in manifest["layers"].as_array().context("a manifest has layers")? {
         let (digest, bytes) = fetch(client, repo, layer).await?;
-        let (layer, index) = (blobs.join(&digest), dir.join(&digest));
+        let layer = blobs.join(&digest);
+        let index = dir.join(&digest);
         fs::write(&layer, bytes)?;
         let built = build(&layer, &index)?;
         let Some(diff_id) = built["diff_id"].as_str() else {

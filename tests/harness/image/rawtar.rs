@@ -108,7 +108,8 @@ impl Entry {
         if !self.pax.is_empty() {
             Self::new(b'x', "PaxHeaders/x").body(&self.pax).write(out);
         }
-        let (name, link) = (&self.name, &self.link);
+        let name = &self.name;
+        let link = &self.link;
         if name.len() > 100 && !self.pax.windows(5).any(|part| part == b"path=") {
             Self::new(b'L', "././@LongLink")
                 .gnu()

@@ -190,7 +190,8 @@ pub fn differences(got: &Table, want: &Table, mut ignore: impl FnMut(&Path, &mut
             lines.push(format!("/{} is missing", path.display()));
             continue;
         };
-        let (mut found, mut expected) = (found.clone(), expected.clone());
+        let mut found = found.clone();
+        let mut expected = expected.clone();
         ignore(path, &mut found, &mut expected);
         if found != expected {
             lines.push(format!("/{} is {found:?}, should be {expected:?}", path.display()));

@@ -279,8 +279,10 @@ fn launch(
 }
 
 fn toml(dir: &Path, socket: &Path, options: &Options) -> String {
-    let (dir, socket) = (dir.display(), socket.display());
-    let (cri, pause) = (options.cri_snapshotter, &options.pause);
+    let dir = dir.display();
+    let socket = socket.display();
+    let cri = options.cri_snapshotter;
+    let pause = &options.pause;
     let architecture = if cfg!(target_arch = "aarch64") {
         "arm64"
     } else {

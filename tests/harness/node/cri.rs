@@ -453,7 +453,8 @@ impl Cri {
         let mut output = String::new();
         for line in text.lines() {
             let mut words = line.splitn(4, ' ').skip(2);
-            let (tag, rest) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+            let tag = words.next().unwrap_or_default();
+            let rest = words.next().unwrap_or_default();
             output.push_str(rest);
             if tag != "P" {
                 output.push('\n');

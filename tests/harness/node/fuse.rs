@@ -94,7 +94,8 @@ impl Mounted {
     pub fn launch(mut command: Command, bootstrap: &Path, config: &serde_json::Value, dir: &Path) -> Result<Self> {
         let path = dir.join("mnt");
         std::fs::create_dir_all(&path)?;
-        let (file, socket) = (dir.join("nydusd.json"), dir.join("api.sock"));
+        let file = dir.join("nydusd.json");
+        let socket = dir.join("api.sock");
         std::fs::write(&file, config.to_string())?;
         command
             .arg("fuse")

@@ -19,7 +19,8 @@ impl Nerdctl {
     /// Finds nerdctl on `PATH`.
     pub fn find(containerd: &Containerd) -> Option<Self> {
         let binary = program("nerdctl")?;
-        let (socket, dir) = (containerd.socket.clone(), &containerd.dir);
+        let socket = containerd.socket.clone();
+        let dir = &containerd.dir;
         Some(Self {
             binary,
             socket,

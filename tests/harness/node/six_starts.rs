@@ -106,7 +106,8 @@ impl SixStarts<'_> {
         if pulls {
             runner.pull(image).await?;
         }
-        let (pulled, took) = (begin.elapsed(), runner.time(image, self.command).await?);
+        let pulled = begin.elapsed();
+        let took = runner.time(image, self.command).await?;
         Ok((pulled + took.create + took.run_time).as_secs_f64())
     }
 }

@@ -75,7 +75,8 @@ impl Stack {
         std::fs::create_dir_all(dir)?;
         std::fs::write(dir.join("template.json"), template.to_string())?;
         std::fs::write(dir.join("config.toml"), format!("version = 1\n{lines}"))?;
-        let (name, snapshotter) = ("nydus", Some(start_snapshotter(dir)?));
+        let name = "nydus";
+        let snapshotter = Some(start_snapshotter(dir)?);
         let options = Options {
             cri_snapshotter: name,
             snapshotter: Some(dir.join("snap.sock")),

@@ -119,11 +119,9 @@ impl AuthProxy {
         // Another test in this process may have installed it.
         drop(crypto::ring::default_provider().install_default());
         let acceptor = authority.acceptor(&[])?;
-        let (registry, tokens, store) = (
-            TlsListener::listen(&acceptor).await?,
-            TlsListener::listen(&acceptor).await?,
-            TlsListener::listen(&acceptor).await?,
-        );
+        let registry = TlsListener::listen(&acceptor).await?;
+        let tokens = TlsListener::listen(&acceptor).await?;
+        let store = TlsListener::listen(&acceptor).await?;
         let link =
             |tls: &TlsListener| ThrottlingProxy::open_at(&format!("{address}:0"), &tls.address.to_string(), speed);
         let links = [link(&registry)?, link(&tokens)?, link(&store)?];
@@ -343,10 +341,8 @@ impl Shared {
         let now = self.begin.elapsed().as_millis();
         let until = now + lifetime(&self.url_lifetime, request.headers()).as_millis();
         let quirk = self.quirk();
-        let (mut status, mut location) = (
-            StatusCode::TEMPORARY_REDIRECT,
-            format!("{}{path}?since={now}&until={until}", self.store),
-        );
+        let mut status = StatusCode::TEMPORARY_REDIRECT;
+        let mut location = format!("{}{path}?since={now}&until={until}", self.store);
         match (quirk, path.strip_prefix(RELATIVE_PREFIX)) {
             (_, Some(path)) => location = format!("{}{path}?since={now}&until={until}", self.store),
             (AuthQuirk::Relative, _) => location = format!("{RELATIVE_PREFIX}{path}"),
@@ -474,7 +470,8 @@ async fn serve_registry(State(shared): State<Arc<Shared>>, request: Request) -> 
     if !reads || !inner.contains("/blobs/sha256:") {
         return shared.forward(request).await;
     }
-    let (method, headers) = (request.method().clone(), request.headers().clone());
+    let method = request.method().clone();
+    let headers = request.headers().clone();
     // A redirect has no blob length anyway, so this quirk needs the real response.
     if method == Method::HEAD && shared.registry_faults.current() == ResponseFault::Quirk(ResponseQuirk::NoLength) {
         return shared
@@ -501,7 +498,8 @@ async fn serve_store(State(shared): State<Arc<Shared>>, mut request: Request) ->
             .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
     };
     let time = |name: &str| field(name).and_then(|text| text.parse::<u128>().ok());
-    let (since, until) = (time("since").unwrap_or(0), time("until").unwrap_or(0));
+    let since = time("since").unwrap_or(0);
+    let until = time("until").unwrap_or(0);
     let (revoked_urls, status) = *lock(&shared.revoked_urls);
     if until < shared.begin.elapsed().as_millis() || since <= revoked_urls {
         shared.counters.expired.fetch_add(1, Ordering::Relaxed);
@@ -519,7 +517,8 @@ async fn serve_store(State(shared): State<Arc<Shared>>, mut request: Request) ->
         return (StatusCode::FOUND, [(LOCATION, location)]).into_response();
     }
     shared.counters.blobs.fetch_add(1, Ordering::Relaxed);
-    let (method, headers) = (request.method().clone(), request.headers().clone());
+    let method = request.method().clone();
+    let headers = request.headers().clone();
     if shared.store_faults.current() == ResponseFault::Quirk(ResponseQuirk::Whole) {
         request.headers_mut().remove(RANGE);
     }

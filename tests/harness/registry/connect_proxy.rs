@@ -36,10 +36,13 @@ impl ConnectProxy {
         let host = listener.local_addr()?.to_string();
         let hosts = Arc::<Mutex<Vec<String>>>::default();
         let state = Arc::<Mutex<State>>::default();
-        let (target, recorded, shared_state) = (target.to_owned(), Arc::clone(&hosts), Arc::clone(&state));
+        let target = target.to_owned();
+        let recorded = Arc::clone(&hosts);
+        let shared_state = Arc::clone(&state);
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                let (target, hosts) = (target.clone(), Arc::clone(&recorded));
+                let target = target.clone();
+                let hosts = Arc::clone(&recorded);
                 let state = *lock(&shared_state);
                 std::thread::spawn(move || drop(tunnel(client, &target, &hosts, state)));
             }
@@ -79,7 +82,8 @@ fn tunnel(mut client: TcpStream, target: &str, hosts: &Mutex<Vec<String>>, state
     // A client sends nothing before the tunnel is established, so the buffer is empty.
     client.write_all(b"HTTP/1.1 200 Connection established\r\n\r\n")?;
     let server = TcpStream::connect(target)?;
-    let (mut up_from, mut up_to) = (client.try_clone()?, server.try_clone()?);
+    let mut up_from = client.try_clone()?;
+    let mut up_to = server.try_clone()?;
     let up = std::thread::spawn(move || {
         drop(io::copy(&mut up_from, &mut up_to));
         drop(up_to.shutdown(Shutdown::Write));

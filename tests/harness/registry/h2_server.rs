@@ -29,7 +29,8 @@ pub(crate) async fn listen<H: Handler>(acceptor: TlsAcceptor, handler: Arc<H>) -
     let address = listener.local_addr()?;
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (acceptor, handler) = (acceptor.clone(), Arc::clone(&handler));
+            let acceptor = acceptor.clone();
+            let handler = Arc::clone(&handler);
             tokio::spawn(async move {
                 let Ok(stream) = acceptor.accept(stream).await else {
                     return;

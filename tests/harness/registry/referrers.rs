@@ -103,7 +103,8 @@ impl Inner {
     }
 
     async fn answer(&self, request: Request) -> Result<Response> {
-        let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+        let method = request.method().clone();
+        let path = request.uri().path().to_owned();
         if path.contains("/referrers/") {
             let mut entries = Vec::from_iter(self.lists().get(&path).cloned().unwrap_or_default().into_values());
             if self.is_quay.load(Ordering::Relaxed) {

@@ -220,12 +220,10 @@ fn relay(client: &Arc<TcpStream>, inner: &Arc<Inner>) -> io::Result<()> {
     // Set by a request, and cleared by the first byte of its response.
     let awaiting_response = Arc::new(AtomicBool::new(false));
     let upload = {
-        let (client, server, inner, awaiting_response) = (
-            client.try_clone()?,
-            server.try_clone()?,
-            Arc::clone(inner),
-            Arc::clone(&awaiting_response),
-        );
+        let client = client.try_clone()?;
+        let server = server.try_clone()?;
+        let inner = Arc::clone(inner);
+        let awaiting_response = Arc::clone(&awaiting_response);
         std::thread::spawn(move || {
             drop(copy(&client, &server, &inner, |bytes| {
                 let requests = requests_in(bytes);

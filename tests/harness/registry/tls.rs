@@ -23,7 +23,8 @@ impl TlsListener {
         let (sender, ready) = mpsc::channel(16);
         tokio::spawn(async move {
             while let Ok((stream, from)) = listener.accept().await {
-                let (acceptor, sender) = (acceptor.clone(), sender.clone());
+                let acceptor = acceptor.clone();
+                let sender = sender.clone();
                 // One task per handshake, so that a client that rejects the certificate does not block others.
                 tokio::spawn(async move {
                     if let Ok(stream) = acceptor.accept(stream).await {

@@ -41,7 +41,9 @@ impl Answer {
         let lines: String = headers.iter().map(|line| format!("{line}\r\n")).collect();
         let request = format!("{method} {path} HTTP/1.1\r\nHost: {host}\r\n{lines}Connection: close\r\n\r\n");
         stream.write_all(request.as_bytes())?;
-        let (mut stream, mut line, mut body) = (BufReader::new(stream), String::new(), Vec::new());
+        let mut stream = BufReader::new(stream);
+        let mut line = String::new();
+        let mut body = Vec::new();
         stream.read_line(&mut line)?;
         let status = line
             .get(9..12)

@@ -50,7 +50,8 @@ impl User {
     ///
     /// Fails if the program does, or if it tries to reach a real host.
     pub fn run(&self, words: &[&str], variables: &[(&str, &str)]) -> Result<(String, String)> {
-        let (home, mut command) = (self.home.path(), Command::new(program(words[0])));
+        let home = self.home.path();
+        let mut command = Command::new(program(words[0]));
         command
             .args(&words[1..])
             .current_dir(home)

@@ -68,7 +68,8 @@ impl Files {
 
 /// Lists the bucket at the request's path, two keys a page.
 fn list<'a>(request: &Request, paths: impl Iterator<Item = &'a String>) -> Response {
-    let (bucket, query) = (request.path(), request.query());
+    let bucket = request.path();
+    let query = request.query();
     if bucket.contains("signed") && is_signed(request) != Some(true) {
         return Response::new(403);
     }

@@ -70,7 +70,8 @@ impl Hub {
     /// Starts an empty one.
     pub fn start(ip: IpAddr) -> io::Result<Self> {
         let store = Arc::<RwLock<Store>>::default();
-        let (for_cdn, for_server) = (store.clone(), store.clone());
+        let for_cdn = store.clone();
+        let for_server = store.clone();
         let cdn = Server::start(ip, move |request| download(request, &for_cdn.read().unwrap()))?;
         let cdn_url = cdn.url();
         let limit = Arc::<Mutex<RateLimit>>::default();
@@ -190,7 +191,8 @@ fn xet_hash(file: &File) -> Option<String> {
 }
 
 fn download(request: &Request, store: &Store) -> Response {
-    let (hash, signed) = (&request.path()[1..], request.query().remove("Signature"));
+    let hash = &request.path()[1..];
+    let signed = request.query().remove("Signature");
     match (store.by_xet_hash.get(hash), signed) {
         (Some(content), Some(signed)) if signed == "any" || signed == request.header("range") => {
             Response::file(request, content).header("ETag", format!("\"{hash}\""))
@@ -226,14 +228,12 @@ fn answer(request: &Request, store: &Store, cdn: &str) -> Response {
         [org, name, "resolve", ref rest @ ..] => ("models", org, name, "resolve", rest.join("/")),
         _ => return Response::new(404),
     };
-    let (repository, refusal) = (
-        format!("{kind}/{org}/{name}"),
-        if request.header("authorization").is_empty() {
-            401
-        } else {
-            403
-        },
-    );
+    let repository = format!("{kind}/{org}/{name}");
+    let refusal = if request.header("authorization").is_empty() {
+        401
+    } else {
+        403
+    };
     let is = |word: &str| name.contains(word) || store.habits.get(&repository).is_some_and(|habit| habit == word);
     let Some(commits) = store
         .repositories
@@ -352,10 +352,8 @@ fn tree(request: &Request, name: &str, commit: &Commit, folder: &str, is_masked:
     if all.is_empty() {
         return error(404, "EntryNotFound");
     }
-    let (end, is_endless) = (
-        start + if name.contains("paged") { 2 } else { 1000 },
-        name.contains("endless"),
-    );
+    let end = start + if name.contains("paged") { 2 } else { 1000 };
+    let is_endless = name.contains("endless");
     let describe = |at: usize| match all.get(at).map(|path| (path, commit.files.get(*path))) {
         Some((path, Some(file))) => Some(entry(path, file, is_masked)),
         Some((path, None)) => Some(json!({"type": "directory", "path": path, "size": 0, "oid": commit.id})),

@@ -52,7 +52,8 @@ impl Index {
     /// Starts them empty.
     pub fn start(ip: IpAddr) -> io::Result<Self> {
         let wheels = Arc::<RwLock<Wheels>>::default();
-        let (for_cdn, for_server) = (wheels.clone(), wheels.clone());
+        let for_cdn = wheels.clone();
+        let for_server = wheels.clone();
         let cdn = Server::start(ip, move |request| {
             file(request, &for_cdn.read().unwrap(), &["/packages/ab/cd"])
         })?;
@@ -84,7 +85,8 @@ impl Index {
             .iter()
             .fold(format!("{info}/RECORD,,\n"), |all, (path, _)| all + path + ",,\n");
         entries.push((format!("{info}/RECORD"), record.into()));
-        let (content, metadata) = (Content::of(zip(&entries)), Content::of(metadata));
+        let content = Content::of(zip(&entries));
+        let metadata = Content::of(metadata);
         let sha256 = if project == "mishashed" {
             metadata.sha256().replace('a', "b")
         } else {
@@ -117,10 +119,14 @@ pub fn authorization() -> String {
 
 /// Stores the entries without compression (APPNOTE.TXT, 4.3).
 fn zip(entries: &[(String, Vec<u8>)]) -> Vec<u8> {
-    let (short, long) = (|n: usize| (n as u16).to_le_bytes(), |n: usize| (n as u32).to_le_bytes());
-    let (mut archive, mut directory) = (Vec::new(), Vec::new());
+    let short = |n: usize| (n as u16).to_le_bytes();
+    let long = |n: usize| (n as u32).to_le_bytes();
+    let mut archive = Vec::new();
+    let mut directory = Vec::new();
     for (path, bytes) in entries {
-        let (mut crc, size, path) = (flate2::Crc::new(), long(bytes.len()), path.as_bytes());
+        let mut crc = flate2::Crc::new();
+        let size = long(bytes.len());
+        let path = path.as_bytes();
         crc.update(bytes);
         let version_to_date = b"\x14\0\0\0\0\0\0\0\x21\0";
         let common = [
@@ -135,7 +141,9 @@ fn zip(entries: &[(String, Vec<u8>)]) -> Vec<u8> {
         directory.extend([&b"PK\x01\x02\x14\0"[..], &common, &[0; 10], &long(archive.len()), path].concat());
         archive.extend([&b"PK\x03\x04"[..], &common, path, bytes].concat());
     }
-    let (count, size, start) = (short(entries.len()), long(directory.len()), long(archive.len()));
+    let count = short(entries.len());
+    let size = long(directory.len());
+    let start = long(archive.len());
     [
         &archive[..],
         &directory,
@@ -185,9 +193,12 @@ fn answer(request: &Request, wheels: &Wheels, cdn: &str) -> Response {
         "/simple" | "/private/simple" | "/whl/cpu" => format!("{cdn}/packages/ab/cd"),
         _ => return Response::new(404),
     };
-    let (mut files, mut versions, mut html) = (Vec::new(), Vec::new(), String::new());
+    let mut files = Vec::new();
+    let mut versions = Vec::new();
+    let mut html = String::new();
     for (name, wheel) in wheels.iter().filter(|(_, wheel)| wheel.project == project) {
-        let (url, is_yanked) = (format!("{folder}/{}", encode(name)), wheel.version == "9.0");
+        let url = format!("{folder}/{}", encode(name));
+        let is_yanked = wheel.version == "9.0";
         let mut file = json!({
             "filename": name, "url": url, "hashes": {}, "size": wheel.content.size, "yanked": is_yanked,
             "requires-python": ">=3.8", "upload-time": format!("202{}-01-01T00:00:00.000000Z", &wheel.version[..1]),

@@ -117,13 +117,11 @@ impl Response {
 
     /// The requested range of a file.
     pub fn file(request: &Request, content: &Content) -> Self {
-        let (size, whole) = (
-            content.size,
-            Self {
-                is_file: true,
-                ..Self::whole(200, content.clone())
-            },
-        );
+        let size = content.size;
+        let whole = Self {
+            is_file: true,
+            ..Self::whole(200, content.clone())
+        };
         let whole = whole
             .header("Accept-Ranges", "bytes")
             .header("Content-Type", "application/octet-stream");
@@ -212,10 +210,12 @@ impl Server {
             address: listener.local_addr()?,
             state: Arc::default(),
         };
-        let (state, handler) = (Arc::downgrade(&server.state), Arc::new(handler));
+        let state = Arc::downgrade(&server.state);
+        let handler = Arc::new(handler);
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten().take_while(|_| state.strong_count() > 0) {
-                let (state, handler) = (state.clone(), handler.clone());
+                let state = state.clone();
+                let handler = handler.clone();
                 // An error means that the caller has left.
                 std::thread::spawn(move || serve(&stream, &state, &*handler));
             }
@@ -240,7 +240,8 @@ impl Server {
 }
 
 fn caller(stream: &TcpStream) -> io::Result<Option<u32>> {
-    let (from, to) = (stream.peer_addr()?.to_string(), stream.local_addr()?.to_string());
+    let from = stream.peer_addr()?.to_string();
+    let to = stream.local_addr()?.to_string();
     let sockets = Command::new("ss")
         .args(["-Htnp", "src", &from, "dst", &to])
         .output()?
@@ -252,9 +253,11 @@ fn caller(stream: &TcpStream) -> io::Result<Option<u32>> {
 
 fn serve(mut stream: &TcpStream, state: &Weak<Mutex<State>>, handler: &dyn Fn(&Request) -> Response) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let (mut reader, mut known_caller) = (BufReader::new(stream), None);
+    let mut reader = BufReader::new(stream);
+    let mut known_caller = None;
     loop {
-        let (mut line, mut body) = (String::new(), Vec::new());
+        let mut line = String::new();
+        let mut body = Vec::new();
         reader.read_line(&mut line)?;
         let ([method, target, _], Some(state)) = (&line.split(' ').collect::<Vec<_>>()[..], state.upgrade()) else {
             return Ok(());

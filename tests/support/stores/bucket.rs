@@ -93,13 +93,11 @@ impl Bucket {
                 ..Key::default()
             },
         )]);
-        let (state, is_oss) = (
-            Arc::new(Mutex::new(State {
-                keys,
-                ..State::default()
-            })),
-            kind == "oss",
-        );
+        let state = Arc::new(Mutex::new(State {
+            keys,
+            ..State::default()
+        }));
+        let is_oss = kind == "oss";
         let shared = state.clone();
         let server = Server::start(ip, move |request| {
             let answer = shared.lock().unwrap().answer(request, is_oss);
@@ -175,7 +173,9 @@ impl State {
             return Err((failure.status, failure.code));
         }
         self.authorize(request, is_oss)?;
-        let (path, query, body) = (request.path(), request.query(), &request.body);
+        let path = request.path();
+        let query = request.query();
+        let body = &request.body;
         let key = path
             .strip_prefix(&format!("/{NAME}/"))
             .ok_or((404, "NoSuchBucket"))?

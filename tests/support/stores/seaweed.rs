@@ -76,10 +76,8 @@ impl Seaweed {
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()?;
-        let (master, endpoint) = (
-            format!("127.0.0.1:{}.{}", ports[0], ports[1]),
-            format!("127.0.0.1:{}", ports[2]),
-        );
+        let master = format!("127.0.0.1:{}.{}", ports[0], ports[1]);
+        let endpoint = format!("127.0.0.1:{}", ports[2]);
         let server = Self {
             endpoint,
             program,
@@ -105,7 +103,8 @@ impl Seaweed {
     /// Returns that table with a temporary key of its STS, whose token may have expired.
     pub fn session(&self, is_expired: bool) -> Result<Value> {
         let form = format!("Action=AssumeRole&Version=2011-06-15&RoleArn={ROLE}&RoleSessionName=test");
-        let (answer, mut table) = (self.curl("sts", "", &["-d", &form])?, self.config());
+        let answer = self.curl("sts", "", &["-d", &form])?;
+        let mut table = self.config();
         let field = |name: &str| answer.split(&format!("<{name}>")).nth(1)?.split('<').next();
         let field = |name| field(name).with_context(|| format!("no {name} in {answer}"));
         // The shortest session lasts 15 minutes. The token is a JWT, so its end is moved, and it is signed again.

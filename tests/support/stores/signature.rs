@@ -92,13 +92,13 @@ impl Signature {
             if pairs.is_empty() { "" } else { "?" },
             pairs.join("&")
         );
-        let (method, sum, kind) = (
-            &request.method,
-            request.header("content-md5"),
-            request.header("content-type"),
-        );
+        let method = &request.method;
+        let sum = request.header("content-md5");
+        let kind = request.header("content-type");
         let text = format!("{method}\n{sum}\n{kind}\n{time}\n{headers}{resource}");
-        let (key_id, token, value) = (key_id.into(), token.into(), value.into());
+        let key_id = key_id.into();
+        let token = token.into();
+        let value = value.into();
         Some(Self {
             key_id,
             token,
@@ -177,10 +177,8 @@ impl Signature {
             "" if is_oss => name.clone(),
             value => format!("{name}={}", encode(value).replace('/', "%2F")),
         };
-        let (path, pairs) = (
-            encode(&request.path()),
-            query.iter().map(pair).collect::<Vec<_>>().join("&"),
-        );
+        let path = encode(&request.path());
+        let pairs = query.iter().map(pair).collect::<Vec<_>>().join("&");
         let canonical = format!("{}\n{path}\n{pairs}\n{headers}\n{listed}\n{payload}", request.method);
         let (key_id, scope) = credential.split_once('/')?;
         let text = format!("{algorithm}\n{time}\n{scope}\n{}", Content::of(canonical).sha256());

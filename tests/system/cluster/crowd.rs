@@ -25,7 +25,9 @@ fn slow_links_read_registry_once() -> Result<()> {
     ])?;
     // A piece takes a third of a second, which is more than `peer_timeout`.
     crowd.shape(25)?;
-    let (nodes, blob, progress) = (crowd.nodes(), crowd.publish(1, PIECES * PIECE), AtomicUsize::new(0));
+    let nodes = crowd.nodes();
+    let blob = crowd.publish(1, PIECES * PIECE);
+    let progress = AtomicUsize::new(0);
     in_parallel(&nodes, |node| crowd.read(node, &blob, &progress))?;
     let sent: usize = crowd.registry.take_sent().iter().map(|sent| sent.length).sum();
     // The limit for a busy machine, 1.15x.

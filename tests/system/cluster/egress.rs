@@ -33,7 +33,8 @@ struct Image {
 
 impl Image {
     async fn make(cluster: &Cluster) -> Result<Self> {
-        let (host, begin) = (&cluster.registry.host, Instant::now());
+        let host = &cluster.registry.host;
+        let begin = Instant::now();
         let client = image::client(host)?;
         let mut layers = smoke::layers()?;
         for (seed, name) in [(11, "one"), (12, "two")] {
@@ -87,7 +88,8 @@ fn check_egress_with_loss(
     percent: u64,
     work: impl FnOnce() -> Result<u64>,
 ) -> Result<()> {
-    let (before, begin) = (cluster.traffic(), Instant::now());
+    let before = cluster.traffic();
+    let begin = Instant::now();
     let lost = work()?;
     let took = begin.elapsed();
     cluster.settle()?;
@@ -181,7 +183,9 @@ fn check_nydusctl(cluster: &Cluster) -> Result<()> {
         let address = format!("{}:4002", cluster.net.address(0));
         run(Command::new(bin("nydusctl")?).args(["swarm", "--address", &address, view]))
     };
-    let (status, peers, blobs) = (show("status")?, show("peers")?, show("blobs")?);
+    let status = show("status")?;
+    let peers = show("peers")?;
+    let blobs = show("blobs")?;
     println!("{status}\n{peers}\n{blobs}");
     let ready = status.contains("Standing:               ready") && status.contains("Members ready:          4");
     ensure!(ready, "{status}");
@@ -190,7 +194,8 @@ fn check_nydusctl(cluster: &Cluster) -> Result<()> {
     let digest = blobs
         .lines()
         .find_map(|line| line.split(' ').find(|word| word.starts_with("sha256:")));
-    let (digest, socket) = (digest.context("a blob")?, cluster.dir(1).join("data/control.sock"));
+    let digest = digest.context("a blob")?;
+    let socket = cluster.dir(1).join("data/control.sock");
     run(Command::new(bin("nydusctl")?)
         .args(["swarm", "forget", digest, "--socket"])
         .arg(socket))?;
@@ -225,7 +230,8 @@ async fn kill_node_during_read(cluster: &mut Cluster, endpoint: Endpoint, seed: 
             .iter()
             .any(|&node| is_on_disk(&cluster.dir(node), digest, &bytes, piece))
     };
-    let (size, before) = (bytes.len() as u64, cluster.traffic());
+    let size = bytes.len() as u64;
+    let before = cluster.traffic();
     check_egress_with_loss(
         cluster,
         &format!("one of four dies, {endpoint:?} endpoint"),

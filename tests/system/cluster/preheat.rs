@@ -30,7 +30,9 @@ async fn private_image_is_read_by_the_caller_and_opens_nothing() -> Result<()> {
         return Ok(());
     }
     let cluster = Cluster::start(3, "").await?;
-    let (client, mut entries, mut layers) = (image::client(&cluster.registry.host)?, Vec::new(), Vec::new());
+    let client = image::client(&cluster.registry.host)?;
+    let mut entries = Vec::new();
+    let mut layers = Vec::new();
     for (seed, architecture) in [(1, "riscv64"), (2, "s390x")] {
         layers.push(Layer::stored(&rawtar::tar(&[rawtar::file(
             "weights",
@@ -46,19 +48,15 @@ async fn private_image_is_read_by_the_caller_and_opens_nothing() -> Result<()> {
         .await?;
         let manifest = client.manifest(REPOSITORY, architecture).await?;
         let digest = format!("sha256:{}", Algorithm::Sha256.digest(&manifest.bytes));
-        let (size, platform) = (
-            manifest.bytes.len(),
-            json!({"os": "linux", "architecture": architecture}),
-        );
+        let size = manifest.bytes.len();
+        let platform = json!({"os": "linux", "architecture": architecture});
         entries.push(json!({"mediaType": manifest.media_type, "digest": digest, "size": size, "platform": platform}));
     }
     let kind = "application/vnd.oci.image.index.v1+json";
     let index = json!({"schemaVersion": 2, "mediaType": kind, "manifests": entries}).to_string();
     client.put_manifest(REPOSITORY, "1", kind, index.into()).await?;
-    let (name, account) = (
-        format!("{}/{REPOSITORY}:1", cluster.host(Endpoint::Private)),
-        cluster.dir(0).join("account"),
-    );
+    let name = format!("{}/{REPOSITORY}:1", cluster.host(Endpoint::Private));
+    let account = cluster.dir(0).join("account");
     std::fs::write(&account, format!("{USER}:{PASSWORD}"))?;
     let preheat = |platform: &str| {
         let mut command = cluster.nydusctl(0, "preheat")?;
@@ -76,7 +74,8 @@ async fn private_image_is_read_by_the_caller_and_opens_nothing() -> Result<()> {
             .and_then(|mirror| mirror.metric("nydus_p2p_source_bytes_total{source=\"registry\"}"))
             .unwrap_or(0)
     };
-    let (layer, read) = (&layers[1].gzip, [0, 1, 2].map(origin));
+    let layer = &layers[1].gzip;
+    let read = [0, 1, 2].map(origin);
     ensure!(
         read[0] / layer.len() as u64 == 1 && read[1..] == [0, 0],
         "{read:?}\n{}",
@@ -169,11 +168,10 @@ async fn other_machines_need_password_and_store_nothing() -> Result<()> {
             .args(words);
         run(curl.arg(format!("http://{}:4001{path}", cluster.net.address(0))))
     };
-    let (own, other) = (|| cluster.net.command(0, "curl"), || cluster.net.command(1, "curl"));
-    let (account, profile) = (
-        "Proxy-Authorization: Basic Y2k6c2VjcmV0",
-        path.replace("/blobs/", "/profiles/"),
-    );
+    let own = || cluster.net.command(0, "curl");
+    let other = || cluster.net.command(1, "curl");
+    let account = "Proxy-Authorization: Basic Y2k6c2VjcmV0";
+    let profile = path.replace("/blobs/", "/profiles/");
     let found = [
         status(own(), &path, &[])?,
         status(other(), &path, &[])?,

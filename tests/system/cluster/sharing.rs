@@ -49,7 +49,8 @@ impl Cluster {
             .into_iter()
             .map(|it| Layer::stored(&rawtar::tar(&[it])))
             .collect::<Result<_>>()?;
-        let (client, dir) = (image::client(&self.registry.host)?, self.scratch.dir(tag)?);
+        let client = image::client(&self.registry.host)?;
+        let dir = self.scratch.dir(tag)?;
         image::push(&client, "app", "oci", &layers, json!({})).await?;
         let [source, target] = ["oci", tag].map(|tag| format!("{}/app:{tag}", self.registry.host));
         run(&mut nydusify("convert", &source, &target, &dir.join("work"))?)?;
@@ -57,10 +58,8 @@ impl Cluster {
     }
 
     fn join(&mut self, image: &Converted) -> Result<Member> {
-        let (dir, host) = (
-            self.scratch.dir(&format!("n{}", self.seeds.len()))?,
-            &self.registry.host,
-        );
+        let dir = self.scratch.dir(&format!("n{}", self.seeds.len()))?;
+        let host = &self.registry.host;
         let swarm = SwarmSettings::new(self.scratch.path(), &self.seeds)?;
         let config = Config::stable_ports()?.registry(host).text(&swarm.section());
         self.seeds.push(swarm.listen);
@@ -105,7 +104,8 @@ async fn second_node_prefetches_the_first_nodes_start_for_the_next_tag() -> Resu
         return Ok(());
     }
     let mut cluster = Cluster::new("profile")?;
-    let (read, unread) = (noise(1, 100_000), noise(2, 300_000));
+    let read = noise(1, 100_000);
+    let unread = noise(2, 300_000);
     let first = cluster
         .push("one", vec![file("read", &read[..]), file("unread", &unread[..])])
         .await?;
@@ -146,7 +146,8 @@ async fn large_file_is_kept_once_and_still_reaches_peers() -> Result<()> {
     let mut one = cluster.join(&image)?;
     ensure!(std::fs::read(one.mounted.path.join("weights"))? == weights);
 
-    let (cache, blobs) = (one.dir.join("cache"), one.dir.join("p2p/blobs"));
+    let cache = one.dir.join("cache");
+    let blobs = one.dir.join("p2p/blobs");
     one.mirror.settle()?;
     ensure!(
         allocated(&blobs) < weights.len() as u64 / 4,

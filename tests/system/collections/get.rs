@@ -14,7 +14,8 @@ use super::*;
 #[test]
 #[ignore = "quiet: bounds egress, which rises if a busy node is taken for a slow one"]
 fn second_node_gets_model_from_peers() -> Result<()> {
-    let (mut site, files) = (Site::new("get-model")?, model(1, 9 * MIB + 5));
+    let mut site = Site::new("get-model")?;
+    let files = model(1, 9 * MIB + 5);
     let other = ("pytorch_model.bin".to_owned(), Content::noise(2, MIB));
     let commit = site
         .hub
@@ -65,13 +66,16 @@ fn second_node_gets_model_from_peers() -> Result<()> {
 
 #[test]
 fn refusals_name_fix_and_leave_nothing() -> Result<()> {
-    let (mut site, files) = (Site::new("get-refusals")?, model(1, MIB));
+    let mut site = Site::new("get-refusals")?;
+    let files = model(1, MIB);
     site.hub.push("o/m", &files);
     site.hub.push("o/gated", &files);
     site.hub.push("o/up", &[("a/../../b", Content::of("x"))]);
     site.hub.push("o/line", &[("a\nb", Content::of("x"))]);
     site.files.put("/public/weak", &files[1].1);
-    let ([node], zeros, server) = (site.cluster([""])?, "0".repeat(64), site.files.server.url());
+    let [node] = site.cluster([""])?;
+    let zeros = "0".repeat(64);
+    let server = site.files.server.url();
     std::fs::create_dir(node.dir.join("out"))?;
     for (words, expected) in [
         (
@@ -139,12 +143,14 @@ fn refusals_name_fix_and_leave_nothing() -> Result<()> {
 
 #[test]
 fn buckets_and_signed_urls_are_read() -> Result<()> {
-    let (mut site, files) = (Site::new("get-s3")?, model(3, 2 * MIB));
+    let mut site = Site::new("get-s3")?;
+    let files = model(3, 2 * MIB);
     files
         .iter()
         .for_each(|(path, content)| site.files.put(&format!("/signed/run 1/{path}"), content));
     site.files.put("/signed/run 10", &files[1].1);
-    let (server, secret) = (site.files.server.url(), site.scratch.path().join("secret"));
+    let server = site.files.server.url();
+    let secret = site.scratch.path().join("secret");
     std::fs::write(&secret, SECRET)?;
     let [node] = site.cluster([&format!(
         "[[source]]\nname = \"b\"\nkind = \"files\"\nurl = \"{server}/signed\"\n\
@@ -169,9 +175,11 @@ fn buckets_and_signed_urls_are_read() -> Result<()> {
 
 #[test]
 fn kills_resume_at_byte_and_wrong_part_is_replaced() -> Result<()> {
-    let (mut site, files) = (Site::new("get-kills")?, model(4, 24 * MIB));
+    let mut site = Site::new("get-kills")?;
+    let files = model(4, 24 * MIB);
     let commit = site.hub.push("o/m", &files);
-    let ([mut node], url) = (site.cluster([""])?, format!("hf://o/m@{commit}/model.safetensors"));
+    let [mut node] = site.cluster([""])?;
+    let url = format!("hf://o/m@{commit}/model.safetensors");
     let part = node.dir.join(".weights.part/files/model.safetensors");
     // Only the beginning is cached when the files stop coming.
     node.get(
@@ -204,7 +212,8 @@ fn kills_resume_at_byte_and_wrong_part_is_replaced() -> Result<()> {
     ensure!(result["received"] == 24 * MIB - kept, "{result}");
     ensure!(std::fs::read(node.dir.join("weights"))? == files[0].1.bytes() && !node.dir.join(".weights.part").exists());
 
-    let (changed, url) = (model(5, 8 * MIB), "hf://o/m/model.safetensors");
+    let changed = model(5, 8 * MIB);
+    let url = "hf://o/m/model.safetensors";
     site.hub.push("o/m", &changed);
     site.hub.cdn.state().fault = Some(Fault::Wrong(MIB));
     node.run(&["get", url, "-o", "weights"])?;
@@ -225,7 +234,8 @@ fn get_sees_changes_at_once_and_keeps_owner_and_mode() -> Result<()> {
         "[[source]]\nname = \"b\"\nkind = \"files\"\nurl = \"{server}/anew\""
     )])?;
     for seed in [1, 2] {
-        let (files, private) = (model(seed, MIB), node.dir.join(format!("private{seed}")));
+        let files = model(seed, MIB);
+        let private = node.dir.join(format!("private{seed}"));
         site.hub.push("o/m", &files);
         site.files.put("/anew/file", &files[0].1);
         std::fs::DirBuilder::new().mode(0o750).create(&private)?;

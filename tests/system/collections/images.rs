@@ -68,10 +68,12 @@ async fn gated_model_is_volume_with_token_only() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let (mut site, files) = (Site::new("model-volume")?, model(1, 5 * MIB + 1));
+    let mut site = Site::new("model-volume")?;
+    let files = model(1, 5 * MIB + 1);
     site.hub.push("Org/gated-7B", &files);
     let [mut node] = site.cluster([""])?;
-    let (stack, image) = (node.stack()?, format!("{}/hf/hub/org--1/gated-7b--8:main", node.host));
+    let stack = node.stack()?;
+    let image = format!("{}/hf/hub/org--1/gated-7b--8:main", node.host);
     // Without kubelet's image service the snapshotter has the token from here.
     let auths = json!({"auths": {&node.host: {"username": "anyone", "password": TOKEN}}});
     write(
@@ -80,7 +82,8 @@ async fn gated_model_is_volume_with_token_only() -> Result<()> {
     )?;
     let cri = stack.cri().await?;
     cri.pull_as(&image, "anyone", TOKEN).await?;
-    let (first, second) = (node.volume(&stack, "first")?, node.volume(&stack, "second")?);
+    let first = node.volume(&stack, "first")?;
+    let second = node.volume(&stack, "second")?;
     ensure!(
         cri.pull(&image).await.is_err() && cri.pull_as(&image, "anyone", "wrong").await.is_err(),
         "it was not refused"
@@ -109,7 +112,8 @@ async fn gated_model_is_volume_with_token_only() -> Result<()> {
 
 #[test]
 fn later_nodes_are_lazy_by_digest_or_by_trust() -> Result<()> {
-    let (mut site, files) = (Site::new("model-lazy")?, model(3, 12 * MIB));
+    let mut site = Site::new("model-lazy")?;
+    let files = model(3, 12 * MIB);
     let commit = site.hub.push("o/m", &files);
     let [first, mut by_digest, mut wary, mut trusting] = site.cluster(["", "", "", TRUSTING])?;
     let (index, digest) = first.manifest("hf/hub/o/m", "main", &[])?;
@@ -158,7 +162,8 @@ fn later_nodes_are_lazy_by_digest_or_by_trust() -> Result<()> {
 
 /// Changes a byte of a blob in a stopped mirror's cache, and seals its piece map again.
 fn forge(node: &Member, content: &Content) -> Result<()> {
-    let (file, mut bytes) = (node.dir.join("p2p/blobs").join(content.sha256()), content.bytes());
+    let file = node.dir.join("p2p/blobs").join(content.sha256());
+    let mut bytes = content.bytes();
     bytes[0] ^= 1;
     let sums: Vec<u8> = bytes
         .chunks(MIB as usize)
@@ -177,14 +182,16 @@ async fn false_sums_quarantine_signer_and_name_containers() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let (mut site, files) = (Site::new("model-lie")?, model(5, 3 * MIB));
+    let mut site = Site::new("model-lie")?;
+    let files = model(5, 3 * MIB);
     site.hub.push("o/m", &files);
     let mut liar = site.join("")?;
     liar.run(&["cache", "pin", "hf://o/m"])?;
     liar.mirror.crash()?;
     forge(&liar, &files[0].1)?;
     liar.restart()?;
-    let (mut trusting, mut wary) = (site.join(TRUSTING)?, site.join("")?);
+    let mut trusting = site.join(TRUSTING)?;
+    let mut wary = site.join("")?;
     [&mut liar, &mut trusting, &mut wary]
         .into_iter()
         .try_for_each(|node| node.await_members(3))?;
@@ -248,7 +255,8 @@ fn host_mount_survives_crashes_and_leaves_nothing() -> Result<()> {
     if !met(MOUNTS) {
         return Ok(());
     }
-    let (mut site, mut files) = (Site::new("model-mount")?, model(6, 9 * MIB));
+    let mut site = Site::new("model-mount")?;
+    let mut files = model(6, 9 * MIB);
     files.extend((0..300).map(|number| (format!("shards/{number}"), Content::noise(100 + number, 500))));
     site.hub.push("datasets/o/d", &files);
     let [mut node] = site.cluster([""])?;
@@ -288,14 +296,13 @@ async fn private_model_pack_is_image() -> Result<()> {
     if !met(MOUNTS) {
         return Ok(());
     }
-    let (mut site, mut files) = (Site::new("model-pack")?, model(7, 3 * MIB));
+    let mut site = Site::new("model-pack")?;
+    let mut files = model(7, 3 * MIB);
     files.push(("two wörds".into(), Content::of("x")));
     let registry = MockRegistry::start();
     let authority = Authority::generate(&site.scratch.dir("ca")?)?;
-    let (proxy, repository) = (
-        AuthProxy::start(&registry.host, &authority).await?,
-        registry.repository("team/m"),
-    );
+    let proxy = AuthProxy::start(&registry.host, &authority).await?;
+    let repository = registry.repository("team/m");
     let serve = |tag, kind: &str, files: &[(String, Content)]| {
         let layer = |(path, content): &(String, Content)| {
             let mut layer = repository.blob(
@@ -305,10 +312,8 @@ async fn private_model_pack_is_image() -> Result<()> {
             layer["annotations"] = json!({"org.cncf.model.filepath": path});
             layer
         };
-        let (config, layers) = (
-            repository.blob("application/vnd.cncf.model.config.v1+json", b"{}"),
-            files.iter().map(layer).collect::<Vec<_>>(),
-        );
+        let config = repository.blob("application/vnd.cncf.model.config.v1+json", b"{}");
+        let layers = files.iter().map(layer).collect::<Vec<_>>();
         let manifest = json!({"schemaVersion": 2, "config": config, "layers": layers});
         repository.document_as(tag, "application/vnd.oci.image.manifest.v1+json", &manifest);
         repository.document("application/vnd.oci.image.manifest.v1+json", &manifest);
@@ -353,7 +358,8 @@ async fn nydus_image_is_mounted_and_pinned() -> Result<()> {
     if !met(&[Need::Root, Need::Fuse, Need::Program("docker-registry")]) {
         return Ok(());
     }
-    let (mut site, files) = (Site::new("image-mount")?, model(8, 2 * MIB));
+    let mut site = Site::new("image-mount")?;
+    let files = model(8, 2 * MIB);
     let registry = Registry::start(&site.scratch.dir("registry")?)?;
     let layer = Layer::stored(&tar(&files
         .iter()
@@ -392,10 +398,8 @@ fn too_many_files_for_an_image_are_refused() -> Result<()> {
     site.hub.push("o/many", &files(260));
     let [node] = site.cluster([""])?;
     node.refuses(&["image", "hf://o/most"], "an image takes 2048")?;
-    let (mount, mut limited) = (
-        node.command(&["mount", "hf://o/many", "mounted"])?,
-        Command::new("prlimit"),
-    );
+    let mount = node.command(&["mount", "hf://o/many", "mounted"])?;
+    let mut limited = Command::new("prlimit");
     limited
         .arg("--nofile=600:600")
         .args(["setpriv", "--bounding-set=-sys_resource"])

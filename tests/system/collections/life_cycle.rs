@@ -16,7 +16,8 @@ fn cached(node: &Member, word: &str) -> Result<u64> {
 
 #[test]
 fn pinned_data_stays_until_unpinned() -> Result<()> {
-    let (mut site, files) = (Site::new("pin")?, model(1, 8 * MIB));
+    let mut site = Site::new("pin")?;
+    let files = model(1, 8 * MIB);
     let commit = site.hub.push("o/kept", &files);
     site.hub.push("o/large", &model(2, 6 * MIB));
     (0..6).for_each(|number| {

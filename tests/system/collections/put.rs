@@ -23,7 +23,8 @@ fn put_outlives_its_node_and_restarts() -> Result<()> {
     if !met(MOUNTS) {
         return Ok(());
     }
-    let (mut site, mut files) = (Site::new("put")?, model(1, 6 * MIB + 1));
+    let mut site = Site::new("put")?;
+    let mut files = model(1, 6 * MIB + 1);
     files.extend((0..300).map(|number| (format!("shards/{number}"), Content::noise(number, 100 + number))));
     files.push(("line\nbreak".into(), Content::of("#!/bin/sh\n")));
     let [mut one, two, three] = site.cluster(["", "", ""])?;
@@ -67,7 +68,8 @@ fn put_outlives_its_node_and_restarts() -> Result<()> {
 
 #[test]
 fn kill_during_put_is_survived_and_put_expires() -> Result<()> {
-    let (mut site, files) = (Site::new("put-kill")?, model(2, 40 * MIB));
+    let mut site = Site::new("put-kill")?;
+    let files = model(2, 40 * MIB);
     let [mut one, two] = site.cluster(["", ""])?;
     write(&one.dir, &files[..1])?;
     // So the put cannot end before the kill.
@@ -97,7 +99,8 @@ fn kill_during_put_is_survived_and_put_expires() -> Result<()> {
 
 #[test]
 fn put_without_room_is_refused_and_undone() -> Result<()> {
-    let (mut site, files) = (Site::new("put-room")?, model(3, 6 * MIB));
+    let mut site = Site::new("put-room")?;
+    let files = model(3, 6 * MIB);
     let [large, small] = site.cluster(["", "quota = \"10MiB\""])?;
     write(&large.dir.join("m"), &files).and_then(|()| write(&small.dir.join("m"), &files))?;
     small.refuses(&["put", "m"], "half of the mirror's quota, 5.0 MiB")?;
@@ -116,9 +119,11 @@ fn put_without_room_is_refused_and_undone() -> Result<()> {
 
 #[test]
 fn hash_alone_unlocks_nothing() -> Result<()> {
-    let (mut site, files) = (Site::new("put-space")?, model(4, 2 * MIB));
+    let mut site = Site::new("put-space")?;
+    let files = model(4, 2 * MIB);
     site.hub.push("o/m", &files);
-    let ([node], sha256) = (site.cluster([""])?, files[0].1.sha256());
+    let [node] = site.cluster([""])?;
+    let sha256 = files[0].1.sha256();
     node.run(&["get", "hf://o/m"])?;
     let curl = |path: &str, more: &[&str]| {
         let url = format!("http://localhost{path}");
@@ -154,7 +159,8 @@ fn manual_uses_api() -> Result<()> {
     if !met(&[Need::Program("jq")]) {
         return Ok(());
     }
-    let (mut site, weights) = (Site::new("put-api")?, Content::noise(1, 3 * MIB));
+    let mut site = Site::new("put-api")?;
+    let weights = Content::noise(1, 3 * MIB);
     let [one, _two] = site.cluster(["", ""])?;
     let manual = include_str!("../../../docs/reference/apis.md");
     let script = manual
@@ -177,7 +183,8 @@ fn manual_uses_api() -> Result<()> {
 #[test]
 #[ignore = "slow: a holder counts as lost after half a minute"]
 fn lost_replica_is_replaced() -> Result<()> {
-    let (mut site, files) = (Site::new("put-repair")?, model(5, 5 * MIB));
+    let mut site = Site::new("put-repair")?;
+    let files = model(5, 5 * MIB);
     let [mut one, two, three] = site.cluster(["", "", ""])?;
     write(&one.dir.join("m"), &files)?;
     let name = one.run(&["put", "m"])?;

@@ -125,7 +125,8 @@ fn page_adds_up_and_hides_private_names() -> Result<()> {
     );
 
     let status = second.await_status(|it| it["traffic"]["served"] == 9 * MIB && it["traffic"]["cache"] == 9 * MIB)?;
-    let (traffic, size) = (&status["traffic"], 13 * MIB + 3000 + model(2, 0)[1].1.size);
+    let traffic = &status["traffic"];
+    let size = 13 * MIB + 3000 + model(2, 0)[1].1.size;
     let number = |key: &str| traffic[key].as_u64().unwrap_or(0);
     // A piece that two peers have sent is accepted once.
     ensure!(
@@ -203,7 +204,8 @@ fn top_names_a_slow_peer() -> Result<()> {
 fn preheat_names_failed_nodes_and_continues() -> Result<()> {
     let mut site = Site::new("preheat")?;
     let [first, mut second, third, _small] = site.cluster(["", "", "", "quota = \"2MiB\""])?;
-    let (url, size) = (format!("{}/public/a", site.files.server.url()), 20 * MIB);
+    let url = format!("{}/public/a", site.files.server.url());
+    let size = 20 * MIB;
     site.files.put("/public/a", &Content::noise(1, size));
     first.refuses(&["preheat", &url, "--zone", "west"], "no node is in the zone")?;
     first.refuses(&["preheat", &url, "--nodes", "0"], "a number from 1")?;
@@ -273,7 +275,8 @@ fn released_node_is_named_as_unsupported() -> Result<()> {
         return Ok(());
     };
     let mut site = Site::new("preheat-released")?;
-    let ([first, _second], dir) = (site.cluster(["", ""])?, site.scratch.dir("released")?);
+    let [first, _second] = site.cluster(["", ""])?;
+    let dir = site.scratch.dir("released")?;
     let swarm = SwarmSettings::new(site.scratch.path(), &site.seeds)?;
     let config = Config::any_ports().unset("keep_free").text(&swarm.section());
     let _old = Mirror::start(Command::new(released), &dir, &config)?;

@@ -101,10 +101,8 @@ fn blobs_match_upstream_builder() -> Result<()> {
             .mounted
             .path
             .join(if variant == "v6-meta-only" { "many" } else { "" });
-        let (one, again) = (
-            create(&dir.join("1"), flags, &path, "")?,
-            create(&dir.join("2"), flags, &path, "")?,
-        );
+        let one = create(&dir.join("1"), flags, &path, "")?;
+        let again = create(&dir.join("2"), flags, &path, "")?;
         let golden = files(&upstream.path(&format!("out/{variant}/blobs")))?;
         ensure!(
             files(&one.blobs)?.keys().eq(golden.keys()),
@@ -241,7 +239,8 @@ fn unpack(built: &Built, to: &Path) -> Result<Vec<u8>> {
 /// Builds the tree from a tar, in packed and in reference formats, and compares each image with the tar.
 fn layers(scratch: &Scratch, tar: &[u8], tree: &Table) -> Result<()> {
     let dir = scratch.dir("layers")?;
-    let (plain, gzip) = (dir.join("tar"), dir.join("tar.gz"));
+    let plain = dir.join("tar");
+    let gzip = dir.join("tar.gz");
     fs::write(&plain, tar)?;
     let mut encoder = flate2::write::GzEncoder::new(File::create(&gzip)?, flate2::Compression::fast());
     encoder.write_all(tar)?;
@@ -339,7 +338,8 @@ fn export_matches_upstream_and_mounts() -> Result<()> {
             .arg(image.join("blobs")))
     };
     for (variant, digest, root) in DEVICES {
-        let (image, device) = (upstream.path(&format!("out/{variant}")), scratch.path().join(variant));
+        let image = upstream.path(&format!("out/{variant}"));
+        let device = scratch.path().join(variant);
         let output = export(&image, &device, &["--verity"])?;
         let bytes = fs::read(&device)?;
         ensure!(
@@ -347,10 +347,8 @@ fn export_matches_upstream_and_mounts() -> Result<()> {
             "{variant}: the device differs from upstream"
         );
         let block = if variant == "v6-tarfs" { 512 } else { 4096 };
-        let (size, start) = (
-            bytes.len(),
-            "dm-verity options: --no-superblock --format=1 -s \"\" --hash=sha256",
-        );
+        let size = bytes.len();
+        let start = "dm-verity options: --no-superblock --format=1 -s \"\" --hash=sha256";
         ensure!(
             output.starts_with(&format!("{start} --data-block-size={block} --hash-block-size=4096 ")),
             "{output}"
@@ -455,7 +453,8 @@ fn compact_keeps_files_in_fewer_blobs() -> Result<()> {
         ),
     ] {
         let dir = scratch.dir(&format!("{name}-mount"))?;
-        let (want, json) = (read_tree(image, &dir)?, dir.join("json"));
+        let want = read_tree(image, &dir)?;
+        let json = dir.join("json");
         let built = Built {
             bootstrap: dir.join("compacted"),
             blobs: image.blobs.clone(),

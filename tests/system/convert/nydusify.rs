@@ -112,7 +112,8 @@ impl Fixture {
 
     fn convert_from(&self, source: &str, target: &str, arguments: &[&str]) -> Result<String> {
         let host = &self.registry.host;
-        let (source, target) = (format!("{host}/{source}"), format!("{host}/{target}:nydus"));
+        let source = format!("{host}/{source}");
+        let target = format!("{host}/{target}:nydus");
         run(nydusify("convert", &source, &target, &self.scratch.path().join("work"))?.args(arguments))
     }
 

@@ -249,7 +249,8 @@ fn random_layers_match_containerd() -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
     let options = Options::plain(&registry.host);
     let containerd = Containerd::start(&scratch.dir("ctd")?, &options)?;
-    let (cases, unpacked) = (Cell::new(0), Cell::new(0));
+    let cases = Cell::new(0);
+    let unpacked = Cell::new(0);
     let number = std::env::var("SHOAL_CASES")
         .ok()
         .map_or(Ok(24), |cases| cases.parse())?;
@@ -291,7 +292,8 @@ fn random_layers_match_containerd() -> Result<()> {
             let mut convert = nydusify("convert", &source, &format!("{source}-nydus"), &dir.join("work"))?;
             run(convert.args(["--fs-version", version, "--fs-chunk-size", "0x1000"]))?;
             let image = runtime.block_on(Converted::pull(&client, "apply", &format!("{tag}-nydus"), &dir))?;
-            let (want, beside) = (want?, dir.join("indexed"));
+            let want = want?;
+            let beside = dir.join("indexed");
             let indexed = runtime.block_on(image::indexed::pull(&client, "apply", &tag, &beside))?;
             for (name, image, dir) in [
                 (version, image, dir),

@@ -79,7 +79,8 @@ impl KillTime {
     /// Waits for this time; returns it relative to the step that was reached.
     async fn wait(self, stack: &Stack, container: &str) -> Self {
         let started = Instant::now();
-        let (mut step, mut since) = (Step::NoShim, started);
+        let mut step = Step::NoShim;
+        let mut since = started;
         loop {
             let now = Step::now(stack, container);
             if now != step {

@@ -472,10 +472,8 @@ async fn kubelet_secret_serves_and_refreshes_reads() -> Result<()> {
     images.pull_as(&setup.pause, USER, PASSWORD).await?;
     images.pull_as(&fixture.image(), USER, PASSWORD).await?;
     let container = idle(&containers, "reader", &fixture).await?;
-    let (manifest, unread) = (
-        containers.image_size(&fixture.image()).await?,
-        images.image_size(&fixture.image()).await?,
-    );
+    let manifest = containers.image_size(&fixture.image()).await?;
+    let unread = images.image_size(&fixture.image()).await?;
     check(&containers, &container, 0, &node).await?;
     let read_once = images.image_size(&fixture.image()).await?;
     ensure!(

@@ -18,8 +18,10 @@ async fn messages_match_snapshot() -> Result<()> {
     let Some(testbed) = Testbed::boot(2).await? else {
         return Ok(());
     };
-    let (node, peer) = (&testbed.nodes[0], &testbed.nodes[1]);
-    let (install, p2p) = (Page::read("start/host.md")?, Page::read("guides/cluster.md")?);
+    let node = &testbed.nodes[0];
+    let peer = &testbed.nodes[1];
+    let install = Page::read("start/host.md")?;
+    let p2p = Page::read("guides/cluster.md")?;
     let mut seen = Transcript {
         node,
         text: String::new(),
@@ -56,12 +58,14 @@ async fn messages_match_snapshot() -> Result<()> {
     seen.logged(NYDUSD, "WARN.*502 Bad")?;
 
     // A registry on localhost needs no settings, and so has no message.
-    let (cri, plain) = (node.cri().await?, "localhost:5000/app:4-nydus");
+    let cri = node.cri().await?;
+    let plain = "localhost:5000/app:4-nydus";
     cri.pull(plain).await?;
     ensure!(cri.run("plain", plain, &["/bin/true"]).await?.code == 0);
 
     seen.section("mirror unreachable");
-    let (second, third) = (App::start(node, 2).await?, App::start(node, 3).await?);
+    let second = App::start(node, 2).await?;
+    let third = App::start(node, 3).await?;
     node.sh(&format!(
         "systemctl stop nydus-p2p; truncate -s 0 {ROOT}/logs/shared/nydusd.log"
     ))?;

@@ -14,8 +14,10 @@ async fn manual_commands_work() -> Result<()> {
     let Some(testbed) = Testbed::boot(3).await? else {
         return Ok(());
     };
-    let (nodes, page) = (&testbed.nodes[..], Page::read("reference/node.md")?);
-    let (start, upgrade) = (Page::read("start/host.md")?, Page::read("guides/upgrade.md")?);
+    let nodes = &testbed.nodes[..];
+    let page = Page::read("reference/node.md")?;
+    let start = Page::read("start/host.md")?;
+    let upgrade = Page::read("guides/upgrade.md")?;
     let remove = Page::read("guides/remove.md")?;
     let first = &nodes[0];
     deliver(Format::Deb, Release::Current, &nodes[..2])?;
@@ -61,7 +63,8 @@ async fn manual_commands_work() -> Result<()> {
 
     on_all(nodes, remove.block("On a host", 0)?)?;
     on_all(nodes, "test ! -e /etc/nydus; ! command -v nydusd")?;
-    let (cri, plain) = (first.cri().await?, format!("{APP}:1"));
+    let cri = first.cri().await?;
+    let plain = format!("{APP}:1");
     cri.pull(&plain).await?;
     ensure!(
         cri.run("plain", &plain, &["/bin/true"]).await?.code == 0,
@@ -130,7 +133,8 @@ fn served_bytes(node: &Machine) -> Result<u64> {
 }
 
 async fn conversion(node: &Machine) -> Result<()> {
-    let (guide, page) = (Page::read("guides/convert.md")?, Page::read("reference/conversion.md")?);
+    let guide = Page::read("guides/convert.md")?;
+    let page = Page::read("reference/conversion.md")?;
     let task = |heading| anyhow::Ok([guide.block("Convert images", 0)?, guide.block(heading, 0)?].concat());
     let script = |heading, index| anyhow::Ok([page.block("Conversion", 0)?, page.block(heading, index)?].concat());
     prints(node, &task("Convert")?, "pushed image verified")?;
@@ -191,7 +195,8 @@ fn nerdctl(node: &Machine, script: &str) -> Result<()> {
 }
 
 async fn cluster(nodes: &[Machine]) -> Result<()> {
-    let (page, first) = (Page::read("guides/cluster.md")?, &nodes[0]);
+    let page = Page::read("guides/cluster.md")?;
+    let first = &nodes[0];
     on_all(&nodes[1..], page.block("Registries", 0)?)?;
     first.sh(page.block("Registries", 1)?)?;
     first.until("curl -fsS 127.0.0.1:4003/healthy")?;

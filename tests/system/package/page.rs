@@ -16,7 +16,9 @@ struct Block {
 impl Page {
     pub(super) fn read(name: &str) -> Result<Self> {
         let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(name))?;
-        let (mut blocks, mut heading, mut lines) = (Vec::new(), "", text.lines());
+        let mut blocks = Vec::new();
+        let mut heading = "";
+        let mut lines = text.lines();
         while let Some(line) = lines.next() {
             if line.starts_with('#') {
                 heading = line.trim_start_matches(['#', ' ']);

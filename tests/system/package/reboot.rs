@@ -37,8 +37,10 @@ fn shutdown_hook(into: &Path) -> String {
 /// Copies programs, units and samples into the machine, so that they are present at each boot.
 fn install(files: &Path, registry: &str) -> Result<()> {
     let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let (programs, units) = (files.join("usr/local/bin"), files.join("etc/systemd/system"));
-    let (own, containerd) = (files.join("etc/nydus"), files.join("etc/containerd"));
+    let programs = files.join("usr/local/bin");
+    let units = files.join("etc/systemd/system");
+    let own = files.join("etc/nydus");
+    let containerd = files.join("etc/containerd");
     for dir in [&programs, &units, &own, &containerd, &files.join("etc/tmpfiles.d")] {
         std::fs::create_dir_all(dir)?;
     }

@@ -40,12 +40,14 @@ async fn node_returns_to_its_first_state() -> Result<()> {
 }
 
 async fn install_and_retire(testbed: &Testbed) -> Result<()> {
-    let (node, plain) = (&testbed.nodes[0], format!("{APP}:1"));
+    let node = &testbed.nodes[0];
+    let plain = format!("{APP}:1");
     replace_containerd(node, custom_binaries().last())?;
     node.sh(PREPARE)?;
     node.cri().await?.pull(&plain).await?;
     let old = node.cri().await?.start("old", &plain, &["/bin/sleep", "86400"]).await?;
-    let (files, traces) = (node.sh(FILES)?, node.sh(TRACES)?);
+    let files = node.sh(FILES)?;
+    let traces = node.sh(TRACES)?;
     deliver(Format::Tarball, Release::Current, &testbed.nodes)?;
     node.sh("tar -xzf shoal-*.tar.gz; shoal-*/install.sh install --no-mirror")?;
     ensure_fails(node, "systemctl is-active nydus-p2p", "inactive")?;

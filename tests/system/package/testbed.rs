@@ -41,7 +41,8 @@ impl Testbed {
             return Ok(None);
         }
         let scratch = Scratch::new("package")?;
-        let (certificates, storage) = (scratch.dir("ca")?, scratch.dir("1/registry")?);
+        let certificates = scratch.dir("ca")?;
+        let storage = scratch.dir("1/registry")?;
         Authority::generate(&certificates)?;
         let registry = Registry::start(&storage)?;
         push_images(&registry, &scratch).await?;
@@ -176,7 +177,8 @@ pub(super) struct App<'n> {
 
 impl<'n> App<'n> {
     pub(super) async fn start(node: &'n Machine, tag: u8) -> Result<Self> {
-        let (cri, image) = (node.cri().await?, format!("{APP}:{tag}-nydus"));
+        let cri = node.cri().await?;
+        let image = format!("{APP}:{tag}-nydus");
         cri.pull(&image).await?;
         let container = cri
             .start(&format!("app{tag}"), &image, &["/bin/sleep", "86400"])

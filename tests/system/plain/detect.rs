@@ -23,10 +23,8 @@ async fn nydus_variant_is_found_and_its_base_serves_other_images() -> Result<()>
         site.push(key, &app).await?;
         let [source, target] = ["1", "both"].map(|tag| format!("{}/{key}:{tag}", site.registry.host));
         run(nydusify("convert", &source, &target, &site.scratch.path().join("work"))?.arg(flag))?;
-        let (node, image) = (
-            Node::start(&site.scratch.dir(tag)?, &site.setup(&[key]))?,
-            format!("{}/{key}:{tag}", site.link.host),
-        );
+        let node = Node::start(&site.scratch.dir(tag)?, &site.setup(&[key]))?;
+        let image = format!("{}/{key}:{tag}", site.link.host);
         node.cri().await?.pull(&image).await?;
         ensure!(!has(&node, &base[0])?, "{}", node.snapshotter.log());
         let script = format!("test -e /app -a ! -e /doomed || exit 1\n{}", smoke::CHECK);

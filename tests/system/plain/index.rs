@@ -172,10 +172,8 @@ async fn lazy_and_unpacked_layers_stand_on_each_other() -> Result<()> {
 
 /// Builds the index of `layer`, and returns its file.
 fn index_of(site: &Site, layer: &Layer) -> Result<PathBuf> {
-    let (input, index) = (
-        site.scratch.path().join("layer"),
-        site.scratch.path().join(digest(layer)),
-    );
+    let input = site.scratch.path().join("layer");
+    let index = site.scratch.path().join(digest(layer));
     std::fs::write(&input, &layer.gzip)?;
     image::indexed::build(&input, &index)?;
     Ok(index)
@@ -183,7 +181,8 @@ fn index_of(site: &Site, layer: &Layer) -> Result<PathBuf> {
 
 /// Has a node sign that `index` is that of `layer`.
 fn sign(site: &Site, node: &Node, layer: &Layer, diff_id: &Layer, index: &[u8]) -> Result<()> {
-    let (file, sha256) = (site.scratch.path().join("index"), Algorithm::Sha256.digest(index));
+    let file = site.scratch.path().join("index");
+    let sha256 = Algorithm::Sha256.digest(index);
     std::fs::write(&file, index)?;
     let path = format!(
         "/indexes/{}/{}/{sha256}/{}",
@@ -229,7 +228,8 @@ async fn false_index_quarantines_signer_and_serves_no_new_container() -> Result<
         return Ok(());
     };
     let layers = [smoke::layers()?, vec![noise("honest-name", 7, 9 * MIB)?]].concat();
-    let (image, top) = (site.push("app", &layers).await?, &layers[layers.len() - 1]);
+    let image = site.push("app", &layers).await?;
+    let top = &layers[layers.len() - 1];
     let [liar, node] = site.cluster([
         &site.setup(&[]),
         &Setup {
@@ -292,7 +292,9 @@ async fn private_image_is_lazy_only_where_nydusd_may_read_it() -> Result<()> {
             ..site.setup(&[KEY])
         }
     };
-    let (entitled, other, image) = (setup("login"), setup("none"), format!("{}/team/app:1", proxy.host));
+    let entitled = setup("login");
+    let other = setup("none");
+    let image = format!("{}/team/app:1", proxy.host);
     let [first, second, third] = site.cluster([&entitled, &entitled, &other])?;
     first.cri().await?.pull_as(&image, USER, PASSWORD).await?;
     first.settle()?;
@@ -325,10 +327,13 @@ async fn released_nodes_do_no_harm() -> Result<()> {
         return Ok(());
     };
     let layers = [smoke::layers()?, vec![noise("weights", 9, 40 * MIB)?]].concat();
-    let (image, setup) = (site.push("app", &layers).await?, site.setup(&[KEY]));
-    let ([first, second], mut old) = (site.cluster([&setup, &setup])?, Vec::new());
+    let image = site.push("app", &layers).await?;
+    let setup = site.setup(&[KEY]);
+    let [first, second] = site.cluster([&setup, &setup])?;
+    let mut old = Vec::new();
     for name in ["old1", "old2", "old3"] {
-        let (dir, host) = (site.scratch.dir(name)?, &site.link.host);
+        let dir = site.scratch.dir(name)?;
+        let host = &site.link.host;
         let swarm = SwarmSettings::new(site.scratch.path(), &site.seeds)?.section();
         let config = Config::any_ports().unset("keep_free").registry(host).text(&swarm);
         old.push(Mirror::start(Command::new(&released), &dir, &config)?);
@@ -354,7 +359,8 @@ async fn preheat_makes_the_first_start_lazy() -> Result<()> {
     };
     let mut layers = smoke::layers()?;
     layers.push(noise("weights", 1, 9 * MIB)?);
-    let (image, setup) = (site.push("lib/app", &layers).await?, site.setup(&[KEY]));
+    let image = site.push("lib/app", &layers).await?;
+    let setup = site.setup(&[KEY]);
     let [first, second] = site.cluster([&setup, &setup])?;
     let mut preheat = Command::new(nydus_tests::process::bin("nydusctl")?);
     preheat.current_dir(&first.dir).args([

@@ -31,7 +31,8 @@ async fn existing_image_is_pulled_while_registry_is_down() -> Result<()> {
         noise("large", 2, 20 * MIB)?,
         debian::pause(&site.scratch.dir("pause")?)?,
     ];
-    let (image, setup) = (site.push("lib/app", &layers).await?, site.setup(&[]));
+    let image = site.push("lib/app", &layers).await?;
+    let setup = site.setup(&[]);
     let [mut first] = site.cluster([&setup])?;
     set_hosts(&first.containerd, &site.link.host, None)?;
     first.cri().await?.pull(&image).await?;
@@ -102,7 +103,8 @@ async fn damaged_and_private_content_is_not_served() -> Result<()> {
         private: Some(private),
         ..site.setup(&[])
     };
-    let ([mut first, second], image) = (site.cluster([&setup, &setup])?, format!("{}/team/app:1", proxy.host));
+    let [mut first, second] = site.cluster([&setup, &setup])?;
+    let image = format!("{}/team/app:1", proxy.host);
     first.mirror.crash()?;
     first.cri().await?.pull_as(&image, USER, PASSWORD).await?;
     first.snapshotter.crash()?;

@@ -23,7 +23,8 @@ async fn unlisted_and_bypassed_registries_are_named() -> Result<()> {
     let image = site.push("app", &[Layer::of(&[file("data", "")])?]).await?;
     let setup = site.setup(&[]);
     let [first, second] = site.cluster([&setup, &setup])?;
-    let (listed, unlisted) = (&site.link.host, &site.registry.host);
+    let listed = &site.link.host;
+    let unlisted = &site.registry.host;
     first.cri().await?.pull(&image).await?;
     let report = doctor(&first, Some(&image))?;
     ensure!(

@@ -29,7 +29,8 @@ async fn adopted_images_run_without_registry() -> Result<()> {
 async fn adopt_on(containerd: Option<PathBuf>) -> Result<()> {
     let scratch = Scratch::new("adopt")?;
     let mut registry = Registry::start(&scratch.dir("registry")?)?;
-    let (client, layers) = (image::client(&registry.host)?, smoke::layers()?);
+    let client = image::client(&registry.host)?;
+    let layers = smoke::layers()?;
     let pause = debian::pause(&scratch.dir("pause")?)?;
     image::push(&client, "pause", "1", &[pause], json!({"Entrypoint": ["/pause"]})).await?;
     image::push(&client, "smoke", "1", &layers, json!({"Env": ["PATH=/bin"]})).await?;

@@ -43,7 +43,8 @@ impl Images {
     pub(super) async fn push(purpose: &str, names: &[&str]) -> Result<Self> {
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
-        let (client, base) = (image::client(&registry.host)?, smoke::layers()?);
+        let client = image::client(&registry.host)?;
+        let base = smoke::layers()?;
         let pause = debian::pause(&scratch.dir("pause")?)?;
         image::push(&client, "pause", "1", &[pause], json!({"Entrypoint": ["/pause"]})).await?;
         for name in names {

@@ -216,7 +216,8 @@ async fn image_above_half_the_cache_stays_on_fuse_and_completes_once() -> Result
         ..images.setup()
     };
     let node = Node::start(&images.scratch.dir("node")?, &setup)?;
-    let (cri, web) = (node.cri().await?, images.name("web"));
+    let cri = node.cri().await?;
+    let web = images.name("web");
     cri.pull(&web).await?;
     let _first = cri.start("first", &web, SLEEP).await?;
     wait::until("web is complete", || node.nydusd_log().contains("image complete"))?;
@@ -250,7 +251,8 @@ async fn erofs_containers_need_no_nydusd_and_keep_their_files() -> Result<()> {
         ..images.setup()
     };
     let mut node = Node::start(&images.scratch.dir("node")?, &setup)?;
-    let (cri, image) = (node.cri().await?, images.name("web"));
+    let cri = node.cri().await?;
+    let image = images.name("web");
     cri.pull(&image).await?;
     let first = cri.start("first", &image, SLEEP).await?;
     ensure!(on_erofs(&node)? == 0, "it is incomplete");

@@ -66,7 +66,8 @@ fn broken(node: &Node, edits: &[(&str, &str, &str)]) -> Result<String> {
 fn broken_for(node: &Node, image: Option<&str>, edits: &[(&str, &str, &str)]) -> Result<String> {
     let mut originals = Vec::new();
     for (name, old, new) in edits {
-        let (path, text) = (node.dir.join(name), fs::read_to_string(node.dir.join(name))?);
+        let path = node.dir.join(name);
+        let text = fs::read_to_string(node.dir.join(name))?;
         ensure!(text.contains(old), "{name} has no {old:?}");
         fs::write(
             &path,
@@ -145,7 +146,8 @@ async fn each_problem_has_its_fix() -> Result<()> {
 }
 
 async fn images(node: &Node, registry: &Registry, scratch: &Scratch) -> Result<()> {
-    let (client, tars) = (image::client(&registry.host)?, smoke::tars()?);
+    let client = image::client(&registry.host)?;
+    let tars = smoke::tars()?;
     let plain = [smoke::noise("small", b"data", 4)?];
     image::push(&client, "app", "plain", &plain, json!({})).await?;
     image::push(
@@ -168,10 +170,8 @@ async fn images(node: &Node, registry: &Registry, scratch: &Scratch) -> Result<(
         let report = doctor(node, Some(&name(tag)))?;
         ensure!(report.contains(&format!("loads lazily {format}")), "{report}");
     }
-    let (open, private) = (
-        BasicAuthProxy::start(&registry.host, None).await?,
-        BasicAuthProxy::start(&registry.host, Some("secret")).await?,
-    );
+    let open = BasicAuthProxy::start(&registry.host, None).await?;
+    let private = BasicAuthProxy::start(&registry.host, Some("secret")).await?;
     let report = doctor(node, Some(&format!("{}/app:nydus", open.host)))?;
     ensure!(
         report.contains("loads lazily") && report.contains("not through the mirror"),
@@ -197,10 +197,10 @@ async fn images(node: &Node, registry: &Registry, scratch: &Scratch) -> Result<(
     ] {
         ensure_found(&doctor(node, Some(&image))?, "image", problem, fix)?;
     }
-    let (snapshotter, template) = ("snapshotter.toml", "nydusd-config.json");
-    let (estargz, behind) = (name("estargz"), |proxy: &BasicAuthProxy| {
-        format!("{}/app:nydus", proxy.host)
-    });
+    let snapshotter = "snapshotter.toml";
+    let template = "nydusd-config.json";
+    let estargz = name("estargz");
+    let behind = |proxy: &BasicAuthProxy| format!("{}/app:nydus", proxy.host);
     let only_tls = (template, r#""http","skip_verify":true"#, r#""https""#);
     let absent = format!("127.0.0.1:{}/app:nydus", nydus_tests::process::free_port()?);
     for (image, edit, problem, fix) in [
@@ -406,7 +406,8 @@ fn host(node: &Node) -> Result<()> {
 }
 
 fn containerd(node: &mut Node) -> Result<()> {
-    let (path, debug) = (node.dir.join("ctd/config.toml"), node.dir.join("ctd/debug.sock"));
+    let path = node.dir.join("ctd/config.toml");
+    let debug = node.dir.join("ctd/debug.sock");
     let text = fs::read_to_string(&path)?.replacen("runtime_name = \"runc\"", "runtime_name = \"absent\"", 1);
     fs::write(&path, format!("{text}[debug]\naddress = {debug:?}\n"))?;
     node.containerd.process.stop(wait::PATIENCE)?;
@@ -423,7 +424,9 @@ fn containerd(node: &mut Node) -> Result<()> {
 }
 
 fn files(node: &Node, scratch: &Scratch) -> Result<()> {
-    let (containerd, snapshotter, template) = ("ctd/config.toml", "snapshotter.toml", "nydusd-config.json");
+    let containerd = "ctd/config.toml";
+    let snapshotter = "snapshotter.toml";
+    let template = "nydusd-config.json";
     let providers = "[remote.auth]\nenable_kubelet_credential_providers = true\ncredential_provider_config = \"absent\"\n\
                      credential_provider_bin_dir = \"absent\"";
     let disk = nydus_test_support::disk::Disk::mount(&scratch.dir("full")?, 16)?;
@@ -559,10 +562,8 @@ async fn layers(node: &mut Node, registry: &Registry) -> Result<()> {
     fs::remove_file(node.dir.join("snap/metadata.redb"))?;
     node.restart_snapshotter()?;
     // containerd starts with overlayfs, and its file changes afterwards.
-    let (path, text) = (
-        node.dir.join("ctd/config.toml"),
-        fs::read_to_string(node.dir.join("ctd/config.toml"))?,
-    );
+    let path = node.dir.join("ctd/config.toml");
+    let text = fs::read_to_string(node.dir.join("ctd/config.toml"))?;
     fs::write(&path, text.replacen("\"nydus\"", "\"overlayfs\"", 1))?;
     node.containerd.process.stop(wait::PATIENCE)?;
     node.containerd.restart()?;

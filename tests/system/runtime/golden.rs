@@ -270,7 +270,8 @@ fn local_chunk_table_replaces_blob_table() -> Result<()> {
         .iter()
         .find(|variant| variant.name == "v6-zran")
         .context("the variant v6-zran")?;
-    let (dir, blob_dir) = (scratch.dir("image")?, scratch.dir("blobs")?);
+    let dir = scratch.dir("image")?;
+    let blob_dir = scratch.dir("blobs")?;
     let bootstrap = dir.join("image.boot");
     fs::copy(prepare(&upstream, variant, &blob_dir)?, &bootstrap)?;
     let blobs = Bootstrap::open(fs::read(&bootstrap)?)?.blobs().to_vec();

@@ -168,7 +168,8 @@ struct Container(PathBuf);
 impl Container {
     fn start(node: &Node, image: &str, id: &str) -> Result<Self> {
         // runc's state is shared by every containerd of the machine.
-        let (id, pid) = (format!("{id}-{}", std::process::id()), node.dir.join("container.pid"));
+        let id = format!("{id}-{}", std::process::id());
+        let pid = node.dir.join("container.pid");
         let options = [
             "run",
             "--detach",
@@ -217,11 +218,9 @@ async fn reads_fail_over_with_separate_secrets() -> Result<()> {
         return Ok(());
     }
     let fixture = Fixture::with_image("names").await?;
-    let (first, second, tagged) = (
-        fixture.proxy(Some("one")).await?,
-        fixture.proxy(Some("two")).await?,
-        fixture.proxy(None).await?,
-    );
+    let first = fixture.proxy(Some("one")).await?;
+    let second = fixture.proxy(Some("two")).await?;
+    let tagged = fixture.proxy(None).await?;
     let mut node = fixture.node(
         &Setup {
             image_service: true,
@@ -297,7 +296,8 @@ async fn other_namespace_source_omits_template_credentials() -> Result<()> {
     }
     let fixture = Fixture::with_image("namespaces").await?;
     fixture.nydusify("copy", "app:1", "production:1", &[])?;
-    let (first, second) = (fixture.proxy(Some("one")).await?, fixture.proxy(Some("two")).await?);
+    let first = fixture.proxy(Some("one")).await?;
+    let second = fixture.proxy(Some("two")).await?;
     let mut node = fixture.node(
         &Setup {
             dedicated: true,
@@ -364,7 +364,8 @@ async fn shared_estargz_layers_use_every_repository() -> Result<()> {
     fixture
         .push("derived", "1", &[&lazy[..3], &[Layer::new(&tars[4])?]].concat())
         .await?;
-    let (first, second) = (fixture.proxy(None).await?, fixture.proxy(None).await?);
+    let first = fixture.proxy(None).await?;
+    let second = fixture.proxy(None).await?;
     let node = fixture.node(&fixture.setup(&first)?, &second)?;
     let cri = node.cri().await?;
     cri.pull(&name(&first, "base:1")).await?;
@@ -439,7 +440,8 @@ async fn load(fixture: &Fixture, node: &Node, image: &str, whole: bool) -> Resul
             .insert("containerd-namespace", "k8s.io".parse().expect("a header"));
         request
     }
-    let (mut snapshots, snapshotter) = (stack::snapshots(&node.containerd.socket), "nydus".to_owned());
+    let mut snapshots = stack::snapshots(&node.containerd.socket);
+    let snapshotter = "nydus".to_owned();
     let mut parent = String::new();
     for (layer, id) in converted.manifest["layers"]
         .as_array()
@@ -457,7 +459,8 @@ async fn load(fixture: &Fixture, node: &Node, image: &str, whole: bool) -> Resul
         let mut labels: HashMap<String, String> = serde_json::from_value(layer["annotations"].clone())?;
         labels.insert("containerd.io/snapshot.ref".to_owned(), chain.clone());
         labels.insert("containerd.io/gc.root".to_owned(), "true".to_owned());
-        let (key, snapshotter) = (format!("extract {chain}"), snapshotter.clone());
+        let key = format!("extract {chain}");
+        let snapshotter = snapshotter.clone();
         let prepare = PrepareSnapshotRequest {
             snapshotter: snapshotter.clone(),
             key: key.clone(),
@@ -491,10 +494,8 @@ async fn loaded_image_runs_from_content_store() -> Result<()> {
     }
     let fixture = Fixture::with_image("loaded").await?;
     let registry = fixture.proxy(None).await?;
-    let (mut node, image) = (
-        fixture.node(&fixture.setup(&registry)?, &registry)?,
-        name(&registry, "app:1"),
-    );
+    let mut node = fixture.node(&fixture.setup(&registry)?, &registry)?;
+    let image = name(&registry, "app:1");
     // With renamed sockets, only a probe can tell which one serves the API.
     let config = node.containerd.dir.join("config.toml");
     fs::write(
@@ -526,10 +527,8 @@ async fn loaded_image_without_blobs_needs_pull() -> Result<()> {
     }
     let fixture = Fixture::with_image("hollow").await?;
     let registry = fixture.proxy(None).await?;
-    let (node, image) = (
-        fixture.node(&fixture.setup(&registry)?, &registry)?,
-        name(&registry, "app:1"),
-    );
+    let node = fixture.node(&fixture.setup(&registry)?, &registry)?;
+    let image = name(&registry, "app:1");
     load(&fixture, &node, &image, false).await?;
     let refusal = format!(
         "{:#}",
@@ -553,10 +552,8 @@ async fn unannotated_import_fails_with_working_advice() -> Result<()> {
     }
     let fixture = Fixture::with_image("bare").await?;
     let registry = fixture.proxy(None).await?;
-    let (node, image) = (
-        fixture.node(&fixture.setup(&registry)?, &registry)?,
-        name(&registry, "app:1"),
-    );
+    let node = fixture.node(&fixture.setup(&registry)?, &registry)?;
+    let image = name(&registry, "app:1");
     ctr(&node, &["images", "import", "--no-unpack", &fixture.archive()?])?;
     // `ctr run` unpacks by itself, in every version.
     let imported = format!("{}/app:1", fixture.registry.host);
@@ -583,9 +580,11 @@ async fn silent_containerd_socket_blocks_no_container() -> Result<()> {
         return Ok(());
     }
     let fixture = Fixture::with_image("address").await?;
-    let (first, second) = (fixture.proxy(None).await?, fixture.proxy(None).await?);
+    let first = fixture.proxy(None).await?;
+    let second = fixture.proxy(None).await?;
     let mut node = fixture.node(&fixture.setup(&first)?, &second)?;
-    let (socket, config) = (node.dir.join("link.sock"), node.dir.join("snapshotter.toml"));
+    let socket = node.dir.join("link.sock");
+    let config = node.dir.join("snapshotter.toml");
     let silent = std::os::unix::net::UnixListener::bind(&socket)?;
     fs::write(
         &config,

@@ -25,7 +25,8 @@ impl Fixture {
     async fn new(purpose: &str, images: u32) -> Result<Self> {
         let scratch = Scratch::new(purpose)?;
         let registry = Registry::start(&scratch.dir("registry")?)?;
-        let (client, shell) = (image::client(&registry.host)?, smoke::tars()?.swap_remove(0));
+        let client = image::client(&registry.host)?;
+        let shell = smoke::tars()?.swap_remove(0);
         for number in 0..images {
             let own = rawtar::tar(&[rawtar::file("number", number.to_string())]);
             let config = json!({"Cmd": ["/bin/sh"], "Env": ["PATH=/bin"]});
@@ -76,7 +77,8 @@ async fn images_run_from_a_bucket_or_else_from_their_registry() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let (fixture, bucket) = (Fixture::new("bucket", 2).await?, Bucket::start("s3")?);
+    let fixture = Fixture::new("bucket", 2).await?;
+    let bucket = Bucket::start("s3")?;
     let client = image::client(&fixture.registry.host)?;
     let Converted { bootstrap, blobs, .. } =
         Converted::pull(&client, "app", "0", &fixture.scratch.dir("parts")?).await?;
@@ -191,7 +193,8 @@ async fn helper_mounts_lazy_images() -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("mount.fuse3")]) {
         return Ok(());
     }
-    let (fixture, helper) = (Fixture::new("helper", 1).await?, bin("nydus-overlayfs")?);
+    let fixture = Fixture::new("helper", 1).await?;
+    let helper = bin("nydus-overlayfs")?;
     let lines = format!("[snapshot]\nenable_nydus_overlayfs = true\nnydus_overlayfs_path = {helper:?}");
     let table = json!({"scheme": "http", "host": fixture.registry.host, "registry_token": "hidden"});
     let stack = fixture.stack(&template("registry", table), &lines)?;

@@ -161,7 +161,8 @@ impl CacheFlags {
         }
         .target()
         .await?;
-        let (version, max_records) = (self.build_cache_version.clone(), self.build_cache_max_records.into());
+        let version = self.build_cache_version.clone();
+        let max_records = self.build_cache_max_records.into();
         Ok(Some(BuildCache {
             name,
             location,
@@ -351,7 +352,8 @@ impl Convert {
             true => (Compressor::Gzip, Algorithm::Sha256),
             false => (self.compressor.into(), Algorithm::Blake3),
         };
-        let (aligned, search) = (self.fs_align_chunk, Search::Cached);
+        let aligned = self.fs_align_chunk;
+        let search = Search::Cached;
         Ok(Recipe {
             version,
             compressor,

@@ -80,7 +80,8 @@ impl Endpoint {
         let Some(path) = self.archive.clone() else {
             return self.repository().await;
         };
-        let (name, work_dir) = (self.name.clone(), work_dir.to_owned());
+        let name = self.name.clone();
+        let work_dir = work_dir.to_owned();
         let opening = tokio::task::spawn_blocking(move || Layout::open(&path, &name, &work_dir));
         Ok(Location::Layout(Arc::new(
             opening.await.context("the task that reads the archive failed")??,

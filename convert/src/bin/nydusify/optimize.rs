@@ -43,10 +43,8 @@ pub(crate) struct Optimize {
 
 pub(crate) async fn run(flags: &Optimize, progress: &Progress) -> anyhow::Result<()> {
     let store = flags.source_backend.bucket()?;
-    let (source, target) = (
-        Endpoint::registry(&flags.source, flags.insecure.source),
-        Endpoint::registry(&flags.target, flags.insecure.target),
-    );
+    let source = Endpoint::registry(&flags.source, flags.insecure.source);
+    let target = Endpoint::registry(&flags.target, flags.insecure.target);
     let list = input::read_named(&flags.prefetch_files, input::MAX_LIST);
     let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
     let request = Request {

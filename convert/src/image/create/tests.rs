@@ -35,7 +35,8 @@ fn tar(path: &Path, layer: &[(&str, &[u8])]) {
 #[test]
 fn directory_and_tar_give_same_blob() {
     let dir = tempfile::tempdir().unwrap();
-    let (tree, out) = (dir.path().join("tree"), dir.path().join("out"));
+    let tree = dir.path().join("tree");
+    let out = dir.path().join("out");
     fs::create_dir(&tree).unwrap();
     fs::create_dir(&out).unwrap();
     let files: [(&str, &[u8]); 3] = [("a", &[1; 9000]), ("b", b"text"), ("c", b"")];
@@ -243,7 +244,8 @@ fn dictionary_chunks_are_not_stored_again() {
 #[test]
 fn parent_merge_applies_whiteouts() {
     let dir = tempfile::tempdir().unwrap();
-    let (tree, out) = (dir.path().join("tree"), dir.path().join("out"));
+    let tree = dir.path().join("tree");
+    let out = dir.path().join("out");
     for path in ["tree/d/old", "out"] {
         fs::create_dir_all(dir.path().join(path)).unwrap();
     }
@@ -275,7 +277,8 @@ fn parent_merge_applies_whiteouts() {
 fn other_whiteout_formats_keep_wh_names() {
     for whiteouts in [Whiteouts::Overlayfs, Whiteouts::None] {
         let dir = tempfile::tempdir().unwrap();
-        let (tree, out) = (dir.path().join("tree"), dir.path().join("out"));
+        let tree = dir.path().join("tree");
+        let out = dir.path().join("out");
         fs::create_dir_all(&tree).unwrap();
         fs::create_dir(&out).unwrap();
         fs::write(tree.join("a"), "one").unwrap();

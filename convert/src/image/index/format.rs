@@ -108,7 +108,9 @@ impl Index {
     pub(super) fn of_any_layer(layer: impl Read, reading: Reading<'_>) -> anyhow::Result<Self> {
         let spacing = reading.spacing;
         let (steps, reference, tar) = reference::list(layer, CHUNK_SIZE, reading)?;
-        let (mut chunks, mut places, mut points) = (Vec::new(), Vec::new(), Vec::new());
+        let mut chunks = Vec::new();
+        let mut places = Vec::new();
+        let mut points = Vec::new();
         for chunk in &reference.chunks {
             let digest = chunk.digest.context("a chunk has no digest")?;
             let (context, offset) = if let Codec::Zran { context, offset } = chunk.codec {
@@ -142,7 +144,8 @@ impl Index {
                 stored.end - stored.start <= u64::from(MAX_SPAN.0) + widened && plain_size <= MAX_SPAN.1,
                 LongBlocks
             );
-            let (stored_at, stored_size) = (stored.start, (stored.end - stored.start).try_into()?);
+            let stored_at = stored.start;
+            let stored_size = (stored.end - stored.start).try_into()?;
             points.push(SeekPoint {
                 stored_at,
                 stored_size,
@@ -153,7 +156,8 @@ impl Index {
                 window,
             });
         }
-        let (layer, size) = (reference.id.as_str().parse::<Digest>()?.0, reference.stored_size);
+        let layer = reference.id.as_str().parse::<Digest>()?.0;
+        let size = reference.stored_size;
         let holder = (reference.compressor != Compressor::Gzip).then_some(Holder { digest: layer, size });
         Ok(Self {
             contents: Contents {
@@ -235,7 +239,8 @@ impl Index {
             holder,
         } = self;
         let Holder { digest: blob, size } = holder.unwrap_or(Holder { digest: layer, size });
-        let (mut builder, mut bodies) = (LayerBuilder::new(rules), (0..).map(BodyId));
+        let mut builder = LayerBuilder::new(rules);
+        let mut bodies = (0..).map(BodyId);
         for Step {
             globals,
             entry,

@@ -27,7 +27,8 @@ fn tar() -> Vec<u8> {
 }
 
 fn indexed(dir: &Path, name: &str, tar: &[u8]) -> Source {
-    let (layer, path) = (gzip(tar), dir.join(name));
+    let layer = gzip(tar);
+    let path = dir.join(name);
     let built = build(&layer[..], &path, None).unwrap();
     assert_eq!(built.refusal, None);
     Source {
@@ -50,14 +51,16 @@ fn contents_are_stable() {
 #[test]
 fn changed_entry_or_chunk_differs() {
     let dir = tempfile::tempdir().unwrap();
-    let (source, again) = (indexed(dir.path(), "index", &tar()), dir.path().join("again"));
+    let source = indexed(dir.path(), "index", &tar());
+    let again = dir.path().join("again");
     let lies: [fn(&mut Index); 3] = [
         |_| {},
         |index| index.contents.chunks[1].1[0] ^= 1,
         |index| index.contents.steps[0].entry.as_mut().unwrap().permissions |= 0o4000,
     ];
     for (number, lie) in lies.into_iter().enumerate() {
-        let (mut index, other) = (read(&source.path).unwrap(), dir.path().join("other"));
+        let mut index = read(&source.path).unwrap();
+        let other = dir.path().join("other");
         lie(&mut index);
         index.write(&other).unwrap();
         assert_eq!(
@@ -70,10 +73,8 @@ fn changed_entry_or_chunk_differs() {
 #[test]
 fn merge_refuses_index_of_other_layer_and_inconsistent_one() {
     let dir = tempfile::tempdir().unwrap();
-    let (source, empty) = (
-        indexed(dir.path(), "a", &tar()),
-        indexed(dir.path(), "b", &TarBuilder::of([])),
-    );
+    let source = indexed(dir.path(), "a", &tar());
+    let empty = indexed(dir.path(), "b", &TarBuilder::of([]));
     merge(&[empty.clone(), source.clone(), source.clone()], dir.path()).unwrap();
     assert_eq!(
         crate::image::open(&dir.path().join(BOOTSTRAP)).unwrap().blobs().len(),

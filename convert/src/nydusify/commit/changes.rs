@@ -66,7 +66,8 @@ pub(super) fn write(
     rules: &[PathRule],
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
-    let (mut included, mut excluded) = (Vec::new(), Vec::new());
+    let mut included = Vec::new();
+    let mut excluded = Vec::new();
     for rule in rules {
         match rule {
             PathRule::Include(path) => included.push(path.as_path()),
@@ -133,10 +134,9 @@ fn open(at: &Path, flags: i32) -> io::Result<File> {
 impl<W: Write> Walk<'_, W> {
     /// Writes the parents of `path`, and everything at and below it.
     fn whole(&mut self, root: &Path, path: &Path) -> anyhow::Result<()> {
-        let (mut dir, mut walked) = (
-            File::open(root).context("opening the container's root, which needs the PID namespace of containerd")?,
-            PathBuf::from("/"),
-        );
+        let mut dir =
+            File::open(root).context("opening the container's root, which needs the PID namespace of containerd")?;
+        let mut walked = PathBuf::from("/");
         for name in path.iter().skip(1) {
             walked.push(name);
             let at = path_of(&dir).join(name);
@@ -228,7 +228,8 @@ impl<W: Write> Walk<'_, W> {
                 .collect(),
             ..Header::default()
         };
-        let (kind, key) = (metadata.file_type(), (metadata.dev(), metadata.ino()));
+        let kind = metadata.file_type();
+        let key = (metadata.dev(), metadata.ino());
         let target;
         if let Some(first) = self.links.get(&key).filter(|_| !kind.is_dir()) {
             (header.kind, header.link) = (b'1', relative(first));
@@ -294,15 +295,14 @@ mod tests {
     /// Returns the names in the tar of `dir/upper` and `dir/root`.
     fn names(dir: &Path, rules: &[&str]) -> anyhow::Result<Vec<String>> {
         let rules: Vec<PathRule> = rules.iter().map(|rule| rule.parse().unwrap()).collect();
-        let (upper, mut tar) = (
-            Upper {
-                dir: dir.join("upper"),
-                userxattr: true,
-            },
-            Vec::new(),
-        );
+        let upper = Upper {
+            dir: dir.join("upper"),
+            userxattr: true,
+        };
+        let mut tar = Vec::new();
         write(&upper, Some(&dir.join("root")), &rules, &mut tar)?;
-        let (mut archive, mut names) = (Archive::new(&tar[..]), Vec::new());
+        let mut archive = Archive::new(&tar[..]);
+        let mut names = Vec::new();
         while let Some(entry) = archive.next_entry()? {
             assert!(entry.xattrs.is_empty(), "{entry:?}");
             names.push(entry.name());

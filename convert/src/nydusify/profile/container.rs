@@ -108,7 +108,8 @@ pub(super) struct Running<'c> {
 impl Container {
     /// Starts it on the files in `root`.
     pub(super) async fn start(&self, config: &Value, root: &Path, bundle: &Bundle) -> anyhow::Result<Running<'_>> {
-        let (id, bundle) = (&bundle.id, &bundle.path);
+        let id = &bundle.id;
+        let bundle = &bundle.path;
         let starting = || {
             format!(
                 "starting {}; install it, or name another with --runtime",
@@ -283,7 +284,8 @@ fn user(named: &str, root: &Path) -> anyhow::Result<Value> {
     let (user, group) = named.split_once(':').unwrap_or((named, ""));
     let user = if user.is_empty() { "0" } else { user };
     let unknown = || format!("its user {named:?} is not in its /etc/passwd and /etc/group");
-    let (accounts, groups) = (lines(root, "etc/passwd")?, lines(root, "etc/group")?);
+    let accounts = lines(root, "etc/passwd")?;
+    let groups = lines(root, "etc/group")?;
     let number = |fields: Option<&Vec<String>>, at: usize| fields?.get(at)?.parse::<u32>().ok();
     let account = accounts
         .iter()

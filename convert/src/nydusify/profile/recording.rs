@@ -58,7 +58,8 @@ impl Recording {
             "a container can be recorded only by root: run this with sudo"
         );
         let bundle = Bundle::create(&self.container.runtime)?;
-        let (lower, socket) = (bundle.directory("lower")?, bundle.path.join("api.sock"));
+        let lower = bundle.directory("lower")?;
+        let socket = bundle.path.join("api.sock");
         let nydusd = self.serve(location, directory, &lower, &socket).await?;
         let files = self
             .record(&bundle, &lower, &Client::unix(socket).with_timeout(TIMEOUT), config)
@@ -112,10 +113,8 @@ impl Recording {
         };
         let cache = json!({"type": "blobcache", "config": {"work_dir": directory.join("cache")}});
         let settings = json!({"device": {"backend": backend, "cache": cache}, "mode": "direct", "enable_xattr": true});
-        let (config, log) = (
-            socket.with_file_name("nydusd.json"),
-            socket.with_file_name("nydusd.log"),
-        );
+        let config = socket.with_file_name("nydusd.json");
+        let log = socket.with_file_name("nydusd.log");
         private::write(&config, settings.to_string()).with_context(|| format!("writing {}", config.display()))?;
         let mut launch = Launch::new(&self.nydusd, mountpoint);
         launch.image(&directory.join(BOOTSTRAP), &config);
@@ -139,11 +138,9 @@ impl Recording {
 
 /// Mounts a writable view of `lower`.
 fn overlay(lower: &Path, bundle: &Bundle) -> anyhow::Result<PathBuf> {
-    let (upper, work, root) = (
-        bundle.directory("upper")?,
-        bundle.directory("work")?,
-        bundle.directory("root")?,
-    );
+    let upper = bundle.directory("upper")?;
+    let work = bundle.directory("work")?;
+    let root = bundle.directory("root")?;
     let copied = lower
         .metadata()
         .and_then(|lower| std::fs::set_permissions(&upper, lower.permissions()));
@@ -166,7 +163,8 @@ fn overlay(lower: &Path, bundle: &Bundle) -> anyhow::Result<PathBuf> {
 }
 
 async fn until_idle(api: &Client, pause: Duration) -> anyhow::Result<()> {
-    let (mut read, mut since) = (Value::Null, Instant::now());
+    let mut read = Value::Null;
+    let mut since = Instant::now();
     while since.elapsed() < pause {
         tokio::time::sleep(POLL_INTERVAL).await;
         let metrics = api

@@ -62,7 +62,8 @@ pub(super) fn interpreter(text: &[u8]) -> Vec<Reference> {
 pub(super) fn commands(text: &[u8], directory: &Path, container: bool) -> Vec<Reference> {
     let text = String::from_utf8_lossy(text);
     let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let (mut directory, mut variables) = (directory.to_owned(), HashMap::new());
+    let mut directory = directory.to_owned();
+    let mut variables = HashMap::new();
     let mut references = Vec::new();
     let mut left = MAX_EXPANDED_LEN;
     for command in lines.flat_map(|line| {

@@ -141,7 +141,8 @@ fn valid_bytecode_replaces_source() {
         ]
         .concat()
     };
-    let (valid, stale) = (bytecode(11), bytecode(12));
+    let valid = bytecode(11);
+    let stale = bytecode(12);
     let mut image = Image::new(
         &[
             ("/bin/python3.9", STATIC),
@@ -203,7 +204,8 @@ fn endless_references_are_bounded() {
 
 #[test]
 fn hostile_scripts_have_bounded_cost() {
-    let (name, names) = ("n".repeat(200_000), "a,".repeat(200_000));
+    let name = "n".repeat(200_000);
+    let names = "a,".repeat(200_000);
     let script = format!("A='x {}'\n{}", ". ".repeat(30_000), "$A\ncd deeper\n".repeat(50_000));
     let module = format!(
         "from {name} import {names}\nimport {}\nfrom a import (\n{}",

@@ -130,10 +130,8 @@ pub(super) async fn run(
         present: present.into(),
         received: 0.into(),
     };
-    let (total, before) = (
-        listing.files.iter().map(|file| file.size).sum(),
-        download.status().await.unwrap_or_default(),
-    );
+    let total = listing.files.iter().map(|file| file.size).sum();
+    let before = download.status().await.unwrap_or_default();
     let get = async |file: &File| {
         download
             .file(file)
@@ -162,12 +160,11 @@ pub(super) async fn run(
             bail!(mismatch(&found.to_string(), wanted));
         }
     }
-    let (from_peers, received, files) = (
-        download.share(before).await,
-        download.received.get(),
-        listing.files.len() as u64,
-    );
-    let (target, took) = (staging.finish(&listing)?, begun.elapsed());
+    let from_peers = download.share(before).await;
+    let received = download.received.get();
+    let files = listing.files.len() as u64;
+    let target = staging.finish(&listing)?;
+    let took = begun.elapsed();
     terminal::output(&if raw {
         terminal::json(&json!({
             "url": listing.url, "path": target.to_string_lossy(), "files": files, "size": total, "received": received,
@@ -182,7 +179,8 @@ pub(super) async fn run(
         let peers = from_peers
             .map(|share| format!(", {share} % from peers"))
             .unwrap_or_default();
-        let (path, speed) = (escape(&target.to_string_lossy()), speed(received, took));
+        let path = escape(&target.to_string_lossy());
+        let speed = speed(received, took);
         format!(
             "{path}: {}, {} in {:.1} s{resumed}, {speed}{peers}",
             count(files, "file"),
@@ -231,7 +229,9 @@ impl Download<'_> {
             .create(true)
             .mode(if file.executable { 0o777 } else { 0o666 })
             .open(&path)?;
-        let (mut retries, mut tries, mut starts_over) = (Retries::new(), 1..TRIES, false);
+        let mut retries = Retries::new();
+        let mut tries = 1..TRIES;
+        let mut starts_over = false;
         loop {
             let mut from = out.metadata()?.len();
             if std::mem::take(&mut starts_over) || file.from_start || from > file.size {

@@ -66,7 +66,8 @@ pub(super) async fn run(client: impl FnOnce() -> Client, options: Options, raw: 
         let text = terminal::escape(&format!("{} is mounted at {}", image.url, dir.display()));
         return terminal::output(&if raw { terminal::json(&json!(image)) } else { text });
     }
-    let (client, config) = (client(), config.unwrap_or_default());
+    let client = client();
+    let config = config.unwrap_or_default();
     let [source, mountpoint, kind] = [source, mountpoint, kind].map(Option::unwrap_or_default);
     let text = input::read_text(&config, input::MAX_CONFIG)
         .with_context(|| format!("could not read configuration {}", config.display()))?;

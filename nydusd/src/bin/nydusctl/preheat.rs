@@ -184,7 +184,8 @@ fn describe(report: &Report) -> String {
             format!("{}{role}", state(&node.state)),
         ]
     };
-    let (url, size) = (terminal::escape(&report.url), Size(report.size));
+    let url = terminal::escape(&report.url);
+    let size = Size(report.size);
     let rows: Vec<_> = nodes.iter().map(row).collect();
     format!(
         "{url}: {size}, on {} of {} nodes\n{}",

@@ -51,7 +51,8 @@ pub(super) async fn run(
     }: Options,
     raw: bool,
 ) -> anyhow::Result<()> {
-    let (mirror, mut found) = (place.mirror()?, Vec::new());
+    let mirror = place.mirror()?;
+    let mut found = Vec::new();
     let real = path
         .canonicalize()
         .with_context(|| format!("could not read {}", path.display()))?;
@@ -68,7 +69,9 @@ pub(super) async fn run(
         &mut Vec::new(),
         &mut found,
     )?;
-    let (total, mut done, mut meter) = (found.iter().map(|(file, _)| file.size).sum(), 0, Meter::new("hashed"));
+    let total = found.iter().map(|(file, _)| file.size).sum();
+    let mut done = 0;
+    let mut meter = Meter::new("hashed");
     for (file, path) in found.iter_mut().filter(|(file, _)| file.size > 0) {
         let hashed = crate::get::hash(path, |bytes| {
             done += bytes;
@@ -85,21 +88,17 @@ pub(super) async fn run(
         .iter()
         .filter_map(|(file, path)| Some((file.sha256.clone()?, (path.clone(), file.size))))
         .collect();
-    let (files, expires) = (
-        found.into_iter().map(|(file, _)| file).collect(),
-        mirror::end_of(&ttl).map_err(anyhow::Error::msg)?,
-    );
-    let (put, mut retries, held) = (
-        Put {
-            name,
-            is_file,
-            files,
-            expires,
-            replicas,
-        },
-        Retries::new(),
-        Cell::new(None),
-    );
+    let files = found.into_iter().map(|(file, _)| file).collect();
+    let expires = mirror::end_of(&ttl).map_err(anyhow::Error::msg)?;
+    let put = Put {
+        name,
+        is_file,
+        files,
+        expires,
+        replicas,
+    };
+    let mut retries = Retries::new();
+    let held = Cell::new(None);
     let item = loop {
         match attempt(&mirror, &put, &by_hash, &held).await {
             Ok(item) => break item,
@@ -131,7 +130,8 @@ fn walk(
     above: &mut Vec<(u64, u64)>,
     found: &mut Vec<(File, PathBuf)>,
 ) -> anyhow::Result<()> {
-    let (unreadable, shown) = (|| format!("could not read {}", path.display()), path.display());
+    let unreadable = || format!("could not read {}", path.display());
+    let shown = path.display();
     let metadata = path.metadata().with_context(unreadable)?;
     ensure!(
         found.len() < MAX_FILES,
@@ -155,7 +155,8 @@ fn walk(
         !above.contains(&(metadata.dev(), metadata.ino())),
         "{shown} is a link to a directory above it; leave it out"
     );
-    let (prefix, before) = (if name.is_empty() { name } else { name + "/" }, found.len());
+    let prefix = if name.is_empty() { name } else { name + "/" };
+    let before = found.len();
     above.push((metadata.dev(), metadata.ino()));
     for entry in path
         .read_dir()
@@ -203,11 +204,9 @@ async fn attempt(
     let uploads = futures::stream::iter(missing).map(Ok).try_for_each_concurrent(
         CONCURRENCY,
         async |(sha256, offset, (path, size))| {
-            let ((file, now), size, sent) = (
-                input::open(path).with_context(|| format!("could not read {}", path.display()))?,
-                *size,
-                sent.clone(),
-            );
+            let (file, now) = input::open(path).with_context(|| format!("could not read {}", path.display()))?;
+            let size = *size;
+            let sent = sent.clone();
             ensure!(
                 now == size,
                 "{} has changed meanwhile; upload it when it is complete",
@@ -228,7 +227,8 @@ async fn attempt(
             Ok(())
         },
     );
-    let (mut uploads, mut meter) = (std::pin::pin!(uploads), Meter::new("uploaded"));
+    let mut uploads = std::pin::pin!(uploads);
+    let mut meter = Meter::new("uploaded");
     loop {
         match tokio::time::timeout(Duration::from_millis(100), &mut uploads).await {
             Ok(uploaded) => break uploaded?,

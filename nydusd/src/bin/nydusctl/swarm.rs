@@ -138,10 +138,8 @@ fn status(diagnosis: Option<&Diagnosis>) -> String {
 fn peers(peers: &[Peer]) -> String {
     let mut out = format!("{:<54} {:<24} {:<9} {:>5} ZONE", "PEER", "ADDRESS", "STANDING", "BOOT");
     for peer in peers {
-        let (own, zone) = (
-            if peer.own { " (this node)" } else { "" },
-            if peer.zone.is_empty() { "-" } else { &peer.zone },
-        );
+        let own = if peer.own { " (this node)" } else { "" };
+        let zone = if peer.zone.is_empty() { "-" } else { &peer.zone };
         let _ = write!(
             out,
             "\n{:<54} {:<24} {:<9} {:>5} {zone}{own}",
@@ -154,7 +152,8 @@ fn peers(peers: &[Peer]) -> String {
 fn blobs(blobs: &[Blob]) -> String {
     let mut out = format!("{:<71} {:>12} {:>12} VERIFIED", "DIGEST", "STORED", "SIZE");
     for blob in blobs {
-        let (stored, size) = (megabytes(blob.stored_bytes), megabytes(blob.size));
+        let stored = megabytes(blob.stored_bytes);
+        let size = megabytes(blob.size);
         let _ = write!(
             out,
             "\n{:<71} {stored:>12} {size:>12} {}",

@@ -172,10 +172,8 @@ fn draw(sample: &Sample, earlier: Option<&Cluster>, most: usize) -> String {
     let unknown = |known: Option<String>| known.unwrap_or_else(|| "-".into());
     let images = images.iter().map(|(image, cached)| {
         let complete = image.complete.map(|is| if is { "yes" } else { "no" }.to_owned());
-        let (size, containers) = (
-            image.size.map(|size| Size(size).to_string()),
-            image.containers.map(|it| it.to_string()),
-        );
+        let size = image.size.map(|size| Size(size).to_string());
+        let containers = image.containers.map(|it| it.to_string());
         [
             unknown(size),
             Size(*cached).to_string(),
@@ -243,10 +241,8 @@ fn draw_cluster(cluster: &Cluster, earlier: Option<&Cluster>, reads_fail: bool, 
     } else {
         String::new()
     };
-    let (share, [served, cache, peers, origin, saved]) = (
-        percent(*saved, *served),
-        [served, cache, peers, origin, saved].map(|bytes| Size(*bytes)),
-    );
+    let share = percent(*saved, *served);
+    let [served, cache, peers, origin, saved] = [served, cache, peers, origin, saved].map(|bytes| Size(*bytes));
     let head = format!(
         "{verdict}: {up} of {} up{unasked}\nServed {served}, saved {saved} ({share} %)\nFrom cache {cache}, peers {peers}, origin {origin}",
         count(nodes.len() as u64, "node")
@@ -260,10 +256,8 @@ fn draw_cluster(cluster: &Cluster, earlier: Option<&Cluster>, reads_fail: bool, 
         } else {
             "-".into()
         };
-        let (from, priority) = (
-            if it.reads_origin { "origin" } else { "peers" },
-            if it.is_prefetch { "prefetch" } else { "demand" },
-        );
+        let from = if it.reads_origin { "origin" } else { "peers" };
+        let priority = if it.is_prefetch { "prefetch" } else { "demand" };
         [
             name(it.node),
             held,
@@ -279,7 +273,8 @@ fn draw_cluster(cluster: &Cluster, earlier: Option<&Cluster>, reads_fail: bool, 
             .iter()
             .find(|(node, _)| *node == 0)
             .map_or(0, |(_, bytes)| percent(*bytes, item.size));
-        let (size, partly) = (Size(item.size).to_string(), item.held.len() - whole);
+        let size = Size(item.size).to_string();
+        let partly = item.held.len() - whole;
         [
             size,
             whole.to_string(),

@@ -64,7 +64,8 @@ impl BlobCache {
         unlisted: u64,
         donations: &Donations,
     ) -> io::Result<u64> {
-        let (before, mut gone) = (file.allocated()?, ranges::merge(absent));
+        let before = file.allocated()?;
+        let mut gone = ranges::merge(absent);
         let slots = layouts
             .iter()
             .flat_map(|layout| layout.chunks().iter().zip(layout.slots()));

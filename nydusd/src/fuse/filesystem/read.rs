@@ -28,7 +28,8 @@ impl Filesystem {
         buffer: &mut [u8],
         may_wait: impl FnOnce(Duration, bool) -> bool,
     ) -> Option<Result<usize, FsError>> {
-        let (table, began) = (self.namespace.table(), Instant::now());
+        let table = self.namespace.table();
+        let began = Instant::now();
         let Some(Node::Image(_, instance, ino)) = table.node(read.node) else {
             return Some(Err(if table.is_lost(read.node) {
                 FsError::lost()
@@ -42,7 +43,9 @@ impl Filesystem {
             Ok(0) => {}
             Ok(bytes) => instance.counters().read(ino, *bytes as u64, began.elapsed()),
             Err(error) => {
-                let (mountpoint, offset, size) = (instance.mountpoint(), read.offset, read.size);
+                let mountpoint = instance.mountpoint();
+                let offset = read.offset;
+                let size = read.size;
                 instance
                     .events()
                     .push_failure(mountpoint, error.cause(), error.to_string());
@@ -93,7 +96,9 @@ impl Filesystem {
         if range.start == 0 {
             loaded.prefetcher.on_open(ino);
         }
-        let (runs, mut may_wait, mut filled) = (runs(&loaded, ino, range.clone())?, Some(may_wait), 0_usize);
+        let runs = runs(&loaded, ino, range.clone())?;
+        let mut may_wait = Some(may_wait);
+        let mut filled = 0_usize;
         for (blob, plain) in &runs {
             let end = filled.saturating_add(usize::try_from(plain.end - plain.start).unwrap_or(usize::MAX));
             let part = buffer.get_mut(filled..end).ok_or(FsError::Range)?;
@@ -123,7 +128,8 @@ fn are_local(runs: &[Run<'_>]) -> bool {
 /// Maps a range of a file, clipped to its size, to ranges of blobs.
 fn runs(loaded: &Loaded, ino: Ino, range: Range<u64>) -> Result<Vec<Run<'_>>, FsError> {
     let end = range.end.min(loaded.bootstrap.attr(ino)?.size);
-    let (mut runs, mut at) = (Vec::<Run<'_>>::new(), range.start);
+    let mut runs = Vec::<Run<'_>>::new();
+    let mut at = range.start;
     if at >= end {
         return Ok(runs);
     }

@@ -8,10 +8,8 @@ use crate::fuse::inodes::{NodeId, ROOT, USERNS};
 use crate::fuse::namespace::ImageRef;
 
 pub(super) fn stat_of(instance: ImageRef<'_>, node: NodeId, attr: &Attr) -> stat64 {
-    let (uid, gid) = (
-        attr.uid.unwrap_or(instance.owner().0),
-        attr.gid.unwrap_or(instance.owner().1),
-    );
+    let uid = attr.uid.unwrap_or(instance.owner().0);
+    let gid = attr.gid.unwrap_or(instance.owner().1);
     let (uid, gid) = instance
         .owners
         .map_or((uid, gid), |owners| (owners.user(uid), owners.group(gid)));

@@ -69,7 +69,8 @@ impl Shared {
     /// Returns, for each read whose reader has a signal, whether the reader is dying.
     fn dying(&self) -> HashMap<u64, Option<bool>> {
         let state = lock(&self.waiting);
-        let (signalled, mut overdue) = (state.0.signalled(), state.0.overdue(Instant::now()));
+        let signalled = state.0.signalled();
+        let mut overdue = state.0.overdue(Instant::now());
         drop(state);
         let mut threads = HashMap::new();
         overdue.retain(|read| *threads.entry(read.thread).or_insert_with(|| sleeps_dying(read.thread)));

@@ -108,7 +108,8 @@ impl Shared {
 
 impl Worker {
     fn new(shared: Arc<Shared>) -> io::Result<Self> {
-        let (rest, reply) = (Buffer::new(shared.buffer)?, Buffer::new(shared.buffer)?);
+        let rest = Buffer::new(shared.buffer)?;
+        let reply = Buffer::new(shared.buffer)?;
         if let Err(error) = reply.pin_written() {
             tracing::debug!(%error, "cannot lock the reply buffer in memory");
         }
@@ -122,7 +123,8 @@ impl Worker {
 
     fn run(mut self) {
         let shared = self.shared.clone();
-        let (mut request, mut own) = ([0; REQUEST], None);
+        let mut request = [0; REQUEST];
+        let mut own = None;
         loop {
             let job = lock(&shared.jobs).pop_front();
             if let Some(job) = job {
@@ -194,7 +196,8 @@ impl Worker {
                     self.shared.spawn();
                 }
                 if poisoned {
-                    let (node, opcode) = (header.nodeid, header.opcode);
+                    let node = header.nodeid;
+                    let opcode = header.opcode;
                     tracing::error!(node, opcode, "FUSE request crashed nydusd repeatedly; failing it");
                     self.shared.reply(header.unique, Err(FAILED));
                 } else if self.answer(&slot, &mut request, header.len as usize, true) == Outcome::Parked {

@@ -115,7 +115,8 @@ pub(crate) async fn peek(BlobRange { blob, plain }: &BlobRange) -> Option<Vec<u8
         .await
         .ok()
         .filter(|cached| cached.layout.outside(plain).is_none())?;
-    let (pin, mut fetched) = (cached.pin(plain), ChunkBytes::new());
+    let pin = cached.pin(plain);
+    let mut fetched = ChunkBytes::new();
     for at in pin.chunks() {
         match cached.claim(at, &DemandSignal::default()) {
             ClaimResult::Ready => {}

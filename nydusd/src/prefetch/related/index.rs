@@ -74,8 +74,11 @@ pub(super) struct Index {
 impl Index {
     /// Walks the tree. Blocks.
     pub(super) fn of(bootstrap: &Bootstrap<Vec<u8>>) -> Result<Self, FormatError> {
-        let (mut index, root, mut left) = (Self::default(), bootstrap.root(), MAX_ENTRIES);
-        let (mut todo, mut seen) = (VecDeque::from([(root, root, false)]), HashSet::from([root]));
+        let mut index = Self::default();
+        let root = bootstrap.root();
+        let mut left = MAX_ENTRIES;
+        let mut todo = VecDeque::from([(root, root, false)]);
+        let mut seen = HashSet::from([root]);
         while let Some((directory, package, is_bin)) = todo.pop_front() {
             for entry in bootstrap.entries(directory, 0)?.take(left) {
                 let entry = entry?;

@@ -11,7 +11,8 @@ use super::*;
 #[test]
 fn reads_match_and_fetch_once() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = Sample::small();
     let blob = fixture.open(&sample);
     assert_eq!(fixture.requests(), 0, "opening sends no request");
     assert!(!blob.is_ready(0..1));
@@ -29,11 +30,9 @@ fn reads_match_and_fetch_once() {
 fn route_serves_misses() {
     use nydus_registry::memory::{Fault, Memory};
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample, memory) = (
-        Fixture::new(dir.path(), exact(), Fake::default()),
-        Sample::small(),
-        Memory::new(),
-    );
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = Sample::small();
+    let memory = Memory::new();
     memory.insert(sample.info.id.clone(), sample.stored.clone());
     memory.inject([Fault::WrongByte(3), Fault::None, Fault::Fail]);
     let blob = fixture
@@ -68,7 +67,8 @@ fn released_interface_fills_cache_file() {
 
     use crate::store::{Hint, PrefetchOptions, prefetch};
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = Sample::small();
     let blob = fixture.open(&sample);
     let options = PrefetchOptions {
         threads: 1,
@@ -101,7 +101,8 @@ fn released_interface_fills_cache_file() {
 #[test]
 fn padding_is_zeros_and_gaps_fail() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = Sample::small();
     // Chunk 1 has 100 bytes at 4096; the image does not know chunk 2 at 8192.
     let mut chunks = sample.chunks.clone();
     chunks.remove(2);
@@ -126,7 +127,8 @@ fn concurrent_readers_share_fetch() {
         gate: Some(Semaphore::new(0)),
         ..Fake::default()
     };
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), fake), Sample::small());
+    let fixture = Fixture::new(dir.path(), exact(), fake);
+    let sample = Sample::small();
     let blob = fixture.open(&sample);
     std::thread::scope(|scope| {
         for _ in 0..12 {
@@ -141,7 +143,8 @@ fn concurrent_readers_share_fetch() {
 #[test]
 fn failures_are_not_cached() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = Sample::small();
     let blob = fixture.open(&sample);
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Fail];
     assert!(
@@ -154,7 +157,8 @@ fn failures_are_not_cached() {
 fn corrupt_chunk_is_refetched_without_mirrors() {
     for fault in [Fault::Wrong, Fault::Short] {
         let dir = tempfile::tempdir().unwrap();
-        let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
+        let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+        let sample = Sample::small();
         let blob = fixture.open(&sample);
         *fixture.fake.faults.lock().unwrap() = vec![fault];
         sample.check(&blob, 8192..8200);
@@ -174,17 +178,15 @@ fn corrupt_chunk_is_refetched_without_mirrors() {
 #[test]
 fn corrupt_chunk_fails_alone_and_recovers() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (
-        Fixture::new(
-            dir.path(),
-            Options {
-                amplify: 1 << 20,
-                ..exact()
-            },
-            Fake::default(),
-        ),
-        Sample::small(),
+    let fixture = Fixture::new(
+        dir.path(),
+        Options {
+            amplify: 1 << 20,
+            ..exact()
+        },
+        Fake::default(),
     );
+    let sample = Sample::small();
     let blob = fixture.open(&sample);
     let mut bad = sample.stored.to_vec();
     bad[sample.chunks[4].stored.start as usize + 3] ^= 1;
@@ -209,7 +211,8 @@ fn corrupt_chunk_fails_alone_and_recovers() {
 #[test]
 fn deadlines_are_per_image() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = Sample::small();
     fixture.serve(&sample);
     let short = Options {
         deadline: Duration::from_millis(50),
@@ -234,7 +237,8 @@ fn read_after_timeout_succeeds() {
         deadline: Duration::from_millis(50),
         ..exact()
     };
-    let (fixture, sample) = (Fixture::new(dir.path(), options, Fake::default()), Sample::small());
+    let fixture = Fixture::new(dir.path(), options, Fake::default());
+    let sample = Sample::small();
     let blob = fixture.open(&sample);
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Hang];
     assert!(matches!(blob.get(0..1), Err(ReadError::Deadline { .. })));
@@ -244,7 +248,8 @@ fn read_after_timeout_succeeds() {
 #[test]
 fn cancelled_read_releases_claim_and_pin() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = Sample::small();
     let blob = fixture.open(&sample);
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Hang];
     let first = fixture.runtime().spawn({
@@ -269,12 +274,16 @@ fn cancelled_read_releases_claim_and_pin() {
 #[test]
 fn lazy_table_is_retried() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = Sample::small();
     let asked = Arc::new(std::sync::atomic::AtomicUsize::new(0));
-    let (count, table, id) = (asked.clone(), sample.table(), sample.info.id.clone());
+    let count = asked.clone();
+    let table = sample.table();
+    let id = sample.info.id.clone();
     let lazy = Table::Lazy(Box::new(move || {
         let n = count.fetch_add(1, Ordering::SeqCst);
-        let (table, blob) = (table.clone(), id.clone());
+        let table = table.clone();
+        let blob = id.clone();
         Box::pin(async move {
             match n {
                 0 => Err(ReadError::TableSource {
@@ -297,7 +306,8 @@ fn lazy_table_is_retried() {
 #[test]
 fn inconsistent_tables_are_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = Sample::small();
     let refused = |change: &dyn Fn(&mut Vec<Chunk>)| {
         let mut chunks = sample.chunks.clone();
         change(&mut chunks);
@@ -341,7 +351,8 @@ fn unchecked_chunks_are_verified_later() {
 #[test]
 fn removal_spares_open_blobs() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = Sample::small();
     let blob = fixture.open(&sample);
     sample.check(&blob, 0..sample.len());
     fixture

@@ -55,7 +55,8 @@ fn large() -> Sample {
 #[test]
 fn full_disk_serves_from_memory() {
     let Some(disk) = Tmpfs::new("size=512k") else { return };
-    let (fixture, sample) = (Fixture::new(&disk.path(), exact(), Fake::default()), large());
+    let fixture = Fixture::new(&disk.path(), exact(), Fake::default());
+    let sample = large();
     let blob = fixture.open(&sample);
     for _ in 0..2 {
         for at in (0..sample.len()).step_by(30_000) {
@@ -80,7 +81,8 @@ fn full_disk_serves_from_memory() {
 #[test]
 fn read_only_disk_serves_from_memory() {
     let Some(disk) = Tmpfs::new("size=64m") else { return };
-    let (fixture, sample) = (Fixture::new(&disk.path(), exact(), Fake::default()), large());
+    let fixture = Fixture::new(&disk.path(), exact(), Fake::default());
+    let sample = large();
     // The remount requires that no file is open for writing.
     disk.remount("ro");
     let blob = fixture.open(&sample);
@@ -99,7 +101,8 @@ fn read_only_disk_serves_from_memory() {
 fn truncated_file_is_refetched() {
     for cut in [0, 1, 5000, 200_000] {
         let dir = tempfile::tempdir().unwrap();
-        let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
+        let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+        let sample = large();
         let blob = fixture.open(&sample);
         sample.check(&blob, 0..sample.chunks[9].plain.end);
         let path = dir.path().join(&blob.file_names()[0]);
@@ -154,7 +157,8 @@ fn foreign_writes_are_detected() {
     for (what, damage, lost) in damages {
         for found_by_a_writer in [false, true] {
             let dir = tempfile::tempdir().unwrap();
-            let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
+            let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+            let sample = large();
             let blob = fixture.open(&sample);
             let known = if found_by_a_writer {
                 0..sample.chunks[18].plain.end
@@ -187,7 +191,8 @@ fn foreign_writes_are_detected() {
 #[test]
 fn zeroed_blocks_are_not_served() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = large();
     let blob = fixture.open(&sample);
     sample.check(&blob, 0..sample.len());
     let file = std::fs::OpenOptions::new()
@@ -252,7 +257,8 @@ fn long_blob_ids_are_cached() {
 #[test]
 fn deleted_file_keeps_serving() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = Sample::small();
     let blob = fixture.open(&sample);
     sample.check(&blob, 0..5000);
     for entry in std::fs::read_dir(dir.path()).unwrap() {

@@ -130,7 +130,8 @@ fn shrink(fixture: &Fixture, mounts: &Mounts, chunks: u64) {
 
 #[test]
 fn working_set_above_quota_is_refetched() {
-    let ((dir, fixture), sample) = (start(), sample(1, 40));
+    let (dir, fixture) = start();
+    let sample = sample(1, 40);
     fixture.limit(quota(20 * CHUNK), &Mounts::default().with(&sample, true));
     let blob = fixture.open(&sample);
     for chunk in sample.chunks.iter().cycle().take(120) {
@@ -148,7 +149,9 @@ fn working_set_above_quota_is_refetched() {
 
 #[test]
 fn unused_go_first_then_oldest() {
-    let ((_dir, fixture), used, unused) = (start(), sample(1, 12), sample(2, 6));
+    let (_dir, fixture) = start();
+    let used = sample(1, 12);
+    let unused = sample(2, 6);
     let mounts = Mounts::default().with(&used, true).with(&unused, false);
     let blob = fixture.fill(&used);
     read(&used, &blob, 0..4);
@@ -165,7 +168,8 @@ fn unused_go_first_then_oldest() {
 
 #[test]
 fn mirrored_chunks_go_first_among_oldest() {
-    let ((_dir, fixture), sample) = (start(), sample(1, 16));
+    let (_dir, fixture) = start();
+    let sample = sample(1, 16);
     let blob = fixture.open(&sample);
     read(&sample, &blob, 0..8);
     read(&sample, &blob, 8..16);
@@ -179,12 +183,15 @@ fn mirrored_chunks_go_first_among_oldest() {
 
 #[test]
 fn chunks_without_source_stay() {
-    let ((_dir, fixture), stranded, other) = (start(), sample(1, 8), sample(2, 8));
+    let (_dir, fixture) = start();
+    let stranded = sample(1, 8);
+    let other = sample(2, 8);
     let mounts = Mounts::default()
         .with(&stranded, true)
         .with(&other, true)
         .failing(&stranded);
-    let (old, new) = (fixture.fill(&stranded), fixture.fill(&other));
+    let old = fixture.fill(&stranded);
+    let new = fixture.fill(&other);
     fixture.limit(quota(4 * CHUNK), &mounts);
     fixture.settle();
     assert!(ready(&new).is_empty());
@@ -200,9 +207,11 @@ fn chunks_without_source_stay() {
 
 #[test]
 fn quota_below_pinned_chunks_keeps_them() {
-    let ((dir, fixture), sample) = (start(), sample(1, 12));
+    let (dir, fixture) = start();
+    let sample = sample(1, 12);
     let blob = fixture.fill(&sample);
-    let (pin, mut buf) = (blob.view().pin(&(0..6 * CHUNK)), vec![0; 6 * CHUNK as usize]);
+    let pin = blob.view().pin(&(0..6 * CHUNK));
+    let mut buf = vec![0; 6 * CHUNK as usize];
     fixture.limit(quota(2 * CHUNK), &Mounts::default().with(&sample, true));
     fixture.settle();
     assert!(ready(&blob).len() == 6 && allocated(dir.path()) < 7 * CHUNK);
@@ -214,7 +223,9 @@ fn quota_below_pinned_chunks_keeps_them() {
 
 #[test]
 fn quota_zero_caches_nothing() {
-    let ((dir, fixture), old, new) = (start(), sample(1, 4), sample(2, 4));
+    let (dir, fixture) = start();
+    let old = sample(1, 4);
+    let new = sample(2, 4);
     let blob = fixture.fill(&old);
     fixture.end(vec![blob]);
     let fixture = Fixture::new(dir.path(), exact(), Fake::default());
@@ -232,7 +243,9 @@ fn quota_zero_caches_nothing() {
 
 #[test]
 fn closed_files_lose_their_last_chunks() {
-    let ((dir, fixture), old, new) = (start(), sample(1, 10), sample(2, 10));
+    let (dir, fixture) = start();
+    let old = sample(1, 10);
+    let new = sample(2, 10);
     let blobs = vec![fixture.fill(&new), fixture.fill(&old)];
     read(&new, &blobs[0], 0..1);
     // A blob of a directory backend, which may share the directory.
@@ -281,13 +294,12 @@ fn unaligned_chunks_free_their_blocks() {
 
 #[test]
 fn files_of_upstream_get_no_holes() {
-    let ((dir, fixture), sample) = (start(), sample(1, 8));
+    let (dir, fixture) = start();
+    let sample = sample(1, 8);
     let blob = fixture.fill(&sample);
     let data = dir.path().join(&blob.file_names()[0]);
-    let (upstream, its_map) = (
-        std::fs::File::open(&data).unwrap(),
-        data.with_extension("data.chunk_map"),
-    );
+    let upstream = std::fs::File::open(&data).unwrap();
+    let its_map = data.with_extension("data.chunk_map");
     std::fs::write(&its_map, "bitmap").unwrap();
     shrink(&fixture, &Mounts::default().with(&sample, true), 6);
     let mut bytes = vec![0; sample.plain.len()];
@@ -301,7 +313,9 @@ fn shares_give_way_to_other_programs() {
     // The working minimum is 10 chunks.
     let Some(disk) = Tmpfs::new("size=32000k") else { return };
     let fixture = Fixture::new(&disk.path().join("cache"), exact(), Fake::default());
-    let (used, unused, stranded) = (sample(1, 40), sample(2, 10), sample(3, 20));
+    let used = sample(1, 40);
+    let unused = sample(2, 10);
+    let stranded = sample(3, 20);
     let mounts = Mounts::default()
         .with(&used, true)
         .with(&unused, false)
@@ -360,7 +374,8 @@ fn shares_give_way_to_other_programs() {
 #[test]
 fn full_disk_keeps_recent_chunks() {
     let Some(disk) = Tmpfs::new("size=1m") else { return };
-    let (fixture, sample) = (Fixture::new(&disk.path(), exact(), Fake::default()), sample(1, 40));
+    let fixture = Fixture::new(&disk.path(), exact(), Fake::default());
+    let sample = sample(1, 40);
     fixture.limit(Limits::NONE, &Mounts::default().with(&sample, true));
     let blob = fixture.fill(&sample);
     wait::until("the last chunk is cached", || {
@@ -372,7 +387,8 @@ fn full_disk_keeps_recent_chunks() {
 
 #[test]
 fn deleted_directory_is_released_and_recreated() {
-    let (parent, sample) = (tempfile::tempdir().unwrap(), sample(1, 8));
+    let parent = tempfile::tempdir().unwrap();
+    let sample = sample(1, 8);
     let dir = parent.path().join("cache");
     let fixture = Fixture::new(&dir, exact(), Fake::default());
     fixture.limit(Limits::NONE, &Mounts::default().with(&sample, true));
@@ -390,7 +406,9 @@ fn deleted_directory_is_released_and_recreated() {
 
 #[test]
 fn daemons_share_quota_and_order() {
-    let ((dir, idle), unused, used) = (start(), sample(1, 16), sample(2, 16));
+    let (dir, idle) = start();
+    let unused = sample(1, 16);
+    let used = sample(2, 16);
     let busy = Fixture::new(dir.path(), exact(), Fake::default());
     idle.limit(quota(24 * CHUNK), &Mounts::default().with(&unused, false));
     let old = idle.fill(&unused);
@@ -420,7 +438,8 @@ fn daemons_share_quota_and_order() {
 
 #[test]
 fn bulk_prefetch_ends_before_evicting_itself() {
-    let ((_dir, fixture), sample) = (start(), sample(1, 40));
+    let (_dir, fixture) = start();
+    let sample = sample(1, 40);
     fixture.limit(quota(20 * CHUNK), &Mounts::default().with(&sample, false));
     let blob = fixture.open(&sample);
     let all = BlobRange {
@@ -441,7 +460,9 @@ fn bulk_prefetch_ends_before_evicting_itself() {
 
 #[test]
 fn verify_removes_silent_corruption() {
-    let ((dir, fixture), open, closed) = (start(), sample(1, 4), sample(2, 4));
+    let (dir, fixture) = start();
+    let open = sample(1, 4);
+    let closed = sample(2, 4);
     let blobs = vec![fixture.fill(&open), fixture.fill(&closed)];
     fixture.end(blobs);
     let fixture = Fixture::new(dir.path(), exact(), Fake::default());
@@ -473,7 +494,8 @@ fn verify_removes_silent_corruption() {
 
 #[test]
 fn readahead_stays_within_small_cache() {
-    let (dir, sample) = (tempfile::tempdir().unwrap(), sample(1, 120));
+    let dir = tempfile::tempdir().unwrap();
+    let sample = sample(1, 120);
     let fixture = Fixture::new(
         dir.path(),
         Options {
@@ -502,7 +524,8 @@ fn readahead_stays_within_small_cache() {
 fn lowered_quota_is_divided_among_daemons() {
     let dir = tempfile::tempdir().unwrap();
     let daemons = [1, 2, 3].map(|seed| {
-        let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), sample(seed, 10));
+        let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+        let sample = sample(seed, 10);
         (fixture.fill(&sample), Mounts::default().with(&sample, true), fixture)
     });
     daemons
@@ -520,7 +543,8 @@ fn lowered_quota_is_divided_among_daemons() {
 
 #[test]
 fn quota_zero_merges_small_requests() {
-    let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::new(1, &[500; 600]));
+    let dir = tempfile::tempdir().unwrap();
+    let sample = Sample::new(1, &[500; 600]);
     let fixture = Fixture::new(
         dir.path(),
         Options {

@@ -35,7 +35,8 @@ fn reopened(dir: &Path, sample: &Sample) -> (usize, u64, u64) {
 
 #[test]
 fn clean_exit_seals_cache() {
-    let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::small());
+    let dir = tempfile::tempdir().unwrap();
+    let sample = Sample::small();
     let (fixture, blob) = filled(dir.path(), &sample);
     fixture.end(vec![blob]);
     assert_eq!(reopened(dir.path(), &sample), (0, 0, 0));
@@ -45,7 +46,8 @@ fn clean_exit_seals_cache() {
 
 #[test]
 fn unmount_seals_cache() {
-    let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::small());
+    let dir = tempfile::tempdir().unwrap();
+    let sample = Sample::small();
     let (fixture, blob) = filled(dir.path(), &sample);
     drop(blob);
     // The seal runs in the background, and the runtime's shutdown waits for it.
@@ -55,7 +57,8 @@ fn unmount_seals_cache() {
 
 #[test]
 fn kill_costs_one_verification() {
-    let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::small());
+    let dir = tempfile::tempdir().unwrap();
+    let sample = Sample::small();
     let (fixture, blob) = filled(dir.path(), &sample);
     fixture.kill(vec![blob]);
     let fixture = Fixture::new(dir.path(), exact(), Fake::default());
@@ -74,7 +77,8 @@ fn kill_costs_one_verification() {
 
 #[test]
 fn seal_excludes_unverified_chunks() {
-    let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::small());
+    let dir = tempfile::tempdir().unwrap();
+    let sample = Sample::small();
     let (fixture, blob) = filled(dir.path(), &sample);
     fixture.kill(vec![blob]);
     let (data, _) = files(dir.path(), &sample);
@@ -125,7 +129,8 @@ fn modification_breaks_seal() {
         ("longer", |file, sample| file.set_len(sample.len() + 4096).unwrap(), 0),
     ];
     for (what, damage, fetched) in damages {
-        let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::small());
+        let dir = tempfile::tempdir().unwrap();
+        let sample = Sample::small();
         let (fixture, blob) = filled(dir.path(), &sample);
         fixture.end(vec![blob]);
         let (data, _) = files(dir.path(), &sample);
@@ -136,7 +141,8 @@ fn modification_breaks_seal() {
 
 #[test]
 fn chunk_map_is_compacted() {
-    let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::new(2, &[10; 400]));
+    let dir = tempfile::tempdir().unwrap();
+    let sample = Sample::new(2, &[10; 400]);
     let (_, map) = files(dir.path(), &sample);
     let mut largest = 0;
     for round in 0..8 {
@@ -148,16 +154,15 @@ fn chunk_map_is_compacted() {
 
 #[test]
 fn files_of_other_blob_are_rejected() {
-    let (dir, one, two) = (
-        tempfile::tempdir().unwrap(),
-        Sample::small(),
-        Sample::new(8, &[4096, 100, 5000, 1, 70_000, 4096]),
-    );
+    let dir = tempfile::tempdir().unwrap();
+    let one = Sample::small();
+    let two = Sample::new(8, &[4096, 100, 5000, 1, 70_000, 4096]);
     for sample in [&one, &two] {
         let (fixture, blob) = filled(dir.path(), sample);
         fixture.end(vec![blob]);
     }
-    let ((data, map), (other_data, other_map)) = (files(dir.path(), &one), files(dir.path(), &two));
+    let (data, map) = files(dir.path(), &one);
+    let (other_data, other_map) = files(dir.path(), &two);
     std::fs::rename(&other_map, &map).unwrap();
     assert_eq!(
         reopened(dir.path(), &one),
@@ -170,14 +175,13 @@ fn files_of_other_blob_are_rejected() {
 
 #[test]
 fn damaged_map_costs_only_fetches() {
-    let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::new(5, &[4096, 100, 9000]));
+    let dir = tempfile::tempdir().unwrap();
+    let sample = Sample::new(5, &[4096, 100, 9000]);
     let (fixture, blob) = filled(dir.path(), &sample);
     fixture.end(vec![blob]);
     let (data, map) = files(dir.path(), &sample);
-    let (bytes, time) = (
-        std::fs::read(&map).unwrap(),
-        std::fs::metadata(&data).unwrap().modified().unwrap(),
-    );
+    let bytes = std::fs::read(&map).unwrap();
+    let time = std::fs::metadata(&data).unwrap().modified().unwrap();
     for at in (0..bytes.len()).step_by(5) {
         for cut in [false, true] {
             let mut bad = bytes.clone();
@@ -212,10 +216,8 @@ fn mixed_file_versions_read_correctly() {
     let mut sealed_rounds = 0;
     for seed in 0..25 {
         let mut rng = Rng::new(seed);
-        let (dir, sample) = (
-            tempfile::tempdir().unwrap(),
-            Sample::new(seed, &[3000, 4096, 10, 20_000, 8192, 77]),
-        );
+        let dir = tempfile::tempdir().unwrap();
+        let sample = Sample::new(seed, &[3000, 4096, 10, 20_000, 8192, 77]);
         let (data, map) = files(dir.path(), &sample);
         let mut states: Vec<DiskState> = Vec::new();
         for _ in 0..6 {
@@ -243,10 +245,8 @@ fn mixed_file_versions_read_correctly() {
                 fixture.kill(vec![blob]);
             }
             if !states.is_empty() && rng.below(3) > 0 {
-                let (one, two) = (
-                    rng.below(states.len() as u64) as usize,
-                    rng.below(states.len() as u64) as usize,
-                );
+                let one = rng.below(states.len() as u64) as usize;
+                let two = rng.below(states.len() as u64) as usize;
                 std::fs::write(&map, &states[two].map).unwrap();
                 let file = File::options().write(true).open(&data).unwrap();
                 file.set_len(0).unwrap();

@@ -30,7 +30,9 @@ fn campaign(seed: u64, options: Options, dir: &Path) {
     let begin = [0, sample.chunks[10].plain.start];
     std::thread::scope(|scope| {
         for thread in 0..6 {
-            let (mut rng, blobs, sample) = (Rng::new(seed * 31 + thread), &blobs, &sample);
+            let mut rng = Rng::new(seed * 31 + thread);
+            let blobs = &blobs;
+            let sample = &sample;
             scope.spawn(move || {
                 for _ in 0..60 {
                     let which = rng.below(2) as usize;
@@ -87,7 +89,8 @@ fn random_faults_with_readahead() {
 #[test]
 fn random_evictions_give_no_wrong_byte() {
     for seed in 200..206 {
-        let (dir, mut rng) = (tempfile::tempdir().unwrap(), Rng::new(seed));
+        let dir = tempfile::tempdir().unwrap();
+        let mut rng = Rng::new(seed);
         let sizes: Vec<usize> = (0..40).map(|_| 1 + rng.below(30_000) as usize).collect();
         let mut sample = Sample::new(seed, &sizes);
         // Without digests a hole is not recognized when it is read.
@@ -113,7 +116,9 @@ fn random_evictions_give_no_wrong_byte() {
             let begin = [0, sample.chunks[10].plain.start];
             std::thread::scope(|scope| {
                 let reader = |thread: u64| {
-                    let (mut rng, blobs, sample) = (Rng::new(seed * 31 + thread + evicted), &blobs, &sample);
+                    let mut rng = Rng::new(seed * 31 + thread + evicted);
+                    let blobs = &blobs;
+                    let sample = &sample;
                     scope.spawn(move || {
                         for _ in 0..60 {
                             let which = rng.below(2) as usize;

@@ -13,7 +13,8 @@ const MODULE: usize = MIB / 8 - 1;
 /// Opens a blob whose chunks are not compressed, and are never read.
 fn layout(fixture: &Fixture, sizes: &[usize]) -> Arc<BlobReader> {
     let mut sample = Sample::new(1, &vec![1; sizes.len()]);
-    let (mut plain, mut stored) = (0, 0);
+    let mut plain = 0;
+    let mut stored = 0;
     for (chunk, size) in sample.chunks.iter_mut().zip(sizes) {
         (chunk.plain, chunk.stored) = (plain..plain + *size as u64, stored..stored + *size as u64);
         (plain, stored) = (chunk.plain.end.next_multiple_of(4096), chunk.stored.end);
@@ -26,7 +27,8 @@ fn layout(fixture: &Fixture, sizes: &[usize]) -> Arc<BlobReader> {
 fn taken(sizes: &[usize], worth: u64, misses: &[usize]) -> Vec<Option<(usize, usize)>> {
     let dir = tempfile::tempdir().unwrap();
     let fixture = Fixture::new(dir.path(), exact(), Fake::default());
-    let (blob, neighbours) = (layout(&fixture, sizes), Neighbours::default());
+    let blob = layout(&fixture, sizes);
+    let neighbours = Neighbours::default();
     let ends = |chunks: Vec<usize>| (chunks[0], chunks[chunks.len() - 1]);
     misses
         .iter()

@@ -26,17 +26,15 @@ pub(super) fn of(fixture: &Fixture, urgency: Urgency) -> Vec<Range<u64>> {
 #[test]
 fn only_sequential_reads_trigger_readahead() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (
-        Fixture::new(
-            dir.path(),
-            Options {
-                readahead: 8,
-                ..exact()
-            },
-            Fake::default(),
-        ),
-        large(),
+    let fixture = Fixture::new(
+        dir.path(),
+        Options {
+            readahead: 8,
+            ..exact()
+        },
+        Fake::default(),
     );
+    let sample = large();
     let blob = fixture.open(&sample);
     for at in [3, 20, 11] {
         sample.check(&blob, sample.chunks[at].plain.clone());
@@ -80,17 +78,15 @@ fn demand_precedes_neighbours() {
         gate: Some(Semaphore::new(1)),
         ..Fake::default()
     };
-    let (fixture, sample) = (
-        Fixture::new(
-            dir.path(),
-            Options {
-                amplify: 300_000,
-                ..exact()
-            },
-            fake,
-        ),
-        large(),
+    let fixture = Fixture::new(
+        dir.path(),
+        Options {
+            amplify: 300_000,
+            ..exact()
+        },
+        fake,
     );
+    let sample = large();
     let blob = fixture.open(&sample);
     // The gate admits one request, which is enough for the read.
     sample.check(
@@ -114,7 +110,8 @@ fn demand_precedes_neighbours() {
 fn reader_takes_over_hung_prefetch() {
     for hang in [false, true] {
         let dir = tempfile::tempdir().unwrap();
-        let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
+        let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+        let sample = large();
         let blob = fixture.open(&sample);
         *fixture.fake.faults.lock().unwrap() = vec![if hang { Fault::Hang } else { Fault::Slow }];
         let ahead = fixture.runtime().spawn({
@@ -135,8 +132,10 @@ fn joining_raises_prefetch_priority() {
         gate: Some(Semaphore::new(0)),
         ..Fake::default()
     };
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), fake), large());
-    let (blob, _runtime) = (fixture.open(&sample), fixture.runtime().enter());
+    let fixture = Fixture::new(dir.path(), exact(), fake);
+    let sample = large();
+    let blob = fixture.open(&sample);
+    let _runtime = fixture.runtime().enter();
     let mut prefetches = [0, 5].map(|at| Box::pin(blob.prefetch(at..at + 1)));
     prefetches
         .iter_mut()
@@ -159,7 +158,8 @@ fn joining_raises_prefetch_priority() {
 #[test]
 fn bulk_is_ordered_and_bounded() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = large();
     let blob = fixture.open(&sample);
     let hint = |chunks: Range<usize>| BlobRange {
         blob: blob.fetcher.clone(),
@@ -193,7 +193,8 @@ fn bulk_is_ordered_and_bounded() {
 #[test]
 fn recorder_keeps_first_read_order() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = large();
     let blob = fixture.open(&sample);
     sample.check(&blob, sample.chunks[9].plain.clone());
     let reads = fixture.store.prefetcher.recorder.clone();
@@ -209,7 +210,8 @@ fn recorder_keeps_first_read_order() {
 #[test]
 fn bulk_stops_on_cancel_or_failures() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = large();
     let blob = fixture.open(&sample);
     let hints = vec![BlobRange {
         blob: blob.fetcher.clone(),
@@ -243,7 +245,8 @@ fn ignored_ranges_fetch_whole_blob() {
         ignores_ranges: true,
         ..Fake::default()
     };
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), fake), large());
+    let fixture = Fixture::new(dir.path(), exact(), fake);
+    let sample = large();
     let blob = fixture.open(&sample);
     sample.check(&blob, sample.chunks[9].plain.clone());
     fixture.settle();

@@ -23,7 +23,8 @@ fn contradicting(sample: &Sample) -> Sample {
 #[test]
 fn images_share_equal_chunks() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = Sample::small();
     let first = fixture
         .try_open(&sample, ChunkTable::new(sample.chunks[..5].to_vec()))
         .unwrap();
@@ -45,9 +46,11 @@ fn images_share_equal_chunks() {
 #[test]
 fn conflicting_images_are_isolated() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = Sample::small();
     let other = contradicting(&sample);
-    let (one, two) = (fixture.open(&sample), fixture.open(&other));
+    let one = fixture.open(&sample);
+    let two = fixture.open(&other);
     for _ in 0..2 {
         sample.check(&one, 0..sample.len());
         other.check(&two, 0..sample.len());
@@ -82,7 +85,8 @@ fn conflicting_records_are_replaced() {
 #[test]
 fn conflicting_records_are_replaced_while_open() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), Sample::small());
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = Sample::small();
     let other = contradicting(&sample);
     // Keeps the cache open, without the conflicting chunk.
     let bystander = fixture
@@ -164,11 +168,10 @@ fn chunk_in_memory_serves_no_other_image() {
 fn second_process_gets_separate_copy() {
     let dir = tempfile::tempdir().unwrap();
     let sample = Sample::small();
-    let (a, b) = (
-        Fixture::new(dir.path(), exact(), Fake::default()),
-        Fixture::new(dir.path(), exact(), Fake::default()),
-    );
-    let (one, two) = (a.open(&sample), b.open(&sample));
+    let a = Fixture::new(dir.path(), exact(), Fake::default());
+    let b = Fixture::new(dir.path(), exact(), Fake::default());
+    let one = a.open(&sample);
+    let two = b.open(&sample);
     sample.check(&one, 0..sample.len());
     sample.check(&two, 0..sample.len());
     assert!(two.file_names()[0].ends_with(".blob.data.1"), "{:?}", two.file_names());
@@ -192,10 +195,13 @@ fn second_process_gets_separate_copy() {
 
 #[test]
 fn successor_takes_back_its_separate_copy() {
-    let (dir, sample) = (tempfile::tempdir().unwrap(), Sample::small());
+    let dir = tempfile::tempdir().unwrap();
+    let sample = Sample::small();
     let start = || Fixture::new(dir.path(), exact(), Fake::default());
-    let (a, b) = (start(), start());
-    let (one, two) = (a.open(&sample), b.open(&sample));
+    let a = start();
+    let b = start();
+    let one = a.open(&sample);
+    let two = b.open(&sample);
     sample.check(&two, 0..sample.len());
     a.kill(vec![one]);
     // A real kill would not delete the copy.

@@ -32,7 +32,8 @@ fn advance(fixture: &Fixture, future: &mut (impl Future + Unpin)) {
 #[test]
 fn startup_is_ordered_and_counted() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = large();
     let blob = fixture.open(&sample);
     fixture.runtime().block_on(startup::stream(
         &chunks(&blob, [20, 3, 25, 2, 4]),
@@ -84,7 +85,8 @@ fn waiting_reader_throttles_prefetch() {
         amplify: 1 << 20,
         ..exact()
     };
-    let (fixture, sample) = (Fixture::new(dir.path(), options, gated()), large());
+    let fixture = Fixture::new(dir.path(), options, gated());
+    let sample = large();
     let blob = fixture.open(&sample);
     let mut buf = [0; 10];
     let mut reader = Box::pin(blob.read(&mut buf, 0));
@@ -106,11 +108,10 @@ fn waiting_reader_throttles_prefetch() {
 #[test]
 fn startup_follows_overtaking_reader() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (
-        Fixture::new(dir.path(), exact(), gated()),
-        Sample::new(5, &[1 << 20; 13]),
-    );
-    let (blob, forecast) = (fixture.open(&sample), &fixture.store.prefetcher.forecast);
+    let fixture = Fixture::new(dir.path(), exact(), gated());
+    let sample = Sample::new(5, &[1 << 20; 13]);
+    let blob = fixture.open(&sample);
+    let forecast = &fixture.store.prefetcher.forecast;
     let wanted = chunks(&blob, 0..12);
     let mut stream = Box::pin(startup::stream(&wanted, forecast, 0));
     advance(&fixture, &mut stream);
@@ -153,17 +154,15 @@ fn whole_pieces_limit_concurrency() {
 #[test]
 fn chunks_are_served_as_they_arrive() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (
-        Fixture::new(
-            dir.path(),
-            Options {
-                amplify: 1 << 20,
-                ..exact()
-            },
-            Fake::default(),
-        ),
-        large(),
+    let fixture = Fixture::new(
+        dir.path(),
+        Options {
+            amplify: 1 << 20,
+            ..exact()
+        },
+        Fake::default(),
     );
+    let sample = large();
     let blob = fixture.open(&sample);
     *fixture.fake.faults.lock().unwrap() = vec![Fault::Stall];
     let ahead = blob.clone();
@@ -181,17 +180,15 @@ fn chunks_are_served_as_they_arrive() {
 fn failed_attempt_is_never_served() {
     for has_digests in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        let (fixture, mut sample) = (
-            Fixture::new(
-                dir.path(),
-                Options {
-                    amplify: 4 << 20,
-                    ..exact()
-                },
-                Fake::default(),
-            ),
-            large(),
+        let fixture = Fixture::new(
+            dir.path(),
+            Options {
+                amplify: 4 << 20,
+                ..exact()
+            },
+            Fake::default(),
         );
+        let mut sample = large();
         sample
             .chunks
             .iter_mut()
@@ -206,10 +203,8 @@ fn failed_attempt_is_never_served() {
 #[test]
 fn startup_cap_counts_gaps() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (
-        Fixture::new(dir.path(), exact(), Fake::default()),
-        Sample::new(3, &[[10, 16_000]; 200].concat()),
-    );
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = Sample::new(3, &[[10, 16_000]; 200].concat());
     let blob = fixture.open(&sample);
     let bytes = |cap| {
         startup::plan(&chunks(&blob, (0..400).step_by(2)), cap)
@@ -224,8 +219,10 @@ fn startup_cap_counts_gaps() {
 #[test]
 fn related_files_respect_budget() {
     let dir = tempfile::tempdir().unwrap();
-    let (fixture, sample) = (Fixture::new(dir.path(), exact(), Fake::default()), large());
-    let (blob, budget) = (fixture.open(&sample), BUDGET * crate::fetch::MIN_WORTH);
+    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
+    let sample = large();
+    let blob = fixture.open(&sample);
+    let budget = BUDGET * crate::fetch::MIN_WORTH;
     let fetcher = RelatedFetcher::new(fixture.store.prefetcher.forecast.clone(), budget - (1 << 20));
     let range = |plain| BlobRange {
         blob: blob.fetcher.clone(),

@@ -246,7 +246,8 @@ mod tests {
             Arc::ptr_eq(&first.client, &get().client),
             "a response and an early cancel keep the pool"
         );
-        let (one, other) = (first.wait(limit), first.wait(limit));
+        let one = first.wait(limit);
+        let other = first.wait(limit);
         tokio::time::sleep(LONG_WAIT).await;
         drop(one);
         let second = get();

@@ -94,11 +94,9 @@ impl Resolver {
 
 impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
-        let (turn, reach, is_public_only) = (
-            self.turn.fetch_add(1, Ordering::Relaxed),
-            self.reach,
-            self.is_public_only,
-        );
+        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
+        let reach = self.reach;
+        let is_public_only = self.is_public_only;
         let is_remote_only = self.is_remote_only;
         Box::pin(async move {
             let all: Vec<SocketAddr> = look_up(name.as_str(), 0).await?;

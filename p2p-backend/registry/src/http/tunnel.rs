@@ -33,7 +33,8 @@ impl Http {
         if self.0.is_public_only || !self.0.options.reach.covers_url(url) {
             return Err(HttpError::Forbidden { host: authority(url) });
         }
-        let (proxy, limit) = (self.0.environment.proxy_for(url).zip(headers), self.timeouts().connect);
+        let proxy = self.0.environment.proxy_for(url).zip(headers);
+        let limit = self.timeouts().connect;
         let name = proxy.as_ref().map(|(proxy, _)| authority(proxy));
         let connecting = async {
             match proxy {

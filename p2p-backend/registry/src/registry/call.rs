@@ -157,7 +157,9 @@ impl Client {
     }
 
     async fn call_as(&self, login: &Login<'_>, call: &Call<'_>) -> Result<Response, RegistryError> {
-        let (mut bare, mut renewed, mut without) = (false, false, false);
+        let mut bare = false;
+        let mut renewed = false;
+        let mut without = false;
         for last in [false, false, true] {
             // A mirror may accept the mark without a token; if it does not, the token is requested again.
             let has_mark = !without && login.is_own() && self.mark().is_some();

@@ -428,7 +428,8 @@ mod tests {
 
         #[test]
         fn content_range_round_trips(first in 0..u64::MAX / 3, size in 1..u64::MAX / 3, more in 0..u64::MAX / 3) {
-            let (end, total) = (first + size, first + size + more);
+            let end = first + size;
+            let total = first + size + more;
             let map = headers(&[("content-range", &format!("bytes {first}-{}/{total}", end - 1))]);
             prop_assert_eq!(content_range(&map), Some((first..end, Some(total))));
         }

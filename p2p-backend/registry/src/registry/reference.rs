@@ -132,7 +132,8 @@ fn read(text: &str) -> Result<Reference, &'static str> {
         return Err("a repository has 255 characters at most");
     }
     let latest = (tag.is_none() && digest.is_none()).then_some("latest");
-    let (tag, digest) = (tag.or(latest).map(str::to_owned), digest.map(str::to_owned));
+    let tag = tag.or(latest).map(str::to_owned);
+    let digest = digest.map(str::to_owned);
     Ok(Reference {
         registry: registry.to_owned(),
         repository,

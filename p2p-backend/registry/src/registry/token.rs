@@ -329,7 +329,8 @@ impl Identity {
     }
 
     async fn read(&self, method: Method, response: Response) -> Result<Token, RegistryError> {
-        let (url, status) = (loggable(response.url()), response.status());
+        let url = loggable(response.url());
+        let status = response.status();
         let wait = retry_after(response.headers(), std::time::SystemTime::now());
         let (body, whole) = self.http.body(response).message(MAX_RESPONSE).await;
         if !status.is_success() {

@@ -341,7 +341,8 @@ impl Route {
         };
         // The known ones are still worth trying.
         let _late = timeout_at(deadline, alternatives.look_up(blob)).await;
-        let (mut seen, mut routes) = (vec![Place::Own], Vec::new());
+        let mut seen = vec![Place::Own];
+        let mut routes = Vec::new();
         while let Some(Place::Other(other)) = alternatives.next(blob, Avoid::Nothing, &seen) {
             routes.extend(other.route(&self.0.options, deadline).await.ok().cloned());
             seen.push(Place::Other(other));
@@ -359,7 +360,8 @@ impl Route {
         urgency: Urgency,
         is_valid: &(dyn Fn(&[u8]) -> bool + Sync),
     ) -> Result<Reply, SourceError> {
-        let (began, budget) = (Instant::now(), self.budget(urgency));
+        let began = Instant::now();
+        let budget = self.budget(urgency);
         let deadline = began + budget;
         let Some(alternatives) = &self.0.alternatives else {
             return self.request_own(blob, request, urgency, deadline).await;
@@ -373,7 +375,8 @@ impl Route {
             note(bytes);
             request.show(bytes);
         };
-        let (first, later) = (request.with_progress(&show), request.with_progress(&note));
+        let first = request.with_progress(&show);
+        let later = request.with_progress(&note);
         let attempt = |place: Place, is_first: bool| {
             let request = if is_first { &first } else { &later };
             async move {
@@ -392,7 +395,8 @@ impl Route {
             }
         };
 
-        let (mut started, mut running) = (Vec::new(), FuturesUnordered::new());
+        let mut started = Vec::new();
+        let mut running = FuturesUnordered::new();
         let mut lookup = std::pin::pin!(Fuse::terminated());
         let mut failure = None;
         let mut rejected = None;
@@ -463,7 +467,8 @@ mod tests {
     }
 
     fn route(own: &Config, listed: &Arc<Mutex<Vec<Alternative>>>, lookups: &Arc<Mutex<u32>>) -> Route {
-        let (listed, lookups) = (listed.clone(), lookups.clone());
+        let listed = listed.clone();
+        let lookups = lookups.clone();
         let source =
             CredentialSource::new(|| async { Ok(crate::Credential::Anonymous) }).with_alternatives(move || {
                 *lock(&lookups) += 1;

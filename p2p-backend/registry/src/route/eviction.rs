@@ -165,7 +165,8 @@ mod tests {
         .unwrap();
         let blob: BlobId = "b".parse().unwrap();
         let confirm = || {
-            let (route, blob) = (route.clone(), blob.clone());
+            let route = route.clone();
+            let blob = blob.clone();
             tokio::spawn(async move { (route.confirm(&blob).await.is_ok(), route.mirrored(&blob).await) })
         };
         assert_eq!(confirm().await.unwrap(), (false, Vec::new()));

@@ -35,7 +35,8 @@ impl Route {
         let Some(mirror) = healthy.find(|source| source.kind == super::source::Kind::Mirror) else {
             return Ok(None);
         };
-        let (client, method) = (&mirror.client, if body.is_some() { Method::PUT } else { Method::GET });
+        let client = &mirror.client;
+        let method = if body.is_some() { Method::PUT } else { Method::GET };
         let path = format!(
             "v2/{}/profiles/sha256:{}",
             name(&sources.repository)?,

@@ -233,7 +233,8 @@ async fn attempt(
     request: &SourceRequest<'_>,
     limit: Duration,
 ) -> (Result<Result<SourceResponse, RegistryError>, Elapsed>, Duration) {
-    let (began, mut asking) = (Instant::now(), pin!(source.send(repository, blob, request)));
+    let began = Instant::now();
+    let mut asking = pin!(source.send(repository, blob, request));
     let Some((range, priority)) = request.deferrable().filter(|_| source.is_mirror()) else {
         return (timeout(limit, asking).await, Duration::ZERO);
     };

@@ -51,7 +51,8 @@ struct Current {
 
 impl Sources {
     pub(super) fn open(backend: &Backend, route: &RouteOptions) -> Result<Self, SourceError> {
-        let (refuse, kind) = (SourceError::Config, backend.kind().name());
+        let refuse = SourceError::Config;
+        let kind = backend.kind().name();
         let wrong = |key: &str, error: &dyn std::fmt::Display| refuse(format!("backend `{kind}`: `{key}`: {error}"));
         let objects = Objects::of(backend).map_err(|(key, why)| wrong(key, &why))?;
         let config = &match backend {

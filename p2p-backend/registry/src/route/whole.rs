@@ -91,7 +91,8 @@ impl WholeBlob {
                     Ok(piece)
                 }
                 Err(source) => {
-                    let (advice, source) = (error::advice(&source), Box::new(source));
+                    let advice = error::advice(&source);
+                    let source = Box::new(source);
                     Err(SourceError::Unavailable {
                         place: self.route.place(),
                         blob: self.blob.clone(),

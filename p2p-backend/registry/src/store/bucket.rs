@@ -198,9 +198,12 @@ impl Bucket {
 
     /// Streams an object of `size` bytes in order. Several pieces are read at once, each with its own retries.
     pub fn pieces(&self, name: &str, size: u64) -> impl Stream<Item = Result<Bytes, StoreError>> + Send + use<> {
-        let (bucket, name) = (self.clone(), name.to_owned());
+        let bucket = self.clone();
+        let name = name.to_owned();
         let read = move |index: u64| {
-            let (bucket, name, start) = (bucket.clone(), name.clone(), index * PIECE);
+            let bucket = bucket.clone();
+            let name = name.clone();
+            let start = index * PIECE;
             async move { bucket.read(&name, start..size.min(start.saturating_add(PIECE))).await }
         };
         futures::stream::iter(0..size.div_ceil(PIECE))
@@ -254,7 +257,8 @@ impl Remote {
         &self,
         attempt: impl Fn() -> F,
     ) -> Result<T, RegistryError> {
-        let (mut left, mut backoff) = (self.retries, BACKOFF.0);
+        let mut left = self.retries;
+        let mut backoff = BACKOFF.0;
         loop {
             match attempt().await {
                 // S3 gives up on a slow upload with status 400.

@@ -219,7 +219,8 @@ impl Chain {
             ask(request?, options).await
         };
         let roles = "/latest/meta-data/iam/security-credentials/";
-        let (at, mut has_role) = (url(ENDPOINT, &format!("{root}{roles}"))?, had_key);
+        let at = url(ENDPOINT, &format!("{root}{roles}"))?;
+        let mut has_role = had_key;
         let key = async {
             let session = send(
                 Method::PUT,
@@ -333,7 +334,8 @@ fn request(method: Method, url: Url, header: HeaderName, value: Option<&str>) ->
 
 /// Returns the body of a successful response. Redirects are not followed.
 async fn ask(request: Request, options: HttpOptions) -> Result<String, RegistryError> {
-    let (method, url) = (request.method().clone(), loggable(request.url()));
+    let method = request.method().clone();
+    let url = loggable(request.url());
     let http = Pools::default().get(options)?;
     let response = http.send(request).await?;
     let status = response.status();

@@ -233,7 +233,8 @@ impl Objects {
         call: &Call<'_>,
         signer: Option<(&Service, &Arc<AccessKey>)>,
     ) -> Result<Response, RegistryError> {
-        let (mut url, mut headers) = (call.url.clone(), call.own_headers.clone());
+        let mut url = call.url.clone();
+        let mut headers = call.own_headers.clone();
         match (&self.mirror, signer) {
             // A mirror reads other ranges than it was asked for, and needs a signature that covers them.
             (Some(route), _) => {

@@ -120,7 +120,8 @@ impl Service {
         (parts.method, parts.headers) = (method.clone(), headers);
         parts.uri = url.as_str().parse().map_err(|error| failed(&error))?;
         // The signers are not told the expiry: the store's clock decides.
-        let (context, AccessKey { id, secret, token, .. }) = (Context::new(), key.clone());
+        let context = Context::new();
+        let AccessKey { id, secret, token, .. } = key.clone();
         let outcome = match self {
             Self::S3 { region } => {
                 let key = reqsign_aws_v4::Credential {

@@ -73,7 +73,8 @@ impl Remote {
         let part = PART.max(size.div_ceil(MAX_PARTS));
         let put = |number: u64| async move {
             let body = read_range(file, (number - 1) * part..size.min(number * part)).await?;
-            let (length, query) = (body.len() as u64, format!("partNumber={number}&{upload}"));
+            let length = body.len() as u64;
+            let query = format!("partNumber={number}&{upload}");
             let (headers, _) = self.request(Method::PUT, name, &query, body).await.map_err(failed)?;
             let tag = headers.get(ETAG).and_then(|tag| tag.to_str().ok());
             let tag = tag.ok_or_else(|| failed(self.without(name, "an `ETag`")))?;
@@ -152,14 +153,16 @@ impl Remote {
             .client
             .expect(&call.method, response, &[StatusCode::OK, StatusCode::NO_CONTENT])
             .await?;
-        let (headers, url) = (response.headers().clone(), loggable(&call.url));
+        let headers = response.headers().clone();
+        let url = loggable(&call.url);
         let mut answer = self.client.http().body(response);
         // S3 sends the status before it joins the parts, and reports a failure of that in the body.
         answer.stall = PATIENCE;
         let (body, is_whole) = answer.beginning(MAX_ANSWER).await;
         let text = String::from_utf8_lossy(&body).into_owned();
         if text.contains("<Error>") {
-            let (method, status) = (call.method, StatusCode::INTERNAL_SERVER_ERROR);
+            let method = call.method;
+            let status = StatusCode::INTERNAL_SERVER_ERROR;
             let mut refusal = Refusal {
                 method,
                 url,

@@ -373,7 +373,9 @@ impl OutgoingRequest {
     }
 
     pub(crate) fn check(&mut self, cx: &Context, limits: &Limits) -> Timeout {
-        let (now, sent, waits) = (cx.now, self.times.sent, self.receiving().is_none());
+        let now = cx.now;
+        let sent = self.times.sent;
+        let waits = self.receiving().is_none();
         let silent_at = self.times.heard.max(limits.peer_heard) + limits.silence;
         if now >= silent_at {
             return Timeout::Silent;
@@ -587,7 +589,9 @@ impl OutgoingRequests {
     /// one piece that a home node has not begun to send. That last exception lets a sequential reader ask for the next
     /// group while the registry is read for the current one.
     pub(crate) fn window_credit(&self, cx: &Context, object: Object) -> usize {
-        let (mut stalled, mut behind, mut at_homes) = (0, 0, 0);
+        let mut stalled = 0;
+        let mut behind = 0;
+        let mut at_homes = 0;
         for request in self.0.values().filter(|request| request.scope.object == object) {
             let pieces = request.mask.len() as usize;
             if request.is_stalled(cx) {

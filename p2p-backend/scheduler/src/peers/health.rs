@@ -278,7 +278,8 @@ mod tests {
     #[test]
     fn unreachability_ends_by_expiry_or_response() {
         let mut health = PeerHealth::default();
-        let (peer, now) = (Peer([1; 32]), Time(1_000_000));
+        let peer = Peer([1; 32]);
+        let now = Time(1_000_000);
         health.mark_unreachable(peer, now + Duration::from_secs(20));
         assert!(!health.usable(&peer, now));
         assert!(health.usable(&peer, now + Duration::from_secs(20)));
@@ -289,7 +290,8 @@ mod tests {
     #[test]
     fn message_clears_unreachability_once_per_second() {
         let mut health = PeerHealth::default();
-        let (peer, now) = (Peer([1; 32]), Time(10_000_000));
+        let peer = Peer([1; 32]);
+        let now = Time(10_000_000);
         for (after, reachable) in [(0, true), (100, false), (1100, true)] {
             let now = now + Duration::from_millis(after);
             health.mark_unreachable(peer, now + Duration::from_secs(20));
@@ -301,7 +303,8 @@ mod tests {
     #[test]
     fn unproductive_peer_is_skipped_until_delivery() {
         let mut health = PeerHealth::default();
-        let (peer, now) = (Peer([1; 32]), Time(1_000_000));
+        let peer = Peer([1; 32]);
+        let now = Time(1_000_000);
         health.mark_unproductive(peer, now + Duration::from_secs(20));
         health.mark_reachable(&peer);
         assert!(!health.usable(&peer, now));
@@ -312,7 +315,8 @@ mod tests {
     #[test]
     fn claimed_progress_counts_once_per_interval() {
         let mut health = PeerHealth::default();
-        let (peer, often) = (Peer([1; 32]), Duration::from_secs(6));
+        let peer = Peer([1; 32]);
+        let often = Duration::from_secs(6);
         for (seconds, usable) in [(10, true), (13, false), (16, true)] {
             let now = Time(seconds * 1_000_000);
             health.mark_unproductive(peer, now + often);
@@ -324,7 +328,8 @@ mod tests {
     #[test]
     fn quarantine_outlives_messages_and_membership() {
         let mut health = PeerHealth::default();
-        let (peer, now) = (Peer([1; 32]), Time(1_000_000));
+        let peer = Peer([1; 32]);
+        let now = Time(1_000_000);
         let end = now + Duration::from_secs(3600);
         assert!(health.quarantine(peer, now, end));
         assert!(!health.quarantine(peer, now, end), "that is no news");

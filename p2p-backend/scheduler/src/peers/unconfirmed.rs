@@ -71,7 +71,8 @@ impl UnconfirmedPeers {
             return Vec::new();
         };
         self.failures.insert(by, (self.failures_of(&by, now) + 1, now));
-        let (all, its) = (self.ignores_all(now), self.ignores(&by, now));
+        let all = self.ignores_all(now);
+        let its = self.ignores(&by, now);
         let mut dropped = Vec::new();
         self.entries.retain(|other, entry| {
             let drops = other == peer || (!entry.met && (all || (its && entry.by == by)));

@@ -191,7 +191,8 @@ impl Scheduler {
 
     pub(super) fn send_summary(&mut self) {
         self.announcements.summary_sent(self.cx.now);
-        let (objects, forgotten) = (self.catalog.summary(), self.tombstones.summary(self.cx.now));
+        let objects = self.catalog.summary();
+        let forgotten = self.tombstones.summary(self.cx.now);
         self.cx.emit(Command::Gossip {
             summary: Summary {
                 generation: self.generation,

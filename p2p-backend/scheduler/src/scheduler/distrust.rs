@@ -25,8 +25,10 @@ impl Scheduler {
         let Some(request) = self.heard(id).filter(|request| request.expects(piece)) else {
             return self.cx.emit(reject);
         };
-        let (scope, resumes) = (request.scope, request.resumes);
-        let (at, now) = (scope.object.at(piece), self.cx.now);
+        let scope = request.scope;
+        let resumes = request.resumes;
+        let at = scope.object.at(piece);
+        let now = self.cx.now;
         let (backoff, accepts) = match attestation.filter(|attested| attested.sum == sum || !Rule::Hash.holds()) {
             None => {
                 if !resumes {

@@ -36,7 +36,8 @@ impl Scheduler {
     }
 
     pub(super) fn can_take_lease(&self, at: Place) -> bool {
-        let (object, now) = (at.object, self.cx.now);
+        let object = at.object;
+        let now = self.cx.now;
         let registry_answers = self.catalog.get(object).registry.denied_until <= now
             && self.registries.backoff(self.catalog.origin(object), now).is_none()
             && !self.registries.is_out_of_reach(self.catalog.origin(object), now);

@@ -35,7 +35,9 @@ impl Scheduler {
         let Some((cause, first)) = self.read_cause(at).zip(self.downloads.get(at)) else {
             return;
         };
-        let (object, now, config) = (at.object, self.cx.now, &self.cx.config);
+        let object = at.object;
+        let now = self.cx.now;
+        let config = &self.cx.config;
         let is_side_request = |source: &Source| {
             self.requests
                 .of(*source)
@@ -109,11 +111,9 @@ impl Scheduler {
             .within(object, pieces.clone())
             .any(|(_, download)| download.has_readers());
         let authorizes = fresh.from.is_trusted() && (self.checks.contains(&access) || !(for_readers || is_authorized));
-        let (reading, size, offset) = (
-            RegistryReadId(self.cx.next_id()),
-            self.catalog.get(object).size.any(),
-            resumed.bytes,
-        );
+        let reading = RegistryReadId(self.cx.next_id());
+        let size = self.catalog.get(object).size.any();
+        let offset = resumed.bytes;
         let request = ReadRequest {
             reading,
             upstream,
@@ -127,7 +127,8 @@ impl Scheduler {
             authorizes,
         };
         self.cx.emit(Command::Read(request.clone()));
-        let (stage, urgency) = (ReadStage::Requested, first.urgency());
+        let stage = ReadStage::Requested;
+        let urgency = first.urgency();
         let read = RegistryRead {
             request,
             stage,
@@ -168,7 +169,8 @@ impl Scheduler {
     }
 
     fn read_cause(&mut self, at: Place) -> Option<ReadCause> {
-        let (is_home, download) = (self.is_first_home(at), self.downloads.get(at)?);
+        let is_home = self.is_first_home(at);
+        let download = self.downloads.get(at)?;
         let speculates = |source: &Source| self.requests.of(*source).is_some_and(|request| request.speculative);
         Some(match download.mandate {
             _ if download.accepts() != Accepts::AnyPeer => ReadCause::Proof,
@@ -324,11 +326,9 @@ impl Scheduler {
         else {
             return;
         };
-        let (at, from, are_first) = (
-            read.request.object.at(piece),
-            read.provenance,
-            read.receiving() != Some(piece),
-        );
+        let at = read.request.object.at(piece);
+        let from = read.provenance;
+        let are_first = read.receiving() != Some(piece);
         read.stage = ReadStage::Receiving(piece);
         read.heard = self.cx.now;
         if are_first {
@@ -378,7 +378,8 @@ impl Scheduler {
             Provenance::of(read.request.upstream, &self.cx.config),
         );
         read.stage = ReadStage::BetweenPieces;
-        let (object, is_last) = (read.request.object, read.request.pieces.is_empty());
+        let object = read.request.object;
+        let is_last = read.request.pieces.is_empty();
         skipped
             .chain([piece])
             .for_each(|piece| self.downloads.unassign(object.at(piece), Source::Upstream(id)));
@@ -402,7 +403,8 @@ impl Scheduler {
             });
             return self.abandon(at);
         }
-        let (me, attestations) = (self.peers.me, &mut self.catalog.entry(object).attestations);
+        let me = self.peers.me;
+        let attestations = &mut self.catalog.entry(object).attestations;
         if provenance == Provenance::Registry {
             let finding = attestations.read(piece, me, sum);
             self.apply_finding(&finding, at);
@@ -493,15 +495,13 @@ impl Scheduler {
     }
 
     fn back_off_from_registry(&mut self, read: &RegistryRead, end: ReadEnd) {
-        let (
-            &ReadRequest {
-                object,
-                credential,
-                ref origin,
-                ..
-            },
-            now,
-        ) = (&read.request, self.cx.now);
+        let &ReadRequest {
+            object,
+            credential,
+            ref origin,
+            ..
+        } = &read.request;
+        let now = self.cx.now;
         let is_own = credential == Credential::Own && origin == self.catalog.origin(object);
 
         let keeps_leases = match end {
@@ -513,7 +513,9 @@ impl Scheduler {
             ReadEnd::RangesIgnored => !self.seems_public(object) && !self.is_held(object),
             _ => false,
         };
-        let (mut failures, mut hopeless, mut lessors) = (0, Vec::new(), BTreeSet::new());
+        let mut failures = 0;
+        let mut hopeless = Vec::new();
+        let mut lessors = BTreeSet::new();
         for at in read.places() {
             let Some(download) = self.downloads.get_mut(at) else {
                 continue;
@@ -531,9 +533,8 @@ impl Scheduler {
                 }
             }
         }
-        let (blob, backoff) = (self.catalog.entry(object), |doublings: u32| {
-            BACKOFF * (1 << failures.min(doublings + 1)) / 2
-        });
+        let blob = self.catalog.entry(object);
+        let backoff = |doublings: u32| BACKOFF * (1 << failures.min(doublings + 1)) / 2;
         match end {
             ReadEnd::Finished => {}
             ReadEnd::RangesIgnored => self.registries.ignored_range(origin, now),

@@ -38,7 +38,8 @@ impl Scheduler {
             && (passes_holder_over || self.passes_home_over(at));
         self.start_clock();
         let Some(first) = self.downloads.get(at) else { return };
-        let (object, group) = (at.object, at.group());
+        let object = at.object;
+        let group = at.group();
         let scope = Scope {
             peer,
             object,
@@ -59,11 +60,9 @@ impl Scheduler {
             self.batch(at, first, scope)
         };
         let batch = || scope.places(mask).filter_map(|at| self.downloads.get(at));
-        let (blob, origin, is_probe) = (
-            self.catalog.get(object),
-            self.catalog.origin(object),
-            mode == RequestMode::CachedOnly,
-        );
+        let blob = self.catalog.get(object);
+        let origin = self.catalog.origin(object);
+        let is_probe = mode == RequestMode::CachedOnly;
         let request = PieceRequest {
             object,
             size: blob.size.any(),
@@ -154,7 +153,8 @@ impl Scheduler {
     }
 
     fn batch(&self, at: Place, first: &Download, scope: Scope) -> Mask {
-        let (config, load) = (&self.cx.config, self.peers.health.load(&scope.peer, self.cx.now));
+        let config = &self.cx.config;
+        let load = self.peers.health.load(&scope.peer, self.cx.now);
         let holder = self.directory.neighbours(at.object).get(&scope.peer);
         let run = self.cx.timing.fitting(RUN_TIME, 1, config.run as usize) as u32;
         // In a bulk transfer, the pieces that the holder is still downloading are requested together.
@@ -230,7 +230,9 @@ impl Scheduler {
 
     pub(super) fn framed(&mut self, id: OutgoingId, frame: Frame) {
         let Some(request) = self.heard(id) else { return };
-        let (scope, mask, now) = (request.scope, frame.mask().and(request.mask()), self.cx.now);
+        let scope = request.scope;
+        let mask = frame.mask().and(request.mask());
+        let now = self.cx.now;
         // Some authorization checks are deferred in the hope that the peer declares the blob public. Its `Public` frame
         // would have come before any of these frames, so those checks now ask the registry.
         if scope.mode != RequestMode::CachedOnly
@@ -441,7 +443,8 @@ impl Scheduler {
     }
 
     fn mapped(&mut self, scope: Scope, map: HaveMap) {
-        let (Scope { peer, object, .. }, now) = (scope, self.cx.now);
+        let Scope { peer, object, .. } = scope;
+        let now = self.cx.now;
         if let Some(Size { bytes, sure }) = map.size.filter(|_| self.known_size(&object).is_none()) {
             self.catalog.entry(object).size_hint = Some(SizeClaim {
                 bytes,
@@ -449,10 +452,8 @@ impl Scheduler {
             });
             self.use_size_hint(object);
         }
-        let (blob, sender) = (
-            self.catalog.get(object),
-            self.directory.neighbours_mut(object).entry(&self.cx, peer),
-        );
+        let blob = self.catalog.get(object);
+        let sender = self.directory.neighbours_mut(object).entry(&self.cx, peer);
         (sender.have, sender.coming) = (blob.bound(map.have), blob.bound(map.coming));
         self.peers.health.set_backlog(peer, map.backlog, now);
         for other in map.others {
@@ -502,10 +503,8 @@ impl Scheduler {
         let Some(request) = self.requests.get_mut(id).filter(|request| request.expects(piece)) else {
             return;
         };
-        let (at, more) = (
-            request.scope.object.at(piece),
-            request.received(piece, got, self.cx.now),
-        );
+        let at = request.scope.object.at(piece);
+        let more = request.received(piece, got, self.cx.now);
         let scope = request.scope;
         let is_streamed = request.streamed.has(piece);
         for at in scope.places(request.mask()) {
@@ -569,7 +568,9 @@ impl Scheduler {
 
     pub(super) fn request_ended(&mut self, id: OutgoingId, end: End) {
         let Some(request) = self.requests.get(id) else { return };
-        let (scope, mask, now) = (request.scope, request.mask(), self.cx.now);
+        let scope = request.scope;
+        let mask = request.mask();
+        let now = self.cx.now;
         let mut backoff = Backoff::Failed(now + RETRY);
         match end {
             End::Finished | End::Declined => {}
@@ -584,7 +585,9 @@ impl Scheduler {
 
     pub(super) fn check_request(&mut self, id: OutgoingId) {
         let Some(request) = self.requests.get(id) else { return };
-        let (scope, mask, now) = (request.scope, request.mask(), self.cx.now);
+        let scope = request.scope;
+        let mask = request.mask();
+        let now = self.cx.now;
         let grace = self.rivals().grace(request);
         // A silent peer normally gets two timeouts. If peers ask this node in place of the home node, they have already
         // found that node silent, so one timeout is enough to confirm it.

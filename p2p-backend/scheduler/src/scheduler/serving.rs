@@ -34,15 +34,13 @@ impl Scheduler {
             mode,
             ..
         } = request;
-        let (scope, now) = (
-            Scope {
-                peer,
-                object,
-                group,
-                mode,
-            },
-            self.cx.now,
-        );
+        let scope = Scope {
+            peer,
+            object,
+            group,
+            mode,
+        };
+        let now = self.cx.now;
         self.peers.health.contacted_by(&peer, now);
         if mode == RequestMode::CachedOnly && request.below == PASSES_OVER {
             self.concede_race(object);
@@ -103,7 +101,10 @@ impl Scheduler {
     }
 
     fn refusal(&self, scope: Scope, request: &PieceRequest, missing: Mask, as_home: bool) -> Option<Frame> {
-        let (object, mask, now, config) = (scope.object, request.mask, self.cx.now, &self.cx.config);
+        let object = scope.object;
+        let mask = request.mask;
+        let now = self.cx.now;
+        let config = &self.cx.config;
         let beyond_end = |piece: u32| {
             request.size.is_some_and(|size| u64::from(piece) * PIECE >= size.max(1))
                 || self.catalog.get(object).size.excludes(piece)
@@ -126,7 +127,8 @@ impl Scheduler {
     /// Records the pieces and the backlog that a request states for its sender. Otherwise only the earliest holders
     /// would be known.
     fn note_requester(&mut self, peer: Peer, request: PieceRequest) {
-        let (now, is_configured) = (self.cx.now, self.cx.config.reads(&request.origin));
+        let now = self.cx.now;
+        let is_configured = self.cx.config.reads(&request.origin);
         let blob = self.track(request.object);
         if is_configured {
             blob.size.note_requested(request.size);
@@ -187,7 +189,8 @@ impl Scheduler {
         else {
             return;
         };
-        let (mut busy, mut gone) = (Mask::NONE, Mask::NONE);
+        let mut busy = Mask::NONE;
+        let mut gone = Mask::NONE;
         let skips_limit = scope.mode == RequestMode::CachedOnly;
         for at in scope.places(mask) {
             let is_cached = !missing.has(at.piece);
@@ -273,7 +276,8 @@ impl Scheduler {
     /// named too if the piece is leased, or if no more peers may wait for it here. A piece that this node has cached is
     /// referred only while this node is busy.
     fn refer(&mut self, id: IncomingId, scope: Scope, below: u8, cached: Mask, missing: Mask) -> Mask {
-        let (now, start) = (self.cx.now, self.random_peer());
+        let now = self.cx.now;
+        let start = self.random_peer();
         let is_busy = u32::from(self.uploads.backlog()) + cached.len() > self.cx.config.backlog;
         let leased = self.directory.live_leases(scope.object, scope.group, now);
         let eager: Mask = scope
@@ -366,15 +370,17 @@ impl Scheduler {
     /// A piece that is still being downloaded gets `Busy` instead if its depth stays unknown or is not less than
     /// the request's `below`, because waiting for it could form a cycle.
     pub(super) fn keep_alive(&mut self, id: IncomingId) {
-        let (now, sending_since) = (self.cx.now, self.uploads.sending_since(id));
+        let now = self.cx.now;
+        let sending_since = self.uploads.sending_since(id);
         let Some(request) = self.uploads.get_mut(id) else {
             return;
         };
-        let (scope, below, waiting, queued) = (request.scope, request.below, request.waiting(), request.queued());
-        let (is_first, due) = (
-            !std::mem::replace(&mut request.acknowledged, true),
-            request.idle_since + FIRST_KEEPALIVE,
-        );
+        let scope = request.scope;
+        let below = request.below;
+        let waiting = request.waiting();
+        let queued = request.queued();
+        let is_first = !std::mem::replace(&mut request.acknowledged, true);
+        let due = request.idle_since + FIRST_KEEPALIVE;
         if sending_since.is_some_and(|since| now.since(since) >= UPLOAD_TIMEOUT) {
             return self.abort(id);
         }
@@ -523,7 +529,8 @@ impl Scheduler {
             .uploads
             .start_next(&mut self.cx, |at| self.catalog.has(at) || self.reads.is_streaming(at))
         {
-            let (incoming, Place { object, piece }) = (upload.incoming, upload.at);
+            let incoming = upload.incoming;
+            let Place { object, piece } = upload.at;
             let offset = self.uploads.get(incoming).map_or(0, |request| request.offset);
             self.declare_public(incoming);
             let map = Frame::Map(self.have_map(object, &upload.to));
@@ -538,10 +545,8 @@ impl Scheduler {
     }
 
     pub(super) fn have_map(&mut self, object: Object, to: &Peer) -> HaveMap {
-        let (blob, others) = (
-            self.catalog.get(object),
-            self.directory.idlest(&mut self.cx, &self.peers, object, to),
-        );
+        let blob = self.catalog.get(object);
+        let others = self.directory.idlest(&mut self.cx, &self.peers, object, to);
         let Some(have) = blob.advertised().cloned() else {
             return HaveMap::default();
         };

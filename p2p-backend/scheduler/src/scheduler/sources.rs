@@ -372,7 +372,8 @@ impl Scheduler {
     /// The registry is read only if this node is the home node and its search for cached copies is late. In other cases
     /// the late peer has probably read the piece already, and it would leave the registry twice.
     fn plan_hedge(&mut self, at: Place) -> Option<Plan> {
-        let (is_home, homes) = (self.is_first_home(at), self.homes(at.object, at.group()));
+        let is_home = self.is_first_home(at);
+        let homes = self.homes(at.object, at.group());
         let download = self.downloads.get(at)?;
         if is_home && self.is_searching(download) {
             // A new home node goes on waiting for its search. Late answers are usual there, because its first
@@ -398,7 +399,8 @@ impl Scheduler {
     /// Plans a read in place of the home node. Peers are first asked for a cached copy, so that the registry is read
     /// only if no peer has one.
     fn plan_takeover(&mut self, at: Place) -> Option<Plan> {
-        let (homes, download) = (self.homes(at.object, at.group()), self.downloads.get(at)?);
+        let homes = self.homes(at.object, at.group());
+        let download = self.downloads.get(at)?;
         let mut candidates = Vec::new();
         if !download.attempts.searched && self.has_peers() {
             let neighbours = self.directory.neighbours(at.object).iter().map(|(peer, _)| *peer);
@@ -425,7 +427,8 @@ impl Scheduler {
     }
 
     fn plan_home_request(&mut self, at: Place, home: Peer) -> Option<Plan> {
-        let (download, now) = (self.downloads.get(at)?, self.cx.now);
+        let download = self.downloads.get(at)?;
+        let now = self.cx.now;
         // A node whose own reads of this piece have failed also uses `NoReferral`, so that the home node supplies
         // the data instead of offering a lease.
         if download.refuses_referrals() || download.attempts.registry_failures > 0 {
@@ -455,7 +458,8 @@ impl Scheduler {
 
     /// Decides with which credential an upstream mirror or the registry is read, and whether the read may begin now.
     fn plan_read(&mut self, at: Place, candidates: Vec<Peer>) -> Option<Plan> {
-        let (download, now) = (self.downloads.get(at)?, self.cx.now);
+        let download = self.downloads.get(at)?;
+        let now = self.cx.now;
         let (credential, origin) = self.credential_for(at).unzip();
         let origin = origin.unwrap_or(self.catalog.origin(at.object)).clone();
         if !self.cx.config.reads(&origin) {
@@ -603,7 +607,8 @@ impl Scheduler {
     }
 
     fn find_home(&mut self, at: Place) -> Option<HomeLookup> {
-        let (now, is_unranged) = (self.cx.now, self.is_unranged(at.object));
+        let now = self.cx.now;
+        let is_unranged = self.is_unranged(at.object);
         let keeper = is_unranged.then(|| self.keeper(at.object)).flatten();
         // Peers may ask this node as the home node while the home node in its own view keeps answering `Busy`.
         // Their member list is as likely to be right as this node's, so it then acts as the home itself.
@@ -631,7 +636,8 @@ impl Scheduler {
     }
 
     fn ranked_home(&self, at: Place, download: &Download, homes: &Homes) -> HomeLookup {
-        let (now, me) = (self.cx.now, self.peers.me);
+        let now = self.cx.now;
+        let me = self.peers.me;
         // A busy home node is skipped only after many `Busy` replies, because the next one in rank would read the
         // same pieces from the registry again.
         let skips_busy = download.attempts.home_busy >= BUSY_UNTIL_NEXT_HOME
@@ -753,7 +759,8 @@ impl Scheduler {
     /// Wakes a download without progress, which then falls back to the registry.
     pub(super) fn check_progress(&mut self, at: Place) {
         let Some(download) = self.downloads.get(at) else { return };
-        let (now, limit) = (self.cx.now, self.fallback_after());
+        let now = self.cx.now;
+        let limit = self.fallback_after();
         let deadline = download.progress.deadline(limit, now);
         if now < deadline {
             return self.cx.set_timer(deadline, Timer::Download(at));

@@ -33,7 +33,9 @@ impl Scheduler {
         urgency: Urgency,
         order: Order,
     ) {
-        let (object, pieces, terms) = (reader.access.object, reader.pieces.clone(), reader.terms);
+        let object = reader.access.object;
+        let pieces = reader.pieces.clone();
+        let terms = reader.terms;
         if self.tombstones.has(object, self.cx.now) {
             return self.cx.emit(Command::Fail {
                 want,
@@ -109,7 +111,9 @@ impl Scheduler {
     }
 
     fn authorize(&mut self, want: ReaderId, reader: &LocalReader) {
-        let (now, config, access @ &Access { object, .. }) = (self.cx.now, &self.cx.config, &reader.access);
+        let now = self.cx.now;
+        let config = &self.cx.config;
+        let access @ &Access { object, .. } = &reader.access;
         if let Some(size) = self.catalog.get(object).size.confirmed() {
             self.auth.confirm_size(access, size);
         }
@@ -171,7 +175,8 @@ impl Scheduler {
         else {
             return;
         };
-        let (now, until) = (self.cx.now, self.cx.now + self.cx.config.public);
+        let now = self.cx.now;
+        let until = self.cx.now + self.cx.config.public;
         let size = self.catalog.get(*object).size.confirmed();
         let record = &mut self.catalog.entry(*object).registry;
         record.denied_until = record.denied_until.min(now);
@@ -200,7 +205,8 @@ impl Scheduler {
     /// only a public grant let in may be invalid.
     pub(super) fn token_for(&self, at: Place) -> Option<(Credential, &Origin)> {
         self.accesses(at).find_map(|access| {
-            let (token, now) = (Credential::Caller(access.caller?), self.cx.now);
+            let token = Credential::Caller(access.caller?);
+            let now = self.cx.now;
             (self.auth.exact(access, now) != Authorization::Unknown || !self.auth.is_fresh(access, now))
                 .then_some((token, &access.origin))
         })
@@ -208,7 +214,8 @@ impl Scheduler {
 
     /// Whether a blob, or another one of its repository, was read without a credential.
     pub(super) fn seems_public(&self, object: Object) -> bool {
-        let (origin, now) = (self.catalog.origin(object).clone(), self.cx.now);
+        let origin = self.catalog.origin(object).clone();
+        let now = self.cx.now;
         self.checks.seems_public(&origin, now)
             || self.auth.is_fresh(
                 &Access {
@@ -244,14 +251,12 @@ impl Scheduler {
                 },
             ),
         }
-        let (now, access) = (
-            self.cx.now,
-            Access {
-                caller: None,
-                object,
-                origin,
-            },
-        );
+        let now = self.cx.now;
+        let access = Access {
+            caller: None,
+            object,
+            origin,
+        };
         // The peer may not have heard yet that the repository is private now.
         if self.auth.is_refused(&access) {
             return self.checks.run_deferred(&mut self.cx, object, true);

@@ -332,9 +332,12 @@ fn start_completes_an_interrupted_eviction() {
 
 #[test]
 fn concurrent_read_never_sees_a_hole() {
-    let (fixture, content, done) = (fixture(), content(), AtomicBool::new(false));
+    let fixture = fixture();
+    let content = content();
+    let done = AtomicBool::new(false);
     fixture.fill(0..4, PieceSource::Registry);
-    let (blob, tail) = (&fixture.blob, 3 * PIECE..SIZE);
+    let blob = &fixture.blob;
+    let tail = 3 * PIECE..SIZE;
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
@@ -422,10 +425,13 @@ fn run_random_operations(blob: &Arc<Blob>, holders: &[AtomicUsize], content: &[u
 fn concurrent_operations_keep_blob_consistent() {
     for round in 0..4 {
         let fixture = fixture();
-        let (content, holders) = (content(), [const { AtomicUsize::new(0) }; 4]);
+        let content = content();
+        let holders = [const { AtomicUsize::new(0) }; 4];
         std::thread::scope(|scope| {
             for thread in 0..6 {
-                let (blob, holders, content) = (&fixture.blob, &holders, &content);
+                let blob = &fixture.blob;
+                let holders = &holders;
+                let content = &content;
                 scope.spawn(move || run_random_operations(blob, holders, content, round * 100 + thread));
             }
         });
@@ -456,7 +462,8 @@ fn offloaded_pieces_follow_nydusd_and_are_never_wrong() {
 
     use nydus_registry::offload::{Listing, Name, Request};
 
-    let (dir, content) = (tempfile::tempdir().unwrap(), vec![7; 32 * PIECE as usize]);
+    let dir = tempfile::tempdir().unwrap();
+    let content = vec![7; 32 * PIECE as usize];
     let blob = Arc::new(Blob::create(
         &BlobDir::new(dir.path().to_owned()),
         digest(),

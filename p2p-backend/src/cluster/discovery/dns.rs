@@ -34,7 +34,8 @@ impl Record {
 /// Answers a query from `records`; none if it is malformed.
 pub(crate) fn answer(question: &[u8], records: &[Record]) -> Option<Vec<u8>> {
     let end = 12 + question.get(12..)?.iter().position(|byte| *byte == 0)? + 1;
-    let (name, kind) = (&question[12..end], question.get(end..end + 2)?);
+    let name = &question[12..end];
+    let kind = question.get(end..end + 2)?;
     let found: Vec<&Record> = records
         .iter()
         .filter(|record| record.name == name && record.kind.to_be_bytes() == kind)

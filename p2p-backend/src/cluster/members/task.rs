@@ -222,7 +222,8 @@ impl Task {
         for member in self.timers.suspects().into_iter().chain(last_sender) {
             self.announce(member);
         }
-        let (lost, heard) = (alone || self.tracker.has_lost_contact(), self.tracker.has_heard());
+        let lost = alone || self.tracker.has_lost_contact();
+        let heard = self.tracker.has_heard();
         self.update_contact(|contact| (contact.answered, contact.heard) = (contact.answered && !lost, heard));
         if alone {
             self.tracker.reset();

@@ -158,7 +158,8 @@ async fn lossy_member_stays_while_answering_announcements() {
     let (nodes, socket, lossy) = cluster_with_socket().await;
     let keys: ClusterKeys = ClusterKey::new([7; 32]).into();
     let mut sealer = Sealer::new(&Identity::from_seed([9; 32]), &keys).unwrap();
-    let (mut opener, socket) = (Opener::new(lossy.peer(), keys), socket.into_std().unwrap());
+    let mut opener = Opener::new(lossy.peer(), keys);
+    let socket = socket.into_std().unwrap();
     let answer = || {
         let mut packet = [0; MAX_PACKET];
         while let Ok((length, from)) = socket.recv_from(&mut packet) {

@@ -139,7 +139,9 @@ async fn content(State(own): Own, Query(Content { url, object }): Query<Content>
         providers,
         ..
     } = &own.collections;
-    let (url, object, request) = (&url, &object, &request);
+    let url = &url;
+    let object = &object;
+    let request = &request;
     let read = |mut caller: Caller| {
         Box::pin(async move {
             reader

@@ -180,7 +180,8 @@ async fn saved_grants_serve_restart_during_outage() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
     let content = random_bytes(2 * MIB, 12);
-    let (private, open) = (origin.blob("private", &content), origin.blob("open", &content));
+    let private = origin.blob("private", &content);
+    let open = origin.blob("open", &content);
     origin.only("private", "Bearer good");
     let get = async |node: &Node, path: &str, token: &str| {
         let (status, _, body) = send(node.get(path).header("Authorization", token)).await;
@@ -373,10 +374,8 @@ async fn configured_account_serves_anonymous_callers() {
 async fn configured_account_gets_tokens_others_get_challenge() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
-    let (path, other) = (
-        origin.blob("private", b"secret thing"),
-        origin.blob("closed", b"other thing"),
-    );
+    let path = origin.blob("private", b"secret thing");
+    let other = origin.blob("closed", b"other thing");
     origin.only("private", "Bearer lent");
     origin.only("closed", "Bearer theirs");
     origin.issue_token("lent", None);

@@ -58,10 +58,8 @@ async fn read(node: &Node, origin: &MockRegistry, (path, content): &(String, Vec
 async fn oversized_blob_spares_the_others() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
-    let (small, large) = (
-        [blob(&origin, 5 * MIB, 1), blob(&origin, 900, 2)],
-        blob(&origin, 50 * MIB + 7, 3),
-    );
+    let small = [blob(&origin, 5 * MIB, 1), blob(&origin, 900, 2)];
+    let large = blob(&origin, 50 * MIB + 7, 3);
     let node = Node::start(dir.path(), &origin, "quota = \"24MiB\"").await;
     for blob in &small {
         read(&node, &origin, blob).await;
@@ -132,10 +130,8 @@ async fn cache_yields_to_other_programs() {
     let Some(_mounted) = Tmpfs::mount(dir.path(), "size=100m") else {
         return;
     };
-    let (data, blobs) = (
-        dir.path().join("data"),
-        [5, 6, 7].map(|seed| blob(&origin, 6 * MIB, seed)),
-    );
+    let data = dir.path().join("data");
+    let blobs = [5, 6, 7].map(|seed| blob(&origin, 6 * MIB, seed));
     let node = Node::with_extra(
         config(&data, &[&origin], "prefetch = true"),
         ExtraConfig::default(),
@@ -209,10 +205,8 @@ async fn small_blobs_leave_inodes_free() {
 async fn deleted_cache_comes_back() {
     let root = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
-    let (dir, blobs) = (
-        root.path().join("data"),
-        [blob(&origin, 3 * MIB, 20), blob(&origin, 100, 21)],
-    );
+    let dir = root.path().join("data");
+    let blobs = [blob(&origin, 3 * MIB, 20), blob(&origin, 100, 21)];
     let node = Node::start(&dir, &origin, "").await;
     for (round, deleted) in (1..).zip([Some("blobs"), Some(""), None]) {
         for blob in &blobs {
@@ -250,10 +244,8 @@ async fn deleted_cache_comes_back() {
 async fn operator_lists_verifies_and_prunes() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
-    let (dir, blobs) = (
-        dir.path(),
-        [(4 * MIB, 30), (2000, 31), (3 * MIB, 32)].map(|(size, seed)| blob(&origin, size, seed)),
-    );
+    let dir = dir.path();
+    let blobs = [(4 * MIB, 30), (2000, 31), (3 * MIB, 32)].map(|(size, seed)| blob(&origin, size, seed));
     let [large, small, other] = blobs.each_ref().map(|blob| hex_of(&blob.0));
     let node = Node::start(dir, &origin, "").await;
     for blob in &blobs {
@@ -331,10 +323,8 @@ async fn only_upstream_confirms_a_blob() {
         let config = nydus_registry::Config::Registry(serde_json::from_value(settings).unwrap());
         Route::open(&config, RouteOptions::default()).unwrap()
     };
-    let (direct, mirrored) = (
-        route(json!({"auth": "dTpw"})),
-        route(json!({"mirrors": [{"host": format!("http://{}", node.at)}]})),
-    );
+    let direct = route(json!({"auth": "dTpw"}));
+    let mirrored = route(json!({"mirrors": [{"host": format!("http://{}", node.at)}]}));
     node.part(&path, &format!("bytes={MIB}-{}", 3 * MIB - 1)).await;
     let cached = Vec::from_iter(std::iter::once(1 << 20..3 << 20));
     wait::until_async("listed", async || mirrored.mirrored(&id(&path)).await == cached)

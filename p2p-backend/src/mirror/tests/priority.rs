@@ -96,10 +96,8 @@ async fn route_awaits_and_raises_queued_prefetch() {
     };
     options.mirror_limits.stall = Duration::from_millis(500);
     let route = Route::open(&serde_json::from_value(config).unwrap(), options).unwrap();
-    let (blob, priority) = (
-        fixture.path.rsplit(':').next().unwrap().parse().unwrap(),
-        Priority::low(),
-    );
+    let blob = fixture.path.rsplit(':').next().unwrap().parse().unwrap();
+    let priority = Priority::low();
     let range = 1_000_000..1_100_000;
     let read = route.read_with_priority(&blob, range, Urgency::Prefetch, &priority, Avoid::Nothing, &|_| {});
     let (served, ()) = tokio::join!(read, async {

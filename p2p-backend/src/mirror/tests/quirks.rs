@@ -62,7 +62,8 @@ async fn whole_blob_request_waits_for_first_byte() {
 async fn preconditions_apply_between_authorization_and_fetch() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
-    let (blob, manifest) = (origin.blob("a", b"{}"), origin.manifest("a", "latest", "{}"));
+    let blob = origin.blob("a", b"{}");
+    let manifest = origin.manifest("a", "latest", "{}");
     let referrers = origin.referrers("a", &digest(b"{}"));
     let node = Node::start(dir.path(), &origin, "").await;
     let same = format!("\"{}\"", digest(b"{}"));

@@ -217,7 +217,8 @@ async fn registry_resumes_after_mirror_breaks() {
         .await;
         assert!(node.whole(&path).await == content, "{mode:?}");
         let from = |source| format!("nydus_p2p_source_bytes_total{{source=\"{source}\"}}");
-        let (mirror, registry) = (node.metric(&from("mirror")).await, node.metric(&from("registry")).await);
+        let mirror = node.metric(&from("mirror")).await;
+        let registry = node.metric(&from("registry")).await;
         if !matches!(mode, Mode::Html) {
             assert_eq!(mirror + registry, content.len() as u64, "{mode:?}: not a byte twice");
         }
@@ -349,7 +350,9 @@ async fn mutual_mirrors_do_not_deadlock() {
     }
     let callers: Vec<_> = (0..16)
         .map(|caller| {
-            let (node, path, content) = (nodes[caller % 2].clone(), path.clone(), content.clone());
+            let node = nodes[caller % 2].clone();
+            let path = path.clone();
+            let content = content.clone();
             tokio::spawn(async move { assert!(node.whole(&path).await == *content) })
         })
         .collect();

@@ -197,7 +197,8 @@ impl<'l> Lookup<'l> {
     /// the file.
     async fn prepare_proof(self, place: Place<'_>) -> Option<()> {
         let Self { source, request } = self;
-        let (credential, anonymous) = (&request.credential, &Credential::default());
+        let credential = &request.credential;
+        let anonymous = &Credential::default();
         let commit = self
             .fresh_commit(place)
             .await

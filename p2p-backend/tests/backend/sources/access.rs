@@ -26,11 +26,11 @@ fn as_pod(node: &Node, method: &str, path: &str, headers: &[&str]) -> Answer {
 #[test]
 fn token_is_needed_and_goes_only_to_the_hub() {
     let origins = Origins::start();
-    let (hub, files, nodes) = (&origins.hub, model(1, 17 * MIB), cluster(&vec![origins.sources(); 3]));
-    let (token, wrong) = (
-        format!("Authorization: Bearer {TOKEN}"),
-        &["Authorization: Bearer hf_wrong"][..],
-    );
+    let hub = &origins.hub;
+    let files = model(1, 17 * MIB);
+    let nodes = cluster(&vec![origins.sources(); 3]);
+    let token = format!("Authorization: Bearer {TOKEN}");
+    let wrong = &["Authorization: Bearer hf_wrong"][..];
     hub.server.state().finds_callers = true;
     // The same bytes in a public repository do not open the others.
     hub.push("org/open", &files[1..]);
@@ -105,12 +105,15 @@ fn token_is_needed_and_goes_only_to_the_hub() {
 #[test]
 fn lent_account_opens_nothing_for_others() {
     let origins = Origins::start();
-    let (hub, files) = (&origins.hub, model(1, 2 * MIB));
+    let hub = &origins.hub;
+    let files = model(1, 2 * MIB);
     let commit = hub.push("org/private", &files);
-    let ((for_node, _file), (for_pods, _other)) = (lend(TOKEN, ""), lend(TOKEN, "pods = true"));
+    let (for_node, _file) = lend(TOKEN, "");
+    let (for_pods, _other) = lend(TOKEN, "pods = true");
     let [plain, generous] = ["hub", "generous"].map(|name| source(name, "huggingface", &hub.server.url()));
     let nodes = cluster(&[format!("{plain}{for_node}{generous}{for_pods}"), plain + &generous]);
-    let (lender, peer) = (&nodes[0], &nodes[1]);
+    let lender = &nodes[0];
+    let peer = &nodes[1];
     let weights = format!("/hf/hub/org/private/resolve/{commit}/model.safetensors");
     let paths = [
         &weights,
@@ -144,7 +147,8 @@ fn lent_account_opens_nothing_for_others() {
 
 #[test]
 fn pods_reach_only_sources() {
-    let (origins, content) = (Origins::start(), random_bytes(1000));
+    let origins = Origins::start();
+    let content = random_bytes(1000);
     let registry = MockRegistry::with_blob(&content);
     let blob = blob_path("some/repo", &content);
     origins.files.put("/public/file", &Content::of("public"));

@@ -38,13 +38,15 @@ async fn cluster_reads_a_private_bucket_once() {
         .iter()
         .zip(&buckets)
         .map(|((name, ..), bucket)| (*name, format!("{}/{NAME}/", bucket.server.url())));
-    let (nodes, blob) = (two_nodes(&urls.collect::<Vec<_>>()), "b".parse::<BlobId>().unwrap());
+    let nodes = two_nodes(&urls.collect::<Vec<_>>());
+    let blob = "b".parse::<BlobId>().unwrap();
     for (seed, ((name, kind, region), bucket)) in (0..).zip(kinds.into_iter().zip(&buckets)) {
         let content = Content::noise(seed, 3 * MIB).bytes();
         bucket.put("a b/b", &content);
         for (number, node) in nodes.iter().enumerate() {
             // Each node has a key of its own, as with roles.
-            let (id, token) = (format!("node{number}"), format!("hidden/token+{number}"));
+            let id = format!("node{number}");
+            let token = format!("hidden/token+{number}");
             bucket.state().keys.insert(
                 id.clone(),
                 Key {
@@ -95,8 +97,10 @@ async fn real_server_serves_two_nodes_and_refuses_bad_keys() {
     let Some(server) = Seaweed::start().unwrap() else {
         return;
     };
-    let (size, blob) = (40 * MIB + 1, "b".parse::<BlobId>().unwrap());
-    let (content, prefix) = (Content::noise(1, size).bytes(), json!({"object_prefix": "a b+ü/"}));
+    let size = 40 * MIB + 1;
+    let blob = "b".parse::<BlobId>().unwrap();
+    let content = Content::noise(1, size).bytes();
+    let prefix = json!({"object_prefix": "a b+ü/"});
     let table = with(server.config(), prefix.clone());
     let client = nydus_backend::store::Bucket::parse("s3", &table.to_string()).unwrap();
     assert_eq!(client.size("b").await.unwrap(), None);

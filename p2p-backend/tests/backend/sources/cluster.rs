@@ -44,7 +44,8 @@ fn cold_crowd_fetches_each_byte_once() {
         );
         4
     ]);
-    let (public, gated) = (model(1, 24 * MIB), model(2, 24 * MIB));
+    let public = model(1, 24 * MIB);
+    let gated = model(2, 24 * MIB);
     hub.server.state().finds_callers = true;
     hub.push("org/public", &public);
     assert_fetched_once(&origins, &nodes, 24 * MIB, |node| {
@@ -114,11 +115,9 @@ fn peers_serve_a_day_into_an_outage() {
         return;
     }
     let origins = Origins::start();
-    let (hub, payload, mut nodes) = (
-        &origins.hub,
-        index::publish(&origins.index),
-        cluster(&vec![origins.sources(); 4]),
-    );
+    let hub = &origins.hub;
+    let payload = index::publish(&origins.index);
+    let mut nodes = cluster(&vec![origins.sources(); 4]);
     // Each is fetched by one client, and later read by the other.
     let models = [("current", "old", model(1, 5 * MIB)), ("old", "current", model(2, MIB))];
     for (client, _, files) in &models {
@@ -228,7 +227,8 @@ async fn lying_peer_spoils_no_file() {
     node.wait_for_members(2);
     // The liar is the home node of about every second group, so a round without a lie is rare.
     for seed in 1..=8 {
-        let (user, files) = (user(), model(seed, 24 * MIB));
+        let user = user();
+        let files = model(seed, 24 * MIB);
         let commit = origins.hub.push("org/model", &files);
         hf_download(&user, "current", &node, &["org/model", "--revision", &commit]).unwrap();
         assert_model(&user, &files);

@@ -12,9 +12,11 @@ use super::*;
 #[test]
 fn only_strong_etags_are_shared() {
     let origins = Origins::start();
-    let (files, nodes) = (&origins.files, cluster(&vec![origins.sources(); 2]));
+    let files = &origins.files;
+    let nodes = cluster(&vec![origins.sources(); 2]);
     for (seed, name, copies) in [(1, "strong", 1), (2, "weak", 3), (3, "untagged", 3), (4, "unsized", 3)] {
-        let (content, path) = (Content::noise(seed, 3 * MIB), format!("/files/data/a%20b/{name}"));
+        let content = Content::noise(seed, 3 * MIB);
+        let path = format!("/files/data/a%20b/{name}");
         files.put(&format!("/public/a b/{name}"), &Content::noise(seed, 3 * MIB));
         files.server.take_requests();
         for node in [&nodes[0], &nodes[1], &nodes[0]] {
@@ -41,10 +43,13 @@ fn only_strong_etags_are_shared() {
 #[test]
 fn changed_file_is_never_mixed() {
     let origins = Origins::start();
-    let (files, node) = (&origins.files, origins.node());
+    let files = &origins.files;
+    let node = origins.node();
     for name in ["careful", "careless"] {
-        let (old, new) = (Content::noise(1, 24 * MIB), Content::noise(2, 24 * MIB));
-        let (at_origin, path) = (format!("/public/{name}"), format!("/files/data/{name}"));
+        let old = Content::noise(1, 24 * MIB);
+        let new = Content::noise(2, 24 * MIB);
+        let at_origin = format!("/public/{name}");
+        let path = format!("/files/data/{name}");
         files.put(&at_origin, &old);
         files.server.state().sent = 0;
         let start = get(&node, &path, &["Range: bytes=0-1999999"]);
@@ -81,11 +86,9 @@ fn changed_file_is_never_mixed() {
 #[test]
 fn presigned_callers_share_bytes() {
     let origins = Origins::start();
-    let (files, content, nodes) = (
-        &origins.files,
-        Content::noise(1, 5 * MIB),
-        cluster(&vec![origins.sources(); 2]),
-    );
+    let files = &origins.files;
+    let content = Content::noise(1, 5 * MIB);
+    let nodes = cluster(&vec![origins.sources(); 2]);
     files.put("/public/signed", &content);
     for (expires, node) in (600..).zip(&nodes) {
         let query = files.presign("/public/signed", expires);
@@ -109,11 +112,9 @@ fn lent_s3_account_signs_requests() {
         return;
     }
     let origins = Origins::start();
-    let (files, content, bucket) = (
-        &origins.files,
-        Content::noise(1, 2 * MIB),
-        format!("{}/signed/", origins.files.server.url()),
-    );
+    let files = &origins.files;
+    let content = Content::noise(1, 2 * MIB);
+    let bucket = format!("{}/signed/", origins.files.server.url());
     files.put("/signed/plain", &Content::of("plain"));
     files.put("/signed/year=2026/a b+ü(1).bin", &content);
     // curl confirms that the mock verifies signatures as S3 does.
@@ -152,7 +153,8 @@ fn lent_s3_account_signs_requests() {
 
 #[test]
 fn bytes_are_reported_by_source() {
-    let (origins, content) = (Origins::start(), Content::noise(1, 2 * MIB));
+    let origins = Origins::start();
+    let content = Content::noise(1, 2 * MIB);
     origins.hub.push("org/model", &[("weights", content.clone())]);
     let node = origins.node();
     for _ in 0..2 {
@@ -181,7 +183,8 @@ fn bytes_are_reported_by_source() {
 
 #[test]
 fn replicas_may_differ_in_their_etags() {
-    let (content, count) = (Content::noise(1, 20 * MIB), AtomicU32::new(0));
+    let content = Content::noise(1, 20 * MIB);
+    let count = AtomicU32::new(0);
     let served = content.clone();
     let balancer = Server::start(Ipv4Addr::LOCALHOST.into(), move |request| {
         let etag = format!("\"{}\"", count.fetch_add(1, Ordering::Relaxed) % 3);

@@ -18,7 +18,10 @@ fn real_clients_work_unchanged() {
         return;
     }
     let origins = Origins::start();
-    let (hub, files, gated, rows) = (&origins.hub, model(1, 2 * MIB), model(2, MIB), Content::noise(3, MIB));
+    let hub = &origins.hub;
+    let files = model(1, 2 * MIB);
+    let gated = model(2, MIB);
+    let rows = Content::noise(3, MIB);
     hub.push("org/paged", &files);
     hub.push("org/bert", &files);
     hub.push("org/gated", &gated);
@@ -28,7 +31,8 @@ fn real_clients_work_unchanged() {
         .for_each(|server| server.state().finds_callers = true);
     let node = origins.node();
     for client in ["current", "old"] {
-        let (user, python) = (user(), format!("{client}/bin/python"));
+        let user = user();
+        let python = format!("{client}/bin/python");
         let words = [&python, "-c", include_str!("hub_client.py"), TOKEN, client];
         user.run(&words, &[("HF_ENDPOINT", &url(&node, "/hf/hub"))]).unwrap();
         assert_model(&user, &files);
@@ -85,9 +89,11 @@ for name in 'small', 'vast':
 #[test]
 fn answers_hide_xet_and_redirects() {
     let origins = Origins::start();
-    let (hub, mut files) = (&origins.hub, model(1, 9 * MIB));
+    let hub = &origins.hub;
+    let mut files = model(1, 9 * MIB);
     files.push(("vast.gguf", Content::noise(2, 50_000_000_001)));
-    let (commit, node) = (hub.push("org/paged", &files), origins.node());
+    let commit = hub.push("org/paged", &files);
+    let node = origins.node();
 
     // As llama.cpp: the commit from `refs`, only the first page of the tree, and a file.
     assert_eq!(
@@ -103,7 +109,8 @@ fn answers_hide_xet_and_redirects() {
         !tree.text().contains("xetHash") && tree.header("link").is_empty(),
         "{tree:?}"
     );
-    let (entries, base) = (json(&tree), format!("/hf/hub/org/paged/resolve/{commit}"));
+    let entries = json(&tree);
+    let base = format!("/hf/hub/org/paged/resolve/{commit}");
     for (path, content) in &files[..3] {
         let entry = entries
             .as_array()
@@ -122,7 +129,8 @@ fn answers_hide_xet_and_redirects() {
     }
 
     // The first read has a range, to which the hub would bind its signature.
-    let (weights, bytes) = (format!("{base}/model.safetensors"), files[0].1.bytes());
+    let weights = format!("{base}/model.safetensors");
+    let bytes = files[0].1.bytes();
     for (range, part) in [
         ("5000000-5000099", &bytes[5_000_000..5_000_100]),
         ("-10", &bytes[bytes.len() - 10..]),
@@ -164,7 +172,8 @@ fn answers_hide_xet_and_redirects() {
 fn failures_are_relayed_as_clients_need() {
     let origins = Origins::start();
     origins.hub.push("org/model", &model(1, MIB));
-    let (node, path) = (origins.node(), "/hf/hub/org/model/resolve/main/model.safetensors");
+    let node = origins.node();
+    let path = "/hf/hub/org/model/resolve/main/model.safetensors";
     let missing = head(&node, "/hf/hub/org/model/resolve/main/missing", &[]);
     assert_eq!((missing.status, missing.header("x-error-code")), (404, "EntryNotFound"));
     assert_eq!(
@@ -205,8 +214,11 @@ fn until_served(node: &Node, path: &str) -> Answer {
 #[test]
 fn branch_moves_between_head_and_get() {
     let origins = Origins::start();
-    let (hub, old, new) = (&origins.hub, model(1, MIB), model(2, MIB));
-    let (first, node) = (hub.push("org/model", &old), origins.node());
+    let hub = &origins.hub;
+    let old = model(1, MIB);
+    let new = model(2, MIB);
+    let first = hub.push("org/model", &old);
+    let node = origins.node();
     let at = |revision: &str, path: &str| format!("/hf/hub/org/model/resolve/{revision}/{path}");
     let heads = [0, 1].map(|file| head(&node, &at("main", old[file].0), &[]));
     let second = hub.push("org/model", &new);
@@ -235,7 +247,8 @@ fn branch_moves_between_head_and_get() {
 #[test]
 fn wrong_bytes_never_complete_a_response() {
     let origins = Origins::start();
-    let (hub, node) = (&origins.hub, origins.node());
+    let hub = &origins.hub;
+    let node = origins.node();
     let long_name = "long/".repeat(120) + "name";
     for (seed, server, name, size, first) in [
         (1, &hub.cdn, "lfs", 3 * MIB, None),
@@ -274,7 +287,8 @@ fn wrong_bytes_never_complete_a_response() {
 #[test]
 fn spoilt_resume_starts_over_after_a_restart() {
     let origins = Origins::start();
-    let (hub, mut node) = (&origins.hub, origins.node());
+    let hub = &origins.hub;
+    let mut node = origins.node();
     let files = [
         ("spoilt", Content::noise(1, 3 * MIB)),
         ("sound", Content::noise(2, 3 * MIB)),
@@ -334,14 +348,16 @@ fn clients_recover_from_wrong_and_cut_bodies() {
         return;
     }
     let origins = Origins::start();
-    let (hub, node) = (&origins.hub, origins.node());
+    let hub = &origins.hub;
+    let node = origins.node();
     for (seed, client, fault) in [
         (1, "current", Fault::Wrong(MIB)),
         (2, "old", Fault::Wrong(MIB)),
         (3, "current", Fault::Cut(1_500_000)),
     ] {
         // Clients write in blocks of 10 MiB, so they keep nothing of a smaller file that breaks off.
-        let (user, files) = (user(), model(seed, 14 * MIB));
+        let user = user();
+        let files = model(seed, 14 * MIB);
         let commit = hub.push("org/model", &files);
         hub.cdn.state().fault = Some(fault);
         let download = || hf_download(&user, client, &node, &["org/model", "--revision", &commit]);
@@ -365,7 +381,8 @@ fn clients_recover_from_wrong_and_cut_bodies() {
 #[test]
 fn file_that_is_always_wrong_ends_in_an_error() {
     let origins = Origins::start();
-    let (hub, node) = (&origins.hub, origins.node());
+    let hub = &origins.hub;
+    let node = origins.node();
     hub.push("org/model", &[("weights", Content::noise(1, 3 * MIB))]);
     hub.cdn.state().fault = Some(Fault::AlwaysWrong(20));
     let answers: Vec<Answer> = (0..4)

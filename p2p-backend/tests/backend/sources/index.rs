@@ -35,7 +35,9 @@ fn pip_and_uv_work_unchanged() {
         return;
     }
     let origins = Origins::start();
-    let (index, payload, node) = (&origins.index, publish(&origins.index), origins.node());
+    let index = &origins.index;
+    let payload = publish(&origins.index);
+    let node = origins.node();
     [&index.server, &index.cdn]
         .iter()
         .for_each(|server| server.state().finds_callers = true);
@@ -62,7 +64,8 @@ fn pip_and_uv_work_unchanged() {
             assert_installed(&user, version, &payload);
         }
     }
-    let (pages, files) = (index.server.take_requests(), index.cdn.take_requests());
+    let pages = index.server.take_requests();
+    let files = index.cdn.take_requests();
     assert!(
         pages
             .iter()
@@ -131,7 +134,8 @@ fn lock_files_stay_free_of_the_mirror() {
         std::fs::write(user.home.path().join("pyproject.toml"), &project).unwrap();
         user.run(&[&["current/bin/uv"], words].concat(), &[]).unwrap().0
     };
-    let (author, node) = (user(), origins.node());
+    let author = user();
+    let node = origins.node();
     uv(&author, &node, &["lock"]);
     let lock = std::fs::read_to_string(author.home.path().join("uv.lock")).unwrap();
     assert!(
@@ -140,7 +144,8 @@ fn lock_files_stay_free_of_the_mirror() {
     );
 
     // This node is asked for files without their pages.
-    let (job, cold) = (user(), origins.node());
+    let job = user();
+    let cold = origins.node();
     std::fs::write(job.home.path().join("uv.lock"), &lock).unwrap();
     uv(&job, &cold, &["sync", "--frozen"]);
     uv(&job, &cold, &["sync", "--locked"]);
@@ -156,7 +161,8 @@ fn lock_files_stay_free_of_the_mirror() {
         &payload,
     );
 
-    let (list, job) = (uv(&author, &node, &["export", "--no-emit-project"]), user());
+    let list = uv(&author, &node, &["export", "--no-emit-project"]);
+    let job = user();
     assert!(list.contains("--hash=sha256:") && !list.contains("://"), "{list}");
     std::fs::write(job.home.path().join("requirements.txt"), list).unwrap();
     install(
@@ -172,13 +178,14 @@ fn lock_files_stay_free_of_the_mirror() {
 #[test]
 fn pages_change_only_in_links() {
     let origins = Origins::start();
-    let (index, payload, node) = (&origins.index, publish(&origins.index), origins.node());
-    let (page, json) = ("/pypi/pypi/simple/app/", format!("Accept: {JSON_PAGE}"));
+    let index = &origins.index;
+    let payload = publish(&origins.index);
+    let node = origins.node();
+    let page = "/pypi/pypi/simple/app/";
+    let json = format!("Accept: {JSON_PAGE}");
     for accept in [&json, "Accept: text/html"] {
-        let (ours, theirs) = (
-            get(&node, page, &[accept]),
-            Answer::to("GET", &format!("{}/simple/app/", index.server.url()), &[accept]).unwrap(),
-        );
+        let ours = get(&node, page, &[accept]);
+        let theirs = Answer::to("GET", &format!("{}/simple/app/", index.server.url()), &[accept]).unwrap();
         assert_eq!(ours.header("content-type"), theirs.header("content-type"));
         // uv's proxy index needs links that end in the index's own path.
         let restored = ours.text().replace("../../files/", "http://");
@@ -207,7 +214,8 @@ fn pages_change_only_in_links() {
 #[test]
 fn wheels_are_checked_against_their_page() {
     let origins = Origins::start();
-    let (index, node) = (&origins.index, origins.node());
+    let index = &origins.index;
+    let node = origins.node();
     let wheel = index.publish("app", "1.0", &[], &Content::noise(1, 3 * MIB));
     index.cdn.state().fault = Some(Fault::Wrong(MIB));
     let answer = get(&node, &origins.wheel("app-1.0"), &[]);
@@ -242,7 +250,8 @@ fn index_failure_is_never_404() {
 
 #[test]
 fn encoded_file_is_passed_through_unless_its_name_says_so() {
-    let (packed, plain) = (Content::noise(1, 1000), Content::noise(2, 3000));
+    let packed = Content::noise(1, 1000);
+    let plain = Content::noise(2, 3000);
     let links = [("a-1.tar.gz", &packed), ("a-1-py3-none-any.whl", &plain)];
     let page: String = links
         .map(|(name, hashed)| format!("<a href='/{name}#sha256={}'>", hashed.sha256()))

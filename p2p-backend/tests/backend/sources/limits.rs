@@ -36,11 +36,14 @@ fn huge_page_is_refused_at_the_limit() {
 #[test]
 fn endless_tree_is_paged_through_the_mirror() {
     let origins = Origins::start();
-    let (hub, files, node) = (&origins.hub, model(1, MIB), origins.node());
+    let hub = &origins.hub;
+    let files = model(1, MIB);
+    let node = origins.node();
     for (name, entries) in [("endless", 10_000), ("endless-paged", 100)] {
         let commit = hub.push(&format!("org/{name}"), &files);
         let tree = format!("/hf/hub/api/models/org/{name}/tree/{commit}?recursive=true");
-        let (mut next, mut paths) = (url(&node, &tree), std::collections::HashSet::new());
+        let mut next = url(&node, &tree);
+        let mut paths = std::collections::HashSet::new();
         for pages in 1..=2 {
             let page = Answer::to("GET", &next, &[]).unwrap();
             assert_status(&page, &[200]);
@@ -100,7 +103,8 @@ fn ten_gigabytes_pass_in_flat_memory() {
         &url(&node, "/hf/hub/org/large/resolve/main/weights"),
     ]);
     let mut curl = curl.stdout(Stdio::piped()).spawn().unwrap();
-    let (mut body, mut received) = (curl.stdout.take().unwrap(), Vec::new());
+    let mut body = curl.stdout.take().unwrap();
+    let mut received = Vec::new();
     let mut read = |gigabytes: std::ops::Range<u64>| {
         for part in content.parts(gigabytes.start * GB..gigabytes.end * GB) {
             received.resize(part.len(), 0);
@@ -129,12 +133,11 @@ fn ten_gigabytes_pass_in_flat_memory() {
 
 #[test]
 fn file_beyond_the_quota_is_still_verified() {
-    let (origins, content) = (Origins::start(), Content::noise(1, 12 * MIB));
+    let origins = Origins::start();
+    let content = Content::noise(1, 12 * MIB);
     origins.hub.push("org/large", &[("weights", content.clone())]);
-    let (mut node, path) = (
-        prepare(&origins.sources(), None),
-        "/hf/hub/org/large/resolve/main/weights",
-    );
+    let mut node = prepare(&origins.sources(), None);
+    let path = "/hf/hub/org/large/resolve/main/weights";
     node.edit("data_dir", "quota = \"4MiB\"\ndata_dir");
     node.run();
     origins.hub.cdn.state().fault = Some(Fault::Wrong(20));

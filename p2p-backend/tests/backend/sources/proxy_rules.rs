@@ -25,13 +25,12 @@ async fn translated_rules_read_each_origin_once() {
     let Some(authority) = Authority::temporary().filter(|_| met(&[Need::Program("curl")])) else {
         return;
     };
-    let (origins, layer) = (Origins::start(), random_bytes(3 << 20));
+    let origins = Origins::start();
+    let layer = random_bytes(3 << 20);
     let files = &origins.files;
     let registry = MockRegistry::with_blob(&layer);
-    let (plain, secure) = (
-        files.server.address,
-        authority.wrap(files.server.address).await.unwrap(),
-    );
+    let plain = files.server.address;
+    let secure = authority.wrap(files.server.address).await.unwrap();
     let yaml = tempfile::NamedTempFile::new().unwrap();
     let rules = format!(
         "proxy:\n  rules:\n  - regex: blobs/sha256.*\n  - {{regex: '{secure}/', useTLS: true}}\n  \
@@ -119,11 +118,10 @@ fn rules_reach_only_configured_hosts() {
     if !met(&[Need::Program("curl")]) {
         return;
     }
-    let (origins, content) = (Origins::start(), Content::noise(1, 2 * MIB));
-    let (files, other) = (
-        &origins.files,
-        Server::start(Ipv4Addr::LOCALHOST.into(), |_| Response::new(200)).unwrap(),
-    );
+    let origins = Origins::start();
+    let content = Content::noise(1, 2 * MIB);
+    let files = &origins.files;
+    let other = Server::start(Ipv4Addr::LOCALHOST.into(), |_| Response::new(200)).unwrap();
     ["/public/signed", "/beside"]
         .iter()
         .for_each(|path| files.put(path, &content));
@@ -132,7 +130,8 @@ fn rules_reach_only_configured_hosts() {
         other.address
     );
     let nodes = cluster(&vec![origins.sources() + &rules; 2]);
-    let (own, proxy) = (files.server.url(), &nodes[0].listen);
+    let own = files.server.url();
+    let proxy = &nodes[0].listen;
     for url in [
         other.url() + "/a",
         format!("{own}/beside"),
@@ -166,14 +165,13 @@ fn proxy_requests_need_the_password() {
     if !met(&[Need::Program("curl")]) {
         return;
     }
-    let (origins, password) = (Origins::start(), tempfile::NamedTempFile::new().unwrap());
+    let origins = Origins::start();
+    let password = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&password, "se:cret\r\n").unwrap();
     origins.files.put("/public/a", &Content::of("a"));
     let account = format!("[proxy]\nusername = 'ci'\npassword_file = {:?}\n", password.path());
-    let (node, file) = (
-        cluster(&[origins.sources() + &account]).remove(0),
-        origins.files.server.url() + "/public/a",
-    );
+    let node = cluster(&[origins.sources() + &account]).remove(0);
+    let file = origins.files.server.url() + "/public/a";
     for (account, status) in [("ci:se:cret", 200), ("ci:se", 407), ("other:se:cret", 407)] {
         assert_eq!(
             curl(&node.listen, &file, &["--proxy-anyauth", "--proxy-user", account]).0,
@@ -195,13 +193,12 @@ fn proxy_requests_need_the_password() {
 
 #[test]
 fn prefetch_header_decides_except_for_nydusd() {
-    let (origins, layer) = (Origins::start(), random_bytes(3 << 20));
+    let origins = Origins::start();
+    let layer = random_bytes(3 << 20);
     let registry = MockRegistry::with_blob(&layer);
-    let (asks, declines, nydusd) = (
-        "X-Dragonfly-Prefetch: true",
-        "X-Dragonfly-Prefetch: false",
-        "X-Shoal-Verifies: 1",
-    );
+    let asks = "X-Dragonfly-Prefetch: true";
+    let declines = "X-Dragonfly-Prefetch: false";
+    let nydusd = "X-Shoal-Verifies: 1";
     for (key, passive, active) in [
         (false, &[asks, nydusd][..], &[asks][..]),
         (true, &[declines], &[declines, nydusd]),

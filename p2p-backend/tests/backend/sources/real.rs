@@ -43,7 +43,8 @@ fn assert_shared(source: String, size: u64, read: impl Fn(&User, &Node)) {
 #[test]
 #[ignore = "tool: downloads 91 MB from huggingface.co"]
 fn real_model_is_shared() {
-    let (hub, name) = ("https://huggingface.co", "sentence-transformers/all-MiniLM-L6-v2");
+    let hub = "https://huggingface.co";
+    let name = "sentence-transformers/all-MiniLM-L6-v2";
     if !installed() || !is_reachable(&format!("{hub}/api/models/{name}/revision/main")) {
         return;
     }

@@ -39,7 +39,8 @@ impl Site {
                     json!({"mediaType": kind, "digest": digest(bytes), "size": bytes.len(), "annotations": annotations});
                 (registry.blob(repository, bytes), part)
             };
-            let (config, layer) = (part("config.v1+json", b"{}"), part("layer.v1.tar", repository.as_bytes()));
+            let config = part("config.v1+json", b"{}");
+            let layer = part("layer.v1.tar", repository.as_bytes());
             let manifest = json!({"schemaVersion": 2, "config": config.1, "layers": [layer.1]}).to_string();
             vec![format!("/v2/{repository}/manifests/1"), registry.manifest(repository, "1", &manifest), config.0, layer.0]
         });

@@ -25,7 +25,8 @@ impl<'a> Directory<'a> {
 
     pub(super) fn find(&self, name: &[u8]) -> Result<Option<Ino>, FormatError> {
         // The last block whose first name is not greater than the name is the only one that may hold it.
-        let (mut low, mut high) = (0, self.blocks);
+        let mut low = 0;
+        let mut high = self.blocks;
         let mut candidate = None;
         while low < high {
             let middle = low + (high - low) / 2;
@@ -38,7 +39,8 @@ impl<'a> Directory<'a> {
             }
         }
         let Some(block) = candidate else { return Ok(None) };
-        let (mut low, mut high) = (0, block.dirents.len());
+        let mut low = 0;
+        let mut high = block.dirents.len();
         while low < high {
             let middle = low + (high - low) / 2;
             match block.name(middle)?.cmp(name) {
@@ -52,7 +54,8 @@ impl<'a> Directory<'a> {
 
     pub(super) fn entries(self, from: u64) -> Result<Entries<'a>, FormatError> {
         // Blocks hold varying numbers of names, so this counts the entries before `from` without reading them.
-        let (mut index, mut skip) = (0, from);
+        let mut index = 0;
+        let mut skip = from;
         while index < self.blocks {
             let count = self.block(index)?.dirents.len() as u64;
             if skip < count {

@@ -79,7 +79,8 @@ pub(crate) async fn all(client: &Client) -> Result<usize> {
 /// purge.
 pub(crate) async fn lost(client: &Client) -> Result<Vec<String>> {
     // In this order: a pull commits the snapshot before it sets the label.
-    let (blobs, ours) = (client.blobs().await?, client.snapshots(NYDUS).await?);
+    let blobs = client.blobs().await?;
+    let ours = client.snapshots(NYDUS).await?;
     let label = format!("{SNAPSHOT_REF}{NYDUS}");
     let lost = blobs
         .into_iter()
@@ -130,7 +131,8 @@ pub(crate) async fn collect_unknown(client: &Client, root: &Path) -> Result<()> 
 }
 
 async fn namespace(client: &Client) -> Result<usize> {
-    let (own_label, their_label) = (format!("{SNAPSHOT_REF}{NYDUS}"), format!("{SNAPSHOT_REF}{OVERLAYFS}"));
+    let own_label = format!("{SNAPSHOT_REF}{NYDUS}");
+    let their_label = format!("{SNAPSHOT_REF}{OVERLAYFS}");
     let blobs = client.blobs().await?;
     // After a retirement, an image may have only its base in overlayfs.
     let pending = |labels: &Labels| {
@@ -149,7 +151,8 @@ async fn namespace(client: &Client) -> Result<usize> {
         return client.release().await.map(|()| 0);
     }
     let leased = client.lease().await?;
-    let (theirs, mut ours) = (client.snapshots(OVERLAYFS).await?, client.snapshots(NYDUS).await?);
+    let theirs = client.snapshots(OVERLAYFS).await?;
+    let mut ours = client.snapshots(NYDUS).await?;
     let mut count = 0;
     let adopt = async {
         for (index, (config, labels, end)) in blobs.iter().enumerate() {
@@ -159,7 +162,8 @@ async fn namespace(client: &Client) -> Result<usize> {
                 .create("View", OVERLAYFS, &format!("shoal-adopt-{index}"), top)
                 .await;
             let Some(view) = client::found(view)? else { continue };
-            let (layers, directories) = (chain(&theirs, top), lower_directories(&view));
+            let layers = chain(&theirs, top);
+            let directories = lower_directories(&view);
             ensure!(
                 layers.len() == directories.len(),
                 "overlayfs mounts {top} in an unknown way: {view:?}"

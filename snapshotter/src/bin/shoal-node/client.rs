@@ -218,7 +218,9 @@ impl Client {
 
     /// Calls `Prepare` or `View`, which have the same messages.
     pub(crate) async fn create(&self, method: &str, snapshotter: &str, key: &str, parent: &str) -> Result<Vec<Mount>> {
-        let (snapshotter, key, parent) = (snapshotter.to_owned(), key.to_owned(), parent.to_owned());
+        let snapshotter = snapshotter.to_owned();
+        let key = key.to_owned();
+        let parent = parent.to_owned();
         let request = snapshots::PrepareSnapshotRequest {
             snapshotter,
             key,
@@ -233,7 +235,9 @@ impl Client {
     }
 
     pub(crate) async fn commit(&self, snapshotter: &str, name: &str, key: &str, labels: Labels) -> Result<()> {
-        let (snapshotter, name, key) = (snapshotter.to_owned(), name.to_owned(), key.to_owned());
+        let snapshotter = snapshotter.to_owned();
+        let name = name.to_owned();
+        let key = key.to_owned();
         self.own(
             "snapshots.v1.Snapshots/Commit",
             snapshots::CommitSnapshotRequest {

@@ -250,7 +250,8 @@ impl Containerd {
 
     /// Returns the main file and its imports, in the order in which containerd loads them.
     pub(crate) fn files(&self) -> Result<Vec<PathBuf>> {
-        let (mut files, mut next) = (vec![self.config.clone()], 0);
+        let mut files = vec![self.config.clone()];
+        let mut next = 0;
         while let Some(path) = files.get(next).cloned() {
             // Not those of the dump: from 2.2 on it shows a default that is never loaded.
             for pattern in imports(&self.load(&path)?.1) {
@@ -351,7 +352,8 @@ impl Containerd {
 
     /// Returns the changes that take containerd back to `stage`.
     pub(crate) fn removals(&self, journal: &Journal, stage: Stage) -> Result<Vec<Change>> {
-        let (mut changes, may_restore) = (Vec::new(), stage == Stage::Absent && !journal.pulls.are_the_charts);
+        let mut changes = Vec::new();
+        let may_restore = stage == Stage::Absent && !journal.pulls.are_the_charts;
         let mut paths = journal.with_edited(Reader::Containerd, self.files()?);
         if self.layout == Layout::Rancher {
             changes.extend(template::removals(self, stage)?);

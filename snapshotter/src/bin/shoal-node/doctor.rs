@@ -73,7 +73,8 @@ fn setting(key: &str, value: &str) -> String {
 
 pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "run this as root");
-    let (found, mut count) = (&mut Findings::default(), 0);
+    let found = &mut Findings::default();
+    let mut count = 0;
     if retire::is_under_way() {
         let fix = "to keep Shoal, run `shoal-node install`; `journalctl -u shoal-retire` says what it waits for";
         found.problem("Shoal is being removed from this node", fix);

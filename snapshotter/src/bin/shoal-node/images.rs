@@ -61,7 +61,8 @@ impl Stranded {
 
 /// Lists the images of the client's namespace that were unpacked, but cannot run on `snapshotter`.
 pub(crate) async fn stranded(client: &Client, snapshotter: &str) -> Result<Vec<Stranded>> {
-    let (images, blobs) = (client.images().await?, client.blobs().await?);
+    let images = client.images().await?;
+    let blobs = client.blobs().await?;
     let mut verdicts = HashMap::new();
     let mut stranded = Vec::new();
     for image in images {

@@ -330,7 +330,8 @@ fn parse(text: &str) -> Result<serde_json::Map<String, Value>> {
 fn edit(text: &str, endpoint: Option<&str>) -> Result<String> {
     let mut wanted = parse(text)?;
     let splice = |range: Range<usize>, new: &str| [&text[..range.start], new, &text[range.end..]].concat();
-    let (end, mut candidates) = (line_end(text), Vec::new());
+    let end = line_end(text);
+    let mut candidates = Vec::new();
     let line_start = |at: usize| {
         text[..at]
             .rfind('\n')
@@ -359,7 +360,8 @@ fn edit(text: &str, endpoint: Option<&str>) -> Result<String> {
     if let Some(quoted) = &quoted {
         // Beside `kind`, which every such file has at its top level.
         for (at, _) in text.match_indices("kind") {
-            let (key, line) = (text[..at].trim_end_matches(['"', '\'']).len(), line_start(at));
+            let key = text[..at].trim_end_matches(['"', '\'']).len();
+            let line = line_start(at);
             let indent = &text[line..key.max(line)];
             if indent.trim().is_empty() {
                 let entries = [format!("{KEY}: {quoted}"), format!("\"{KEY}\": {quoted},")];

@@ -156,7 +156,9 @@ async fn deselect(node: &Node, journal: &mut Journal) -> Result<()> {
     if !node.config.exists() {
         return Ok(());
     }
-    let (snapshotter, containerd, kubelet) = (node.snapshotter()?, Containerd::find(node).await?, Kubelet::find()?);
+    let snapshotter = node.snapshotter()?;
+    let containerd = Containerd::find(node).await?;
+    let kubelet = Kubelet::find()?;
     if let Some(address) = containerd
         .dump()?
         .other_plugin(&[&snapshotter.address, &journal.kept.socket])
@@ -235,7 +237,8 @@ async fn step_back(
 /// Removes the images of pods that only the snapshotter can run, so that kubelet pulls them again. Containers keep
 /// their files.
 async fn remove_stranded(containerd: &Containerd) -> Result<()> {
-    let (client, dump) = (containerd.client(), containerd.dump()?);
+    let client = containerd.client();
+    let dump = containerd.dump()?;
     let next = dump
         .cri_snapshotter()
         .filter(|name| !name.is_empty())
@@ -271,7 +274,8 @@ async fn finish(node: &Node) -> Result<()> {
             .await
             .context("waiting for containerd")?;
     }
-    let (mut reported, mut found) = (String::new(), None);
+    let mut reported = String::new();
+    let mut found = None;
     let mut watch = Watch {
         has_removed_images: false,
         last_use: Instant::now(),

@@ -228,7 +228,8 @@ pub(crate) async fn restart(unit: &str, ready: impl AsyncFn() -> Result<()>) -> 
         systemctl(&["reset-failed", unit])?;
     }
     systemctl(&["restart", unit]).with_context(hint)?;
-    let (begin, pid) = (Instant::now(), property(unit, "MainPID")?);
+    let begin = Instant::now();
+    let pid = property(unit, "MainPID")?;
     while let Err(error) = ready().await {
         if pid == "0" || property(unit, "MainPID")? != pid || begin.elapsed() > TIMEOUT {
             bail!(error.context(hint()));

@@ -57,7 +57,8 @@ impl Queue {
 async fn open_gzip(store: &Path, digest: &str) -> Option<File> {
     let path = store.join(digest);
     let open = move || {
-        let (file, mut magic) = (input::open(&path)?.0, [0; 3]);
+        let file = input::open(&path)?.0;
+        let mut magic = [0; 3];
         file.read_exact_at(&mut magic, 0)?;
         Ok((magic == [0x1f, 0x8b, 8]).then_some(file))
     };
@@ -134,7 +135,8 @@ impl PlainImages {
 
     /// Returns false if the layer can have no index.
     pub(super) async fn publish(&self, built: &Built, index: &Path) -> Result<bool> {
-        let (layer, index) = (&built.layer, index.to_owned());
+        let layer = &built.layer;
+        let index = index.to_owned();
         let read = async {
             let diff_id = built.require_index()?;
             anyhow::Ok((diff_id, blocking(move || Ok(input::read(&index, MAX_INDEX)?)).await?))

@@ -125,7 +125,8 @@ pub(super) fn hex(digest: &str) -> Result<String> {
 }
 
 fn document<T: DeserializeOwned>(store: &Path, digest: &str) -> Result<T> {
-    let (hex, context) = (hex(digest)?, || format!("reading {digest} in {}", store.display()));
+    let hex = hex(digest)?;
+    let context = || format!("reading {digest} in {}", store.display());
     let bytes = input::read(&store.join(&hex), MAX_MANIFEST as u64).with_context(context)?;
     ensure!(
         Algorithm::Sha256.digest(&bytes).to_string() == hex,

@@ -81,10 +81,8 @@ impl Mirror {
     }
 
     async fn find_at(&self, route: &str, layers: Vec<String>, is_urgent: bool) -> Result<Vec<Option<Claim>>> {
-        let (asked, limit) = (
-            Layers { layers, is_urgent },
-            if is_urgent { LOOKUP_TIMEOUT } else { LONG_TIMEOUT },
-        );
+        let asked = Layers { layers, is_urgent };
+        let limit = if is_urgent { LOOKUP_TIMEOUT } else { LONG_TIMEOUT };
         match tokio::time::timeout(limit, self.post(route, &asked)).await {
             Ok(found) => found.context("asking the mirror for layer indexes (see mirror.data_dir)"),
             Err(_) => bail!("the lookup of layer indexes has timed out after {limit:?}; the node is busy"),
@@ -93,7 +91,8 @@ impl Mirror {
 
     /// Writes an index to a new file.
     pub(crate) async fn fetch(&self, claim: &Claim, path: PathBuf) -> Result<()> {
-        let (mut file, mut hash) = (tokio::fs::File::create_new(path).await?, Sha256::default());
+        let mut file = tokio::fs::File::create_new(path).await?;
+        let mut hash = Sha256::default();
         for start in (0..claim.size).step_by(PART as usize) {
             let route = format!("/indexes/content/{start}/{}", claim.size.min(start + PART));
             let bytes = self.call(Method::GET, &route, json(claim)?).await?;

@@ -90,7 +90,8 @@ impl PlainImages {
             }
             _ => {}
         }
-        let (layout, own) = (self.layout.clone(), record.clone());
+        let layout = self.layout.clone();
+        let own = record.clone();
         let is_own = blocking(move || Ok(foreign(&layers_of(&layout, &own)?).next().is_none()))
             .await
             .unwrap_or(false);
@@ -177,14 +178,17 @@ impl PlainImages {
     }
 
     async fn prove(&self, record: Record) -> Result<()> {
-        let (layout, own, snapshot) = (self.layout.clone(), record.clone(), self.layout.snapshot(record.id));
+        let layout = self.layout.clone();
+        let own = record.clone();
+        let snapshot = self.layout.snapshot(record.id);
         if tokio::fs::read(snapshot.join(VERDICT))
             .await
             .is_ok_and(|verdict| verdict == REFUTED.as_bytes())
         {
             return Ok(());
         }
-        let (layers, mut seen) = (blocking(move || layers_of(&layout, &own)).await?, BTreeSet::new());
+        let layers = blocking(move || layers_of(&layout, &own)).await?;
+        let mut seen = BTreeSet::new();
         let route = self.daemons.routes().route(&record, within(READ_TIMEOUT)).await?;
         for (layer, claim) in foreign(&layers)
             .filter(|(layer, _)| seen.insert(&layer.digest))
@@ -204,7 +208,8 @@ impl PlainImages {
                 continue;
             }
             let scratch = TempBootstrap::new(&self.tools.scratch)?;
-            let (index, theirs) = (scratch.path().join("index"), index_in(&snapshot, &layer.digest));
+            let index = scratch.path().join("index");
+            let theirs = index_in(&snapshot, &layer.digest);
             let job = IndexJob {
                 layer,
                 urgency: Urgency::Prefetch,
@@ -229,7 +234,8 @@ impl PlainImages {
                 return Ok(());
             }
         }
-        let (layout, id) = (self.layout.clone(), record.id);
+        let layout = self.layout.clone();
+        let id = record.id;
         blocking(move || write_verdict(&layout, id, PROVED)).await?;
         tracing::info!(
             image = id,
@@ -240,8 +246,11 @@ impl PlainImages {
     }
 
     async fn refute(&self, claim: &Claim) -> Result<()> {
-        let (meta, layout, lie) = (self.meta.clone(), self.layout.clone(), claim.clone());
-        let (layer, signer) = (&claim.layer, &claim.signer);
+        let meta = self.meta.clone();
+        let layout = self.layout.clone();
+        let lie = claim.clone();
+        let layer = &claim.layer;
+        let signer = &claim.signer;
         let images = blocking(move || condemn(&meta, &layout, &lie)).await?;
         if let Err(error) = self.mirror.refute(claim).await {
             tracing::warn!(

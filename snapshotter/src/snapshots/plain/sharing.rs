@@ -70,7 +70,8 @@ impl Sharing {
             let meta = self.meta.clone();
             tokio::spawn(name.serve(move |request| respond(&meta, request)));
         }
-        let (mut done, mut is_complete) = (Done::since(0), true);
+        let mut done = Done::since(0);
+        let mut is_complete = true;
         loop {
             match tokio::time::timeout(RETRY, jobs::idle(changes.changed())).await {
                 Ok(Ok(())) => is_complete = false,
@@ -104,7 +105,8 @@ impl Sharing {
         let Some(store) = containerd.blob_directory().await? else {
             return Ok(true);
         };
-        let (mut is_complete, mut silent) = (true, HashSet::new());
+        let mut is_complete = true;
+        let mut silent = HashSet::new();
         for Image { name, target } in containerd.images().await? {
             let key = (name, target);
             let Some(reference) = key.0.parse::<Reference>().ok().filter(|_| !done.images.contains(&key)) else {
@@ -132,15 +134,13 @@ impl Sharing {
         for (digest, size) in &image.blobs {
             self.plain.index_if_unknown(digest, store).await?;
             let Some(daemon) = self.name else { continue };
-            let (blob, path) = (
-                StoredBlob {
-                    digest: digest.clone(),
-                    size: *size,
-                    daemon,
-                    sums: None,
-                },
-                store.join(digest),
-            );
+            let blob = StoredBlob {
+                digest: digest.clone(),
+                size: *size,
+                daemon,
+                sums: None,
+            };
+            let path = store.join(digest);
             let share = async {
                 if self.mirror.share_blob(&blob).await? {
                     let sums = blocking::spawn(move || sums(&path)).await??;
@@ -175,7 +175,9 @@ async fn describe(
     target: &crate::containerd::Target,
     labels: HashMap<String, String>,
 ) -> Result<StoredImage> {
-    let (mut manifests, mut blobs, mut seen) = (Vec::new(), BTreeMap::new(), HashSet::new());
+    let mut manifests = Vec::new();
+    let mut blobs = BTreeMap::new();
+    let mut seen = HashSet::new();
     let mut waiting = vec![(target.digest.clone(), Some(labels))];
     while let Some((digest, labels)) = waiting.pop().filter(|_| seen.len() < MAX_PARTS) {
         let Some(hex) = crate::labels::hex_of(&digest).filter(|hex| seen.insert(hex.clone())) else {

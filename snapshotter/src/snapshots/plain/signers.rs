@@ -94,7 +94,8 @@ pub(super) async fn renew(layout: &Layout, record: &Record, keys: &[PublicKey], 
         .context("its manifest is not known")?
         .clone();
     let path = path(layout, record.id);
-    let (layout, record) = (layout.clone(), record.clone());
+    let layout = layout.clone();
+    let record = record.clone();
     let layers = blocking(move || layers_of(&layout, &record)).await?;
     let pulled = Pulled {
         digest,

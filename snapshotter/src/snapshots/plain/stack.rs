@@ -134,7 +134,8 @@ impl Staged {
 
     pub(super) async fn signed(scratch: &Path, layers: &[Layer], signers: &Signers) -> Result<Self> {
         let signers = signers::text(signers);
-        let (scratch, text) = (scratch.to_owned(), serde_json::to_vec(layers)?);
+        let scratch = scratch.to_owned();
+        let text = serde_json::to_vec(layers)?;
         let digests = layers.iter().map(|layer| layer.digest.clone()).collect();
         let directory = blocking(move || {
             let directory = TempBootstrap::new(&scratch)?;
@@ -217,7 +218,8 @@ impl PlainImages {
         if tokio::fs::try_exists(&path).await.unwrap_or(false) {
             return Ok(());
         }
-        let (own, record) = (self.clone(), record.clone());
+        let own = self.clone();
+        let record = record.clone();
         let pull = above
             .filter(|labels| labels.contains_key(labels::MANIFEST_DIGEST))
             .cloned();
@@ -249,11 +251,14 @@ impl PlainImages {
     }
 
     async fn make_bootstrap(&self, record: Record, pull: Option<Labels>) -> Result<()> {
-        let (layout, own, snapshot) = (self.layout.clone(), record.clone(), self.layout.snapshot(record.id));
+        let layout = self.layout.clone();
+        let own = record.clone();
+        let snapshot = self.layout.snapshot(record.id);
         let mut layers = blocking(move || layers_of(&layout, &own)).await?;
         let staged = Staged::new(&self.tools.scratch, &layers).await?;
         for (position, layer) in layers.iter_mut().enumerate() {
-            let (index, new) = (index_in(&snapshot, &layer.digest), staged.index(&layer.digest));
+            let index = index_in(&snapshot, &layer.digest);
+            let new = staged.index(&layer.digest);
             if tokio::fs::try_exists(&index).await? {
                 continue;
             }

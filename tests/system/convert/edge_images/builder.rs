@@ -68,7 +68,8 @@ impl Layer {
 
     /// A gzip layer of several members.
     pub(crate) fn members(tar: &[u8], cuts: &[usize]) -> Self {
-        let (mut stored, mut from) = (Vec::new(), 0);
+        let mut stored = Vec::new();
+        let mut from = 0;
         for to in cuts.iter().copied().chain([tar.len()]) {
             stored.extend(gzip(&tar[from..to]));
             from = to;
@@ -86,7 +87,8 @@ impl Layer {
 
     /// A zstd layer of several frames.
     pub(crate) fn zstd_frames(tar: &[u8], cuts: &[usize]) -> Self {
-        let (mut stored, mut from) = (Vec::new(), 0);
+        let mut stored = Vec::new();
+        let mut from = 0;
         for to in cuts.iter().copied().chain([tar.len()]) {
             stored.extend(zstd::encode_all(&tar[from..to], 3).expect("compressing in memory succeeds"));
             from = to;

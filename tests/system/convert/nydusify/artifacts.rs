@@ -184,7 +184,8 @@ async fn model_becomes_image_of_its_files() -> Result<()> {
         return Ok(());
     }
     let conversion = Conversion::new("modelpack").await?;
-    let (weights, long) = (smoke::random(), format!("{}/é", "d".repeat(255)));
+    let weights = smoke::random();
+    let long = format!("{}/é", "d".repeat(255));
     let gzip = Layer::of(&[dir("code").mode(0o755), file("code/b.py", "b")])?.gzip;
     let mut model = Artifact::model(vec![
         raw("model.safetensors", &weights),

@@ -51,11 +51,10 @@ async fn damage_of_builders_is_explained_or_repaired() -> Result<()> {
         fixture.check("repaired", Some(original))?;
     }
 
-    let (saved, work) = (fixture.scratch.dir("saved")?, fixture.scratch.path().join("work"));
-    let (image, archive) = (
-        format!("{}/repaired:nydus", fixture.registry.host),
-        format!("file://{}", saved.display()),
-    );
+    let saved = fixture.scratch.dir("saved")?;
+    let work = fixture.scratch.path().join("work");
+    let image = format!("{}/repaired:nydus", fixture.registry.host);
+    let archive = format!("file://{}", saved.display());
     run(&mut nydusify("copy", &image, &archive, &work)?)?;
     let lowest = fixture.document("repaired", "nydus").await?["layers"][0]["digest"].take();
     fs::remove_file(
@@ -95,11 +94,10 @@ async fn builders_work_as_the_manual_says() -> Result<()> {
     };
     let fixture = Fixture::new("builders").await?;
     fixture.convert("app", &[])?;
-    let (host, scratch) = (&fixture.registry.host, fixture.scratch.path());
-    let (address, context) = (
-        format!("unix://{}/buildkit.sock", scratch.display()),
-        fixture.scratch.dir("context")?,
-    );
+    let host = &fixture.registry.host;
+    let scratch = fixture.scratch.path();
+    let address = format!("unix://{}/buildkit.sock", scratch.display());
+    let context = fixture.scratch.dir("context")?;
     let verifies_diff_ids = !run(Command::new(&buildkitd).arg("--version"))?.contains(" v0.32.");
     let mut daemon = Command::new(buildkitd);
     daemon.args(["--addr", &address, "--containerd-worker=false", "--oci-worker-net=host"]);

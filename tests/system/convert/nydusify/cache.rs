@@ -139,7 +139,8 @@ async fn second_conversion_takes_a_quarter() -> Result<()> {
         return Ok(());
     }
     let fixture = Fixture::new("quarter").await?;
-    let (mut layers, noise) = (smoke::layers()?, smoke::random());
+    let mut layers = smoke::layers()?;
+    let noise = smoke::random();
     for number in 0..3_u8 {
         // 60 MB in 500 files, which compress to a half.
         let body = |at: usize| {

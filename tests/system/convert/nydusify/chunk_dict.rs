@@ -31,7 +31,8 @@ async fn dictionary_blobs_are_reused_and_copied() -> Result<()> {
         "the tree differs with a dictionary:\n  {}",
         lines.join("\n  ")
     );
-    let (known, used) = (blob_names(&base)?, blob_names(&derived)?);
+    let known = blob_names(&base)?;
+    let used = blob_names(&derived)?;
     ensure!(
         used == known,
         "the same image was stored again: {used:?}, not {known:?}"
@@ -70,7 +71,8 @@ async fn generated_dictionary_holds_shared_chunks() -> Result<()> {
     for version in ["5", "6"] {
         let mut names = Vec::new();
         for number in 1..=3 {
-            let (source, target) = (format!("app:v{number}"), format!("app{number}-{version}"));
+            let source = format!("app:v{number}");
+            let target = format!("app{number}-{version}");
             let layers = [&smoke::layers()?[..], &[own(&format!("own{number}"))?]].concat();
             image::push(
                 &fixture.client,

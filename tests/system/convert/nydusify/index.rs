@@ -52,7 +52,8 @@ impl Fixture {
 
     /// Pushes `app:attested`: the index `app:both` with an attestation for each image. Returns their digests.
     async fn push_attestations(&self, images: &[String]) -> Result<Vec<String>> {
-        let (mut index, mut digests) = (self.document("app", "both").await?, Vec::new());
+        let mut index = self.document("app", "both").await?;
+        let mut digests = Vec::new();
         for image in images {
             let mut blobs = Vec::new();
             for (kind, text) in [
@@ -155,10 +156,8 @@ async fn attestations_are_kept_or_named() -> Result<()> {
         .await?;
     for tag in ["nested", "attested"] {
         let log = fixture.nydusify("copy", &format!("app:{tag}"), &format!("{tag}:1"), &["--all-platforms"])?;
-        let (copy, source) = (
-            fixture.client.manifest(tag, "1").await?,
-            fixture.client.manifest("app", tag).await?,
-        );
+        let copy = fixture.client.manifest(tag, "1").await?;
+        let source = fixture.client.manifest("app", tag).await?;
         ensure!(
             copy.digest == source.digest && !log.contains("left out"),
             "{tag} was changed: {log}"

@@ -23,7 +23,8 @@ async fn optimize_adds_one_startup_blob() -> Result<()> {
     )?;
     let optimize = |from: &str, to: &str, list: &Path| {
         let host = &fixture.registry.host;
-        let (source, target) = (format!("{host}/{from}"), format!("{host}/{to}:nydus"));
+        let source = format!("{host}/{from}");
+        let target = format!("{host}/{to}:nydus");
         run(
             nydusify("optimize", &source, &target, &fixture.scratch.path().join("work"))?
                 .arg("--prefetch-files")
@@ -39,15 +40,18 @@ async fn optimize_adds_one_startup_blob() -> Result<()> {
         let target = format!("hot-{name}");
         optimize(&format!("{name}:nydus"), &target, &list).context(name)?;
         fixture.check(&target, Some("app:1")).with_context(|| name.to_owned())?;
-        let (before, after) = (fixture.pulled(name).await?, fixture.pulled(&target).await?);
+        let before = fixture.pulled(name).await?;
+        let after = fixture.pulled(&target).await?;
         let layers = |image: &Converted| image.manifest["layers"].as_array().cloned().unwrap_or_default();
-        let (old, new) = (layers(&before), layers(&after));
+        let old = layers(&before);
+        let new = layers(&after);
         ensure!(
             new.len() == old.len() + 1 && new[..old.len() - 1] == old[..old.len() - 1],
             "{name}: unexpected layers"
         );
         let info = opened(&after.bootstrap)?.blobs().last().cloned().context("blobs")?;
-        let (id, digest) = (info.id.to_string(), &new[old.len() - 1]["digest"]);
+        let id = info.id.to_string();
+        let digest = &new[old.len() - 1]["digest"];
         ensure!(
             *digest == format!("sha256:{id}").as_str(),
             "{name}: {digest} is not the blob {id}"

@@ -41,10 +41,8 @@ async fn reversed_image_unpacks_to_the_original_tree() -> Result<()> {
         .await?;
     let containerd = Containerd::start(&fixture.scratch.dir("ctd")?, &Options::plain(&fixture.registry.host))?;
     let unpacked = |name: &str| -> Result<Table> {
-        let (image, at) = (
-            format!("{}/{name}", fixture.registry.host),
-            fixture.scratch.dir(&name.replace(':', "-"))?,
-        );
+        let image = format!("{}/{name}", fixture.registry.host);
+        let at = fixture.scratch.dir(&name.replace(':', "-"))?;
         run(containerd
             .ctr()
             .args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", &image]))?;
@@ -127,7 +125,9 @@ async fn layers_on_a_nydus_image_convert_both_ways() -> Result<()> {
     ] {
         fixture.convert_from("lower:1", name, arguments)?;
         fixture.stack(name, &upper).await?;
-        let (source, lazy, back) = (format!("{name}:nydus"), format!("{name}-lazy"), format!("{name}-back"));
+        let source = format!("{name}:nydus");
+        let lazy = format!("{name}-lazy");
+        let back = format!("{name}-back");
         fixture.convert_from(&source, &lazy, &[])?;
         let layers = fixture.document(&lazy, "nydus").await?["layers"].take();
         ensure!(

@@ -42,7 +42,8 @@ async fn images_go_into_stores_and_back() -> Result<()> {
         return Ok(());
     }
     let fixture = small_image("stores").await?;
-    let (s3, oss) = (Bucket::start("s3")?, Bucket::start("oss")?);
+    let s3 = Bucket::start("s3")?;
+    let oss = Bucket::start("oss")?;
     let local = json!({"dir": fixture.scratch.dir("local")?});
     let list = fixture.scratch.path().join("list");
     fs::write(&list, "/d/b\n")?;
@@ -116,7 +117,8 @@ async fn damaged_object_fails_until_pushed_by_force() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());
     }
-    let (fixture, s3) = (small_image("force").await?, Bucket::start("s3")?);
+    let fixture = small_image("force").await?;
+    let s3 = Bucket::start("s3")?;
     let to = flags("backend", "s3", &s3.config());
     let convert = |source, target, more: &[&str]| fixture.nydusify("convert", source, target, &with(&to, more));
     // A Nydus image moves from the registry into the store.
@@ -158,7 +160,8 @@ async fn damaged_object_fails_until_pushed_by_force() -> Result<()> {
 
 #[test]
 fn directories_are_built_pushed_and_unpacked() -> Result<()> {
-    let (scratch, oss) = (nydus_tests::scratch::Scratch::new("build")?, Bucket::start("oss")?);
+    let scratch = nydus_tests::scratch::Scratch::new("build")?;
+    let oss = Bucket::start("oss")?;
     let at = |name: &str| scratch.path().join(name);
     let run_in = |program: &str, line: &str, flags: &[String]| {
         logged(
@@ -218,13 +221,12 @@ fn directories_are_built_pushed_and_unpacked() -> Result<()> {
         &["--backend-config"],
     )?;
 
-    let (mut config, mut blobs) = (oss.config(), oss.config());
+    let mut config = oss.config();
+    let mut blobs = oss.config();
     (config["meta_prefix"], config["blob_prefix"], blobs["object_prefix"]) =
         ("meta/".into(), "data/".into(), "data/".into());
-    let (push, read) = (
-        ["--backend-push".to_owned(), format!("--backend-config={config}")],
-        flags("backend", "oss", &blobs),
-    );
+    let push = ["--backend-push".to_owned(), format!("--backend-config={config}")];
+    let read = flags("backend", "oss", &blobs);
     let contents = |bootstrap: &str| {
         run_in("nydus-image", &format!("unpack -B {bootstrap} --output all.tar"), &read)?;
         run(Command::new("tar").arg("-xOf").arg(at("all.tar")))

@@ -69,10 +69,8 @@ async fn referenced_layers_survive_collection_and_skopeo() -> Result<()> {
     }
     let fixture = Fixture::new("collection").await?;
     let other = Registry::start(&fixture.scratch.dir("other")?)?;
-    let (source, target) = (
-        format!("{}/app:1", fixture.registry.host),
-        format!("{}/ref:nydus", other.host),
-    );
+    let source = format!("{}/app:1", fixture.registry.host);
+    let target = format!("{}/ref:nydus", other.host);
     run(nydusify("convert", &source, &target, &fixture.scratch.path().join("work"))?.arg("--oci-ref"))?;
     other.collect_garbage()?;
     let mut skopeo = Command::new("skopeo");

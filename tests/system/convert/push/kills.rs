@@ -49,7 +49,8 @@ async fn kill_at_each_step_is_recoverable() -> Result<()> {
         let counter = Counter::default();
         let victim = Arc::new(Mutex::new(None));
         let script = {
-            let (counter, victim) = (counter.clone(), Arc::clone(&victim));
+            let counter = counter.clone();
+            let victim = Arc::clone(&victim);
             move |request: &RequestInfo<'_>| {
                 let step = step(request);
                 if counter.add(step) == number
@@ -218,10 +219,8 @@ async fn random_kill_leaves_no_partial_image() -> Result<()> {
         bits_per_second: 150_000_000,
         round_trip: Duration::from_millis(5),
     };
-    let (from, to) = (
-        ThrottlingProxy::open(&fixture.registry.host, speed)?,
-        ThrottlingProxy::open(&other.host, speed)?,
-    );
+    let from = ThrottlingProxy::open(&fixture.registry.host, speed)?;
+    let to = ThrottlingProxy::open(&other.host, speed)?;
     let archives = fixture.scratch.dir("archives")?;
     let target = |number: usize| match number % 3 {
         2 => Target::Archive(archives.join(format!("{number}.tar"))),

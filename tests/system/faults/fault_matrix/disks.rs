@@ -32,10 +32,8 @@ pub(crate) struct FaultyNode {
 impl FaultyNode {
     pub(crate) async fn start(fixture: &Fixture) -> Result<Self> {
         let dir = fixture.scratch.dir("n")?;
-        let (cache, root) = (
-            Disk::mount(&dir.join("cache"), DISK_MIB)?,
-            Disk::mount(&dir.join("snap"), DISK_MIB)?,
-        );
+        let cache = Disk::mount(&dir.join("cache"), DISK_MIB)?;
+        let root = Disk::mount(&dir.join("snap"), DISK_MIB)?;
         let clock = dir.join("clock");
         std::fs::write(&clock, "+0")?;
         // Setting the clock changes neither the monotonic clock nor file times.

@@ -223,7 +223,8 @@ impl NamedRegistry<'_> {
 
     /// Checks that a connection loses only the 300 ms after which the other address family is tried.
     async fn unreachable(&self, what: &str, probes: &mut [Probe]) -> Result<()> {
-        let (mut shortest, mut longest) = (Duration::MAX, Duration::ZERO);
+        let mut shortest = Duration::MAX;
+        let mut longest = Duration::ZERO;
         for _ in 0..TRIES {
             let begin = Instant::now();
             self.expect_success(what, probes).await?;

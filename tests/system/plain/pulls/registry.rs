@@ -304,7 +304,8 @@ fn challenge(request: &Request, repository: Repository) -> Option<String> {
     if !repository.has_tokens {
         return (repository.is_private && !request.has_password()).then(|| "Basic realm=\"test\"".to_owned());
     }
-    let (host, name) = (request.header("host"), repository.name);
+    let host = request.header("host");
+    let name = repository.name;
     let challenge = format!("Bearer realm=\"https://{host}/token\",service=\"test\",scope=\"repository:{name}:pull\"");
     match request.header("authorization") {
         "Bearer account" => None,

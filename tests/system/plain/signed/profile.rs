@@ -115,7 +115,8 @@ async fn converted_image_brings_its_profile_and_passes_it_on() -> Result<()> {
         .args(["check", "--target", &old, "--work-dir"])
         .arg(site.scratch.dir("work")?))?;
 
-    let (index, traffic) = (manifest(&site, "2-nydus").await?, site.link.traffic());
+    let index = manifest(&site, "2-nydus").await?;
+    let traffic = site.link.traffic();
     attach(&site, &new, &["--from-image", &old, "--tag", "next"])?;
     ensure!((site.link.traffic() - traffic).bytes < MIB / 4 && manifest(&site, "2-nydus").await? == index);
     let next = manifest(&site, "next").await?;
@@ -123,13 +124,11 @@ async fn converted_image_brings_its_profile_and_passes_it_on() -> Result<()> {
         next["manifests"][0] == index["manifests"][0],
         "the original stays in the index: {next}"
     );
-    let (tagged, detecting) = (
-        new.replace("2-nydus", "next"),
-        Setup {
-            experimental: vec!["enable_index_detect"],
-            ..setup
-        },
-    );
+    let tagged = new.replace("2-nydus", "next");
+    let detecting = Setup {
+        experimental: vec!["enable_index_detect"],
+        ..setup
+    };
     assert_eq!(
         prefetched(&site, "b", &tagged, &detecting).await?,
         ["/hot", "/lib2.0/a.dat"]
@@ -146,7 +145,8 @@ async fn signed_index_brings_a_profile_and_passes_it_on() -> Result<()> {
     };
     let [other, key] = [key(&site, "other")?, key(&site, "key")?];
     // Only the first key's artifact is looked for by its tag, and the referrers list all revisions.
-    let (setup, private) = (trusting(&site, &[&other, &key]), key.private.to_str().unwrap());
+    let setup = trusting(&site, &[&other, &key]);
+    let private = key.private.to_str().unwrap();
     let [old, new] = [push(&site, 1, reading()).await?, push(&site, 2, reading()).await?];
     let before = manifest(&site, "1").await?;
     ensure!(refusal(&site, &old, &[]).contains("give --key"));

@@ -248,7 +248,8 @@ async fn slow_source_holds_up_only_its_own_pull() -> Result<()> {
         )
     };
     // The base takes over ten minutes on the first, and on the second longer than a Prepare waits.
-    let (crawling, slow) = (link(40_000)?, link(8_000_000)?);
+    let crawling = link(40_000)?;
+    let slow = link(8_000_000)?;
     let base = Layer::stored(&tar(&[
         file("data", "right"),
         file("large", Content::noise(1, 3 << 20).bytes()),

@@ -91,7 +91,8 @@ pub(super) async fn unpin(survey: &Survey, mirror: Mirror, typed: &str) -> anyho
 
 /// The mirror releases it and drops its own copy; then nydusd's goes as in `prune`.
 pub(super) async fn remove(survey: &Survey, mirror: Option<Mirror>, typed: &str) -> anyhow::Result<Outcome> {
-    let (selection, url) = (select::select(survey, typed), url_of(survey, typed)?);
+    let selection = select::select(survey, typed);
+    let url = url_of(survey, typed)?;
     let released = match mirror {
         Some(mirror) => mirror
             .call::<Removed>("/cache/rm", &Named { url })

@@ -230,10 +230,8 @@ fn list(survey: &Survey, now: u64) -> Outcome {
     }
     if folds {
         let Cached { nydusd, mirror, .. } = Cached::of(survey, loose.iter().flat_map(|item| &item.blobs));
-        let (name, size) = (
-            format!("{} files of servers (see --raw)", loose.len()),
-            loose.iter().map(|item| item.size).sum(),
-        );
+        let name = format!("{} files of servers (see --raw)", loose.len());
+        let size = loose.iter().map(|item| item.size).sum();
         item_rows.push([
             name,
             bytes(Some(size)),

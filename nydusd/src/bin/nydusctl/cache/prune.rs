@@ -116,7 +116,8 @@ pub(super) async fn run_after(survey: &Survey, goal: &Goal, by_mirror: u64) -> O
 
 /// Returns the blobs of a selection that may go, and those that stay, each with another image that has containers.
 fn split_shared(survey: &Survey, selection: &Selection) -> (BTreeSet<String>, BTreeMap<String, String>) {
-    let (mut blobs, mut shared) = (selection.blobs.clone(), BTreeMap::new());
+    let mut blobs = selection.blobs.clone();
+    let mut shared = BTreeMap::new();
     for other in survey
         .images
         .iter()

@@ -320,10 +320,8 @@ impl Survey {
         } = match answer {
             Ok(inventory) => inventory,
             Err(error) => {
-                let (at, effect) = (
-                    root.display(),
-                    "only mounted images are known, and not by their full names",
-                );
+                let at = root.display();
+                let effect = "only mounted images are known, and not by their full names";
                 let (severity, text) = match error.into() {
                     Silence::Stopped if !root.exists() => {
                         (Severity::Remark, format!("no snapshotter at {at} (--root)"))
@@ -451,7 +449,9 @@ impl Survey {
                 dedicated().unwrap_or(mountpoint.trim_start_matches('/'))
             };
             let at = self.images.iter().position(|image| image.id == id).unwrap_or_else(|| {
-                let (id, names, containers) = (id.to_owned(), vec![name_of(&mounted.source)], mounted.containers);
+                let id = id.to_owned();
+                let names = vec![name_of(&mounted.source)];
+                let containers = mounted.containers;
                 self.images.push(Image {
                     id,
                     names,
@@ -468,7 +468,9 @@ impl Survey {
             server.blobs.extend(mounted.blobs.into_keys());
         }
         let Some(cache) = self.caches.iter_mut().find(|cache| cache.path == path) else {
-            let (kind, limits, servers) = (Kind::Nydusd, Some(limits), vec![server]);
+            let kind = Kind::Nydusd;
+            let limits = Some(limits);
+            let servers = vec![server];
             return self.caches.push(Cache {
                 kind,
                 path,
@@ -512,7 +514,8 @@ impl Survey {
                     )
                 })
                 .collect();
-            let (disk, used) = (Disk::of(&path)?, blobs.values().map(|blob| blob.used).sum());
+            let disk = Disk::of(&path)?;
+            let used = blobs.values().map(|blob| blob.used).sum();
             Ok(Some(Cache {
                 kind: Kind::Nydusd,
                 path,
@@ -553,7 +556,8 @@ impl Survey {
                     blobs: BTreeSet::new(),
                 }];
                 self.answered += 1;
-                let (kind, limits) = (Kind::Mirror, Some(limits));
+                let kind = Kind::Mirror;
+                let limits = Some(limits);
                 return self.caches.push(Cache {
                     kind,
                     path,

@@ -83,7 +83,8 @@ mod tests {
     #[test]
     fn control_characters_never_reach_terminal() {
         let name = "é\x1b[2J\n\t\x7f\u{9b}\u{202e}";
-        let (printed, raw) = (table(&[[name.to_owned()]], ..0), json(&name.into()));
+        let printed = table(&[[name.to_owned()]], ..0);
+        let raw = json(&name.into());
         assert_eq!(printed, r"é\u{1b}[2J\n\t\u{7f}\u{9b}\u{202e}");
         assert!(!raw.contains(is_unsafe));
         assert_eq!(serde_json::from_str::<String>(&raw).unwrap(), name);

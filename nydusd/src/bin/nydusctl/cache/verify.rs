@@ -18,15 +18,18 @@ use super::{BLOBS_PER_REQUEST, Outcome, short_id};
 type Files = BTreeMap<String, Verification>;
 
 pub(super) async fn run(survey: &Survey, selection: Option<&Selection>) -> Outcome {
-    let (mut lines, mut caches) = (Vec::new(), Vec::new());
-    let (mut any_corrupt, mut unchecked) = (false, survey.lacks(Severity::Unchecked));
+    let mut lines = Vec::new();
+    let mut caches = Vec::new();
+    let mut any_corrupt = false;
+    let mut unchecked = survey.lacks(Severity::Unchecked);
     for cache in &survey.caches {
         let blobs = cache
             .blobs
             .keys()
             .filter(|id| selection.is_none_or(|selection| selection.blobs.contains(*id)));
         let (files, errors) = verify(cache, &blobs.collect::<Vec<_>>()).await;
-        let (kind, unit) = (cache.kind, if cache.kind == Kind::Nydusd { "chunk" } else { "piece" });
+        let kind = cache.kind;
+        let unit = if cache.kind == Kind::Nydusd { "chunk" } else { "piece" };
         for Verification {
             blob, corrupt, error, ..
         } in files.values()
@@ -55,11 +58,9 @@ pub(super) async fn run(survey: &Survey, selection: Option<&Selection>) -> Outco
         }
         lines.extend(errors.iter().map(|error| format!("{kind}: not checked: {error}")));
         let sum = |field: fn(&Verification) -> u64| files.values().map(field).sum::<u64>();
-        let (chunks, bytes, corrupt) = (
-            sum(|file| file.chunks),
-            sum(|file| file.bytes),
-            sum(|file| file.corrupt),
-        );
+        let chunks = sum(|file| file.chunks);
+        let bytes = sum(|file| file.bytes);
+        let corrupt = sum(|file| file.corrupt);
         lines.push(format!(
             "{kind}: {} checked ({}), {corrupt} corrupt",
             count(chunks, unit),
@@ -95,7 +96,8 @@ pub(super) async fn run(survey: &Survey, selection: Option<&Selection>) -> Outco
 /// Returns the results, and the errors of whole servers. Each server gets only its own blobs: all would check the
 /// others again.
 async fn verify(cache: &Cache, blobs: &[&String]) -> (Files, Vec<String>) {
-    let (mut files, mut errors) = (Files::new(), Vec::new());
+    let mut files = Files::new();
+    let mut errors = Vec::new();
     if cache.servers.is_empty() && !blobs.is_empty() {
         errors.push(format!(
             "no nydusd that can verify has an image mounted from {}",

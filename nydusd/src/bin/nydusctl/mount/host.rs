@@ -223,7 +223,9 @@ async fn bootstrap(mirror: &Mirror, image: &Image) -> anyhow::Result<Vec<u8>> {
     let response = mirror
         .get("/images/layer", &[("url", &format!("oci://{}", image.reference))], 0)
         .await?;
-    let (mut body, mut layer, mut bootstrap) = (response.into_body(), Vec::new(), Vec::new());
+    let mut body = response.into_body();
+    let mut layer = Vec::new();
+    let mut bootstrap = Vec::new();
     while let Some(bytes) = mirror::next(&mut body).await? {
         layer.extend_from_slice(&bytes);
     }
@@ -261,7 +263,8 @@ async fn start(state: &Path, dir: &Path) -> anyhow::Result<()> {
 }
 
 pub(crate) async fn umount(dir: &Path, work_dir: &Path) -> anyhow::Result<()> {
-    let (dir, work_dir) = (resolve(dir)?, WorkDir::open(work_dir).await?);
+    let dir = resolve(dir)?;
+    let work_dir = WorkDir::open(work_dir).await?;
     let state = work_dir
         .states()?
         .into_iter()

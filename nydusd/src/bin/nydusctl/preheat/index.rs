@@ -66,14 +66,10 @@ async fn build(mirror: &Mirror, url: &str, layer: &str) -> anyhow::Result<()> {
             return Ok(());
         }
     }
-    let (beside, scratch) = (
-        std::env::current_exe()?.with_file_name("nydus-image"),
-        tempfile::tempdir()?,
-    );
-    let (program, index) = (
-        if beside.exists() { beside } else { "nydus-image".into() },
-        scratch.path().join("index"),
-    );
+    let beside = std::env::current_exe()?.with_file_name("nydus-image");
+    let scratch = tempfile::tempdir()?;
+    let program = if beside.exists() { beside } else { "nydus-image".into() };
+    let index = scratch.path().join("index");
     let mut command = Command::new(&program);
     command
         .args(["index", "build", "--output"])

@@ -51,7 +51,8 @@ fn checks(commands: &[Command]) -> usize {
 fn peer_public_notice_replaces_registry_check() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
-    let (mut numbers, ann) = (1..200, Some([3; 32]));
+    let mut numbers = 1..200;
+    let ann = Some([3; 32]);
     let public = Frame::Public {
         size: 70_000,
         lasts: 100,
@@ -125,13 +126,11 @@ fn peer_copy_grants_no_access() {
     );
     let (_, commands) = begin_asking(&mut scheduler, &mut numbers, None, RequestMode::CachedOnly);
     assert_eq!((reads(&commands).len(), checks(&commands)), (1, 0));
-    let (outgoing, attestation) = (
-        asks(&commands)[0].0,
-        Some(protocol::PieceAttestation {
-            by: other(1),
-            sum: [5; 32],
-        }),
-    );
+    let outgoing = asks(&commands)[0].0;
+    let attestation = Some(protocol::PieceAttestation {
+        by: other(1),
+        sum: [5; 32],
+    });
     let commands = scheduler.step(
         at(100_002),
         Event::Arrived {
@@ -367,12 +366,10 @@ fn home_announces_public_blob_to_waiters() {
                 }
             )
         };
-        let (stated, sent) = (
-            commands.iter().position(public),
-            commands
-                .iter()
-                .position(|command| matches!(command, Command::Send { .. })),
-        );
+        let stated = commands.iter().position(public);
+        let sent = commands
+            .iter()
+            .position(|command| matches!(command, Command::Send { .. }));
         assert_eq!((stated.is_some(), sent.is_some()), (end_read, true), "{commands:?}");
         assert!(stated < sent, "before the bytes");
     }

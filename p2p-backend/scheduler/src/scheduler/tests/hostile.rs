@@ -154,7 +154,8 @@ fn peer_reports_use_bounded_memory() {
             number += 1;
             let mut name = [1; 32];
             name[..4].copy_from_slice(&(number / 8).to_le_bytes());
-            let (object, group) = (Object(Digest(name)), number % 8);
+            let object = Object(Digest(name));
+            let group = number % 8;
             HolderUpdate {
                 object,
                 group,
@@ -240,7 +241,8 @@ fn registry_correction_drops_wrong_size() {
         let mut scheduler = new_scheduler(Config::default());
         scheduler.step(at(100_000), view(&[other(1)]));
         let (number, commands) = begin_elsewhere(&mut scheduler, &mut (1..200), None);
-        let (object, outgoing) = (Object(Digest([number; 32])), asks(&commands)[0].0);
+        let object = Object(Digest([number; 32]));
+        let outgoing = asks(&commands)[0].0;
         scheduler.step(
             at(100_001),
             Event::Framed {

@@ -260,7 +260,8 @@ fn remote_holder_is_left_to_zone_home() {
     scheduler.step(at(START), asked(far, 1, holds_all));
     let mut crossed = 0;
     for group in 0..25 {
-        let (number, piece) = (u64::from(group) + 2, group * GROUP);
+        let number = u64::from(group) + 2;
+        let piece = group * GROUP;
         let (_, to, _) =
             asks(&scheduler.step(at(START), want(number, piece..piece + 1, Urgency::Demand, None))).remove(0);
         assert_eq!(to == far, scheduler.homes(OBJECT, group).zone[0] == ME, "group {group}");

@@ -66,7 +66,8 @@ fn stalled_home_looks_for_replicas_first() {
         let homes = scheduler.peers.view().homes(&ME, &OBJECT, *group);
         homes.all.first() == Some(&ME)
     });
-    let (before, after) = (ours.next().unwrap(), ours.next().unwrap());
+    let before = ours.next().unwrap();
+    let after = ours.next().unwrap();
     drop(ours);
     assert_eq!(first(&mut scheduler, 100_001, before), (true, false));
     scheduler.step(at(110_000), Event::Tick);
@@ -91,7 +92,8 @@ fn contact_revives_unreachable_peer() {
 
 #[test]
 fn cached_only_request_has_short_deadline() {
-    let (adaptive_timeout, newcomer) = (Duration::from_secs(5), Duration::from_secs(1000));
+    let adaptive_timeout = Duration::from_secs(5);
+    let newcomer = Duration::from_secs(1000);
     let mut scheduler = new_scheduler(Config {
         peer_timeout: adaptive_timeout,
         hedge: adaptive_timeout,
@@ -108,7 +110,8 @@ fn cached_only_request_has_short_deadline() {
 #[test]
 fn slow_blobs_leave_a_request_for_each_new_one() {
     let config = Config::default();
-    let (mut scheduler, window) = (new_scheduler(config.clone()), config.node_window);
+    let mut scheduler = new_scheduler(config.clone());
+    let window = config.node_window;
     scheduler.step(at(100_000), view(&[other(1)]));
     let begins = |number: &u8| {
         let commands = scheduler.step(at(100_000), begin(*number, None));

@@ -114,7 +114,8 @@ fn token_is_used_until_refused() {
 
 #[test]
 fn externally_granted_reader_changes_no_grant() {
-    let (mut scheduler, mut event) = (alone(&[]), want(1, 0..1, Urgency::Demand, None));
+    let mut scheduler = alone(&[]);
+    let mut event = want(1, 0..1, Urgency::Demand, None);
     let Event::Want { reader, .. } = &mut event else {
         unreachable!()
     };

@@ -119,7 +119,8 @@ impl Fixture {
             self.plan(stage).write(&mut self.journal).expect("written");
         }
         self.journal.settle(Reader::Containerd).expect("saved");
-        let (dump, version) = (self.containerd.dump().expect("accepted"), self.containerd.version);
+        let dump = self.containerd.dump().expect("accepted");
+        let version = self.containerd.version;
         let missing = dump.missing(&self.snapshotter.address, Stage::Selected);
         assert!(
             missing.is_empty(),
@@ -636,7 +637,8 @@ fn config_path_takes_effect_and_leaves_later_edits() {
         for text in [&*default, DEBIAN, DOTTED, VERSION_1, ACCOUNT] {
             node.write("config.toml", text);
             let made = node.set_config_path().expect("planned");
-            let (dump, version) = (node.install(), node.containerd.version);
+            let dump = node.install();
+            let version = node.containerd.version;
             assert!(
                 !config_path::is_missing(&dump),
                 "{version:?}:\n{}",

@@ -379,7 +379,8 @@ fn architecture() -> &'static str {
 }
 
 async fn select(target: &str, read: impl AsyncFn(&str) -> Result<Vec<u8>>) -> Result<Option<Selected>> {
-    let (mut target, mut hides_nydus) = (target.to_owned(), false);
+    let mut target = target.to_owned();
+    let mut hides_nydus = false;
     // Digests cannot form a cycle.
     loop {
         let bytes = read(&target).await?;

@@ -49,9 +49,8 @@ pub(super) async fn label(node: &str, label: &str) -> Result<Option<String>> {
 
 /// Removes the taints with this key. Fails if another controller changes the node meanwhile.
 pub(super) async fn lift_taint(node: &str, key: &str) -> Result<()> {
-    let (nodes, context) = (Api::<Node>::all(client()?), || {
-        format!("lifting the taint {key} of node {node}")
-    });
+    let nodes = Api::<Node>::all(client()?);
+    let context = || format!("lifting the taint {key} of node {node}");
     // From the API server's cache, because every node keeps asking.
     let found = nodes.get_with(node, &GetParams::any()).await.with_context(context)?;
     let mut taints = found.spec.and_then(|spec| spec.taints).unwrap_or_default();

@@ -89,15 +89,14 @@ pub(super) fn copy(tree: &Path, copy: &Path) -> Result<()> {
 
 /// Returns the size of each file of a tree, by its relative path.
 fn list(tree: &Path) -> Result<BTreeMap<PathBuf, u64>> {
-    let (mut files, mut directories) = (BTreeMap::new(), vec![PathBuf::new()]);
+    let mut files = BTreeMap::new();
+    let mut directories = vec![PathBuf::new()];
     while let Some(directory) = directories.pop() {
         let context = || format!("listing {}", tree.join(&directory).display());
         for entry in fs::read_dir(tree.join(&directory)).with_context(context)? {
             let entry = entry.with_context(context)?;
-            let (name, metadata) = (
-                directory.join(entry.file_name()),
-                entry.metadata().with_context(context)?,
-            );
+            let name = directory.join(entry.file_name());
+            let metadata = entry.metadata().with_context(context)?;
             if metadata.is_dir() {
                 directories.push(name);
             } else {
@@ -110,8 +109,10 @@ fn list(tree: &Path) -> Result<BTreeMap<PathBuf, u64>> {
 
 /// Compares two files of one size.
 fn same_bytes(one: &Path, other: &Path) -> io::Result<bool> {
-    let (mut one, mut other) = (File::open(one)?, File::open(other)?);
-    let (mut ours, mut theirs) = (vec![0; 1 << 16], vec![0; 1 << 16]);
+    let mut one = File::open(one)?;
+    let mut other = File::open(other)?;
+    let mut ours = vec![0; 1 << 16];
+    let mut theirs = vec![0; 1 << 16];
     loop {
         let length = one.read(&mut ours)?;
         other.read_exact(&mut theirs[..length])?;
@@ -128,7 +129,8 @@ mod tests {
     #[test]
     fn any_difference_needs_a_new_copy() {
         let dir = tempfile::tempdir().unwrap();
-        let (tree, staged) = (dir.path().join("tree"), dir.path().join("staged"));
+        let tree = dir.path().join("tree");
+        let staged = dir.path().join("staged");
         write(&tree.join("bin/nydusd"), b"one", 0o755).unwrap();
         for (name, content) in [("bin/nydusd", "two"), ("bin/nydusd", ""), ("bin/retired", "one")] {
             assert!(!is_copy(&tree, &staged).unwrap());

@@ -34,7 +34,8 @@ impl Release {
 
     /// Repeats `attempt` until it succeeds, and prints each new reason why it has not.
     async fn until<T>(&self, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-        let (started, mut reported) = (Instant::now(), String::new());
+        let started = Instant::now();
+        let mut reported = String::new();
         loop {
             match attempt().await {
                 Err(error) if started.elapsed().as_secs() < self.timeout.into() => {
@@ -53,11 +54,10 @@ impl Release {
 
 /// Helm runs a hook on one node only, so the installers do the work, as pods with another state.
 pub(super) async fn uninstall(release: &Release, job: Option<&str>) -> Result<()> {
-    let (client, installers) = (api::client()?, release.object("node"));
-    let (sets, pods) = (
-        Api::<DaemonSet>::default_namespaced(client.clone()),
-        Api::<Pod>::default_namespaced(client.clone()),
-    );
+    let client = api::client()?;
+    let installers = release.object("node");
+    let sets = Api::<DaemonSet>::default_namespaced(client.clone());
+    let pods = Api::<Pod>::default_namespaced(client.clone());
     if let Some(job) = job
         && !release.until(async || confirm(&client, job, &installers).await).await?
     {
@@ -122,10 +122,8 @@ pub(super) async fn test(release: &Release, settings: &Settings) -> Result<()> {
     let client = api::client()?;
     let check = async || {
         rolled_out(&client, &release.object("node")).await?;
-        let (nodes, members) = (
-            rolled_out(&client, &release.object("mirror")).await?,
-            mirror::members().await?,
-        );
+        let nodes = rolled_out(&client, &release.object("mirror")).await?;
+        let members = mirror::members().await?;
         ensure!(
             members >= nodes,
             "this node's mirror knows {members} of {nodes} mirrors: open 4011/TCP, 4011/UDP and 4012/TCP between the \
@@ -156,10 +154,8 @@ async fn rolled_out(client: &Client, name: &str) -> Result<i32> {
     let set = Api::<DaemonSet>::default_namespaced(client.clone()).get(name).await;
     let set = set.with_context(|| format!("reading DaemonSet {name}"))?;
     let status = set.status.unwrap_or_default();
-    let (wanted, updated) = (
-        status.desired_number_scheduled,
-        status.updated_number_scheduled.unwrap_or(0),
-    );
+    let wanted = status.desired_number_scheduled;
+    let updated = status.updated_number_scheduled.unwrap_or(0);
     ensure!(
         status.observed_generation >= set.metadata.generation,
         "{name} has not begun its rollout"

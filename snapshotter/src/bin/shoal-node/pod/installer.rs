@@ -37,7 +37,8 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
         host::enter(move || package::check_node(&snapshotter, &containerd).context(REFUSED)).await?;
     }
     provide(&settings).await?;
-    let (wanted, name) = (settings.clone(), node.to_owned());
+    let wanted = settings.clone();
+    let name = node.to_owned();
     host::enter(move || set_up(&wanted, &name)).await?;
     say!("the node is set up");
     let mut courier = Courier::default();
@@ -157,10 +158,8 @@ async fn provide(settings: &Settings) -> Result<()> {
         .snapshotter
         .as_ref()
         .is_some_and(|snapshotter| snapshotter.api_access);
-    let (kubeconfig, directory) = (
-        has_access.then(api::kubeconfig).transpose()?,
-        settings.mirror_directory.clone(),
-    );
+    let kubeconfig = has_access.then(api::kubeconfig).transpose()?;
+    let directory = settings.mirror_directory.clone();
     host::enter(move || {
         match kubeconfig {
             Some(text) => files::write(&host::state("kubeconfig"), text.as_bytes(), 0o600)?,

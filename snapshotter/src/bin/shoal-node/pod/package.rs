@@ -262,10 +262,8 @@ mod tests {
 
     #[test]
     fn only_an_installed_node_keeps_estargz() {
-        let (on, off) = (
-            "[experimental]\nenable_stargz = true",
-            "[experimental]\nenable_stargz = false",
-        );
+        let on = "[experimental]\nenable_stargz = true";
+        let off = "[experimental]\nenable_stargz = false";
         let found = [None, Some("version = 1"), Some(on), Some(off)].map(|text| has_lazy_estargz(text).unwrap());
         assert_eq!(found, [false, true, true, false]);
     }

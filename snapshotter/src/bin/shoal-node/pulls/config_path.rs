@@ -223,7 +223,9 @@ pub(crate) fn removals(containerd: &Containerd, made: &[Change]) -> Result<Vec<C
         if *text == change.after {
             text.clone_from(&change.before);
         } else if text.is_some() {
-            let (mut file, before, after) = (parse(text)?, parse(&change.before)?, parse(&change.after)?);
+            let mut file = parse(text)?;
+            let before = parse(&change.before)?;
+            let after = parse(&change.after)?;
             for key in CRI.into_iter().chain([TRANSFER, LOCAL_PULL]) {
                 if value(&after, key) != value(&before, key) && value(&after, key) == value(&file, key) {
                     match before.get(key).and_then(Item::as_value) {
@@ -249,7 +251,8 @@ pub(crate) fn removals(containerd: &Containerd, made: &[Change]) -> Result<Vec<C
 /// service.
 pub(crate) fn concerns_cri(changes: &[Change]) -> Result<bool> {
     for change in changes {
-        let (before, after) = (parse(&change.before)?, parse(&change.after)?);
+        let before = parse(&change.before)?;
+        let after = parse(&change.after)?;
         if CRI
             .into_iter()
             .chain([LOCAL_PULL])

@@ -35,7 +35,8 @@ pub(super) fn rewrites(text: &str) -> bool {
 /// Returns `text` with the mirror as its first host. `defaults` are keys for the registry itself, for a file without
 /// hosts.
 pub(super) fn with_mirror(text: &str, mirror: SocketAddr, mut defaults: Table) -> Result<String> {
-    let (file, url) = (text::from_toml::<Table>(text)?, format!("http://{mirror}"));
+    let file = text::from_toml::<Table>(text)?;
+    let url = format!("http://{mirror}");
     let hosts = file.get("host").and_then(Value::as_table);
     if hosts.is_some_and(|hosts| hosts.keys().any(|host| host.trim_end_matches('/') == url)) {
         return Ok(text.to_owned());
@@ -165,7 +166,8 @@ mod tests {
                 edited.find("4001").unwrap() < edited.find("m.example").unwrap_or(usize::MAX),
                 "{edited}"
             );
-            let (mut new, mut old) = (edited.parse::<Table>().unwrap(), text.parse::<Table>().unwrap());
+            let mut new = edited.parse::<Table>().unwrap();
+            let mut old = text.parse::<Table>().unwrap();
             let mirror = new["host"]
                 .as_table_mut()
                 .unwrap()

@@ -39,7 +39,8 @@ async fn parent_of_collected_snapshot_is_removed() -> Result<()> {
 
 async fn remove_on(program: &Path) -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let (at, config) = (directory.path().display(), directory.path().join("config.toml"));
+    let at = directory.path().display();
+    let config = directory.path().join("config.toml");
     let text = format!(
         "version = 2\nroot = '{at}/root'\nstate = '{at}/state'\ngrpc.address = '{at}/c.sock'\n\
          disabled_plugins = ['io.containerd.grpc.v1.cri', 'io.containerd.internal.v1.opt', 'io.containerd.nri.v1.nri']\n"

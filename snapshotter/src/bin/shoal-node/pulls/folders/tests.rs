@@ -53,7 +53,8 @@ impl Fixture {
     }
 
     fn tree(&self) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
-        let (mut tree, mut left) = (BTreeMap::new(), vec![self.path("")]);
+        let mut tree = BTreeMap::new();
+        let mut left = vec![self.path("")];
         while let Some(directory) = left.pop() {
             for path in list(&directory).unwrap() {
                 left.extend(path.is_dir().then(|| path.clone()));
